@@ -11,18 +11,19 @@ use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use hdrhistogram::Histogram;
+use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::peer::Peer;
 use slimfaas_model::request::{PayloadHead, QueuedBody};
 use slimfaas_platform::clock;
-use slimfaas_store::state::queue::command::{Command, Enqueue, Reply};
+use slimfaas_store::state::queue::command::{Command, Enqueue, QueueQuota, Reply};
 use slimfaas_store::state::queue::request::{AttemptEnd, LogPosition, Policy};
 use slimfaas_store::transport::{Calling, Lane, Transport, TransportError};
 use slimfaas_store::volume::Volume;
@@ -33,23 +34,22 @@ use tokio::task::JoinSet;
 const TIMEOUT: Duration = Duration::from_secs(10);
 const BODY_BYTES: usize = 1024;
 
+/// Requests between two lines of output while a million are stored or delivered.
+const REPORT_EVERY: u64 = 200_000;
+
+const DISK_LABEL: &str = "this disk, 4 KiB and fdatasync";
+
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 #[derive(Default)]
-struct Net(Mutex<BTreeMap<SocketAddr, Store>>);
+struct Net {
+    stores: Mutex<BTreeMap<SocketAddr, Store>>,
+}
 
-struct Port(Arc<Net>);
-
-impl Transport for Port {
+impl Transport for Net {
     fn call(&self, to: SocketAddr, _lane: Lane, payload: Bytes, timeout: Duration) -> Calling<'_> {
         Box::pin(async move {
-            let store = self
-                .0
-                .0
-                .lock()
-                .map_err(|_poisoned| TransportError::NotSent(String::new()))?
-                .get(&to)
-                .cloned();
+            let store = self.stores.lock().get(&to).cloned();
             let Some(store) = store else {
                 return Err(TransportError::NotSent(to.to_string()));
             };
@@ -62,7 +62,7 @@ impl Transport for Port {
 struct Cluster {
     stores: Vec<Store>,
     effects: Vec<Effects>,
-    _tasks: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
 async fn cluster(dir: &Path, count: u16) -> Result<Cluster> {
@@ -75,28 +75,28 @@ async fn cluster(dir: &Path, count: u16) -> Result<Cluster> {
         })
         .collect();
     let listed = watch::Sender::new(Arc::clone(&peers));
+
     let mut cluster = Cluster {
         stores: Vec::new(),
         effects: Vec::new(),
-        _tasks: JoinSet::new(),
+        tasks: JoinSet::new(),
     };
     for peer in peers.iter() {
         let dir = dir.join(&*peer.name);
         std::fs::create_dir_all(&dir)?;
         let options = StoreOptions {
-            transport: Arc::new(Port(Arc::clone(&net))),
+            transport: Arc::<Net>::clone(&net),
             peers: listed.subscribe(),
             ..StoreOptions::alone(&peer.name, Storage::Volume(Volume::at(dir)))
         };
-        let (store, running, effects) = Store::new(options)?;
-        net.0
-            .lock()
-            .map_err(|_poisoned| "a thread panicked")?
-            .insert(peer.address, store.clone());
-        cluster._tasks.spawn(running.run(std::future::pending()));
+        let (store, worker, effects) = Store::new(options)?;
+
+        net.stores.lock().insert(peer.address, store.clone());
+        cluster.tasks.spawn(worker.run(std::future::pending()));
         cluster.stores.push(store);
         cluster.effects.push(effects);
     }
+
     for store in &cluster.stores {
         let mut role = store.role();
         let ready =
@@ -118,6 +118,7 @@ fn enqueue(id: u64) -> Command {
         retry_delays_ms: vec![2000, 4000, 8000],
         retry_statuses: vec![500, 502, 503],
     };
+
     Command::Enqueue(Enqueue {
         id: new_id(id),
         function: FunctionId::new("default", "fibonacci"),
@@ -141,6 +142,7 @@ fn disk(dir: &Path) -> io::Result<Histogram<u64>> {
     file.set_len(16 << 20)?;
     file.write_all_at(&vec![0; 16 << 20], 0)?;
     file.sync_data()?;
+
     let mut times = new_histogram();
     for number in 0..500_u64 {
         let began = clock::now();
@@ -174,34 +176,38 @@ async fn load(
     let began = clock::now();
     let mut tasks: JoinSet<Result<Histogram<u64>>> = JoinSet::new();
     for caller in 0..callers {
-        let (store, over, next) = (
-            stores[caller % stores.len()].clone(),
-            Arc::clone(&over),
-            Arc::clone(next),
-        );
-        tasks.spawn(async move {
-            let mut times = new_histogram();
-            while !over.load(Ordering::Relaxed) {
-                let began = clock::now();
-                let reply = store
-                    .propose(enqueue(next.fetch_add(1, Ordering::Relaxed)), TIMEOUT)
-                    .await?;
-                if reply != Reply::Done {
-                    return Err(format!("refused: {reply:?}").into());
-                }
-                record(&mut times, began);
-            }
-            Ok(times)
-        });
+        let store = stores[caller % stores.len()].clone();
+        tasks.spawn(run_caller(store, Arc::clone(&over), Arc::clone(next)));
     }
+
     tokio::time::sleep(lasts).await;
     over.store(true, Ordering::Relaxed);
+
     let mut all = new_histogram();
     while let Some(times) = tasks.join_next().await {
         all.add(times??)?;
     }
     let seconds = clock::now().saturating_duration_since(began).as_secs_f64();
     Ok((all.len() as f64 / seconds, all))
+}
+
+/// Stores one request after the other until the run is `over`, and returns their latencies.
+async fn run_caller(
+    store: Store,
+    over: Arc<AtomicBool>,
+    next: Arc<AtomicU64>,
+) -> Result<Histogram<u64>> {
+    let mut times = new_histogram();
+    while !over.load(Ordering::Relaxed) {
+        let began = clock::now();
+        let command = enqueue(next.fetch_add(1, Ordering::Relaxed));
+        let reply = store.propose(command, TIMEOUT).await?;
+        if reply != Reply::Done {
+            return Err(format!("refused: {reply:?}").into());
+        }
+        record(&mut times, began);
+    }
+    Ok(times)
 }
 
 fn line(
@@ -211,14 +217,50 @@ fn line(
     times: &Histogram<u64>,
 ) -> io::Result<()> {
     let rate = rate.map_or("-".to_owned(), |rate| format!("{rate:.0}"));
-    let at = |quantile| times.value_at_quantile(quantile) as f64 / 1000.0;
+    let p50 = times.value_at_quantile(0.5) as f64 / 1000.0;
+    let p99 = times.value_at_quantile(0.99) as f64 / 1000.0;
     let max = times.max() as f64 / 1000.0;
-    writeln!(
-        out,
-        "| {what} | {rate} | {:.2} | {:.2} | {max:.2} |",
-        at(0.5),
-        at(0.99)
-    )
+    writeln!(out, "| {what} | {rate} | {p50:.2} | {p99:.2} | {max:.2} |")
+}
+
+/// The optional arguments, in this order: seconds per row, and the only nodes and callers to
+/// measure.
+struct Selection {
+    duration: Duration,
+    nodes: Vec<u16>,
+    callers: Vec<usize>,
+}
+
+impl Selection {
+    fn from_arguments() -> Self {
+        let mut nodes = vec![1, 3];
+        if let Some(only) = argument(2) {
+            nodes.retain(|count| u64::from(*count) == only);
+        }
+        let mut callers = vec![1, 4, 16, 64, 256, 1024];
+        if let Some(only) = argument(3) {
+            callers.retain(|count| *count as u64 == only);
+        }
+
+        Self {
+            duration: Duration::from_secs(argument(1).unwrap_or(5)),
+            nodes,
+            callers,
+        }
+    }
+}
+
+fn argument(position: usize) -> Option<u64> {
+    std::env::args().nth(position)?.parse().ok()
+}
+
+async fn lift_request_limit(store: &Store) -> Result<()> {
+    let limits = QueueQuota {
+        function_requests: u64::MAX,
+        ..QueueQuota::default()
+    };
+    store.propose(Command::Limits(limits), TIMEOUT).await?;
+    Ok(())
 }
 
 async fn table(dir: &Path) -> Result<()> {
@@ -227,69 +269,42 @@ async fn table(dir: &Path) -> Result<()> {
         out,
         "| | per second | p50 ms | p99 ms | max ms |\n|---|---|---|---|---|"
     )?;
-    line(
-        &mut out,
-        "this disk, 4 KiB and fdatasync",
-        None,
-        &disk(dir)?,
-    )?;
-    let number = |at| {
-        std::env::args()
-            .nth(at)
-            .and_then(|text| text.parse::<u64>().ok())
-    };
-    let seconds = number(1).unwrap_or(5);
-    for nodes in [1, 3]
-        .into_iter()
-        .filter(|nodes| number(2).is_none_or(|only| only == u64::from(*nodes)))
-    {
-        let dir = dir.join(format!("of-{nodes}"));
-        let cluster = cluster(&dir, nodes).await?;
-        let limits = slimfaas_store::state::queue::command::QueueQuota {
-            function_requests: u64::MAX,
-            ..Default::default()
-        };
-        cluster.stores[0]
-            .propose(Command::Limits(limits), TIMEOUT)
-            .await?;
+    line(&mut out, DISK_LABEL, None, &disk(dir)?)?;
+
+    let selection = Selection::from_arguments();
+    for nodes in selection.nodes {
+        let cluster = cluster(&dir.join(format!("of-{nodes}")), nodes).await?;
+        lift_request_limit(&cluster.stores[0]).await?;
+
         let next = Arc::new(AtomicU64::new(0));
-        let chosen = |callers: &usize| number(3).is_none_or(|only| only == *callers as u64);
-        for callers in [1, 4, 16, 64, 256, 1024].into_iter().filter(chosen) {
-            let before = cpu_seconds()?;
-            let (rate, times) = load(
-                &cluster.stores,
-                callers,
-                Duration::from_secs(seconds),
-                &next,
-            )
-            .await?;
-            let each = (cpu_seconds()? - before) * 1e6 / times.len() as f64;
-            let what = format!("{nodes} node(s), {callers} callers ({each:.0} µs of CPU each)");
-            line(&mut out, &what, Some(rate), &times)?;
+        for &callers in &selection.callers {
+            let cpu_before = cpu_seconds()?;
+            let (rate, times) = load(&cluster.stores, callers, selection.duration, &next).await?;
+            let micros = (cpu_seconds()? - cpu_before) * 1e6 / times.len() as f64;
+            let label = format!("{nodes} node(s), {callers} callers ({micros:.0} µs of CPU each)");
+            line(&mut out, &label, Some(rate), &times)?;
         }
+
         for store in &cluster.stores {
-            let counters = store.counters();
-            let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-            let syncs = count(&counters.syncs).max(1);
-            let (mean, max) = (
-                count(&counters.sync_nanos) / syncs / 1000,
-                count(&counters.sync_nanos_max) / 1000,
-            );
-            let commands = count(&counters.commands) / syncs;
-            writeln!(
-                out,
-                "\nsyncs {syncs}, mean {mean} µs, max {max} µs, {commands} commands each; leads: {}",
-                store.role().borrow().leads
-            )?;
+            print_syncs(&mut out, store)?;
         }
     }
-    line(
-        &mut out,
-        "this disk, 4 KiB and fdatasync",
-        None,
-        &disk(dir)?,
-    )?;
+
+    line(&mut out, DISK_LABEL, None, &disk(dir)?)?;
     Ok(())
+}
+
+fn print_syncs(out: &mut impl Write, store: &Store) -> io::Result<()> {
+    let counters = store.counters();
+    let syncs = counters.syncs().max(1);
+    let mean = counters.sync_time().as_micros() / u128::from(syncs);
+    let max = counters.slowest_sync().as_micros();
+    let commands = counters.commands() / syncs;
+    let leads = store.role().borrow().leads;
+    writeln!(
+        out,
+        "\nsyncs {syncs}, mean {mean} µs, max {max} µs, {commands} commands each; leads: {leads}"
+    )
 }
 
 /// Resident memory of this process, in MiB.
@@ -299,12 +314,8 @@ fn resident() -> Result<u64> {
         .lines()
         .find(|line| line.starts_with("VmRSS"))
         .ok_or("no VmRSS")?;
-    Ok(line
-        .split_whitespace()
-        .nth(1)
-        .ok_or("no number")?
-        .parse::<u64>()?
-        / 1024)
+    let kib: u64 = line.split_whitespace().nth(1).ok_or("no number")?.parse()?;
+    Ok(kib / 1024)
 }
 
 /// CPU time of this process so far, in seconds.
@@ -315,6 +326,7 @@ fn cpu_seconds() -> Result<f64> {
         .next()
         .ok_or("no fields")?
         .split_whitespace();
+    // `utime` and `stime`, see proc_pid_stat(5).
     let ticks: f64 = fields
         .skip(11)
         .take(2)
@@ -327,81 +339,74 @@ fn cpu_seconds() -> Result<f64> {
 async fn million(dir: &Path) -> Result<()> {
     let mut out = io::stdout().lock();
     let mut cluster = cluster(&dir.join("million"), 1).await?;
-    let store = cluster.stores[0].clone();
-    let limits = slimfaas_store::state::queue::command::QueueQuota {
-        function_requests: u64::MAX,
-        ..Default::default()
-    };
-    store.propose(Command::Limits(limits), TIMEOUT).await?;
+    lift_request_limit(&cluster.stores[0]).await?;
+    fill(&mut out, &cluster.stores).await?;
+
+    let node_dir = dir.join("million/node-1");
+    let state_bytes = std::fs::metadata(node_dir.join("store.redb"))?.len();
+    let log_bytes = std::fs::metadata(node_dir.join("log.redb"))?.len();
+    let size = (state_bytes + log_bytes) >> 20;
+    writeln!(out, "\nfile: {size} MiB; resident: {} MiB", resident()?)?;
+
+    drain(&mut out, &cluster.stores[0], &mut cluster.effects[0]).await
+}
+
+/// Stores a million requests, and measures a single caller before and after.
+async fn fill(out: &mut impl Write, stores: &[Store]) -> Result<()> {
     let next = Arc::new(AtomicU64::new(0));
     writeln!(
         out,
         "| requests | per second | p50 ms | p99 ms | max ms |\n|---|---|---|---|---|"
     )?;
-    let (rate, times) = load(&cluster.stores, 1, Duration::from_secs(3), &next).await?;
-    line(&mut out, "one caller at the start", Some(rate), &times)?;
-    let mut written = 0;
+    let (rate, times) = load(stores, 1, Duration::from_secs(3), &next).await?;
+    line(out, "one caller at the start", Some(rate), &times)?;
+
+    let mut reports = 0;
     while next.load(Ordering::Relaxed) < 1_000_000 {
-        let (rate, times) = load(&cluster.stores, 256, Duration::from_secs(2), &next).await?;
-        if next.load(Ordering::Relaxed) / 200_000 > written {
-            written = next.load(Ordering::Relaxed) / 200_000;
-            let what = format!(
-                "{} ({} MiB resident)",
-                next.load(Ordering::Relaxed),
-                resident()?
-            );
-            line(&mut out, &what, Some(rate), &times)?;
+        let (rate, times) = load(stores, 256, Duration::from_secs(2), &next).await?;
+        let stored = next.load(Ordering::Relaxed);
+        if stored / REPORT_EVERY > reports {
+            reports = stored / REPORT_EVERY;
+            let label = format!("{stored} ({} MiB resident)", resident()?);
+            line(out, &label, Some(rate), &times)?;
         }
     }
-    let (rate, times) = load(&cluster.stores, 1, Duration::from_secs(3), &next).await?;
-    line(&mut out, "one caller at the end", Some(rate), &times)?;
-    let size = |file: &str| {
-        std::fs::metadata(dir.join("million/node-1").join(file)).map(|file| file.len())
-    };
-    let size = (size("store.redb")? + size("log.redb")?) >> 20;
-    writeln!(out, "\nfile: {size} MiB; resident: {} MiB", resident()?)?;
+
+    let (rate, times) = load(stores, 1, Duration::from_secs(3), &next).await?;
+    line(out, "one caller at the end", Some(rate), &times)?;
+    Ok(())
+}
+
+/// Completes all queued requests as fast as they are assigned.
+async fn drain(out: &mut impl Write, store: &Store, effects: &mut Effects) -> Result<()> {
     let began = clock::now();
-    let function = FunctionId::new("default", "fibonacci");
-    store
-        .propose(
-            Command::Budget {
-                function: function.clone(),
-                slots: 256,
-            },
-            TIMEOUT,
-        )
-        .await?;
-    let effects = &mut cluster.effects[0];
+    let budget = Command::Budget {
+        function: FunctionId::new("default", "fibonacci"),
+        slots: 256,
+    };
+    store.propose(budget, TIMEOUT).await?;
+
     let mut tasks = JoinSet::new();
-    let total = store.totals().0;
-    let mut done = 0;
-    while done < total {
+    let (total, _bytes) = store.totals();
+    for done in 1..=total {
         let Some(Effect::Deliver(delivery)) = effects.recv().await else {
             return Err("no delivery".into());
         };
-        let (id, attempt) = (delivery.assignment.id, delivery.assignment.attempt);
+        let complete = Command::Complete {
+            id: delivery.assignment.id,
+            attempt: delivery.assignment.attempt,
+            end: AttemptEnd::Status(200),
+        };
         let store = store.clone();
-        tasks.spawn(async move {
-            store
-                .propose(
-                    Command::Complete {
-                        id,
-                        attempt,
-                        end: AttemptEnd::Status(200),
-                    },
-                    TIMEOUT,
-                )
-                .await
-        });
+        tasks.spawn(async move { store.propose(complete, TIMEOUT).await });
         while tasks.try_join_next().is_some() {}
-        done += 1;
-        if done % 200_000 == 0 {
-            let seconds = clock::now().saturating_duration_since(began).as_secs_f64();
+
+        if done % REPORT_EVERY == 0 {
+            let rate = done as f64 / clock::now().saturating_duration_since(began).as_secs_f64();
+            let mib = resident()?;
             writeln!(
                 out,
-                "drained {done}: {:.0} per second, {} MiB resident",
-                done as f64 / seconds,
-                resident()?
+                "drained {done}: {rate:.0} per second, {mib} MiB resident"
             )?;
         }
     }

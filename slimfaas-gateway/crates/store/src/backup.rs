@@ -80,17 +80,20 @@ pub struct BackupSummary {
 pub enum BackupError {
     /// The stream does not begin like a backup.
     #[error(
-        "this is not a backup: create one with `slimfaas store backup`, and without `kubectl exec -t`"
+        "this is not a backup: create one with `slimfaas store backup`, and without \
+         `kubectl exec -t`"
     )]
     NotABackup,
     /// The format has this unknown version.
     #[error(
-        "the backup has format {0}, and this release reads format {FORMAT}: use the release that wrote it"
+        "the backup has format {0}, and this release reads format {FORMAT}: use the release that \
+         wrote it"
     )]
     OtherFormat(u8),
     /// The stream ends after this many bytes.
     #[error(
-        "the backup is truncated after {0} bytes: transfer it again (`kubectl exec` needs -i to send it)"
+        "the backup is truncated after {0} bytes: transfer it again (`kubectl exec` needs -i to \
+         send it)"
     )]
     Truncated(u64),
     /// A defect was found within this many bytes.
@@ -140,13 +143,10 @@ impl<W: Write> BackupWriter<W> {
     pub(crate) fn frame(&mut self, record: &impl Codec) -> io::Result<()> {
         let content = record.to_row();
         let length = u32::try_from(content.len()).map_err(io::Error::other)?;
-        self.write(
-            [
-                length.to_be_bytes(),
-                crc32fast::hash(&content).to_be_bytes(),
-            ]
-            .as_flattened(),
-        )?;
+        let checksum = crc32fast::hash(&content);
+        let header = [length.to_be_bytes(), checksum.to_be_bytes()];
+
+        self.write(header.as_flattened())?;
         self.write(&content)
     }
 
@@ -175,12 +175,14 @@ impl<R: Read> BackupReader<R> {
             hash: Context::new(&SHA256),
             summary: BackupSummary::default(),
         };
+
         // Byte by byte, so that a short foreign file is not taken for a truncated backup.
         for expected in MAGIC {
             if reader.read(1)?[0] != *expected {
                 return Err(BackupError::NotABackup);
             }
         }
+
         match reader.read(1)?[0] {
             FORMAT => reader.summary.header = reader.frame()?,
             other => return Err(BackupError::OtherFormat(other)),
@@ -198,17 +200,26 @@ impl<R: Read> BackupReader<R> {
             BackupRecord::MissingBody(_) => self.summary.missing_bodies += 1,
             BackupRecord::Aborted(reason) => return Err(BackupError::Aborted(reason)),
             BackupRecord::End => {
-                let digest = self.hash.clone().finish();
-                let is_intact = self.read(SHA256_OUTPUT_LEN)? == digest.as_ref()
-                    && self.input.read(&mut [0])? == 0;
-                return if is_intact {
-                    Ok(None)
-                } else {
-                    Err(self.corrupt())
-                };
+                self.verify_end()?;
+                return Ok(None);
             }
         }
         Ok(Some(record))
+    }
+
+    /// Checks that the digest of all preceding bytes follows, and nothing else.
+    fn verify_end(&mut self) -> Result<(), BackupError> {
+        let expected = self.hash.clone().finish();
+        let digest = self.read(SHA256_OUTPUT_LEN)?;
+        if digest != expected.as_ref() {
+            return Err(self.corrupt());
+        }
+
+        let trailing_bytes = self.input.read(&mut [0])?;
+        if trailing_bytes > 0 {
+            return Err(self.corrupt());
+        }
+        Ok(())
     }
 
     /// Returns the error for a defect in the last record.
@@ -217,15 +228,17 @@ impl<R: Read> BackupReader<R> {
     }
 
     fn frame<T: Codec>(&mut self) -> Result<T, BackupError> {
-        let (length, checksum) = (self.number()?, self.number()?);
+        let length = self.number()?;
+        let checksum = self.number()?;
         if length > RECORD_BYTES_MAX {
             return Err(self.corrupt());
         }
-        let content = Some(self.read(length as usize)?)
-            .filter(|content| crc32fast::hash(content) == checksum);
-        content
-            .and_then(|content| T::from_row(content.into()).ok())
-            .ok_or_else(|| self.corrupt())
+
+        let content = self.read(length as usize)?;
+        if crc32fast::hash(&content) != checksum {
+            return Err(self.corrupt());
+        }
+        T::from_row(content.into()).map_err(|_malformed| self.corrupt())
     }
 
     fn number(&mut self) -> Result<u32, BackupError> {
@@ -236,12 +249,11 @@ impl<R: Read> BackupReader<R> {
 
     fn read(&mut self, length: usize) -> Result<Vec<u8>, BackupError> {
         let mut bytes = Vec::with_capacity(length);
-        self.summary.bytes += self
-            .input
-            .by_ref()
-            .take(length as u64)
-            .read_to_end(&mut bytes)? as u64;
+        let mut input = self.input.by_ref().take(length as u64);
+        input.read_to_end(&mut bytes)?;
+        self.summary.bytes += bytes.len() as u64;
         self.hash.update(&bytes);
+
         if bytes.len() == length {
             Ok(bytes)
         } else {
@@ -267,9 +279,9 @@ mod tests {
     fn written(records: &[BackupRecord]) -> Vec<u8> {
         let mut bytes = Vec::new();
         let mut writer = BackupWriter::new(&mut bytes, &header()).unwrap();
-        records
-            .iter()
-            .for_each(|record| writer.frame(record).unwrap());
+        for record in records {
+            writer.frame(record).unwrap();
+        }
         writer.finish().unwrap();
         bytes
     }
@@ -315,6 +327,7 @@ mod tests {
                 "{length}"
             );
         }
+
         for bit in 0..8 * whole.len() {
             let mut flipped = whole.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
@@ -324,11 +337,13 @@ mod tests {
 
     #[test]
     fn explains_why_a_stream_is_no_backup() {
-        let (whole, empty) = (sample(), written(&[]));
+        let whole = sample();
+        let empty = written(&[]);
         let without_records = [
             &empty[..empty.len() - SHA256_OUTPUT_LEN],
             &whole[whole.len() - SHA256_OUTPUT_LEN..],
         ];
+
         for (bytes, expected) in [
             (b"Error from server (NotFound)".to_vec(), "not a backup"),
             (b"short".to_vec(), "not a backup"),

@@ -43,8 +43,9 @@ use slimfaas_model::id::RequestId;
 use slimfaas_model::peer::Peer;
 use slimfaas_model::request::BodyFile;
 use slimfaas_peer::{PeerClient, PeerService};
-use slimfaas_platform::metrics::{Instruments, KeyValue};
+use slimfaas_platform::metrics::{Instruments, KeyValue, Series};
 use slimfaas_platform::workers;
+use strum::{EnumCount, VariantArray};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -54,7 +55,8 @@ pub(crate) use self::hold::BodyHold;
 use self::hold::HeldBodies;
 use self::serve::{BodyReads, BodyWrites, IncomingBody};
 pub use self::upload::{StoredBody, Upload, UploadError};
-use crate::{Store, StoreError};
+use crate::raft::Store;
+use crate::types::StoreError;
 
 /// Maximum number of concurrent uploads on one node. Each takes about a megabyte of memory.
 const UPLOADS_MAX: usize = 64;
@@ -129,6 +131,7 @@ impl Bodies {
         let dir = Arc::new(Directory::new(options.dir, options.quota));
         let (uploads, uploads_out) = mpsc::unbounded_channel();
         let (releases, releases_out) = mpsc::unbounded_channel();
+
         let shared = Arc::new(BodiesShared {
             name: options.name,
             dir,
@@ -147,14 +150,14 @@ impl Bodies {
             threads: Arc::new(Semaphore::new(THREADS_MAX)),
             stats: BodyStats::default(),
         });
-        (
-            Self(Arc::clone(&shared)),
-            BodiesWorker {
-                shared,
-                uploads: uploads_out,
-                releases: releases_out,
-            },
-        )
+
+        let bodies = Self(Arc::clone(&shared));
+        let worker = BodiesWorker {
+            shared,
+            uploads: uploads_out,
+            releases: releases_out,
+        };
+        (bodies, worker)
     }
 
     /// Returns the service for [`slimfaas_peer::CallKind::BodyWrite`].
@@ -195,7 +198,7 @@ impl Bodies {
     /// Removes the body of a request that is done.
     pub fn release(&self, id: RequestId) {
         // After the worker has stopped, the next process's sweep removes it.
-        let _stopped = self.0.releases.send(id).is_err();
+        let _ = self.0.releases.send(id);
     }
 
     /// Starts fetching missing bodies now, without waiting for the next maintenance run.
@@ -205,10 +208,8 @@ impl Bodies {
 
     /// Waits until the remaining nodes have all bodies, within `limit`.
     pub async fn hand_over(&self, limit: Duration) {
-        if tokio::time::timeout(limit, maintenance::hand_over(&self.0))
-            .await
-            .is_err()
-        {
+        let handed_over = maintenance::hand_over(&self.0);
+        if tokio::time::timeout(limit, handed_over).await.is_err() {
             tracing::warn!("handover timeout exceeded; some peers lack bodies of queued requests");
         }
     }
@@ -220,48 +221,42 @@ impl Bodies {
             .value(
                 "slimfaas_bodies",
                 "Body files of queued requests on this gateway.",
-                |it| it.dir.totals().0,
+                |shared| shared.dir.file_count(),
             )
             .value(
                 "slimfaas_bodies_bytes",
                 "Total size of the body files.",
-                |it| it.dir.totals().1,
+                |shared| shared.dir.total_bytes(),
             )
             .value(
                 "slimfaas_bodies_missing",
                 "Body files that this gateway lacks and fetches from peers.",
-                |it| read(&it.stats.missing),
+                |shared| read(&shared.stats.missing),
             )
             .total(
                 "slimfaas_bodies_uploaded_total",
                 "Bodies from clients that were stored.",
-                |it| read(&it.stats.stored),
+                |shared| read(&shared.stats.stored),
             )
             .counter(
                 "slimfaas_bodies_refused_total",
                 "Bodies from clients that were not stored, by reason.",
-                |it, series| {
-                    for ((_, reason), count) in
-                        UploadFailure::ALL.into_iter().zip(&it.stats.failures)
-                    {
-                        series.observe(&[KeyValue::new("reason", reason)], count);
-                    }
-                },
+                |shared, series| shared.stats.observe_failures(series),
             )
             .total(
                 "slimfaas_bodies_repaired_total",
                 "Body files fetched from peers.",
-                |it| read(&it.stats.repaired),
+                |shared| read(&shared.stats.repaired),
             )
             .total(
                 "slimfaas_bodies_damaged_total",
                 "Corrupt body files, local or from peers.",
-                |it| read(&it.stats.corrupt),
+                |shared| read(&shared.stats.corrupt),
             )
             .total(
                 "slimfaas_bodies_swept_total",
                 "Removed bodies of no queued request.",
-                |it| read(&it.stats.swept),
+                |shared| read(&shared.stats.swept),
             );
     }
 }
@@ -272,26 +267,24 @@ impl BodiesWorker {
         let Self {
             shared,
             uploads: mut begun,
-            mut releases,
+            releases,
         } = self;
-        let mut tasks = JoinSet::new();
-        tasks.spawn(maintenance::run(Arc::clone(&shared)));
-        let of = Arc::clone(&shared);
-        tasks.spawn(async move {
-            while let Some(id) = releases.recv().await {
-                of.release(id).await;
-            }
-        });
+        let mut background = JoinSet::new();
+        background.spawn(maintenance::run(Arc::clone(&shared)));
+        background.spawn(remove_released(Arc::clone(&shared), releases));
+
         let mut uploads = JoinSet::new();
         let work = async {
             loop {
                 tokio::select! {
-                    task = begun.recv() => match task {
-                        Some(task) => drop(uploads.spawn(upload::run(Arc::clone(&shared), task))),
-                        None => return,
-                    },
+                    task = begun.recv() => {
+                        let Some(task) = task else { return };
+                        uploads.spawn(upload::run(Arc::clone(&shared), task));
+                    }
                     Some(_ended) = uploads.join_next(), if !uploads.is_empty() => {}
-                    Some(ended) = tasks.join_next() => drop(workers::unless_panicked(ended)),
+                    Some(ended) = background.join_next() => {
+                        workers::unless_panicked(ended);
+                    }
                 }
             }
         };
@@ -300,9 +293,20 @@ impl BodiesWorker {
             () = stop => {}
             () = work => {}
         }
-        tasks.shutdown().await;
+
+        // Uploads that outlast the timeout are aborted when their set is dropped.
+        background.shutdown().await;
         let ended = async { while uploads.join_next().await.is_some() {} };
-        let _aborted = tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_err();
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await;
+    }
+}
+
+async fn remove_released(
+    shared: Arc<BodiesShared>,
+    mut releases: mpsc::UnboundedReceiver<RequestId>,
+) {
+    while let Some(id) = releases.recv().await {
+        shared.release(id).await;
     }
 }
 
@@ -326,11 +330,13 @@ impl BodiesShared {
         &self,
         work: impl FnOnce(&Arc<Directory>) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let (dir, permit) = (
-            Arc::clone(&self.dir),
-            Arc::clone(&self.threads).acquire_owned().await,
-        );
-        let done = tokio::task::spawn_blocking(move || (work(&dir), permit).0);
+        let dir = Arc::clone(&self.dir);
+        let permit = Arc::clone(&self.threads).acquire_owned().await;
+        let done = tokio::task::spawn_blocking(move || {
+            // The thread holds the permit, because it stays blocked if the caller gives up.
+            let _permit = permit;
+            work(&dir)
+        });
         done.await
             .unwrap_or_else(|panic| Err(io::Error::other(panic)))
     }
@@ -358,11 +364,13 @@ impl BodiesShared {
         if self.held.lock().defer(id) {
             return;
         }
+
         {
             let mut released = self.released.lock();
             released.truncate(RELEASED_KEPT - 1);
             released.push_front(id);
         }
+
         let incoming = self.incoming.lock().remove(&id);
         let removed = self.on_disk(move |dir| {
             if let Some(incoming) = incoming {
@@ -378,7 +386,8 @@ impl BodiesShared {
 }
 
 /// Reason why an upload did not become a queued request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, EnumCount, VariantArray, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 enum UploadFailure {
     /// The client closed the connection, or the request was rejected.
     Abandoned,
@@ -392,20 +401,10 @@ enum UploadFailure {
     Failed,
 }
 
-impl UploadFailure {
-    const ALL: [(Self, &str); 5] = [
-        (Self::Abandoned, "abandoned"),
-        (Self::Busy, "busy"),
-        (Self::Full, "full"),
-        (Self::NotStored, "not-stored"),
-        (Self::Failed, "failed"),
-    ];
-}
-
 #[derive(Debug, Default)]
 struct BodyStats {
     stored: AtomicU64,
-    failures: [AtomicU64; UploadFailure::ALL.len()],
+    failures: [AtomicU64; UploadFailure::COUNT],
     /// Bodies fetched from a peer.
     repaired: AtomicU64,
     corrupt: AtomicU64,
@@ -417,11 +416,17 @@ struct BodyStats {
 
 impl BodyStats {
     fn count(&self, failure: UploadFailure) {
-        if let Some(at) = UploadFailure::ALL
-            .iter()
-            .position(|(known, _)| *known == failure)
-        {
-            add(&self.failures[at]);
+        add(&self.failures[failure as usize]);
+    }
+
+    fn set_missing(&self, count: usize) {
+        self.missing.store(count as u64, Ordering::Relaxed);
+    }
+
+    fn observe_failures(&self, series: &Series<'_>) {
+        for (failure, count) in UploadFailure::VARIANTS.iter().zip(&self.failures) {
+            let reason: &'static str = failure.into();
+            series.observe(&[KeyValue::new("reason", reason)], count);
         }
     }
 }

@@ -19,6 +19,11 @@ const GIB: u64 = 1 << 30;
 /// exceed the log's share.
 pub const VOLUME_BYTES_MIN: u64 = 8 * MIB;
 
+/// Maximum size of an encoded request with its body. Larger bodies are files: a log entry delays
+/// all later ones, and a row of the state must fit a snapshot chunk, which the peer port limits to
+/// 1 MiB.
+pub(crate) const REQUEST_BYTES_MAX: usize = 256 << 10;
+
 /// Limits of the store, all in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreBudget {
@@ -51,7 +56,6 @@ impl StoreBudget {
     /// the store takes about a fifth.
     pub fn new(volume: u64, memory: Option<u64>) -> Self {
         let memory = memory.unwrap_or(u64::MAX);
-        let narrow = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         Self {
             queue: (volume / 8).min(8 * GIB),
             reserve: (volume / 16).min(256 * MIB),
@@ -72,6 +76,10 @@ impl StoreBudget {
     }
 }
 
+fn narrow(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -86,7 +94,7 @@ mod tests {
             );
             // The leader waits for a follower at half of the maximum, and may have written one more
             // entry by then.
-            let entry = (2 * budget.entry + crate::REQUEST_BYTES_MAX) as u64;
+            let entry = (2 * budget.entry + REQUEST_BYTES_MAX) as u64;
             assert!(budget.log.max(entry) <= budget.log_max / 2, "{volume}");
         }
     }

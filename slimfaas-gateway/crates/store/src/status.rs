@@ -14,7 +14,8 @@ pub(crate) const UNSET: u64 = 0;
 
 tagged! {
     /// Kind of a [`StoreProblem`].
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+    #[strum(serialize_all = "snake_case")]
     pub enum ProblemKind {
         /// The files are being opened, or changed by an administrator.
         Opening = 0,
@@ -70,22 +71,11 @@ impl ProblemKind {
 
     /// Returns the name in metrics and in the status.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Opening => "opening",
-            Self::DiskFull => "disk_full",
-            Self::DiskStalled => "disk_stalled",
-            Self::Failed => "failed",
-            Self::Corrupt => "corrupt",
-            Self::OtherVersion => "other_version",
-            Self::LogConflict => "log_conflict",
-            Self::SplitBrain => "split_brain",
-            Self::Replaced => "replaced",
-            Self::NoLeader => "no_leader",
-            Self::Diverged => "diverged",
-            Self::CatchingUp => "catching_up",
-            Self::AwaitingPeers => "awaiting_peers",
-            Self::UnderReplicated => "under_replicated",
-        }
+        self.into()
+    }
+
+    pub(crate) fn is_among(self, problems: &[StoreProblem]) -> bool {
+        problems.iter().any(|problem| problem.kind == self)
     }
 
     /// Returns whether new requests are rejected at once, and not after waiting for the problem to
@@ -210,7 +200,18 @@ impl MemberStatus {
 
     /// Returns whether the member has a problem of this kind.
     pub fn has(&self, kind: ProblemKind) -> bool {
-        self.problems.iter().any(|problem| problem.kind == kind)
+        kind.is_among(&self.problems)
+    }
+
+    pub(crate) fn problem(&self, kind: ProblemKind) -> Option<&StoreProblem> {
+        self.problems.iter().find(|problem| problem.kind == kind)
+    }
+
+    /// Returns the peer that has replaced this member's cluster by a restore or a recovery.
+    pub(crate) fn successor_among<'a>(&self, peers: &'a [Self]) -> Option<&'a Self> {
+        peers
+            .iter()
+            .find(|peer| peer.replaces.contains(&self.cluster))
     }
 }
 
@@ -219,28 +220,24 @@ pub(crate) fn other_cluster(me: &MemberStatus, peers: &[MemberStatus]) -> Option
     if me.cluster == UNSET {
         return None;
     }
-    if let Some(MemberStatus { name, .. }) = peers
-        .iter()
-        .find(|peer| peer.replaces.contains(&me.cluster))
-    {
+
+    if let Some(MemberStatus { name, .. }) = me.successor_among(peers) {
         let message = format!(
-            "{name} has restored or recovered the store. This gateway joins it once its former store is empty; to \
-             discard what is left there, take a backup and run `slimfaas store reset --force` on this gateway"
+            "{name} has restored or recovered the store. This gateway joins it once its former \
+             store is empty; to discard what is left there, take a backup and run \
+             `slimfaas store reset --force` on this gateway"
         );
         return Some(StoreProblem::new(ProblemKind::Replaced, message));
     }
-    let mut known = BTreeSet::from([UNSET, me.cluster]);
-    known.extend(peers.iter().chain([me]).flat_map(|member| &member.replaces));
-    let others = names(
-        peers
-            .iter()
-            .filter(|peer| !known.contains(&peer.cluster))
-            .map(|peer| &peer.name),
-    )?;
+
+    // Members of a replaced cluster report that themselves, so they are no rivals.
+    let mut expected = BTreeSet::from([UNSET, me.cluster]);
+    expected.extend(peers.iter().chain([me]).flat_map(|member| &member.replaces));
+    let rivals = names_where(peers, |peer| !expected.contains(&peer.cluster))?;
     let message = format!(
-        "another store is in use by {others}. Both deliver what they hold, and reject new requests. Compare them \
-         with `slimfaas store status`, and run `slimfaas store reset` on the gateways of one of them once it is \
-         empty; --force discards what is left"
+        "another store is in use by {rivals}. Both deliver what they hold, and reject new \
+         requests. Compare them with `slimfaas store status`, and run `slimfaas store reset` on \
+         the gateways of one of them once it is empty; --force discards what is left"
     );
     Some(StoreProblem::new(ProblemKind::SplitBrain, message))
 }
@@ -255,34 +252,62 @@ pub(crate) fn missing_peers(
     missing: &[String],
 ) -> Option<StoreProblem> {
     if me.replaces.is_empty() {
-        let creator = peers
-            .iter()
-            .find(|peer| !peer.replaces.is_empty() && [UNSET, peer.cluster].contains(&me.cluster));
-        return creator?
-            .problems
-            .iter()
-            .find(|problem| problem.kind == ProblemKind::AwaitingPeers)
-            .cloned();
+        let mut creators = peers.iter().filter(|peer| !peer.replaces.is_empty());
+        let creator = creators.find(|peer| me.cluster == UNSET || me.cluster == peer.cluster)?;
+        return creator.problem(ProblemKind::AwaitingPeers).cloned();
     }
-    let is_missing = |peer: &&MemberStatus| missing.contains(&peer.name);
-    let is_minority = voters <= peers.iter().filter(is_missing).count();
-    let awaited = peers
-        .iter()
-        .filter(|peer| me.replaces.contains(&peer.cluster) || is_minority && is_missing(peer));
-    if let Some(awaited) = names(awaited.map(|peer| &peer.name)) {
+
+    // Peers with the former store are always awaited; others while the voters do not outnumber
+    // them.
+    let running = peers.iter().filter(|peer| missing.contains(&peer.name));
+    let is_minority = voters <= running.count();
+    let awaited = names_where(peers, |peer| {
+        let is_needed_for_majority = is_minority && missing.contains(&peer.name);
+        is_needed_for_majority || me.replaces.contains(&peer.cluster)
+    });
+    if let Some(awaited) = awaited {
         let message = format!(
-            "the restored or recovered store delivers, but rejects new requests until it is joined by {awaited}. If \
-             that lasts, take a backup and run `slimfaas store reset --force` on each that reports `replaced`, and \
-             repair or stop the others"
+            "the restored or recovered store delivers, but rejects new requests until it is \
+             joined by {awaited}. If that lasts, take a backup and run \
+             `slimfaas store reset --force` on each that reports `replaced`, and repair or stop \
+             the others"
         );
         return Some(StoreProblem::new(ProblemKind::AwaitingPeers, message));
     }
+
+    let absent = names(missing.iter())?;
     let message = format!(
-        "the restored or recovered store accepts requests without a copy on {}: start or repair these gateways, or \
-         scale down",
-        names(missing.iter())?
+        "the restored or recovered store accepts requests without a copy on {absent}: start or \
+         repair these gateways, or scale down"
     );
     Some(StoreProblem::new(ProblemKind::UnderReplicated, message))
+}
+
+/// The reason why there is no leader, with the names of the gateways concerned.
+#[derive(Debug, thiserror::Error)]
+enum NoLeaderCause {
+    #[error(
+        "the former store has no leader, and does not drain: take a backup, and run \
+         `slimfaas store reset --force`"
+    )]
+    Replaced,
+    #[error(
+        "no leader: this gateway and {0} have copies of the same files. Run \
+         `slimfaas store recover` on one of them, and `slimfaas store reset --force` on the others"
+    )]
+    CopiedFiles(String),
+    #[error(
+        "quorum lost: the volumes of {0} were replaced. Run `slimfaas store recover` on the voter \
+         with the longest log, which `slimfaas store status` shows"
+    )]
+    LostVolumes(String),
+    #[error("not a member yet: see `slimfaas store status` for the state of the peers")]
+    NotMember,
+    #[error(
+        "no leader: a majority of {0} must run and reach each other. If their volumes are lost, \
+         run `slimfaas store recover` on the voter with the longest log"
+    )]
+    NoMajority(String),
 }
 
 /// Explains why there is no leader. `voters` has the names of the voters by id.
@@ -291,42 +316,31 @@ pub(crate) fn no_leader(
     peers: &[MemberStatus],
     voters: &BTreeMap<u64, String>,
 ) -> StoreProblem {
-    let members = || peers.iter().chain([me]);
-    let is_lost = |(id, name): &(&u64, &String)| {
-        members().any(|member| member.name == **name && member.node != UNSET && member.node != **id)
-    };
-    let lost: Vec<&String> = voters
-        .iter()
-        .filter(is_lost)
-        .map(|(_, name)| name)
-        .collect();
-    let copies = names(
-        peers
+    let mut lost = Vec::new();
+    for (id, name) in voters {
+        // A voter whose name has another id now has lost its volume.
+        let mut namesakes = peers
             .iter()
-            .filter(|peer| peer.node == me.node)
-            .map(|peer| &peer.name),
-    );
-    let message = match (copies, names(lost.iter().copied())) {
-        _ if peers.iter().any(|peer| peer.replaces.contains(&me.cluster)) => {
-            "the former store has no leader, and does not drain: take a backup, and run `slimfaas store reset --force`"
-                .to_owned()
+            .chain([me])
+            .filter(|member| member.name == *name);
+        if namesakes.any(|member| member.node != UNSET && member.node != *id) {
+            lost.push(name);
         }
-        (Some(copies), _) => format!(
-            "no leader: this gateway and {copies} have copies of the same files. Run `slimfaas store recover` on one \
-             of them, and `slimfaas store reset --force` on the others"
-        ),
-        (None, Some(names)) if lost.len() * 2 >= voters.len() => format!(
-            "quorum lost: the volumes of {names} were replaced. Run `slimfaas store recover` on the voter with the \
-             longest log, which `slimfaas store status` shows"
-        ),
-        _ if voters.is_empty() => "not a member yet: see `slimfaas store status` for the state of the peers".to_owned(),
-        _ => format!(
-            "no leader: a majority of {} must run and reach each other. If their volumes are lost, run \
-             `slimfaas store recover` on the voter with the longest log",
-            names(voters.values()).unwrap_or_default()
-        ),
+    }
+    let is_quorum_lost = lost.len() * 2 >= voters.len();
+
+    let cause = if me.successor_among(peers).is_some() {
+        NoLeaderCause::Replaced
+    } else if let Some(copies) = names_where(peers, |peer| peer.node == me.node) {
+        NoLeaderCause::CopiedFiles(copies)
+    } else if is_quorum_lost && let Some(lost) = names(lost.into_iter()) {
+        NoLeaderCause::LostVolumes(lost)
+    } else if let Some(voters) = names(voters.values()) {
+        NoLeaderCause::NoMajority(voters)
+    } else {
+        NoLeaderCause::NotMember
     };
-    StoreProblem::new(ProblemKind::NoLeader, message)
+    StoreProblem::new(ProblemKind::NoLeader, cause.to_string())
 }
 
 /// Returns whether the store can continue on `peers` alone. Half of the voters are enough, as a
@@ -341,25 +355,32 @@ pub(crate) fn survives_on(peers: &[MemberStatus], voters: &BTreeMap<u64, String>
 /// Reports the peers whose state differed from this member's.
 pub(crate) fn diverged<'a>(peers: impl Iterator<Item = &'a String>) -> Option<StoreProblem> {
     let message = format!(
-        "the state differs from that of {} at the same log index. Take a backup on each gateway, run \
-         `slimfaas store reset` on the one that differs from the majority, and report a bug",
+        "the state differs from that of {} at the same log index. Take a backup on each gateway, \
+         run `slimfaas store reset` on the one that differs from the majority, and report a bug",
         names(peers)?
     );
     Some(StoreProblem::new(ProblemKind::Diverged, message))
 }
 
+/// Joins names in alphabetical order. Returns `None` if there are none.
 fn names<'a>(names: impl Iterator<Item = &'a String>) -> Option<String> {
     let names: BTreeSet<&str> = names.map(String::as_str).collect();
-    (!names.is_empty()).then(|| Vec::from_iter(names).join(", "))
+    if names.is_empty() {
+        return None;
+    }
+    Some(Vec::from_iter(names).join(", "))
+}
+
+fn names_where(peers: &[MemberStatus], matches: impl Fn(&MemberStatus) -> bool) -> Option<String> {
+    let matching = peers.iter().filter(|peer| matches(peer));
+    names(matching.map(|peer| &peer.name))
 }
 
 /// Returns the version to which the cluster can be raised. `members` has `None` for each one that
 /// did not report.
 pub(crate) fn next_version(current: u32, members: &[Option<&MemberStatus>]) -> Option<u32> {
-    let agreed = members
-        .iter()
-        .map(|member| member.map(|member| member.version_max))
-        .min()??;
+    let reports: Vec<&MemberStatus> = members.iter().copied().collect::<Option<_>>()?;
+    let agreed = reports.iter().map(|member| member.version_max).min()?;
     (agreed > current).then_some(agreed)
 }
 
@@ -370,15 +391,13 @@ pub(crate) fn next_quota(
     leader: QueueQuota,
     members: &[Option<&MemberStatus>],
 ) -> Option<QueueQuota> {
-    let quotas = members
-        .iter()
-        .map(|member| member.and_then(|member| member.quota).unwrap_or(current));
-    let wanted = quotas.fold(leader, |wanted, quota| QueueQuota {
-        function_bytes: wanted.function_bytes.min(quota.function_bytes),
-        total_bytes: wanted.total_bytes.min(quota.total_bytes),
-        dead_bytes: wanted.dead_bytes.min(quota.dead_bytes),
-        ..wanted
-    });
+    let mut wanted = leader;
+    for member in members {
+        let quota = member.and_then(|member| member.quota).unwrap_or(current);
+        wanted.function_bytes = wanted.function_bytes.min(quota.function_bytes);
+        wanted.total_bytes = wanted.total_bytes.min(quota.total_bytes);
+        wanted.dead_bytes = wanted.dead_bytes.min(quota.dead_bytes);
+    }
     (wanted != current).then_some(wanted)
 }
 
@@ -395,20 +414,22 @@ mod tests {
         }
     }
 
+    #[track_caller]
+    fn check(me: &MemberStatus, peers: &[MemberStatus], expected: Option<ProblemKind>) {
+        let found = other_cluster(me, peers).map(|problem| problem.kind);
+        assert_eq!(found, expected, "{me:?} {peers:?}");
+    }
+
     #[test]
     fn two_clusters_are_a_split_brain_unless_one_replaces_the_other() {
-        let check = |me: &MemberStatus, peers: &[MemberStatus], expected| {
-            assert_eq!(
-                other_cluster(me, peers).map(|problem| problem.kind),
-                expected,
-                "{me:?} {peers:?}"
-            );
-        };
-        let (old, joined, empty) = (member("a", 1, 7), member("b", 2, 8), member("c", 3, UNSET));
+        let old = member("a", 1, 7);
+        let joined = member("b", 2, 8);
+        let empty = member("c", 3, UNSET);
         let recovered = MemberStatus {
             replaces: vec![7],
             ..member("d", 4, 8)
         };
+
         check(&old, &[member("b", 2, 7), empty.clone()], None);
         check(&empty, &[old.clone(), joined.clone()], None);
         check(
@@ -416,6 +437,7 @@ mod tests {
             &[joined.clone(), empty],
             Some(ProblemKind::SplitBrain),
         );
+
         check(
             &old,
             &[joined.clone(), recovered.clone()],
@@ -423,6 +445,7 @@ mod tests {
         );
         check(&joined, &[old.clone(), recovered.clone()], None);
         check(&recovered, &[old, joined], None);
+
         let rival = MemberStatus {
             cluster: 9,
             ..recovered.clone()
@@ -433,6 +456,7 @@ mod tests {
     #[test]
     fn a_recovered_cluster_rejects_requests_while_running_peers_are_missing() {
         use ProblemKind::{AwaitingPeers, UnderReplicated};
+
         let recovered = MemberStatus {
             replaces: vec![7],
             ..member("a", 1, 8)
@@ -441,8 +465,10 @@ mod tests {
             problems: vec![StoreProblem::new(AwaitingPeers, "")],
             ..recovered.clone()
         };
-        let (joined, empty, replaced) =
-            (member("b", 2, 8), member("c", 3, UNSET), member("c", 3, 7));
+        let joined = member("b", 2, 8);
+        let empty = member("c", 3, UNSET);
+        let replaced = member("c", 3, 7);
+
         for (case, me, peers, missing, expected) in [
             (
                 "the peers do not run",
@@ -494,6 +520,11 @@ mod tests {
     fn explains_a_missing_leader() {
         let voters =
             BTreeMap::from([(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| (id, name.to_owned())));
+        let recovered = MemberStatus {
+            replaces: vec![7],
+            ..member("b", 8, 8)
+        };
+
         for (peers, expected) in [
             (vec![], "a majority of a, b, c must run"),
             (
@@ -508,16 +539,7 @@ mod tests {
                 vec![member("b", 1, 7), member("c", 1, 7)],
                 "b, c have copies of the same files",
             ),
-            (
-                vec![
-                    MemberStatus {
-                        replaces: vec![7],
-                        ..member("b", 8, 8)
-                    },
-                    member("c", 9, 8),
-                ],
-                "reset --force",
-            ),
+            (vec![recovered, member("c", 9, 8)], "reset --force"),
         ] {
             let message = no_leader(&member("a", 1, 7), &peers, &voters).message;
             assert!(message.contains(expected), "{message}");
@@ -526,24 +548,20 @@ mod tests {
 
     #[test]
     fn the_store_survives_on_half_of_its_voters() {
-        let (b, c) = (member("b", 2, 7), member("c", 3, 7));
+        let b = member("b", 2, 7);
+        let c = member("c", 3, 7);
+        let ending = MemberStatus {
+            loses_volume: true,
+            ..c.clone()
+        };
+
         for (voters, peers, expected) in [
             (1, vec![], false),
             (1, vec![b.clone()], false),
             (2, vec![b.clone()], true),
             (3, vec![b.clone(), c.clone()], true),
             (3, vec![b.clone(), member("c", 9, UNSET)], false),
-            (
-                3,
-                vec![
-                    b,
-                    MemberStatus {
-                        loses_volume: true,
-                        ..c
-                    },
-                ],
-                false,
-            ),
+            (3, vec![b, ending], false),
         ] {
             let voters = (1..=voters).map(|node| (node, String::new())).collect();
             assert_eq!(
@@ -576,6 +594,7 @@ mod tests {
             quota: Some(quota(10)),
             ..MemberStatus::default()
         };
+
         assert_eq!(
             next_quota(quota(50), quota(99), &[Some(&small), None]),
             Some(quota(10))

@@ -1,19 +1,16 @@
 //! The store's RPC transport to peers. The peer port authenticates both sides.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use slimfaas_peer::{CallError, CallKind, PeerClient, PeerService, ServiceFuture};
+use slimfaas_peer::{CallError, CallKind, PeerClient};
 use slimfaas_platform::clock;
-
-use super::Store;
 
 /// Carries the store's calls to peers. Tests and simulations replace the network through it.
 pub trait Transport: Send + Sync + 'static {
-    /// Sends a call to the peer port at `to`, where [`Store::serve`] answers it.
+    /// Sends a call to the peer port at `to`, where [`crate::Store::serve`] answers it.
     fn call(&self, to: SocketAddr, lane: Lane, payload: Bytes, timeout: Duration) -> Calling<'_>;
 }
 
@@ -71,12 +68,5 @@ impl Transport for NoPeers {
     ) -> Calling<'_> {
         let error = TransportError::NotSent(format!("{to}: this node has no peer port"));
         Box::pin(std::future::ready(Err(error)))
-    }
-}
-
-/// Serves [`CallKind::Raft`] and [`CallKind::Snapshot`].
-impl PeerService for Store {
-    fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
-        Box::pin(async move { Ok(Store::serve(self, request).await) })
     }
 }

@@ -19,6 +19,12 @@ pub struct Volume {
     pub limit: Option<u64>,
 }
 
+/// The bytes of a file system.
+struct FileSystemSpace {
+    size: u64,
+    available: u64,
+}
+
 impl Volume {
     /// Returns a volume that only its file system limits.
     pub fn at(dir: impl Into<PathBuf>) -> Self {
@@ -34,7 +40,7 @@ impl Volume {
     ///
     /// Fails if the directory cannot be inspected.
     pub fn size(&self) -> io::Result<u64> {
-        Ok(self.file_system()?.0.min(self.limit.unwrap_or(u64::MAX)))
+        Ok(self.file_system()?.size.min(self.limit.unwrap_or(u64::MAX)))
     }
 
     /// Returns the bytes that can still be written. Blocks; with a limit, for a time that grows
@@ -44,25 +50,27 @@ impl Volume {
     ///
     /// Fails if the directory cannot be inspected.
     pub fn free(&self) -> io::Result<u64> {
-        let (_, available) = self.file_system()?;
+        let available = self.file_system()?.available;
         match self.limit {
             Some(limit) => Ok(available.min(limit.saturating_sub(disk_usage(&self.dir)?))),
             None => Ok(available),
         }
     }
 
-    /// Returns the size and the available bytes. File systems without a size, such as ramfs, report
-    /// no blocks.
-    fn file_system(&self) -> io::Result<(u64, u64)> {
+    fn file_system(&self) -> io::Result<FileSystemSpace> {
         let system = rustix::fs::statvfs(&self.dir)?;
-        let bytes = |blocks: u64| {
-            if system.f_blocks == 0 {
-                u64::MAX
-            } else {
-                blocks.saturating_mul(system.f_frsize)
-            }
-        };
-        Ok((bytes(system.f_blocks), bytes(system.f_bavail)))
+        // File systems without a size, such as ramfs, report no blocks.
+        if system.f_blocks == 0 {
+            return Ok(FileSystemSpace {
+                size: u64::MAX,
+                available: u64::MAX,
+            });
+        }
+
+        Ok(FileSystemSpace {
+            size: system.f_blocks.saturating_mul(system.f_frsize),
+            available: system.f_bavail.saturating_mul(system.f_frsize),
+        })
     }
 }
 
@@ -104,6 +112,7 @@ mod tests {
             limit: Some(10 << 20),
         };
         assert_eq!(volume.size().unwrap(), 10 << 20);
+
         std::fs::File::create(dir.path().join("sparse"))
             .unwrap()
             .set_len(1 << 30)
@@ -112,6 +121,7 @@ mod tests {
         let mut body = vec![0; 1 << 20];
         crate::Entropy.fill_bytes(&mut body);
         std::fs::write(dir.path().join("bodies/1"), body).unwrap();
+
         assert!((8 << 20..=9 << 20).contains(&volume.free().unwrap()));
     }
 }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use ring::digest::{Context, SHA256};
+use rustix::io::Errno;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
 use tokio::sync::Notify;
@@ -83,14 +84,13 @@ pub(super) enum FileCheck {
 impl Directory {
     /// Returns a directory that is created at its first use.
     pub(super) fn new(path: PathBuf, quota: u64) -> Self {
-        let (usage, names, abandoned, dirty) = Default::default();
         Self {
             path,
             quota,
-            usage,
-            names,
-            abandoned,
-            dirty,
+            usage: Mutex::default(),
+            names: Mutex::default(),
+            abandoned: Mutex::default(),
+            dirty: Notify::new(),
         }
     }
 
@@ -105,10 +105,15 @@ impl Directory {
             self.prepare()?;
             *is_prepared = true;
         }
+
         let abandoned = std::mem::take(&mut *self.abandoned.lock());
         for (path, bytes) in abandoned {
             if let Err(error) = filesystem::if_exists(std::fs::remove_file(&path)) {
-                tracing::warn!(?path, %error, "failed to remove an incomplete body; it is removed at the next start");
+                tracing::warn!(
+                    ?path,
+                    %error,
+                    "failed to remove an incomplete body; it is removed at the next start"
+                );
             }
             self.usage.lock().partial_bytes -= bytes;
         }
@@ -121,12 +126,10 @@ impl Directory {
         if let Some(parent) = self.path.parent() {
             filesystem::sync_dir(parent)?;
         }
+
         for entry in std::fs::read_dir(&self.path)? {
             let path = entry?.path();
-            if [PART, FETCH]
-                .iter()
-                .any(|suffix| path.extension().is_some_and(|found| found == *suffix))
-            {
+            if let Some(PART | FETCH) = path.extension().and_then(OsStr::to_str) {
                 filesystem::if_exists(std::fs::remove_file(path))?;
             } else {
                 filesystem::restrict(&path)?;
@@ -135,10 +138,14 @@ impl Directory {
         self.recount().map(drop)
     }
 
-    /// The number of complete bodies, and their bytes.
-    pub(super) fn totals(&self) -> (u64, u64) {
-        let usage = self.usage.lock();
-        (usage.complete_files, usage.complete_bytes)
+    /// Returns the number of complete bodies.
+    pub(super) fn file_count(&self) -> u64 {
+        self.usage.lock().complete_files
+    }
+
+    /// Returns the size of all complete bodies.
+    pub(super) fn total_bytes(&self) -> u64 {
+        self.usage.lock().complete_bytes
     }
 
     /// Lists complete bodies with their sizes. Corrects the totals, which a restore or an operator
@@ -179,15 +186,16 @@ impl Directory {
                 continue;
             };
             // Without metadata it was just removed.
-            found
-                .extend(filesystem::if_exists(entry.metadata())?.map(|metadata| (id, metadata.len())));
+            if let Some(metadata) = filesystem::if_exists(entry.metadata())? {
+                found.insert(id, metadata.len());
+            }
         }
         Ok(found)
     }
 
     pub(super) fn has(&self, id: RequestId, file: BodyFile) -> io::Result<bool> {
-        Ok(filesystem::if_exists(std::fs::metadata(self.whole(id)))?
-            .is_some_and(|metadata| metadata.len() == file.bytes))
+        let metadata = filesystem::if_exists(std::fs::metadata(self.whole(id)))?;
+        Ok(metadata.is_some_and(|metadata| metadata.len() == file.bytes))
     }
 
     /// Reads the whole file and compares its digest.
@@ -195,29 +203,17 @@ impl Directory {
         let Some(mut file) = filesystem::if_exists(File::open(self.whole(id)))? else {
             return Ok(FileCheck::Absent);
         };
-        let (mut hash, mut bytes, mut buffer) = (Context::new(&SHA256), 0_u64, vec![0; READ_BYTES]);
-        loop {
-            let read = match file.read(&mut buffer) {
-                Ok(read) => read,
-                // Disks and file systems with checksums report corruption like this.
-                Err(error)
-                    if error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) =>
-                {
-                    return Ok(FileCheck::Corrupt);
-                }
-                Err(error) => return Err(error),
-            };
-            if read == 0 {
-                break;
+
+        match hash_file(&mut file) {
+            Ok(content) if content == expected => {
+                file.rewind()?;
+                Ok(FileCheck::Intact(file))
             }
-            hash.update(&buffer[..read]);
-            bytes += read as u64;
+            Ok(_) => Ok(FileCheck::Corrupt),
+            // Disks and file systems with checksums report corruption like this.
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => Ok(FileCheck::Corrupt),
+            Err(error) => Err(error),
         }
-        if bytes != expected.bytes || hash.finish().as_ref() != expected.digest {
-            return Ok(FileCheck::Corrupt);
-        }
-        file.rewind()?;
-        Ok(FileCheck::Intact(file))
     }
 
     /// Renames a corrupt file. It is kept until its request is done, as it may be the only copy.
@@ -238,6 +234,7 @@ impl Directory {
         let Some(file) = filesystem::if_exists(File::open(self.whole(id)))? else {
             return Ok(None);
         };
+
         let left =
             usize::try_from(file.metadata()?.len().saturating_sub(offset)).unwrap_or(usize::MAX);
         let mut bytes = vec![0; left.min(max)];
@@ -249,6 +246,7 @@ impl Directory {
     pub(super) fn remove(&self, id: RequestId) -> io::Result<()> {
         let _names = self.lock_clean()?;
         filesystem::if_exists(std::fs::remove_file(self.named(id, CORRUPT)))?;
+
         let path = self.whole(id);
         let removed = std::fs::metadata(&path).and_then(|metadata| {
             std::fs::remove_file(&path)?;
@@ -268,9 +266,14 @@ impl Directory {
         mut ids: impl Iterator<Item = RequestId>,
     ) -> io::Result<()> {
         let _names = self.lock_clean()?;
-        let rename = |id: RequestId| std::fs::rename(from.join(id.to_string()), self.whole(id));
-        let moved = ids.try_for_each(|id| filesystem::if_exists(rename(id)).map(drop));
-        self.recount().and(moved)?;
+        let moved = ids.try_for_each(|id| {
+            let renamed = std::fs::rename(from.join(id.to_string()), self.whole(id));
+            filesystem::if_exists(renamed).map(drop)
+        });
+
+        // Files that were moved before a failure count too.
+        self.recount()?;
+        moved?;
         filesystem::sync_dir(&self.path)
     }
 
@@ -291,6 +294,7 @@ impl Directory {
         if let Ok(former) = former {
             self.discount(former.len());
         }
+
         let mut usage = self.usage.lock();
         usage.partial_bytes -= bytes;
         usage.complete_bytes += bytes;
@@ -318,6 +322,28 @@ impl Directory {
     }
 }
 
+/// Reads a file to its end, and returns its length and digest.
+fn hash_file(file: &mut File) -> io::Result<BodyFile> {
+    let mut hash = Context::new(&SHA256);
+    let mut bytes = 0;
+    let mut buffer = vec![0; READ_BYTES];
+
+    loop {
+        let read = file.read(&mut buffer)?;
+        if read == 0 {
+            return Ok(body_file(hash, bytes));
+        }
+        hash.update(&buffer[..read]);
+        bytes += read as u64;
+    }
+}
+
+fn body_file(hash: Context, bytes: u64) -> BodyFile {
+    let digest = hash.finish();
+    let digest = digest.as_ref().try_into().expect("SHA-256 has 32 bytes");
+    BodyFile { digest, bytes }
+}
+
 /// An incomplete body. If it is dropped before `finish`, [`Directory::clean`] removes its file.
 pub(super) struct PartialBody {
     dir: Arc<Directory>,
@@ -337,20 +363,20 @@ impl PartialBody {
         id: RequestId,
         transfer: Transfer,
     ) -> io::Result<Self> {
+        // An abandoned file of an earlier transfer may still have the name.
         dir.clean()?;
-        let path = dir.named(
-            id,
-            if transfer == Transfer::Pushed {
-                PART
-            } else {
-                FETCH
-            },
-        );
+
+        let suffix = match transfer {
+            Transfer::Pushed => PART,
+            Transfer::Fetched => FETCH,
+        };
+        let path = dir.named(id, suffix);
         let file = OpenOptions::new()
             .write(true)
             .create_new(true)
             .mode(0o600)
             .open(&path)?;
+
         Ok(Self {
             dir: Arc::clone(dir),
             id,
@@ -374,8 +400,10 @@ impl PartialBody {
             .reserve(bytes.len() as u64, self.transfer)
             .map_err(io::Error::other)?;
         self.written += bytes.len() as u64;
+
         self.file.write_all(bytes)?;
         self.hash.update(bytes);
+
         self.unsynced += bytes.len() as u64;
         if self.unsynced >= SYNC_EVERY {
             self.file.sync_data()?;
@@ -386,12 +414,7 @@ impl PartialBody {
 
     /// Length and digest of the bytes written so far.
     pub(super) fn content(&self) -> BodyFile {
-        let digest = self.hash.clone().finish();
-        let digest = digest.as_ref().try_into().expect("SHA-256 has 32 bytes");
-        BodyFile {
-            digest,
-            bytes: self.written,
-        }
+        body_file(self.hash.clone(), self.written)
     }
 
     /// Syncs the file and gives it its final name.
@@ -408,10 +431,8 @@ impl PartialBody {
 impl Drop for PartialBody {
     fn drop(&mut self) {
         if !self.is_finished {
-            self.dir
-                .abandoned
-                .lock()
-                .push((std::mem::take(&mut self.path), self.written));
+            let path = std::mem::take(&mut self.path);
+            self.dir.abandoned.lock().push((path, self.written));
             self.dir.dirty.notify_one();
         }
     }
@@ -452,35 +473,37 @@ mod tests {
         let mut part = PartialBody::create(&dir, id(1), Transfer::Pushed).unwrap();
         part.append(b"ab").unwrap();
         part.append(b"c").unwrap();
-        assert_eq!(
-            (part.written(), names(&scratch)),
-            (3, vec![format!("{}.part", id(1))])
-        );
+        assert_eq!(part.written(), 3);
+        assert_eq!(names(&scratch), [format!("{}.part", id(1))]);
+
         let file = part.finish().unwrap();
+        assert_eq!(file.bytes, 3);
         // The digest is that of `sha256sum`.
-        assert_eq!(
-            (file.bytes, &file.digest[..4]),
-            (3, &[0xba, 0x78, 0x16, 0xbf][..])
-        );
-        assert_eq!(
-            (names(&scratch), dir.totals()),
-            (vec![id(1).to_string()], (1, 3))
-        );
+        assert_eq!(file.digest[..4], [0xba, 0x78, 0x16, 0xbf]);
+
+        assert_eq!(names(&scratch), [id(1).to_string()]);
+        assert_eq!(dir.file_count(), 1);
+        assert_eq!(dir.total_bytes(), 3);
         assert!(dir.has(id(1), file).unwrap());
         assert!(!dir.has(id(1), BodyFile { bytes: 4, ..file }).unwrap());
         assert_eq!(dir.list().unwrap(), [(id(1), 3)].into());
+
         assert_eq!(dir.read(id(1), 1, 9).unwrap().unwrap(), b"bc");
         assert_eq!(dir.read(id(1), 9, 9).unwrap().unwrap(), b"");
         assert_eq!(dir.read(id(2), 0, 9).unwrap(), None);
+
         let FileCheck::Intact(mut verified) = dir.verify(id(1), file).unwrap() else {
             panic!("it is intact")
         };
         let mut text = String::new();
         verified.read_to_string(&mut text).unwrap();
         assert_eq!(text, "abc");
+
         dir.remove(id(1)).unwrap();
         dir.remove(id(1)).unwrap();
-        assert_eq!((names(&scratch), dir.totals()), (Vec::new(), (0, 0)));
+        assert_eq!(names(&scratch), [""; 0]);
+        assert_eq!(dir.file_count(), 0);
+        assert_eq!(dir.total_bytes(), 0);
     }
 
     #[test]
@@ -489,16 +512,17 @@ mod tests {
         drop(PartialBody::create(&dir, id(1), Transfer::Pushed).unwrap());
         dir.clean().unwrap();
         assert_eq!(names(&scratch), [""; 0]);
+
         // The next start removes those of a killed process.
         let whole = put(&dir, id(2), b"whole");
         std::mem::forget(PartialBody::create(&dir, id(1), Transfer::Pushed).unwrap());
         std::mem::forget(PartialBody::create(&dir, id(1), Transfer::Fetched).unwrap());
         let dir = Directory::new(scratch.path().join("bodies"), 0);
         dir.clean().unwrap();
-        assert_eq!(
-            (names(&scratch), dir.totals()),
-            (vec![id(2).to_string()], (1, 5))
-        );
+
+        assert_eq!(names(&scratch), [id(2).to_string()]);
+        assert_eq!(dir.file_count(), 1);
+        assert_eq!(dir.total_bytes(), 5);
         assert!(dir.has(id(2), whole).unwrap());
     }
 
@@ -507,6 +531,7 @@ mod tests {
         let (scratch, dir) = dir(u64::MAX);
         let file = put(&dir, id(1), &[7; 1000]);
         let path = scratch.path().join("bodies").join(id(1).to_string());
+
         let mut bytes = std::fs::read(&path).unwrap();
         bytes[999] ^= 1;
         std::fs::write(&path, &bytes).unwrap();
@@ -514,21 +539,22 @@ mod tests {
             dir.verify(id(1), file).unwrap(),
             FileCheck::Corrupt
         ));
+
         std::fs::write(&path, &bytes[..999]).unwrap();
         assert!(matches!(
             dir.verify(id(1), file).unwrap(),
             FileCheck::Corrupt
         ));
+
         dir.set_aside(id(1)).unwrap();
         assert_eq!(names(&scratch), [format!("{}.damaged", id(1))]);
-        assert_eq!(
-            (dir.list().unwrap().len(), dir.list_corrupt().unwrap()),
-            (0, [(id(1), 999)].into())
-        );
+        assert!(dir.list().unwrap().is_empty());
+        assert_eq!(dir.list_corrupt().unwrap(), [(id(1), 999)].into());
         assert!(matches!(
             dir.verify(id(1), file).unwrap(),
             FileCheck::Absent
         ));
+
         dir.remove(id(1)).unwrap();
         assert_eq!(names(&scratch), [""; 0]);
     }
@@ -540,13 +566,14 @@ mod tests {
             let mut part = PartialBody::create(&dir, id(number), transfer).unwrap();
             part.append(&vec![0; bytes]).map(|()| part)
         };
+
         put(&dir, id(1), &[0; 200]);
         let partial = write(2, Transfer::Pushed, 100).unwrap();
-        assert!(
-            write(3, Transfer::Pushed, 1)
-                .is_err_and(|error| is_over_quota(&error) && !is_full(&error))
-        );
+        let error = write(3, Transfer::Pushed, 1).err().unwrap();
+        assert!(is_over_quota(&error));
+        assert!(!is_full(&error));
         assert!(write(3, Transfer::Fetched, 100).is_ok());
+
         drop(partial);
         dir.remove(id(1)).unwrap();
         assert!(write(3, Transfer::Pushed, 300).is_ok());
@@ -557,6 +584,7 @@ mod tests {
         let (scratch, dir) = dir(u64::MAX);
         std::fs::write(scratch.path().join("bodies"), "").unwrap();
         assert!(dir.clean().is_err());
+
         std::fs::remove_file(scratch.path().join("bodies")).unwrap();
         assert_eq!(put(&dir, id(1), b"abc").bytes, 3);
     }

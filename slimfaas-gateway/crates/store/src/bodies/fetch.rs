@@ -1,10 +1,10 @@
 //! Fetches bodies that this node lacks from its peers.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::peer::Peer;
 use slimfaas_model::request::BodyFile;
@@ -40,14 +40,23 @@ pub enum Missing {
     Failed(String),
 }
 
+impl From<io::Error> for Missing {
+    fn from(error: io::Error) -> Self {
+        if is_full(&error) {
+            Self::Full
+        } else {
+            Self::Failed(error.to_string())
+        }
+    }
+}
+
 /// The outcome of fetching from one peer.
 enum FetchOutcome {
-    Got,
+    Fetched,
     Absent,
     Unreachable,
     /// The peer's copy did not match the digest.
     Corrupt,
-    Failed(io::Error),
 }
 
 /// The verified file of a body, at its beginning.
@@ -57,15 +66,9 @@ pub(super) async fn open(
     file: BodyFile,
 ) -> Result<std::fs::File, Missing> {
     loop {
-        match shared
-            .on_disk(move |dir| dir.verify(id, file))
-            .await
-            .map_err(|error| failed(&error))?
-        {
+        match shared.on_disk(move |dir| dir.verify(id, file)).await? {
             FileCheck::Intact(opened) => return Ok(opened),
-            FileCheck::Corrupt => set_aside(shared, id)
-                .await
-                .map_err(|error| failed(&error))?,
+            FileCheck::Corrupt => set_aside(shared, id).await?,
             FileCheck::Absent => {}
         }
         obtain(shared, id, file).await?;
@@ -89,20 +92,19 @@ pub(super) async fn obtain(
     file: BodyFile,
 ) -> Result<(), Missing> {
     loop {
+        // Subscribed first, so that a transfer that ends during the checks is noticed.
         let settled = shared.settled.notified();
-        if shared
-            .on_disk(move |dir| dir.has(id, file))
-            .await
-            .map_err(|error| failed(&error))?
-        {
+        if shared.on_disk(move |dir| dir.has(id, file)).await? {
             return Ok(());
         }
+
         if !shared.is_incoming(id)
             && let Some(_claim) = Claim::on(shared, id)
         {
             return fetch(shared, id, file).await;
         }
-        let _unsettled = tokio::time::timeout(POLL_INTERVAL, settled).await.is_err();
+        // Another task is receiving the body. It may stall without a signal.
+        let _ = tokio::time::timeout(POLL_INTERVAL, settled).await;
     }
 }
 
@@ -116,7 +118,11 @@ impl<'a> Claim<'a> {
     pub(super) fn on(shared: &'a BodiesShared, id: RequestId) -> Option<Self> {
         // The lock must be released first: dropping a claim takes it.
         let is_free = shared.fetching.lock().insert(id);
-        is_free.then(|| Self { shared, id })
+        if is_free {
+            Some(Self { shared, id })
+        } else {
+            None
+        }
     }
 }
 
@@ -129,113 +135,105 @@ impl Drop for Claim<'_> {
 
 /// Tries one peer after the other.
 async fn fetch(shared: &Arc<BodiesShared>, id: RequestId, file: BodyFile) -> Result<(), Missing> {
-    shared
-        .check_room(file.bytes)
-        .map_err(|error| failed(&error))?;
-    let mut others = shared.others();
-    // Ready peers come first, rotated by id to spread the load.
-    others.sort_by_key(|peer| !peer.ready);
-    if !others.is_empty() {
-        let ready = others.iter().filter(|peer| peer.ready).count().max(1);
-        others[..ready].rotate_left(usize::from(id.0[15]) % ready);
-    }
-    let mut denied = Vec::new();
-    for peer in &others {
+    shared.check_room(file.bytes)?;
+
+    // The nodes that are known to have no intact copy.
+    let mut without_copy = BTreeSet::from([Arc::clone(&shared.name)]);
+    for peer in in_fetch_order(shared.others(), id) {
         let Some(client) = &shared.client else { break };
-        match ask(shared, client, peer, id, file).await {
-            FetchOutcome::Got => {
+        match fetch_from(shared, client, &peer, id, file).await? {
+            FetchOutcome::Fetched => {
                 add(&shared.stats.repaired);
-                tracing::debug!(request = %id, from = %peer.name, "fetched the body of a queued request");
-                return Ok(());
-            }
-            FetchOutcome::Absent => denied.push(Arc::clone(&peer.name)),
-            FetchOutcome::Unreachable => {}
-            FetchOutcome::Corrupt => {
-                denied.push(Arc::clone(&peer.name));
-                add(&shared.stats.corrupt);
-                tracing::warn!(
+                tracing::debug!(
                     request = %id,
                     from = %peer.name,
-                    "received a corrupt body of a queued request; trying the next peer"
+                    "fetched the body of a queued request"
                 );
-                // Asks the peer to verify its file.
-                let _unanswered = call(client, peer, ReadCall::Suspect { id, file })
-                    .await
-                    .is_none();
+                return Ok(());
             }
-            FetchOutcome::Failed(error) => return Err(failed(&error)),
+            FetchOutcome::Unreachable => continue,
+            FetchOutcome::Absent => {}
+            FetchOutcome::Corrupt => {
+                add(&shared.stats.corrupt);
+                report_corruption(client, &peer, id, file).await;
+            }
         }
+        without_copy.insert(peer.name);
     }
+
     let voters = shared.store.voters();
-    let all_denied = voters
-        .values()
-        .all(|name| **name == *shared.name || denied.iter().any(|by| **by == **name));
-    Err(if all_denied {
-        Missing::Nowhere
+    if voters.values().all(|name| without_copy.contains(&**name)) {
+        Err(Missing::Nowhere)
     } else {
-        Missing::Unreachable
-    })
+        Err(Missing::Unreachable)
+    }
 }
 
-async fn ask(
+/// Puts ready peers first, rotated by the request's id to spread the load.
+fn in_fetch_order(mut peers: Vec<Peer>, id: RequestId) -> Vec<Peer> {
+    peers.sort_by_key(|peer| !peer.ready);
+    let ready = peers.iter().filter(|peer| peer.ready).count();
+    if ready > 0 {
+        let RequestId([.., last_byte]) = id;
+        peers[..ready].rotate_left(usize::from(last_byte) % ready);
+    }
+    peers
+}
+
+/// Asks a peer to verify the file that it has sent.
+async fn report_corruption(client: &PeerClient, peer: &Peer, id: RequestId, file: BodyFile) {
+    tracing::warn!(
+        request = %id,
+        from = %peer.name,
+        "received a corrupt body of a queued request; trying the next peer"
+    );
+    call(client, peer, ReadCall::Suspect { id, file }).await;
+}
+
+/// Fetches a body from one peer. An error is one of this node's disk.
+async fn fetch_from(
     shared: &Arc<BodiesShared>,
     client: &PeerClient,
     peer: &Peer,
     id: RequestId,
     file: BodyFile,
-) -> FetchOutcome {
-    let created = shared
+) -> io::Result<FetchOutcome> {
+    let mut part = shared
         .on_disk(move |dir| PartialBody::create(dir, id, Transfer::Fetched))
-        .await;
-    let mut part = match created {
-        Ok(part) => part,
-        Err(error) => return FetchOutcome::Failed(error),
-    };
+        .await?;
+
     while part.written() < file.bytes {
-        let wanted = usize::try_from(file.bytes - part.written())
-            .unwrap_or(PART_BYTES)
-            .min(PART_BYTES);
-        let read = ReadCall::Part {
-            id,
-            offset: part.written(),
-            max: u32::try_from(wanted).unwrap_or(u32::MAX),
+        let offset = part.written();
+        let wanted = (file.bytes - offset).min(PART_BYTES as u64);
+        let max = u32::try_from(wanted).expect("a part is smaller than 4 GiB");
+
+        let data = match call(client, peer, ReadCall::Part { id, offset, max }).await {
+            Some(ReadReply::Part(data)) => data,
+            Some(ReadReply::Absent) => return Ok(FetchOutcome::Absent),
+            Some(ReadReply::Missing(_)) | None => return Ok(FetchOutcome::Unreachable),
         };
-        let data = match call(client, peer, read).await {
-            Some(ReadReply::Part(data)) if !data.is_empty() && data.len() <= wanted => data,
-            Some(ReadReply::Part(_)) => return FetchOutcome::Corrupt,
-            Some(ReadReply::Absent) => return FetchOutcome::Absent,
-            Some(ReadReply::Missing(_)) | None => return FetchOutcome::Unreachable,
-        };
-        match shared
-            .on_disk(move |_| part.append(&data).map(|()| part))
-            .await
-        {
-            Ok(appended) => part = appended,
-            Err(error) => return FetchOutcome::Failed(error),
+        if data.is_empty() || data.len() as u64 > wanted {
+            return Ok(FetchOutcome::Corrupt);
         }
+
+        part = shared
+            .on_disk(move |_| part.append(&data).map(|()| part))
+            .await?;
     }
+
     if part.content() != file {
-        return FetchOutcome::Corrupt;
+        return Ok(FetchOutcome::Corrupt);
     }
-    match shared.on_disk(move |_| part.finish()).await {
-        Ok(_file) => FetchOutcome::Got,
-        Err(error) => FetchOutcome::Failed(error),
-    }
+    shared.on_disk(move |_| part.finish()).await?;
+    Ok(FetchOutcome::Fetched)
 }
 
 async fn call(client: &PeerClient, peer: &Peer, read: ReadCall) -> Option<ReadReply> {
     let payload = read.encode();
     for _ in 0..CALLS_MAX {
         let deadline = clock::now() + CALL_TIMEOUT;
-        match client
-            .call(
-                peer.address,
-                CallKind::BodyRead,
-                Bytes::clone(&payload),
-                deadline,
-            )
-            .await
-        {
+        let call = client.call(peer.address, CallKind::BodyRead, payload.clone(), deadline);
+        match call.await {
             Ok(answer) => return ReadReply::decode(answer).ok(),
             Err(error) => {
                 tracing::debug!(peer = %peer.name, %error, "failed to fetch a body from a peer")
@@ -243,12 +241,4 @@ async fn call(client: &PeerClient, peer: &Peer, read: ReadCall) -> Option<ReadRe
         }
     }
     None
-}
-
-fn failed(error: &io::Error) -> Missing {
-    if is_full(error) {
-        Missing::Full
-    } else {
-        Missing::Failed(error.to_string())
-    }
 }

@@ -21,7 +21,9 @@ impl HeldBodies {
     /// Returns whether the body is held. If so, it is removed when the hold ends.
     pub(super) fn defer(&mut self, id: RequestId) -> bool {
         let is_held = self.holds_all || self.held.contains(&id);
-        self.deferred.extend(is_held.then_some(id));
+        if is_held {
+            self.deferred.insert(id);
+        }
         is_held
     }
 }
@@ -40,17 +42,16 @@ impl BodyHold {
     /// ones.
     pub(crate) fn narrow(&self, held: BTreeSet<RequestId>) {
         let Self(bodies) = self;
-        let former = std::mem::replace(
-            &mut *bodies.0.held.lock(),
-            HeldBodies {
-                held,
-                ..HeldBodies::default()
-            },
-        );
-        former
-            .deferred
-            .into_iter()
-            .for_each(|id| bodies.release(id));
+        let narrowed = HeldBodies {
+            held,
+            ..HeldBodies::default()
+        };
+        let former = std::mem::replace(&mut *bodies.0.held.lock(), narrowed);
+
+        // Those that are still held are deferred again.
+        for id in former.deferred {
+            bodies.release(id);
+        }
     }
 
     /// Replaces the bodies of a closed store by the files in `from` that are named after `ids`.
@@ -67,14 +68,15 @@ impl BodyHold {
         // The new store may need bodies that the former one has released.
         shared.held.lock().deferred.clear();
         commit()?;
-        let files = shared
-            .dir
-            .list()?
-            .into_keys()
-            .chain(shared.dir.list_corrupt()?.into_keys());
-        files
-            .filter(|id| !ids.contains(id))
-            .try_for_each(|id| shared.dir.remove(id))
+
+        let complete = shared.dir.list()?;
+        let corrupt = shared.dir.list_corrupt()?;
+        for id in complete.into_keys().chain(corrupt.into_keys()) {
+            if !ids.contains(&id) {
+                shared.dir.remove(id)?;
+            }
+        }
+        Ok(())
     }
 }
 

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -14,9 +13,11 @@ use slimfaas_model::request::BodyFile;
 use slimfaas_peer::{CallError, CallKind, PeerClient};
 use slimfaas_platform::clock::{self, Instant};
 
+use super::dir::Directory;
 use super::fetch::{self, Missing};
 use super::wire::{ReadCall, ReadReply};
 use super::{BodiesShared, add};
+use crate::raft::Store;
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -55,7 +56,10 @@ pub(super) async fn run(shared: Arc<BodiesShared>) {
 async fn clean(shared: &BodiesShared) {
     loop {
         if let Err(error) = shared.on_disk(|dir| dir.clean()).await {
-            tracing::warn!(%error, "failed to prepare the directory of request bodies; will retry: check the volume");
+            tracing::warn!(
+                %error,
+                "failed to prepare the directory of request bodies; will retry: check the volume"
+            );
         }
         shared.dir.dirty.notified().await;
     }
@@ -65,19 +69,25 @@ async fn reconcile(shared: &Arc<BodiesShared>) {
     let mut orphans = Orphans::default();
     // After a restart the state may not name the newest bodies yet. Without a leader it cannot
     // catch up.
-    let _seen = shared.store.catch_up(CATCH_UP_TIMEOUT).await.is_ok();
+    let _ = shared.store.catch_up(CATCH_UP_TIMEOUT).await;
+
     loop {
         shared.drop_silent();
         let pause = match compare(shared, &mut orphans).await {
-            Ok(missing) => match repair(shared, missing).await.is_empty() {
-                true => RECONCILE_INTERVAL,
-                false => RETRY_INTERVAL,
-            },
+            Ok(missing) => {
+                let failures = repair(shared, missing).await;
+                if failures.is_empty() {
+                    RECONCILE_INTERVAL
+                } else {
+                    RETRY_INTERVAL
+                }
+            }
             Err(error) => {
                 tracing::warn!(%error, "failed to compare request bodies with queued requests");
                 RECONCILE_INTERVAL
             }
         };
+
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             () = shared.incomplete.notified() => tokio::time::sleep(REPORT_DELAY).await,
@@ -102,6 +112,7 @@ impl Orphans {
             .into_iter()
             .map(|id| (id, former.get(&id).copied().unwrap_or(now)))
             .collect();
+
         let old = self
             .0
             .iter()
@@ -124,8 +135,8 @@ async fn compare(
     shared: &Arc<BodiesShared>,
     orphans: &mut Orphans,
 ) -> io::Result<Vec<(RequestId, BodyFile)>> {
-    let of = Arc::clone(shared);
-    let found = shared.on_disk(move |_| of.differences()).await?;
+    let found = differences(shared).await?;
+
     let is_crowded = found.orphans.values().sum::<u64>() > shared.dir.quota / 8;
     let age = if is_crowded {
         CROWDING_ORPHAN_AGE
@@ -136,40 +147,46 @@ async fn compare(
     if !old.is_empty() {
         sweep(shared, old).await;
     }
-    shared
-        .stats
-        .missing
-        .store(found.missing.len() as u64, Ordering::Relaxed);
+
+    shared.stats.set_missing(found.missing.len());
     Ok(found.missing)
 }
 
-impl BodiesShared {
-    fn differences(&self) -> io::Result<Differences> {
-        // The files first: a body that arrives meanwhile is only looked for again, and one that is
-        // removed is not missing.
-        let (files, corrupt) = (self.dir.list()?, self.dir.list_corrupt()?);
-        let mut found = Differences {
-            missing: Vec::new(),
-            orphans: corrupt.into_iter().chain(files.clone()).collect(),
-        };
-        let mut from = RequestId([0; 16]);
-        loop {
-            let page = self.store.bodies(from, PAGE).map_err(io::Error::other)?;
-            for (id, file) in &page {
-                found.orphans.remove(id);
-                if files.get(id) != Some(&file.bytes) {
-                    found.missing.push((*id, *file));
-                }
-            }
-            match page
-                .last()
-                .and_then(|(last, _)| u128::from_be_bytes(last.0).checked_add(1))
-            {
-                Some(next) if page.len() == PAGE => from = RequestId(next.to_be_bytes()),
-                _ => return Ok(found),
+async fn differences(shared: &Arc<BodiesShared>) -> io::Result<Differences> {
+    let store = shared.store.clone();
+    shared
+        .on_disk(move |dir| find_differences(dir, &store))
+        .await
+}
+
+/// Compares the directory with the state. Blocks.
+fn find_differences(dir: &Directory, store: &Store) -> io::Result<Differences> {
+    // The files are listed first: a body that arrives meanwhile is only looked for again, and one
+    // that is removed is not missing.
+    let files = dir.list()?;
+    let mut orphans = dir.list_corrupt()?;
+    orphans.extend(&files);
+
+    let mut missing = Vec::new();
+    let mut next = Some(RequestId([0; 16]));
+    while let Some(from) = next {
+        let page = store.bodies(from, PAGE).map_err(io::Error::other)?;
+        next = next_page(&page);
+        for (id, file) in page {
+            orphans.remove(&id);
+            if files.get(&id) != Some(&file.bytes) {
+                missing.push((id, file));
             }
         }
     }
+    Ok(Differences { missing, orphans })
+}
+
+/// Returns the id after the last one of a full page.
+fn next_page(page: &[(RequestId, BodyFile)]) -> Option<RequestId> {
+    let (last, _) = page.get(PAGE - 1)?;
+    let next = u128::from_be_bytes(last.0).checked_add(1)?;
+    Some(RequestId(next.to_be_bytes()))
 }
 
 /// Removes files without a request, once the state includes everything that was acknowledged.
@@ -177,6 +194,7 @@ pub(super) async fn sweep(shared: &Arc<BodiesShared>, old: Vec<RequestId>) {
     if shared.store.catch_up(CATCH_UP_TIMEOUT).await.is_err() {
         return;
     }
+
     for id in old {
         if shared.named(id).await == Ok(None) {
             tracing::info!(request = %id, "removing a request body without a queued request");
@@ -190,8 +208,8 @@ pub(super) async fn sweep(shared: &Arc<BodiesShared>, old: Vec<RequestId>) {
 async fn catch_up(shared: &Arc<BodiesShared>) {
     loop {
         let run = shared.store.until_bodies_needed().await;
-        match lacking(shared).await {
-            Ok(missing) => {
+        match differences(shared).await {
+            Ok(Differences { missing, .. }) => {
                 let failures = repair(shared, missing).await;
                 if failures.iter().all(|failure| *failure == Missing::Nowhere) {
                     shared.store.fetched_bodies(run);
@@ -199,46 +217,57 @@ async fn catch_up(shared: &Arc<BodiesShared>) {
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "failed to compare request bodies with queued requests; will retry")
+                tracing::warn!(
+                    %error,
+                    "failed to compare request bodies with queued requests; will retry"
+                );
             }
         }
+
+        // If the process has a new incarnation, its state is compared at once.
         if shared.store.me() == run {
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 }
 
-async fn lacking(shared: &Arc<BodiesShared>) -> io::Result<Vec<(RequestId, BodyFile)>> {
-    let of = Arc::clone(shared);
-    Ok(shared.on_disk(move |_| of.differences()).await?.missing)
+async fn repair_body(
+    shared: &Arc<BodiesShared>,
+    id: RequestId,
+    file: BodyFile,
+) -> Result<(), Missing> {
+    // The request may be done by now.
+    let named = shared.named(id).await;
+    let named = named.map_err(|error| Missing::Failed(error.to_string()))?;
+    if named != Some(file) {
+        return Ok(());
+    }
+
+    fetch::obtain(shared, id, file).await?;
+    // A release may have overtaken the transfer.
+    if shared.was_released(id) {
+        sweep(shared, vec![id]).await;
+    }
+    Ok(())
 }
 
 /// Fetches missing bodies, and returns why some could not be fetched.
 async fn repair(shared: &Arc<BodiesShared>, missing: Vec<(RequestId, BodyFile)>) -> Vec<Missing> {
     let total = missing.len();
-    let fetches = missing.into_iter().map(|(id, file)| async move {
-        // The request may be done by now.
-        let named = shared.named(id).await;
-        if named != Ok(Some(file)) {
-            return named.err().map(|error| Missing::Failed(error.to_string()));
-        }
-        let obtained = fetch::obtain(shared, id, file).await;
-        if obtained.is_ok() && shared.was_released(id) {
-            sweep(shared, vec![id]).await;
-        }
-        obtained.err()
-    });
-    let failures: Vec<Missing> = futures::stream::iter(fetches)
+    let failures: Vec<Missing> = futures::stream::iter(missing)
+        .map(|(id, file)| repair_body(shared, id, file))
         .buffer_unordered(FETCHES)
-        .filter_map(std::future::ready)
+        .filter_map(|result| std::future::ready(result.err()))
         .collect()
         .await;
-    shared
-        .stats
-        .missing
-        .store(failures.len() as u64, Ordering::Relaxed);
+    shared.stats.set_missing(failures.len());
+
     if let Some(failure) = failures.first() {
-        tracing::warn!(missing = failures.len(), %failure, "failed to fetch bodies of queued requests; will retry");
+        tracing::warn!(
+            missing = failures.len(),
+            %failure,
+            "failed to fetch bodies of queued requests; will retry"
+        );
     } else if total > 0 {
         tracing::info!(
             fetched = total,
@@ -255,7 +284,8 @@ pub(super) async fn missing(shared: &Arc<BodiesShared>) -> io::Result<u64> {
         .catch_up(MISSING_TIMEOUT)
         .await
         .map_err(io::Error::other)?;
-    let missing = lacking(shared).await?;
+
+    let missing = differences(shared).await?.missing;
     if !missing.is_empty() {
         shared.incomplete.notify_one();
     }
@@ -265,7 +295,7 @@ pub(super) async fn missing(shared: &Arc<BodiesShared>) -> io::Result<u64> {
 /// Waits until all peers that are up have all bodies, which they can fetch from this node.
 pub(super) async fn hand_over(shared: &Arc<BodiesShared>) {
     let Some(client) = &shared.client else { return };
-    while shared.dir.totals().0 > 0 {
+    while shared.dir.file_count() > 0 {
         let others = shared.others();
         let asked = others.iter().map(|peer| lacks(client, peer));
         if !futures::future::join_all(asked).await.contains(&true) {
@@ -278,15 +308,9 @@ pub(super) async fn hand_over(shared: &Arc<BodiesShared>) {
 /// Returns whether a peer is up and lacks bodies, or does not know.
 async fn lacks(client: &PeerClient, peer: &Peer) -> bool {
     let deadline = clock::now() + 2 * MISSING_TIMEOUT;
-    match client
-        .call(
-            peer.address,
-            CallKind::BodyRead,
-            ReadCall::Missing.encode(),
-            deadline,
-        )
-        .await
-    {
+    let payload = ReadCall::Missing.encode();
+    let call = client.call(peer.address, CallKind::BodyRead, payload, deadline);
+    match call.await {
         Ok(answer) => ReadReply::decode(answer) != Ok(ReadReply::Missing(0)),
         Err(error) => matches!(error, CallError::Failed(_)),
     }
@@ -299,10 +323,13 @@ mod tests {
     #[test]
     fn files_are_removed_after_a_quarter_of_an_hour_without_a_request() {
         let id = |number: u8| RequestId([number; 16]);
-        let (mut orphans, start) = (Orphans::default(), clock::now());
+        let mut orphans = Orphans::default();
+        let start = clock::now();
         let minutes = |minutes: u64| start + Duration::from_secs(60 * minutes);
+
         assert_eq!(orphans.update([id(1), id(2)], start, ORPHAN_AGE), []);
         assert_eq!(orphans.update([id(1)], minutes(10), ORPHAN_AGE), []);
+
         // File 2 had a request meanwhile, so its age starts again.
         assert_eq!(orphans.update([id(1), id(2)], minutes(14), ORPHAN_AGE), []);
         assert_eq!(

@@ -44,16 +44,18 @@ impl PeerService for BodyWrites {
         Box::pin(async move {
             let write = WriteCall::decode(request)
                 .map_err(|error| ServiceError(format!("the call {}", error.0)))?;
+
             let written = match write {
                 WriteCall::Part {
                     id,
                     offset,
                     expected,
                     data,
-                } => self.0.take(id, offset, expected, data).await,
+                } => self.0.write_part(id, offset, expected, data).await,
                 WriteCall::Finish { id, file } => self.0.finish(id, file).await,
                 WriteCall::Discard { id } => self.0.discard(id).await,
             };
+
             match written {
                 Ok(written) => Ok(written.encode()),
                 Err(error) if is_full(&error) => Ok(WriteReply::Full.encode()),
@@ -85,7 +87,8 @@ impl PeerService for BodyReads {
 }
 
 impl IncomingBody {
-    fn take(
+    /// Appends a part if it continues the file.
+    fn write_part(
         &self,
         shared: &BodiesShared,
         id: RequestId,
@@ -94,17 +97,17 @@ impl IncomingBody {
         data: &[u8],
     ) -> io::Result<WriteReply> {
         shared.check_room(expected.saturating_sub(offset))?;
-        let mut coming = self.part.lock();
-        let end = offset.saturating_add(data.len() as u64);
-        if coming.is_none() && offset == 0 {
-            *coming = Some(PartialBody::create(&shared.dir, id, Transfer::Pushed)?);
+
+        let mut partial = self.part.lock();
+        if partial.is_none() && offset == 0 {
+            *partial = Some(PartialBody::create(&shared.dir, id, Transfer::Pushed)?);
         }
-        let Some(part) = &mut *coming else {
+        let Some(part) = &mut *partial else {
             return Ok(WriteReply::Unknown);
         };
-        let done = WriteReply::Done {
-            node: shared.node(),
-        };
+
+        let done = shared.done();
+        let end = offset.saturating_add(data.len() as u64);
         if end <= part.written() {
             // A repeated call, whose first answer was lost.
             return Ok(done);
@@ -112,25 +115,22 @@ impl IncomingBody {
         if offset != part.written() {
             return Ok(WriteReply::Unknown);
         }
-        match part.append(data) {
-            Ok(()) => Ok(done),
-            Err(error) => {
-                *coming = None;
-                Err(error)
-            }
+
+        if let Err(error) = part.append(data) {
+            *partial = None;
+            return Err(error);
         }
+        Ok(done)
     }
 
     fn finish(&self, shared: &BodiesShared, file: BodyFile) -> io::Result<WriteReply> {
         // Locked until the file has its name, so that a discard waits for it.
-        let mut coming = self.part.lock();
-        let Some(part) = coming.take_if(|part| part.content() == file) else {
+        let mut partial = self.part.lock();
+        let Some(part) = partial.take_if(|part| part.content() == file) else {
             return Ok(WriteReply::Unknown);
         };
         part.finish()?;
-        Ok(WriteReply::Done {
-            node: shared.node(),
-        })
+        Ok(shared.done())
     }
 
     /// Drops the incomplete file. Blocks until a write in progress has ended.
@@ -149,7 +149,11 @@ impl IncomingBody {
 }
 
 impl BodiesShared {
-    async fn take(
+    fn done(&self) -> WriteReply {
+        WriteReply::Done { node: self.node() }
+    }
+
+    async fn write_part(
         self: &Arc<Self>,
         id: RequestId,
         offset: u64,
@@ -159,27 +163,29 @@ impl BodiesShared {
         let Some(incoming) = self.incoming(id, offset) else {
             return Ok(WriteReply::Unknown);
         };
+
         let shared = Arc::clone(self);
-        let taken = self
-            .on_disk(move |_| incoming.take(&shared, id, offset, expected, &data))
+        let written = self
+            .on_disk(move |_| incoming.write_part(&shared, id, offset, expected, &data))
             .await;
-        if taken.is_err() {
+        if written.is_err() {
             // The peer sends no more, so a delivery must not wait for the rest.
             self.incoming.lock().remove(&id);
         }
-        taken
+        written
     }
 
     /// The incoming body with this id. A first part begins one.
     fn incoming(&self, id: RequestId, offset: u64) -> Option<Arc<IncomingBody>> {
         let mut all = self.incoming.lock();
-        if let Some(known) = all.get(&id) {
-            known.touch();
-            return Some(Arc::clone(known));
+        if let Some(incoming) = all.get(&id) {
+            incoming.touch();
+            return Some(Arc::clone(incoming));
         }
         if offset != 0 || all.len() >= INCOMING_MAX || self.was_released(id) {
             return None;
         }
+
         let incoming = Arc::new(IncomingBody {
             part: Mutex::default(),
             touched: AtomicU64::new(0),
@@ -190,23 +196,22 @@ impl BodiesShared {
     }
 
     async fn finish(self: &Arc<Self>, id: RequestId, file: BodyFile) -> io::Result<WriteReply> {
-        let known = self.incoming.lock().get(&id).cloned();
+        let incoming = self.incoming.lock().get(&id).cloned();
         let shared = Arc::clone(self);
         let finished = self.on_disk(move |_| {
-            let written = match &known {
+            let written = match &incoming {
                 Some(incoming) => incoming.finish(&shared, file),
                 None => Ok(WriteReply::Unknown),
             };
             let written = match written {
                 // A repeated call, whose first answer was lost; or this node has fetched the body.
-                Ok(WriteReply::Unknown) if shared.dir.has(id, file)? => Ok(WriteReply::Done {
-                    node: shared.node(),
-                }),
+                Ok(WriteReply::Unknown) if shared.dir.has(id, file)? => Ok(shared.done()),
                 written => written,
             };
             shared.incoming.lock().remove(&id);
             written
         });
+
         let finished = finished.await;
         self.settled.notify_waiters();
         finished
@@ -217,7 +222,7 @@ impl BodiesShared {
         if self.named(id).await == Ok(None) {
             self.release(id).await;
         }
-        Ok(WriteReply::Done { node: self.node() })
+        Ok(self.done())
     }
 
     async fn read_part(
@@ -237,6 +242,7 @@ impl BodiesShared {
         if self.named(id).await != Ok(Some(file)) {
             return Ok(ReadReply::Absent);
         }
+
         if let FileCheck::Corrupt = self.on_disk(move |dir| dir.verify(id, file)).await? {
             fetch::set_aside(self, id).await?;
             self.incomplete.notify_one();

@@ -4,12 +4,17 @@ mod corruption;
 mod failures;
 mod lifecycle;
 
+use strum::VariantArray;
+
 use super::{AtomicU64, Bodies, BodyStats, UploadFailure, read};
 
 impl Bodies {
-    /// Returns the number of files and their bytes.
-    pub(crate) fn totals(&self) -> (u64, u64) {
-        self.0.dir.totals()
+    pub(crate) fn file_count(&self) -> u64 {
+        self.0.dir.file_count()
+    }
+
+    pub(crate) fn total_bytes(&self) -> u64 {
+        self.0.dir.total_bytes()
     }
 
     fn count(&self, counter: fn(&BodyStats) -> &AtomicU64) -> u64 {
@@ -17,11 +22,10 @@ impl Bodies {
     }
 
     fn failures(&self, reason: &str) -> u64 {
-        read(
-            &self.0.stats.failures[UploadFailure::ALL
-                .iter()
-                .position(|(_, name)| *name == reason)
-                .unwrap()],
-        )
+        let index = UploadFailure::VARIANTS
+            .iter()
+            .position(|failure| <&str>::from(failure) == reason)
+            .unwrap();
+        read(&self.0.stats.failures[index])
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use slimfaas_model::id::RequestId;
+use slimfaas_model::peer::Peer;
 use slimfaas_model::request::BodyFile;
 use slimfaas_peer::{CallError, CallKind, PeerClient};
 use slimfaas_platform::clock;
@@ -97,12 +98,12 @@ pub struct StoredBody {
 impl StoredBody {
     /// Keeps the body, because its request is in the log.
     pub fn keep(self) {
-        let _stopped = self.is_kept.send(true).is_err();
+        let _ = self.is_kept.send(true);
     }
 
     /// Removes the body from all nodes, because its request was rejected.
     pub fn discard(self) {
-        let _stopped = self.is_kept.send(false).is_err();
+        let _ = self.is_kept.send(false);
     }
 }
 
@@ -128,7 +129,8 @@ impl Upload {
     /// body.
     pub async fn finish(mut self) -> Result<StoredBody, UploadError> {
         let stored = async {
-            let _ended = self.pieces.send(Piece::End).await.is_err();
+            // If the task has ended, `end` returns its error.
+            let _ = self.pieces.send(Piece::End).await;
             self.end().await
         };
         // The disk may hang, and the caller holds memory that cannot be revoked.
@@ -174,20 +176,20 @@ async fn try_begin(
         .await
         .map_err(|_elapsed| UploadError::Busy)?
         .map_err(|_closed| UploadError::Failed)?;
+
+    // After a timeout there are no voters, and so no majority.
     let mut role = shared.store.role();
-    let _known = tokio::time::timeout(VOTERS_TIMEOUT, role.wait_for(|role| role.voters > 0))
-        .await
-        .is_ok();
+    let _ = tokio::time::timeout(VOTERS_TIMEOUT, role.wait_for(|role| role.voters > 0)).await;
     if !is_majority_possible(shared) {
         return Err(UploadError::NoMajority);
     }
-    shared
-        .check_room(expected)
-        .map_err(|error| failed(&error))?;
+
+    shared.check_room(expected).map_err(failed)?;
     let part = shared
         .on_disk(move |dir| PartialBody::create(dir, id, Transfer::Pushed))
-        .await;
-    let part = part.map_err(|error| failed(&error))?;
+        .await
+        .map_err(failed)?;
+
     let (pieces, pieces_out) = mpsc::channel(1);
     let (done, done_out) = oneshot::channel();
     let task = UploadTask {
@@ -219,114 +221,168 @@ pub(super) async fn run(shared: Arc<BodiesShared>, task: UploadTask) {
         _permit,
     } = task;
     let mut copies = BodyCopies::begin(&shared);
-    let failure = match receive(&mut copies, id, part, expected, pieces).await {
-        Ok(file) => {
-            let (is_kept, is_kept_out) = oneshot::channel();
-            let is_wanted = done.send(Ok(StoredBody { file, is_kept })).is_ok();
-            // If it is not known whether the request was stored, the body is kept for the sweep to
-            // decide.
-            if is_wanted && is_kept_out.await.unwrap_or(true) {
-                add(&shared.stats.stored);
-                if tokio::time::timeout(LAGGARDS_TIMEOUT, copies.finish_laggards())
-                    .await
-                    .is_err()
-                {
-                    cov_mark::hit!(lagging_peer_times_out);
-                }
-                return;
-            }
-            UploadFailure::NotStored
+    let writer = UploadWriter {
+        copies: &mut copies,
+        id,
+        expected,
+        buffer: WriteCall::part(id, 0, expected),
+    };
+
+    // The client may be gone, so sending it an error may fail.
+    let outcome = match writer.receive(part, pieces).await {
+        Ok(file) => await_request(file, done).await,
+        Err(Interruption::Abandoned) => {
+            let _ = done.send(Err(UploadError::Failed));
+            Err(UploadFailure::Abandoned)
         }
-        Err(error) => {
-            let _gone = done
-                .send(Err(error.unwrap_or(UploadError::Failed)))
-                .is_err();
-            error.map_or(UploadFailure::Abandoned, UploadError::as_failure)
+        Err(Interruption::Failed(error)) => {
+            let _ = done.send(Err(error));
+            Err(error.as_failure())
         }
     };
-    shared.stats.count(failure);
-    shared.release(id).await;
-    copies.discard(WriteCall::Discard { id }.encode()).await;
-}
 
-/// Writes data until the body is stored. `Err(None)`: the client abandoned it.
-async fn receive(
-    copies: &mut BodyCopies,
-    id: RequestId,
-    mut part: PartialBody,
-    expected: u64,
-    mut pieces: mpsc::Receiver<Piece>,
-) -> Result<BodyFile, Option<UploadError>> {
-    let mut buffer = WriteCall::part(id, 0, expected);
-    loop {
-        match tokio::time::timeout(FLUSH_INTERVAL, pieces.recv()).await {
-            Ok(Some(Piece::Data(mut data))) => {
-                while !data.is_empty() {
-                    let fits = (PART_HEAD_BYTES + PART_BYTES)
-                        .saturating_sub(buffer.len())
-                        .min(data.len());
-                    buffer.extend_from_slice(&data.split_to(fits));
-                    if buffer.len() >= PART_HEAD_BYTES + PART_BYTES {
-                        part = write(copies, id, part, expected, &mut buffer).await?;
-                    }
-                }
-            }
-            Ok(Some(Piece::End)) => break,
-            Ok(None) => return Err(None),
-            Err(_elapsed) => part = write(copies, id, part, expected, &mut buffer).await?,
+    match outcome {
+        Ok(()) => {
+            add(&shared.stats.stored);
+            copies.finish_laggards().await;
+        }
+        Err(failure) => {
+            shared.stats.count(failure);
+            shared.release(id).await;
+            copies.discard(WriteCall::Discard { id }.encode()).await;
         }
     }
-    part = write(copies, id, part, expected, &mut buffer).await?;
-    finish(copies, id, part).await.map_err(Some)
 }
 
-/// Writes the buffered data, and prepares the buffer for the next part.
-async fn write(
-    copies: &mut BodyCopies,
-    id: RequestId,
-    mut part: PartialBody,
-    expected: u64,
-    buffer: &mut BytesMut,
-) -> Result<PartialBody, UploadError> {
-    let payload = std::mem::take(buffer).freeze();
-    let data = payload.slice(PART_HEAD_BYTES..);
-    let shared = Arc::clone(&copies.shared);
-    shared.check_room(0).map_err(|error| failed(&error))?;
-    let local = shared.on_disk(move |_| part.append(&data).map(|()| part));
-    let (written, ()) = tokio::join!(local, copies.send(&payload));
-    let part = written.map_err(|error| failed(&error))?;
-    if copies.majority(None) == Majority::Impossible {
-        return Err(copies.failure);
-    }
-    *buffer = WriteCall::part(id, part.written(), expected);
-    Ok(part)
-}
+/// Reports a stored body to its client's task, and waits until that has proposed the request.
+async fn await_request(
+    file: BodyFile,
+    done: oneshot::Sender<Result<StoredBody, UploadError>>,
+) -> Result<(), UploadFailure> {
+    let (is_kept, decision) = oneshot::channel();
+    done.send(Ok(StoredBody { file, is_kept }))
+        .map_err(|_unwanted| UploadFailure::NotStored)?;
 
-async fn finish(
-    copies: &mut BodyCopies,
-    id: RequestId,
-    part: PartialBody,
-) -> Result<BodyFile, UploadError> {
-    let file = part.content();
-    let end = WriteCall::Finish { id, file }.encode();
-    let shared = Arc::clone(&copies.shared);
-    let (finished, ()) = tokio::join!(shared.on_disk(move |_| part.finish()), copies.send(&end));
-    finished.map_err(|error| failed(&error))?;
-    if copies.reach_majority().await {
-        Ok(file)
+    // If it is not known whether the request was stored, the body is kept for the sweep to decide.
+    let should_keep = decision.await.unwrap_or(true);
+    if should_keep {
+        Ok(())
     } else {
-        Err(copies.failure)
+        Err(UploadFailure::NotStored)
     }
 }
 
-fn failed(error: &io::Error) -> UploadError {
-    if is_over_quota(error) {
+/// The reason why a body was not written to its end.
+enum Interruption {
+    /// The [`Upload`] was dropped.
+    Abandoned,
+    Failed(UploadError),
+}
+
+impl From<UploadError> for Interruption {
+    fn from(error: UploadError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// Cuts a client's data into parts, and writes each to the local file and to the peers. The file
+/// is passed by value, because it moves to a blocking thread for each write.
+struct UploadWriter<'a> {
+    copies: &'a mut BodyCopies,
+    id: RequestId,
+    /// Declared length of the body, or zero.
+    expected: u64,
+    /// The next call to the peers: its head, and the data so far.
+    buffer: BytesMut,
+}
+
+impl UploadWriter<'_> {
+    /// Writes data until the body is stored.
+    async fn receive(
+        mut self,
+        mut part: PartialBody,
+        mut pieces: mpsc::Receiver<Piece>,
+    ) -> Result<BodyFile, Interruption> {
+        loop {
+            part = match tokio::time::timeout(FLUSH_INTERVAL, pieces.recv()).await {
+                Ok(Some(Piece::Data(data))) => self.append(part, data).await?,
+                Ok(Some(Piece::End)) => break,
+                Ok(None) => return Err(Interruption::Abandoned),
+                Err(_elapsed) => self.flush(part).await?,
+            };
+        }
+
+        let part = self.flush(part).await?;
+        Ok(self.finish(part).await?)
+    }
+
+    /// Buffers data, and writes each part that it fills.
+    async fn append(
+        &mut self,
+        mut part: PartialBody,
+        mut data: Bytes,
+    ) -> Result<PartialBody, UploadError> {
+        const CALL_BYTES: usize = PART_HEAD_BYTES + PART_BYTES;
+
+        while !data.is_empty() {
+            let room = CALL_BYTES.saturating_sub(self.buffer.len());
+            let piece = data.split_to(room.min(data.len()));
+            self.buffer.extend_from_slice(&piece);
+            if self.buffer.len() >= CALL_BYTES {
+                part = self.flush(part).await?;
+            }
+        }
+        Ok(part)
+    }
+
+    /// Writes the buffered data, and prepares the buffer for the next part.
+    async fn flush(&mut self, mut part: PartialBody) -> Result<PartialBody, UploadError> {
+        let payload = std::mem::take(&mut self.buffer).freeze();
+        let data = payload.slice(PART_HEAD_BYTES..);
+        let shared = Arc::clone(&self.copies.shared);
+        shared.check_room(0).map_err(failed)?;
+
+        let local = shared.on_disk(move |_| part.append(&data).map(|()| part));
+        let (written, ()) = tokio::join!(local, self.copies.send(&payload));
+        let part = written.map_err(failed)?;
+        if self.copies.majority(None) == Majority::Impossible {
+            return Err(self.copies.failure);
+        }
+
+        self.buffer = WriteCall::part(self.id, part.written(), self.expected);
+        Ok(part)
+    }
+
+    async fn finish(&mut self, part: PartialBody) -> Result<BodyFile, UploadError> {
+        let file = part.content();
+        let end = WriteCall::Finish { id: self.id, file }.encode();
+        let shared = Arc::clone(&self.copies.shared);
+
+        let local = shared.on_disk(move |_| part.finish());
+        let (finished, ()) = tokio::join!(local, self.copies.send(&end));
+        finished.map_err(failed)?;
+
+        if self.copies.reach_majority().await {
+            Ok(file)
+        } else {
+            Err(self.copies.failure)
+        }
+    }
+}
+
+/// Classifies an error of this node's disk, and logs an unexpected one.
+fn failed(error: io::Error) -> UploadError {
+    if is_over_quota(&error) {
         return UploadError::OverQuota;
     }
-    if is_full(error) {
+    if is_full(&error) {
         return UploadError::Full;
     }
-    tracing::warn!(%error, "failed to write a request body: check the disk of the store's directory");
+
+    tracing::warn!(
+        %error,
+        "failed to write a request body: check the disk of the store's directory"
+    );
     UploadError::Failed
 }
 
@@ -357,14 +413,15 @@ fn majority(
     candidates: &BTreeSet<Arc<str>>,
 ) -> Majority {
     let needed = voters.len() / 2 + 1;
-    let have = voters.keys().filter(|node| stored.contains(node)).count();
-    let may = voters
+    let reached = voters.keys().filter(|node| stored.contains(node)).count();
+    let possible = voters
         .iter()
         .filter(|(node, name)| stored.contains(node) || candidates.contains(name.as_str()))
         .count();
-    if have >= needed {
+
+    if reached >= needed {
         Majority::Reached
-    } else if may >= needed {
+    } else if possible >= needed {
         Majority::Possible
     } else {
         Majority::Impossible
@@ -373,11 +430,10 @@ fn majority(
 
 /// Returns whether a majority could store a new upload if all listed peers are up.
 fn is_majority_possible(shared: &BodiesShared) -> bool {
-    let peers = shared.others().into_iter().map(|peer| peer.name);
-    let candidates = peers
-        .filter(|_| shared.client.is_some())
-        .chain([Arc::clone(&shared.name)])
-        .collect();
+    let mut candidates = BTreeSet::from([Arc::clone(&shared.name)]);
+    if shared.client.is_some() {
+        candidates.extend(shared.others().into_iter().map(|peer| peer.name));
+    }
     majority(&shared.store.voters(), &BTreeSet::new(), &candidates) != Majority::Impossible
 }
 
@@ -411,54 +467,65 @@ impl BodyCopies {
             stored: BTreeSet::new(),
             failure: UploadError::NoMajority,
         };
-        let Some(client) = &shared.client else {
-            return copies;
-        };
-        for peer in shared.others() {
-            let (parts, out) = mpsc::channel(QUEUED_PARTS);
-            let answers = Arc::new(AtomicBool::new(false));
-            let (client, to, answer) = (client.clone(), peer.address, Arc::clone(&answers));
-            let task = copies
-                .tasks
-                .spawn(async move { (to, push(&client, to, out, &answer).await) });
-            copies.open.insert(
-                to,
-                BodyCopy {
-                    name: peer.name,
-                    parts,
-                    answers,
-                    task,
-                },
-            );
-            copies.addresses.push(to);
+
+        if let Some(client) = &shared.client {
+            for peer in shared.others() {
+                copies.add(client.clone(), peer);
+            }
         }
         copies
+    }
+
+    fn add(&mut self, client: PeerClient, peer: Peer) {
+        let to = peer.address;
+        let (parts, queued_parts) = mpsc::channel(QUEUED_PARTS);
+        let answers = Arc::new(AtomicBool::new(false));
+
+        let task_answers = Arc::clone(&answers);
+        let task = self.tasks.spawn(async move {
+            let reply = push(&client, to, queued_parts, &task_answers).await;
+            (to, reply)
+        });
+
+        let copy = BodyCopy {
+            name: peer.name,
+            parts,
+            answers,
+            task,
+        };
+        self.open.insert(to, copy);
+        self.addresses.push(to);
     }
 
     /// Gives a part, or the end, to each peer, and drops peers that lag too much.
     async fn send(&mut self, payload: &Bytes) {
         self.collect_ended();
+
         let addresses: Vec<_> = self.open.keys().copied().collect();
         for to in addresses {
             let Some(copy) = self.open.get(&to) else {
                 continue;
             };
-            let timeout = match self.majority(Some(to)) {
-                Majority::Impossible => STALL_MAX,
-                Majority::Reached | Majority::Possible if copy.answers.load(Ordering::Relaxed) => {
-                    LAG_MAX
-                }
-                Majority::Reached | Majority::Possible => SILENT_LAG_MAX,
+            let is_needed = self.majority(Some(to)) == Majority::Impossible;
+            let timeout = if is_needed {
+                STALL_MAX
+            } else if copy.answers.load(Ordering::Relaxed) {
+                LAG_MAX
+            } else {
+                SILENT_LAG_MAX
             };
-            if !matches!(
-                tokio::time::timeout(timeout, copy.parts.send(payload.clone())).await,
-                Ok(Ok(()))
-            ) {
-                tracing::debug!(peer = %copy.name, "peer is too slow for an upload; it will fetch the body later");
+
+            let queued = tokio::time::timeout(timeout, copy.parts.send(payload.clone())).await;
+            if !matches!(queued, Ok(Ok(()))) {
+                tracing::debug!(
+                    peer = %copy.name,
+                    "peer is too slow for an upload; it will fetch the body later"
+                );
                 copy.task.abort();
                 self.open.remove(&to);
             }
         }
+
         self.collect_ended();
     }
 
@@ -474,19 +541,25 @@ impl BodyCopies {
                 Majority::Possible => {}
             }
             match self.tasks.join_next().await {
-                Some(ended) => self.note(ended.ok()),
+                Some(Ok((from, reply))) => self.record_reply(from, reply),
+                Some(Err(_aborted)) => {}
                 None => return false,
             }
         }
     }
 
-    /// Waits for peers that still answer.
+    /// Waits a limited time for peers that still answer.
     async fn finish_laggards(&mut self) {
-        self.open
-            .values()
-            .filter(|copy| !copy.answers.load(Ordering::Relaxed))
-            .for_each(|copy| copy.task.abort());
-        while self.tasks.join_next().await.is_some() {}
+        for copy in self.open.values() {
+            if !copy.answers.load(Ordering::Relaxed) {
+                copy.task.abort();
+            }
+        }
+
+        let ended = async { while self.tasks.join_next().await.is_some() {} };
+        if tokio::time::timeout(LAGGARDS_TIMEOUT, ended).await.is_err() {
+            cov_mark::hit!(lagging_peer_times_out);
+        }
     }
 
     /// Removes the copies. Unreachable peers remove theirs in a sweep.
@@ -495,6 +568,7 @@ impl BodyCopies {
         let Some(client) = &self.shared.client else {
             return;
         };
+
         let deadline = clock::now() + CALL_TIMEOUT;
         let calls = self
             .addresses
@@ -518,12 +592,13 @@ impl BodyCopies {
 
     fn collect_ended(&mut self) {
         while let Some(ended) = self.tasks.try_join_next() {
-            self.note(ended.ok());
+            if let Ok((from, reply)) = ended {
+                self.record_reply(from, reply);
+            }
         }
     }
 
-    fn note(&mut self, ended: Option<(SocketAddr, Option<WriteReply>)>) {
-        let Some((from, reply)) = ended else { return };
+    fn record_reply(&mut self, from: SocketAddr, reply: Option<WriteReply>) {
         self.open.remove(&from);
         match reply {
             Some(WriteReply::Done { node }) => {
@@ -544,16 +619,14 @@ async fn push(
     answers: &AtomicBool,
 ) -> Option<WriteReply> {
     while let Some(part) = parts.recv().await {
-        let is_end = wire::is_finish(&part);
-        let (stall, call) = if is_end {
-            (FINISH_TIMEOUT, FINISH_TIMEOUT)
-        } else {
-            (STALL_MAX, CALL_TIMEOUT)
-        };
-        let reply = tokio::time::timeout(stall, push_part(client, to, part, call, answers))
-            .await
-            .ok()?;
-        if is_end || !matches!(reply, Some(WriteReply::Done { .. })) {
+        if wire::is_finish(&part) {
+            let finished = push_part(client, to, part, FINISH_TIMEOUT, answers);
+            return tokio::time::timeout(FINISH_TIMEOUT, finished).await.ok()?;
+        }
+
+        let pushed = push_part(client, to, part, CALL_TIMEOUT, answers);
+        let reply = tokio::time::timeout(STALL_MAX, pushed).await.ok()?;
+        if !matches!(reply, Some(WriteReply::Done { .. })) {
             return reply;
         }
     }
@@ -569,15 +642,12 @@ async fn push_part(
     answers: &AtomicBool,
 ) -> Option<WriteReply> {
     loop {
+        let deadline = clock::now() + timeout;
         let called = client
-            .call(
-                to,
-                CallKind::BodyWrite,
-                part.clone(),
-                clock::now() + timeout,
-            )
+            .call(to, CallKind::BodyWrite, part.clone(), deadline)
             .await;
         answers.store(called.is_ok(), Ordering::Relaxed);
+
         match called {
             Ok(answer) => return WriteReply::decode(answer).ok(),
             Err(CallError::Failed(failure)) => {
@@ -611,14 +681,18 @@ mod tests {
         const ONE: &[(u64, &str)] = &[(1, "a")];
         const TWO: &[(u64, &str)] = &[(1, "a"), (2, "b")];
         const THREE: &[(u64, &str)] = &[(1, "a"), (2, "b"), (3, "c")];
+
         check(ONE, &[], &["a"], Majority::Possible);
         check(ONE, &[1], &[], Majority::Reached);
+
         check(TWO, &[1], &["b"], Majority::Possible);
         check(TWO, &[1], &[], Majority::Impossible);
         check(TWO, &[1, 2], &[], Majority::Reached);
+
         check(THREE, &[1], &["c"], Majority::Possible);
         check(THREE, &[1, 3], &[], Majority::Reached);
         check(THREE, &[1], &[], Majority::Impossible);
+
         // Node 9 is not a voter, whatever its name.
         check(THREE, &[1, 9], &[], Majority::Impossible);
         check(THREE, &[1, 9], &["b"], Majority::Possible);

@@ -12,6 +12,9 @@ pub(super) const PART_BYTES: usize = 256 << 10;
 /// Bytes that precede the data of [`WriteCall::Part`].
 pub(super) const PART_HEAD_BYTES: usize = 1 + 16 + 8 + 8;
 
+/// Capacity for a call without data.
+const SHORT_CALL_BYTES: usize = 64;
+
 /// Calls of `CallKind::BodyWrite`. Each is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum WriteCall {
@@ -63,10 +66,15 @@ pub(super) enum ReadReply {
 }
 
 impl WriteCall {
+    // The first byte of a call.
+    const PART: u8 = 1;
+    const FINISH: u8 = 2;
+    const DISCARD: u8 = 3;
+
     /// The head of a part, with room for its data.
     pub(super) fn part(id: RequestId, offset: u64, expected: u64) -> BytesMut {
         let mut writer = Writer::with_capacity(PART_HEAD_BYTES + PART_BYTES);
-        writer.byte(1);
+        writer.byte(Self::PART);
         writer.raw(&id.0);
         writer.fixed(offset);
         writer.fixed(expected);
@@ -74,7 +82,7 @@ impl WriteCall {
     }
 
     pub(super) fn encode(&self) -> Bytes {
-        let mut writer = Writer::with_capacity(64);
+        let mut writer = Writer::with_capacity(SHORT_CALL_BYTES);
         match self {
             Self::Part {
                 id,
@@ -87,12 +95,12 @@ impl WriteCall {
                 return part.freeze();
             }
             Self::Finish { id, file } => {
-                writer.byte(2);
+                writer.byte(Self::FINISH);
                 writer.raw(&id.0);
                 file.write(&mut writer);
             }
             Self::Discard { id } => {
-                writer.byte(3);
+                writer.byte(Self::DISCARD);
                 writer.raw(&id.0);
             }
         }
@@ -103,28 +111,25 @@ impl WriteCall {
     pub(super) fn decode(bytes: Bytes) -> Result<Self> {
         let mut reader = Reader::new(bytes.clone());
         let write = match reader.byte()? {
-            1 => {
-                let (id, offset, expected) = (
-                    RequestId::read(&mut reader)?,
-                    reader.fixed()?,
-                    reader.fixed()?,
-                );
+            Self::PART => {
+                // The data is the rest of the call, without a length.
                 return Ok(Self::Part {
-                    id,
-                    offset,
-                    expected,
+                    id: RequestId::read(&mut reader)?,
+                    offset: reader.fixed()?,
+                    expected: reader.fixed()?,
                     data: bytes.slice(PART_HEAD_BYTES..),
                 });
             }
-            2 => Self::Finish {
+            Self::FINISH => Self::Finish {
                 id: RequestId::read(&mut reader)?,
                 file: BodyFile::read(&mut reader)?,
             },
-            3 => Self::Discard {
+            Self::DISCARD => Self::Discard {
                 id: RequestId::read(&mut reader)?,
             },
             _ => return Err(DecodeError("has an unknown kind of call")),
         };
+
         reader.end()?;
         Ok(write)
     }
@@ -163,7 +168,7 @@ impl WriteReply {
 
 impl ReadCall {
     pub(super) fn encode(self) -> Bytes {
-        let mut writer = Writer::with_capacity(64);
+        let mut writer = Writer::with_capacity(SHORT_CALL_BYTES);
         match self {
             Self::Part { id, offset, max } => {
                 writer.byte(1);
@@ -228,7 +233,7 @@ impl ReadReply {
 
 /// Returns whether an encoded call is [`WriteCall::Finish`].
 pub(super) fn is_finish(call: &[u8]) -> bool {
-    call.first() == Some(&2)
+    call.first() == Some(&WriteCall::FINISH)
 }
 
 #[cfg(test)]
@@ -262,6 +267,7 @@ mod tests {
         ] {
             assert_eq!(WriteCall::decode(write.encode()), Ok(write));
         }
+
         for written in [
             WriteReply::Done { node: u64::MAX },
             WriteReply::Full,
@@ -269,6 +275,7 @@ mod tests {
         ] {
             assert_eq!(WriteReply::decode(written.encode()), Ok(written));
         }
+
         for read in [
             ReadCall::Part {
                 id: ID,
@@ -280,6 +287,7 @@ mod tests {
         ] {
             assert_eq!(ReadCall::decode(read.encode()), Ok(read));
         }
+
         for found in [
             ReadReply::Part(data),
             ReadReply::Part(Bytes::new()),
@@ -301,15 +309,16 @@ mod tests {
         .encode();
         assert_eq!(part.len(), PART_HEAD_BYTES);
         assert!(WriteCall::decode(part.slice(..PART_HEAD_BYTES - 1)).is_err());
+
         let finish = WriteCall::Finish { id: ID, file: FILE }.encode();
         assert!(WriteCall::decode(finish.slice(..finish.len() - 1)).is_err());
+
         for bytes in [&[][..], &[9]] {
             let bytes = Bytes::copy_from_slice(bytes);
-            assert!(
-                WriteCall::decode(bytes.clone()).is_err()
-                    && WriteReply::decode(bytes.clone()).is_err()
-            );
-            assert!(ReadCall::decode(bytes.clone()).is_err() && ReadReply::decode(bytes).is_err());
+            assert!(WriteCall::decode(bytes.clone()).is_err());
+            assert!(WriteReply::decode(bytes.clone()).is_err());
+            assert!(ReadCall::decode(bytes.clone()).is_err());
+            assert!(ReadReply::decode(bytes).is_err());
         }
     }
 

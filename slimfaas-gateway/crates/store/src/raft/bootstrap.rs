@@ -18,7 +18,6 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use rand::RngCore;
 use slimfaas_model::peer::{DesiredNodes, NOWHERE, Peer, RecordedStore};
 use slimfaas_platform::clock;
 
@@ -51,30 +50,55 @@ enum BootstrapPeer {
     Absent,
 }
 
+/// The reason why a node does not bootstrap a cluster now. The text names the next step.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum BootstrapWait {
+    #[error("not in the list of gateways; nothing is stored here until it is added")]
+    NotDesired,
+    #[error("not a member yet: see `slimfaas store status` for the state of the peers")]
+    PeerHasLog,
+    #[error("store not initialized; cannot read whether one exists: check the API server")]
+    RecordUnknown,
+    #[error(
+        "store not initialized; waiting for peers that may have it: {names}. Check that they run \
+         and are reachable on the peer port. If their volumes are lost, run \
+         `slimfaas store restore FILE`, or start with an empty store with \
+         `slimfaas store recover --force`"
+    )]
+    Peers { names: String },
+}
+
 /// The peers that keep this node from bootstrapping a cluster.
 fn blocked_by<'a>(
     name: &str,
     peers: &'a BTreeMap<String, BootstrapPeer>,
     desired: &'a DesiredNodes,
 ) -> Vec<&'a str> {
-    let blocks = |(peer, state): &(&String, &BootstrapPeer)| match state {
-        BootstrapPeer::HasLog | BootstrapPeer::Silent => true,
-        BootstrapPeer::Absent if desired.recorded_voters().any(|voter| voter == *peer) => true,
-        BootstrapPeer::HasNone | BootstrapPeer::Absent => peer.as_str() < name,
-    };
-    // Waiting for a voter that cannot return with its volume would block a new installation
-    // forever.
-    let may_return = |voter: &&String| !desired.are_ephemeral && !desired.exclude(voter);
-    let unlisted = desired
-        .recorded_voters()
-        .filter(|voter| *voter != name && !peers.contains_key(*voter));
-    peers
-        .iter()
-        .filter(blocks)
-        .map(|(peer, _)| peer)
-        .chain(unlisted.filter(may_return))
-        .map(String::as_str)
-        .collect()
+    let mut blocking = Vec::new();
+    for (peer, state) in peers {
+        let goes_first = peer.as_str() < name;
+        let blocks = match state {
+            BootstrapPeer::HasLog | BootstrapPeer::Silent => true,
+            BootstrapPeer::HasNone => goes_first,
+            BootstrapPeer::Absent => {
+                goes_first || desired.recorded_voters().any(|voter| voter == peer)
+            }
+        };
+        if blocks {
+            blocking.push(peer.as_str());
+        }
+    }
+
+    for voter in desired.recorded_voters() {
+        let is_unlisted = voter != name && !peers.contains_key(voter);
+        // Waiting for a voter that cannot return with its volume would block a new installation
+        // forever.
+        let may_return = !desired.are_ephemeral && !desired.exclude(voter);
+        if is_unlisted && may_return {
+            blocking.push(voter.as_str());
+        }
+    }
+    blocking
 }
 
 /// Returns why this node must not bootstrap a cluster now, and the next step.
@@ -82,30 +106,22 @@ fn reason_to_wait(
     name: &str,
     peers: &BTreeMap<String, BootstrapPeer>,
     desired: &DesiredNodes,
-) -> Option<String> {
+) -> Option<BootstrapWait> {
     if desired.exclude(name) {
-        return Some(
-            "not in the list of gateways; nothing is stored here until it is added".to_owned(),
-        );
+        return Some(BootstrapWait::NotDesired);
     }
     if peers.values().any(|peer| *peer == BootstrapPeer::HasLog) {
-        return Some(
-            "not a member yet: see `slimfaas store status` for the state of the peers".to_owned(),
-        );
+        return Some(BootstrapWait::PeerHasLog);
     }
     if desired.store == RecordedStore::Unknown {
-        return Some(
-            "store not initialized; cannot read whether one exists: check the API server"
-                .to_owned(),
-        );
+        return Some(BootstrapWait::RecordUnknown);
     }
-    let awaited = blocked_by(name, peers, desired).join(", ");
-    let reason = format!(
-        "store not initialized; waiting for peers that may have it: {awaited}. Check that they run and are reachable \
-         on the peer port. If their volumes are lost, run `slimfaas store restore FILE`, or start with an empty store \
-         with `slimfaas store recover --force`"
-    );
-    (!awaited.is_empty()).then_some(reason)
+
+    let names = blocked_by(name, peers, desired).join(", ");
+    if names.is_empty() {
+        return None;
+    }
+    Some(BootstrapWait::Peers { names })
 }
 
 pub(super) struct BootstrapOptions {
@@ -120,55 +136,60 @@ pub(super) async fn run(context: StoreContext, options: BootstrapOptions) {
     let links = &context.links;
     let started = clock::now();
     let name = links.name.to_string();
+
     loop {
         match context.raft.is_initialized().await {
             Ok(false) => {}
             Ok(true) => return elect_single_voter(&context).await,
             Err(_ended) => return,
         }
+
         let waited = clock::now().saturating_duration_since(started);
         let listed = links.peers.borrow().clone();
-        let mut peers = query_peers(links, &listed, waited >= ABSENT_GRACE_PERIOD).await;
-        let is_listed = !peers.is_empty() || waited >= options.after;
-        for (peer, has_log) in links.recent_hellos(RECENT_HELLO) {
-            let known = peers.entry(peer).or_insert(BootstrapPeer::HasNone);
-            *known = if has_log {
-                BootstrapPeer::HasLog
-            } else {
-                *known
-            };
-        }
+        let mut peers = query_peers(links, &listed, waited).await;
+        let is_list_pending = peers.is_empty() && waited < options.after;
+        add_recent_callers(links, &mut peers);
+
         let reason = reason_to_wait(&name, &peers, &links.desired.borrow());
-        if !is_listed || reason.is_some() {
-            let reason = reason.filter(|_| waited >= REPORT_AFTER);
-            *context.shared.lost.lock() =
-                reason.map(|reason| StoreProblem::new(ProblemKind::NoLeader, reason));
-        } else if options.corrupt_files.is_empty() {
-            // No await between the decision and this.
-            links.is_bootstrapping.store(true, Ordering::Release);
-            return bootstrap(&context, name).await;
-        } else {
-            let (files, advice) = (
-                files::listed(&options.corrupt_files),
-                files::CORRUPTION_ADVICE,
-            );
-            let message = format!("no peer has the content of the corrupt files {files}. {advice}");
-            *context.shared.lost.lock() = Some(StoreProblem::new(ProblemKind::Corrupt, message));
-        }
+        let problem = match reason {
+            Some(_) if waited < REPORT_AFTER => None,
+            Some(reason) => Some(StoreProblem::new(ProblemKind::NoLeader, reason.to_string())),
+            None if is_list_pending => None,
+            None if !options.corrupt_files.is_empty() => Some(content_lost(&options.corrupt_files)),
+            None => {
+                // Peers must learn of the decision with their next call, so no await may precede
+                // this.
+                links.is_bootstrapping.store(true, Ordering::Release);
+                return bootstrap(&context, name).await;
+            }
+        };
+
+        *context.shared.lost.lock() = problem;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
+/// Adds the peers that have called this node, which its list may not have yet.
+fn add_recent_callers(links: &PeerLinks, peers: &mut BTreeMap<String, BootstrapPeer>) {
+    for (name, has_log) in links.recent_hellos(RECENT_HELLO) {
+        if has_log {
+            peers.insert(name, BootstrapPeer::HasLog);
+        } else {
+            peers.entry(name).or_insert(BootstrapPeer::HasNone);
+        }
+    }
+}
+
+fn content_lost(corrupt_files: &[PathBuf]) -> StoreProblem {
+    let paths = files::listed(corrupt_files);
+    let advice = files::CORRUPTION_ADVICE;
+    let message = format!("no peer has the content of the corrupt files {paths}. {advice}");
+    StoreProblem::new(ProblemKind::Corrupt, message)
+}
+
 /// The only voter of a cluster need not wait for an election timeout.
 async fn elect_single_voter(context: &StoreContext) {
-    let is_alone = {
-        let metrics = context.raft.metrics();
-        let metrics = metrics.borrow();
-        metrics
-            .membership_config
-            .voter_ids()
-            .eq([context.links.node])
-    };
+    let is_alone = context.voters().into_keys().eq([context.links.node]);
     if is_alone && context.raft.trigger().elect().await.is_err() {
         tracing::warn!("failed to trigger an election");
     }
@@ -177,17 +198,18 @@ async fn elect_single_voter(context: &StoreContext) {
 async fn query_peers(
     links: &PeerLinks,
     listed: &[Peer],
-    is_grace_over: bool,
+    waited: Duration,
 ) -> BTreeMap<String, BootstrapPeer> {
+    let has_log = false;
     let mut peers = BTreeMap::new();
+
     for peer in listed.iter().filter(|peer| peer.name != links.name) {
-        let state = match links.hello(peer, false).await {
+        // A peer that runs is never given up, as it may bootstrap as soon as it can.
+        let is_running = peer.ready || peer.address != NOWHERE;
+        let state = match links.hello(peer, has_log).await {
             Some(status) if status.has_log => BootstrapPeer::HasLog,
             Some(_) => BootstrapPeer::HasNone,
-            // A peer that runs may bootstrap as soon as it can.
-            None if is_grace_over && !peer.ready && peer.address == NOWHERE => {
-                BootstrapPeer::Absent
-            }
+            None if !is_running && waited >= ABSENT_GRACE_PERIOD => BootstrapPeer::Absent,
             None => BootstrapPeer::Silent,
         };
         peers.insert(peer.name.to_string(), state);
@@ -201,18 +223,22 @@ async fn bootstrap(context: &StoreContext, name: String) {
         tracing::error!(
             cluster = format!("{:016x}", former.cluster),
             voters = ?former.voters,
-            "the former store is lost: no gateway has its files; starting an empty one. If there is a backup, run \
-             `slimfaas store restore FILE`"
+            "the former store is lost: no gateway has its files; starting an empty one. If there \
+             is a backup, run `slimfaas store restore FILE`"
         );
     }
-    if context.join(Entropy.next_u64().max(1)).await.is_err() {
+
+    if context.join(Entropy::cluster_id()).await.is_err() {
         return;
     }
     let members = BTreeMap::from([(context.links.node, RaftMember { name })]);
     match context.raft.initialize(members).await {
         Ok(()) => tracing::info!("bootstrapped a cluster of one node"),
         Err(error) => {
-            tracing::warn!(%error, "bootstrap failed: the cluster was already initialized by a peer")
+            tracing::warn!(
+                %error,
+                "bootstrap failed: the cluster was already initialized by a peer"
+            );
         }
     }
 }
@@ -236,43 +262,57 @@ mod tests {
         );
     }
 
+    const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+
+    /// Returns `replicas` nodes with persistent volumes, and a store of a, b and c on record.
+    fn persistent(replicas: usize) -> DesiredNodes {
+        let mut desired = DesiredNodes::named(NAMES.into_iter().take(replicas).map(Into::into));
+        desired.store = RecordedStore::Found(StoreRecord {
+            cluster: 7,
+            voters: ["a", "b", "c"].map(str::to_owned).into(),
+        });
+        desired.are_ephemeral = false;
+        desired
+    }
+
+    fn ephemeral(replicas: usize) -> DesiredNodes {
+        let mut desired = persistent(replicas);
+        desired.are_ephemeral = true;
+        desired
+    }
+
+    /// Checks what blocks node a. `peers` has the states of b and the following nodes.
+    #[track_caller]
+    fn check_recorded(desired: DesiredNodes, peers: &[BootstrapPeer], expected: &[&str]) {
+        let names = NAMES.into_iter().skip(1).map(str::to_owned);
+        let peers = names.zip(peers.iter().copied()).collect();
+        assert_eq!(
+            blocked_by("a", &peers, &desired),
+            expected,
+            "{peers:?} {desired:?}"
+        );
+    }
+
     #[test]
     fn waits_for_recorded_voters_that_can_return_with_a_log() {
         use BootstrapPeer::{Absent, HasNone};
-        let names = ["a", "b", "c", "d"];
-        let check = |replicas: usize, are_ephemeral, peers: &[BootstrapPeer], expected: &[&str]| {
-            let mut desired = DesiredNodes::named(names.into_iter().take(replicas).map(Into::into));
-            let record = StoreRecord {
-                cluster: 7,
-                voters: ["a", "b", "c"].map(str::to_owned).into(),
-            };
-            (desired.store, desired.are_ephemeral) = (RecordedStore::Found(record), are_ephemeral);
-            let peers = names
-                .into_iter()
-                .skip(1)
-                .map(str::to_owned)
-                .zip(peers.iter().copied())
-                .collect();
-            assert_eq!(
-                blocked_by("a", &peers, &desired),
-                expected,
-                "{peers:?} {desired:?}"
-            );
-        };
-        check(3, false, &[], &["b", "c"]);
-        check(3, false, &[HasNone, Absent], &["c"]);
-        check(3, false, &[HasNone, HasNone], &[]);
-        check(4, false, &[HasNone, HasNone, Absent], &[]);
-        check(1, false, &[], &[]);
-        check(3, true, &[], &[]);
+
+        check_recorded(persistent(3), &[], &["b", "c"]);
+        check_recorded(persistent(3), &[HasNone, Absent], &["c"]);
+        check_recorded(persistent(3), &[HasNone, HasNone], &[]);
+        check_recorded(persistent(4), &[HasNone, HasNone, Absent], &[]);
+        check_recorded(persistent(1), &[], &[]);
+
+        check_recorded(ephemeral(3), &[], &[]);
         // An emptyDir outlives a crashed container.
-        check(3, true, &[Absent], &["b"]);
+        check_recorded(ephemeral(3), &[Absent], &["b"]);
     }
 
     #[test]
     fn waits_until_the_record_was_read() {
         let mut desired = DesiredNodes::default();
         assert_eq!(reason_to_wait("a", &BTreeMap::new(), &desired), None);
+
         desired.store = RecordedStore::Unknown;
         assert!(reason_to_wait("a", &BTreeMap::new(), &desired).is_some());
     }

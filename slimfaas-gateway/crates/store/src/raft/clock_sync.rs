@@ -42,94 +42,139 @@ fn waits_alone(wall_ms: u64, log_ms: u64, off_for: Duration) -> bool {
 /// log time is off.
 fn confirmed(mut clocks: Vec<u64>, voters: usize, log_ms: u64) -> Option<u64> {
     let majority = voters / 2 + 1;
+    if clocks.len() < majority {
+        return None;
+    }
+
     clocks.sort_unstable();
-    let reached = clocks
-        .len()
-        .checked_sub(majority)
-        .and_then(|at| clocks.get(at));
-    let not_passed = clocks.get(majority - 1);
-    let is_ahead = |clock: &&u64| **clock > log_ms && is_off(**clock, log_ms);
-    let is_behind = |clock: &&u64| **clock < log_ms && is_off(**clock, log_ms);
-    reached
-        .filter(is_ahead)
-        .or(not_passed.filter(is_behind))
-        .copied()
+    let reached = clocks[clocks.len() - majority];
+    let not_passed = clocks[majority - 1];
+    if reached > log_ms && is_off(reached, log_ms) {
+        Some(reached)
+    } else if not_passed < log_ms && is_off(not_passed, log_ms) {
+        Some(not_passed)
+    } else {
+        None
+    }
 }
 
 /// Corrects the log time, if this node leads and most wall clocks contradict it: because no node
 /// ran for a while, or because the log began with a wrong clock.
 pub(super) async fn run(context: StoreContext, trusts_clock_at_start: bool) {
-    let shared = &context.shared;
-    // Since when this node's clock and the log time differ.
-    let mut off_since: Option<Instant> = None;
-    let mut agreed_before = false;
-    let mut has_warned = false;
+    let mut sync = ClockSync {
+        context,
+        trusts_clock_at_start,
+        off_since: None,
+        agreed_before: false,
+        has_warned: false,
+    };
     loop {
-        let (wall_ms, log_ms) = (clock::unix_millis(), shared.time_ms());
-        let is_off = is_off(wall_ms, log_ms);
-        if !is_off {
-            agreed_before = true;
-            shared.is_time_settled.store(true, Ordering::Relaxed);
+        sync.check().await;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+struct ClockSync {
+    context: StoreContext,
+    trusts_clock_at_start: bool,
+    /// Since when this node leads while its clock and the log time differ.
+    off_since: Option<Instant>,
+    /// True once this node's clock has agreed with the log time.
+    agreed_before: bool,
+    /// True if the last correction was backwards. Those repeat, and are logged once.
+    has_warned: bool,
+}
+
+impl ClockSync {
+    async fn check(&mut self) {
+        let wall_ms = clock::unix_millis();
+        let log_ms = self.context.shared.time_ms();
+
+        if !is_off(wall_ms, log_ms) {
+            self.agreed_before = true;
+            self.off_since = None;
+            self.mark_settled();
+        } else if self.context.leads() {
+            self.consult_voters(wall_ms, log_ms).await;
+        } else {
+            self.off_since = None;
         }
-        if !is_off || !context.leads() {
-            off_since = None;
-            tokio::time::sleep(POLL_INTERVAL).await;
-            continue;
-        }
-        let is_new = off_since.is_none();
-        let since = *off_since.get_or_insert_with(clock::now);
-        let (clocks, voters) = voters_clocks(&context, wall_ms).await;
+    }
+
+    /// Decides by the voters' clocks whether this leader's clock or the log time is wrong.
+    async fn consult_voters(&mut self, wall_ms: u64, log_ms: u64) {
+        let is_first_check = self.off_since.is_none();
+        let off_since = *self.off_since.get_or_insert_with(clock::now);
+
+        let (clocks, voters) = voters_clocks(&self.context, wall_ms).await;
         let has_majority = clocks.len() > voters / 2;
-        let confirmed = confirmed(clocks, voters, log_ms);
-        let is_trusted = trusts_clock_at_start && !agreed_before;
-        let waits = voters == 1
-            && !is_trusted
-            && waits_alone(
-                wall_ms,
-                log_ms,
-                clock::now().saturating_duration_since(since),
-            );
-        if has_majority && confirmed.is_none() {
+        let confirmed_ms = confirmed(clocks, voters, log_ms);
+        if has_majority && confirmed_ms.is_none() {
             // The log time is right, and this node's clock is not.
-            shared.is_time_settled.store(true, Ordering::Relaxed);
+            self.mark_settled();
         }
-        let off_secs = shared.clock_offset_secs();
-        match confirmed.filter(|_| !waits) {
-            Some(now_ms) => {
-                if now_ms > log_ms {
-                    tracing::info!(off_secs, "advancing the log time to the gateways' clocks");
-                } else if !has_warned {
-                    tracing::warn!(
-                        off_secs,
-                        "correcting the log time: most gateways' clocks contradict it"
-                    );
-                }
-                has_warned = now_ms < log_ms;
-                let command = Command::Clock {
-                    now_ms,
-                    since_ms: shared.agreed_ms(),
-                };
-                let corrected = context.command(command, PROPOSE_TIMEOUT).await.is_ok();
-                shared
-                    .is_time_settled
-                    .fetch_or(corrected, Ordering::Relaxed);
-                if corrected && now_ms < log_ms {
-                    tokio::time::sleep(CORRECT_INTERVAL).await;
-                }
-            }
-            None if is_new && (agreed_before || voters > 1) => tracing::error!(
+
+        let is_trusted = self.trusts_clock_at_start && !self.agreed_before;
+        let lacks_evidence = voters == 1 && !is_trusted;
+        let off_for = clock::now().saturating_duration_since(off_since);
+        let must_wait = lacks_evidence && waits_alone(wall_ms, log_ms, off_for);
+
+        let off_secs = self.context.shared.clock_offset_secs();
+        match confirmed_ms {
+            Some(now_ms) if !must_wait => self.correct(now_ms, log_ms, off_secs).await,
+            _ if is_first_check => self.log_ignored_clock(voters, off_secs),
+            _ => {}
+        }
+    }
+
+    /// Proposes to move the log time from `log_ms` to `now_ms`.
+    async fn correct(&mut self, now_ms: u64, log_ms: u64, off_secs: i64) {
+        let is_backwards = now_ms < log_ms;
+        if !is_backwards {
+            tracing::info!(off_secs, "advancing the log time to the gateways' clocks");
+        } else if !self.has_warned {
+            tracing::warn!(
                 off_secs,
-                "ignoring this node's wall clock: it has jumped, or differs from most gateways'; check its time \
-                 synchronization"
-            ),
-            None if is_new => tracing::warn!(
+                "correcting the log time: most gateways' clocks contradict it"
+            );
+        }
+        self.has_warned = is_backwards;
+
+        let since_ms = self.context.shared.agreed_ms();
+        let command = Command::Clock { now_ms, since_ms };
+        let proposed = self.context.command(command, PROPOSE_TIMEOUT).await;
+        if proposed.is_err() {
+            return;
+        }
+
+        self.mark_settled();
+        // The log time never goes back, so the difference remains, and only schedules were
+        // corrected.
+        if is_backwards {
+            tokio::time::sleep(CORRECT_INTERVAL).await;
+        }
+    }
+
+    fn log_ignored_clock(&self, voters: usize, off_secs: i64) {
+        if self.agreed_before || voters > 1 {
+            tracing::error!(
+                off_secs,
+                "ignoring this node's wall clock: it has jumped, or differs from most gateways'; \
+                 check its time synchronization"
+            );
+        } else {
+            tracing::warn!(
                 off_secs,
                 wait = ?CONFIRMED_ALONE_AFTER,
-                "the wall clock is far from the log's last time; schedules are paused until it has been stable for a while"
-            ),
-            None => {}
+                "the wall clock is far from the log's last time; schedules are paused until it \
+                 has been stable for a while"
+            );
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
+    fn mark_settled(&self) {
+        let shared = &self.context.shared;
+        shared.is_time_settled.store(true, Ordering::Relaxed);
     }
 }
 

@@ -7,6 +7,8 @@
 //! A snapshot has no entries to compare, so the state records the first entry of each recent
 //! leader, like Kafka's leader epochs (KIP-101).
 
+use std::cmp::Ordering;
+
 use bytes::Bytes;
 use slimfaas_model::codec::{self, Reader};
 
@@ -23,34 +25,34 @@ pub(super) const EPOCHS_KEPT: usize = 200;
 /// Returns whether a log that has the entry `theirs` cannot have the entry `committed`: leaders
 /// ascend along a log.
 pub(super) fn excludes(theirs: &LogId, committed: &LogId) -> bool {
-    theirs.index <= committed.index && theirs.leader_id > committed.leader_id
-        || theirs.index >= committed.index && theirs.leader_id < committed.leader_id
+    match theirs.leader_id.cmp(&committed.leader_id) {
+        Ordering::Greater => theirs.index <= committed.index,
+        Ordering::Less => theirs.index >= committed.index,
+        Ordering::Equal => false,
+    }
 }
 
 /// Records the first entry of a leader.
 pub(super) fn record_epoch(tables: &mut impl Tables, first: LogId) -> Result<()> {
-    let known = tables
-        .value(StateTable::Meta, EPOCHS_KEY)?
-        .map(decode)
-        .transpose();
-    let mut epochs = known
-        .map_err(TableError::undecodable(StateTable::Meta, EPOCHS_KEY))?
-        .unwrap_or_default();
+    let mut epochs = match tables.value(StateTable::Meta, EPOCHS_KEY)? {
+        Some(row) => decode(row).map_err(TableError::undecodable(StateTable::Meta, EPOCHS_KEY))?,
+        None => Vec::new(),
+    };
     epochs.push(first);
+
     let kept = &epochs[epochs.len().saturating_sub(EPOCHS_KEPT)..];
-    tables.put(
-        StateTable::Meta,
-        EPOCHS_KEY,
-        &wire::encoded(0, |writer| writer.list(kept.iter(), wire::write_log_id)),
-    )
+    let row = wire::encoded(0, |writer| writer.list(kept.iter(), wire::write_log_id));
+    tables.put(StateTable::Meta, EPOCHS_KEY, &row)
 }
 
 /// Returns the first entries of leaders, if these rows of a snapshot record them.
 pub(super) fn epochs_in(rows: &[(StateTable, Row)]) -> codec::Result<Vec<LogId>> {
-    let row = rows
-        .iter()
-        .find(|(table, (key, _))| *table == StateTable::Meta && key == EPOCHS_KEY);
-    row.map_or(Ok(Vec::new()), |(_, (_, value))| decode(value.clone()))
+    for (table, (key, value)) in rows {
+        if *table == StateTable::Meta && key == EPOCHS_KEY {
+            return decode(value.clone());
+        }
+    }
+    Ok(Vec::new())
 }
 
 fn decode(row: Bytes) -> codec::Result<Vec<LogId>> {

@@ -53,12 +53,9 @@ impl StoreBackend {
     /// Replaces `store.redb` by `state`, and `log.redb` by `log`. They are cloned each time the
     /// store is opened.
     pub fn new<B: StorageBackend + Clone>(state: B, log: B) -> Self {
-        let open = |backend: B| -> OpenBackend {
-            Arc::new(move |builder| builder.create_with_backend(backend.clone()))
-        };
         Self {
-            state: open(state),
-            log: open(log),
+            state: Arc::new(move |builder| builder.create_with_backend(state.clone())),
+            log: Arc::new(move |builder| builder.create_with_backend(log.clone())),
         }
     }
 }
@@ -70,59 +67,56 @@ impl Database {
     /// Opens or creates a file, and verifies all of it: about a gigabyte per second.
     pub(super) fn open(path: &Path, cache_bytes: usize) -> Result<Self> {
         if !path.try_exists()? {
-            // redb cannot open a partly created file.
-            let unfinished = path.with_extension("new");
-            filesystem::if_exists(std::fs::remove_file(&unfinished))?;
-            Builder::new()
-                .create_with_backend(FileBackend::new(filesystem::open_private(&unfinished)?)?)?
-                .close()?;
-            std::fs::rename(&unfinished, path)?;
-            path.parent().map_or(Ok(()), filesystem::sync_dir)?;
+            Self::create(path)?;
         }
         filesystem::restrict(path)?;
         Self::open_with(|builder| builder.open(path), cache_bytes)
+    }
+
+    /// Creates an empty database under a temporary name, as redb cannot open a partly created file.
+    fn create(path: &Path) -> Result<()> {
+        let unfinished = path.with_extension("new");
+        filesystem::if_exists(std::fs::remove_file(&unfinished))?;
+        let backend = FileBackend::new(filesystem::open_private(&unfinished)?)?;
+        Builder::new().create_with_backend(backend)?.close()?;
+
+        std::fs::rename(&unfinished, path)?;
+        if let Some(dir) = path.parent() {
+            filesystem::sync_dir(dir)?;
+        }
+        Ok(())
     }
 
     pub(super) fn open_with(
         open: impl FnOnce(&Builder) -> std::result::Result<redb::Database, DatabaseError>,
         cache_bytes: usize,
     ) -> Result<Self> {
-        let database = open(
-            Builder::new()
-                .set_cache_size(cache_bytes)
-                .set_check_integrity_on_open(true),
-        )?;
+        let mut builder = Builder::new();
+        builder
+            .set_cache_size(cache_bytes)
+            .set_check_integrity_on_open(true);
+        let database = open(&builder)?;
         Ok(Self(RwLock::new(Some(database))))
     }
 
     /// Begins a read transaction. It must be short: until it ends, every commit takes new pages.
     pub(super) fn read(&self) -> Result<ReadTransaction> {
-        Ok(self
-            .0
-            .read()
-            .as_ref()
-            .ok_or(StorageError::DatabaseClosed)?
-            .begin_read()?)
+        let guard = self.0.read();
+        let database = guard.as_ref().ok_or(StorageError::DatabaseClosed)?;
+        Ok(database.begin_read()?)
     }
 
     pub(super) fn write(&self) -> Result<WriteTransaction> {
-        Ok(self
-            .0
-            .read()
-            .as_ref()
-            .ok_or(StorageError::DatabaseClosed)?
-            .begin_write()?)
+        let guard = self.0.read();
+        let database = guard.as_ref().ok_or(StorageError::DatabaseClosed)?;
+        Ok(database.begin_write()?)
     }
 
     /// Returns free pages to the file system. Returns false if a transaction prevented that.
     pub(super) fn compact(&self) -> Result<bool> {
-        match self
-            .0
-            .write()
-            .as_mut()
-            .ok_or(StorageError::DatabaseClosed)?
-            .compact()
-        {
+        let mut guard = self.0.write();
+        let database = guard.as_mut().ok_or(StorageError::DatabaseClosed)?;
+        match database.compact() {
             Ok(_has_moved_pages) => Ok(true),
             Err(CompactionError::TransactionInProgress) => Ok(false),
             Err(error) => Err(error.into()),
@@ -189,7 +183,10 @@ pub(super) fn sealed(key: &[u8], value: &[u8]) -> Vec<u8> {
 pub(super) fn verified(key: &[u8], mut stored: Vec<u8>) -> Option<Bytes> {
     let expected = stored_checksum(&stored);
     stored.truncate(stored.len().checked_sub(CHECKSUM_BYTES)?);
-    (checksum(key, &stored) == expected).then(|| stored.into())
+    if checksum(key, &stored) != expected {
+        return None;
+    }
+    Some(stored.into())
 }
 
 /// Returns the key of a part of a large value.
@@ -218,16 +215,18 @@ pub(super) fn read_parts(table: &impl ReadTable, key: &[u8]) -> Result<Option<Ve
             break;
         }
     }
+
+    if stored.is_empty() {
+        return Ok(None);
+    }
     stored.shrink_to_fit();
-    Ok((!stored.is_empty()).then_some(stored))
+    Ok(Some(stored))
 }
 
 pub(super) fn remove_parts(table: &mut WriteTable<'_>, key: &[u8]) -> Result<()> {
     for number in 0..u16::MAX {
-        if table
-            .remove(&*part_key(key, number))?
-            .is_none_or(|part| part.value().len() < PART_BYTES)
-        {
+        let removed = table.remove(&*part_key(key, number))?;
+        if removed.is_none_or(|part| part.value().len() < PART_BYTES) {
             break;
         }
     }
@@ -248,14 +247,14 @@ pub(super) fn read_value<T>(
     let Some(stored) = table.get(key)? else {
         return Ok(None);
     };
-    let value = verified(key, stored.value().to_vec());
-    let mut reader = Reader::new(
-        value.ok_or_else(|| TableError::corrupt(StateTable::Meta, key, CHECKSUM_MISMATCH))?,
-    );
-    let decoded = read(&mut reader).and_then(|value| reader.end().map(|()| value));
-    decoded
-        .map(Some)
-        .map_err(TableError::undecodable(StateTable::Meta, key))
+    let value = verified(key, stored.value().to_vec())
+        .ok_or_else(|| TableError::corrupt(StateTable::Meta, key, CHECKSUM_MISMATCH))?;
+
+    let undecodable = TableError::undecodable(StateTable::Meta, key);
+    let mut reader = Reader::new(value);
+    let decoded = read(&mut reader).map_err(&undecodable)?;
+    reader.end().map_err(&undecodable)?;
+    Ok(Some(decoded))
 }
 
 pub(super) fn put_property(transaction: &WriteTransaction, name: &str, value: &[u8]) -> Result<()> {
@@ -288,11 +287,13 @@ mod tests {
     fn detects_every_changed_bit_of_a_value() {
         let stored = sealed(b"key", b"value");
         assert_eq!(verified(b"key", stored.clone()).unwrap(), &b"value"[..]);
+
         for bit in 0..stored.len() * 8 {
             let mut changed = stored.clone();
             changed[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(verified(b"key", changed), None, "{bit}");
         }
+
         assert_eq!(verified(b"kez", stored), None, "another key's value");
         assert_eq!(verified(b"key", b"abc".to_vec()), None);
     }
@@ -305,10 +306,9 @@ mod tests {
         )
         .unwrap();
         let transaction = database.write().unwrap();
-        let (mut table, key) = (
-            transaction.open_table(TableName::new("parts")).unwrap(),
-            [7; 17],
-        );
+        let mut table = transaction.open_table(TableName::new("parts")).unwrap();
+        let key = [7; 17];
+
         for length in [
             0,
             1,
@@ -319,14 +319,14 @@ mod tests {
         ] {
             let value = vec![3; length];
             put_parts(&mut table, &key, &value).unwrap();
-            assert_eq!(
-                verified(&key, read_parts(&table, &key).unwrap().unwrap()).unwrap(),
-                value
-            );
+
+            let stored = read_parts(&table, &key).unwrap().unwrap();
+            assert_eq!(verified(&key, stored).unwrap(), value);
             assert!(
                 table.stats().unwrap().fragmented_bytes() < 16 << 10,
                 "{length}"
             );
+
             remove_parts(&mut table, &key).unwrap();
             assert!(table.is_empty().unwrap(), "{length}");
         }

@@ -39,6 +39,18 @@ impl DeliveryMemory {
     }
 }
 
+/// Returns the memory that the delivery of a request takes.
+fn delivery_bytes(queued: &QueuedRequest) -> u64 {
+    let mut bytes = DELIVERY_BYTES + queued.position.bytes;
+    if queued.receivers() > 0 {
+        bytes += INLINE_RESPONSE_BYTES_MAX as u64;
+    }
+    if queued.body_file.is_some() {
+        bytes += FILE_BUFFER_BYTES;
+    }
+    bytes
+}
+
 impl DeliveryPermit {
     /// Returns `None` if the request's function would use more than is free, so that some remains
     /// for the others.
@@ -46,20 +58,17 @@ impl DeliveryPermit {
         memory: &Arc<Mutex<DeliveryMemory>>,
         queued: &QueuedRequest,
     ) -> Option<Self> {
-        let response = if queued.receivers() > 0 {
-            INLINE_RESPONSE_BYTES_MAX as u64
-        } else {
-            0
-        };
-        let bytes = DELIVERY_BYTES
-            + response
-            + queued.position.bytes
-            + queued.body_file.map_or(0, |_| FILE_BUFFER_BYTES);
-        let (mut locked, function) = (memory.lock(), queued.function);
-        let used = Some(locked.used.get(&function).unwrap_or(&0) + bytes)
-            .filter(|used| *used <= locked.free)?;
+        let function = queued.function;
+        let bytes = delivery_bytes(queued);
+
+        let mut locked = memory.lock();
+        let used = locked.used.get(&function).unwrap_or(&0) + bytes;
+        if used > locked.free {
+            return None;
+        }
         locked.used.insert(function, used);
         locked.free -= bytes;
+
         Some(Self {
             memory: Arc::clone(memory),
             function,
@@ -88,7 +97,9 @@ impl Drop for DeliveryPermit {
         memory.free += self.bytes;
         match memory.used.get_mut(&self.function) {
             Some(used) if *used > self.bytes => *used -= self.bytes,
-            _ => drop(memory.used.remove(&self.function)),
+            _ => {
+                memory.used.remove(&self.function);
+            }
         }
     }
 }
@@ -109,8 +120,10 @@ mod tests {
                 Some(DeliveryPermit::acquire(&memory, &queued)?.attach(b"request"))
             }))
         };
+
         let held = [1, 2, 3].map(acquire_all);
         assert_eq!(held.each_ref().map(Vec::len), [8, 4, 2]);
+
         drop(held);
         assert_eq!(acquire_all(3).len(), 8);
     }

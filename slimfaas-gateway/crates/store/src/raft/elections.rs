@@ -149,14 +149,22 @@ fn election_timeout(
     sync_time: Duration,
     random: u64,
 ) -> Duration {
-    let spread = (TIMEOUT_SPREAD + 2 * sync_time).max(backoff(attempts) * TIMEOUT_SPREAD);
-    let spread = u64::try_from(spread.as_micros()).expect("a few seconds");
+    // The candidate and then the voter save the vote.
+    let vote_syncs = 2 * sync_time;
     let base = match phase {
         ElectionPhase::Following => LEASE + LEASE_MARGIN,
         ElectionPhase::Candidate => VOTE_TIMEOUT,
     };
-    (base + 2 * sync_time).max(backoff(attempts) * VOTE_TIMEOUT)
-        + Duration::from_micros(random % spread)
+    let minimum = (base + vote_syncs).max(backoff(attempts) * VOTE_TIMEOUT);
+
+    let spread = (TIMEOUT_SPREAD + vote_syncs).max(backoff(attempts) * TIMEOUT_SPREAD);
+    let spread_micros = u64::try_from(spread.as_micros()).expect("a few seconds");
+    minimum + Duration::from_micros(random % spread_micros)
+}
+
+/// Returns the time left to a better candidate: an upper bound of its [`election_timeout`].
+fn head_start(attempts: u32, sync_time: Duration) -> Duration {
+    backoff(attempts) * (VOTE_TIMEOUT + TIMEOUT_SPREAD) + 4 * sync_time
 }
 
 /// Triggers elections while there is no contact with a leader. Returns when Raft has ended.
@@ -166,60 +174,135 @@ pub(super) async fn run(
     state: Arc<ElectionState>,
     shared: Arc<StoreShared>,
 ) {
-    let leads = || raft.metrics().borrow().current_leader == Some(node);
     let mut server = raft.server_metrics();
-    let (mut since, mut phase) = (clock::now(), ElectionPhase::Following);
-    let (mut attempts, mut contact) = (0, None);
+    let mut timer = ElectionTimer::new(state, shared);
+
     loop {
-        if server
-            .wait_for(|now| now.current_leader != Some(node))
-            .await
-            .is_err()
-        {
+        let not_leading = server.wait_for(|now| now.current_leader != Some(node));
+        if not_leading.await.is_err() {
             return;
         }
-        if std::mem::replace(&mut contact, state.last_contact()) != contact {
-            attempts = 0;
+
+        let wakeup = timer.wait().await;
+
+        let membership = Arc::clone(&server.borrow().membership_config);
+        let is_voter = membership.voter_ids().any(|voter| voter == node);
+        let leads = raft.metrics().borrow().current_leader == Some(node);
+        let eligibility = if is_voter && !leads {
+            Eligibility::Eligible
+        } else {
+            Eligibility::Ineligible
+        };
+
+        let action = timer.restart(wakeup, eligibility);
+        if action == TimerAction::Elect && raft.trigger().elect().await.is_err() {
+            return;
         }
-        let sync_time = shared.disk.sync_time();
-        let mut until = since + election_timeout(phase, attempts, sync_time, Entropy.next_u64());
+    }
+}
+
+struct ElectionTimer {
+    state: Arc<ElectionState>,
+    shared: Arc<StoreShared>,
+    /// Start of the current timeout.
+    since: Instant,
+    phase: ElectionPhase,
+    /// Elections that this node has started since `last_contact`.
+    attempts: u32,
+    last_contact: Option<Instant>,
+}
+
+/// The end of a timeout.
+struct Wakeup {
+    deadline: Instant,
+    /// True if it ended early, because a competing candidate has a less recent log.
+    is_ahead: bool,
+}
+
+/// Whether this node may become a candidate: it votes, and does not lead already.
+#[derive(PartialEq, Eq)]
+enum Eligibility {
+    Eligible,
+    Ineligible,
+}
+
+#[derive(PartialEq, Eq)]
+enum TimerAction {
+    Wait,
+    Elect,
+}
+
+impl ElectionTimer {
+    fn new(state: Arc<ElectionState>, shared: Arc<StoreShared>) -> Self {
+        Self {
+            state,
+            shared,
+            since: clock::now(),
+            phase: ElectionPhase::Following,
+            attempts: 0,
+            last_contact: None,
+        }
+    }
+
+    /// Draws a timeout, and waits for its end.
+    async fn wait(&mut self) -> Wakeup {
+        let contact = self.state.last_contact();
+        if contact != self.last_contact {
+            self.last_contact = contact;
+            self.attempts = 0;
+        }
+
+        let sync_time = self.shared.disk.sync_time();
+        let timeout = election_timeout(self.phase, self.attempts, sync_time, Entropy.next_u64());
+        let mut deadline = self.since + timeout;
         let is_ahead = tokio::select! {
             biased;
-            () = state.ahead.notified() => true,
-            () = tokio::time::sleep_until(until) => false,
+            () = self.state.ahead.notified() => true,
+            () = tokio::time::sleep_until(deadline) => false,
         };
-        if phase == ElectionPhase::Candidate && !is_ahead && state.is_behind_since(since) {
-            // Leaves the peer with more of the log time to win.
-            until += backoff(attempts) * (VOTE_TIMEOUT + TIMEOUT_SPREAD) + 4 * sync_time;
-            tokio::time::sleep_until(until).await;
+
+        // A candidate that has met a more recent log leaves that peer time to win.
+        let is_behind = !is_ahead && self.state.is_behind_since(self.since);
+        if self.phase == ElectionPhase::Candidate && is_behind {
+            deadline += head_start(self.attempts, sync_time);
+            tokio::time::sleep_until(deadline).await;
         }
+        Wakeup { deadline, is_ahead }
+    }
+
+    /// Starts the next timeout, and decides whether an election begins with it.
+    fn restart(&mut self, wakeup: Wakeup, eligibility: Eligibility) -> TimerAction {
         let now = clock::now();
-        let was_suspended = now > until + SUSPENDED_AFTER;
-        // The candidate was rejected before there was a leader.
-        let is_outdated = is_ahead && !state.is_lease_over();
-        let is_voter = || {
-            server
-                .borrow()
-                .membership_config
-                .voter_ids()
-                .any(|voter| voter == node)
-        };
-        if let Some(seen) = state.leader_since(since) {
-            (since, phase) = (seen, ElectionPhase::Following);
-        } else if was_suspended || is_outdated || !is_voter() || leads() {
-            (since, phase) = (now, ElectionPhase::Following);
-        } else if let Some(busy) = shared
-            .disk
-            .busy_until()
-            .filter(|busy| *busy > since + SLOW_WRITE && !is_ahead)
-        {
-            since = busy;
-        } else {
-            (since, phase, attempts) = (now, ElectionPhase::Candidate, attempts.saturating_add(1));
-            if raft.trigger().elect().await.is_err() {
-                return;
-            }
+        let was_suspended = now > wakeup.deadline + SUSPENDED_AFTER;
+        // The competing candidate was rejected before there was a leader.
+        let is_outdated = wakeup.is_ahead && !self.state.is_lease_over();
+
+        if let Some(seen) = self.state.leader_since(self.since) {
+            return self.follow_from(seen);
         }
+        if was_suspended || is_outdated || eligibility == Eligibility::Ineligible {
+            return self.follow_from(now);
+        }
+
+        // Time that Raft has spent waiting for the disk does not count.
+        if !wakeup.is_ahead
+            && let Some(busy_until) = self.shared.disk.busy_until()
+            && busy_until > self.since + SLOW_WRITE
+        {
+            self.since = busy_until;
+            return TimerAction::Wait;
+        }
+
+        self.since = now;
+        self.phase = ElectionPhase::Candidate;
+        self.attempts = self.attempts.saturating_add(1);
+        TimerAction::Elect
+    }
+
+    fn follow_from(&mut self, since: Instant) -> TimerAction {
+        self.since = since;
+        self.phase = ElectionPhase::Following;
+        TimerAction::Wait
     }
 }
 
@@ -267,49 +350,75 @@ mod tests {
         Some(LogId::new(CommittedLeaderId::new(1, 1), index))
     }
 
-    /// Returns whether the state has recorded a leader, being behind, and being ahead.
-    fn noted(state: &ElectionState) -> (bool, bool, bool) {
-        let ahead = state.ahead.notified().now_or_never().is_some();
-        (
-            state.leader_seen.lock().is_some(),
-            state.behind.lock().is_some(),
-            ahead,
-        )
+    #[derive(Debug, PartialEq, Eq)]
+    enum Noted {
+        Leader,
+        Behind,
+        Ahead,
+    }
+
+    /// Returns what the state has recorded.
+    fn noted(state: &ElectionState) -> Vec<Noted> {
+        let mut noted = Vec::new();
+        if state.leader_seen.lock().is_some() {
+            noted.push(Noted::Leader);
+        }
+        if state.behind.lock().is_some() {
+            noted.push(Noted::Behind);
+        }
+        if state.ahead.notified().now_or_never().is_some() {
+            noted.push(Noted::Ahead);
+        }
+        noted
+    }
+
+    fn request(last: u64) -> VoteRequest<u64> {
+        VoteRequest::new(Vote::new(3, 1), log(last))
+    }
+
+    fn granted(last: u64) -> VoteResponse<u64> {
+        VoteResponse::new(Vote::new(3, 2), log(last), true)
+    }
+
+    fn rejected(last: u64) -> VoteResponse<u64> {
+        VoteResponse::new(Vote::new(3, 2), log(last), false)
+    }
+
+    fn as_voter(request: VoteRequest<u64>, response: VoteResponse<u64>) -> Vec<Noted> {
+        let state = ElectionState::default();
+        state.after_vote(&request, &response);
+        noted(&state)
+    }
+
+    fn as_candidate(request: VoteRequest<u64>, response: VoteResponse<u64>) -> Vec<Noted> {
+        let state = ElectionState::default();
+        state.on_response(&request, &response);
+        noted(&state)
     }
 
     #[test]
     fn the_candidate_with_more_of_the_log_goes_first() {
-        let request = |last| VoteRequest::new(Vote::new(3, 1), log(last));
-        let response = |last, granted| VoteResponse::new(Vote::new(3, 2), log(last), granted);
-        let asked = |mine, theirs, granted| {
-            let state = ElectionState::default();
-            state.after_vote(&request(theirs), &response(mine, granted));
-            noted(&state)
-        };
-        assert_eq!(asked(5, 5, true), (true, false, false));
-        assert_eq!(asked(6, 5, false), (false, false, true));
-        assert_eq!(asked(5, 5, false), (false, false, false));
-        let asks = |mine, theirs, granted| {
-            let state = ElectionState::default();
-            state.on_response(&request(mine), &response(theirs, granted));
-            noted(&state)
-        };
-        assert_eq!(asks(5, 5, true), (false, false, false));
-        assert_eq!(asks(5, 6, false), (false, true, false));
-        assert_eq!(asks(6, 5, false), (false, false, true));
-        assert_eq!(asks(5, 5, false), (false, false, false));
+        assert_eq!(as_voter(request(5), granted(5)), [Noted::Leader]);
+        assert_eq!(as_voter(request(5), rejected(6)), [Noted::Ahead]);
+        assert_eq!(as_voter(request(5), rejected(5)), []);
+
+        assert_eq!(as_candidate(request(5), granted(5)), []);
+        assert_eq!(as_candidate(request(5), rejected(6)), [Noted::Behind]);
+        assert_eq!(as_candidate(request(6), rejected(5)), [Noted::Ahead]);
+        assert_eq!(as_candidate(request(5), rejected(5)), []);
     }
 
     #[test]
     fn does_not_compete_with_a_candidate_that_it_votes_for() {
-        let request = VoteRequest::new(Vote::new(3, 1), log(5));
         let state = ElectionState::default();
-        state.before_vote(&request, log(6));
-        assert_eq!(noted(&state), (false, false, false));
-        state.before_vote(&request, log(5));
-        assert_eq!(noted(&state), (true, false, false));
+        state.before_vote(&request(5), log(6));
+        assert_eq!(noted(&state), []);
+
+        state.before_vote(&request(5), log(5));
+        assert_eq!(noted(&state), [Noted::Leader]);
+
         // Rejected because of the lease, not because of the log.
-        state.after_vote(&request, &VoteResponse::new(Vote::new(3, 2), log(6), false));
-        assert_eq!(noted(&state), (true, false, false));
+        state.after_vote(&request(5), &rejected(6));
+        assert_eq!(noted(&state), [Noted::Leader]);
     }
 }

@@ -14,14 +14,14 @@ use slimfaas_model::codec::Reader;
 
 use super::database::{self, Database, StoreBackend};
 use super::log_database::{LogDatabase, NodeIdentity};
-use super::state_database::{StateGeneration, StateImage};
+use super::state_database::{StateGeneration, StateImage, StateProgress};
 use super::types::Entropy;
 use crate::budget::StoreBudget;
 use crate::filesystem;
 use crate::state::entry::has_client_request;
 use crate::state::jobs::plan as jobs_plan;
 use crate::state::tables::{Result, StateTable, TableError, TableReader};
-use crate::status::{ProblemKind, StoreProblem};
+use crate::status::{MemberStatus, ProblemKind, StoreProblem};
 
 /// Version of the format in `docs/storage-format.md`.
 const FORMAT_VERSION: u8 = 3;
@@ -31,8 +31,8 @@ const FORMAT: &str = "format";
 /// Property with a random number that both files share.
 const PAIR: &str = "pair";
 
-pub(super) const STATE_FILE: &str = "store.redb";
-pub(super) const LOG_FILE: &str = "log.redb";
+pub(crate) const STATE_FILE: &str = "store.redb";
+pub(crate) const LOG_FILE: &str = "log.redb";
 
 /// The log of format 2. Its presence identifies that format without opening, and so changing, a
 /// database.
@@ -40,7 +40,7 @@ const FORMAT_2_LOG_FILE: &str = "store.log";
 
 /// The directory in which a restore builds its files, and its name once they must replace the
 /// present ones.
-pub(super) const STAGING_DIR: &str = "restore.new";
+pub(crate) const STAGING_DIR: &str = "restore.new";
 const RESTORED_DIR: &str = "restore.ready";
 
 /// Corrupt files and the names under which they are kept. The state is last: if the renaming is
@@ -56,41 +56,38 @@ const MARKS: [(ProblemKind, &str); 2] = [
     (ProblemKind::LogConflict, "store.conflict"),
 ];
 
-pub(super) const CORRUPTION_ADVICE: &str = "Restore a backup with `slimfaas store restore --force FILE`, or start with \
-                                            an empty store with `slimfaas store reset --force`";
+pub(super) const CORRUPTION_ADVICE: &str = "Restore a backup with \
+    `slimfaas store restore --force FILE`, or start with an empty store with \
+    `slimfaas store reset --force`";
 
 /// The two opened and verified databases.
-pub(super) struct StoreFiles {
+pub(crate) struct StoreFiles {
     pub(super) state: Database,
-    pub(super) log: Arc<LogDatabase>,
+    pub(crate) log: Arc<LogDatabase>,
 }
 
 impl StoreFiles {
     /// Opens the files in a directory, or creates them for a new node of this name.
-    pub(super) fn open(dir: &Path, name: &str, budget: &StoreBudget) -> Result<Self> {
+    pub(crate) fn open(dir: &Path, name: &str, budget: &StoreBudget) -> Result<Self> {
         if dir.join(FORMAT_2_LOG_FILE).try_exists()? {
             return Err(TableError::OldFormat(dir.display().to_string()));
         }
-        let (state_file, log_file) = (dir.join(STATE_FILE), dir.join(LOG_FILE));
-        let missing =
-            |file: &Path| TableError::CorruptFile(format!("{} is missing", file.display()));
-        let open = |file: &Path, cache_bytes| {
-            Database::open(file, cache_bytes).map_err(|error| match error {
-                TableError::CorruptFile(why) => {
-                    TableError::CorruptFile(format!("{} is corrupt: {why}", file.display()))
-                }
-                error => error,
-            })
-        };
+
+        let state_file = dir.join(STATE_FILE);
+        let log_file = dir.join(LOG_FILE);
         let has_log = log_file.try_exists()?;
         if has_log && !state_file.try_exists()? {
             return Err(missing(&state_file));
         }
-        let state = open(&state_file, budget.state_cache)?;
+
+        // Only an interrupted initialization leaves a state without a log.
+        let state = open_database(&state_file, budget.state_cache)?;
         if is_initialized(&state)? && !has_log {
             return Err(missing(&log_file));
         }
-        Self::of(state, open(&log_file, budget.log_cache)?, name)
+
+        let log = open_database(&log_file, budget.log_cache)?;
+        Self::of(state, log, name)
     }
 
     pub(super) fn open_backend(
@@ -99,11 +96,8 @@ impl StoreFiles {
         budget: &StoreBudget,
     ) -> Result<Self> {
         let state = Database::open_with(&*backend.state, budget.state_cache)?;
-        Self::of(
-            state,
-            Database::open_with(&*backend.log, budget.log_cache)?,
-            name,
-        )
+        let log = Database::open_with(&*backend.log, budget.log_cache)?;
+        Self::of(state, log, name)
     }
 
     fn of(state: Database, log: Database, name: &str) -> Result<Self> {
@@ -114,8 +108,8 @@ impl StoreFiles {
         if !is_initialized(&files.state)? && files.log.is_unused()? {
             files.initialize(name)?;
         }
-        let pair = |file: &Database| database::property(&file.read()?, PAIR, Reader::fixed);
-        if pair(&files.state)? != pair(&files.log.database)? {
+
+        if pair_id(&files.state)? != pair_id(&files.log.database)? {
             return Err(TableError::CorruptFile(format!(
                 "{STATE_FILE} and {LOG_FILE} belong to different stores"
             )));
@@ -126,11 +120,13 @@ impl StoreFiles {
     /// Writes the state last, so that an interrupted initialization is repeated.
     fn initialize(&self, name: &str) -> Result<()> {
         let pair = Entropy.next_u64().to_be_bytes();
+
         let log = self.log.begin()?;
         database::put_property(&log.transaction, PAIR, &pair)?;
         log.save_identity(&NodeIdentity::new(name))?;
         log.append(&[], None)?;
         log.commit()?;
+
         let state = self.state.write()?;
         database::put_property(&state, PAIR, &pair)?;
         database::put_property(&state, FORMAT, &[FORMAT_VERSION])?;
@@ -138,27 +134,67 @@ impl StoreFiles {
         Ok(state.commit()?)
     }
 
-    pub(super) fn image(&self) -> Result<StateImage> {
+    pub(crate) fn image(&self) -> Result<StateImage> {
         StateImage::now(&self.state, &self.log)
     }
 
+    /// Adds the identity and the progress of a node that does not run to its status.
+    pub(crate) fn describe_log(
+        &self,
+        progress: &StateProgress,
+        status: &mut MemberStatus,
+    ) -> Result<()> {
+        let saved = self.log.load(progress.purged, |_, _| {})?;
+
+        status.node = saved.identity.node;
+        status.cluster = saved.identity.cluster;
+        status.replaces = saved.identity.replaces;
+        status.votes = progress.membership.voter_ids().any(|id| id == status.node);
+
+        status.has_log = saved.last.is_some();
+        status.last_term = saved.last.map_or(0, |last| last.leader_id.term);
+        status.last_log = saved.last.map_or(0, |last| last.index);
+        status.applied = progress.applied.map_or(0, |applied| applied.index);
+        Ok(())
+    }
+
     /// Returns whether there are queued requests, dead letters, job runs or requested schedules.
-    pub(super) fn has_work(&self) -> Result<bool> {
+    pub(crate) fn has_work(&self) -> Result<bool> {
         let image = self.image()?;
         // Entries that this node has not applied may have been acknowledged by another one.
         for entry in self.log.contents_after(image.progress()?.applied)? {
-            if has_client_request(entry?.1) {
+            let (_, content) = entry?;
+            if has_client_request(content) {
                 return Ok(true);
             }
         }
-        Ok(image.first(StateTable::QueuedRequests, &[])?.is_some()
-            || jobs_plan::view(&image)?.has_work())
+
+        let has_requests = image.first(StateTable::QueuedRequests, &[])?.is_some();
+        Ok(has_requests || jobs_plan::view(&image)?.has_work())
     }
 
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.log.database.close();
         self.state.close();
     }
+}
+
+/// Opens a database, and names its file if it is corrupt.
+fn open_database(file: &Path, cache_bytes: usize) -> Result<Database> {
+    Database::open(file, cache_bytes).map_err(|error| match error {
+        TableError::CorruptFile(reason) => {
+            TableError::CorruptFile(format!("{} is corrupt: {reason}", file.display()))
+        }
+        error => error,
+    })
+}
+
+fn missing(file: &Path) -> TableError {
+    TableError::CorruptFile(format!("{} is missing", file.display()))
+}
+
+fn pair_id(file: &Database) -> Result<Option<u64>> {
+    database::property(&file.read()?, PAIR, Reader::fixed)
 }
 
 /// Returns false for a database without tables. Fails for one of another format.
@@ -175,18 +211,19 @@ fn is_initialized(state: &Database) -> Result<bool> {
 }
 
 /// Records a problem for the next start, if it is one that opening the files would not reveal.
-pub(super) fn mark(dir: &Path, problem: &StoreProblem) -> io::Result<()> {
-    let mark = MARKS.iter().find(|(kind, _)| *kind == problem.kind);
-    mark.map_or(Ok(()), |(_, file)| {
-        std::fs::write(dir.join(file), &problem.message)
-    })
+pub(crate) fn mark(dir: &Path, problem: &StoreProblem) -> io::Result<()> {
+    match MARKS.iter().find(|(kind, _)| *kind == problem.kind) {
+        Some((_, file)) => std::fs::write(dir.join(file), &problem.message),
+        None => Ok(()),
+    }
 }
 
 /// Returns the recorded problem of the present files.
-pub(super) fn marked(dir: &Path) -> io::Result<Option<StoreProblem>> {
+pub(crate) fn marked(dir: &Path) -> io::Result<Option<StoreProblem>> {
     if existing(dir, [STATE_FILE, LOG_FILE])?.is_empty() {
         unmark(dir)?;
     }
+
     for (kind, file) in MARKS {
         if let Some(message) = filesystem::if_exists(std::fs::read_to_string(dir.join(file)))? {
             return Ok(Some(StoreProblem { kind, message }));
@@ -195,7 +232,7 @@ pub(super) fn marked(dir: &Path) -> io::Result<Option<StoreProblem>> {
     Ok(None)
 }
 
-pub(super) fn unmark(dir: &Path) -> io::Result<()> {
+pub(crate) fn unmark(dir: &Path) -> io::Result<()> {
     remove(dir, MARKS.map(|(_, file)| file))
 }
 
@@ -222,7 +259,7 @@ pub(super) fn delete_aside(dir: &Path) -> io::Result<()> {
 
 /// Deletes the closed store, so that the node starts as a new one. Body files are left to their
 /// sweep.
-pub(super) fn reset(dir: &Path) -> io::Result<()> {
+pub(crate) fn reset(dir: &Path) -> io::Result<()> {
     remove(dir, [LOG_FILE, STATE_FILE, FORMAT_2_LOG_FILE])?;
     delete_aside(dir)?;
     unmark(dir)?;
@@ -231,17 +268,18 @@ pub(super) fn reset(dir: &Path) -> io::Result<()> {
 
 /// Replaces the closed store by the staged one. After the first rename, a crash only delays that
 /// until the next start.
-pub(super) fn commit_restore(dir: &Path) -> io::Result<()> {
+pub(crate) fn commit_restore(dir: &Path) -> io::Result<()> {
     std::fs::rename(dir.join(STAGING_DIR), dir.join(RESTORED_DIR))?;
     finish_restore(dir)
 }
 
 /// Completes a committed restore, if there is one. It must precede every use of the closed files.
-pub(super) fn finish_restore(dir: &Path) -> io::Result<()> {
+pub(crate) fn finish_restore(dir: &Path) -> io::Result<()> {
     let restored = dir.join(RESTORED_DIR);
     if !restored.try_exists()? {
         return Ok(());
     }
+
     filesystem::sync_dir(dir)?;
     for file in [LOG_FILE, STATE_FILE] {
         filesystem::if_exists(std::fs::rename(restored.join(file), dir.join(file)))?;
@@ -249,14 +287,16 @@ pub(super) fn finish_restore(dir: &Path) -> io::Result<()> {
     remove(dir, [FORMAT_2_LOG_FILE])?;
     unmark(dir)?;
     filesystem::sync_dir(dir)?;
+
     std::fs::remove_dir_all(restored)?;
     filesystem::sync_dir(dir)
 }
 
 fn remove<const N: usize>(dir: &Path, names: [&str; N]) -> io::Result<()> {
-    existing(dir, names)?
-        .iter()
-        .try_for_each(std::fs::remove_file)
+    for file in existing(dir, names)? {
+        std::fs::remove_file(file)?;
+    }
+    Ok(())
 }
 
 fn existing<const N: usize>(dir: &Path, names: [&str; N]) -> io::Result<Vec<PathBuf>> {

@@ -7,16 +7,17 @@ use std::sync::atomic::Ordering;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::node::StoreNode;
+use super::options::{Storage, StoreOptions};
 use super::shared::StoreShared;
 use crate::status::{MemberStatus, ProblemKind, StoreProblem, UNSET};
+use crate::types::StoreError;
 use crate::volume::Volume;
-use crate::{Storage, StoreError, StoreOptions};
 
 /// Blocking work that needs the files to be closed.
 pub(super) type FileTask = Box<dyn FnOnce() + Send>;
 
 pub(crate) struct StoreInner {
-    pub(super) options: StoreOptions,
+    pub(crate) options: StoreOptions,
     pub(super) shared: Arc<StoreShared>,
     pub(super) node: watch::Sender<NodeState>,
     pub(super) tasks: mpsc::Sender<FileTask>,
@@ -24,6 +25,7 @@ pub(crate) struct StoreInner {
     pub(super) readers: Arc<Semaphore>,
 }
 
+#[derive(Clone)]
 pub(super) enum NodeState {
     Opening,
     Open(Arc<StoreNode>),
@@ -42,7 +44,7 @@ impl StoreInner {
         }
     }
 
-    pub(super) fn volume(&self) -> Option<&Volume> {
+    pub(crate) fn volume(&self) -> Option<&Volume> {
         match &self.options.storage {
             Storage::Volume(volume) => Some(volume),
             Storage::Backend(_) => None,
@@ -50,17 +52,18 @@ impl StoreInner {
     }
 
     /// Closes the files, does blocking work in their directory, and opens them again.
-    pub(super) async fn with_closed_files<T: Send + 'static>(
+    pub(crate) async fn with_closed_files<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Volume) -> T + Send + 'static,
     ) -> io::Result<T> {
         let volume = self.volume().ok_or(io::ErrorKind::Unsupported)?.clone();
         let (done, result) = oneshot::channel();
-        let _stopped = self
-            .tasks
-            .send(Box::new(move || drop(done.send(work(&volume)))))
-            .await
-            .is_err();
+        let task: FileTask = Box::new(move || {
+            let _ = done.send(work(&volume));
+        });
+
+        // If the worker has stopped, the task is dropped, and `result` fails.
+        let _ = self.tasks.send(task).await;
         result
             .await
             .map_err(|_dropped| io::Error::other(StoreError::Stopped))
@@ -68,11 +71,20 @@ impl StoreInner {
 
     /// Returns this member's report. It waits for neither Raft nor the disk.
     pub(super) fn status(&self) -> MemberStatus {
-        let Self {
-            options, shared, ..
-        } = self;
-        let closed = MemberStatus {
+        let status = self.closed_status();
+        match self.node() {
+            Ok(node) => self.open_status(&node, status),
+            Err(_closed) => status,
+        }
+    }
+
+    /// Returns what is known without the files.
+    fn closed_status(&self) -> MemberStatus {
+        let options = &self.options;
+        let shared = &self.shared;
+        MemberStatus {
             name: options.name.to_string(),
+            // The files may have one, so no peer must bootstrap a cluster meanwhile.
             has_log: true,
             release: env!("CARGO_PKG_VERSION").to_owned(),
             version_max: options.version_max,
@@ -81,16 +93,19 @@ impl StoreInner {
             problems: shared.problems.borrow().clone(),
             loses_volume: shared.loses_volume.load(Ordering::Relaxed),
             ..MemberStatus::default()
-        };
-        let Ok(node) = self.node() else { return closed };
-        let (links, role, last) = (
-            &node.context.links,
-            shared.role.borrow().clone(),
-            *shared.durable.borrow(),
-        );
+        }
+    }
+
+    /// Adds what is known while the files are open.
+    fn open_status(&self, node: &StoreNode, closed: MemberStatus) -> MemberStatus {
+        let shared = &self.shared;
+        let links = &node.context.links;
+        let role = shared.role.borrow().clone();
+        let last = *shared.durable.borrow();
         let (requests, request_bytes) = shared.totals();
         let applied = shared.applied.lock();
         let (index, digest) = applied.digests.back().copied().unwrap_or_default();
+
         MemberStatus {
             node: links.node,
             cluster: links.cluster(),

@@ -14,7 +14,7 @@ use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::watch;
 
 use super::elections::ElectionState;
-use crate::StoreOptions;
+use super::options::StoreOptions;
 use crate::status::{MemberStatus, UNSET};
 use crate::transport::{Lane, Transport, TransportError};
 
@@ -43,12 +43,20 @@ pub(super) struct PeerLinks {
     /// Id of the cluster; [`UNSET`] until this node belongs to one.
     cluster: AtomicU64,
     last_seen: Mutex<BTreeMap<u64, Instant>>,
-    /// Peers that sent a hello: when, and whether they had a log.
-    hellos: Mutex<BTreeMap<String, (Instant, bool)>>,
+    /// The last hello of each peer, by its name.
+    hellos: Mutex<BTreeMap<String, Hello>>,
     /// Makes this node report to peers that it has a log, so that they wait for it.
     pub(super) is_bootstrapping: AtomicBool,
     pub(super) elections: Arc<ElectionState>,
 }
+
+struct Hello {
+    received_at: Instant,
+    has_log: bool,
+}
+
+/// First byte of the answer to a call that was served; otherwise it is a [`CallRefusal`].
+const SERVED: u8 = 0;
 
 const HEADER_BYTES: usize = 1 + 3 * 8;
 
@@ -63,9 +71,9 @@ pub(super) struct CallHeader {
 impl CallHeader {
     pub(super) fn write(&self, writer: &mut Writer) {
         writer.byte(self.kind);
-        [self.cluster, self.from, self.to]
-            .into_iter()
-            .for_each(|number| writer.fixed(number));
+        writer.fixed(self.cluster);
+        writer.fixed(self.from);
+        writer.fixed(self.to);
     }
 
     /// The header of a call, and the rest of it.
@@ -83,22 +91,58 @@ impl CallHeader {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RaftCallError {
-    /// The peer did not execute the call, and will not.
-    #[error("{0}")]
-    NotServed(String),
-    /// The peer's version does not support the call, so a retry would not help.
-    #[error("{0}")]
-    Unsupported(String),
-    /// The peer did not answer. It may have executed the call, or may do so later.
-    #[error("{0}")]
-    Unknown(String),
-    /// The peer failed, and may have done a part.
-    #[error("{0}")]
-    Failed(String),
+    #[error("peer {0} has no address now")]
+    NoAddress(String),
+    #[error(transparent)]
+    Transport(#[from] TransportError),
+    #[error("peer at {0} is another node than before, and not a member yet")]
+    OtherNode(SocketAddr),
+    #[error("peer at {0} belongs to another cluster")]
+    OtherCluster(SocketAddr),
+    #[error("peer at {0} is not the leader")]
+    NotLeader(SocketAddr),
+    #[error("peer at {0} cannot use its disk")]
+    Unavailable(SocketAddr),
+    /// A retry would not help.
+    #[error("peer at {0} has a version that rejects the call")]
+    Unsupported(SocketAddr),
+    /// The peer may have done a part.
+    #[error("peer at {0} failed to serve the call")]
+    Failed(SocketAddr),
 }
 
-/// Reason why a peer did not serve a call: the first byte of its answer, which is zero for success.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+impl RaftCallError {
+    /// Returns whether the peer did not execute the call and will not, while a retry may succeed.
+    pub(super) fn was_not_served(&self) -> bool {
+        match self {
+            Self::NoAddress(_)
+            | Self::Transport(TransportError::NotSent(_))
+            | Self::OtherNode(_)
+            | Self::OtherCluster(_)
+            | Self::NotLeader(_)
+            | Self::Unavailable(_) => true,
+            Self::Transport(TransportError::NotAnswered(_))
+            | Self::Unsupported(_)
+            | Self::Failed(_) => false,
+        }
+    }
+
+    /// Interprets the first byte of an answer that is not [`SERVED`].
+    fn from_refusal(code: u8, peer: SocketAddr) -> Self {
+        match CallRefusal::from_repr(code) {
+            Some(CallRefusal::NotThisNode) => Self::OtherNode(peer),
+            Some(CallRefusal::OtherCluster) => Self::OtherCluster(peer),
+            Some(CallRefusal::NotLeader) => Self::NotLeader(peer),
+            Some(CallRefusal::Unavailable) => Self::Unavailable(peer),
+            Some(CallRefusal::Malformed) => Self::Unsupported(peer),
+            Some(CallRefusal::Failed) | None => Self::Failed(peer),
+        }
+    }
+}
+
+/// Reason why a peer did not serve a call: the first byte of its answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
+#[repr(u8)]
 pub(super) enum CallRefusal {
     NotThisNode = 1,
     OtherCluster = 2,
@@ -143,17 +187,21 @@ impl PeerLinks {
     }
 
     pub(super) fn received_hello(&self, name: String, has_log: bool) {
-        self.hellos.lock().insert(name, (clock::now(), has_log));
+        let hello = Hello {
+            received_at: clock::now(),
+            has_log,
+        };
+        self.hellos.lock().insert(name, hello);
     }
 
     /// Peers that sent a hello recently, and whether they had a log.
     pub(super) fn recent_hellos(&self, within: Duration) -> Vec<(String, bool)> {
         let now = clock::now();
         let mut hellos = self.hellos.lock();
-        hellos.retain(|_, (at, _)| now.saturating_duration_since(*at) <= within);
+        hellos.retain(|_, hello| now.saturating_duration_since(hello.received_at) <= within);
         hellos
             .iter()
-            .map(|(name, (_, has_log))| (name.clone(), *has_log))
+            .map(|(name, hello)| (name.clone(), hello.has_log))
             .collect()
     }
 
@@ -179,20 +227,19 @@ impl PeerLinks {
         body: &[u8],
         timeout: Duration,
     ) -> Result<Bytes, RaftCallError> {
-        let address = self
-            .peers
-            .borrow()
-            .iter()
-            .find(|peer| &*peer.name == name)
-            .map(|peer| peer.address);
-        let Some(address) = address else {
-            return Err(RaftCallError::NotServed(format!(
-                "peer {name} has no address now"
-            )));
+        let Some(address) = self.address_of(name) else {
+            return Err(RaftCallError::NoAddress(name.to_owned()));
         };
+
         let answer = self.call_at(address, node, kind, body, timeout).await?;
         self.saw(node);
         Ok(answer)
+    }
+
+    fn address_of(&self, name: &str) -> Option<SocketAddr> {
+        let peers = self.peers.borrow();
+        let peer = peers.iter().find(|peer| &*peer.name == name)?;
+        Some(peer.address)
     }
 
     /// Calls the node at an address, which rejects the call if it is not `node`.
@@ -204,52 +251,35 @@ impl PeerLinks {
         body: &[u8],
         timeout: Duration,
     ) -> Result<Bytes, RaftCallError> {
-        let mut writer = Writer::with_capacity(body.len() + HEADER_BYTES);
-        CallHeader {
+        let header = CallHeader {
             kind,
             cluster: self.cluster(),
             from: self.node,
             to: node,
-        }
-        .write(&mut writer);
+        };
+        let mut writer = Writer::with_capacity(body.len() + HEADER_BYTES);
+        header.write(&mut writer);
         writer.raw(body);
+        let payload = Bytes::from(writer.0);
+
         let lane = if kind == kind::SNAPSHOT {
             Lane::Snapshot
         } else {
             Lane::Raft
         };
-        let called = self
-            .transport
-            .call(address, lane, writer.0.into(), timeout)
-            .await;
-        let answer = called.map_err(|error| match error {
-            TransportError::NotSent(_) => RaftCallError::NotServed(error.to_string()),
-            TransportError::NotAnswered(_) => RaftCallError::Unknown(error.to_string()),
-        })?;
-        let refused = |what: &str| {
-            Err(RaftCallError::NotServed(format!(
-                "peer at {address} {what}"
-            )))
-        };
+        let answer = self.transport.call(address, lane, payload, timeout).await?;
+
         match answer.first() {
-            Some(0) => Ok(answer.slice(1..)),
-            Some(1) => refused("is another node than before, and not a member yet"),
-            Some(2) => refused("belongs to another cluster"),
-            Some(3) => refused("is not the leader"),
-            Some(6) => refused("cannot use its disk"),
-            Some(5) => Err(RaftCallError::Unsupported(format!(
-                "peer at {address} has a version that rejects the call"
-            ))),
-            _ => Err(RaftCallError::Failed(format!(
-                "peer at {address} failed to serve the call"
-            ))),
+            Some(&SERVED) => Ok(answer.slice(1..)),
+            Some(&code) => Err(RaftCallError::from_refusal(code, address)),
+            None => Err(RaftCallError::Failed(address)),
         }
     }
 }
 
 pub(super) fn served(body: &[u8]) -> Bytes {
     let mut answer = Vec::with_capacity(body.len() + 1);
-    answer.push(0);
+    answer.push(SERVED);
     answer.extend_from_slice(body);
     answer.into()
 }

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
 use openraft::storage::{LogFlushed, RaftLogStorage};
@@ -53,7 +53,8 @@ impl RaftLog {
         shared: Arc<StoreShared>,
         me: u64,
     ) -> Self {
-        let (purged, last) = (*shared.purged.borrow(), *shared.durable.borrow());
+        let purged = *shared.purged.borrow();
+        let last = *shared.durable.borrow();
         let memory = LogCache {
             purged,
             last,
@@ -78,38 +79,16 @@ impl RaftLog {
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, StorageError> {
         // Memory first: entries are evicted only after they were written.
-        let (cached, stored) = {
-            let memory = self.memory.lock();
-            let (from, below) = (
-                from.max(memory.purged.next_index()),
-                below.min(memory.last.next_index()),
-            );
-            if from >= below {
-                return Ok(Vec::new());
-            }
-            let cached: Vec<LogEntry> = memory
-                .entries
-                .range(from..below)
-                .map(|(_, entry)| entry.clone())
-                .collect();
-            let end = cached.first().map_or(below, |entry| entry.log_id.index);
-            (cached, from..end)
-        };
-        let mut entries = Vec::new();
-        if !stored.is_empty() {
-            let (database, range) = (Arc::clone(&self.database), stored.clone());
-            entries = self
-                .shared
-                .blocking(move || database.entries(range, bytes_max))
-                .await
-                .map_err(|error| {
-                    self.shared.read_failed(&error);
-                    StorageIOError::read_logs(AnyError::new(&error))
-                })?;
-            if !entries.is_empty() && (entries.len() as u64) < stored.end - stored.start {
-                return Ok(entries);
-            }
+        let (on_disk, cached) = self.memory.lock().lookup(from..below);
+        let mut entries = self.read_disk(on_disk.clone(), bytes_max).await?;
+
+        // The cached entries do not follow a read that ended early.
+        if let Some(last) = entries.last()
+            && last.log_id.index + 1 < on_disk.end
+        {
+            return Ok(entries);
         }
+
         let mut bytes: usize = entries.iter().map(wire::entry_size).sum();
         for entry in cached {
             if bytes >= bytes_max {
@@ -120,9 +99,53 @@ impl RaftLog {
         }
         Ok(entries)
     }
+
+    async fn read_disk(
+        &self,
+        range: Range<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<LogEntry>, StorageError> {
+        if range.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let database = Arc::clone(&self.database);
+        let entries = self
+            .shared
+            .blocking(move || database.entries(range, bytes_max))
+            .await;
+        entries.map_err(|error| {
+            self.shared.read_failed(&error);
+            StorageIOError::read_logs(AnyError::new(&error)).into()
+        })
+    }
+
+    fn cache(&self, entries: &[LogEntry]) {
+        let mut memory = self.memory.lock();
+        for entry in entries {
+            memory.push(entry.clone());
+        }
+        let durable = self.shared.durable.borrow().map(|durable| durable.index);
+        memory.evict(durable, self.shared.budget.log_cache);
+    }
 }
 
 impl LogCache {
+    /// Splits a range of the log into the indices that are only on the disk, and the cached entries
+    /// that follow them.
+    fn lookup(&self, range: Range<u64>) -> (Range<u64>, Vec<LogEntry>) {
+        let from = range.start.max(self.purged.next_index());
+        let below = range.end.min(self.last.next_index());
+        if from >= below {
+            return (from..from, Vec::new());
+        }
+
+        let cached = self.entries.range(from..below);
+        let cached: Vec<_> = cached.map(|(_, entry)| entry.clone()).collect();
+        let first_cached = cached.first().map_or(below, |entry| entry.log_id.index);
+        (from..first_cached, cached)
+    }
+
     fn push(&mut self, entry: LogEntry) {
         self.bytes += wire::entry_size(&entry);
         self.last = Some(entry.log_id);
@@ -131,14 +154,10 @@ impl LogCache {
 
     /// Drops the oldest durable entries until the rest fits.
     fn evict(&mut self, durable: Option<u64>, bytes_max: usize) {
-        while self.bytes > bytes_max {
-            let Some(first) = self
-                .entries
-                .first_entry()
-                .filter(|first| Some(*first.key()) <= durable)
-            else {
-                return;
-            };
+        while self.bytes > bytes_max
+            && let Some(first) = self.entries.first_entry()
+            && Some(*first.key()) <= durable
+        {
             self.bytes -= wire::entry_size(&first.remove());
         }
     }
@@ -149,13 +168,13 @@ impl LogCache {
     }
 }
 
-/// Returns whether this node appends the entry as the leader of its term.
-fn leads(me: u64, vote: Option<Vote>, entry: &LogEntry) -> bool {
-    vote.is_some_and(|vote| {
-        let leader = vote.leader_id;
-        let of_term = entry.log_id.leader_id;
-        leader.node_id == me && (leader.term, leader.node_id) == (of_term.term, of_term.node_id)
-    })
+/// Returns whether an entry may be reported as written before it is synced: this node appends it as
+/// the leader of its term, and it does not change the membership.
+fn may_report_early(me: u64, vote: Option<Vote>, entry: &LogEntry) -> bool {
+    let Some(vote) = vote else { return false };
+    let author = entry.log_id.leader_id;
+    let is_leader = author.node_id == me && vote.leader_id == author;
+    is_leader && !matches!(entry.payload, EntryPayload::Membership(_))
 }
 
 impl RaftLogReader<Types> for RaftLog {
@@ -220,14 +239,13 @@ impl RaftLogStorage<Types> for RaftLog {
     /// A leadership ends with its process. Entries that it reported as written may be lost, and
     /// their indices must not get other content in the same term.
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        let vote = *self.shared.vote.lock();
-        Ok(vote.map(|vote| match vote.leader_id.node_id == self.me {
-            true => Vote {
-                committed: false,
-                ..vote
-            },
-            false => vote,
-        }))
+        let mut vote = *self.shared.vote.lock();
+        if let Some(vote) = &mut vote
+            && vote.leader_id.node_id == self.me
+        {
+            vote.committed = false;
+        }
+        Ok(vote)
     }
 
     async fn append<I>(
@@ -239,34 +257,29 @@ impl RaftLogStorage<Types> for RaftLog {
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut stored: Vec<LogEntry> = Vec::new();
+        let entries: Vec<LogEntry> = entries.into_iter().collect();
         let vote = *self.shared.vote.lock();
-        let is_own = {
-            let mut memory = self.memory.lock();
-            let mut is_own = true;
-            for entry in entries {
-                stored.push(entry.clone());
-                is_own &= leads(self.me, vote, &entry)
-                    && !matches!(entry.payload, EntryPayload::Membership(_));
-                memory.push(entry);
-            }
-            memory.evict(
-                self.shared.durable.borrow().map(|durable| durable.index),
-                self.shared.budget.log_cache,
-            );
-            is_own
-        };
-        let (now, later) = if is_own {
+        self.cache(&entries);
+
+        // The leader does not wait for its own disk; the module comment explains why that is safe.
+        let reports_early = entries
+            .iter()
+            .all(|entry| may_report_early(self.me, vote, entry));
+        let (at_once, after_sync) = if reports_early {
             (Some(callback), None)
         } else {
             (None, Some(callback))
         };
-        let submitted = self.disk.submit(Job::Log(LogChange::Append {
-            entries: stored,
-            flushed: later,
-        }));
-        submitted.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)))?;
-        if let Some(callback) = now {
+
+        let append = LogChange::Append {
+            entries,
+            flushed: after_sync,
+        };
+        self.disk
+            .submit(Job::Log(append))
+            .map_err(|error| StorageIOError::write_logs(AnyError::new(&error)))?;
+
+        if let Some(callback) = at_once {
             callback.log_io_completed(Ok(()));
         }
         Ok(())
@@ -277,12 +290,14 @@ impl RaftLogStorage<Types> for RaftLog {
             .read(log_id.index.saturating_sub(1), log_id.index, usize::MAX)
             .await?;
         let previous = before.last().map(|entry| entry.log_id);
+
         let last = {
             let mut memory = self.memory.lock();
             memory.retain(|index| index < log_id.index);
             memory.last = previous.or(memory.purged.max(*self.shared.purged.borrow()));
             memory.last
         };
+
         let done = self
             .disk
             .ask(|done| Job::Log(LogChange::Truncate(last, done)))
@@ -297,9 +312,11 @@ impl RaftLogStorage<Types> for RaftLog {
             memory.purged = memory.purged.max(Some(log_id));
             memory.last = memory.last.max(memory.purged);
         }
+
         if Some(log_id) <= *self.shared.purged.borrow() {
             return Ok(());
         }
+
         // openraft purges as soon as it has requested the installation of a snapshot. Entries that
         // it appended before that is durable would leave a gap in the log after a crash.
         let done = self.disk.change(StateChange::AwaitInstall(log_id)).await;

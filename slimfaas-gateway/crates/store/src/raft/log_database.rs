@@ -11,7 +11,7 @@ use openraft::{EntryPayload, LogIdOptionExt};
 use parking_lot::Mutex;
 use rand::RngCore;
 use redb::WriteTransaction;
-use slimfaas_model::codec::{Codec, Reader, fixed, record};
+use slimfaas_model::codec::{self, Codec, Reader, fixed, record};
 
 use super::database::{self, CHECKSUM_MISMATCH, Database, ReadTable, TableName};
 use super::types::{Entropy, LogEntry, LogId, Vote};
@@ -29,10 +29,10 @@ const IDENTITY: &str = "identity";
 record! {
     /// The ids under which this node takes part in Raft.
     #[derive(Clone, Debug, PartialEq, Eq)]
-    pub(super) struct NodeIdentity {
+    pub(crate) struct NodeIdentity {
         pub(super) node: u64 as fixed,
         /// Id of the cluster; zero until the node belongs to one.
-        pub(super) cluster: u64 as fixed,
+        pub(crate) cluster: u64 as fixed,
         /// Clusters that this node replaced by a restore or a recovery.
         pub(super) replaces: Vec<u64>,
     }
@@ -43,7 +43,9 @@ impl NodeIdentity {
     /// half makes each disk another node: a pod that lost its disk must not vote as the node that
     /// it was.
     pub(super) fn new(name: &str) -> Self {
-        let node = u64::from(crc32fast::hash(name.as_bytes())) << 32 | Entropy.next_u64() >> 32;
+        let name_half = u64::from(crc32fast::hash(name.as_bytes())) << 32;
+        let random_half = Entropy.next_u64() >> 32;
+        let node = name_half | random_half;
         Self {
             node,
             cluster: UNSET,
@@ -53,7 +55,7 @@ impl NodeIdentity {
 }
 
 /// All methods but [`LogDatabase::pin`] and [`LogDatabase::release`] block.
-pub(super) struct LogDatabase {
+pub(crate) struct LogDatabase {
     pub(super) database: Database,
     front: Mutex<LogFront>,
 }
@@ -67,6 +69,16 @@ struct LogFront {
     released: u64,
     /// Number of readers by the first entry that they may need.
     pins: BTreeMap<u64, u32>,
+}
+
+impl LogFront {
+    /// Returns the entries that neither the state nor a reader needs, and counts them as deleted.
+    fn take_unneeded(&mut self) -> Range<u64> {
+        let first_needed = self.pins.keys().next().copied().unwrap_or(self.released);
+        let unneeded = self.deleted..first_needed;
+        self.deleted = first_needed;
+        unneeded
+    }
 }
 
 /// Keeps the entries that the state needed at its creation. Unlike a transaction, it does not keep
@@ -84,6 +96,30 @@ pub(super) struct SavedLog {
     pub(super) last: Option<LogId>,
     /// The last entry that is known to be committed.
     pub(super) committed: Option<LogId>,
+}
+
+/// A row of [`ENTRIES`].
+struct StoredEntry {
+    entry: LogEntry,
+    /// The last entry that was known to be committed when this one was written.
+    committed: Option<LogId>,
+}
+
+impl StoredEntry {
+    fn read(reader: &mut Reader) -> codec::Result<Self> {
+        Ok(Self {
+            entry: wire::read_entry(reader)?,
+            committed: reader.option(wire::read_log_id)?,
+        })
+    }
+
+    /// Returns the entry's index and commands, unless it is one of Raft's own.
+    fn into_commands(self) -> Option<(u64, Bytes)> {
+        match self.entry.payload {
+            EntryPayload::Normal(content) => Some((self.entry.log_id.index, content.0)),
+            EntryPayload::Blank | EntryPayload::Membership(_) => None,
+        }
+    }
 }
 
 /// Changes of the log that become durable together.
@@ -105,28 +141,14 @@ impl LogDatabase {
     pub(super) fn load(
         &self,
         purged: Option<LogId>,
-        mut count: impl FnMut(u64, usize),
+        count: impl FnMut(u64, usize),
     ) -> Result<SavedLog> {
         let transaction = self.database.read()?;
         let table = transaction.open_table(ENTRIES)?;
-        let first = purged.map_or(0, |purged| purged.index + 1);
-        let mut next = first;
-        for row in table.range::<&[u8]>(&first.to_be_bytes()[..]..)? {
-            let (key, part) = row?;
-            let index = key
-                .value()
-                .first_chunk()
-                .map_or(u64::MAX, |index| u64::from_be_bytes(*index));
-            if index > next {
-                return Err(TableError::CorruptLog {
-                    index: next,
-                    problem: "is missing",
-                });
-            }
-            next = index + 1;
-            count(index, part.value().len());
-        }
+        let first = purged.next_index();
+        let next = scan_entries(&table, first, count)?;
         self.release(first);
+
         let last = if next > first {
             read_entry(&table, next - 1)?
         } else {
@@ -135,12 +157,12 @@ impl LogDatabase {
         Ok(SavedLog {
             identity: self.identity()?,
             vote: database::property(&transaction, VOTE, wire::read_vote)?,
-            last: last.as_ref().map(|(entry, _)| entry.log_id).or(purged),
-            committed: last.and_then(|(_, committed)| committed),
+            last: last.as_ref().map(|last| last.entry.log_id).or(purged),
+            committed: last.and_then(|last| last.committed),
         })
     }
 
-    pub(super) fn identity(&self) -> Result<NodeIdentity> {
+    pub(crate) fn identity(&self) -> Result<NodeIdentity> {
         let identity = database::property(&self.database.read()?, IDENTITY, NodeIdentity::read)?;
         identity.ok_or_else(|| TableError::CorruptFile("the node id is missing".to_owned()))
     }
@@ -154,9 +176,11 @@ impl LogDatabase {
     /// `bytes_max`.
     pub(super) fn entries(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<LogEntry>> {
         let table = self.database.read()?.open_table(ENTRIES)?;
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+
         for index in range {
-            let Some((entry, _)) = read_entry(&table, index)? else {
+            let Some(StoredEntry { entry, .. }) = read_entry(&table, index)? else {
                 break;
             };
             bytes += wire::entry_size(&entry);
@@ -170,34 +194,20 @@ impl LogDatabase {
 
     /// Returns the commands of an entry, or `None` if it is not in the log or has none.
     pub(super) fn content(&self, index: u64) -> Result<Option<Bytes>> {
-        Ok(self
-            .entries(index..index.saturating_add(1), 0)?
-            .pop()
-            .and_then(|entry| match entry.payload {
-                EntryPayload::Normal(content) => Some(content.0),
-                EntryPayload::Blank | EntryPayload::Membership(_) => None,
-            }))
+        let table = self.database.read()?.open_table(ENTRIES)?;
+        let commands = read_entry(&table, index)?.and_then(StoredEntry::into_commands);
+        Ok(commands.map(|(_, content)| content))
     }
 
     /// Returns the index and the commands of all later entries, from one read transaction.
-    pub(super) fn contents_after(
+    pub(crate) fn contents_after(
         &self,
         last: Option<LogId>,
     ) -> Result<impl Iterator<Item = Result<(u64, Bytes)>>> {
         let table = self.database.read()?.open_table(ENTRIES)?;
         let entries =
             (last.next_index()..).map_while(move |index| read_entry(&table, index).transpose());
-        Ok(entries.filter_map(|read| match read {
-            Ok((
-                LogEntry {
-                    log_id,
-                    payload: EntryPayload::Normal(content),
-                },
-                _,
-            )) => Some(Ok((log_id.index, content.0))),
-            Ok(_) => None,
-            Err(error) => Some(Err(error)),
-        }))
+        Ok(entries.filter_map(|entry| entry.map(StoredEntry::into_commands).transpose()))
     }
 
     pub(super) fn begin(&self) -> Result<LogTransaction<'_>> {
@@ -224,7 +234,35 @@ impl LogDatabase {
     }
 }
 
-fn read_entry(table: &impl ReadTable, index: u64) -> Result<Option<(LogEntry, Option<LogId>)>> {
+/// Checks that the entries from `first` on have no gap, and passes the index and size of each part
+/// to `count`. Returns the index after the last entry.
+fn scan_entries(
+    table: &impl ReadTable,
+    first: u64,
+    mut count: impl FnMut(u64, usize),
+) -> Result<u64> {
+    let start = first.to_be_bytes();
+    let mut next = first;
+
+    for row in table.range::<&[u8]>(&start[..]..)? {
+        let (key, part) = row?;
+        // A key that is too short counts as a gap.
+        let prefix = key.value().first_chunk().copied();
+        let index = prefix.map_or(u64::MAX, u64::from_be_bytes);
+        if index > next {
+            return Err(TableError::CorruptLog {
+                index: next,
+                problem: "is missing",
+            });
+        }
+
+        next = index + 1;
+        count(index, part.value().len());
+    }
+    Ok(next)
+}
+
+fn read_entry(table: &impl ReadTable, index: u64) -> Result<Option<StoredEntry>> {
     let key = index.to_be_bytes();
     let Some(stored) = database::read_parts(table, &key)? else {
         return Ok(None);
@@ -233,10 +271,10 @@ fn read_entry(table: &impl ReadTable, index: u64) -> Result<Option<(LogEntry, Op
         index,
         problem: CHECKSUM_MISMATCH,
     })?;
-    let mut reader = Reader::new(value);
-    let read = wire::read_entry(&mut reader)
-        .and_then(|entry| Ok((entry, reader.option(wire::read_log_id)?)));
-    read.map(Some).map_err(TableError::undecodable_entry(index))
+
+    StoredEntry::read(&mut Reader::new(value))
+        .map(Some)
+        .map_err(TableError::undecodable_entry(index))
 }
 
 impl LogTransaction<'_> {
@@ -244,21 +282,22 @@ impl LogTransaction<'_> {
     /// page.
     pub(super) fn append(&self, entries: &[LogEntry], committed: Option<LogId>) -> Result<()> {
         let mut table = self.transaction.open_table(ENTRIES)?;
-        entries.iter().try_for_each(|entry| {
+        for entry in entries {
             let value = wire::encoded(wire::entry_size(entry), |writer| {
                 wire::write_entry(writer, entry);
                 writer.option(committed.as_ref(), wire::write_log_id);
             });
-            database::put_parts(&mut table, &entry.log_id.index.to_be_bytes(), &value)
-        })
+            database::put_parts(&mut table, &entry.log_id.index.to_be_bytes(), &value)?;
+        }
+        Ok(())
     }
 
     pub(super) fn delete(&self, range: Range<u64>) -> Result<()> {
-        let (start, end) = (range.start.to_be_bytes(), range.end.to_be_bytes());
-        Ok(self
-            .transaction
-            .open_table(ENTRIES)?
-            .retain_in::<&[u8], _>(&start[..]..&end[..], |_, _| false)?)
+        let start = range.start.to_be_bytes();
+        let end = range.end.to_be_bytes();
+        let mut table = self.transaction.open_table(ENTRIES)?;
+        table.retain_in::<&[u8], _>(&start[..]..&end[..], |_, _| false)?;
+        Ok(())
     }
 
     pub(super) fn save_vote(&self, vote: &Vote) -> Result<()> {
@@ -275,11 +314,7 @@ impl LogTransaction<'_> {
 
     /// Deletes the released entries that no reader needs, and syncs.
     pub(super) fn commit(self) -> Result<()> {
-        let unneeded = {
-            let mut front = self.log.front.lock();
-            let below = front.pins.keys().next().copied().unwrap_or(front.released);
-            std::mem::replace(&mut front.deleted, below)..below
-        };
+        let unneeded = self.log.front.lock().take_unneeded();
         if !unneeded.is_empty() {
             self.delete(unneeded)?;
         }

@@ -7,9 +7,10 @@ use openraft::storage::RaftStateMachine;
 use openraft::{AnyError, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError};
 
 use super::shared::StoreShared;
-use super::snapshot::{self, SnapshotImage, SnapshotSource};
+use super::snapshot::{self, SnapshotSource};
 use super::types::{
-    EntryReplies, LogEntry, LogId, SnapshotMeta, StorageError, StoredMembership, Types,
+    EntryReplies, LogEntry, LogId, SnapshotImage, SnapshotMeta, StorageError, StoredMembership,
+    StoredState, Types,
 };
 use super::writer::{Job, StateChange, WriterHandle};
 use crate::state::snapshot::rows_of;
@@ -30,9 +31,10 @@ impl StateMachine {
     /// Returns a snapshot that has at least the applied entries.
     async fn image(&self) -> Result<Snapshot<Types>, StorageError> {
         let (last, membership) = self.applied();
-        let shown = self.disk.make_readable(&self.shared).await;
-        shown.map_err(|error| StorageIOError::read_state_machine(AnyError::new(&error)))?;
-        let snapshot = Box::new(SnapshotImage::Stored(self.source.clone()));
+        let readable = self.disk.make_readable(&self.shared).await;
+        readable.map_err(|error| StorageIOError::read_state_machine(AnyError::new(&error)))?;
+
+        let snapshot = Box::new(SnapshotImage::Stored(Arc::new(self.source.clone())));
         Ok(Snapshot {
             meta: snapshot::meta(last, membership),
             snapshot,
@@ -42,17 +44,16 @@ impl StateMachine {
     /// Receives the state of another store in this process, as openraft's storage tests do.
     async fn copy(
         &self,
-        source: &SnapshotSource,
+        source: &dyn StoredState,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        let (mut spooled, mut fresh) = (source.spool()?, true);
-        while !spooled.is_done() {
-            let rows = rows_of(spooled.next_chunk()?)?;
+        let mut chunks = source.spool()?.chunks;
+        let mut fresh = true;
+        while !chunks.is_done() {
+            let rows = rows_of(chunks.next_chunk()?)?;
             self.disk
-                .change(StateChange::Receive {
-                    rows,
-                    fresh: std::mem::take(&mut fresh),
-                })
+                .change(StateChange::Receive { rows, fresh })
                 .await?;
+            fresh = false;
         }
         Ok(())
     }
@@ -99,12 +100,13 @@ impl RaftStateMachine<Types> for StateMachine {
         let _received = match *snapshot {
             SnapshotImage::Received(received) => Some(received),
             SnapshotImage::Stored(source) => {
-                self.copy(&source).await.map_err(|error| {
+                self.copy(&*source).await.map_err(|error| {
                     StorageIOError::write_snapshot(None, AnyError::error(error))
                 })?;
                 None
             }
         };
+
         let meta = Box::new(meta.clone());
         let installed = self.disk.change(StateChange::Install(meta)).await;
         installed
@@ -112,7 +114,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
-        if self.applied().0.is_none() {
+        if self.shared.applied.lock().last.is_none() {
             return Ok(None);
         }
         self.image().await.map(Some)

@@ -4,11 +4,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use openraft::RaftMetrics;
+use openraft::Raft;
+use openraft::error::Fatal;
 use slimfaas_platform::clock::{self, Instant};
 
 use super::proposer::StoreContext;
-use super::types::RaftMember;
+use super::shared::StoreShared;
+use super::types::{LogId, Types};
 use crate::state::queue::command::{Command, Reply};
 use crate::state::queue::request::PeerRun;
 
@@ -26,10 +28,17 @@ pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// declared dead too.
 const STUCK_MAX: Duration = Duration::from_secs(5);
 
+/// Sleep of a node that has no timer to fire. A new timer or leader ends it early.
+const IDLE_WAIT: Duration = Duration::from_secs(3600);
+
+/// Maximum wait for the next due time after timers were fired.
+const NEXT_DUE_TIMEOUT: Duration = Duration::from_millis(5);
+
 /// Registers this process in the state, at its start and whenever it was declared dead.
 pub(super) async fn register_process(context: StoreContext) {
     let mut peers = context.shared.peers.subscribe();
     let mut me = context.shared.me.subscribe();
+
     loop {
         let run = *me.borrow_and_update();
         if peers.borrow_and_update().contains(&run) {
@@ -38,23 +47,24 @@ pub(super) async fn register_process(context: StoreContext) {
                 changed = me.changed() => if changed.is_err() { return },
                 changed = peers.changed() => if changed.is_err() { return },
             }
-        } else if context
-            .command(Command::PeerUp(run), PROPOSE_TIMEOUT)
-            .await
-            .is_ok()
-        {
-            // Committed; this node applies it a moment later.
-            let applied = peers.wait_for(|peers| peers.contains(&run));
-            if tokio::time::timeout(PROPOSE_TIMEOUT, applied)
-                .await
-                .is_err()
-            {
-                // Until then, it would not learn of the deliveries that another registration
-                // brings.
-                context.catch_up().await;
-            }
-        } else {
+            continue;
+        }
+
+        let proposed = context.command(Command::PeerUp(run), PROPOSE_TIMEOUT).await;
+        if proposed.is_err() {
             tokio::time::sleep(RETRY_INTERVAL).await;
+            continue;
+        }
+
+        // The registration is committed, and this node normally applies it a moment later. If it
+        // lags, it catches up first: it would not learn of the deliveries that another registration
+        // brings.
+        let applied = peers.wait_for(|peers| peers.contains(&run));
+        let is_lagging = tokio::time::timeout(PROPOSE_TIMEOUT, applied)
+            .await
+            .is_err();
+        if is_lagging {
+            context.catch_up().await;
         }
     }
 }
@@ -63,12 +73,14 @@ pub(super) async fn register_process(context: StoreContext) {
 pub(super) async fn run_timers(context: StoreContext) {
     let mut due = context.shared.next_due.subscribe();
     let mut metrics = context.raft.server_metrics();
+
     loop {
         let next = *due.borrow_and_update();
-        let wait = match next.filter(|_| context.leads()) {
-            Some(due_ms) => Duration::from_millis(due_ms.saturating_sub(context.shared.time_ms())),
-            // Until one of the watched values changes.
-            None => Duration::from_secs(3600),
+        let wait = match next {
+            Some(due_ms) if context.leads() => {
+                Duration::from_millis(due_ms.saturating_sub(context.shared.time_ms()))
+            }
+            _ => IDLE_WAIT,
         };
         if !wait.is_zero() {
             tokio::select! {
@@ -79,13 +91,12 @@ pub(super) async fn run_timers(context: StoreContext) {
             }
             continue;
         }
+
         match context.command(Command::Due, PROPOSE_TIMEOUT).await {
             Ok(Reply::Changed { .. }) => {
                 // If the clock was just set back, nothing was due, and this loop would spin.
                 let moved = due.wait_for(|due| *due != next);
-                let _same = tokio::time::timeout(Duration::from_millis(5), moved)
-                    .await
-                    .is_err();
+                let _ = tokio::time::timeout(NEXT_DUE_TIMEOUT, moved).await;
             }
             Ok(_) | Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
         }
@@ -94,53 +105,89 @@ pub(super) async fn run_timers(context: StoreContext) {
 
 /// Declares processes dead that are silent or make no progress in the log, if this node leads.
 pub(super) async fn detect_dead_peers(context: StoreContext) {
-    let links = &context.links;
-    let mut leading_since: Option<Instant> = None;
-    // For each process that lacks entries: the last one that it has applied, and since when.
-    let mut behind: BTreeMap<PeerRun, (u64, Instant)> = BTreeMap::new();
+    let mut detector = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if !context.leads() {
-            leading_since = None;
-            behind.clear();
+            detector = None;
             continue;
         }
-        let since = *leading_since.get_or_insert_with(clock::now);
+
+        let now = clock::now();
         let peers = context.shared.peers.borrow().clone();
-        let (reports, now) = (context.shared.peer_reports(), clock::now());
-        let last = context.shared.committed().map_or(0, |last| last.index);
-        let lag = |run: &PeerRun| {
-            let applied = reports
-                .iter()
-                .find(|report| report.node == run.node && report.applied < last)?
-                .applied;
-            let unchanged = behind.get(run).filter(|(known, _)| *known == applied);
-            Some((*run, unchanged.copied().unwrap_or((applied, now))))
-        };
-        behind = peers.iter().filter_map(lag).collect();
-        let is_dead = |run: &&PeerRun| {
-            let last_seen = links
-                .last_seen(run.node)
-                .map_or(since, |seen| seen.max(since));
-            now >= last_seen + SILENCE_MAX
-                || behind
-                    .get(run)
-                    .is_some_and(|(_, since)| now >= *since + STUCK_MAX)
-        };
-        for run in peers
-            .iter()
-            .filter(|run| run.node != links.node)
-            .filter(is_dead)
-        {
-            tracing::warn!(
-                node = format!("{:x}", run.node),
-                "peer timed out; reassigning its deliveries"
-            );
-            let _retried_next_time = context
-                .command(Command::PeerDown(*run), PROPOSE_TIMEOUT)
-                .await
-                .is_err();
+        let detector = detector.get_or_insert_with(|| FailureDetector::new(now));
+        detector.record_progress(&context.shared, &peers, now);
+
+        for &run in peers.iter().filter(|run| run.node != context.links.node) {
+            let last_seen = context.links.last_seen(run.node);
+            if detector.is_dead(run, last_seen, now) {
+                declare_dead(&context, run).await;
+            }
         }
+    }
+}
+
+async fn declare_dead(context: &StoreContext, run: PeerRun) {
+    tracing::warn!(
+        node = format!("{:x}", run.node),
+        "peer timed out; reassigning its deliveries"
+    );
+    // A failure is retried at the next poll.
+    let _ = context
+        .command(Command::PeerDown(run), PROPOSE_TIMEOUT)
+        .await;
+}
+
+/// What a leader has observed of the registered processes.
+struct FailureDetector {
+    leading_since: Instant,
+    /// The processes that lack committed entries.
+    lagging: BTreeMap<PeerRun, Lag>,
+}
+
+/// The last entry that a process has applied, and since when.
+struct Lag {
+    applied: u64,
+    since: Instant,
+}
+
+impl FailureDetector {
+    fn new(now: Instant) -> Self {
+        Self {
+            leading_since: now,
+            lagging: BTreeMap::new(),
+        }
+    }
+
+    fn record_progress(&mut self, shared: &StoreShared, peers: &[PeerRun], now: Instant) {
+        let reports = shared.peer_reports();
+        let committed = shared.committed().map_or(0, |last| last.index);
+        let previous = std::mem::take(&mut self.lagging);
+
+        for run in peers {
+            let report = reports
+                .iter()
+                .find(|report| report.node == run.node && report.applied < committed);
+            let Some(report) = report else { continue };
+
+            let applied = report.applied;
+            let since = match previous.get(run) {
+                Some(lag) if lag.applied == applied => lag.since,
+                _ => now,
+            };
+            self.lagging.insert(*run, Lag { applied, since });
+        }
+    }
+
+    fn is_dead(&self, run: PeerRun, last_seen: Option<Instant>, now: Instant) -> bool {
+        // Followers do not call each other, so silence counts only while this node leads.
+        let silent_since =
+            last_seen.map_or(self.leading_since, |seen| seen.max(self.leading_since));
+        let is_silent = now >= silent_since + SILENCE_MAX;
+
+        let lag = self.lagging.get(&run);
+        let is_stuck = lag.is_some_and(|lag| now >= lag.since + STUCK_MAX);
+        is_silent || is_stuck
     }
 }
 
@@ -148,23 +195,11 @@ pub(super) async fn detect_dead_peers(context: StoreContext) {
 /// The writer does not wait for this: openraft postpones a purge for as long as a follower is being
 /// sent the entries.
 pub(super) async fn report_purges(context: StoreContext) {
-    let (raft, mut purged) = (&context.raft, context.shared.purged.subscribe());
+    let mut purged = context.shared.purged.subscribe();
     loop {
         let upto = *purged.borrow_and_update();
-        // openraft purges only what a snapshot covers. Here a snapshot costs nothing.
-        let covers = |metrics: &RaftMetrics<u64, RaftMember>| metrics.snapshot >= upto;
-        while !covers(&raft.metrics().borrow()) {
-            if raft.trigger().snapshot().await.is_err() {
-                return;
-            }
-            let _retried = raft
-                .wait(Some(POLL_INTERVAL))
-                .metrics(covers, "a snapshot")
-                .await
-                .is_err();
-        }
         if let Some(upto) = upto
-            && raft.trigger().purge_log(upto.index).await.is_err()
+            && report_purge(&context.raft, upto).await.is_err()
         {
             return;
         }
@@ -172,4 +207,17 @@ pub(super) async fn report_purges(context: StoreContext) {
             return;
         }
     }
+}
+
+async fn report_purge(raft: &Raft<Types>, upto: LogId) -> Result<(), Fatal<u64>> {
+    // openraft purges only what a snapshot covers. Here a snapshot costs nothing.
+    while raft.metrics().borrow().snapshot < Some(upto) {
+        raft.trigger().snapshot().await?;
+        // After a timeout, another snapshot is triggered.
+        let _ = raft
+            .wait(Some(POLL_INTERVAL))
+            .metrics(|metrics| metrics.snapshot >= Some(upto), "a snapshot")
+            .await;
+    }
+    raft.trigger().purge_log(upto.index).await
 }

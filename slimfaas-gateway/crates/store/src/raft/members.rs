@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::error::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Raft, RaftMetrics};
 use parking_lot::Mutex;
 use slimfaas_model::peer::{DesiredNodes, Peer};
@@ -93,10 +94,29 @@ impl MembershipView {
 
     /// Returns whether these voters could commit by themselves at once.
     fn is_working_majority(&self, voters: &BTreeSet<u64>) -> bool {
-        let is_up = |node: &&u64| {
-            self.is_present(**node) && (**node == self.me || self.caught_up.contains(node))
+        let working = voters.iter().filter(|node| self.can_commit(**node));
+        working.count() * 2 > voters.len()
+    }
+
+    fn can_commit(&self, node: u64) -> bool {
+        node == self.me || (self.is_present(node) && self.caught_up.contains(&node))
+    }
+
+    /// Returns whether another node has the member's name now, because its disk was lost.
+    fn is_replaced(&self, node: u64) -> bool {
+        let Some(name) = self.members.get(&node) else {
+            return false;
         };
-        voters.iter().filter(is_up).count() * 2 > voters.len()
+        self.present
+            .get(name)
+            .is_some_and(|present| *present != node)
+    }
+
+    /// Returns whether the member has stopped for good.
+    fn is_gone(&self, node: u64) -> bool {
+        // A surplus node remains a learner while it runs, as it still delivers.
+        let is_scaled_down = self.surplus.contains(&node) && !self.is_present(node);
+        is_scaled_down || self.leaving.contains(&node)
     }
 }
 
@@ -113,88 +133,102 @@ enum MembershipChange {
 }
 
 /// The next change that brings the members closer to the desired nodes.
-fn plan(now: &MembershipView) -> Option<MembershipChange> {
-    // Before peers join, which call the leader by its name.
-    if let Some(name) = now.new_name.as_ref().filter(|_| now.voters.len() == 1) {
-        return Some(MembershipChange::Rename(now.me, name.clone()));
+fn plan(view: &MembershipView) -> Option<MembershipChange> {
+    // The name is corrected before peers join, because they call the leader by it.
+    if let Some(name) = &view.new_name
+        && view.voters.len() == 1
+    {
+        return Some(MembershipChange::Rename(view.me, name.clone()));
     }
-    if let Some(voters) = &now.begun {
+    if let Some(voters) = &view.begun {
         return Some(MembershipChange::Vote(voters.clone()));
     }
-    let remaining: BTreeSet<u64> = now
-        .voters
-        .iter()
-        .copied()
-        .filter(|node| !now.leaves(*node))
-        .collect();
-    if remaining != now.voters && now.is_working_majority(&remaining) {
-        return Some(MembershipChange::Vote(remaining));
+
+    plan_demotion(view)
+        .or_else(|| plan_learner(view))
+        .or_else(|| plan_promotion(view))
+        .or_else(|| plan_removal(view))
+}
+
+/// Takes the vote from nodes that leave, if the others can do without them.
+fn plan_demotion(view: &MembershipView) -> Option<MembershipChange> {
+    let mut remaining = view.voters.clone();
+    remaining.retain(|node| !view.leaves(*node));
+    if remaining == view.voters || !view.is_working_majority(&remaining) {
+        return None;
     }
-    let newcomer = now
+    Some(MembershipChange::Vote(remaining))
+}
+
+/// Adds a peer that is not a member yet.
+fn plan_learner(view: &MembershipView) -> Option<MembershipChange> {
+    let (name, node) = view
         .present
         .iter()
-        .find(|(_, node)| !now.members.contains_key(node) && !now.leaving.contains(node));
-    if let Some((name, node)) = newcomer {
-        return Some(MembershipChange::AddLearner {
-            node: *node,
-            name: name.clone(),
-        });
+        .find(|(_, node)| !view.members.contains_key(node) && !view.leaving.contains(node))?;
+    Some(MembershipChange::AddLearner {
+        node: *node,
+        name: name.clone(),
+    })
+}
+
+/// Gives the vote to learners that have caught up, and takes it from the nodes that they replace.
+fn plan_promotion(view: &MembershipView) -> Option<MembershipChange> {
+    let mut wanted = view.voters.clone();
+    wanted.retain(|node| !view.is_replaced(*node));
+    let replaces_a_voter = wanted.len() < view.voters.len();
+
+    for &node in view.present.values() {
+        if view.caught_up.contains(&node) && !view.leaves(node) {
+            wanted.insert(node);
+        }
     }
-    // Another node has the name now: the former disk is lost.
-    let is_replaced = |node: &u64| {
-        let successor = now.members.get(node).and_then(|name| now.present.get(name));
-        successor.is_some_and(|present| present != node)
+
+    let should_wait = if replaces_a_voter {
+        // Only a scale-down shrinks the voters, so the successor must catch up first.
+        wanted.len() < view.voters.len()
+    } else {
+        // Two voters are worse than one, as the failure of either stops both. An even number is
+        // skipped if more nodes are listed.
+        let listed_with_leader = view.listed.len() + 1;
+        wanted.len().is_multiple_of(2) && listed_with_leader > wanted.len()
     };
-    let may_vote = |node: &u64| now.caught_up.contains(node) && !now.leaves(*node);
-    let ready: BTreeSet<u64> = now.present.values().copied().filter(may_vote).collect();
-    let mut wanted: BTreeSet<u64> = now
-        .voters
-        .iter()
-        .copied()
-        .filter(|node| !is_replaced(node))
-        .collect();
-    let lost = now.voters.len() - wanted.len();
-    wanted.extend(&ready);
-    // Two voters are worse than one, as the failure of either stops both. An even number is skipped
-    // if more nodes are listed.
-    let is_odd_later = wanted.len().is_multiple_of(2) && now.listed.len() + 1 > wanted.len();
-    if wanted != now.voters
-        && (lost > 0 || !is_odd_later)
-        && (lost == 0 || wanted.len() >= now.voters.len())
-    {
-        return Some(MembershipChange::Vote(wanted));
+    if should_wait || wanted == view.voters {
+        return None;
     }
-    // A surplus node remains a learner while it runs, as it still delivers.
-    let is_gone = |node: u64| {
-        now.leaving.contains(&node) || now.surplus.contains(&node) && !now.is_present(node)
-    };
-    let is_useless =
-        |node: &&u64| !now.voters.contains(node) && (is_replaced(node) || is_gone(**node));
-    now.members
+    Some(MembershipChange::Vote(wanted))
+}
+
+/// Removes a learner that will not return.
+fn plan_removal(view: &MembershipView) -> Option<MembershipChange> {
+    view.members
         .keys()
-        .find(is_useless)
+        .filter(|node| !view.voters.contains(node))
+        .find(|node| view.is_replaced(**node) || view.is_gone(**node))
         .map(|node| MembershipChange::Forget(*node))
 }
 
+/// Reconciles the membership with the desired nodes, while this node leads.
 pub(super) async fn run(context: StoreContext, departures: Departures) {
     let StoreContext { raft, links, .. } = &context;
     let mut peers = links.peers.clone();
     let mut desired = links.desired.clone();
+
     loop {
-        let _woken = tokio::time::timeout(RECONCILE_INTERVAL, async {
-            tokio::select! {
-                biased;
-                () = departures.added.notified() => {}
-                () = changed_or_pending(&mut peers) => {}
-                () = changed_or_pending(&mut desired) => {}
-            }
-        })
-        .await;
+        tokio::select! {
+            biased;
+            () = departures.added.notified() => {}
+            () = changed_or_pending(&mut peers) => {}
+            () = changed_or_pending(&mut desired) => {}
+            () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
+        }
+
         // Members that leave a replaced cluster are to join its successor.
         if !context.leads() || context.shared.has(ProblemKind::Replaced) {
             raft.runtime_config().tick(true);
             continue;
         }
+
         let metrics = raft.metrics().borrow().clone();
         let listed = peers.borrow_and_update().clone();
         let desired = desired.borrow_and_update().clone();
@@ -203,18 +237,24 @@ pub(super) async fn run(context: StoreContext, departures: Departures) {
         if context.shared.has(ProblemKind::AwaitingPeers) {
             view.listed = view.present.keys().cloned().collect();
         }
-        let change = plan(&view);
-        // Ticks only send heartbeats. A leader without peers needs none, and an idle laptop can
-        // sleep.
-        raft.runtime_config()
-            .tick(change.is_some() || view.members.keys().ne([&view.me]));
-        if let Some(change) = change {
-            tracing::info!(?change, "changing the store's membership");
-            if let Ok(Err(error)) = tokio::time::timeout(CHANGE_TIMEOUT, apply(raft, change)).await
-            {
-                tracing::warn!(error, "failed to change the store's membership; will retry");
-            }
-        }
+
+        reconcile(raft, &view).await;
+    }
+}
+
+/// Makes the next change of the membership, if one is needed.
+async fn reconcile(raft: &Raft<Types>, view: &MembershipView) {
+    let change = plan(view);
+
+    // Ticks only send heartbeats. A leader without peers needs none, and an idle laptop can sleep.
+    let has_peers = view.members.keys().ne([&view.me]);
+    raft.runtime_config().tick(change.is_some() || has_peers);
+
+    let Some(change) = change else { return };
+    tracing::info!(?change, "changing the store's membership");
+    if let Ok(Err(error)) = tokio::time::timeout(CHANGE_TIMEOUT, apply(raft, change)).await {
+        let error = error.to_string();
+        tracing::warn!(error, "failed to change the store's membership; will retry");
     }
 }
 
@@ -227,79 +267,77 @@ async fn observe(
     leaving: BTreeSet<u64>,
 ) -> MembershipView {
     let membership = metrics.membership_config.membership();
-    let members: BTreeMap<u64, String> = membership
-        .nodes()
-        .map(|(id, member)| (*id, member.name.clone()))
-        .collect();
-    let others = || listed.iter().filter(|peer| peer.name != links.name);
-    let mut present = BTreeMap::new();
-    for peer in others() {
-        let status = links
-            .hello(peer, true)
-            .await
-            .filter(|status| may_join(links, status));
-        present.extend(status.map(|status| (status.name, status.node)));
-    }
-    let surplus = members
-        .iter()
-        .filter(|(_, name)| desired.exclude(name))
-        .map(|(node, _)| *node)
-        .collect();
-    let begun = match membership.get_joint_config().as_slice() {
-        [_, .., last] => Some(last.clone()),
-        _ => None,
+    let mut view = MembershipView {
+        me: links.node,
+        voters: membership.voter_ids().collect(),
+        caught_up: caught_up(metrics),
+        leaving,
+        ..MembershipView::default()
     };
+    // More than one set of voters means that a change is incomplete.
+    if let [_, .., future_voters] = membership.get_joint_config().as_slice() {
+        view.begun = Some(future_voters.clone());
+    }
+
+    for (&node, RaftMember { name }) in membership.nodes() {
+        view.members.insert(node, name.clone());
+        if desired.exclude(name) {
+            view.surplus.insert(node);
+        }
+        if node == links.node && **name != *links.name {
+            view.new_name = Some(links.name.to_string());
+        }
+    }
+
+    // This node leads, so it has a log.
+    let has_log = true;
+    for peer in listed.iter().filter(|peer| peer.name != links.name) {
+        view.listed.insert(peer.name.to_string());
+        if let Some(status) = links.hello(peer, has_log).await
+            && may_join(links, &status)
+        {
+            view.present.insert(status.name, status.node);
+        }
+    }
+    view
+}
+
+/// Returns the members that have almost all of the leader's log.
+fn caught_up(metrics: &RaftMetrics<u64, RaftMember>) -> BTreeSet<u64> {
     let last = metrics.last_log_index.unwrap_or(0);
     let replication = metrics.replication.iter().flatten();
-    let caught_up = replication
-        .filter(|(_, matching)| {
-            matching.is_some_and(|matching| matching.index + LEARNER_LAG_MAX >= last)
-        })
-        .map(|(node, _)| *node);
-    MembershipView {
-        me: links.node,
-        new_name: members
-            .get(&links.node)
-            .filter(|name| ***name != *links.name)
-            .map(|_| links.name.to_string()),
-        voters: membership.voter_ids().collect(),
-        begun,
-        caught_up: caught_up.collect(),
-        surplus,
-        members,
-        present,
-        listed: others().map(|peer| peer.name.to_string()).collect(),
-        leaving,
-    }
+    replication
+        .filter(|(_, matching)| matching.is_some_and(|id| id.index + LEARNER_LAG_MAX >= last))
+        .map(|(node, _)| *node)
+        .collect()
 }
 
 /// A node of another cluster cannot join, whatever its name.
 fn may_join(links: &PeerLinks, peer: &MemberStatus) -> bool {
-    peer.cluster == links.cluster() || peer.cluster == UNSET && !peer.has_log
+    let is_new = peer.cluster == UNSET && !peer.has_log;
+    is_new || peer.cluster == links.cluster()
 }
 
-async fn apply(raft: &Raft<Types>, change: MembershipChange) -> Result<(), String> {
-    let applied = match change {
+type MembershipError = RaftError<u64, ClientWriteError<u64, RaftMember>>;
+
+async fn apply(raft: &Raft<Types>, change: MembershipChange) -> Result<(), MembershipError> {
+    let members = match change {
         MembershipChange::AddLearner { node, name } => {
-            raft.add_learner(node, RaftMember { name }, false).await
+            let wait_for_catch_up = false;
+            raft.add_learner(node, RaftMember { name }, wait_for_catch_up)
+                .await?;
+            return Ok(());
         }
-        MembershipChange::Vote(voters) => {
-            raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false)
-                .await
-        }
+        MembershipChange::Vote(voters) => ChangeMembers::ReplaceAllVoters(voters),
         MembershipChange::Rename(node, name) => {
-            raft.change_membership(
-                ChangeMembers::SetNodes([(node, RaftMember { name })].into()),
-                false,
-            )
-            .await
+            ChangeMembers::SetNodes([(node, RaftMember { name })].into())
         }
-        MembershipChange::Forget(node) => {
-            raft.change_membership(ChangeMembers::RemoveNodes([node].into()), false)
-                .await
-        }
+        MembershipChange::Forget(node) => ChangeMembers::RemoveNodes([node].into()),
     };
-    applied.map(drop).map_err(|error| error.to_string())
+
+    let retain_as_learners = false;
+    raft.change_membership(members, retain_as_learners).await?;
+    Ok(())
 }
 
 #[cfg(test)]
@@ -309,27 +347,26 @@ mod tests {
     /// Node 1 is `a`, and leads. Upper-case letters are voters, lower-case ones learners that have
     /// the log.
     fn view(members: &str, present: &[(&str, u64)]) -> MembershipView {
-        let number = |char: char| u64::from(char.to_ascii_lowercase() as u8 - b'a' + 1);
-        let name = |char: char| char.to_ascii_lowercase().to_string();
-        MembershipView {
+        let mut view = MembershipView {
             me: 1,
-            voters: members
-                .chars()
-                .filter(char::is_ascii_uppercase)
-                .map(number)
-                .collect(),
-            members: members
-                .chars()
-                .map(|char| (number(char), name(char)))
-                .collect(),
-            caught_up: members.chars().map(number).collect(),
-            present: present
-                .iter()
-                .map(|(name, node)| ((*name).to_owned(), *node))
-                .collect(),
-            listed: present.iter().map(|(name, _)| (*name).to_owned()).collect(),
             ..MembershipView::default()
+        };
+
+        for letter in members.chars() {
+            let name = letter.to_ascii_lowercase();
+            let node = u64::from(name as u8 - b'a' + 1);
+            view.members.insert(node, name.to_string());
+            view.caught_up.insert(node);
+            if letter.is_ascii_uppercase() {
+                view.voters.insert(node);
+            }
         }
+
+        for &(name, node) in present {
+            view.present.insert(name.to_owned(), node);
+            view.listed.insert(name.to_owned());
+        }
+        view
     }
 
     #[track_caller]
@@ -341,24 +378,17 @@ mod tests {
         Some(MembershipChange::Vote(nodes.iter().copied().collect()))
     }
 
+    fn learner(node: u64, name: &str) -> Option<MembershipChange> {
+        let name = name.to_owned();
+        Some(MembershipChange::AddLearner { node, name })
+    }
+
     #[test]
     fn grows_from_one_to_three_voters_in_one_step() {
         let peers = [("b", 2), ("c", 3)];
         check(&view("A", &[]), None);
-        check(
-            &view("A", &peers),
-            Some(MembershipChange::AddLearner {
-                node: 2,
-                name: "b".to_owned(),
-            }),
-        );
-        check(
-            &view("Ab", &peers),
-            Some(MembershipChange::AddLearner {
-                node: 3,
-                name: "c".to_owned(),
-            }),
-        );
+        check(&view("A", &peers), learner(2, "b"));
+        check(&view("Ab", &peers), learner(3, "c"));
         check(&view("Abc", &peers), vote(&[1, 2, 3]));
         check(&view("ABC", &peers), None);
     }
@@ -388,17 +418,14 @@ mod tests {
     fn replaces_a_node_that_lost_its_disk() {
         let peers = [("b", 9), ("c", 3)];
         let mut now = view("ABC", &peers);
-        check(
-            &now,
-            Some(MembershipChange::AddLearner {
-                node: 9,
-                name: "b".to_owned(),
-            }),
-        );
+        check(&now, learner(9, "b"));
+
         now.members.insert(9, "b".to_owned());
         check(&now, None);
+
         now.caught_up.insert(9);
         check(&now, vote(&[1, 3, 9]));
+
         now.voters = [1, 3, 9].into();
         check(&now, Some(MembershipChange::Forget(2)));
     }
@@ -418,14 +445,18 @@ mod tests {
         let mut now = view("ABC", &[("b", 2), ("c", 3)]);
         now.leaving = [3].into();
         check(&now, vote(&[1, 2]));
+
         now.leaving = [1].into();
         check(&now, vote(&[2, 3]));
+
         now.leaving = BTreeSet::new();
         now.surplus = [2].into();
         check(&now, vote(&[1, 3]));
+
         // This includes the leader.
         now.surplus = [1, 2].into();
         check(&now, vote(&[3]));
+
         let mut last = view("A", &[]);
         last.leaving = [1].into();
         check(&last, None);
@@ -443,25 +474,25 @@ mod tests {
         let mut now = view("ABC", &[("c", 3)]);
         now.surplus = [3].into();
         check(&now, None);
+
         now.present.insert("b".to_owned(), 2);
         now.caught_up.remove(&2);
         check(&now, None);
+
         now.caught_up.insert(2);
         check(&now, vote(&[1, 2]));
+
         // The only remaining one has lost its disk, and has to catch up first.
         let mut now = view("ABC", &[("b", 2), ("c", 9)]);
         now.surplus = [1, 2].into();
-        check(
-            &now,
-            Some(MembershipChange::AddLearner {
-                node: 9,
-                name: "c".to_owned(),
-            }),
-        );
+        check(&now, learner(9, "c"));
+
         now.members.insert(9, "c".to_owned());
         check(&now, None);
+
         now.caught_up.insert(9);
         check(&now, vote(&[1, 2, 9]));
+
         now.voters = [1, 2, 9].into();
         check(&now, vote(&[9]));
     }
@@ -471,6 +502,7 @@ mod tests {
         let mut now = view("Abc", &[("b", 2), ("c", 3)]);
         now.surplus = [2, 3].into();
         check(&now, None);
+
         now.present.remove("c");
         check(&now, Some(MembershipChange::Forget(3)));
     }
@@ -480,13 +512,8 @@ mod tests {
         let mut now = view("AB", &[("b", 2), ("c", 3)]);
         now.leaving = [3].into();
         check(&now, None);
+
         now.leaving = BTreeSet::new();
-        check(
-            &now,
-            Some(MembershipChange::AddLearner {
-                node: 3,
-                name: "c".to_owned(),
-            }),
-        );
+        check(&now, learner(3, "c"));
     }
 }

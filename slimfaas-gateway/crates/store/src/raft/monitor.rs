@@ -15,11 +15,14 @@ use super::handle::{NodeState, StoreInner};
 use super::links::PeerLinks;
 use super::maintenance::{POLL_INTERVAL, PROPOSE_TIMEOUT};
 use super::node::StoreNode;
+use super::options::StoreOptions;
+use super::proposer::StoreContext;
+use super::shared::{StoreShared, send_if_changed};
 use super::writer::StateChange;
-use crate::Role;
 use crate::state::queue::command::Command;
 use crate::state::tables;
 use crate::status::{self, MemberStatus, ProblemKind, StoreProblem, UNSET};
+use crate::volume::Volume;
 
 /// A write that takes longer is a problem. Slow network volumes need a second.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
@@ -41,6 +44,9 @@ const RECLAIM_FREE_BYTES: u64 = 256 << 10;
 /// can sleep.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Free bytes beyond the reserve with which a volume is measured at [`IDLE_INTERVAL`].
+const AMPLE_FREE_BYTES: u64 = 1 << 30;
+
 /// Measuring the volume takes at most one part in this many of the time.
 const MEASURE_PAUSE_FACTOR: u32 = 50;
 
@@ -57,20 +63,24 @@ pub(super) async fn run(inner: &StoreInner) {
 
 async fn poll_peers(inner: &StoreInner) {
     let links = PeerLinks::new(&inner.options, UNSET, UNSET);
-    let (mut peers, mut node) = (links.peers.clone(), inner.node.subscribe());
+    let mut peers = links.peers.clone();
+    let mut node = inner.node.subscribe();
+
     loop {
-        let (listed, has_log) = (peers.borrow_and_update().clone(), inner.status().has_log);
+        let listed = peers.borrow_and_update().clone();
+        let has_log = inner.status().has_log;
         let others = listed.iter().filter(|peer| peer.name != links.name);
-        let reports = join_all(others.map(|peer| links.hello(peer, has_log))).await;
-        let interval = if reports.is_empty() {
+        let answers = join_all(others.map(|peer| links.hello(peer, has_log))).await;
+
+        let is_alone = answers.is_empty();
+        let reports = answers.into_iter().flatten().collect();
+        inner.shared.reports.send_replace(Some(reports));
+
+        let interval = if is_alone {
             IDLE_INTERVAL
         } else {
             POLL_INTERVAL
         };
-        inner
-            .shared
-            .reports
-            .send_replace(Some(reports.into_iter().flatten().collect()));
         tokio::select! {
             biased;
             () = changed_or_pending(&mut peers) => {}
@@ -82,46 +92,37 @@ async fn poll_peers(inner: &StoreInner) {
 
 async fn report_problems(inner: &StoreInner) {
     let shared = &inner.shared;
-    let (mut reports, mut node, mut me) = (
-        shared.reports.subscribe(),
-        inner.node.subscribe(),
-        shared.me.subscribe(),
-    );
-    let (mut digests, mut opening_since, mut logged) =
-        (DigestComparison::default(), clock::now(), Vec::new());
+    let mut reports = shared.reports.subscribe();
+    let mut node = inner.node.subscribe();
+    let mut me = shared.me.subscribe();
+    let mut digests = DigestComparison::default();
+    let mut opening_since = clock::now();
+    let mut logged = Vec::new();
+
     loop {
         let peers = reports.borrow_and_update().clone();
         if !matches!(*node.borrow(), NodeState::Opening) {
             opening_since = clock::now();
         }
-        let state = match (&*node.borrow_and_update(), peers) {
-            (NodeState::Open(node), Some(peers)) => Ok((Arc::clone(node), peers)),
-            (NodeState::Closed(problem), _) => Err(problem.clone()),
-            _ if clock::now() > opening_since + OPENING_MAX => Err(StoreProblem::new(
-                ProblemKind::DiskStalled,
-                format!(
-                    "the files are not open after {OPENING_MAX:?}: check the volume and its node"
-                ),
-            )),
-            // Also until the peers were asked, as one may have another store.
-            _ => Err(StoreProblem::opening()),
-        };
-        let mut problems = match state {
-            Ok((node, peers)) => problems_of(&node, &inner.status(), &peers, &mut digests),
-            Err(problem) => vec![problem],
+
+        let state = node.borrow_and_update().clone();
+        let mut problems = match (state, peers) {
+            (NodeState::Open(open), Some(peers)) => {
+                problems_of(&open, &inner.status(), &peers, &mut digests)
+            }
+            (NodeState::Closed(problem), _) => vec![problem],
+            // The store counts as opening until the peers were asked: one may have another store.
+            _ => vec![opening_problem(opening_since)],
         };
         problems.sort_by_key(|problem| problem.kind);
+
         // Whether a problem has ended is known only after opening.
-        if problems
-            .iter()
-            .all(|problem| problem.kind != ProblemKind::Opening)
-        {
+        if !ProblemKind::Opening.is_among(&problems) {
             log_changes(&logged, &problems);
             logged.clone_from(&problems);
         }
-        shared
-            .problems
-            .send_if_modified(|known| std::mem::replace(known, problems) != *known);
+        send_if_changed(&shared.problems, problems);
+
         tokio::select! {
             biased;
             () = changed_or_pending(&mut node) => {}
@@ -131,86 +132,127 @@ async fn report_problems(inner: &StoreInner) {
     }
 }
 
+fn opening_problem(since: clock::Instant) -> StoreProblem {
+    if clock::now() <= since + OPENING_MAX {
+        return StoreProblem::opening();
+    }
+    let message =
+        format!("the files are not open after {OPENING_MAX:?}: check the volume and its node");
+    StoreProblem::new(ProblemKind::DiskStalled, message)
+}
+
 fn problems_of(
     node: &StoreNode,
     me: &MemberStatus,
     peers: &[MemberStatus],
     digests: &mut DigestComparison,
 ) -> Vec<StoreProblem> {
-    let (context, shared) = (&node.context, &node.context.shared);
-    let mut problems =
-        Vec::from_iter(status::other_cluster(me, peers).or_else(|| missing_peers(node, me, peers)));
-    if shared.is_catching_up() {
-        let message = "this gateway may lack requests or large bodies, and copies them once there is a leader: keep \
-                       the other gateways and their volumes until then";
-        problems.push(StoreProblem::new(ProblemKind::CatchingUp, message));
-    }
-    if shared.is_below_reserve() {
-        let message = format!(
-            "the volume has less than {} KiB free; new requests are rejected: enlarge it, or remove other files",
-            shared.budget.reserve >> 10
-        );
-        problems.push(StoreProblem::new(ProblemKind::DiskFull, message));
-    }
-    if shared.disk.writing_for() > STALLED_AFTER {
-        let message = format!(
-            "a write has not returned for {STALLED_AFTER:?}: check the volume and its node"
-        );
-        problems.push(StoreProblem::new(ProblemKind::DiskStalled, message));
-    }
-    let lost = shared.lost.lock().clone().filter(|_| !me.has_log);
-    if lost.is_some() {
-        problems.extend(lost);
-    } else if clock::now()
-        > context.last_quorum_contact().unwrap_or(node.opened_at) + LEADERLESS_AFTER
-    {
-        problems.push(status::no_leader(me, peers, &context.voters()));
-    }
+    let shared = &node.context.shared;
     digests.compare(me, peers, |index| shared.applied.lock().digest_at(index));
-    problems.extend(status::diverged(digests.differing.keys()));
-    problems
+
+    let problems = [
+        status::other_cluster(me, peers).or_else(|| missing_peers(node, me, peers)),
+        catching_up(shared),
+        disk_full(shared),
+        disk_stalled(shared),
+        no_leader(node, me, peers),
+        status::diverged(digests.differing.keys()),
+    ];
+    problems.into_iter().flatten().collect()
 }
 
+fn catching_up(shared: &StoreShared) -> Option<StoreProblem> {
+    if !shared.is_catching_up() {
+        return None;
+    }
+    let message = "this gateway may lack requests or large bodies, and copies them once there is \
+                   a leader: keep the other gateways and their volumes until then";
+    Some(StoreProblem::new(ProblemKind::CatchingUp, message))
+}
+
+fn disk_full(shared: &StoreShared) -> Option<StoreProblem> {
+    if !shared.is_below_reserve() {
+        return None;
+    }
+    let reserve_kib = shared.budget.reserve >> 10;
+    let message = format!(
+        "the volume has less than {reserve_kib} KiB free; new requests are rejected: enlarge it, \
+         or remove other files"
+    );
+    Some(StoreProblem::new(ProblemKind::DiskFull, message))
+}
+
+fn disk_stalled(shared: &StoreShared) -> Option<StoreProblem> {
+    if shared.disk.writing_for() <= STALLED_AFTER {
+        return None;
+    }
+    let message =
+        format!("a write has not returned for {STALLED_AFTER:?}: check the volume and its node");
+    Some(StoreProblem::new(ProblemKind::DiskStalled, message))
+}
+
+fn no_leader(node: &StoreNode, me: &MemberStatus, peers: &[MemberStatus]) -> Option<StoreProblem> {
+    let context = &node.context;
+    // For a node without a log, the bootstrap knows the reason.
+    if !me.has_log
+        && let Some(reason) = context.shared.lost.lock().clone()
+    {
+        return Some(reason);
+    }
+
+    let last_contact = context.last_quorum_contact().unwrap_or(node.opened_at);
+    if clock::now() <= last_contact + LEADERLESS_AFTER {
+        return None;
+    }
+    Some(status::no_leader(me, peers, &context.voters()))
+}
+
+/// Reports the gateways that have not joined since a restore or recovery. Once there are none, the
+/// recovery is over.
 fn missing_peers(
     node: &StoreNode,
     me: &MemberStatus,
     peers: &[MemberStatus],
 ) -> Option<StoreProblem> {
-    let (links, voters) = (&node.context.links, node.context.voters());
-    let mut missing: Vec<String> = Vec::new();
-    if node.is_recovering.load(Ordering::Relaxed) && voters.contains_key(&me.node) {
-        let (listed, desired) = (links.peers.borrow().clone(), links.desired.borrow().clone());
-        missing.extend(
-            listed
-                .iter()
-                .map(|peer| &peer.name)
-                .chain(desired.names())
-                .map(ToString::to_string),
-        );
-        missing.retain(|name| {
-            *name != me.name && !desired.exclude(name) && voters.values().all(|voter| voter != name)
-        });
-    }
+    let voters = node.context.voters();
+    let is_recovering = node.is_recovering.load(Ordering::Relaxed);
+    let missing = if is_recovering && voters.contains_key(&me.node) {
+        peers_without_vote(&node.context.links, &voters)
+    } else {
+        Vec::new()
+    };
+
     node.is_recovering
         .store(!missing.is_empty(), Ordering::Relaxed);
     status::missing_peers(me, peers, voters.len(), &missing)
 }
 
+/// Returns the names of listed or desired peers that should vote, but do not.
+fn peers_without_vote(links: &PeerLinks, voters: &BTreeMap<u64, String>) -> Vec<String> {
+    let listed = links.peers.borrow().clone();
+    let desired = links.desired.borrow().clone();
+
+    let names = listed.iter().map(|peer| &peer.name).chain(desired.names());
+    names
+        .filter(|name| **name != links.name && !desired.exclude(name))
+        .map(ToString::to_string)
+        .filter(|name| voters.values().all(|voter| voter != name))
+        .collect()
+}
+
+/// Logs the problems that began or ended, except catching up, which is part of every start.
 fn log_changes(before: &[StoreProblem], now: &[StoreProblem]) {
-    let matters = |problem: &&StoreProblem| problem.kind != ProblemKind::CatchingUp;
-    for StoreProblem { kind, message } in now
-        .iter()
-        .filter(matters)
-        .filter(|problem| !before.contains(problem))
-    {
-        tracing::error!(problem = kind.as_str(), "store impaired: {message}");
+    for problem in now {
+        let StoreProblem { kind, message } = problem;
+        if *kind != ProblemKind::CatchingUp && !before.contains(problem) {
+            tracing::error!(problem = kind.as_str(), "store impaired: {message}");
+        }
     }
-    for ended in before
-        .iter()
-        .filter(matters)
-        .filter(|ended| now.iter().all(|problem| problem.kind != ended.kind))
-    {
-        tracing::info!(problem = ended.kind.as_str(), "store problem resolved");
+
+    for StoreProblem { kind, .. } in before {
+        if *kind != ProblemKind::CatchingUp && !kind.is_among(now) {
+            tracing::info!(problem = kind.as_str(), "store problem resolved");
+        }
     }
 }
 
@@ -232,20 +274,25 @@ impl DigestComparison {
         peers: &[MemberStatus],
         digest_at: impl Fn(u64) -> Option<u64>,
     ) {
+        // A new id means that this node was reset.
         if self.me != me.node {
             *self = Self {
                 me: me.node,
                 ..Self::default()
             };
         }
+
         let previous = std::mem::replace(&mut self.previous, peers.to_vec());
-        for peer in previous
-            .iter()
-            .chain(peers)
-            .filter(|peer| peer.node != UNSET)
-        {
-            self.differing
-                .retain(|name, node| *name != peer.name || *node == peer.node);
+        for peer in previous.iter().chain(peers) {
+            if peer.node == UNSET {
+                continue;
+            }
+
+            // Likewise, a peer with a new id was reset.
+            if self.differing.get(&peer.name) != Some(&peer.node) {
+                self.differing.remove(&peer.name);
+            }
+
             let is_comparable = peer.cluster == me.cluster && peer.applied > 0;
             if is_comparable && digest_at(peer.applied).is_some_and(|digest| digest != peer.digest)
             {
@@ -257,59 +304,57 @@ impl DigestComparison {
 
 /// Measures the free space, and shrinks the files when it runs out.
 async fn watch_volume(inner: &StoreInner) {
-    let (Some(volume), shared) = (inner.volume(), &inner.shared) else {
-        return;
-    };
+    let Some(volume) = inner.volume() else { return };
+    let shared = &inner.shared;
+
     loop {
-        // A voter has the log again. Its body files are not waited for, as they need this space.
-        let has_rejoined = matches!(
-            *shared.role.borrow(),
-            Role {
-                votes: true,
-                leader: Some(_),
-                ..
-            }
-        );
-        if has_rejoined && shared.is_below_reserve() {
-            let dir = volume.dir.clone();
-            let _retried_next_time = shared
-                .blocking(move || files::delete_aside(&dir))
-                .await
-                .is_err();
+        if shared.is_below_reserve() {
+            delete_corrupt_files(shared, volume).await;
         }
-        let (volume, began) = (volume.clone(), clock::now());
-        let free = shared.blocking(move || volume.free()).await.ok();
-        let pause = MEASURE_PAUSE_FACTOR * clock::now().saturating_duration_since(began);
+
+        let began = clock::now();
+        let measured = volume.clone();
+        let free = shared.blocking(move || measured.free()).await.ok();
+        let took = clock::now().saturating_duration_since(began);
         *shared.free.lock() = free;
-        // Has the problems assessed again.
-        shared.reports.send_modify(|_| {});
+        shared.reassess_problems();
+
+        let can_compact = free.is_some_and(|free| free >= RECLAIM_FREE_BYTES);
         if shared.is_below_reserve()
-            && free >= Some(RECLAIM_FREE_BYTES)
+            && can_compact
             && let Ok(node) = inner.node()
         {
-            let _closed = node
-                .context
-                .disk
-                .change(StateChange::Reclaim)
-                .await
-                .is_err();
+            // The writer reports its own failure.
+            let _ = node.context.disk.change(StateChange::Reclaim).await;
         }
-        let interval = if free > Some(shared.budget.reserve.saturating_add(1 << 30)) {
-            IDLE_INTERVAL
-        } else {
-            POLL_INTERVAL
+
+        let ample = shared.budget.reserve.saturating_add(AMPLE_FREE_BYTES);
+        let interval = match free {
+            Some(free) if free > ample => IDLE_INTERVAL,
+            _ => POLL_INTERVAL,
         };
-        tokio::time::sleep(pause.clamp(interval, STALLED_AFTER)).await;
+        let pause = (MEASURE_PAUSE_FACTOR * took).clamp(interval, STALLED_AFTER);
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Deletes the files that were set aside, if this node votes and so has the log again. Its body
+/// files are not waited for, as they need this space.
+async fn delete_corrupt_files(shared: &StoreShared, volume: &Volume) {
+    let role = shared.role.borrow().clone();
+    if role.votes && role.leader.is_some() {
+        let dir = volume.dir.clone();
+        // A failure is retried before the next measurement.
+        let _ = shared.blocking(move || files::delete_aside(&dir)).await;
     }
 }
 
 /// Proposes the cluster version and the limits of the queue that suit all members, if this node
 /// leads.
 async fn agree(inner: &StoreInner) {
-    let (mut registered, mut reports) = (
-        inner.shared.peers.subscribe(),
-        inner.shared.reports.subscribe(),
-    );
+    let mut registered = inner.shared.peers.subscribe();
+    let mut reports = inner.shared.reports.subscribe();
+
     loop {
         tokio::select! {
             biased;
@@ -317,31 +362,34 @@ async fn agree(inner: &StoreInner) {
             () = changed_or_pending(&mut registered) => {}
             () = changed_or_pending(&mut reports) => {}
         }
-        let Some(node) = inner.node().ok().filter(|node| node.context.leads()) else {
-            continue;
-        };
-        let (me, peers) = (inner.status(), inner.shared.peer_reports());
-        let membership = Arc::clone(&node.context.raft.metrics().borrow().membership_config);
-        let report = |id: u64| peers.iter().chain([&me]).find(|member| member.node == id);
-        let members: Vec<_> = membership.nodes().map(|(id, _)| report(*id)).collect();
-        let current = inner.shared.applied.lock().quota;
-        let quota = me
-            .quota
-            .and_then(|own| status::next_quota(current, own, &members));
-        if let Some(quota) = quota {
-            let _retried_next_time = node
-                .context
-                .command(Command::Limits(quota), PROPOSE_TIMEOUT)
-                .await
-                .is_err();
-        }
-        if let Some(version) = status::next_version(me.version, &members)
-            && node
-                .context
-                .command(Command::Version(version), PROPOSE_TIMEOUT)
-                .await
-                .is_ok()
+        if let Ok(node) = inner.node()
+            && node.context.leads()
         {
+            propose_agreement(&node.context, &inner.status()).await;
+        }
+    }
+}
+
+/// Proposes what the members' reports call for. A failure is retried with the next reports.
+async fn propose_agreement(context: &StoreContext, me: &MemberStatus) {
+    let peers = context.shared.peer_reports();
+    let membership = Arc::clone(&context.raft.metrics().borrow().membership_config);
+    let reports: Vec<_> = membership
+        .nodes()
+        .map(|(id, _)| peers.iter().chain([me]).find(|member| member.node == *id))
+        .collect();
+
+    let current = context.shared.applied.lock().quota;
+    if let Some(configured) = me.quota
+        && let Some(quota) = status::next_quota(current, configured, &reports)
+    {
+        let command = Command::Limits(quota);
+        let _ = context.command(command, PROPOSE_TIMEOUT).await;
+    }
+
+    if let Some(version) = status::next_version(me.version, &reports) {
+        let command = Command::Version(version);
+        if context.command(command, PROPOSE_TIMEOUT).await.is_ok() {
             tracing::info!(
                 version,
                 "raised the cluster version; releases without it can no longer use the store"
@@ -354,46 +402,51 @@ async fn agree(inner: &StoreInner) {
 async fn join_successor(inner: &StoreInner) {
     let mut problems = inner.shared.problems.subscribe();
     loop {
-        wait_or_pending(&mut problems, |all| {
-            all.iter()
-                .any(|problem| problem.kind == ProblemKind::Replaced)
-        })
-        .await;
+        wait_or_pending(&mut problems, |all| ProblemKind::Replaced.is_among(all)).await;
         tokio::time::sleep(POLL_INTERVAL).await;
         if !is_replaced_and_empty(inner).await {
             continue;
         }
+
+        // Gives the other members of the former store time to learn of its last commit.
         tokio::time::sleep(EMPTY_FOR).await;
-        let (options, node) = (inner.options.clone(), inner.status().node);
+        let node = inner.status().node;
         if !is_replaced_and_empty(inner).await {
             continue;
         }
-        let deleted = inner.with_closed_files(move |volume| -> tables::Result<()> {
-            // A request or a restore may have come before the files were closed.
-            let closed = StoreFiles::open(&volume.dir, &options.name, &options.budget)?;
-            if closed.log.identity()?.node == node && !closed.has_work()? {
-                drop(closed);
-                files::reset(&volume.dir)?;
-                tracing::info!("deleted the empty former store; joining the restored one");
-            }
-            Ok(())
-        });
+
+        let options = inner.options.clone();
+        let deleted =
+            inner.with_closed_files(move |volume| delete_if_empty(volume, &options, node));
         if let Ok(Err(error)) = deleted.await {
             tracing::warn!(%error, "failed to delete the empty former store; will retry");
         }
     }
 }
 
+/// Deletes the closed store of `node`, unless a request or a restore came before it was closed.
+fn delete_if_empty(volume: &Volume, options: &StoreOptions, node: u64) -> tables::Result<()> {
+    let store = StoreFiles::open(&volume.dir, &options.name, &options.budget)?;
+    if store.log.identity()?.node != node || store.has_work()? {
+        return Ok(());
+    }
+    drop(store);
+
+    files::reset(&volume.dir)?;
+    tracing::info!("deleted the empty former store; joining the restored one");
+    Ok(())
+}
+
 async fn is_replaced_and_empty(inner: &StoreInner) -> bool {
-    let (me, Ok(node)) = (inner.status(), inner.node()) else {
+    let me = inner.status();
+    let Ok(node) = inner.node() else {
         return false;
     };
     if !me.has(ProblemKind::Replaced) || me.requests > 0 {
         return false;
     }
+
     let files = Arc::clone(&node.source.files);
-    matches!(
-        inner.shared.blocking(move || files.has_work()).await,
-        Ok(false)
-    )
+    let has_work = inner.shared.blocking(move || files.has_work()).await;
+    matches!(has_work, Ok(false))
 }

@@ -14,16 +14,17 @@ use openraft::raft::{
 };
 use openraft::{AnyError, OptionalSend, Snapshot};
 use parking_lot::Mutex;
-use slimfaas_model::codec::{Reader, Writer};
+use slimfaas_model::codec::{DecodeError, Reader, Writer};
 use slimfaas_platform::clock;
-use tokio::sync::Semaphore;
+use tokio::sync::{AcquireError, Semaphore};
 
 use super::links::{PeerLinks, RaftCallError, kind};
 use super::shared::StoreShared;
-use super::snapshot::{self, SnapshotImage};
-use super::types::{LogId, RaftMember, Types, Vote};
+use super::types::{LogId, RaftMember, SnapshotImage, SpooledSnapshot, Types, Vote};
 use super::wire;
+use crate::state::tables::TableError;
 use crate::status::ProblemKind;
+use crate::transport::TransportError;
 
 /// Heartbeat interval, and the shortest timeout of `AppendEntries`: a lost call is repeated before
 /// an election starts.
@@ -51,7 +52,31 @@ const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(100);
 /// Delay after the state could not be copied for a snapshot.
 const SPOOL_BACKOFF: Duration = Duration::from_secs(5);
 
+/// Capacity for the vote and the membership that precede the rows of a chunk.
+const CHUNK_HEADER_BYTES: usize = 512;
+
 type RaftRpcError = RPCError<u64, RaftMember, RaftError<u64>>;
+
+/// The reason why a peer did not get a snapshot.
+#[derive(Debug, thiserror::Error)]
+enum SendSnapshotError {
+    #[error("it is not installed yet")]
+    NotInstalled,
+    #[error("the log after the snapshot was purged meanwhile")]
+    LogPurged,
+    #[error("this node no longer leads")]
+    NotLeader,
+    #[error(transparent)]
+    Closed(#[from] AcquireError),
+    #[error(transparent)]
+    Copy(#[from] TableError),
+    #[error(transparent)]
+    Read(#[from] std::io::Error),
+    #[error(transparent)]
+    Call(#[from] RaftCallError),
+    #[error(transparent)]
+    Answer(#[from] DecodeError),
+}
 
 #[derive(Clone)]
 pub(super) struct RaftPeers {
@@ -121,7 +146,9 @@ impl PeerConnection {
             .await;
         match answer {
             Ok(answer) => Ok(Reader::new(answer)),
-            Err(error @ RaftCallError::Unknown(_)) => Err(NetworkError::new(&error).into()),
+            Err(error @ RaftCallError::Transport(TransportError::NotAnswered(_))) => {
+                Err(NetworkError::new(&error).into())
+            }
             // The others may be immediate, and openraft would retry immediately after any other
             // error than this.
             Err(error) => Err(Unreachable::new(&error).into()),
@@ -129,51 +156,23 @@ impl PeerConnection {
     }
 
     /// The commit index to report: never more than this node's disk has.
-    async fn durable_commit(&self, commit: Option<LogId>, is_empty: bool) -> Option<LogId> {
+    async fn durable_commit(&self, rpc: &AppendEntriesRequest<Types>) -> Option<LogId> {
+        let commit = rpc.leader_commit;
         let mut durable = self.network.shared.durable.subscribe();
-        if is_empty {
+        if rpc.entries.is_empty() {
             let reached = durable.wait_for(|durable| *durable >= commit);
-            let _late = tokio::time::timeout(COMMIT_SYNC_TIMEOUT, reached)
-                .await
-                .is_err();
+            let _ = tokio::time::timeout(COMMIT_SYNC_TIMEOUT, reached).await;
         }
         commit.min(*durable.borrow())
     }
-}
 
-impl RaftNetwork<Types> for PeerConnection {
-    async fn append_entries(
-        &mut self,
-        mut rpc: AppendEntriesRequest<Types>,
-        _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, RaftRpcError> {
-        let RaftPeers {
-            shared, timeouts, ..
-        } = &self.network;
-        if self.network.is_too_slow_to_lead() {
-            let error = std::io::Error::other("this node's disk is too slow to lead");
-            return Err(Unreachable::new(&error).into());
-        }
-        // openraft may read the log for this call after this node's leadership has ended. If
-        // another leader's vote was saved before, the entries may be that leader's, and need not
-        // follow `prev_log_id`.
-        let vote = *shared.vote.lock();
-        if let Some(vote) = vote.filter(|vote| *vote > rpc.vote) {
-            return Ok(AppendEntriesResponse::HigherVote(vote));
-        }
-        rpc.leader_commit = self
-            .durable_commit(rpc.leader_commit, rpc.entries.is_empty())
-            .await;
-        let body = wire::append_request(&rpc);
-        let (timeout, began) = (
-            timeouts
-                .lock()
-                .get(&self.name)
-                .copied()
-                .unwrap_or(HEARTBEAT),
-            clock::now(),
-        );
-        let answer = self.call(kind::APPEND, &body, timeout).await;
+    /// Sends `AppendEntries`, and adapts the peer's timeout to how long that took.
+    async fn call_append(&self, body: &[u8]) -> Result<Reader, RaftRpcError> {
+        let timeouts = &self.network.timeouts;
+        let timeout = *timeouts.lock().get(&self.name).unwrap_or(&HEARTBEAT);
+        let began = clock::now();
+        let answer = self.call(kind::APPEND, body, timeout).await;
+
         let next = match answer {
             // The peer may return at another address, and needs a heartbeat before its first
             // election timeout.
@@ -184,27 +183,53 @@ impl RaftNetwork<Types> for PeerConnection {
         if next != timeout {
             timeouts.lock().insert(self.name.clone(), next);
         }
+        answer
+    }
+
+    /// Records that the peer is alive, so that the log after `last` is retained for it.
+    fn record_progress(&self, last: Option<LogId>) {
+        let index = last.map_or(0, |last| last.index);
+        let mut retention = self.network.shared.retention.lock();
+        retention.answered(self.node, index, clock::now());
+    }
+}
+
+impl RaftNetwork<Types> for PeerConnection {
+    async fn append_entries(
+        &mut self,
+        mut rpc: AppendEntriesRequest<Types>,
+        _option: RPCOption,
+    ) -> Result<AppendEntriesResponse<u64>, RaftRpcError> {
+        let shared = &self.network.shared;
+        if self.network.is_too_slow_to_lead() {
+            let error = std::io::Error::other("this node's disk is too slow to lead");
+            return Err(Unreachable::new(&error).into());
+        }
+
+        // openraft may read the log for this call after this node's leadership has ended. If
+        // another leader's vote was saved before, the entries may be that leader's, and need not
+        // follow `prev_log_id`.
+        if let Some(vote) = shared.vote_above(rpc.vote) {
+            return Ok(AppendEntriesResponse::HigherVote(vote));
+        }
+
+        rpc.leader_commit = self.durable_commit(&rpc).await;
+        let mut answer = self.call_append(&wire::append_request(&rpc)).await?;
         let response =
-            wire::read_append_response(&mut answer?).map_err(|error| NetworkError::new(&error))?;
-        if response.is_success() {
-            let last = rpc
-                .entries
-                .last()
-                .map(|entry| entry.log_id)
-                .or(rpc.prev_log_id);
-            shared.retention.lock().answered(
-                self.node,
-                last.map_or(0, |last| last.index),
-                clock::now(),
-            );
-            // After a success, openraft would ask for the same entries again. After an error it
-            // sends a snapshot.
-            if rpc.entries.is_empty() && last < *shared.purged.borrow() {
-                return Err(NetworkError::new(&AnyError::error(
-                    "the entries that the peer lacks were purged",
-                ))
-                .into());
-            }
+            wire::read_append_response(&mut answer).map_err(|error| NetworkError::new(&error))?;
+        if !response.is_success() {
+            return Ok(response);
+        }
+
+        let last_sent = rpc.entries.last().map(|entry| entry.log_id);
+        let matched = last_sent.or(rpc.prev_log_id);
+        self.record_progress(matched);
+
+        // The peer needs purged entries. After a success, openraft would ask for them again; after
+        // an error it sends a snapshot.
+        if rpc.entries.is_empty() && matched < *shared.purged.borrow() {
+            let error = AnyError::error("the entries that the peer lacks were purged");
+            return Err(NetworkError::new(&error).into());
         }
         Ok(response)
     }
@@ -218,6 +243,7 @@ impl RaftNetwork<Types> for PeerConnection {
         let mut reader = self.call(kind::VOTE, &body, CALL_TIMEOUT_MAX).await?;
         let response =
             wire::read_vote_response(&mut reader).map_err(|error| NetworkError::new(&error))?;
+
         self.network.links.elections.on_response(&rpc, &response);
         Ok(response)
     }
@@ -259,15 +285,13 @@ impl PeerConnection {
             entries: Vec::new(),
         };
         let body = wire::append_request(&heartbeat);
+
         loop {
-            if !self.network.is_too_slow_to_lead()
-                && self.call(kind::APPEND, &body, HEARTBEAT).await.is_ok()
-            {
-                self.network
-                    .shared
-                    .retention
-                    .lock()
-                    .answered(self.node, 0, clock::now());
+            if !self.network.is_too_slow_to_lead() {
+                let answer = self.call(kind::APPEND, &body, HEARTBEAT).await;
+                if answer.is_ok() {
+                    self.record_progress(None);
+                }
             }
             tokio::time::sleep(HEARTBEAT).await;
         }
@@ -279,59 +303,72 @@ impl PeerConnection {
         &self,
         vote: Vote,
         snapshot: Snapshot<Types>,
-    ) -> Result<Vote, Box<dyn std::error::Error + Send + Sync>> {
-        let RaftPeers {
-            links,
-            shared,
-            snapshots,
-            ..
-        } = &self.network;
+    ) -> Result<Vote, SendSnapshotError> {
+        let shared = &self.network.shared;
         let SnapshotImage::Stored(source) = *snapshot.snapshot else {
-            return Err("it is not installed yet".into());
+            return Err(SendSnapshotError::NotInstalled);
         };
+
         while !self.network.is_responsive(self.node) {
             tokio::time::sleep(UNREACHABLE_BACKOFF).await;
         }
-        let permit = Arc::clone(snapshots).acquire_owned().await?;
+        let permit = Arc::clone(&self.network.snapshots).acquire_owned().await?;
+
         // openraft continues with the log after this entry, and asks for a later snapshot after an
         // error.
-        if snapshot.meta.last_log_id < *shared.purged.borrow() {
-            return Err("the log after the snapshot was purged meanwhile".into());
+        let resume_after = snapshot.meta.last_log_id;
+        if resume_after < *shared.purged.borrow() {
+            return Err(SendSnapshotError::LogPurged);
         }
-        let last = snapshot.meta.last_log_id.map_or(0, |last| last.index);
-        shared
-            .retention
-            .lock()
-            .answered(self.node, last, clock::now());
+        self.record_progress(resume_after);
+
+        // The copying thread holds the permit, because it goes on if this future is dropped.
         let (spooled, _permit) = shared.blocking(move || (source.spool(), permit)).await;
         if let Err(error) = &spooled {
-            tracing::warn!(peer = self.name, %error, "failed to copy the state for a peer; will retry");
+            tracing::warn!(
+                peer = self.name,
+                %error,
+                "failed to copy the state for a peer; will retry"
+            );
             shared.read_failed(error);
             tokio::time::sleep(SPOOL_BACKOFF).await;
         }
-        let (mut spooled, mut number) = (spooled?, 0);
-        let meta = snapshot::meta(
-            spooled.progress.applied,
-            spooled.progress.membership.clone(),
-        );
+        let spooled = spooled?;
+
         // This node may have lost its leadership meanwhile, and applied the entries of its
         // successor.
-        if Some(vote) < *shared.vote.lock() {
-            return Err("this node no longer leads".into());
+        if shared.vote_above(vote).is_some() {
+            return Err(SendSnapshotError::NotLeader);
         }
+        self.send_chunks(vote, spooled, resume_after).await
+    }
+
+    /// Sends the chunks of a snapshot until the last one or a higher vote. Returns the peer's vote.
+    async fn send_chunks(
+        &self,
+        vote: Vote,
+        snapshot: SpooledSnapshot,
+        resume_after: Option<LogId>,
+    ) -> Result<Vote, SendSnapshotError> {
+        let RaftPeers { links, shared, .. } = &self.network;
+        let SpooledSnapshot { meta, mut chunks } = snapshot;
+        let mut number = 0;
+
         loop {
-            let rows;
-            (rows, spooled) = shared
-                .blocking(move || (spooled.next_chunk(), spooled))
-                .await;
+            // The file moves to the blocking thread and back.
+            let (rows, rest) = shared.blocking(move || (chunks.next_chunk(), chunks)).await;
+            chunks = rest;
             let rows = rows?;
-            let mut writer = Writer::with_capacity(rows.len() + 512);
+            let is_last = chunks.is_done();
+
+            let mut writer = Writer::with_capacity(rows.len() + CHUNK_HEADER_BYTES);
             wire::write_vote(&mut writer, &vote);
             wire::write_snapshot_meta(&mut writer, &meta);
             writer.number(number);
-            writer.flag(spooled.is_done());
+            writer.flag(is_last);
             writer.bytes(&rows);
-            let timeout = if spooled.is_done() {
+
+            let timeout = if is_last {
                 INSTALL_TIMEOUT
             } else {
                 CHUNK_TIMEOUT
@@ -339,13 +376,11 @@ impl PeerConnection {
             let answer = links
                 .call(self.node, &self.name, kind::SNAPSHOT, &writer.0, timeout)
                 .await?;
-            shared
-                .retention
-                .lock()
-                .answered(self.node, last, clock::now());
-            let answered = wire::read_vote(&mut Reader::new(answer))?;
-            if spooled.is_done() || answered > vote {
-                return Ok(answered);
+            self.record_progress(resume_after);
+
+            let peer_vote = wire::read_vote(&mut Reader::new(answer))?;
+            if is_last || peer_vote > vote {
+                return Ok(peer_vote);
             }
             number += 1;
         }
@@ -384,41 +419,47 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn a_leader_sends_nothing_after_a_higher_vote() {
+    /// Returns the connection of node 1 to node 2.
+    fn connection(transport: Arc<Counting>) -> PeerConnection {
         let peer = Peer {
             name: "b".into(),
             address: ([127, 0, 0, 1], 2).into(),
             ready: true,
         };
         let (_listed, peers) = watch::channel(Arc::from([peer]));
-        let transport = Arc::new(Counting::default());
         let alone = StoreOptions::alone("a", Storage::Backend(SimulatedDisk::default().backend()));
         let options = StoreOptions {
-            transport: Arc::<Counting>::clone(&transport),
+            transport,
             peers,
             ..alone
         };
+
         let links = Arc::new(PeerLinks::new(&options, 1, 9));
-        let shared = Arc::clone(&Store::new(options).unwrap().0.inner.shared);
-        let network = RaftPeers::new(links, Arc::clone(&shared));
-        let mut link = PeerConnection {
-            network,
+        let (store, _worker, _effects) = Store::new(options).unwrap();
+        PeerConnection {
+            network: RaftPeers::new(links, Arc::clone(&store.inner.shared)),
             node: 2,
             name: "b".to_owned(),
-        };
-        let own = Vote::new_committed(5, 1);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_leader_sends_nothing_after_a_higher_vote() {
+        let transport = Arc::new(Counting::default());
+        let mut link = connection(Arc::clone(&transport));
+
+        let leader_vote = Vote::new_committed(5, 1);
         for (vote, is_sent) in [
             (None, true),
             (Some(Vote::new(5, 1)), true),
-            (Some(own), true),
+            (Some(leader_vote), true),
             (Some(Vote::new(5, 2)), false),
             (Some(Vote::new(6, 0)), false),
         ] {
-            *shared.vote.lock() = vote;
+            *link.network.shared.vote.lock() = vote;
             let before = transport.0.load(Ordering::Relaxed);
             let rpc = AppendEntriesRequest {
-                vote: own,
+                vote: leader_vote,
                 prev_log_id: None,
                 leader_commit: None,
                 entries: Vec::new(),
@@ -426,6 +467,7 @@ mod tests {
             let answer = link
                 .append_entries(rpc, RPCOption::new(Duration::from_secs(1)))
                 .await;
+
             assert_eq!(
                 transport.0.load(Ordering::Relaxed) - before,
                 usize::from(is_sent),

@@ -1,13 +1,14 @@
 //! The Raft node on the opened files: starts it, runs its workers, and closes it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::FutureExt;
 use openraft::metrics::RaftServerMetrics;
-use openraft::{Config, LogIdOptionExt, Raft, ServerState, SnapshotPolicy};
+use openraft::{Config, LogIdOptionExt, Raft, RaftMetrics, ServerState, SnapshotPolicy};
+use slimfaas_model::duration::millis;
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::workers::{WorkerFailure, Workers, wait_or_pending};
 use tokio::sync::{mpsc, oneshot};
@@ -18,10 +19,11 @@ use super::log::RaftLog;
 use super::log_database::NodeIdentity;
 use super::machine::StateMachine;
 use super::network::{HEARTBEAT, RaftPeers};
+use super::options::{Storage, StoreOptions};
 use super::proposer::{self, Proposal, StoreContext};
 use super::retention::LogRetention;
 use super::serve::StoreServer;
-use super::shared::StoreShared;
+use super::shared::{StoreShared, send_if_changed};
 use super::snapshot::SnapshotSource;
 use super::types::{RaftMember, Types};
 use super::writer::{Job, StoreWriter, WriterHandle};
@@ -30,8 +32,8 @@ use crate::budget::VOLUME_BYTES_MIN;
 use crate::state::queue::command::Command;
 use crate::state::tables::{self, TableError};
 use crate::status::{ProblemKind, StoreProblem, UNSET};
+use crate::types::Role;
 use crate::volume::Volume;
-use crate::{Role, Storage, StoreOptions};
 
 /// Maximum wait for the log to record that this process is stopping.
 const PEER_DOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -72,54 +74,44 @@ pub(super) struct OpenedFiles {
 impl OpenedFiles {
     /// Opens the store that the options name. Blocks.
     fn open(options: &StoreOptions, shared: &Arc<StoreShared>) -> Result<Self, StoreProblem> {
-        let StoreOptions { name, budget, .. } = options;
-        let volume = match &options.storage {
-            Storage::Volume(volume) => volume,
+        match &options.storage {
+            Storage::Volume(volume) => Self::open_volume(volume, options, shared),
             Storage::Backend(backend) => {
-                return Ok(Self::load(
-                    StoreFiles::open_backend(backend, name, budget)?,
-                    None,
-                    shared,
-                )?);
+                let files = StoreFiles::open_backend(backend, &options.name, &options.budget)?;
+                Ok(Self::load(files, None, shared)?)
             }
-        };
-        let (dir, size) = (&volume.dir, volume.size()?);
-        if size < VOLUME_BYTES_MIN {
-            let (size, minimum) = (size >> 10, VOLUME_BYTES_MIN >> 20);
-            let message = format!(
-                "the volume has {size} KiB: give {} at least {minimum} MiB",
-                dir.display()
-            );
-            return Err(StoreProblem::new(ProblemKind::DiskFull, message));
         }
-        files::finish_restore(dir)?;
-        let open = || {
-            Ok(Self::load(
-                StoreFiles::open(dir, name, budget)?,
-                Some(volume.clone()),
-                shared,
-            )?)
+    }
+
+    /// Opens the files on a volume. Corrupt ones are replaced by new ones if there are peers.
+    fn open_volume(
+        volume: &Volume,
+        options: &StoreOptions,
+        shared: &Arc<StoreShared>,
+    ) -> Result<Self, StoreProblem> {
+        check_size(volume)?;
+        files::finish_restore(&volume.dir)?;
+
+        let opened = match files::marked(&volume.dir)? {
+            Some(problem) => Err(problem),
+            None => Self::open_dir(volume, options, shared),
         };
-        let corruption = match files::marked(dir)?.map_or_else(open, Err) {
-            Err(StoreProblem {
-                kind: ProblemKind::Corrupt,
-                message,
-            }) => message,
-            opened => return opened,
-        };
-        if options.peers.borrow().iter().all(|peer| peer.name == *name) {
-            return Err(StoreProblem::new(
-                ProblemKind::Corrupt,
-                format!("{corruption}. {}", files::CORRUPTION_ADVICE),
-            ));
+        match opened {
+            Err(problem) if problem.kind == ProblemKind::Corrupt => {
+                set_corrupt_files_aside(&volume.dir, options, &problem.message)?;
+                Self::open_dir(volume, options, shared)
+            }
+            opened => opened,
         }
-        files::set_aside(dir)?;
-        tracing::error!(
-            corruption,
-            aside = %files::listed(&files::aside_in(dir)?),
-            "the store is corrupt; its files were set aside, and its content will be restored from peers"
-        );
-        open()
+    }
+
+    fn open_dir(
+        volume: &Volume,
+        options: &StoreOptions,
+        shared: &Arc<StoreShared>,
+    ) -> Result<Self, StoreProblem> {
+        let files = StoreFiles::open(&volume.dir, &options.name, &options.budget)?;
+        Ok(Self::load(files, Some(volume.clone()), shared)?)
     }
 
     /// Publishes the content of the files, and starts their writer. Blocks.
@@ -130,22 +122,24 @@ impl OpenedFiles {
     ) -> tables::Result<Self> {
         let files = Arc::new(files);
         let progress = files.image()?.progress()?;
-        let mut retention = LogRetention::new(
-            shared.budget,
-            progress.purged.map_or(0, |purged| purged.index),
-        );
+        let purged_index = progress.purged.map_or(0, |purged| purged.index);
+        let mut retention = LogRetention::new(shared.budget, purged_index);
         let saved = files.log.load(progress.purged, |index, bytes| {
             retention.wrote(index, bytes)
         })?;
+
+        // The log is synced before the state, so a state that is ahead means lost entries.
         if saved.last < progress.applied {
             return Err(TableError::CorruptLog {
                 index: saved.last.next_index(),
                 problem: "is missing",
             });
         }
-        let aside = volume
-            .as_ref()
-            .map_or(Ok(Vec::new()), |volume| files::aside_in(&volume.dir))?;
+        let aside = match &volume {
+            Some(volume) => files::aside_in(&volume.dir)?,
+            None => Vec::new(),
+        };
+
         shared.opened(&saved, retention);
         let (writer, closed) = StoreWriter::new(Arc::clone(&files), Arc::clone(shared))?;
         let disk = Arc::new(WriterHandle::start(writer, shared.writer.clone())?);
@@ -160,22 +154,87 @@ impl OpenedFiles {
 
     /// Returns openraft's views of the files.
     pub(super) fn storage(&self, shared: &Arc<StoreShared>) -> (RaftLog, StateMachine) {
-        let (disk, log) = (&self.disk, Arc::clone(&self.source.files.log));
+        let log = RaftLog::new(
+            Arc::clone(&self.source.files.log),
+            Arc::clone(&self.disk),
+            Arc::clone(shared),
+            self.identity.node,
+        );
         let machine = StateMachine {
             source: self.source.clone(),
-            disk: Arc::clone(disk),
+            disk: Arc::clone(&self.disk),
             shared: Arc::clone(shared),
         };
-        (
-            RaftLog::new(
-                log,
-                Arc::clone(disk),
-                Arc::clone(shared),
-                self.identity.node,
-            ),
-            machine,
-        )
+        (log, machine)
     }
+
+    /// Returns the cluster to which the node belongs.
+    fn cluster(&self, shared: &StoreShared) -> u64 {
+        // A former process may have stopped while it bootstrapped or joined: then this node may
+        // join any cluster.
+        let has_log = shared.vote.lock().is_some() || shared.durable.borrow().is_some();
+        if has_log {
+            self.identity.cluster
+        } else {
+            UNSET
+        }
+    }
+
+    async fn start_raft(
+        &self,
+        links: &Arc<PeerLinks>,
+        shared: &Arc<StoreShared>,
+    ) -> Result<Raft<Types>, StoreProblem> {
+        let (log, machine) = self.storage(shared);
+        let network = RaftPeers::new(Arc::clone(links), Arc::clone(shared));
+        let error = match Raft::new(links.node, Arc::new(config()), network, log, machine).await {
+            Ok(raft) => return Ok(raft),
+            Err(error) => error,
+        };
+
+        // A failure of the files says more than Raft's error about it.
+        if let Some(cause) = shared.failure.borrow().clone() {
+            return Err(cause);
+        }
+        let message = format!("cannot start Raft: {error}");
+        Err(StoreProblem::new(ProblemKind::Failed, message))
+    }
+}
+
+fn check_size(volume: &Volume) -> Result<(), StoreProblem> {
+    let size = volume.size()?;
+    if size >= VOLUME_BYTES_MIN {
+        return Ok(());
+    }
+
+    let size_kib = size >> 10;
+    let minimum_mib = VOLUME_BYTES_MIN >> 20;
+    let dir = volume.dir.display();
+    let message = format!("the volume has {size_kib} KiB: give {dir} at least {minimum_mib} MiB");
+    Err(StoreProblem::new(ProblemKind::DiskFull, message))
+}
+
+/// Renames corrupt files. Fails if there is no peer from which to restore their content.
+fn set_corrupt_files_aside(
+    dir: &Path,
+    options: &StoreOptions,
+    corruption: &str,
+) -> Result<(), StoreProblem> {
+    let name = &options.name;
+    let is_alone = options.peers.borrow().iter().all(|peer| peer.name == *name);
+    if is_alone {
+        let message = format!("{corruption}. {}", files::CORRUPTION_ADVICE);
+        return Err(StoreProblem::new(ProblemKind::Corrupt, message));
+    }
+
+    files::set_aside(dir)?;
+    tracing::error!(
+        corruption,
+        aside = %files::listed(&files::aside_in(dir)?),
+        "the store is corrupt; its files were set aside, and its content will be restored from \
+         peers"
+    );
+    Ok(())
 }
 
 /// A node with its workers.
@@ -190,112 +249,49 @@ impl RunningNode {
         options: &StoreOptions,
         shared: &Arc<StoreShared>,
     ) -> Result<Self, StoreProblem> {
-        let (of, into) = (options.clone(), Arc::clone(shared));
-        let opened = shared
-            .blocking(move || OpenedFiles::open(&of, &into))
-            .await?;
-        let (log, machine) = opened.storage(shared);
-        let OpenedFiles {
-            source,
-            disk,
-            closed,
-            identity,
-            aside,
-        } = opened;
-        // A former process may have stopped while it bootstrapped or joined: then this node may
-        // join any cluster.
-        let has_log = shared.vote.lock().is_some() || shared.durable.borrow().is_some();
-        let links = Arc::new(PeerLinks::new(
-            options,
-            identity.node,
-            if has_log { identity.cluster } else { UNSET },
-        ));
-        let network = RaftPeers::new(Arc::clone(&links), Arc::clone(shared));
-        let raft = Raft::new(identity.node, Arc::new(config()), network, log, machine).await;
-        let raft = raft.map_err(|error| {
-            let cause = shared.failure.borrow().clone();
-            cause.unwrap_or_else(|| {
-                StoreProblem::new(ProblemKind::Failed, format!("cannot start Raft: {error}"))
-            })
-        })?;
+        let opening = {
+            let options = options.clone();
+            let published = Arc::clone(shared);
+            shared.blocking(move || OpenedFiles::open(&options, &published))
+        };
+        let opened = opening.await?;
+
+        let cluster = opened.cluster(shared);
+        let links = Arc::new(PeerLinks::new(options, opened.identity.node, cluster));
+        let raft = opened.start_raft(&links, shared).await?;
+
         let (sequencer, submissions) = mpsc::channel(proposer::SUBMISSIONS_MAX);
-        let (propose, proposals) = mpsc::channel(proposer::PROPOSALS_MAX);
         let context = StoreContext {
             raft,
             links,
             shared: Arc::clone(shared),
-            disk,
+            disk: opened.disk,
             sequencer,
         };
         let server = StoreServer::new(context.clone());
 
         let mut workers = Workers::default();
-        let raft = &context.raft;
-        workers.spawn(
-            "store-sequencer",
-            proposer::run_sequencer(raft.clone(), Arc::clone(shared), submissions).map(Ok),
-        );
-        workers.spawn(
-            "store-proposer",
-            proposer::run(context.clone(), proposals).map(Ok),
-        );
-        let state = Arc::clone(&context.links.elections);
-        workers.spawn(
-            "store-elections",
-            elections::run(raft.clone(), identity.node, state, Arc::clone(shared)).map(Ok),
-        );
-        workers.spawn(
-            "store-presence",
-            maintenance::register_process(context.clone()).map(Ok),
-        );
-        workers.spawn(
-            "store-timers",
-            maintenance::run_timers(context.clone()).map(Ok),
-        );
-        workers.spawn(
-            "store-peers",
-            maintenance::detect_dead_peers(context.clone()).map(Ok),
-        );
-        workers.spawn(
-            "store-clocks",
-            clock_sync::run(context.clone(), options.trusts_clock_at_start).map(Ok),
-        );
-        workers.spawn(
-            "store-purges",
-            maintenance::report_purges(context.clone()).map(Ok),
-        );
-        let bootstrap = bootstrap::BootstrapOptions {
-            after: options.bootstrap_after,
-            corrupt_files: aside,
-        };
-        // The only one that completes.
-        workers.spawn(
-            "store-bootstrap",
-            bootstrap::run(context.clone(), bootstrap).then(|()| std::future::pending()),
-        );
-        workers.spawn(
-            "store-members",
-            members::run(context.clone(), server.departures.clone()).map(Ok),
-        );
-        workers.spawn("store-role", publish_role(context.clone()).map(Ok));
+        let proposals = spawn_proposers(&mut workers, &context, submissions);
+        spawn_maintenance(&mut workers, &context, options);
+        spawn_membership(&mut workers, &context, options, &server, opened.aside);
 
-        let (replaces, opened_at) = (identity.replaces, clock::now());
-        // Once Raft has answered, its metrics have the voters.
-        let is_recovering =
-            AtomicBool::new(!replaces.is_empty() && raft.is_initialized().await.is_ok());
-        let node = StoreNode {
+        let opened_at = clock::now();
+        let replaces = opened.identity.replaces;
+        // Waits for any answer of Raft: only then do its metrics have the voters.
+        let is_recovering = !replaces.is_empty() && context.raft.is_initialized().await.is_ok();
+        let node = Arc::new(StoreNode {
             context,
             server,
-            proposals: propose,
-            source,
+            proposals,
+            source: opened.source,
             replaces,
-            is_recovering,
+            is_recovering: AtomicBool::new(is_recovering),
             opened_at,
-        };
+        });
         Ok(Self {
-            node: Arc::new(node),
+            node,
             workers,
-            closed,
+            closed: opened.closed,
         })
     }
 
@@ -306,9 +302,12 @@ impl RunningNode {
         let bug = tokio::select! {
             biased;
             () = wait_or_pending(&mut failure, Option::is_some) => String::new(),
-            () = raft_ended(raft) => "Raft stopped unexpectedly: report the preceding log lines".to_owned(),
+            () = raft_ended(raft) => {
+                "Raft stopped unexpectedly: report the preceding log lines".to_owned()
+            }
             failure = failed_worker(&mut self.workers) => failure.to_string(),
         };
+
         let reported = failure.borrow().clone();
         reported.unwrap_or_else(|| StoreProblem::new(ProblemKind::Failed, bug))
     }
@@ -320,15 +319,76 @@ impl RunningNode {
         } = &self.node.context;
         self.workers.shutdown().await;
         shared.role.send_replace(Role::default());
-        let _ended = raft.shutdown().await.is_ok();
-        let _has_failed = disk.submit(Job::Close).is_err();
-        let _always = self.closed.await.is_err();
+
+        // Raft and the writer may have failed already, and the channel only ever closes.
+        let _ = raft.shutdown().await;
+        let _ = disk.submit(Job::Close);
+        let _ = self.closed.await;
         shared.closed();
     }
 }
 
+/// Starts the workers that turn proposals into log entries, and returns their input.
+fn spawn_proposers(
+    workers: &mut Workers,
+    context: &StoreContext,
+    submissions: mpsc::Receiver<proposer::Submission>,
+) -> mpsc::Sender<Proposal> {
+    let shared = Arc::clone(&context.shared);
+    let sequencer = proposer::run_sequencer(context.raft.clone(), shared, submissions);
+    workers.spawn("store-sequencer", sequencer.map(Ok));
+
+    let (sender, proposals) = mpsc::channel(proposer::PROPOSALS_MAX);
+    let proposer = proposer::run(context.clone(), proposals);
+    workers.spawn("store-proposer", proposer.map(Ok));
+    sender
+}
+
+fn spawn_maintenance(workers: &mut Workers, context: &StoreContext, options: &StoreOptions) {
+    let elections = elections::run(
+        context.raft.clone(),
+        context.links.node,
+        Arc::clone(&context.links.elections),
+        Arc::clone(&context.shared),
+    );
+    let presence = maintenance::register_process(context.clone());
+    let timers = maintenance::run_timers(context.clone());
+    let dead_peers = maintenance::detect_dead_peers(context.clone());
+    let clocks = clock_sync::run(context.clone(), options.trusts_clock_at_start);
+    let purges = maintenance::report_purges(context.clone());
+
+    workers.spawn("store-elections", elections.map(Ok));
+    workers.spawn("store-presence", presence.map(Ok));
+    workers.spawn("store-timers", timers.map(Ok));
+    workers.spawn("store-peers", dead_peers.map(Ok));
+    workers.spawn("store-clocks", clocks.map(Ok));
+    workers.spawn("store-purges", purges.map(Ok));
+}
+
+fn spawn_membership(
+    workers: &mut Workers,
+    context: &StoreContext,
+    options: &StoreOptions,
+    server: &StoreServer,
+    corrupt_files: Vec<PathBuf>,
+) {
+    let bootstrap_options = bootstrap::BootstrapOptions {
+        after: options.bootstrap_after,
+        corrupt_files,
+    };
+    let bootstrap = bootstrap::run(context.clone(), bootstrap_options);
+    // The bootstrap completes, but a worker that ends counts as a failure.
+    workers.spawn(
+        "store-bootstrap",
+        bootstrap.then(|()| std::future::pending()),
+    );
+
+    let members = members::run(context.clone(), server.departures.clone());
+    workers.spawn("store-members", members.map(Ok));
+    workers.spawn("store-role", publish_role(context.clone()).map(Ok));
+}
+
 fn config() -> Config {
-    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     Config {
         cluster_name: "slimfaas".to_owned(),
         heartbeat_interval: millis(HEARTBEAT),
@@ -350,61 +410,55 @@ impl StoreNode {
     /// down, or if their number is even: that tolerates no more failures than one voter less, and
     /// with two voters the other one could not continue if this one returned with an empty volume.
     pub(super) async fn leave(&self) {
-        let StoreContext {
-            raft,
-            links,
-            shared,
-            ..
-        } = &self.context;
-        let me = *shared.me.borrow();
-        let _unknown = self
-            .context
+        let context = &self.context;
+        let me = *context.shared.me.borrow();
+        // If this fails, the leader declares the process dead a few seconds later.
+        let _ = context
             .command(Command::PeerDown(me), PEER_DOWN_TIMEOUT)
-            .await
-            .is_err();
-        let is_surplus = links.desired.borrow().exclude(&links.name);
-        let voters = raft
-            .metrics()
-            .borrow()
-            .membership_config
-            .voter_ids()
-            .count();
-        if voters <= 1 || !is_surplus && !voters.is_multiple_of(2) {
-            return;
+            .await;
+
+        let is_surplus = context.links.desired.borrow().exclude(&context.links.name);
+        let voters = context.voters().len();
+        let should_leave = is_surplus || voters.is_multiple_of(2);
+        if should_leave && voters > 1 {
+            self.leave_voters(me.node).await;
         }
-        match self.context.leader() {
-            Some((leader, _)) if leader == me.node => self.server.departures.add(me.node),
-            Some((leader, name)) => {
-                let _unknown = links
-                    .call(leader, &name, kind::LEAVE, &[], LEAVE_TIMEOUT)
-                    .await
-                    .is_err();
-            }
-            None => return,
-        }
-        let mut metrics = raft.server_metrics();
-        // A leader keeps leading until its peers have the change too.
-        let is_out = |now: &RaftServerMetrics<u64, RaftMember>| {
-            now.state != ServerState::Leader
-                && now
-                    .membership_config
-                    .voter_ids()
-                    .all(|voter| voter != me.node)
-        };
-        let _late = tokio::time::timeout(LEAVE_TIMEOUT, metrics.wait_for(is_out))
-            .await
-            .is_err();
     }
+
+    /// Asks the leader to remove this node from the voters, and waits a limited time for that.
+    async fn leave_voters(&self, me: u64) {
+        let StoreContext { raft, links, .. } = &self.context;
+        let Some((leader, name)) = self.context.leader() else {
+            return;
+        };
+
+        if leader == me {
+            self.server.departures.add(me);
+        } else {
+            // The call may have arrived even without an answer.
+            let _ = links
+                .call(leader, &name, kind::LEAVE, &[], LEAVE_TIMEOUT)
+                .await;
+        }
+
+        let mut metrics = raft.server_metrics();
+        let removed = metrics.wait_for(|metrics| has_left(metrics, me));
+        let _ = tokio::time::timeout(LEAVE_TIMEOUT, removed).await;
+    }
+}
+
+fn has_left(metrics: &RaftServerMetrics<u64, RaftMember>, me: u64) -> bool {
+    let is_voter = metrics.membership_config.voter_ids().any(|id| id == me);
+    // A leader keeps leading until its peers have the change too.
+    !is_voter && metrics.state != ServerState::Leader
 }
 
 /// Returns some time after Raft's own task has ended, for example by a panic. A node without it
 /// looks healthy and does nothing.
 async fn raft_ended(raft: &Raft<Types>) {
     let mut metrics = raft.metrics();
-    let _ended_either_way = metrics
-        .wait_for(|now| now.running_state.is_err())
-        .await
-        .is_ok();
+    // A closed channel also means that the task has ended.
+    let _ = metrics.wait_for(|now| now.running_state.is_err()).await;
     tokio::time::sleep(REASON_TIMEOUT).await;
 }
 
@@ -425,40 +479,39 @@ async fn publish_role(context: StoreContext) {
         shared,
         ..
     } = context;
-    let (mut metrics, mut problems) = (raft.metrics(), shared.problems.subscribe());
+    let mut metrics = raft.metrics();
+    let mut problems = shared.problems.subscribe();
+
     loop {
-        let next = {
-            let now = metrics.borrow_and_update();
-            // Raft does not learn of another leader while it waits for the disk, or is cut off.
-            let is_outdated =
-                shared.has(ProblemKind::DiskStalled) || shared.has(ProblemKind::NoLeader);
-            let leader = now.current_leader.filter(|_| !is_outdated);
-            let member = |id: u64| {
-                now.membership_config
-                    .membership()
-                    .get_node(&id)
-                    .map(|member| &*member.name)
-            };
-            Role {
-                leads: leader == Some(links.node),
-                leader: leader.and_then(member).map(Into::into),
-                term: now.current_term,
-                last_log: now.last_log_index.unwrap_or(0),
-                last_applied: now.last_applied.map_or(0, |applied| applied.index),
-                voters: now.membership_config.voter_ids().count(),
-                votes: now
-                    .membership_config
-                    .voter_ids()
-                    .any(|voter| voter == links.node),
-            }
-        };
-        shared
-            .role
-            .send_if_modified(|known| std::mem::replace(known, next) != *known);
+        let role = role_of(links.node, &metrics.borrow_and_update(), &shared);
+        send_if_changed(&shared.role, role);
+
         tokio::select! {
             biased;
             changed = metrics.changed() => if changed.is_err() { return },
             _changed = problems.changed() => {}
         }
+    }
+}
+
+fn role_of(me: u64, metrics: &RaftMetrics<u64, RaftMember>, shared: &StoreShared) -> Role {
+    // Raft does not learn of another leader while it waits for the disk, or is cut off.
+    let is_outdated = shared.has(ProblemKind::DiskStalled) || shared.has(ProblemKind::NoLeader);
+    let leader_id = if is_outdated {
+        None
+    } else {
+        metrics.current_leader
+    };
+
+    let membership = metrics.membership_config.membership();
+    let leader = leader_id.and_then(|id| membership.get_node(&id));
+    Role {
+        leads: leader_id == Some(me),
+        leader: leader.map(|member| member.name.as_str().into()),
+        term: metrics.current_term,
+        last_log: metrics.last_log_index.unwrap_or(0),
+        last_applied: metrics.last_applied.map_or(0, |applied| applied.index),
+        voters: membership.voter_ids().count(),
+        votes: membership.voter_ids().any(|voter| voter == me),
     }
 }

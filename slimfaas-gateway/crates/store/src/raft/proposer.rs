@@ -20,12 +20,12 @@ use tokio::task::JoinSet;
 use super::links::{PeerLinks, RaftCallError, kind};
 use super::log_database::NodeIdentity;
 use super::shared::StoreShared;
-use super::types::{EntryContent, Types};
+use super::types::{EntryContent, EntryReplies, Types};
 use super::writer::{Job, LogChange, WriterHandle, WriterStopped};
-use crate::StoreError;
 use crate::state::entry::{Batch, BatchReply, encode_entry};
 use crate::state::queue::command::{Command, Reply};
 use crate::state::queue::request::PeerRun;
+use crate::types::StoreError;
 
 /// Maximum number of commands that wait for a batch.
 pub(super) const PROPOSALS_MAX: usize = 8192;
@@ -37,6 +37,9 @@ const BATCH_COMMANDS: usize = 1024;
 
 /// Timeout of the first attempt, which may have been lost. It doubles, as the disks may be slow.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(4);
+
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delay between two attempts while the leader stays the same.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -72,20 +75,23 @@ pub(super) struct Proposal {
 pub(super) struct ProposalState(AtomicU8);
 
 impl ProposalState {
+    const WAITING: u8 = 0;
     const SENT: u8 = 1;
     const ABANDONED: u8 = 2;
 
     /// Marks the command as sent. Returns false if it was abandoned, and must not be sent.
     fn send(&self) -> bool {
-        self.0
-            .compare_exchange(0, Self::SENT, Ordering::AcqRel, Ordering::Acquire)
-            .is_ok()
+        self.leave_waiting(Self::SENT)
     }
 
     /// Marks the command as abandoned. Returns false if it was sent, and may be applied.
     pub(super) fn abandon(&self) -> bool {
+        self.leave_waiting(Self::ABANDONED)
+    }
+
+    fn leave_waiting(&self, next: u8) -> bool {
         self.0
-            .compare_exchange(0, Self::ABANDONED, Ordering::AcqRel, Ordering::Acquire)
+            .compare_exchange(Self::WAITING, next, Ordering::AcqRel, Ordering::Acquire)
             .is_ok()
     }
 }
@@ -120,13 +126,8 @@ impl StoreContext {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let leader = metrics.current_leader?;
-        let name = metrics
-            .membership_config
-            .membership()
-            .get_node(&leader)?
-            .name
-            .clone();
-        Some((leader, name))
+        let member = metrics.membership_config.membership().get_node(&leader)?;
+        Some((leader, member.name.clone()))
     }
 
     /// The voters that this node knows, with their names.
@@ -134,13 +135,13 @@ impl StoreContext {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let members = metrics.membership_config.membership();
-        let name = |id| {
-            members
-                .get_node(&id)
-                .map(|member| member.name.clone())
-                .unwrap_or_default()
-        };
-        members.voter_ids().map(|id| (id, name(id))).collect()
+
+        let mut voters = BTreeMap::new();
+        for id in members.voter_ids() {
+            let member = members.get_node(&id).cloned().unwrap_or_default();
+            voters.insert(id, member.name);
+        }
+        voters
     }
 
     /// Returns when this node last heard from the leader or, if it leads, from a majority.
@@ -148,25 +149,26 @@ impl StoreContext {
         if !self.leads() {
             return self.links.elections.last_contact();
         }
-        let seen = |node| {
-            if node == self.links.node {
-                Some(clock::now())
+
+        let mut contacts = Vec::new();
+        for voter in self.voters().into_keys() {
+            if voter == self.links.node {
+                contacts.push(Some(clock::now()));
             } else {
-                self.links.last_seen(node)
+                contacts.push(self.links.last_seen(voter));
             }
-        };
-        let mut seen: Vec<_> = self.voters().into_keys().map(seen).collect();
-        seen.sort_unstable();
-        let majority = seen
-            .get(seen.len().saturating_sub(1) / 2)
-            .copied()
-            .flatten();
+        }
+
+        // A majority has answered at or after the lower median.
+        contacts.sort_unstable();
+        let median = contacts.len().saturating_sub(1) / 2;
+        let majority = contacts.get(median).copied().flatten();
         self.links.elections.heard_from_quorum(majority)
     }
 
     /// Makes this node a part of a cluster.
     pub(super) async fn join(&self, cluster: u64) -> Result<(), WriterStopped> {
-        // At once, so that a cancelled call leaves no doubt. The writer stores it before any entry.
+        // Set first, in case this call is cancelled. The writer stores it before any entry.
         self.links.set_cluster(cluster);
         let identity = NodeIdentity {
             node: self.links.node,
@@ -187,47 +189,49 @@ impl StoreContext {
                 None => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         };
-        // Entries applied later become readable soon without this.
-        let _closed = self.disk.make_readable(&self.shared).await.is_err();
-        wait_or_pending(&mut self.shared.visible.subscribe(), |visible| {
-            *visible >= Some(index)
-        })
-        .await;
+
+        // This only saves time: applied entries become readable soon anyway.
+        let _ = self.disk.make_readable(&self.shared).await;
+        let mut visible = self.shared.visible.subscribe();
+        wait_or_pending(&mut visible, |visible| *visible >= Some(index)).await;
     }
 
     /// Returns the index of the last entry that was committed before this call.
     async fn read_index(&self) -> Option<u64> {
         let (leader, name) = self.leader()?;
         if leader == self.links.node {
-            return Some(
-                self.raft
-                    .get_read_log_id()
-                    .await
-                    .ok()?
-                    .0
-                    .map_or(0, |read| read.index),
-            );
+            return self.read_index_as_leader().await;
         }
+
         let answer = self
             .links
-            .call(leader, &name, kind::READ_INDEX, &[], 2 * ATTEMPT_TIMEOUT)
+            .call(leader, &name, kind::READ_INDEX, &[], READ_INDEX_TIMEOUT)
             .await
             .ok()?;
         Reader::new(answer).number().ok()
     }
 
+    /// Returns the commit index once a majority has confirmed that this node leads.
+    pub(super) async fn read_index_as_leader(&self) -> Option<u64> {
+        let (committed, _applied) = self.raft.get_read_log_id().await.ok()?;
+        Some(committed.map_or(0, |committed| committed.index))
+    }
+
     /// Retries a batch until it is applied, or reports what is known of it at the deadline.
     async fn settle(&self, batch: &Bytes, deadline: Instant) -> Result<BatchReply, StoreError> {
-        let (mut was_sent, mut timeout) = (false, ATTEMPT_TIMEOUT);
+        // True once an attempt went unanswered, which may have been applied.
+        let mut was_sent = false;
+        let mut timeout = ATTEMPT_TIMEOUT;
+
         loop {
-            let left = deadline
-                .saturating_duration_since(clock::now())
-                .min(timeout);
+            let until_deadline = deadline.saturating_duration_since(clock::now());
+            let left = until_deadline.min(timeout);
             let attempt = tokio::select! {
                 biased;
                 attempt = self.attempt(batch, left) => attempt,
                 () = self.leader_changed() => ProposeAttempt::Unknown,
             };
+
             match attempt {
                 // An earlier attempt without an answer may have been applied before this process
                 // was declared dead.
@@ -235,23 +239,25 @@ impl StoreContext {
                     return Err(StoreError::Unknown);
                 }
                 ProposeAttempt::Answered(reply) => return Ok(reply),
-                ProposeAttempt::Unsupported if was_sent => return Err(StoreError::Unknown),
-                ProposeAttempt::Unsupported => return Err(StoreError::NotAccepted),
+                ProposeAttempt::Unsupported => break,
                 ProposeAttempt::NotAccepted => {}
                 ProposeAttempt::Unknown => {
-                    (was_sent, timeout) = (true, (2 * timeout).min(4 * ATTEMPT_TIMEOUT))
+                    was_sent = true;
+                    timeout = (2 * timeout).min(ATTEMPT_TIMEOUT_MAX);
                 }
             }
+
             if clock::now() >= deadline {
-                return Err(if was_sent {
-                    StoreError::Unknown
-                } else {
-                    StoreError::NotAccepted
-                });
+                break;
             }
-            let _same = tokio::time::timeout(RETRY_INTERVAL, self.leader_changed())
-                .await
-                .is_err();
+            // A new leader ends the pause early.
+            let _ = tokio::time::timeout(RETRY_INTERVAL, self.leader_changed()).await;
+        }
+
+        if was_sent {
+            Err(StoreError::Unknown)
+        } else {
+            Err(StoreError::NotAccepted)
         }
     }
 
@@ -260,36 +266,36 @@ impl StoreContext {
             return ProposeAttempt::NotAccepted;
         };
         if leader == self.links.node {
-            let Some(reply) = self.submit(batch.clone()) else {
-                return ProposeAttempt::NotAccepted;
-            };
-            return match tokio::time::timeout(left, reply).await {
-                Ok(Ok(reply)) => ProposeAttempt::Answered(reply),
-                _ => ProposeAttempt::Unknown,
-            };
+            return self.attempt_as_leader(batch, left).await;
         }
-        match self
-            .links
-            .call(leader, &name, kind::PROPOSE, batch, left)
-            .await
-        {
+
+        let call = self.links.call(leader, &name, kind::PROPOSE, batch, left);
+        match call.await {
             Ok(answer) => match BatchReply::read(&mut Reader::new(answer)) {
                 Ok(reply) => ProposeAttempt::Answered(reply),
                 Err(_malformed) => ProposeAttempt::Unknown,
             },
-            Err(RaftCallError::NotServed(_)) => ProposeAttempt::NotAccepted,
+            Err(error) if error.was_not_served() => ProposeAttempt::NotAccepted,
             Err(RaftCallError::Unsupported(_)) => ProposeAttempt::Unsupported,
-            Err(RaftCallError::Unknown(_) | RaftCallError::Failed(_)) => ProposeAttempt::Unknown,
+            Err(_) => ProposeAttempt::Unknown,
+        }
+    }
+
+    async fn attempt_as_leader(&self, batch: &Bytes, left: Duration) -> ProposeAttempt {
+        let Some(reply) = self.submit(batch.clone()) else {
+            return ProposeAttempt::NotAccepted;
+        };
+        match tokio::time::timeout(left, reply).await {
+            Ok(Ok(reply)) => ProposeAttempt::Answered(reply),
+            _ => ProposeAttempt::Unknown,
         }
     }
 
     /// Queues a batch for the leader's log. Returns `None` if the queue is full.
     pub(super) fn submit(&self, batch: Bytes) -> Option<oneshot::Receiver<BatchReply>> {
         let (done, reply) = oneshot::channel();
-        self.sequencer
-            .try_send(Submission { batch, done })
-            .is_ok()
-            .then_some(reply)
+        self.sequencer.try_send(Submission { batch, done }).ok()?;
+        Some(reply)
     }
 
     async fn leader_changed(&self) {
@@ -313,9 +319,9 @@ impl StoreContext {
             number: 0,
             settled: 0,
             commands: vec![command],
-        }
-        .encode();
-        match self.settle(&batch, clock::now() + timeout).await? {
+        };
+
+        match self.settle(&batch.encode(), clock::now() + timeout).await? {
             BatchReply::Applied(replies) => replies.first().copied().ok_or(StoreError::Unknown),
             BatchReply::NotUp | BatchReply::Settled => Err(StoreError::NotAccepted),
         }
@@ -329,14 +335,23 @@ struct ProposerSession {
     in_flight: BTreeSet<u64>,
 }
 
+/// Identifies a batch among those of all processes.
+struct BatchId {
+    from: PeerRun,
+    number: u64,
+}
+
+/// Gathers this node's proposals into batches, and sends them to the leader.
 pub(super) async fn run(context: StoreContext, mut waiting: mpsc::Receiver<Proposal>) {
     let mut peers = context.shared.peers.subscribe();
     let mut session = ProposerSession::new(*context.shared.me.borrow());
-    let mut batches: JoinSet<(PeerRun, u64)> = JoinSet::new();
+    let mut batches: JoinSet<BatchId> = JoinSet::new();
+
     loop {
         while batches.len() >= BATCHES_IN_FLIGHT {
             session.end(batches.join_next().await);
         }
+
         // Completed batches first: the next one reports them as settled.
         let first = tokio::select! {
             biased;
@@ -347,20 +362,18 @@ pub(super) async fn run(context: StoreContext, mut waiting: mpsc::Receiver<Propo
             first = waiting.recv() => first,
         };
         let Some(first) = first else { return };
+
         if !wait_until_up(&context, &mut peers, first.deadline).await {
-            let _gone = first.done.send(Err(StoreError::NotAccepted)).is_err();
+            let _ = first.done.send(Err(StoreError::NotAccepted));
             continue;
         }
+
         let proposals = gather(first, &mut waiting, context.shared.budget.entry);
         if proposals.is_empty() {
             continue;
         }
         let (batch, waiters) = session.begin(*context.shared.me.borrow(), proposals);
-        let (context, from, number) = (context.clone(), batch.from, batch.number);
-        batches.spawn(async move {
-            send(&context, batch, waiters).await;
-            (from, number)
-        });
+        batches.spawn(send(context.clone(), batch, waiters));
     }
 }
 
@@ -377,27 +390,31 @@ impl ProposerSession {
         if self.from != me {
             *self = Self::new(me);
         }
+
         let number = self.next;
         self.next += 1;
         self.in_flight.insert(number);
         let settled = self.in_flight.first().copied().unwrap_or(number);
-        let (commands, waiters) = proposals
-            .into_iter()
-            .map(|proposal| (proposal.command, (proposal.deadline, proposal.done)))
-            .unzip();
-        (
-            Batch {
-                from: me,
-                number,
-                settled,
-                commands,
-            },
-            waiters,
-        )
+
+        let mut batch = Batch {
+            from: me,
+            number,
+            settled,
+            commands: Vec::with_capacity(proposals.len()),
+        };
+        let mut waiters = Vec::with_capacity(proposals.len());
+        for proposal in proposals {
+            batch.commands.push(proposal.command);
+            waiters.push(Waiter {
+                deadline: proposal.deadline,
+                done: proposal.done,
+            });
+        }
+        (batch, waiters)
     }
 
-    fn end(&mut self, ended: Option<Result<(PeerRun, u64), tokio::task::JoinError>>) {
-        if let Some((from, number)) = ended.and_then(workers::unless_panicked)
+    fn end(&mut self, ended: Option<Result<BatchId, tokio::task::JoinError>>) {
+        if let Some(BatchId { from, number }) = ended.and_then(workers::unless_panicked)
             && from == self.from
         {
             self.in_flight.remove(&number);
@@ -405,8 +422,13 @@ impl ProposerSession {
     }
 }
 
-type Waiter = (Instant, oneshot::Sender<Result<Reply, StoreError>>);
+/// The proposer of one command in a batch.
+struct Waiter {
+    deadline: Instant,
+    done: oneshot::Sender<Result<Reply, StoreError>>,
+}
 
+/// Takes waiting proposals up to about `bytes`, and marks them as sent. Skips abandoned ones.
 fn gather(first: Proposal, waiting: &mut mpsc::Receiver<Proposal>, bytes: usize) -> Vec<Proposal> {
     let mut size = 0;
     let mut proposals = Vec::new();
@@ -419,6 +441,7 @@ fn gather(first: Proposal, waiting: &mut mpsc::Receiver<Proposal>, bytes: usize)
         if size >= bytes || proposals.len() >= BATCH_COMMANDS {
             break;
         }
+
         next = waiting.try_recv().ok();
     }
     proposals
@@ -430,32 +453,36 @@ async fn wait_until_up(
     peers: &mut watch::Receiver<Arc<[PeerRun]>>,
     deadline: Instant,
 ) -> bool {
-    let known = peers.wait_for(|peers| peers.contains(&context.shared.me.borrow()));
-    matches!(tokio::time::timeout_at(deadline, known).await, Ok(Ok(_)))
+    let registered = peers.wait_for(|peers| peers.contains(&context.shared.me.borrow()));
+    matches!(
+        tokio::time::timeout_at(deadline, registered).await,
+        Ok(Ok(_))
+    )
 }
 
-async fn send(context: &StoreContext, batch: Batch, waiters: Vec<Waiter>) {
-    let deadline = waiters
-        .iter()
-        .map(|(deadline, _)| *deadline)
-        .max()
-        .unwrap_or_else(clock::now);
+/// Sends a batch until its last proposer's deadline, and answers all of them.
+async fn send(context: StoreContext, batch: Batch, waiters: Vec<Waiter>) -> BatchId {
+    let latest = waiters.iter().map(|waiter| waiter.deadline).max();
+    let deadline = latest.unwrap_or_else(clock::now);
     let result = match context.settle(&batch.encode(), deadline).await {
         Ok(BatchReply::Applied(replies)) => Ok(replies),
         Ok(BatchReply::NotUp) => Err(StoreError::NotAccepted),
         Ok(BatchReply::Settled) => Err(StoreError::Unknown),
         Err(error) => Err(error),
     };
-    let mut replies = result
-        .as_ref()
-        .map(|replies| replies.iter())
-        .unwrap_or_default();
-    for (_, done) in waiters {
+
+    for (index, waiter) in waiters.into_iter().enumerate() {
         let reply = match &result {
-            Ok(_) => replies.next().copied().ok_or(StoreError::Unknown),
+            Ok(replies) => replies.get(index).copied().ok_or(StoreError::Unknown),
             Err(error) => Err(error.clone()),
         };
-        let _gone = done.send(reply).is_err();
+        // The proposer may have timed out.
+        let _ = waiter.done.send(reply);
+    }
+
+    BatchId {
+        from: batch.from,
+        number: batch.number,
     }
 }
 
@@ -473,55 +500,75 @@ pub(super) async fn run_sequencer(
     mut waiting: mpsc::Receiver<Submission>,
 ) {
     let mut entries: JoinSet<()> = JoinSet::new();
-    let mut answered = 0;
+    let mut last_entry_batches = 0;
+
     loop {
-        // Before receiving, so that what arrives meanwhile joins the next entry.
+        // Waits before receiving, so that what arrives meanwhile joins the next entry.
         while entries.len() >= ENTRIES_IN_FLIGHT {
-            let _ended = entries.join_next().await;
+            entries.join_next().await;
         }
-        let (concurrent, deadline) = (answered + waiting.len(), clock::now() + COMMIT_DELAY);
+
+        // The proposers that were just answered probably submit again within the delay.
+        let concurrent = last_entry_batches + waiting.len();
+        let deadline = clock::now() + COMMIT_DELAY;
         let Some(first) = waiting.recv().await else {
             return;
         };
-        let latest = clock::now() + CONGESTION_DELAY_MAX;
-        while shared.retention.lock().is_congested(clock::now()) && clock::now() < latest {
-            tokio::time::sleep(CONGESTION_POLL_INTERVAL).await;
-        }
-        let submissions = gather_submissions(
-            first,
-            &mut waiting,
-            shared.budget.entry,
-            concurrent,
-            deadline,
-        )
-        .await;
-        answered = submissions.len();
+        wait_for_slow_followers(&shared).await;
+
+        let bytes = shared.budget.entry;
+        let submissions =
+            gather_submissions(first, &mut waiting, bytes, concurrent, deadline).await;
+        last_entry_batches = submissions.len();
         if submissions.is_empty() {
             continue;
         }
-        let (batches, done): (Vec<_>, Vec<_>) = submissions
-            .into_iter()
-            .map(|next| (next.batch, next.done))
-            .unzip();
-        let content = EntryContent(encode_entry(shared.time_ms(), &batches));
-        let Ok(written) = raft.client_write_ff(content).await else {
+
+        let Some(answering) = append_entry(&raft, shared.time_ms(), submissions).await else {
             return;
         };
-        let leadership_ended = leadership_end(raft.clone());
-        entries.spawn(async move {
-            tokio::select! {
-                biased;
-                written = written => {
-                    let Ok(Ok(response)) = written else { return };
-                    for (done, reply) in done.into_iter().zip(response.data.0) {
-                        let _gone = done.send(reply).is_err();
-                    }
-                }
-                // openraft may never answer for an entry of a former leadership.
-                () = leadership_ended => {}
-            }
-        });
+        entries.spawn(answering);
     }
+}
+
+/// Delays the next entry while a follower is about to fall behind the retained log.
+async fn wait_for_slow_followers(shared: &StoreShared) {
+    let deadline = clock::now() + CONGESTION_DELAY_MAX;
+    while shared.retention.lock().is_congested(clock::now()) && clock::now() < deadline {
+        tokio::time::sleep(CONGESTION_POLL_INTERVAL).await;
+    }
+}
+
+/// Gives batches to Raft as one entry. Returns the future that answers their proposers once it is
+/// applied, or `None` if Raft has ended.
+async fn append_entry(
+    raft: &Raft<Types>,
+    now_ms: u64,
+    submissions: Vec<Submission>,
+) -> Option<impl Future<Output = ()> + use<>> {
+    let (batches, proposers): (Vec<_>, Vec<_>) = submissions
+        .into_iter()
+        .map(|submission| (submission.batch, submission.done))
+        .unzip();
+    let content = EntryContent(encode_entry(now_ms, &batches));
+    let written = raft.client_write_ff(content).await.ok()?;
+    let leadership_ended = leadership_end(raft.clone());
+
+    Some(async move {
+        let written = tokio::select! {
+            biased;
+            written = written => written,
+            // openraft may never answer for an entry of a former leadership.
+            () = leadership_ended => return,
+        };
+        // Dropping the channels tells the proposers that the outcome is unknown.
+        let Ok(Ok(response)) = written else { return };
+
+        let EntryReplies(replies) = response.data;
+        for (proposer, reply) in proposers.into_iter().zip(replies) {
+            let _ = proposer.send(reply);
+        }
+    })
 }
 
 /// Takes batches up to about `bytes`. Until `deadline`, it waits for as many as were `concurrent`
@@ -542,15 +589,16 @@ async fn gather_submissions(
             size += submission.batch.len();
             submissions.push(submission);
         }
+
         if size >= bytes {
             break;
         }
+
         next = waiting.try_recv().ok();
-        if next.is_none() && concurrent >= COMMIT_SIBLINGS && submissions.len() < concurrent {
-            next = tokio::time::timeout_at(deadline, waiting.recv())
-                .await
-                .ok()
-                .flatten();
+        let expects_more = concurrent >= COMMIT_SIBLINGS && submissions.len() < concurrent;
+        if next.is_none() && expects_more {
+            let arrived = tokio::time::timeout_at(deadline, waiting.recv()).await;
+            next = arrived.unwrap_or(None);
         }
     }
     submissions
@@ -563,7 +611,8 @@ fn leadership_end(raft: Raft<Types>) -> impl Future<Output = ()> {
     async move {
         let changed = metrics
             .wait_for(|now| now.vote.leader_id.term != term || now.current_leader != Some(now.id));
-        let _changed_or_ended = changed.await.is_ok();
+        // An error means that Raft has ended, and the leadership with it.
+        let _ = changed.await;
     }
 }
 
@@ -584,22 +633,19 @@ mod tests {
             let (senders, _replies): (Vec<_>, Vec<_>) =
                 (0..arrived).map(|_| oneshot::channel()).unzip();
             for done in senders {
-                sender
-                    .try_send(Submission {
-                        batch: Bytes::from_static(b"x"),
-                        done,
-                    })
-                    .unwrap();
+                let batch = Bytes::from_static(b"x");
+                sender.try_send(Submission { batch, done }).unwrap();
             }
-            let (first, began) = (waiting.try_recv().unwrap(), clock::now());
+
+            let first = waiting.try_recv().unwrap();
+            let began = clock::now();
             let gathered =
                 gather_submissions(first, &mut waiting, bytes, concurrent, began + COMMIT_DELAY)
                     .await;
-            assert_eq!(
-                (gathered.len(), clock::now() > began),
-                (arrived, is_delayed),
-                "{arrived} of {concurrent}"
-            );
+
+            let case = format!("{arrived} of {concurrent}");
+            assert_eq!(gathered.len(), arrived, "{case}");
+            assert_eq!(clock::now() > began, is_delayed, "{case}");
         }
     }
 }

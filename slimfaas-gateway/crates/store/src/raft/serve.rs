@@ -13,12 +13,12 @@ use super::conflict;
 use super::links::{CallHeader, CallRefusal, kind, refused, served};
 use super::members::Departures;
 use super::proposer::StoreContext;
-use super::snapshot::{IncomingSnapshot, SnapshotImage};
-use super::types::{LogId, Vote};
+use super::types::{IncomingSnapshot, LogId, SnapshotImage, SnapshotMeta, Vote};
 use super::wire;
 use super::writer::StateChange;
 use crate::state::entry::Batch;
 use crate::state::snapshot::rows_of;
+use crate::state::tables::{Row, StateTable};
 use crate::status::{ProblemKind, StoreProblem, UNSET};
 
 /// Calls are refused while a write takes longer: Raft would queue them, with their entries, without
@@ -46,10 +46,12 @@ impl StoreServer {
         if let Some(refusal) = self.refusal(header) {
             return refused(refusal);
         }
+
         // A candidate does not hear from the leader, so it does not learn of its deliveries either.
         if header.kind != kind::VOTE {
             self.context.links.saw(header.from);
         }
+
         match self.answer(header, body).await {
             Ok(answer) => answer,
             Err(DecodeError(problem)) => {
@@ -65,40 +67,48 @@ impl StoreServer {
     }
 
     fn refusal(&self, header: &CallHeader) -> Option<CallRefusal> {
-        let own = self.context.links.cluster();
-        let joins = own == UNSET && matches!(header.kind, kind::APPEND | kind::SNAPSHOT);
-        let shared = &self.context.shared;
-        if header.to != self.context.links.node {
-            Some(CallRefusal::NotThisNode)
-        } else if header.cluster != own && !joins {
-            Some(CallRefusal::OtherCluster)
-        } else {
-            let is_unavailable =
-                shared.disk.writing_for() > WRITE_TIMEOUT || shared.failure.borrow().is_some();
-            is_unavailable.then_some(CallRefusal::Unavailable)
+        let StoreContext { links, shared, .. } = &self.context;
+        if header.to != links.node {
+            return Some(CallRefusal::NotThisNode);
         }
+
+        let cluster = links.cluster();
+        let joins = cluster == UNSET && matches!(header.kind, kind::APPEND | kind::SNAPSHOT);
+        if header.cluster != cluster && !joins {
+            return Some(CallRefusal::OtherCluster);
+        }
+
+        if shared.disk.writing_for() > WRITE_TIMEOUT || shared.failure.borrow().is_some() {
+            return Some(CallRefusal::Unavailable);
+        }
+        None
     }
 
     /// Records the call of a leader whose log has these entries. Returns false, and closes the
     /// store, if following it would drop a committed entry.
     fn may_follow(&self, leader: Vote, mut entries: impl Iterator<Item = LogId>) -> bool {
         let StoreContext { links, shared, .. } = &self.context;
-        // Before the vote is read, so that it cannot be an entry of a later leader.
+        // Read before the vote, so that it cannot be an entry of a later leader.
         let committed = shared.committed();
+
         // A former leader may not know yet that its term is over. Raft rejects its call.
         if Some(leader) < *shared.vote.lock() {
             return true;
         }
         links.elections.heard_from_leader();
-        let is_excluded =
-            |committed: &LogId| entries.any(|entry| conflict::excludes(&entry, committed));
-        let Some(committed) = committed.filter(is_excluded) else {
+
+        let Some(committed) = committed else {
             return true;
         };
+        if !entries.any(|entry| conflict::excludes(&entry, &committed)) {
+            return true;
+        }
+
         let message = format!(
-            "the leader lacks entries that this gateway has committed (up to index {}); an older copy of a peer's \
-             volume was probably restored. The files are kept: run `slimfaas store recover` on this gateway to \
-             deliver its requests, or `slimfaas store reset --force` to discard them",
+            "the leader lacks entries that this gateway has committed (up to index {}); an older \
+             copy of a peer's volume was probably restored. The files are kept: run \
+             `slimfaas store recover` on this gateway to deliver its requests, or \
+             `slimfaas store reset --force` to discard them",
             committed.index
         );
         shared.fail(StoreProblem::new(ProblemKind::LogConflict, message));
@@ -106,53 +116,16 @@ impl StoreServer {
     }
 
     async fn answer(&self, header: &CallHeader, body: Bytes) -> Result<Bytes, DecodeError> {
-        let StoreContext {
-            raft,
-            links,
-            shared,
-            ..
-        } = &self.context;
-        let mut reader = Reader::new(body.clone());
         match header.kind {
-            kind::APPEND => {
-                let request = wire::read_append_request(&mut reader)?;
-                self.join(header.cluster).await;
-                let entries = request
-                    .prev_log_id
-                    .into_iter()
-                    .chain(request.entries.iter().map(|entry| entry.log_id));
-                if !self.may_follow(request.vote, entries) {
-                    return Ok(refused(CallRefusal::Unavailable));
-                }
-                let response = raft.append_entries(request).await;
-                Ok(response.map_or_else(
-                    |_fatal| refused(CallRefusal::Failed),
-                    |ok| served(&wire::append_response(&ok)),
-                ))
-            }
-            kind::VOTE => {
-                let request = wire::read_vote_request(&mut reader)?;
-                links
-                    .elections
-                    .before_vote(&request, *shared.durable.borrow());
-                let response = raft.vote(request.clone()).await;
-                if let Ok(response) = &response {
-                    links.elections.after_vote(&request, response);
-                }
-                Ok(response.map_or_else(
-                    |_fatal| refused(CallRefusal::Failed),
-                    |ok| served(&wire::vote_response(&ok)),
-                ))
-            }
+            kind::APPEND => self.append(header.cluster, body).await,
+            kind::VOTE => self.vote(body).await,
             kind::SNAPSHOT => {
                 self.join(header.cluster).await;
-                self.receive_chunk(header.from, reader).await
+                let chunk = SnapshotChunk::decode(body)?;
+                self.receive_chunk(header.from, chunk).await
             }
             kind::PROPOSE => self.propose(body).await,
-            kind::READ_INDEX => Ok(match raft.get_read_log_id().await {
-                Ok((read, _)) => answer(|writer| writer.number(read.map_or(0, |read| read.index))),
-                Err(_not_leader) => refused(CallRefusal::NotLeader),
-            }),
+            kind::READ_INDEX => Ok(self.read_index().await),
             kind::LEAVE => {
                 self.departures.add(header.from);
                 Ok(served(&[]))
@@ -162,93 +135,149 @@ impl StoreServer {
         }
     }
 
+    async fn append(&self, cluster: u64, body: Bytes) -> Result<Bytes, DecodeError> {
+        let request = wire::read_append_request(&mut Reader::new(body))?;
+        self.join(cluster).await;
+
+        let appended = request.entries.iter().map(|entry| entry.log_id);
+        let leader_log = request.prev_log_id.into_iter().chain(appended);
+        if !self.may_follow(request.vote, leader_log) {
+            return Ok(refused(CallRefusal::Unavailable));
+        }
+
+        match self.context.raft.append_entries(request).await {
+            Ok(response) => Ok(served(&wire::append_response(&response))),
+            Err(_fatal) => Ok(refused(CallRefusal::Failed)),
+        }
+    }
+
+    async fn vote(&self, body: Bytes) -> Result<Bytes, DecodeError> {
+        let request = wire::read_vote_request(&mut Reader::new(body))?;
+        let elections = &self.context.links.elections;
+
+        elections.before_vote(&request, *self.context.shared.durable.borrow());
+        let Ok(response) = self.context.raft.vote(request.clone()).await else {
+            return Ok(refused(CallRefusal::Failed));
+        };
+        elections.after_vote(&request, &response);
+
+        Ok(served(&wire::vote_response(&response)))
+    }
+
+    async fn read_index(&self) -> Bytes {
+        match self.context.read_index_as_leader().await {
+            Some(index) => answer(|writer| writer.number(index)),
+            None => refused(CallRefusal::NotLeader),
+        }
+    }
+
     async fn propose(&self, batch: Bytes) -> Result<Bytes, DecodeError> {
         // A command of a later version would be committed, and then stop each node that cannot
         // apply it. This node's own batches need no check.
         Batch::from_row(batch.clone())?;
-        let submitted = if self.context.leads() {
-            self.context.submit(batch)
-        } else {
-            None
+
+        if !self.context.leads() {
+            return Ok(refused(CallRefusal::NotLeader));
+        }
+        // A full queue gets the same answer: the batch was not taken, and the peer retries.
+        let Some(reply) = self.context.submit(batch) else {
+            return Ok(refused(CallRefusal::NotLeader));
         };
-        Ok(match submitted {
-            Some(reply) => match reply.await {
-                Ok(reply) => answer(|writer| reply.write(writer)),
-                Err(_unknown) => refused(CallRefusal::Failed),
-            },
-            None => refused(CallRefusal::NotLeader),
-        })
+
+        match reply.await {
+            Ok(reply) => Ok(answer(|writer| reply.write(writer))),
+            Err(_unknown) => Ok(refused(CallRefusal::Failed)),
+        }
     }
 
     /// A node without a cluster joins that of the first leader that has it as a member.
     async fn join(&self, cluster: u64) {
         if self.context.links.cluster() == UNSET && cluster != UNSET {
             // An error closes the store.
-            let _failed = self.context.join(cluster).await.is_err();
+            let _ = self.context.join(cluster).await;
         }
     }
 
-    async fn receive_chunk(&self, from: u64, mut reader: Reader) -> Result<Bytes, DecodeError> {
-        let vote = wire::read_vote(&mut reader)?;
-        let meta = wire::read_snapshot_meta(&mut reader)?;
-        let (number, is_last) = (reader.number()?, reader.flag()?);
-        let rows = rows_of(reader.bytes()?)?;
-        let own = *self.context.shared.vote.lock();
-        if let Some(higher) = own.filter(|own| *own > vote) {
+    async fn receive_chunk(&self, from: u64, chunk: SnapshotChunk) -> Result<Bytes, DecodeError> {
+        if let Some(higher) = self.context.shared.vote_above(chunk.vote) {
             return Ok(answer_vote(&higher));
         }
-        if !self.may_follow(
-            vote,
-            conflict::epochs_in(&rows)?
-                .into_iter()
-                .chain(meta.last_log_id),
-        ) {
+
+        let epochs = conflict::epochs_in(&chunk.rows)?;
+        let leader_log = epochs.into_iter().chain(chunk.meta.last_log_id);
+        if !self.may_follow(chunk.vote, leader_log) {
             return Ok(refused(CallRefusal::Unavailable));
         }
+
+        match self.store_chunk(from, chunk).await {
+            Ok(vote) => Ok(answer_vote(&vote)),
+            Err(refusal) => Ok(refused(refusal)),
+        }
+    }
+
+    /// Stores a chunk, and installs the snapshot after its last one. Returns the vote to answer
+    /// with.
+    async fn store_chunk(&self, from: u64, chunk: SnapshotChunk) -> Result<Vote, CallRefusal> {
+        let StoreContext { raft, disk, .. } = &self.context;
+        let is_first = chunk.number == 0;
+        let mut position = IncomingSnapshot {
+            from,
+            id: chunk.meta.snapshot_id.clone(),
+            next: chunk.number,
+        };
+
+        // A first chunk replaces the snapshot that was arriving. Any other must continue it.
         let mut incoming = Arc::clone(&self.incoming).lock_owned().await;
-        if number == 0 {
-            *incoming = Some(IncomingSnapshot {
-                from,
-                id: meta.snapshot_id.clone(),
-                next: 0,
-            });
+        if !is_first && incoming.as_ref() != Some(&position) {
+            return Err(CallRefusal::Failed);
         }
-        let is_expected = |arriving: &&mut IncomingSnapshot| {
-            (arriving.from, &arriving.id, arriving.next) == (from, &meta.snapshot_id, number)
+        position.next += 1;
+        *incoming = Some(position);
+
+        let receive = StateChange::Receive {
+            rows: chunk.rows,
+            fresh: is_first,
         };
-        let Some(arriving) = incoming.as_mut().filter(is_expected) else {
-            return Ok(refused(CallRefusal::Failed));
-        };
-        arriving.next += 1;
-        if self
-            .context
-            .disk
-            .change(StateChange::Receive {
-                rows,
-                fresh: number == 0,
-            })
-            .await
-            .is_err()
-        {
-            return Ok(refused(CallRefusal::Failed));
+        let stored = disk.change(receive).await;
+        stored.map_err(|_stopped| CallRefusal::Failed)?;
+        if !chunk.is_last {
+            return Ok(chunk.vote);
         }
-        if !is_last {
-            return Ok(answer_vote(&vote));
-        }
+
+        // The lock goes with the snapshot, so that no other replaces its rows before the
+        // installation.
         *incoming = None;
         let snapshot = Snapshot {
-            meta,
+            meta: chunk.meta,
             snapshot: Box::new(SnapshotImage::Received(incoming)),
         };
-        match self
-            .context
-            .raft
-            .install_full_snapshot(vote, snapshot)
-            .await
-        {
-            Ok(response) => Ok(answer_vote(&response.vote)),
-            Err(_fatal) => Ok(refused(CallRefusal::Failed)),
+        match raft.install_full_snapshot(chunk.vote, snapshot).await {
+            Ok(response) => Ok(response.vote),
+            Err(_fatal) => Err(CallRefusal::Failed),
         }
+    }
+}
+
+/// The body of a [`kind::SNAPSHOT`] call.
+struct SnapshotChunk {
+    vote: Vote,
+    meta: SnapshotMeta,
+    /// Position in the snapshot, counted from 0.
+    number: u64,
+    is_last: bool,
+    rows: Vec<(StateTable, Row)>,
+}
+
+impl SnapshotChunk {
+    fn decode(body: Bytes) -> Result<Self, DecodeError> {
+        let mut reader = Reader::new(body);
+        Ok(Self {
+            vote: wire::read_vote(&mut reader)?,
+            meta: wire::read_snapshot_meta(&mut reader)?,
+            number: reader.number()?,
+            is_last: reader.flag()?,
+            rows: rows_of(reader.bytes()?)?,
+        })
     }
 }
 

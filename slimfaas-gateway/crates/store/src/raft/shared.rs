@@ -19,9 +19,11 @@ use super::log_database::SavedLog;
 use super::retention::LogRetention;
 use super::state_database::StateProgress;
 use super::time::LogTime;
-use super::types::{Entropy, LogId, StoredMembership, Vote};
+use super::types::{Entropy, LogEntry, LogId, StoredMembership, Vote};
+use super::wire;
 use crate::budget::StoreBudget;
 use crate::state::ReplicatedState;
+use crate::state::entry::BatchReply;
 use crate::state::queue::command::QueueQuota;
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::plan::Queue;
@@ -29,7 +31,7 @@ use crate::state::queue::request::PeerRun;
 use crate::state::tables::TableError;
 use crate::state::version::VERSION_MAX;
 use crate::status::{MemberStatus, ProblemKind, StoreProblem, UNSET};
-use crate::{Effect, RequestRecord, Role};
+use crate::types::{Effect, RequestRecord, Role};
 
 /// Number of entries whose digest is kept for the comparison with peers: more than are applied
 /// between two polls.
@@ -123,10 +125,11 @@ pub(super) struct AppliedState {
 
 impl AppliedState {
     pub(super) fn digest_at(&self, index: u64) -> Option<u64> {
-        self.digests
-            .binary_search_by_key(&index, |(index, _)| *index)
-            .ok()
-            .map(|at| self.digests[at].1)
+        let found = self
+            .digests
+            .binary_search_by_key(&index, |(index, _)| *index);
+        let (_, digest) = self.digests[found.ok()?];
+        Some(digest)
     }
 }
 
@@ -145,7 +148,8 @@ impl DiskActivity {
 
     /// Records that the log was synced and the writer goes on. Returns how long that took.
     pub(super) fn synced(&self) -> Duration {
-        let (took, now) = (self.writing_for(), clock::now());
+        let took = self.writing_for();
+        let now = clock::now();
         *self.writing_since.lock() = Some(now);
         *self.last_sync.lock() = Some((now, took));
         took
@@ -192,36 +196,81 @@ pub(super) struct QueueCounters {
     pub(super) bytes: u64,
 }
 
+impl QueueCounters {
+    fn insert(&mut self, number: u64, queue: &FunctionQueue) {
+        self.by_number.insert(number, queue.id.clone());
+        self.functions.insert(queue.id.clone(), queue.clone());
+        self.mark_changed(&queue.id);
+    }
+
+    fn remove(&mut self, number: u64) {
+        if let Some(id) = self.by_number.remove(&number) {
+            self.functions.remove(&id);
+            self.mark_changed(&id);
+        }
+    }
+
+    fn mark_changed(&mut self, id: &FunctionId) {
+        if let Some(changed) = &mut self.changed {
+            changed.insert(id.clone());
+        }
+    }
+}
+
 /// Totals since the start of the process.
 #[derive(Debug, Default)]
 pub struct StoreCounters {
-    /// Syncs of the log.
-    pub syncs: AtomicU64,
-    /// Total duration of the syncs, in nanoseconds.
-    pub sync_nanos: AtomicU64,
-    /// Duration of the slowest sync, in nanoseconds.
-    pub sync_nanos_max: AtomicU64,
-    /// Log entries written.
-    pub entries: AtomicU64,
-    /// Approximate bytes of the log entries written.
-    pub entry_bytes: AtomicU64,
-    /// Batches of commands applied.
-    pub batches: AtomicU64,
-    /// Commands applied.
-    pub commands: AtomicU64,
+    syncs: AtomicU64,
+    sync_nanos: AtomicU64,
+    sync_nanos_max: AtomicU64,
+    commands: AtomicU64,
 }
 
 impl StoreCounters {
-    pub(super) fn add(counter: &AtomicU64, amount: u64) {
-        counter.fetch_add(amount, Ordering::Relaxed);
+    /// Returns the number of syncs of the log.
+    pub fn syncs(&self) -> u64 {
+        self.syncs.load(Ordering::Relaxed)
     }
 
-    pub(super) fn synced(&self, took: Duration) {
+    /// Returns the total duration of the syncs.
+    pub fn sync_time(&self) -> Duration {
+        Duration::from_nanos(self.sync_nanos.load(Ordering::Relaxed))
+    }
+
+    /// Returns the duration of the slowest sync.
+    pub fn slowest_sync(&self) -> Duration {
+        Duration::from_nanos(self.sync_nanos_max.load(Ordering::Relaxed))
+    }
+
+    /// Returns the number of applied commands.
+    pub fn commands(&self) -> u64 {
+        self.commands.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn record_sync(&self, took: Duration) {
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        Self::add(&self.syncs, 1);
-        Self::add(&self.sync_nanos, nanos);
+        self.syncs.fetch_add(1, Ordering::Relaxed);
+        self.sync_nanos.fetch_add(nanos, Ordering::Relaxed);
         self.sync_nanos_max.fetch_max(nanos, Ordering::Relaxed);
     }
+
+    pub(super) fn record_applied(&self, batches: &[BatchReply]) {
+        for batch in batches {
+            if let BatchReply::Applied(replies) = batch {
+                self.commands
+                    .fetch_add(replies.len() as u64, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+/// Publishes a value, and wakes the receivers only if it differs from the current one.
+pub(super) fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|current| {
+        let has_changed = *current != value;
+        *current = value;
+        has_changed
+    });
 }
 
 impl StoreShared {
@@ -280,16 +329,28 @@ impl StoreShared {
 
     /// Returns the seconds by which the wall clock is ahead of the log time.
     pub(super) fn clock_offset_secs(&self) -> i64 {
-        let (wall_ms, log_ms) = (clock::unix_millis(), self.time_ms());
+        let wall_ms = clock::unix_millis();
+        let log_ms = self.time_ms();
         let secs = i64::try_from(wall_ms.abs_diff(log_ms) / 1000).unwrap_or(i64::MAX);
         if wall_ms < log_ms { -secs } else { secs }
     }
 
-    /// Counts an entry that was written.
-    pub(super) fn wrote(&self, index: u64, bytes: usize) {
-        StoreCounters::add(&self.counters.entries, 1);
-        StoreCounters::add(&self.counters.entry_bytes, bytes as u64);
-        self.retention.lock().wrote(index, bytes);
+    /// Counts written entries towards the size of the log.
+    pub(super) fn record_written(&self, entries: &[LogEntry]) {
+        for entry in entries {
+            let bytes = wire::entry_size(entry);
+            self.retention.lock().wrote(entry.log_id.index, bytes);
+        }
+    }
+
+    /// Returns this node's saved vote if it is higher than `vote`.
+    pub(super) fn vote_above(&self, vote: Vote) -> Option<Vote> {
+        self.vote.lock().filter(|saved| *saved > vote)
+    }
+
+    /// Makes the monitor, which watches the reports, assess the problems again.
+    pub(super) fn reassess_problems(&self) {
+        self.reports.send_modify(|_| {});
     }
 
     /// Returns the last entry that is known to be committed.
@@ -348,8 +409,13 @@ impl StoreShared {
 
     /// Closes the store. Only the first reason is kept.
     pub(super) fn fail(&self, problem: StoreProblem) {
-        self.failure
-            .send_if_modified(|failure| failure.is_none() && failure.replace(problem).is_none());
+        self.failure.send_if_modified(|failure| {
+            if failure.is_some() {
+                return false;
+            }
+            *failure = Some(problem);
+            true
+        });
     }
 
     /// Closes the store if a read has found a defect of its files. The writer reports I/O errors,
@@ -377,6 +443,7 @@ impl StoreShared {
         });
         self.is_time_settled.store(false, Ordering::Relaxed);
         self.disk.end();
+
         *self.vote.lock() = log.vote;
         *self.lost.lock() = None;
         *self.retention.lock() = retention;
@@ -397,7 +464,8 @@ impl StoreShared {
     }
 
     pub(super) fn emit(&self, effect: Effect) {
-        let _gone = self.effects.send(effect).is_err();
+        // The receiver is gone while the process shuts down.
+        let _ = self.effects.send(effect);
     }
 
     /// Wakes the long polls of a call that has ended.
@@ -419,65 +487,61 @@ impl StoreShared {
         if !state.queue.peers().eq(self.peers.borrow().iter().copied()) {
             self.peers.send_replace(state.queue.peers().collect());
         }
+
         let mut applied = self.applied.lock();
-        (applied.last, applied.version, applied.quota) =
-            (progress.applied, state.version(), state.queue.limits());
+        applied.last = progress.applied;
+        applied.version = state.version();
+        applied.quota = state.queue.limits();
         if applied.membership != progress.membership {
             applied.membership = progress.membership.clone();
         }
+
         if applied.digests.len() == DIGESTS_KEPT {
             applied.digests.pop_front();
         }
-        applied
-            .digests
-            .extend(progress.applied.map(|last| (last.index, progress.digest)));
+        if let Some(last) = progress.applied {
+            applied.digests.push_back((last.index, progress.digest));
+        }
     }
 
     pub(super) fn publish_due(&self, due: Option<u64>) {
-        self.next_due
-            .send_if_modified(|shown| std::mem::replace(shown, due) != due);
+        send_if_changed(&self.next_due, due);
     }
 
     /// Publishes the counters of all queues.
     pub(super) fn publish_queues(&self, state: &Queue) {
         let (requests, bytes) = state.totals();
-        let numbered =
-            |queue: &FunctionQueue| Some((state.number_of(&queue.id)?, queue.id.clone()));
-        *self.queues.lock() = QueueCounters {
-            functions: state
-                .functions()
-                .map(|queue| (queue.id.clone(), queue.clone()))
-                .collect(),
-            by_number: state.functions().filter_map(numbered).collect(),
-            changed: None,
+        let mut queues = QueueCounters {
             requests,
             bytes,
+            ..QueueCounters::default()
         };
+        for queue in state.functions() {
+            if let Some(number) = state.number_of(&queue.id) {
+                queues.insert(number, queue);
+            }
+        }
+        *self.queues.lock() = queues;
     }
 
     /// Publishes the queues that an entry has changed, and the requests that it has ended.
     pub(super) fn publish_changes(&self, state: &Queue) {
+        self.publish_changed_queues(state);
+        self.publish_ended(state);
+    }
+
+    fn publish_changed_queues(&self, state: &Queue) {
         let mut queues = self.queues.lock();
         for number in state.changed() {
-            let shown = state
-                .function_by_number(number)
-                .filter(|queue| !queue.is_blank());
-            let id = shown
-                .map(|queue| &queue.id)
-                .or_else(|| queues.by_number.get(&number))
-                .cloned();
-            if let Some(changed) = &mut queues.changed {
-                changed.extend(id);
-            }
-            if let Some(queue) = shown {
-                queues.by_number.insert(number, queue.id.clone());
-                queues.functions.insert(queue.id.clone(), queue.clone());
-            } else if let Some(id) = queues.by_number.remove(&number) {
-                queues.functions.remove(&id);
+            match state.function_by_number(number) {
+                Some(queue) if !queue.is_blank() => queues.insert(number, queue),
+                _ => queues.remove(number),
             }
         }
         (queues.requests, queues.bytes) = state.totals();
-        drop(queues);
+    }
+
+    fn publish_ended(&self, state: &Queue) {
         let mut ended = self.ended.lock();
         for (id, queued) in state.ended() {
             let Some(queue) = state.function_by_number(queued.function) else {
@@ -486,6 +550,7 @@ impl StoreShared {
             if ended.len() == ENDED_KEPT {
                 ended.pop_front();
             }
+
             ended.push_back(RequestRecord {
                 id: *id,
                 function: queue.id.clone(),

@@ -25,9 +25,9 @@ const PROGRESS: &[u8] = &[0xff];
 
 /// The position of a state in the log.
 #[derive(Clone, Debug, Default)]
-pub(super) struct StateProgress {
-    pub(super) applied: Option<LogId>,
-    pub(super) membership: StoredMembership,
+pub(crate) struct StateProgress {
+    pub(crate) applied: Option<LogId>,
+    pub(crate) membership: StoredMembership,
     /// The last entry that the state does not need: its queued requests, and those before, were
     /// copied.
     pub(super) purged: Option<LogId>,
@@ -44,7 +44,7 @@ pub(super) struct EntryCache(Mutex<Option<(u64, Bytes)>>);
 impl EntryCache {
     fn content(&self, log: &LogDatabase, index: u64) -> Result<Option<Bytes>> {
         let mut last = self.0.lock();
-        if last.as_ref().is_none_or(|(known, _)| *known != index) {
+        if last.as_ref().is_none_or(|(cached, _)| *cached != index) {
             *last = log.content(index)?.map(|content| (index, content));
         }
         Ok(last.as_ref().map(|(_, content)| content.clone()))
@@ -146,10 +146,12 @@ impl StateImage {
         // Before the transaction begins, so that the log still has its requests.
         let pin = log.pin();
         let transaction = state.read()?;
+
         let number = database::property(&transaction, GENERATION, Reader::fixed)?;
         let number = number.ok_or_else(|| {
             TableError::corrupt(StateTable::Meta, GENERATION.as_bytes(), "is missing")
         })?;
+
         let table = transaction.open_table(TableName::new(&name(number)))?;
         Ok(Self {
             table,
@@ -159,7 +161,7 @@ impl StateImage {
         })
     }
 
-    pub(super) fn progress(&self) -> Result<StateProgress> {
+    pub(crate) fn progress(&self) -> Result<StateProgress> {
         let progress = database::read_value(&self.table, PROGRESS, |reader| {
             Ok(StateProgress {
                 applied: reader.option(wire::read_log_id)?,
@@ -208,18 +210,17 @@ fn first(table: &impl ReadTable, of: StateTable, from: &[u8]) -> Result<Option<R
         StateTable::Requests,
         "requests are stored in parts, and read by their id"
     );
-    let (start, end) = (key_in(of, from), [of as u8 + 1]);
-    let Some((key, stored)) = table
-        .range::<&[u8]>(&*start..&end[..])?
-        .next()
-        .transpose()?
-    else {
+
+    let start = key_in(of, from);
+    let end = [of as u8 + 1];
+    let Some(row) = table.range::<&[u8]>(&*start..&end[..])?.next() else {
         return Ok(None);
     };
-    Ok(Some((
-        key.value()[1..].to_vec(),
-        verified(of, key.value(), stored.value().to_vec())?,
-    )))
+
+    let (whole_key, stored) = row?;
+    let value = verified(of, whole_key.value(), stored.value().to_vec())?;
+    let key = whole_key.value()[1..].to_vec();
+    Ok(Some((key, value)))
 }
 
 impl TableReader for StateTables<'_> {
@@ -245,6 +246,7 @@ impl Tables for StateTables<'_> {
         if table == StateTable::Requests {
             return database::put_parts(&mut self.table, &key, value);
         }
+
         let stored = database::sealed(&key, value);
         let former = self
             .table
@@ -259,6 +261,7 @@ impl Tables for StateTables<'_> {
         if table == StateTable::Requests {
             return database::remove_parts(&mut self.table, &key);
         }
+
         let former = self
             .table
             .remove(&*key)?
@@ -268,11 +271,8 @@ impl Tables for StateTables<'_> {
     }
 
     fn forget_request(&mut self, key: &[u8], entry: u64) -> Result<()> {
-        let was_copied = self
-            .generation
-            .progress
-            .purged
-            .is_some_and(|purged| entry <= purged.index);
+        let purged = self.generation.progress.purged;
+        let was_copied = purged.is_some_and(|purged| entry <= purged.index);
         if was_copied {
             self.remove(StateTable::Requests, key)
         } else {

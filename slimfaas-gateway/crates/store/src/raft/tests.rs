@@ -1,3 +1,5 @@
+//! The log, the state machine and the writer, mostly without a running Raft.
+
 mod replay;
 mod scenario;
 
@@ -50,7 +52,8 @@ struct TestFiles {
 
 impl TestFiles {
     fn new(writer: DiskWriter, budget: StoreBudget) -> Self {
-        let (disk, (sender, effects)) = (SimulatedDisk::default(), mpsc::unbounded_channel());
+        let disk = SimulatedDisk::default();
+        let (sender, effects) = mpsc::unbounded_channel();
         let shared = Arc::new(StoreShared::new(budget, writer, VERSION_MAX, sender));
         let files = StoreFiles::open_backend(&disk.backend(), "a", &budget).unwrap();
         Self {
@@ -62,24 +65,21 @@ impl TestFiles {
     }
 
     fn append(&self, entries: Vec<LogEntry>) {
-        self.opened
-            .disk
-            .submit(Job::Log(LogChange::Append {
-                entries,
-                flushed: None,
-            }))
-            .unwrap();
+        let append = LogChange::Append {
+            entries,
+            flushed: None,
+        };
+        self.opened.disk.submit(Job::Log(append)).unwrap();
+    }
+
+    async fn change(&self, change: StateChange) {
+        self.opened.disk.change(change).await.unwrap();
     }
 
     async fn apply(&self, entry: LogEntry) -> EntryReplies {
-        let replies = self
-            .opened
-            .disk
-            .ask(|done| Job::Apply {
-                entries: vec![entry],
-                done,
-            })
-            .await;
+        let entries = vec![entry];
+        let writer = &self.opened.disk;
+        let replies = writer.ask(|done| Job::Apply { entries, done }).await;
         replies
             .unwrap_or_else(|_stopped| panic!("{:?}", *self.shared.failure.borrow()))
             .remove(0)
@@ -93,13 +93,8 @@ impl TestFiles {
     }
 
     fn has_entry(&self, index: u64) -> bool {
-        self.opened
-            .source
-            .files
-            .log
-            .content(index)
-            .unwrap()
-            .is_some()
+        let log = &self.opened.source.files.log;
+        log.content(index).unwrap().is_some()
     }
 }
 
@@ -143,58 +138,50 @@ fn entry(index: u64, from: PeerRun, commands: Vec<Command>) -> LogEntry {
 async fn keeps_the_log_until_the_snapshot_is_installed() {
     cov_mark::check!(log_goes_with_the_installed_state);
     let mut files = TestFiles::new(DiskWriter::Inline, StoreBudget::largest());
-    let (me, (mut log, _machine)) = (
-        *files.shared.me.borrow(),
-        files.opened.storage(&files.shared),
-    );
+    let me = *files.shared.me.borrow();
+    let (mut log, _machine) = files.opened.storage(&files.shared);
     let first = entry(0, me, vec![Command::PeerUp(me), enqueue(1, "f")]);
     let second = entry(1, me, vec![budget("f", 1)]);
     files.append(vec![first.clone(), second.clone()]);
     files.apply(first).await;
-    files
-        .opened
-        .disk
-        .change(StateChange::Receive {
-            rows: Vec::new(),
-            fresh: true,
-        })
-        .await
-        .unwrap();
+
+    let receive = StateChange::Receive {
+        rows: Vec::new(),
+        fresh: true,
+    };
+    files.change(receive).await;
     let upto = LogId::new(CommittedLeaderId::new(1, me.node), 3);
     let mut purge = Box::pin(log.purge(upto));
     assert!(futures::poll!(&mut purge).is_pending());
+
     files.apply(second).await;
     let Some(Effect::Deliver(delivery)) = files.effects.recv().await else {
         panic!("no delivery")
     };
     assert_eq!(delivery.request, 1_u64.to_be_bytes().repeat(128));
+
     let meta = Box::new(snapshot::meta(Some(upto), StoredMembership::default()));
-    files
-        .opened
-        .disk
-        .change(StateChange::Install(meta))
-        .await
-        .unwrap();
+    files.change(StateChange::Install(meta)).await;
     purge.await.unwrap();
     assert_eq!(*files.shared.failure.borrow(), None);
 }
 
 #[tokio::test]
 async fn keeps_purged_entries_until_their_reader_ends() {
-    let files = TestFiles::new(
-        DiskWriter::Inline,
-        StoreBudget {
-            log: 4 << 10,
-            ..StoreBudget::largest()
-        },
-    );
+    let budget = StoreBudget {
+        log: 4 << 10,
+        ..StoreBudget::largest()
+    };
+    let files = TestFiles::new(DiskWriter::Inline, budget);
     files.write(0, enqueue(1, "f")).await;
     let image = files.opened.source.files.image().unwrap();
+
     for index in 1..5 {
         files.write(index, padding(4 << 10)).await;
     }
     assert!(files.shared.purged.borrow().is_some());
     chunk_at(&image, &SnapshotPosition::start()).expect("the request is read from the log");
+
     drop(image);
     files.write(5, Command::Due).await;
     assert!(!files.has_entry(0));
@@ -209,20 +196,21 @@ async fn the_log_stays_within_its_maximum_and_reuses_its_pages() {
         ..StoreBudget::largest()
     };
     let files = TestFiles::new(DiskWriter::Inline, budget);
-    let (mut first, mut peak) = (0, 0);
+
+    let mut first = 0;
+    let mut peak = 0;
     for index in 0..256 {
         // A follower that answers, but makes no progress.
-        files
-            .shared
-            .retention
-            .lock()
-            .answered(7, 0, slimfaas_platform::clock::now());
+        let now = slimfaas_platform::clock::now();
+        files.shared.retention.lock().answered(7, 0, now);
         files.write(index, padding(ENTRY_BYTES as usize)).await;
+
         first = (first..=index)
             .find(|index| files.has_entry(*index))
             .unwrap();
         peak = u64::max(peak, (index - first) * ENTRY_BYTES);
     }
+
     assert!(
         peak > 2 * budget.log,
         "the log is retained for the follower: {peak}"
@@ -236,7 +224,8 @@ async fn the_log_stays_within_its_maximum_and_reuses_its_pages() {
 #[tokio::test]
 async fn the_leader_rejects_commands_that_it_does_not_know() {
     let cluster = StoreCluster::of(&["a"]).await;
-    let (store, at) = (cluster.store("a"), cluster.nodes["a"].at);
+    let store = cluster.store("a");
+    let at = cluster.nodes["a"].at;
     let links = Arc::clone(&store.inner.node().unwrap().context.links);
     let known = Batch {
         from: store.me(),
@@ -247,6 +236,7 @@ async fn the_leader_rejects_commands_that_it_does_not_know() {
     .encode();
     let mut unknown = known.to_vec();
     *unknown.last_mut().unwrap() = 0xff;
+
     let refused = links
         .call_at(at, links.node, kind::PROPOSE, &unknown, WAIT)
         .await;
@@ -254,13 +244,10 @@ async fn the_leader_rejects_commands_that_it_does_not_know() {
         matches!(refused, Err(RaftCallError::Unsupported(_))),
         "{refused:?}"
     );
-    assert!(
-        links
-            .call_at(at, links.node, kind::PROPOSE, &known, WAIT)
-            .await
-            .is_ok()
-    );
-    assert_eq!(*store.shared().failure.borrow(), None);
+
+    let accepted = links.call_at(at, links.node, kind::PROPOSE, &known, WAIT);
+    assert!(accepted.await.is_ok());
+    assert_eq!(*store.inner.shared.failure.borrow(), None);
 }
 
 /// Returns the options of a new node `a` whose `peers` are not running.
@@ -275,6 +262,7 @@ fn options(peers: &[&str], are_recorded: bool) -> StoreOptions {
         let voters = peers.iter().copied().map(str::to_owned).collect();
         desired.store = RecordedStore::Found(StoreRecord { cluster: 7, voters });
     }
+
     StoreOptions {
         writer: DiskWriter::Inline,
         peers: watch::Sender::new(peers.iter().map(peer).collect()).subscribe(),
@@ -296,61 +284,61 @@ async fn bootstraps_without_absent_peers_only_if_all_nodes_are_new() {
     }
 }
 
+/// Encodes the first chunk of a snapshot up to `index`, which has the one row `row <index>`.
+fn first_chunk(to: u64, index: u64, is_last: bool) -> Bytes {
+    const LEADER: u64 = 9;
+
+    let mut tables = MemoryTables::default();
+    let key = format!("row {index}").into_bytes();
+    tables.put(StateTable::Documents, &key, b"value").unwrap();
+    let (rows, _) = chunk_at(&tables, &SnapshotPosition::start()).unwrap();
+
+    let last_log_id = Some(LogId::new(CommittedLeaderId::new(1, LEADER), index));
+    let nodes = BTreeMap::from([(LEADER, RaftMember::default())]);
+    let members = Membership::new(vec![[LEADER].into()], nodes);
+    let meta = SnapshotMeta {
+        last_log_id,
+        last_membership: StoredMembership::new(last_log_id, members),
+        snapshot_id: index.to_string(),
+    };
+    let header = CallHeader {
+        kind: kind::SNAPSHOT,
+        cluster: 5,
+        from: LEADER,
+        to,
+    };
+
+    let mut writer = Writer::default();
+    header.write(&mut writer);
+    wire::write_vote(&mut writer, &Vote::new_committed(1, LEADER));
+    wire::write_snapshot_meta(&mut writer, &meta);
+    writer.number(0);
+    writer.flag(is_last);
+    writer.bytes(&rows);
+    Bytes::from(writer.0)
+}
+
 /// The call that brings the last chunk may end before Raft has asked for the installation.
 #[tokio::test]
 async fn installs_a_snapshot_whole_although_the_next_one_begins() {
     // The absent peer keeps the node from bootstrapping.
     let node = SingleNode::with(options(&["b"], true)).await.unwrap();
-    let (store, leader) = (&node.store, 9);
-    let chunk = |index: u64, number: u64, is_last: bool| {
-        let mut rows = MemoryTables::default();
-        rows.put(
-            StateTable::Documents,
-            format!("row {index}").as_bytes(),
-            b"value",
-        )
-        .unwrap();
-        let (rows, _) = chunk_at(&rows, &SnapshotPosition::start()).unwrap();
-        let last_log_id = Some(LogId::new(CommittedLeaderId::new(1, leader), index));
-        let members = Membership::new(
-            vec![[leader].into()],
-            BTreeMap::from([(leader, RaftMember::default())]),
-        );
-        let last_membership = StoredMembership::new(last_log_id, members);
-        let meta = SnapshotMeta {
-            last_log_id,
-            last_membership,
-            snapshot_id: index.to_string(),
-        };
-        let mut writer = Writer::default();
-        CallHeader {
-            kind: kind::SNAPSHOT,
-            cluster: 5,
-            from: leader,
-            to: store.me().node,
-        }
-        .write(&mut writer);
-        wire::write_vote(&mut writer, &Vote::new_committed(1, leader));
-        wire::write_snapshot_meta(&mut writer, &meta);
-        writer.number(number);
-        writer.flag(is_last);
-        writer.bytes(&rows);
-        Bytes::from(writer.0)
-    };
+    let store = &node.store;
+    let whole = first_chunk(store.me().node, 7, true);
+    let start_of_next = first_chunk(store.me().node, 8, false);
+
     // With this writer, a call first waits where it has given the whole snapshot to Raft, which has
     // not run yet.
-    assert!(futures::poll!(Box::pin(store.serve(chunk(7, 0, true)))).is_pending());
-    let mut next = Box::pin(store.serve(chunk(8, 0, false)));
+    assert!(futures::poll!(Box::pin(store.serve(whole))).is_pending());
+    let mut next = Box::pin(store.serve(start_of_next));
     let _received = futures::poll!(&mut next);
+
     let mut applied = store.applied();
     let installed =
         tokio::time::timeout(WAIT, applied.wait_for(|applied| *applied == Some(7))).await;
     installed.expect("the snapshot is installed").unwrap();
-    let row = store
-        .state()
-        .unwrap()
-        .value(StateTable::Documents, b"row 7")
-        .unwrap();
+    let state = store.state().unwrap();
+    let row = state.value(StateTable::Documents, b"row 7").unwrap();
     assert_eq!(row.as_deref(), Some(&b"value"[..]));
 }
 
@@ -361,9 +349,14 @@ async fn a_snapshot_reads_the_requests_of_an_entry_once() {
     let image = files.opened.source.files.image().unwrap();
     let content = image.entry(1).unwrap();
     assert!(content.is_some());
+
     // Reading the file again would fail.
     files.opened.source.files.log.database.close();
     assert_eq!(image.entry(1).unwrap(), content);
+}
+
+fn indices(entries: Vec<LogEntry>) -> Vec<u64> {
+    entries.iter().map(|entry| entry.log_id.index).collect()
 }
 
 /// A former leader may purge entries before its last call to a follower, which assumes that they
@@ -379,12 +372,7 @@ async fn sends_a_follower_nothing_if_the_first_entry_was_purged() {
         .await
         .unwrap();
     log.purge(entry(5, from, Vec::new()).log_id).await.unwrap();
-    let indices = |entries: Vec<LogEntry>| {
-        entries
-            .iter()
-            .map(|entry| entry.log_id.index)
-            .collect::<Vec<_>>()
-    };
+
     for (from, below, expected) in [
         (6, 9, &[6, 7, 8][..]),
         (8, 9, &[8]),
@@ -395,6 +383,7 @@ async fn sends_a_follower_nothing_if_the_first_entry_was_purged() {
         let read = log.limited_get_log_entries(from, below).await.unwrap();
         assert_eq!(indices(read), expected, "{from}..{below}");
     }
+
     assert_eq!(
         indices(log.try_get_log_entries(2..9).await.unwrap()),
         [6, 7, 8],
@@ -408,22 +397,14 @@ pub(crate) fn pause_outside_the_log(dir: &Path) {
     let files = StoreFiles::open(dir, "", &StoreBudget::largest()).unwrap();
     let mut state = files.image().unwrap().generation().unwrap();
     let transaction = files.state.write().unwrap();
-    let (mut tables, key) = (state.tables(&transaction).unwrap(), 0_u64.to_be_bytes());
-    let queue: FunctionQueue = tables
-        .decoded(StateTable::Functions, &key)
-        .unwrap()
-        .unwrap();
-    tables
-        .put(
-            StateTable::Functions,
-            &key,
-            &FunctionQueue {
-                paused: true,
-                ..queue
-            }
-            .to_row(),
-        )
-        .unwrap();
+    let mut tables = state.tables(&transaction).unwrap();
+
+    let table = StateTable::Functions;
+    let key = 0_u64.to_be_bytes();
+    let mut queue: FunctionQueue = tables.decoded(table, &key).unwrap().unwrap();
+    queue.paused = true;
+    tables.put(table, &key, &queue.to_row()).unwrap();
+
     drop(tables);
     transaction.commit().unwrap();
 }

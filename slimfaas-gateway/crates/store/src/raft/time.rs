@@ -4,10 +4,11 @@
 //! a wall clock that is more than [`STEP_MAX_MS`] ahead is ignored until the clocks of most voters
 //! confirm it. `docs/storage-format.md` states the rule.
 
+use slimfaas_model::duration::millis;
 use slimfaas_platform::clock::Instant;
 
 /// Largest step that the log time accepts from an unconfirmed wall clock, such as that of a new
-/// leader. Requests that await a callback lose this much of their timeout, and after the clock is
+/// leader. Requests that await a report lose this much of their timeout, and after the clock is
 /// corrected, schedules pause for as long.
 pub(super) const STEP_MAX_MS: u64 = 10_000;
 
@@ -30,9 +31,8 @@ impl LogTime {
     }
 
     fn now(&self, at: Instant) -> u64 {
-        let since = at.saturating_duration_since(self.at).as_millis();
-        self.ms
-            .saturating_add(u64::try_from(since).unwrap_or(u64::MAX))
+        let elapsed = at.saturating_duration_since(self.at);
+        self.ms.saturating_add(millis(elapsed))
     }
 
     /// The time stamp of a new entry.
@@ -53,7 +53,8 @@ impl LogTime {
     pub(super) fn reached(&mut self, ms: u64, at: Instant) {
         // An older stamp only shows how long its entry took.
         if ms > self.now(at) {
-            (self.ms, self.at) = (ms, at);
+            self.ms = ms;
+            self.at = at;
         }
         if self.agreed_ms == 0 {
             self.agreed_ms = ms;
@@ -81,9 +82,11 @@ mod tests {
             agreed_ms: 0,
         };
         assert_eq!(time.stamp(0, after(50)), 1050);
+
         // Stamped earlier, applied now.
         time.reached(1030, after(50));
         assert_eq!(time.stamp(0, after(60)), 1060);
+
         // A leader whose clock was ahead moves the time of all later entries.
         time.reached(51_000, after(60));
         time.reached(1100, after(100));
@@ -99,9 +102,11 @@ mod tests {
             agreed_ms: DAY,
         };
         let second = begin + Duration::from_secs(1);
+
         assert_eq!(time.stamp(DAY + 5000, second), DAY + 5000);
         assert_eq!(time.stamp(DAY + 11_000, second), DAY + 11_000);
         assert_eq!(time.stamp(DAY + 11_001, second), DAY + 1000);
+
         // A new leader whose clock is less than a minute ahead.
         assert_eq!(time.stamp(DAY + 51_000, second), DAY + 1000);
         assert_eq!(time.stamp(31 * DAY, second), DAY + 1000);

@@ -2,12 +2,16 @@
 
 use std::cell::RefCell;
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use rand::rngs::{OsRng, StdRng};
 use rand::{RngCore, SeedableRng};
+use tokio::sync::OwnedMutexGuard;
 
+use super::spool::Spool;
 use crate::state::entry::BatchReply;
+use crate::state::tables;
 
 openraft::declare_raft_types!(
     pub(crate) Types:
@@ -16,7 +20,7 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = RaftMember,
         Entry = openraft::Entry<Types>,
-        SnapshotData = super::snapshot::SnapshotImage,
+        SnapshotData = SnapshotImage,
         AsyncRuntime = super::runtime::RaftRuntime,
 );
 
@@ -49,6 +53,47 @@ pub(crate) struct RaftMember {
     pub(crate) name: String,
 }
 
+/// The snapshot data that openraft passes between the state machine and the network.
+pub(crate) enum SnapshotImage {
+    /// This node's state, as of the time at which it is sent.
+    Stored(Arc<dyn StoredState>),
+    /// A peer's state, which the writer has stored as the next generation.
+    Received(ReceivedSnapshot),
+}
+
+impl fmt::Debug for SnapshotImage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Stored(_) => "stored",
+            Self::Received(_) => "received",
+        })
+    }
+}
+
+/// The files behind a snapshot. This is a trait because the files are built on these types.
+pub(crate) trait StoredState: Send + Sync {
+    /// Copies the readable state, into at most half of the free space. Blocks.
+    fn spool(&self) -> tables::Result<SpooledSnapshot>;
+}
+
+/// A copy of the state, with its position in the log.
+pub(crate) struct SpooledSnapshot {
+    pub(super) meta: SnapshotMeta,
+    pub(super) chunks: Spool,
+}
+
+/// Sender, id and next chunk number of the snapshot that is arriving.
+#[derive(PartialEq, Eq)]
+pub(crate) struct IncomingSnapshot {
+    pub(super) from: u64,
+    pub(super) id: String,
+    pub(super) next: u64,
+}
+
+/// The received rows. While this exists no other snapshot can replace them, even if the call that
+/// brought the last ones is cancelled.
+pub(crate) type ReceivedSnapshot = OwnedMutexGuard<Option<IncomingSnapshot>>;
+
 thread_local! {
     static SEEDED: RefCell<Option<StdRng>> = const { RefCell::new(None) };
 }
@@ -58,6 +103,11 @@ thread_local! {
 pub struct Entropy;
 
 impl Entropy {
+    /// Returns the id of a new cluster, which is never the placeholder zero.
+    pub(super) fn cluster_id() -> u64 {
+        Self.next_u64().max(1)
+    }
+
     /// Makes this thread's randomness deterministic, for simulations.
     pub fn seed(seed: u64) {
         SEEDED.with_borrow_mut(|seeded| *seeded = Some(StdRng::seed_from_u64(seed)));
@@ -70,10 +120,9 @@ impl RngCore for Entropy {
     }
 
     fn next_u64(&mut self) -> u64 {
-        SEEDED.with_borrow_mut(|seeded| {
-            seeded
-                .as_mut()
-                .map_or_else(|| OsRng.next_u64(), StdRng::next_u64)
+        SEEDED.with_borrow_mut(|seeded| match seeded {
+            Some(rng) => rng.next_u64(),
+            None => OsRng.next_u64(),
         })
     }
 

@@ -47,25 +47,13 @@ fn write_membership(writer: &mut Writer, membership: &Membership) {
 }
 
 fn read_membership(reader: &mut Reader) -> Result<Membership> {
-    let set = |reader: &mut Reader| {
-        Ok(reader
-            .list(Reader::fixed)?
-            .into_iter()
-            .collect::<BTreeSet<u64>>())
-    };
-    let configs = reader.list(set)?;
+    let configs = reader.list(|reader| reader.list(Reader::fixed).map(BTreeSet::from_iter))?;
     let nodes = reader.list(|reader| {
-        Ok((
-            reader.fixed()?,
-            RaftMember {
-                name: reader.text()?,
-            },
-        ))
+        let id = reader.fixed()?;
+        let name = reader.text()?;
+        Ok((id, RaftMember { name }))
     })?;
-    Ok(Membership::new(
-        configs,
-        nodes.into_iter().collect::<BTreeMap<u64, RaftMember>>(),
-    ))
+    Ok(Membership::new(configs, BTreeMap::from_iter(nodes)))
 }
 
 pub(super) fn write_stored_membership(writer: &mut Writer, stored: &StoredMembership) {
@@ -140,6 +128,7 @@ pub(super) fn read_append_request(reader: &mut Reader) -> Result<AppendEntriesRe
         leader_commit: reader.option(read_log_id)?,
         entries: reader.list(read_entry)?,
     };
+
     let sender = request.vote.leader_id;
     let mut next = request.prev_log_id.next_index();
     for LogId { leader_id, index } in request.entries.iter().map(|entry| entry.log_id) {
@@ -229,28 +218,32 @@ pub(super) fn read_snapshot_meta(reader: &mut Reader) -> Result<SnapshotMeta> {
 mod tests {
     use super::*;
 
+    fn id(index: u64) -> LogId {
+        LogId::new(CommittedLeaderId::new(3, 7), index)
+    }
+
+    /// Returns whether a request with entries of node 7 in term 3 is accepted from this sender.
+    fn is_accepted(sender: Vote, previous: Option<u64>, indices: &[u64]) -> bool {
+        let entries = indices.iter().map(|index| LogEntry {
+            log_id: id(*index),
+            payload: EntryPayload::Blank,
+        });
+        let request = AppendEntriesRequest::<Types> {
+            vote: sender,
+            prev_log_id: previous.map(id),
+            leader_commit: Some(id(2)),
+            entries: entries.collect(),
+        };
+
+        let Ok(decoded) = read_append_request(&mut Reader::new(append_request(&request))) else {
+            return false;
+        };
+        assert_eq!(format!("{decoded:?}"), format!("{request:?}"));
+        true
+    }
+
     #[test]
     fn rejects_entries_with_a_gap_and_of_later_leaders() {
-        let id = |index| LogId::new(CommittedLeaderId::new(3, 7), index);
-        let read = |sender: (u64, u64), previous: Option<u64>, indices: &[u64]| {
-            let entry = |index: &u64| LogEntry {
-                log_id: id(*index),
-                payload: EntryPayload::Blank,
-            };
-            let request = AppendEntriesRequest::<Types> {
-                vote: Vote::new_committed(sender.0, sender.1),
-                prev_log_id: previous.map(id),
-                leader_commit: Some(id(2)),
-                entries: indices.iter().map(entry).collect(),
-            };
-            let read = read_append_request(&mut Reader::new(append_request(&request)));
-            assert!(
-                read.as_ref()
-                    .is_ok_and(|read| format!("{read:?}") == format!("{request:?}"))
-                    || read.is_err()
-            );
-            read.is_ok()
-        };
         for (previous, indices, is_taken) in [
             (None, &[][..], true),
             (None, &[0, 1], true),
@@ -263,18 +256,19 @@ mod tests {
             (Some(4), &[5, 5], false),
         ] {
             assert_eq!(
-                read((3, 7), previous, indices),
+                is_accepted(Vote::new_committed(3, 7), previous, indices),
                 is_taken,
                 "{indices:?} after {previous:?}"
             );
         }
-        for (sender, is_taken) in [
-            ((3, 8), true),
-            ((4, 1), true),
-            ((3, 6), false),
-            ((2, 9), false),
-        ] {
-            assert_eq!(read(sender, Some(4), &[5, 6]), is_taken, "{sender:?}");
+
+        for (term, node, is_taken) in [(3, 8, true), (4, 1, true), (3, 6, false), (2, 9, false)] {
+            let sender = Vote::new_committed(term, node);
+            assert_eq!(
+                is_accepted(sender, Some(4), &[5, 6]),
+                is_taken,
+                "{sender:?}"
+            );
         }
     }
 }

@@ -35,119 +35,174 @@ pub struct StoreWorker {
 }
 
 /// The reason why the files were closed, or not opened.
-enum Closure {
+enum CloseReason {
     Stop,
     Task(FileTask),
-    Problem(StoreProblem),
+    /// The running node failed.
+    Failed(StoreProblem),
+    /// The node could not be started.
+    NotOpened(StoreProblem),
 }
 
 impl StoreWorker {
     /// Opens the files and runs until `stop`, then hands this node's deliveries to its peers and
     /// closes the files.
     pub async fn run(mut self, stop: impl Future<Output = ()>) {
-        let (inner, stop) = (Arc::clone(&self.inner), stop.shared());
+        let inner = Arc::clone(&self.inner);
+        let stop = stop.shared();
+
         tokio::select! {
             biased;
             () = Box::pin(self.keep_open(stop.clone())) => {}
             () = stop.then(|()| tokio::time::sleep(STOP_TIMEOUT)) => {
-                tracing::warn!("timed out closing the store; it will be recovered at the next start");
+                tracing::warn!(
+                    "timed out closing the store; it will be recovered at the next start"
+                );
             }
             () = Box::pin(monitor::run(&inner)) => {}
         }
         inner.node.send_replace(NodeState::Stopped);
     }
 
+    /// Opens the files again whenever they were closed, until `stop`.
     async fn keep_open(&mut self, stop: impl Future<Output = ()>) {
-        let (mut stop, mut delay) = (pin!(stop), REOPEN_MIN);
+        let mut stop = pin!(stop);
+        let mut delay = REOPEN_MIN;
+
         loop {
             let began = clock::now();
-            let (closure, was_open) =
-                match RunningNode::start(&self.inner.options, &self.inner.shared).await {
-                    Ok(running) => (self.serve(running, &mut stop).await, true),
-                    Err(problem) => {
-                        self.inner.shared.closed();
-                        (Closure::Problem(problem), false)
-                    }
-                };
+            let reason = self.open_and_serve(&mut stop).await;
+
+            // A store that has worked for a while starts its backoff anew.
+            let was_open = !matches!(reason, CloseReason::NotOpened(_));
             if was_open && clock::now() > began + REOPEN_MAX {
                 delay = REOPEN_MIN;
             }
-            let task = match closure {
-                Closure::Stop => return,
-                Closure::Task(task) => task,
-                Closure::Problem(problem) => {
-                    let retry = until_retry(&self.inner, problem.kind, was_open, delay);
-                    self.inner.node.send_replace(NodeState::Closed(problem));
-                    delay = REOPEN_MAX.min(2 * delay);
-                    tokio::select! {
-                        biased;
-                        () = &mut stop => return,
-                        Some(task) = self.tasks.recv() => task,
-                        () = retry => continue,
-                    }
+
+            let (condition, problem) = match reason {
+                CloseReason::Stop => return,
+                CloseReason::Task(task) => {
+                    run_task(&self.inner, task).await;
+                    continue;
+                }
+                CloseReason::Failed(problem) => (ReopenWhen::after_failure(problem.kind), problem),
+                CloseReason::NotOpened(problem) => {
+                    (ReopenWhen::after_refusal(problem.kind), problem)
                 }
             };
-            self.inner.node.send_replace(NodeState::Opening);
-            self.inner.shared.blocking(task).await;
+            self.inner.node.send_replace(NodeState::Closed(problem));
+
+            tokio::select! {
+                biased;
+                () = &mut stop => return,
+                Some(task) = self.tasks.recv() => run_task(&self.inner, task).await,
+                () = condition.wait(&self.inner, delay) => {}
+            }
+            delay = REOPEN_MAX.min(2 * delay);
         }
     }
 
-    /// Runs an opened node, and closes it.
-    async fn serve(&mut self, mut running: RunningNode, stop: impl Future<Output = ()>) -> Closure {
+    /// Opens the files, runs the node, and closes it.
+    async fn open_and_serve(&mut self, stop: impl Future<Output = ()>) -> CloseReason {
         let inner = &self.inner;
-        inner
-            .node
-            .send_replace(NodeState::Open(Arc::clone(&running.node)));
-        let closure = tokio::select! {
-            biased;
-            () = stop => Closure::Stop,
-            problem = running.failed() => Closure::Problem(problem),
-            Some(task) = self.tasks.recv() => Closure::Task(task),
-        };
-        let state = match &closure {
-            Closure::Stop => running.node.leave().map(|()| NodeState::Stopped).await,
-            Closure::Task(_) => NodeState::Opening,
-            Closure::Problem(problem) => NodeState::Closed(problem.clone()),
-        };
-        inner.node.send_replace(state);
-        if let (Closure::Problem(problem), Some(volume)) = (&closure, inner.volume()) {
-            let (dir, problem) = (volume.dir.clone(), problem.clone());
-            if let Err(error) = inner
-                .shared
-                .blocking(move || files::mark(&dir, &problem))
-                .await
-            {
-                tracing::error!(%error, "failed to record the store's problem for the next start");
+        let mut running = match RunningNode::start(&inner.options, &inner.shared).await {
+            Ok(running) => running,
+            Err(problem) => {
+                inner.shared.closed();
+                return CloseReason::NotOpened(problem);
             }
-        }
+        };
+        let node = Arc::clone(&running.node);
+        inner.node.send_replace(NodeState::Open(node));
+
+        let reason = tokio::select! {
+            biased;
+            () = stop => {
+                running.node.leave().await;
+                inner.node.send_replace(NodeState::Stopped);
+                CloseReason::Stop
+            }
+            problem = running.failed() => {
+                inner.node.send_replace(NodeState::Closed(problem.clone()));
+                record_problem(inner, problem.clone()).await;
+                CloseReason::Failed(problem)
+            }
+            Some(task) = self.tasks.recv() => {
+                inner.node.send_replace(NodeState::Opening);
+                CloseReason::Task(task)
+            }
+        };
+
         running.close().await;
-        closure
+        reason
     }
 }
 
-/// Resolves when opening the files again may help.
-async fn until_retry(inner: &StoreInner, problem: ProblemKind, was_open: bool, delay: Duration) {
-    tokio::time::sleep(delay).await;
-    match problem {
-        ProblemKind::DiskFull => {
-            while inner
-                .shared
-                .free_bytes()
-                .is_some_and(|free| free < REOPEN_FREE_BYTES)
-            {
-                tokio::time::sleep(REOPEN_MIN).await;
+async fn run_task(inner: &StoreInner, task: FileTask) {
+    inner.node.send_replace(NodeState::Opening);
+    inner.shared.blocking(task).await;
+}
+
+/// Records a problem in the store's directory, so that a restart does not forget it.
+async fn record_problem(inner: &StoreInner, problem: StoreProblem) {
+    let Some(volume) = inner.volume() else { return };
+    let dir = volume.dir.clone();
+    let marking = inner.shared.blocking(move || files::mark(&dir, &problem));
+    if let Err(error) = marking.await {
+        tracing::error!(%error, "failed to record the store's problem for the next start");
+    }
+}
+
+/// The condition under which opening the files again may help.
+enum ReopenWhen {
+    Always,
+    SpaceIsFree,
+    PeerIsListed,
+    /// The problem needs an administrator.
+    Never,
+}
+
+impl ReopenWhen {
+    /// Returns the condition after a running node has failed.
+    fn after_failure(problem: ProblemKind) -> Self {
+        match problem {
+            ProblemKind::DiskFull => Self::SpaceIsFree,
+            ProblemKind::OtherVersion | ProblemKind::LogConflict => Self::Never,
+            _ => Self::Always,
+        }
+    }
+
+    /// Returns the condition after the files could not be opened.
+    fn after_refusal(problem: ProblemKind) -> Self {
+        match problem {
+            // Opening sets corrupt files aside only if there are peers.
+            ProblemKind::Corrupt => Self::PeerIsListed,
+            problem => Self::after_failure(problem),
+        }
+    }
+
+    /// Waits for `delay`, and then until the condition holds.
+    async fn wait(self, inner: &StoreInner, delay: Duration) {
+        tokio::time::sleep(delay).await;
+
+        match self {
+            Self::Always => {}
+            Self::SpaceIsFree => {
+                while let Some(free) = inner.shared.free_bytes()
+                    && free < REOPEN_FREE_BYTES
+                {
+                    tokio::time::sleep(REOPEN_MIN).await;
+                }
             }
+            Self::PeerIsListed => {
+                let name = &inner.options.name;
+                let mut peers = inner.options.peers.clone();
+                wait_or_pending(&mut peers, |peers| {
+                    peers.iter().any(|peer| peer.name != *name)
+                })
+                .await;
+            }
+            Self::Never => std::future::pending().await,
         }
-        // Opening sets the files aside if there are peers.
-        ProblemKind::Corrupt if was_open => {}
-        ProblemKind::Corrupt => {
-            let (mut peers, name) = (inner.options.peers.clone(), &inner.options.name);
-            wait_or_pending(&mut peers, |peers| {
-                peers.iter().any(|peer| peer.name != *name)
-            })
-            .await;
-        }
-        ProblemKind::OtherVersion | ProblemKind::LogConflict => std::future::pending().await,
-        _ => {}
     }
 }

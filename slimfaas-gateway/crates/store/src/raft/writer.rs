@@ -12,6 +12,7 @@
 
 mod apply;
 
+use std::ops::ControlFlow;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ use tokio::task::JoinSet;
 
 use super::files::StoreFiles;
 use super::log_database::NodeIdentity;
-use super::shared::{DiskLatency, DiskWriter, StoreShared};
+use super::shared::{DiskLatency, DiskWriter, StoreShared, send_if_changed};
 use super::state_database::StateGeneration;
 use super::types::{EntryReplies, LogEntry, LogId, SnapshotMeta, Types, Vote};
 use super::wire;
@@ -47,6 +48,9 @@ const GROUP_ENTRIES: usize = 4;
 /// Steps of purging after one group, which remove more than a group appends. When a lagging
 /// follower times out, a gigabyte may be due at once, and would stall the leader.
 const PURGE_STEPS_MAX: usize = 16;
+
+/// Size with which a job without log entries counts towards its group.
+const PLAIN_JOB_BYTES: usize = 256;
 
 /// A unit of work for the writer. If `done` is dropped, it may or may not have been written.
 pub(super) enum Job {
@@ -116,11 +120,10 @@ impl StoreWriter {
         shared: Arc<StoreShared>,
     ) -> Result<(Self, oneshot::Receiver<()>)> {
         let image = files.image()?;
-        let (state, current) = (
-            ReplicatedState::load(&image, shared.version_supported)?,
-            image.generation()?,
-        );
+        let state = ReplicatedState::load(&image, shared.version_supported)?;
+        let current = image.generation()?;
         drop(image);
+
         let (_closed, closed) = oneshot::channel();
         let mut writer = Self {
             files,
@@ -136,6 +139,7 @@ impl StoreWriter {
             has_purged: true,
             _closed,
         };
+
         // Also removes the rest of an interrupted snapshot.
         writer.change(Self::adopt_current)?;
         writer.checkpoint()?;
@@ -155,7 +159,8 @@ impl StoreWriter {
                 Err(mpsc::RecvTimeoutError::Timeout) => Vec::new(),
                 Err(mpsc::RecvTimeoutError::Disconnected) => return,
             };
-            if !self.write(group) {
+
+            if self.write(group).is_break() {
                 return;
             }
         }
@@ -177,14 +182,12 @@ impl StoreWriter {
                 Ok(None) => return,
                 Err(_elapsed) => Vec::new(),
             };
-            if group
-                .iter()
-                .any(|job| matches!(job, Job::Log(_) | Job::State(StateChange::Install(_), _)))
-            {
+
+            if group.iter().any(Job::syncs) {
                 self.shared.disk.begin();
                 tokio::time::sleep(latency()).await;
             }
-            if !self.write(group) {
+            if self.write(group).is_break() {
                 return;
             }
         }
@@ -192,9 +195,12 @@ impl StoreWriter {
 
     /// Returns when the state is due to be committed or synced.
     fn deadline(&self) -> Option<Instant> {
-        match self.unfinished {
-            Some(_) => Some(self.began + READABLE_AFTER),
-            None => (self.unsynced > 0).then(|| self.began + CHECKPOINT_AFTER),
+        if self.unfinished.is_some() {
+            Some(self.began + READABLE_AFTER)
+        } else if self.unsynced > 0 {
+            Some(self.began + CHECKPOINT_AFTER)
+        } else {
+            None
         }
     }
 
@@ -209,52 +215,72 @@ impl StoreWriter {
         group
     }
 
-    /// Executes the jobs, or what is due if there are none. Returns false if the writer must be
-    /// dropped: after an error, the state in memory may be ahead of the database.
-    fn write(&mut self, jobs: Vec<Job>) -> bool {
+    /// Executes the jobs, or what is due if there are none. Breaks if the writer must be dropped:
+    /// after an error, the state in memory may be ahead of the database.
+    fn write(&mut self, jobs: Vec<Job>) -> ControlFlow<()> {
         let closes = jobs.iter().any(|job| matches!(job, Job::Close));
+
         self.shared.disk.begin();
-        let written = self.write_all(jobs);
+        let written = if jobs.is_empty() {
+            self.write_due()
+        } else {
+            self.write_jobs(jobs)
+        };
         self.shared.disk.end();
-        written
-            .inspect_err(|error| self.shared.fail(error.into()))
-            .is_ok()
-            && !closes
+
+        match &written {
+            Ok(()) if closes => ControlFlow::Break(()),
+            Ok(()) => ControlFlow::Continue(()),
+            Err(error) => {
+                self.shared.fail(error.into());
+                ControlFlow::Break(())
+            }
+        }
     }
 
-    fn write_all(&mut self, jobs: Vec<Job>) -> Result<()> {
-        if jobs.is_empty() {
-            return if self.unfinished.is_some() {
-                self.commit()
-            } else {
-                self.checkpoint()
-            };
+    /// Does what [`StoreWriter::deadline`] was waiting for.
+    fn write_due(&mut self) -> Result<()> {
+        if self.unfinished.is_some() {
+            self.commit()
+        } else {
+            self.checkpoint()
         }
+    }
+
+    fn write_jobs(&mut self, jobs: Vec<Job>) -> Result<()> {
+        // Changes of the log are collected until a job depends on them, so that they share a sync.
         let mut pending = Vec::new();
         for job in jobs {
             match job {
                 Job::Log(change) => pending.push(change),
                 Job::Apply { entries, done } => {
                     // Replies to durable entries need not wait for the sync of later ones.
-                    if entries.last().map(|last| last.log_id) > *self.shared.durable.borrow() {
-                        self.write_log(std::mem::take(&mut pending))?;
+                    let last = entries.last().map(|entry| entry.log_id);
+                    if last > *self.shared.durable.borrow() {
+                        self.flush_log(&mut pending)?;
                     }
-                    let _gone = done
-                        .send(self.change(|writer, state| writer.apply(state, entries))?)
-                        .is_err();
+                    let replies = self.change(|writer, state| writer.apply(state, entries))?;
+                    let _ = done.send(replies);
                 }
                 Job::State(change, done) => {
-                    self.write_log(std::mem::take(&mut pending))?;
+                    self.flush_log(&mut pending)?;
                     self.write_state(change, done)?;
                 }
                 Job::Close => self.checkpoint()?,
             }
         }
-        self.write_log(pending)?;
+
+        self.flush_log(&mut pending)?;
+        self.purge_and_commit()
+    }
+
+    /// Ends a group of jobs: purges the log, and commits or syncs the state if that is due.
+    fn purge_and_commit(&mut self) -> Result<()> {
         for _ in 0..PURGE_STEPS_MAX {
             let Some(upto) = self.surplus() else { break };
             self.purge(upto)?;
         }
+
         if self.unsynced >= self.shared.budget.checkpoint() {
             self.checkpoint()
         } else if clock::now() >= self.began + READABLE_AFTER {
@@ -264,20 +290,33 @@ impl StoreWriter {
         }
     }
 
-    /// Stores changes of the log with one sync.
-    fn write_log(&self, changes: Vec<LogChange>) -> Result<()> {
-        if changes.is_empty() {
+    /// Stores the pending changes of the log with one sync, and then acknowledges them.
+    fn flush_log(&self, pending: &mut Vec<LogChange>) -> Result<()> {
+        if pending.is_empty() {
             return Ok(());
         }
-        let (log, mut last) = (self.files.log.begin()?, *self.shared.durable.borrow());
-        for change in &changes {
+
+        let last = self.write_log(pending)?;
+        let took = self.shared.disk.synced();
+        self.shared.counters.record_sync(took);
+        self.shared.durable.send_replace(last);
+
+        for change in pending.drain(..) {
+            change.acknowledge();
+        }
+        Ok(())
+    }
+
+    /// Writes and syncs changes of the log. Returns the log's last entry.
+    fn write_log(&self, changes: &[LogChange]) -> Result<Option<LogId>> {
+        let log = self.files.log.begin()?;
+        let mut last = *self.shared.durable.borrow();
+
+        for change in changes {
             match change {
                 LogChange::Append { entries, .. } => {
                     log.append(entries, self.shared.committed())?;
-                    entries.iter().for_each(|entry| {
-                        self.shared
-                            .wrote(entry.log_id.index, wire::entry_size(entry))
-                    });
+                    self.shared.record_written(entries);
                     last = entries.last().map(|entry| entry.log_id).or(last);
                 }
                 LogChange::Truncate(kept, _) => {
@@ -288,42 +327,33 @@ impl StoreWriter {
                 LogChange::SaveIdentity(identity, _) => log.save_identity(identity)?,
             }
         }
+
         log.commit()?;
-        self.shared.counters.synced(self.shared.disk.synced());
-        self.shared.durable.send_replace(last);
-        for change in changes {
-            match change {
-                LogChange::Append { flushed, .. } => flushed
-                    .into_iter()
-                    .for_each(|done| done.log_io_completed(Ok(()))),
-                LogChange::Truncate(_, done)
-                | LogChange::SaveVote(_, done)
-                | LogChange::SaveIdentity(_, done) => {
-                    let _gone = done.send(()).is_err();
-                }
-            }
-        }
-        Ok(())
+        Ok(last)
     }
 
     fn write_state(&mut self, change: StateChange, done: oneshot::Sender<()>) -> Result<()> {
         match change {
             StateChange::MakeReadable => self.commit()?,
             StateChange::Receive { rows, fresh } => {
-                self.change(|writer, state| writer.receive(state, rows, fresh))?
+                if fresh {
+                    self.change(Self::discard_incoming)?;
+                }
+                self.change(|writer, state| writer.receive(state, rows))?;
             }
             StateChange::Install(meta) => self.install(*meta)?,
-            StateChange::AwaitInstall(last)
-                if self.incoming.is_some() && self.current.progress.applied < Some(last) =>
-            {
-                cov_mark::hit!(log_goes_with_the_installed_state);
-                self.awaiting_install.push(done);
-                return Ok(());
+            StateChange::AwaitInstall(last) => {
+                let lacks_entry = self.current.progress.applied < Some(last);
+                if lacks_entry && self.incoming.is_some() {
+                    cov_mark::hit!(log_goes_with_the_installed_state);
+                    self.awaiting_install.push(done);
+                    return Ok(());
+                }
             }
-            StateChange::AwaitInstall(_) => {}
             StateChange::Reclaim => self.reclaim()?,
         }
-        let _gone = done.send(()).is_err();
+
+        let _ = done.send(());
         Ok(())
     }
 
@@ -359,11 +389,11 @@ impl StoreWriter {
     fn checkpoint(&mut self) -> Result<()> {
         let transaction = self.transaction()?;
         self.finish(transaction)?;
+
         self.unsynced = 0;
+
         let purged = self.current.progress.purged;
-        self.shared
-            .purged
-            .send_if_modified(|known| std::mem::replace(known, purged) != purged);
+        send_if_changed(&self.shared.purged, purged);
         self.files.log.release(purged.next_index());
         Ok(())
     }
@@ -378,10 +408,9 @@ impl StoreWriter {
     }
 
     fn surplus(&self) -> Option<u64> {
-        self.shared
-            .retention
-            .lock()
-            .surplus(self.current.progress.applied?.index, clock::now())
+        let applied = self.current.progress.applied?;
+        let retention = self.shared.retention.lock();
+        retention.surplus(applied.index, clock::now())
     }
 
     /// Copies the queued requests of applied entries to the state, so that the next checkpoint
@@ -389,30 +418,35 @@ impl StoreWriter {
     fn purge(&mut self, upto: u64) -> Result<()> {
         while self.current.progress.purged.next_index() <= upto {
             let index = self.current.progress.purged.next_index();
-            let entries = self
-                .files
-                .log
-                .entries(index..upto + 1, self.shared.budget.entry)?;
-            let last = entries
-                .last()
-                .ok_or(TableError::CorruptLog {
+            let bytes_max = self.shared.budget.entry;
+            let entries = self.files.log.entries(index..upto + 1, bytes_max)?;
+            let Some(last) = entries.last() else {
+                return Err(TableError::CorruptLog {
                     index,
                     problem: "is missing",
-                })?
-                .log_id;
-            self.change(|writer, state| {
-                let mut tables = writer.current.tables(state)?;
-                entries.iter().try_for_each(|entry| match &entry.payload {
-                    EntryPayload::Normal(content) => {
-                        settle_requests(&mut tables, entry.log_id.index, &content.0)
-                    }
-                    EntryPayload::Blank | EntryPayload::Membership(_) => Ok(()),
-                })
-            })?;
-            self.current.progress.purged = Some(last);
+                });
+            };
+
+            self.change(|writer, state| writer.copy_requests(state, &entries))?;
+            self.current.progress.purged = Some(last.log_id);
             self.has_purged = true;
         }
+
         self.shared.retention.lock().purged(upto);
+        Ok(())
+    }
+
+    fn copy_requests(
+        &mut self,
+        transaction: &WriteTransaction,
+        entries: &[LogEntry],
+    ) -> Result<()> {
+        let mut tables = self.current.tables(transaction)?;
+        for entry in entries {
+            if let EntryPayload::Normal(content) = &entry.payload {
+                settle_requests(&mut tables, entry.log_id.index, &content.0)?;
+            }
+        }
         Ok(())
     }
 
@@ -423,17 +457,25 @@ impl StoreWriter {
         if queued >= self.queued_peak / 2 {
             return Ok(());
         }
-        let applied = self.current.progress.applied.map(|applied| applied.index);
-        let slowest = self.shared.retention.lock().slowest(clock::now());
-        if let Some(applied) =
-            applied.filter(|_| queued < self.shared.free_bytes().unwrap_or(0) / 4)
-        {
-            self.purge(applied.min(slowest.unwrap_or(applied)))?;
+
+        // Purging copies the queued requests, which needs ample free space.
+        let has_room = queued < self.shared.free_bytes().unwrap_or(0) / 4;
+        if has_room && let Some(applied) = self.current.progress.applied {
+            let slowest = self.shared.retention.lock().slowest(clock::now());
+            self.purge(applied.index.min(slowest.unwrap_or(u64::MAX)))?;
         }
+
+        // The checkpoint releases the purged entries, and the next commit of the log deletes them.
         self.checkpoint()?;
         self.files.log.begin()?.commit()?;
-        self.has_purged = self.has_purged && !self.files.log.database.compact()?;
-        if self.files.state.compact()? && !self.has_purged {
+
+        // A reader can prevent a compaction. Then the peak stays, and the next call tries again.
+        if self.has_purged {
+            let is_log_compacted = self.files.log.database.compact()?;
+            self.has_purged = !is_log_compacted;
+        }
+        let is_state_compacted = self.files.state.compact()?;
+        if is_state_compacted && !self.has_purged {
             self.queued_peak = queued;
         }
         Ok(())
@@ -448,13 +490,34 @@ impl Drop for StoreWriter {
     }
 }
 
+impl LogChange {
+    /// Reports that the change is durable, if the caller still waits for that.
+    fn acknowledge(self) {
+        match self {
+            Self::Append { flushed, .. } => {
+                if let Some(flushed) = flushed {
+                    flushed.log_io_completed(Ok(()));
+                }
+            }
+            Self::Truncate(_, done) | Self::SaveVote(_, done) | Self::SaveIdentity(_, done) => {
+                let _ = done.send(());
+            }
+        }
+    }
+}
+
 impl Job {
+    /// Returns whether the job waits for a sync of the disk.
+    fn syncs(&self) -> bool {
+        matches!(self, Self::Log(_) | Self::State(StateChange::Install(_), _))
+    }
+
     fn size(&self) -> usize {
         match self {
             Self::Log(LogChange::Append { entries, .. }) | Self::Apply { entries, .. } => {
                 entries.iter().map(wire::entry_size).sum()
             }
-            _ => 256,
+            _ => PLAIN_JOB_BYTES,
         }
     }
 }
@@ -501,15 +564,18 @@ impl WriterHandle {
         match self {
             Self::Thread(jobs) => jobs.send(job).map_err(|_job| WriterStopped),
             Self::Task { jobs, .. } => jobs.send(job).map_err(|_job| WriterStopped),
-            Self::Inline(writer) => {
+            Self::Inline(slot) => {
                 // No loop commits later.
-                let jobs = vec![
-                    job,
-                    Job::State(StateChange::MakeReadable, oneshot::channel().0),
-                ];
-                let mut writer = writer.lock();
-                writer.take_if(|writer| !writer.write(jobs));
-                writer.is_some().then_some(()).ok_or(WriterStopped)
+                let (done, _) = oneshot::channel();
+                let jobs = vec![job, Job::State(StateChange::MakeReadable, done)];
+
+                let mut slot = slot.lock();
+                let writer = slot.as_mut().ok_or(WriterStopped)?;
+                if writer.write(jobs).is_break() {
+                    *slot = None;
+                    return Err(WriterStopped);
+                }
+                Ok(())
             }
         }
     }

@@ -18,11 +18,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::bodies::{Bodies, BodiesOptions, Missing, StoredBody, UploadError};
-use crate::budget::StoreBudget;
 use crate::state::queue::command::{Command, Enqueue, Reply};
 use crate::state::queue::request::{AttemptEnd, LogPosition, Policy};
 use crate::volume::Volume;
-use crate::{AssignedRequest, Effect, Storage, Store, StoreOptions};
+use crate::{AssignedRequest, Effect, Effects, Storage, Store, StoreOptions, StoreWorker};
 
 /// Deadline of every wait; longer than the maintenance interval.
 pub const WAIT: Duration = Duration::from_secs(60);
@@ -76,78 +75,58 @@ impl BodiesCluster {
     /// Starts a node that leaves `reserve` bytes of the disk free, and has `quota` bytes for body
     /// files.
     pub async fn start_with(&mut self, name: &str, reserve: u64, quota: u64) {
-        let keys = KeySource::Fixed(Keys::parse(&"k".repeat(32)).unwrap());
-        let listen = ([127, 0, 0, 1], 0).into();
-        let node = PeerNetwork::bind(PeerNetworkOptions {
-            listen,
+        let network = bind_peer_port(name);
+        let dir = self.dir.path().join(name).join("bodies");
+        std::fs::create_dir_all(&dir).unwrap();
+        super::cluster::set_address(&self.listed, name, Some(network.address()));
+
+        let (store, store_worker, effects) = self.new_store(name, &network, reserve);
+        let (bodies, bodies_worker) = Bodies::new(BodiesOptions {
             name: name.into(),
-            keys,
-        })
-        .unwrap();
-        let dir = self.dir.path().join(name);
-        std::fs::create_dir_all(dir.join("bodies")).unwrap();
-        let address = node.address();
-        self.listed.send_modify(|listed| {
-            let others = listed.iter().filter(|peer| &*peer.name != name).cloned();
-            *listed = others
-                .chain([Peer {
-                    name: name.into(),
-                    address,
-                    ready: true,
-                }])
-                .collect();
-        });
-        let (store, running, mut effects) = Store::new(StoreOptions {
-            transport: Arc::new(node.client()),
-            peers: self.listed.subscribe(),
-            budget: StoreBudget {
-                reserve,
-                ..StoreBudget::largest()
-            },
-            ..StoreOptions::alone(name, Storage::Volume(Volume::at(&dir)))
-        })
-        .unwrap();
-        let (bodies, work) = Bodies::new(BodiesOptions {
-            name: name.into(),
-            dir: dir.join("bodies"),
+            dir,
             quota,
             store: store.clone(),
-            client: Some(node.client()),
+            client: Some(network.client()),
             peers: self.listed.subscribe(),
         });
-        [CallKind::Raft, CallKind::Snapshot]
-            .into_iter()
-            .for_each(|kind| node.register(kind, Arc::new(store.clone())));
-        node.register(CallKind::BodyWrite, bodies.writes());
-        node.register(CallKind::BodyRead, bodies.reads());
+        network.register(CallKind::Raft, Arc::new(store.clone()));
+        network.register(CallKind::Snapshot, Arc::new(store.clone()));
+        network.register(CallKind::BodyWrite, bodies.writes());
+        network.register(CallKind::BodyRead, bodies.reads());
+
         let (drain, drained) = drain::channel();
-        let mut tasks = JoinSet::new();
         let listed = self.listed.subscribe();
-        tasks.spawn(async move { node.run(listed, drained).await.unwrap() });
-        tasks.spawn(running.run(std::future::pending()));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(async move { network.run(listed, drained).await.unwrap() });
+        tasks.spawn(store_worker.run(std::future::pending()));
         super::cluster::until_opened(&store).await;
-        tasks.spawn(work.run(std::future::pending()));
+
         let (deliver, deliveries) = mpsc::unbounded_channel();
-        let of = bodies.clone();
-        tasks.spawn(async move {
-            while let Some(effect) = effects.recv().await {
-                match effect {
-                    Effect::Deliver(delivery) => drop(deliver.send(delivery)),
-                    Effect::ReleaseBody { id, .. } => of.release(id),
-                    Effect::Postpone(_) | Effect::Revoke { .. } | Effect::RevokeAll => {}
-                }
-            }
-        });
-        self.nodes.insert(
-            name.to_owned(),
-            BodiesNode {
-                bodies,
-                store,
-                deliveries,
-                tasks,
-                _drain: drain,
-            },
-        );
+        tasks.spawn(bodies_worker.run(std::future::pending()));
+        tasks.spawn(route_effects(effects, bodies.clone(), deliver));
+
+        let node = BodiesNode {
+            bodies,
+            store,
+            deliveries,
+            tasks,
+            _drain: drain,
+        };
+        self.nodes.insert(name.to_owned(), node);
+    }
+
+    fn new_store(
+        &self,
+        name: &str,
+        network: &PeerNetwork,
+        reserve: u64,
+    ) -> (Store, StoreWorker, Effects) {
+        let volume = Volume::at(self.dir.path().join(name));
+        let mut options = StoreOptions::alone(name, Storage::Volume(volume));
+        options.transport = Arc::new(network.client());
+        options.peers = self.listed.subscribe();
+        options.budget.reserve = reserve;
+        Store::new(options).unwrap()
     }
 
     /// Stops a node like `kill -9`; its address remains listed.
@@ -227,6 +206,32 @@ impl BodiesCluster {
     /// Makes a node fetch the bodies that it lacks.
     pub fn repair(&self, name: &str) {
         self.bodies(name).request_repair();
+    }
+}
+
+fn bind_peer_port(name: &str) -> PeerNetwork {
+    let options = PeerNetworkOptions {
+        listen: ([127, 0, 0, 1], 0).into(),
+        name: name.into(),
+        keys: KeySource::Fixed(Keys::parse(&"k".repeat(32)).unwrap()),
+    };
+    PeerNetwork::bind(options).unwrap()
+}
+
+/// Releases bodies as the gateway does, and passes deliveries to the test.
+async fn route_effects(
+    mut effects: Effects,
+    bodies: Bodies,
+    deliveries: mpsc::UnboundedSender<AssignedRequest>,
+) {
+    while let Some(effect) = effects.recv().await {
+        match effect {
+            Effect::Deliver(delivery) => {
+                let _ = deliveries.send(delivery);
+            }
+            Effect::ReleaseBody { id, .. } => bodies.release(id),
+            Effect::Postpone(_) | Effect::Revoke { .. } | Effect::RevokeAll => {}
+        }
     }
 }
 

@@ -11,10 +11,9 @@ use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::peer::{DesiredNodes, Peer};
-use tokio::sync::{RwLock, oneshot, watch};
+use tokio::sync::{RwLock, RwLockWriteGuard, oneshot, watch};
 use tokio::task::JoinSet;
 
-use crate::budget::StoreBudget;
 use crate::state::queue::command::{Command, Enqueue, Reply};
 use crate::state::queue::request::{AttemptEnd, LogPosition, Policy};
 use crate::status::ProblemKind;
@@ -32,12 +31,31 @@ pub struct Net {
     cut: Mutex<BTreeSet<(SocketAddr, SocketAddr)>>,
     /// Pairs whose calls arrive but whose answers are dropped.
     mute: Mutex<BTreeSet<(SocketAddr, SocketAddr)>>,
-    /// Answers dropped so far.
-    pub dropped_answers: AtomicU64,
-    /// Calls that carry a snapshot, made so far.
-    pub snapshot_calls: AtomicU64,
+    dropped_answers: AtomicU64,
+    snapshot_calls: AtomicU64,
     /// Gate that holds back snapshot calls while it is locked for writing.
-    pub snapshots: RwLock<()>,
+    snapshots: RwLock<()>,
+}
+
+impl Net {
+    /// Returns the number of answers dropped so far.
+    pub fn dropped_answers(&self) -> u64 {
+        self.dropped_answers.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of calls made so far that carry a snapshot.
+    pub fn snapshot_calls(&self) -> u64 {
+        self.snapshot_calls.load(Ordering::Relaxed)
+    }
+
+    /// Holds back snapshot calls until the guard is dropped.
+    pub async fn hold_snapshots(&self) -> RwLockWriteGuard<'_, ()> {
+        self.snapshots.write().await
+    }
+
+    fn is_cut(&self, from: SocketAddr, to: SocketAddr) -> bool {
+        self.cut.lock().contains(&(from, to))
+    }
 }
 
 pub struct Port {
@@ -50,19 +68,19 @@ impl Transport for Port {
         if lane == Lane::Snapshot {
             self.net.snapshot_calls.fetch_add(1, Ordering::Relaxed);
         }
+
         Box::pin(async move {
-            let _passes = if lane == Lane::Snapshot {
-                Some(self.net.snapshots.read().await)
-            } else {
-                None
+            let _gate = match lane {
+                Lane::Snapshot => Some(self.net.snapshots.read().await),
+                Lane::Raft => None,
             };
-            let store = self.net.served.lock().get(&to).cloned();
-            let is_cut = || self.net.cut.lock().contains(&(self.at, to));
-            let Some(store) = store.filter(|_| !is_cut()) else {
-                return Err(TransportError::NotSent(format!("{to} is away")));
+            let store = match self.net.served.lock().get(&to) {
+                Some(store) if !self.net.is_cut(self.at, to) => store.clone(),
+                _ => return Err(TransportError::NotSent(format!("{to} is away"))),
             };
+
             let answer = tokio::time::timeout(timeout, store.serve(payload)).await;
-            if is_cut() || self.net.mute.lock().contains(&(self.at, to)) {
+            if self.net.is_cut(self.at, to) || self.net.mute.lock().contains(&(self.at, to)) {
                 self.net.dropped_answers.fetch_add(1, Ordering::Relaxed);
                 return Err(TransportError::NotAnswered(format!("{to} was cut off")));
             }
@@ -81,7 +99,7 @@ pub struct TestNode {
 
 pub struct StoreCluster {
     pub net: Arc<Net>,
-    pub listed: watch::Sender<Arc<[Peer]>>,
+    listed: watch::Sender<Arc<[Peer]>>,
     desired: watch::Sender<DesiredNodes>,
     pub dir: tempfile::TempDir,
     pub nodes: BTreeMap<String, TestNode>,
@@ -119,53 +137,47 @@ impl StoreCluster {
         // Like a pod, it returns with another address.
         let at = SocketAddr::from((Ipv4Addr::LOCALHOST, self.next_port));
         self.next_port += 1;
-        let dir = self.dir.path().join(name);
-        std::fs::create_dir_all(&dir).unwrap();
         self.list(name, Some(at));
-        let mut options = StoreOptions {
-            transport: Arc::new(Port {
-                net: Arc::clone(&self.net),
-                at,
-            }),
-            peers: self.listed.subscribe(),
-            desired: self.desired.subscribe(),
-            budget: StoreBudget {
-                log: 1 << 20,
-                reserve: 0,
-                ..StoreBudget::largest()
-            },
-            ..StoreOptions::alone(name, Storage::Volume(Volume::at(dir)))
-        };
+
+        let mut options = self.options(name, at);
         configure(&mut options);
         let (store, worker, effects) = Store::new(options).unwrap();
         self.net.served.lock().insert(at, store.clone());
+
         let (stop, stopped) = oneshot::channel();
-        let tasks = JoinSet::from_iter([worker.run(async {
-            let _dropped = stopped.await.is_err();
-        })]);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(worker.run(async {
+            let _ = stopped.await;
+        }));
         until_opened(&store).await;
-        self.nodes.insert(
-            name.to_owned(),
-            TestNode {
-                store,
-                effects,
-                at,
-                stop,
-                tasks,
-            },
-        );
+
+        let node = TestNode {
+            store,
+            effects,
+            at,
+            stop,
+            tasks,
+        };
+        self.nodes.insert(name.to_owned(), node);
+    }
+
+    /// Creates a node's directory, and returns its default options.
+    fn options(&self, name: &str, at: SocketAddr) -> StoreOptions {
+        let dir = self.dir.path().join(name);
+        std::fs::create_dir_all(&dir).unwrap();
+
+        let net = Arc::clone(&self.net);
+        let mut options = StoreOptions::alone(name, Storage::Volume(Volume::at(dir)));
+        options.transport = Arc::new(Port { net, at });
+        options.peers = self.listed.subscribe();
+        options.desired = self.desired.subscribe();
+        options.budget.log = 1 << 20;
+        options.budget.reserve = 0;
+        options
     }
 
     pub fn list(&self, name: &str, at: Option<SocketAddr>) {
-        self.listed.send_modify(|listed| {
-            let others = listed.iter().filter(|peer| &*peer.name != name).cloned();
-            let this = at.map(|address| Peer {
-                name: name.into(),
-                address,
-                ready: true,
-            });
-            *listed = others.chain(this).collect();
-        });
+        set_address(&self.listed, name, at);
     }
 
     /// Reports to the nodes that these are desired.
@@ -251,13 +263,26 @@ impl StoreCluster {
     }
 }
 
+/// Lists a node at an address, or removes it from the list.
+pub(super) fn set_address(listed: &watch::Sender<Arc<[Peer]>>, name: &str, at: Option<SocketAddr>) {
+    let mut peers = listed.borrow().to_vec();
+    peers.retain(|peer| &*peer.name != name);
+    if let Some(address) = at {
+        peers.push(Peer {
+            name: name.into(),
+            address,
+            ready: true,
+        });
+    }
+    listed.send_replace(peers.into());
+}
+
 /// Waits until the files are open or refused. The tasks of a killed node keep them locked until
 /// each is dropped.
 pub async fn until_opened(store: &Store) {
     let mut problems = store.problems();
-    let is_settled = |kind| !matches!(kind, ProblemKind::Opening | ProblemKind::Failed);
-    let opened =
-        problems.wait_for(|problems| problems.iter().all(|problem| is_settled(problem.kind)));
+    let opened = problems
+        .wait_for(|all| !ProblemKind::Opening.is_among(all) && !ProblemKind::Failed.is_among(all));
     assert!(
         tokio::time::timeout(WAIT, opened).await.is_ok(),
         "{:?}",
@@ -267,16 +292,14 @@ pub async fn until_opened(store: &Store) {
 
 /// Waits until the store has a problem of this kind, and returns its message.
 pub async fn until_problem(store: &Store, kind: ProblemKind) -> String {
-    let (mut problems, mut message) = (store.problems(), None);
-    let found = problems.wait_for(|problems| {
-        message = problems
-            .iter()
-            .find(|problem| problem.kind == kind)
-            .map(|problem| problem.message.clone());
-        message.is_some()
-    });
-    let _late = tokio::time::timeout(WAIT, found).await.is_err();
-    message.unwrap_or_else(|| panic!("no {kind:?}: {:?}", store.status()))
+    let mut problems = store.problems();
+    let appeared = problems.wait_for(|all| kind.is_among(all));
+    let Ok(Ok(all)) = tokio::time::timeout(WAIT, appeared).await else {
+        panic!("no {kind:?}: {:?}", store.status());
+    };
+
+    let problem = all.iter().find(|problem| problem.kind == kind).unwrap();
+    problem.message.clone()
 }
 
 pub fn id(number: u64) -> RequestId {

@@ -9,15 +9,16 @@ use parking_lot::Mutex;
 
 use crate::{StorageBackend, StoreBackend};
 
+/// Indices of the two files.
+const STATE_FILE: usize = 0;
+const LOG_FILE: usize = 1;
+
 /// The content of a database file that was just created.
 static EMPTY_DATABASE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let disk = SimulatedDisk::default();
-    drop(
-        redb::Builder::new()
-            .create_with_backend(disk.database())
-            .expect("the disk works"),
-    );
-    std::mem::take(&mut disk.0.lock().files[0].present)
+    let database = redb::Builder::new().create_with_backend(disk.database());
+    drop(database.expect("the disk works"));
+    std::mem::take(&mut disk.0.lock().files[STATE_FILE].present)
 });
 
 /// A handle to a disk with the two files of a store.
@@ -109,7 +110,7 @@ impl SimulatedDisk {
     pub fn database(&self) -> SimulatedFile {
         SimulatedFile {
             disk: self.clone(),
-            number: 0,
+            number: STATE_FILE,
         }
     }
 
@@ -117,21 +118,18 @@ impl SimulatedDisk {
     pub fn log(&self) -> SimulatedFile {
         SimulatedFile {
             disk: self.clone(),
-            number: 1,
+            number: LOG_FILE,
         }
     }
 
     /// Returns both files as the backend of a store. Missing databases are created out of reach of
     /// faults, as a real one appears atomically by a rename.
     pub fn backend(&self) -> StoreBackend {
-        for file in self
-            .0
-            .lock()
-            .files
-            .iter_mut()
-            .filter(|file| file.present.is_empty())
-        {
-            (file.durable, file.present) = (EMPTY_DATABASE.clone(), EMPTY_DATABASE.clone());
+        for file in &mut self.0.lock().files {
+            if file.present.is_empty() {
+                file.durable.clone_from(&EMPTY_DATABASE);
+                file.present.clone_from(&EMPTY_DATABASE);
+            }
         }
         StoreBackend::new(self.database(), self.log())
     }
@@ -154,6 +152,7 @@ impl SimulatedDisk {
                 unsynced: Vec::new(),
             }
         });
+
         Self(Arc::new(Mutex::new(DiskState {
             files,
             ignores_syncs,
@@ -201,6 +200,7 @@ impl SimulatedFile {
         if state.is_full && matches!(change, DiskChange::Bytes(..)) {
             return Err(io::ErrorKind::StorageFull.into());
         }
+
         let file = &mut state.files[self.number];
         change.apply(&mut file.present);
         file.unsynced.push(change);
@@ -216,6 +216,7 @@ impl StorageBackend for SimulatedFile {
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let state = self.disk.0.lock();
         state.working()?;
+
         let at = offset as usize;
         let bytes = state.files[self.number]
             .present
@@ -232,17 +233,18 @@ impl StorageBackend for SimulatedFile {
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.disk.0.lock();
         state.syncs += 1;
-        state.has_failed |= state.fails_at.is_some_and(|at| state.syncs >= at);
+        if state.fails_at.is_some_and(|at| state.syncs >= at) {
+            state.has_failed = true;
+        }
         state.working()?;
         if state.ignores_syncs {
             return Ok(());
         }
-        let FileContent {
-            durable, unsynced, ..
-        } = &mut state.files[self.number];
-        std::mem::take(unsynced)
-            .iter()
-            .for_each(|change| change.apply(durable));
+
+        let file = &mut state.files[self.number];
+        for change in file.unsynced.drain(..) {
+            change.apply(&mut file.durable);
+        }
         Ok(())
     }
 

@@ -2,14 +2,30 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
+
+use slimfaas_model::id::RequestId;
 
 use super::{large, purge_log, until_equal};
 use crate::StoreError;
 use crate::state::queue::command::{Command, Reply};
 use crate::test_util::bodies::until;
 use crate::test_util::cluster::{StoreCluster, WAIT, budget, enqueue, function, id};
+
+/// Returns the name of a node that does not lead.
+fn follower(cluster: &StoreCluster) -> String {
+    let mut names = cluster.nodes.keys();
+    let name = names.find(|name| !cluster.store(name).role().borrow().leads);
+    name.unwrap().clone()
+}
+
+/// Waits for a delivery on any node, and returns its request id, `attempt` and `try_number`.
+async fn any_delivery(cluster: &mut StoreCluster) -> (RequestId, u32, u32) {
+    let nodes = cluster.nodes.values_mut();
+    let deliveries = nodes.map(|node| Box::pin(node.delivery()));
+    let (first, ..) = futures::future::select_all(deliveries).await;
+    first
+}
 
 #[tokio::test]
 async fn every_node_proposes_and_delivers() {
@@ -22,6 +38,7 @@ async fn every_node_proposes_and_delivers() {
             Reply::Done
         );
     }
+
     let mut delivered = BTreeSet::new();
     for name in names {
         let node = cluster.nodes.get_mut(name).unwrap();
@@ -30,6 +47,7 @@ async fn every_node_proposes_and_delivers() {
         assert_eq!(node.complete(request_id, attempt, 200).await, Reply::Done);
     }
     assert_eq!(delivered, [1, 2, 3].map(id).into(), "one each");
+
     for name in names {
         let store = cluster.store(name);
         store.catch_up(WAIT).await.unwrap();
@@ -43,6 +61,7 @@ async fn acknowledged_requests_survive_the_leader() {
     for number in 1..=20 {
         cluster.nodes["b"].propose(enqueue(number, "f")).await;
     }
+
     let leader = cluster.leader().await;
     cluster.kill(&leader).await;
     let survivor = cluster.nodes.keys().next().unwrap().clone();
@@ -50,9 +69,11 @@ async fn acknowledged_requests_survive_the_leader() {
         cluster.nodes[&survivor].propose(enqueue(21, "f")).await,
         Reply::Done
     );
+
     let store = cluster.store(&survivor);
     store.catch_up(WAIT).await.unwrap();
     assert_eq!(store.queue(&function("f")).unwrap().ready, 21);
+
     // The former leader returns and catches up.
     cluster.start(&leader).await;
     cluster.store(&leader).catch_up(WAIT).await.unwrap();
@@ -72,37 +93,26 @@ async fn redelivers_what_a_lost_node_was_delivering() {
     for number in 1..=3 {
         cluster.nodes["a"].propose(enqueue(number, "f")).await;
     }
-    let lost = ["a", "b", "c"]
-        .into_iter()
-        .find(|name| !cluster.store(name).role().borrow().leads)
-        .unwrap();
-    let (request_id, ..) = cluster.nodes.get_mut(lost).unwrap().delivery().await;
-    cluster.kill(lost).await;
-    let mut again = BTreeSet::new();
+
+    let lost = follower(&cluster);
+    let (request_id, ..) = cluster.nodes.get_mut(&lost).unwrap().delivery().await;
+    cluster.kill(&lost).await;
     for node in cluster.nodes.values_mut() {
-        let (own, attempt, _) = node.delivery().await;
-        again.insert(own);
-        node.complete(own, attempt, 200).await;
+        let (assigned, attempt, _) = node.delivery().await;
+        node.complete(assigned, attempt, 200).await;
     }
-    let found = async {
-        loop {
-            for node in cluster.nodes.values_mut() {
-                if let Ok(next) =
-                    tokio::time::timeout(Duration::from_millis(50), node.delivery()).await
-                {
-                    return next;
-                }
-            }
-        }
-    };
-    let (redelivered, attempt, try_number) = tokio::time::timeout(WAIT, found).await.unwrap();
-    assert_eq!((redelivered, attempt, try_number), (request_id, 2, 1));
+
+    let (redelivered, attempt, try_number) = any_delivery(&mut cluster).await;
+    assert_eq!(redelivered, request_id);
+    assert_eq!(attempt, 2);
+    assert_eq!(try_number, 1);
 }
 
 #[tokio::test]
 async fn a_minority_acknowledges_nothing() {
     let cluster = StoreCluster::of(&["a", "b", "c"]).await;
     let leader = cluster.leader().await;
+
     cluster.cut(&leader, true);
     let alone = cluster.store(&leader);
     let answered = alone.propose(enqueue(1, "f"), Duration::from_secs(2)).await;
@@ -115,6 +125,7 @@ async fn a_minority_acknowledges_nothing() {
         Err(StoreError::NotAccepted)
     );
     assert_eq!(alone.totals(), (0, 0));
+
     cluster.cut(&leader, false);
     alone.catch_up(WAIT).await.unwrap();
     assert_eq!(alone.propose(enqueue(2, "f"), WAIT).await, Ok(Reply::Done));
@@ -130,25 +141,28 @@ async fn a_proposal_whose_answer_is_lost_is_applied_once() {
         .unwrap();
     let store = cluster.store(follower);
     store.propose(budget("f", 1), WAIT).await.unwrap();
+
     cluster.mute(follower, true);
     let proposing = tokio::time::timeout(WAIT, store.propose(enqueue(1, "f"), WAIT));
-    let (reply, ()) = tokio::join!(proposing, async {
-        // Meanwhile the request is stored and deleted, so that only the batch's number shows the
-        // repetition.
-        let applied = async {
-            let leader = cluster.store(&leader);
-            while leader.queued_request(id(1)).unwrap().is_none() {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-            let complete = Command::Delete(id(1));
-            leader.propose(complete, WAIT).await.unwrap();
-        };
-        tokio::time::timeout(WAIT, applied).await.unwrap();
-        let dropped = || cluster.net.dropped_answers.load(Ordering::Relaxed);
-        let before = dropped();
-        until("the follower has retried", || dropped() >= before + 2).await;
+    // Meanwhile the request is stored and deleted, so that only the batch's number shows the
+    // repetition.
+    let interfering = async {
+        let leader = cluster.store(&leader);
+        until("the request is stored", || {
+            leader.queued_request(id(1)).unwrap().is_some()
+        })
+        .await;
+        leader.propose(Command::Delete(id(1)), WAIT).await.unwrap();
+
+        let before = cluster.net.dropped_answers();
+        until("the follower has retried", || {
+            cluster.net.dropped_answers() >= before + 2
+        })
+        .await;
         cluster.mute(follower, false);
-    });
+    };
+    let (reply, ()) = tokio::join!(proposing, interfering);
+
     assert_eq!(reply.unwrap(), Ok(Reply::Done));
     store.catch_up(WAIT).await.unwrap();
     assert_eq!(store.queue(&function("f")).unwrap().totals.enqueued, 1);
@@ -159,10 +173,12 @@ async fn a_proposal_whose_answer_is_lost_is_applied_once() {
 async fn grows_to_five_nodes_and_shrinks_to_one() {
     let mut cluster = StoreCluster::of(&["a"]).await;
     cluster.nodes["a"].propose(enqueue(1, "f")).await;
+
     for name in ["b", "c", "d", "e"] {
         cluster.start(name).await;
     }
     cluster.until_voters(5).await;
+
     let names = ["a", "b", "c", "d", "e"];
     for size in (1..5).rev() {
         cluster.scale_to(&names[..size]);
@@ -170,6 +186,7 @@ async fn grows_to_five_nodes_and_shrinks_to_one() {
         cluster.list(names[size], None);
     }
     cluster.until_voters(1).await;
+
     let store = cluster.store("a");
     assert_eq!(store.propose(enqueue(2, "f"), WAIT).await, Ok(Reply::Done));
     assert_eq!(store.queue(&function("f")).unwrap().ready, 2);
@@ -179,10 +196,12 @@ async fn grows_to_five_nodes_and_shrinks_to_one() {
 async fn scales_from_three_to_one_with_a_killed_node() {
     let mut cluster = StoreCluster::of(&["a", "b", "c"]).await;
     cluster.nodes["a"].propose(enqueue(1, "f")).await;
+
     cluster.scale_to(&["a"]);
     cluster.until_voters(1).await;
     cluster.kill("b").await;
     cluster.stop("c").await;
+
     let store = cluster.store("a");
     assert_eq!(store.propose(enqueue(2, "f"), WAIT).await, Ok(Reply::Done));
     assert_eq!(store.queue(&function("f")).unwrap().ready, 2);
@@ -194,6 +213,7 @@ async fn loses_nothing_when_all_stop_and_one_disk_is_lost() {
     for number in 1..=10 {
         cluster.nodes["a"].propose(enqueue(number, "f")).await;
     }
+
     for name in ["a", "b", "c"] {
         cluster.stop(name).await;
     }
@@ -201,6 +221,7 @@ async fn loses_nothing_when_all_stop_and_one_disk_is_lost() {
     cluster.start("a").await;
     cluster.start("b").await;
     cluster.until_voters(3).await;
+
     let store = cluster.store("a");
     store.catch_up(WAIT).await.unwrap();
     assert_eq!(store.queue(&function("f")).unwrap().ready, 10);
@@ -211,12 +232,14 @@ async fn updates_two_nodes_in_turn_without_volumes() {
     let mut cluster = StoreCluster::of(&["a", "b"]).await;
     cluster.until_voters(2).await;
     cluster.nodes["a"].propose(enqueue(1, "f")).await;
+
     for name in ["b", "a"] {
         cluster.stop(name).await;
         std::fs::remove_dir_all(cluster.dir.path().join(name)).unwrap();
         cluster.start(name).await;
         cluster.until_voters(2).await;
     }
+
     let store = cluster.store("a");
     store.catch_up(WAIT).await.unwrap();
     assert_eq!(store.queue(&function("f")).unwrap().ready, 1);
@@ -228,28 +251,26 @@ async fn a_node_that_lost_its_disk_joins_as_a_new_node() {
     for number in 1..=10 {
         cluster.nodes["a"].propose(enqueue(number, "f")).await;
     }
+
     let former = cluster.store("c").me().node;
     cluster.kill("c").await;
     std::fs::remove_file(cluster.dir.path().join("c/store.redb")).unwrap();
     cluster.start("c").await;
     let store = cluster.store("c");
     assert_ne!(store.me().node, former);
-    let takes_over = async {
-        store.catch_up(WAIT).await.unwrap();
-        while store.replaces_a_voter() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(WAIT, takes_over)
-        .await
-        .expect("its former disk loses the vote");
+
+    store.catch_up(WAIT).await.unwrap();
+    until("its former disk loses the vote", || {
+        !store.replaces_a_voter()
+    })
+    .await;
     assert!(
         store.voters().contains_key(&store.me().node),
         "its new disk has the vote"
     );
+
     cluster.until_voters(3).await;
-    let is_in = store.propose(enqueue(11, "f"), WAIT).await;
-    assert_eq!(is_in, Ok(Reply::Done));
+    assert_eq!(store.propose(enqueue(11, "f"), WAIT).await, Ok(Reply::Done));
     store.catch_up(WAIT).await.unwrap();
     assert_eq!(store.queue(&function("f")).unwrap().ready, 11);
     assert_eq!(
@@ -269,13 +290,15 @@ async fn a_node_that_lacks_purged_entries_gets_a_snapshot() {
     purge_log(&cluster).await;
     // The snapshot takes this request from the log, and the others from the state.
     cluster.nodes["a"].propose(enqueue(MANY, "f")).await;
+
     // The leader backs off while the node is away.
-    let net = Arc::clone(&cluster.net);
-    let offered = || net.snapshot_calls.load(Ordering::Relaxed);
-    let (before, began) = (offered(), slimfaas_platform::clock::now());
+    let before = cluster.net.snapshot_calls();
+    let began = slimfaas_platform::clock::now();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let (attempts, secs) = (offered() - before, began.elapsed().as_secs());
+    let attempts = cluster.net.snapshot_calls() - before;
+    let secs = began.elapsed().as_secs();
     assert!(attempts <= 20 * secs, "{attempts} attempts in {secs} s");
+
     cluster.start("c").await;
     let store = cluster.store("c");
     store.catch_up(WAIT).await.unwrap();
@@ -286,7 +309,8 @@ async fn a_node_that_lacks_purged_entries_gets_a_snapshot() {
             number.to_be_bytes().repeat(128)
         );
     }
-    assert!(offered() > before);
+    assert!(cluster.net.snapshot_calls() > before);
+
     // A reply means that the node has registered its new incarnation, so it gets a share of the
     // deliveries.
     let node = cluster.nodes.get_mut("c").unwrap();
@@ -304,31 +328,23 @@ async fn keeps_the_log_for_a_node_that_receives_a_snapshot() {
     // Each time several times the log that is kept.
     write_much(&cluster, 1).await;
     purge_log(&cluster).await;
+
     let net = Arc::clone(&cluster.net);
-    let offered = || net.snapshot_calls.load(Ordering::Relaxed);
-    let (before, transfer) = (offered(), net.snapshots.write().await);
+    let before = net.snapshot_calls();
+    let transfer = net.hold_snapshots().await;
     cluster.start("c").await;
-    let begins = async {
-        while offered() == before {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(WAIT, begins)
-        .await
-        .expect("a snapshot is sent");
+    until("a snapshot is sent", || net.snapshot_calls() > before).await;
     write_much(&cluster, 2).await;
     drop(transfer);
+
     cluster.store("c").catch_up(WAIT).await.unwrap();
     assert_eq!(
         cluster.store("c").queue(&function("f")).unwrap().ready,
         2 * MANY
     );
     // Three requests a chunk. A second snapshot would have twice as many.
-    assert!(
-        offered() - before <= MANY / 2,
-        "{} chunks",
-        offered() - before
-    );
+    let chunks = net.snapshot_calls() - before;
+    assert!(chunks <= MANY / 2, "{chunks} chunks");
 }
 
 const MANY: u64 = 20;
@@ -336,12 +352,8 @@ const MANY: u64 = 20;
 /// Stores requests of 4 MiB together.
 async fn write_much(cluster: &StoreCluster, time: u64) {
     for number in 0..MANY {
-        assert_eq!(
-            cluster.nodes["a"]
-                .propose(large(time * MANY + number))
-                .await,
-            Reply::Done
-        );
+        let request = large(time * MANY + number);
+        assert_eq!(cluster.nodes["a"].propose(request).await, Reply::Done);
     }
 }
 
@@ -352,11 +364,13 @@ async fn restores_corrupt_files_from_the_peers() {
         cluster.nodes["a"].propose(enqueue(number, "f")).await;
     }
     cluster.store("c").catch_up(WAIT).await.unwrap();
+
     cluster.stop("c").await;
     let dir = cluster.dir.path().join("c");
     flip_bits(&dir.join("log.redb"), &40_u64.to_be_bytes().repeat(128));
     cluster.start("c").await;
     cluster.until_voters(3).await;
+
     let store = cluster.store("c");
     store.catch_up(WAIT).await.unwrap();
     assert_eq!(
@@ -369,6 +383,7 @@ async fn restores_corrupt_files_from_the_peers() {
             "corrupt files are kept: {kept}"
         );
     }
+
     until("c votes", || store.status().votes).await;
     cluster.stop("c").await;
     cluster

@@ -1,8 +1,6 @@
 //! Members whose volume is reverted to an older copy, so that they forget entries which they have
 //! acknowledged.
 
-use std::sync::atomic::Ordering;
-
 use tempfile::TempDir;
 
 use super::{purge_log, until_equal};
@@ -46,8 +44,10 @@ async fn a_reverted_follower_catches_up() {
     let mut cluster = StoreCluster::of(&["a", "b", "c"]).await;
     let copy = copy_volume(&mut cluster, "c").await;
     store_requests(&cluster).await;
+
     cluster.kill("c").await;
     start_from(&mut cluster, "c", copy).await;
+
     until_equal(&cluster).await;
     assert_eq!(cluster.store("c").totals().0, REQUESTS);
 }
@@ -56,7 +56,7 @@ async fn a_reverted_follower_catches_up() {
 async fn refuses_entries_that_would_replace_committed_ones() {
     let mut cluster = reverted_majority().await;
     check_conflict(&mut cluster).await;
-    assert_eq!(cluster.net.snapshot_calls.load(Ordering::Relaxed), 0);
+    assert_eq!(cluster.net.snapshot_calls(), 0);
 }
 
 #[tokio::test]
@@ -64,18 +64,17 @@ async fn refuses_a_snapshot_that_lacks_committed_entries() {
     let mut cluster = reverted_majority().await;
     purge_log(&cluster).await;
     check_conflict(&mut cluster).await;
-    assert!(cluster.net.snapshot_calls.load(Ordering::Relaxed) > 0);
+    assert!(cluster.net.snapshot_calls() > 0);
 }
 
 /// Returns a cluster in which `b` and `c` have elected a leader without the requests that the
 /// stopped `a` has.
 async fn reverted_majority() -> StoreCluster {
     let mut cluster = StoreCluster::of(&["a", "b", "c"]).await;
-    let (b, c) = (
-        copy_volume(&mut cluster, "b").await,
-        copy_volume(&mut cluster, "c").await,
-    );
+    let b = copy_volume(&mut cluster, "b").await;
+    let c = copy_volume(&mut cluster, "c").await;
     store_requests(&cluster).await;
+
     cluster.stop("a").await;
     let term = cluster
         .nodes
@@ -85,12 +84,14 @@ async fn reverted_majority() -> StoreCluster {
         .unwrap();
     cluster.kill("b").await;
     cluster.kill("c").await;
+
     start_from(&mut cluster, "b", b).await;
     until("b campaigns in a new term", || {
         cluster.store("b").role().borrow().term > term
     })
     .await;
     start_from(&mut cluster, "c", c).await;
+
     cluster.store("b").catch_up(WAIT).await.unwrap();
     assert_eq!(cluster.store("b").totals().0, 0);
     cluster

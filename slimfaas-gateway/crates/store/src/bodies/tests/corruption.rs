@@ -20,6 +20,7 @@ async fn fetches_lost_bodies_from_peers() {
         cluster.until_files(name, &[id(1).to_string()]).await;
         std::fs::remove_file(cluster.path(name, id(1))).unwrap();
     }
+
     // Node b fetches for a delivery, node c during maintenance.
     assert!(cluster.read("b", id(1), file).await.unwrap() == content(1));
     cluster.repair("c");
@@ -36,12 +37,14 @@ async fn a_node_with_an_empty_dir_fetches_all_bodies() {
     }
     let names: Vec<_> = ids.iter().map(ToString::to_string).collect();
     cluster.until_files("c", &names).await;
+
     cluster.kill("c").await;
     for id in &ids {
         std::fs::remove_file(cluster.path("c", *id)).unwrap();
     }
     cluster.start("c").await;
     cluster.repair("c");
+
     cluster.until_files("c", &names).await;
     for (number, id) in (1..).zip(&ids) {
         assert!(std::fs::read(cluster.path("c", *id)).unwrap() == content(number));
@@ -59,12 +62,14 @@ async fn a_node_is_catching_up_until_it_has_every_body_that_a_peer_has() {
             .until_files(name, &[id(1).to_string(), id(2).to_string()])
             .await;
     }
+
     cluster.kill("b").await;
     cluster.kill("c").await;
     // Only b keeps the first body, and no node the second.
     for (name, number) in [("a", 1), ("c", 1), ("a", 2), ("b", 2), ("c", 2)] {
         std::fs::remove_file(cluster.path(name, id(number))).unwrap();
     }
+
     cluster.start("c").await;
     let store = cluster.nodes["c"].store.clone();
     let is_catching_up = || store.status().has(ProblemKind::CatchingUp);
@@ -74,6 +79,7 @@ async fn a_node_is_catching_up_until_it_has_every_body_that_a_peer_has() {
     })
     .await;
     assert_eq!(store.check_accepting(), Ok(()));
+
     cluster.start("b").await;
     until("c has caught up", || !is_catching_up()).await;
     assert!(cluster.files("c").contains(&id(1).to_string()));
@@ -86,6 +92,7 @@ async fn detects_and_repairs_one_flipped_bit() {
     cluster.until_files("b", &[id(1).to_string()]).await;
     // A node that lagged during the upload has fetched the body once already.
     let repaired = cluster.bodies("b").count(|stats| &stats.repaired);
+
     flip_a_bit(&cluster, "b");
     assert!(cluster.read("b", id(1), file).await.unwrap() == content(1));
     assert_eq!(
@@ -103,17 +110,14 @@ async fn rejects_a_corrupt_copy_and_has_its_owner_repair_it() {
     for name in ["b", "c"] {
         cluster.until_files(name, &[id(1).to_string()]).await;
     }
+
     // The peer that is tried first for this id.
     flip_a_bit(&cluster, "b");
     std::fs::remove_file(cluster.path("c", id(1))).unwrap();
     assert!(cluster.read("c", id(1), file).await.unwrap() == content(1));
-    assert_eq!(
-        (
-            cluster.bodies("c").count(|stats| &stats.corrupt),
-            cluster.bodies("b").count(|stats| &stats.corrupt)
-        ),
-        (1, 1)
-    );
+    assert_eq!(cluster.bodies("c").count(|stats| &stats.corrupt), 1);
+    assert_eq!(cluster.bodies("b").count(|stats| &stats.corrupt), 1);
+
     let repaired =
         || std::fs::read(cluster.path("b", id(1))).is_ok_and(|bytes| bytes == content(1));
     until("the corrupt copy is replaced", repaired).await;
@@ -126,10 +130,12 @@ async fn distinguishes_lost_bodies_from_unreachable_peers() {
     for name in ["a", "b", "c"] {
         cluster.until_files(name, &[id(1).to_string()]).await;
     }
+
     for name in ["a", "b", "c"] {
         std::fs::remove_file(cluster.path(name, id(1))).unwrap();
     }
     assert_eq!(cluster.read("a", id(1), file).await, Err(Missing::Nowhere));
+
     cluster.kill("c").await;
     assert_eq!(
         cluster.read("a", id(1), file).await,

@@ -11,13 +11,13 @@ async fn stores_without_an_absent_minority() {
     cov_mark::check_count!(lagging_peer_times_out, 0);
     let mut cluster = BodiesCluster::of(&["a", "b", "c"]).await;
     cluster.kill("c").await;
+
     let file = cluster.enqueue("a", id(1), &content(1)).await;
     let is_released = || cluster.bodies("a").0.permits.available_permits() == UPLOADS_MAX;
     until("the upload releases its permit", is_released).await;
-    assert_eq!(
-        (cluster.files("a"), cluster.files("b")),
-        (vec![id(1).to_string()], vec![id(1).to_string()])
-    );
+    assert_eq!(cluster.files("a"), [id(1).to_string()]);
+    assert_eq!(cluster.files("b"), [id(1).to_string()]);
+
     // Then the node that received the upload is lost.
     cluster.start("c").await;
     cluster.kill("a").await;
@@ -29,10 +29,19 @@ async fn stores_nothing_without_a_majority() {
     let mut cluster = BodiesCluster::of(&["a", "b", "c"]).await;
     cluster.kill("b").await;
     cluster.kill("c").await;
+
     let refused = upload(cluster.bodies("a"), id(1), &content(1)).await.err();
     assert_eq!(refused, Some(UploadError::NoMajority));
     cluster.until_files("a", &[]).await;
     assert_eq!(cluster.bodies("a").failures("not-stored"), 1);
+}
+
+async fn restart_with_full_disk(cluster: &mut BodiesCluster, name: &str) {
+    cluster.kill(name).await;
+    cluster.start_with(name, u64::MAX, u64::MAX).await;
+    let store = &cluster.nodes[name].store;
+    until("the volume is measured", || !store.has_room(0)).await;
+    cluster.until_voters(3).await;
 }
 
 #[tokio::test]
@@ -42,27 +51,18 @@ async fn a_full_disk_rejects_only_uploads() {
     for name in ["b", "c"] {
         cluster.until_files(name, &[id(1).to_string()]).await;
     }
-    cluster.kill("c").await;
-    cluster.start_with("c", u64::MAX, u64::MAX).await;
-    until("the volume is measured", || {
-        !cluster.nodes["c"].store.has_room(0)
-    })
-    .await;
-    cluster.until_voters(3).await;
+
+    restart_with_full_disk(&mut cluster, "c").await;
     assert_eq!(
         upload(cluster.bodies("c"), id(2), &content(2)).await.err(),
         Some(UploadError::Full)
     );
+
     // The other nodes still store, and this one can still read.
     cluster.enqueue("a", id(3), &content(3)).await;
     assert!(cluster.read("c", id(1), kept).await.unwrap() == content(1));
-    cluster.kill("b").await;
-    cluster.start_with("b", u64::MAX, u64::MAX).await;
-    until("the volume is measured", || {
-        !cluster.nodes["b"].store.has_room(0)
-    })
-    .await;
-    cluster.until_voters(3).await;
+
+    restart_with_full_disk(&mut cluster, "b").await;
     assert_eq!(
         upload(cluster.bodies("a"), id(4), &content(4)).await.err(),
         Some(UploadError::Full)
@@ -77,19 +77,16 @@ async fn limits_the_number_of_uploads() {
     let cluster = BodiesCluster::of(&["a"]).await;
     let bodies = cluster.bodies("a");
     let mut begun = Vec::new();
-    for number in 1..=UPLOADS_MAX {
-        begun.push(
-            bodies
-                .upload(id(u8::try_from(number).unwrap()), None)
-                .await
-                .unwrap(),
-        );
+    for number in 1..=u8::try_from(UPLOADS_MAX).unwrap() {
+        begun.push(bodies.upload(id(number), None).await.unwrap());
     }
+
     assert_eq!(
         bodies.upload(id(100), None).await.err(),
         Some(UploadError::Busy)
     );
     assert_eq!(bodies.failures("busy"), 1);
+
     begun.pop();
     until("the dropped upload releases its permit", || {
         bodies.0.permits.available_permits() == 1
@@ -110,6 +107,7 @@ async fn fetches_a_body_once_at_a_time() {
         Claim::on(shared, id(1)).is_none(),
         "the rejected claim has not released the first one"
     );
+
     drop(first);
     assert!(Claim::on(shared, id(1)).is_some());
 }
@@ -120,14 +118,12 @@ async fn the_quota_of_a_peer_rejects_uploads_but_not_fetches() {
     let file = cluster.enqueue("a", id(1), &content(1)).await;
     cluster.start_with("b", 0, 1 << 20).await;
     cluster.until_voters(2).await;
+
     for (name, number) in [("a", 2), ("b", 3)] {
-        assert_eq!(
-            upload(cluster.bodies(name), id(number), &content(2))
-                .await
-                .err(),
-            Some(UploadError::OverQuota)
-        );
+        let uploaded = upload(cluster.bodies(name), id(number), &content(2)).await;
+        assert_eq!(uploaded.err(), Some(UploadError::OverQuota));
     }
+
     assert!(cluster.read("b", id(1), file).await.unwrap() == content(1));
     for name in ["a", "b"] {
         cluster.until_files(name, &[id(1).to_string()]).await;
@@ -138,6 +134,7 @@ async fn the_quota_of_a_peer_rejects_uploads_but_not_fetches() {
 async fn a_part_that_arrives_after_its_release_leaves_no_file() {
     let cluster = BodiesCluster::of(&["a"]).await;
     cluster.bodies("a").0.release(id(1)).await;
+
     let late = WriteCall::Part {
         id: id(1),
         offset: 0,
@@ -150,6 +147,7 @@ async fn a_part_that_arrives_after_its_release_leaves_no_file() {
         .serve("b".into(), late.encode())
         .await
         .unwrap();
+
     assert_eq!(WriteReply::decode(reply), Ok(WriteReply::Unknown));
     assert_eq!(cluster.files("a"), [""; 0]);
 }

@@ -15,7 +15,9 @@ use crate::test_util::bodies::{
 #[tokio::test]
 async fn a_body_is_on_every_node_until_its_request_is_done() {
     let mut cluster = BodiesCluster::of(&["a", "b", "c"]).await;
-    let (bytes, names) = (content(1), ["a", "b", "c"]);
+    let bytes = content(1);
+    let names = ["a", "b", "c"];
+
     let file = cluster.enqueue("b", id(1), &bytes).await;
     assert_eq!(file.bytes, BYTES as u64);
     for name in names {
@@ -30,23 +32,23 @@ async fn a_body_is_on_every_node_until_its_request_is_done() {
             [(id(1), file)]
         );
     }
-    assert_eq!(cluster.nodes["a"].store.totals().0, 1);
-    assert!(
-        cluster.nodes["a"].store.totals().1 > BYTES as u64,
-        "the file counts"
-    );
+    let (requests, queued_bytes) = cluster.nodes["a"].store.totals();
+    assert_eq!(requests, 1);
+    assert!(queued_bytes > BYTES as u64, "the file counts");
+
     cluster.nodes["a"].propose(budget(1)).await;
     let (name, delivery) = next_delivery(&mut cluster).await;
     let request = RequestPayload::decode(delivery.request).unwrap();
     assert_eq!(request.body, QueuedBody::File(file));
     assert!(cluster.read(&name, id(1), file).await.unwrap() == bytes);
+
     cluster.nodes[&name]
         .complete(id(1), delivery.assignment.attempt)
         .await;
     for name in names {
         cluster.until_files(name, &[]).await;
         until("it is no longer counted", || {
-            cluster.bodies(name).totals().1 == 0
+            cluster.bodies(name).total_bytes() == 0
         })
         .await;
     }
@@ -70,8 +72,10 @@ async fn a_single_node_stores_and_reads_bodies() {
     let cluster = BodiesCluster::of(&["a"]).await;
     let bytes = content(1);
     let file = cluster.enqueue("a", id(1), &bytes).await;
+
     assert!(cluster.read("a", id(1), file).await.unwrap() == bytes);
-    assert_eq!(cluster.bodies("a").totals(), (1, BYTES as u64));
+    assert_eq!(cluster.bodies("a").file_count(), 1);
+    assert_eq!(cluster.bodies("a").total_bytes(), BYTES as u64);
     // Counted by another task.
     until("it is counted", || {
         cluster.bodies("a").count(|stats| &stats.stored) == 1
@@ -85,6 +89,7 @@ async fn equal_bodies_have_separate_files() {
     let bytes = content(1);
     let file = cluster.enqueue("a", id(1), &bytes).await;
     assert_eq!(cluster.enqueue("a", id(2), &bytes).await, file);
+
     cluster.nodes["a"].propose(Command::Delete(id(1))).await;
     cluster.until_files("a", &[id(2).to_string()]).await;
     assert!(cluster.read("a", id(2), file).await.unwrap() == bytes);
@@ -101,6 +106,7 @@ async fn removes_abandoned_uploads() {
         cluster.files("b") == [format!("{}.part", id(1))]
     })
     .await;
+
     drop(begun);
     for name in ["a", "b", "c"] {
         cluster.until_files(name, &[]).await;
@@ -122,9 +128,11 @@ async fn removes_abandoned_uploads() {
 async fn a_new_node_fetches_existing_bodies() {
     let mut cluster = BodiesCluster::of(&["a"]).await;
     let file = cluster.enqueue("a", id(1), &content(1)).await;
+
     cluster.start("b").await;
     cluster.until_voters(2).await;
     cluster.repair("b");
+
     cluster.until_files("b", &[id(1).to_string()]).await;
     assert!(cluster.read("b", id(1), file).await.unwrap() == content(1));
     until("it is counted", || {
@@ -141,6 +149,7 @@ async fn hand_over_waits_until_peers_have_all_bodies() {
         cluster.until_files(name, &[id(1).to_string()]).await;
         std::fs::remove_file(cluster.path(name, id(1))).unwrap();
     }
+
     cluster.bodies("a").hand_over(WAIT).await;
     for name in ["b", "c"] {
         assert_eq!(cluster.files(name), [id(1).to_string()]);
@@ -151,12 +160,11 @@ async fn hand_over_waits_until_peers_have_all_bodies() {
 async fn sweeps_bodies_without_a_request() {
     let cluster = BodiesCluster::of(&["a", "b", "c"]).await;
     let named = cluster.enqueue("a", id(1), &content(1)).await;
+
     // Its outcome is unknown, as after a crash.
-    drop(
-        upload(cluster.bodies("a"), id(2), &content(2))
-            .await
-            .unwrap(),
-    );
+    let orphan = upload(cluster.bodies("a"), id(2), &content(2)).await;
+    drop(orphan.unwrap());
+
     // The same, but its request is stored later.
     let stored = upload(cluster.bodies("a"), id(3), &content(3))
         .await
@@ -167,7 +175,9 @@ async fn sweeps_bodies_without_a_request() {
         cluster.nodes["b"].propose(enqueue(id(3), late)).await,
         Reply::Done
     );
+
     maintenance::sweep(&cluster.bodies("a").0, vec![id(1), id(2), id(3)]).await;
+
     assert_eq!(cluster.files("a"), [id(1).to_string(), id(3).to_string()]);
     assert_eq!(cluster.bodies("a").count(|stats| &stats.swept), 1);
     assert!(cluster.read("a", id(1), named).await.is_ok());

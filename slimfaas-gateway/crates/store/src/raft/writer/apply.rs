@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use openraft::EntryPayload;
 use redb::WriteTransaction;
 use slimfaas_model::id::RequestId;
@@ -11,15 +12,15 @@ use slimfaas_model::request::BodyFile;
 
 use super::StoreWriter;
 use crate::raft::deliveries::DeliveryPermit;
-use crate::raft::shared::{StoreCounters, StoreShared};
+use crate::raft::shared::StoreShared;
 use crate::raft::types::{EntryReplies, LogEntry, SnapshotMeta, StoredMembership};
 use crate::raft::{conflict, wire};
 use crate::state::ReplicatedState;
 use crate::state::entry::BatchReply;
-use crate::state::queue::command::StateEffect;
+use crate::state::queue::command::{Assignment, StateEffect};
 use crate::state::queue::plan::{self, next_due_ms};
 use crate::state::tables::{Result, Row, StateTable, TableReader, Tables};
-use crate::{AssignedRequest, Effect};
+use crate::types::{AssignedRequest, Effect};
 
 impl StoreWriter {
     pub(super) fn apply(
@@ -38,105 +39,130 @@ impl StoreWriter {
         transaction: &WriteTransaction,
         entry: LogEntry,
     ) -> Result<EntryReplies> {
-        let Self {
-            state,
-            shared,
-            current,
-            ..
-        } = self;
         self.unsynced += wire::entry_size(&entry) as u64;
         let LogEntry { log_id, payload } = entry;
-        if current
-            .progress
-            .applied
-            .replace(log_id)
-            .is_none_or(|before| before.leader_id != log_id.leader_id)
-        {
-            conflict::record_epoch(&mut current.tables(transaction)?, log_id)?;
+
+        let previous = self.current.progress.applied.replace(log_id);
+        let is_first_of_leader = previous.is_none_or(|id| id.leader_id != log_id.leader_id);
+        if is_first_of_leader {
+            conflict::record_epoch(&mut self.current.tables(transaction)?, log_id)?;
         }
-        let mut replies = Vec::new();
-        match payload {
-            EntryPayload::Blank => {}
-            EntryPayload::Membership(members) => {
-                current.progress.membership = StoredMembership::new(Some(log_id), members);
-            }
+
+        let replies = match payload {
             EntryPayload::Normal(content) => {
-                let (mut tables, mut effects) = (current.tables(transaction)?, Vec::new());
-                tables.applying = Some((log_id.index, content.0.clone()));
-                replies = state.apply(log_id.index, content.0, &mut tables, &mut effects)?;
-                shared.publish_changes(&state.queue);
-                state.save(&mut tables)?;
-                effects
-                    .into_iter()
-                    .try_for_each(|effect| emit(shared, effect, &tables))?;
-                shared.publish_due(next_due_ms(&tables)?);
+                self.apply_commands(transaction, log_id.index, content.0)?
             }
-        }
-        shared.publish_applied(&current.progress, state);
-        self.queued_peak = self.queued_peak.max(state.queue.totals().1);
-        let commands = replies.iter().map(|reply| match reply {
-            BatchReply::Applied(replies) => replies.len() as u64,
-            _ => 0,
-        });
-        StoreCounters::add(&shared.counters.commands, commands.sum());
-        StoreCounters::add(&shared.counters.batches, replies.len() as u64);
+            EntryPayload::Membership(members) => {
+                self.current.progress.membership = StoredMembership::new(Some(log_id), members);
+                Vec::new()
+            }
+            EntryPayload::Blank => Vec::new(),
+        };
+
+        self.shared
+            .publish_applied(&self.current.progress, &self.state);
+        self.shared.counters.record_applied(&replies);
+        let (_, queued_bytes) = self.state.queue.totals();
+        self.queued_peak = self.queued_peak.max(queued_bytes);
         Ok(EntryReplies(replies))
     }
 
+    /// Applies the batches of an entry, and emits their effects.
+    fn apply_commands(
+        &mut self,
+        transaction: &WriteTransaction,
+        index: u64,
+        content: Bytes,
+    ) -> Result<Vec<BatchReply>> {
+        let mut tables = self.current.tables(transaction)?;
+        tables.applying = Some((index, content.clone()));
+
+        let mut effects = Vec::new();
+        let replies = self
+            .state
+            .apply(index, content, &mut tables, &mut effects)?;
+
+        // Saving forgets what has changed, so that is published first.
+        self.shared.publish_changes(&self.state.queue);
+        self.state.save(&mut tables)?;
+
+        for effect in effects {
+            emit(&self.shared, effect, &tables)?;
+        }
+        self.shared.publish_due(next_due_ms(&tables)?);
+        Ok(replies)
+    }
+
+    /// Deletes the rows of a snapshot whose transfer was interrupted, if any.
+    pub(super) fn discard_incoming(&mut self, transaction: &WriteTransaction) -> Result<()> {
+        match self.incoming.take() {
+            Some(_) => self.current.make_current(transaction),
+            None => Ok(()),
+        }
+    }
+
+    /// Stores rows of a snapshot in the next generation.
     pub(super) fn receive(
         &mut self,
         transaction: &WriteTransaction,
         rows: Vec<(StateTable, Row)>,
-        fresh: bool,
     ) -> Result<()> {
-        if fresh && self.incoming.take().is_some() {
-            self.current.make_current(transaction)?;
-        }
-        let mut tables = self
-            .incoming
-            .get_or_insert_with(|| self.current.next())
-            .tables(transaction)?;
-        rows.into_iter().try_for_each(|(table, (key, value))| {
+        let incoming = self.incoming.get_or_insert_with(|| self.current.next());
+        let mut tables = incoming.tables(transaction)?;
+        for (table, (key, value)) in rows {
             self.unsynced += (key.len() + value.len()) as u64;
-            tables.put(table, &key, &value)
-        })
+            tables.put(table, &key, &value)?;
+        }
+        Ok(())
     }
 
+    /// Replaces the state by the received snapshot, and syncs it.
     pub(super) fn install(&mut self, meta: SnapshotMeta) -> Result<()> {
         // This process does not know what it was assigned in the skipped entries.
         self.shared.change_incarnation();
+
         let last = meta.last_log_id;
         let former_bodies = self.bodies()?;
-        self.current = self.incoming.take().unwrap_or_else(|| self.current.next());
-        let progress = &mut self.current.progress;
-        // A snapshot includes all requests.
-        (progress.applied, progress.purged, progress.membership) =
-            (last, last, meta.last_membership);
-        self.change(|writer, transaction| {
-            let supported = writer.shared.version_supported;
-            writer.state = ReplicatedState::load(&writer.current.tables(transaction)?, supported)?;
-            writer.adopt_current(transaction)
-        })?;
+        self.switch_to_incoming(meta)?;
         let bodies = self.bodies()?;
         self.checkpoint()?;
-        for (id, file) in former_bodies
-            .into_iter()
-            .filter(|(id, _)| !bodies.contains_key(id))
-        {
-            self.shared.emit(Effect::ReleaseBody { id, file });
+
+        // Files are released only now that a crash cannot bring back the state that needs them.
+        for (id, file) in former_bodies {
+            if !bodies.contains_key(&id) {
+                self.shared.emit(Effect::ReleaseBody { id, file });
+            }
         }
-        (self.queued_peak, self.has_purged) = (u64::MAX, true);
-        self.shared
-            .retention
-            .lock()
-            .purged(last.map_or(0, |last| last.index));
+
+        // Both databases have free pages now, so the next reclaim compacts them.
+        self.queued_peak = u64::MAX;
+        self.has_purged = true;
+
+        let last_index = last.map_or(0, |last| last.index);
+        self.shared.retention.lock().purged(last_index);
         self.shared
             .durable
             .send_modify(|durable| *durable = last.max(*durable));
         for done in self.awaiting_install.drain(..) {
-            let _gone = done.send(()).is_err();
+            let _ = done.send(());
         }
         Ok(())
+    }
+
+    fn switch_to_incoming(&mut self, meta: SnapshotMeta) -> Result<()> {
+        self.current = self.incoming.take().unwrap_or_else(|| self.current.next());
+
+        let progress = &mut self.current.progress;
+        progress.applied = meta.last_log_id;
+        progress.membership = meta.last_membership;
+        // A snapshot includes all requests, so it needs no log entry.
+        progress.purged = meta.last_log_id;
+
+        self.change(|writer, transaction| {
+            let supported = writer.shared.version_supported;
+            writer.state = ReplicatedState::load(&writer.current.tables(transaction)?, supported)?;
+            writer.adopt_current(transaction)
+        })
     }
 
     fn bodies(&mut self) -> Result<BTreeMap<RequestId, BodyFile>> {
@@ -160,20 +186,7 @@ fn emit(shared: &StoreShared, effect: StateEffect, tables: &impl TableReader) ->
     let me = *shared.me.borrow();
     match effect {
         StateEffect::Assigned(assignment) if assignment.to == me => {
-            // A later command of the same entry may have deleted it.
-            let Some(queued) = plan::queued_request(tables, assignment.id)? else {
-                return Ok(());
-            };
-            shared.emit(match DeliveryPermit::acquire(&shared.deliveries, &queued) {
-                Some(permit) => {
-                    let request = permit.attach(&plan::request(tables, assignment.id, &queued)?);
-                    Effect::Deliver(AssignedRequest {
-                        assignment,
-                        request,
-                    })
-                }
-                None => Effect::Postpone(assignment),
-            });
+            emit_delivery(shared, assignment, tables)?;
         }
         StateEffect::Revoked { id, attempt, from } if from == me => {
             shared.emit(Effect::Revoke { id, attempt })
@@ -183,5 +196,28 @@ fn emit(shared: &StoreShared, effect: StateEffect, tables: &impl TableReader) ->
         StateEffect::PeerGone(run) if run == me => shared.change_incarnation(),
         StateEffect::Assigned(_) | StateEffect::Revoked { .. } | StateEffect::PeerGone(_) => {}
     }
+    Ok(())
+}
+
+/// Passes on an assignment with its request, or postpones it if there is no memory for that.
+fn emit_delivery(
+    shared: &StoreShared,
+    assignment: Assignment,
+    tables: &impl TableReader,
+) -> Result<()> {
+    // A later command of the same entry may have deleted the request.
+    let Some(queued) = plan::queued_request(tables, assignment.id)? else {
+        return Ok(());
+    };
+    let Some(permit) = DeliveryPermit::acquire(&shared.deliveries, &queued) else {
+        shared.emit(Effect::Postpone(assignment));
+        return Ok(());
+    };
+
+    let request = permit.attach(&plan::request(tables, assignment.id, &queued)?);
+    shared.emit(Effect::Deliver(AssignedRequest {
+        assignment,
+        request,
+    }));
     Ok(())
 }

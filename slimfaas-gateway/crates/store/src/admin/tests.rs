@@ -45,10 +45,13 @@ async fn restore(admin: &StoreAdmin, backup: Vec<u8>, force: bool) -> Result<(),
 #[tokio::test]
 async fn restores_the_body_of_a_request_that_ended_during_the_backup() {
     let cluster = BodiesCluster::of(&["a"]).await;
-    let (admin, node) = (admin(&cluster, "a"), &cluster.nodes["a"]);
+    let admin = admin(&cluster, "a");
+    let node = &cluster.nodes["a"];
     let file = cluster.enqueue("a", id(1), &content(1)).await;
+
     let backup = begin_backup(&admin).await.unwrap();
     assert!(begin_backup(&admin).await.is_err(), "one at a time");
+
     cluster.enqueue("a", id(2), &content(2)).await;
     node.propose(Command::Delete(id(1))).await;
     node.propose(Command::Delete(id(2))).await;
@@ -61,13 +64,16 @@ async fn restores_the_body_of_a_request_that_ended_during_the_backup() {
         .await;
     let before = node.store.status();
     restore(&admin, backup, true).await.unwrap();
-    let (after, counted) = (node.store.status(), node.bodies.totals());
-    assert!(after.node != before.node && after.cluster != before.cluster);
-    assert_eq!((after.replaces, after.requests), (vec![before.cluster], 1));
-    assert_eq!(
-        (cluster.files("a"), counted.0, counted.1),
-        (vec![id(1).to_string()], 1, BYTES as u64)
-    );
+
+    let after = node.store.status();
+    assert_ne!(after.node, before.node);
+    assert_ne!(after.cluster, before.cluster);
+    assert_eq!(after.replaces, [before.cluster]);
+    assert_eq!(after.requests, 1);
+
+    assert_eq!(node.bodies.file_count(), 1);
+    assert_eq!(node.bodies.total_bytes(), BYTES as u64);
+    assert_eq!(cluster.files("a"), [id(1).to_string()]);
     assert!(cluster.read("a", id(1), file).await.unwrap() == content(1));
 }
 
@@ -75,11 +81,13 @@ async fn restores_the_body_of_a_request_that_ended_during_the_backup() {
 async fn a_restored_store_accepts_requests_once_the_running_peers_have_joined() {
     let mut cluster = BodiesCluster::of(&["a", "b", "c"]).await;
     cluster.enqueue("a", id(1), &content(1)).await;
-    let (a, b) = (admin(&cluster, "a"), admin(&cluster, "b"));
+    let a = admin(&cluster, "a");
+    let b = admin(&cluster, "b");
     b.store.catch_up(WAIT).await.unwrap();
-    restore(&a, written(begin_backup(&a).await.unwrap()).await, true)
-        .await
-        .unwrap();
+
+    let backup = written(begin_backup(&a).await.unwrap()).await;
+    restore(&a, backup, true).await.unwrap();
+
     small::until_problem(&a.store, ProblemKind::AwaitingPeers).await;
     let rejected = a.store.propose(small::enqueue(2, "f"), WAIT).await;
     assert_eq!(
@@ -95,32 +103,31 @@ async fn a_restored_store_accepts_requests_once_the_running_peers_have_joined() 
     cluster.nodes["a"].propose(small::enqueue(2, "f")).await;
 }
 
+/// Returns a backup without records.
+fn with_header(version: u32, request_bytes: u64) -> Vec<u8> {
+    let header = BackupHeader {
+        version,
+        request_bytes,
+        ..BackupHeader::default()
+    };
+    let mut bytes = Vec::new();
+    let writer = BackupWriter::new(&mut bytes, &header).unwrap();
+    writer.finish().unwrap();
+    bytes
+}
+
 #[tokio::test]
 async fn a_refused_restore_changes_nothing() {
     let cluster = BodiesCluster::of(&["a"]).await;
     let admin = admin(&cluster, "a");
     cluster.enqueue("a", id(1), &content(1)).await;
-    let (whole, before) = (
-        written(begin_backup(&admin).await.unwrap()).await,
-        admin.store.me(),
-    );
+    let staging_dir = admin.volume.dir.join(files::STAGING_DIR);
+
+    let whole = written(begin_backup(&admin).await.unwrap()).await;
+    let before = admin.store.me();
     let mut flipped = whole.clone();
     *flipped.last_mut().unwrap() ^= 1;
-    let with_header = |version, request_bytes| {
-        let (mut bytes, header) = (
-            Vec::new(),
-            BackupHeader {
-                version,
-                request_bytes,
-                ..BackupHeader::default()
-            },
-        );
-        BackupWriter::new(&mut bytes, &header)
-            .unwrap()
-            .finish()
-            .unwrap();
-        bytes
-    };
+
     for (backup, force, expected) in [
         (whole[..whole.len() / 2].to_vec(), true, "truncated"),
         (flipped, true, "corrupt"),
@@ -128,23 +135,12 @@ async fn a_refused_restore_changes_nothing() {
         (with_header(VERSION_MAX, u64::MAX), true, "no room"),
         (whole, false, "--force"),
     ] {
-        let message = restore(&admin, backup, force)
-            .await
-            .unwrap_err()
-            .to_string();
-        assert!(message.contains(expected), "{message}");
-        assert_eq!(
-            (admin.store.me(), cluster.files("a")),
-            (before, vec![id(1).to_string()])
-        );
-        assert!(
-            !admin
-                .volume
-                .dir
-                .join(files::STAGING_DIR)
-                .try_exists()
-                .unwrap()
-        );
+        let error = restore(&admin, backup, force).await.unwrap_err();
+
+        assert!(error.to_string().contains(expected), "{error}");
+        assert_eq!(admin.store.me(), before);
+        assert_eq!(cluster.files("a"), [id(1).to_string()]);
+        assert!(!staging_dir.try_exists().unwrap());
     }
 }
 
@@ -159,22 +155,21 @@ async fn backup_and_recovery_include_entries_that_are_not_known_to_be_committed(
     } else {
         ("b", "a")
     };
+
     cluster.kill(follower).await;
     let survivor = admin(&cluster, leader);
-    assert!(
-        survivor
-            .store
-            .propose(small::enqueue(3, "f"), Duration::from_secs(2))
-            .await
-            .is_err()
-    );
+    let timeout = Duration::from_secs(2);
+    let uncommitted = survivor.store.propose(small::enqueue(3, "f"), timeout);
+    assert!(uncommitted.await.is_err());
     until("the quorum is lost", || {
         survivor.store.status().has(ProblemKind::NoLeader)
     })
     .await;
+
     let backup = written(begin_backup(&survivor).await.unwrap()).await;
     let header = verify(&backup[..], |_| {}).unwrap().header;
-    assert_eq!((header.is_linearizable, header.requests), (false, 2));
+    assert!(!header.is_linearizable);
+    assert_eq!(header.requests, 2);
 
     let other = BodiesCluster::of(&["c"]).await;
     restore(&admin(&other, "c"), backup, false).await.unwrap();
@@ -184,96 +179,90 @@ async fn backup_and_recovery_include_entries_that_are_not_known_to_be_committed(
         .unwrap()
         .unwrap();
     survivor.store.catch_up(WAIT).await.unwrap();
+
     for store in [&other.nodes["c"].store, &survivor.store] {
         assert!((1..=3).all(|number| store.request(small::id(number)).unwrap().is_some()));
+    }
+}
+
+const PROCESS: PeerRun = PeerRun {
+    node: 1,
+    incarnation: 1,
+};
+
+/// Loads the state, and applies one entry to it.
+fn apply(tables: &mut MemoryTables, now_ms: u64, commands: Vec<Command>) -> ReplicatedState {
+    let batch = Batch {
+        from: PROCESS,
+        number: 0,
+        settled: 0,
+        commands,
+    };
+    let entry = encode_entry(now_ms, &[batch.encode()]);
+
+    let mut state = ReplicatedState::load(&*tables, VERSION_MAX).unwrap();
+    state.apply(1, entry, tables, &mut Vec::new()).unwrap();
+    state.save(tables).unwrap();
+    state
+}
+
+fn answer(number: u64, status: u16) -> Command {
+    Command::Complete {
+        id: small::id(number),
+        attempt: 1,
+        end: AttemptEnd::Status(status),
     }
 }
 
 #[test]
 fn an_old_backup_repeats_unfinished_attempts_and_expires_nothing() {
     const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
-    let (mut tables, from) = (
-        MemoryTables::default(),
-        PeerRun {
-            node: 1,
-            incarnation: 1,
-        },
-    );
-    let apply = |tables: &mut MemoryTables, now_ms, commands| {
-        let mut state = ReplicatedState::load(&*tables, VERSION_MAX).unwrap();
-        let entry = encode_entry(
-            now_ms,
-            &[Batch {
-                from,
-                number: 0,
-                settled: 0,
-                commands,
-            }
-            .encode()],
-        );
-        state.apply(1, entry, tables, &mut Vec::new()).unwrap();
-        state.save(tables).unwrap();
-        state
-    };
-    let answer = |number, status| Command::Complete {
-        id: small::id(number),
-        attempt: 1,
-        end: AttemptEnd::Status(status),
-    };
+    let mut tables = MemoryTables::default();
     let limits = Command::Limits(QueueQuota {
         dead_age_ms: 1000,
         ..QueueQuota::default()
     });
-    let mut commands = vec![limits, Command::PeerUp(from), small::budget("f", 3)];
-    commands.extend(
-        (1..=3)
-            .map(|number| small::enqueue(number, "f"))
-            .chain([answer(2, 202), answer(3, 400)]),
-    );
-    apply(&mut tables, 1, commands)
-        .resume(YEAR_MS, &mut tables)
-        .unwrap();
+    let mut commands = vec![limits, Command::PeerUp(PROCESS), small::budget("f", 3)];
+    commands.extend((1..=3).map(|number| small::enqueue(number, "f")));
+    commands.extend([answer(2, 202), answer(3, 400)]);
+    let backed_up = apply(&mut tables, 1, commands);
 
-    assert!(
-        !apply(&mut tables, YEAR_MS, vec![Command::Due])
-            .queue
-            .is_up(from)
-    );
+    backed_up.resume(YEAR_MS, &mut tables).unwrap();
+    let resumed = apply(&mut tables, YEAR_MS, vec![Command::Due]);
+
+    assert!(!resumed.queue.is_up(PROCESS));
     let [running, accepted, dead] =
         [1, 2, 3].map(|number| queued_request(&tables, small::id(number)).unwrap().unwrap());
-    assert_eq!(
-        [running, accepted].map(|queued| (queued.phase, queued.tries)),
-        [(RequestPhase::Ready, 0); 2]
-    );
+    for unfinished in [running, accepted] {
+        assert_eq!(unfinished.phase, RequestPhase::Ready);
+        assert_eq!(unfinished.tries, 0);
+    }
     assert_eq!(dead.timer_ms, Some(YEAR_MS + 1000));
+}
+
+fn open_or_create(dir: &std::path::Path) -> StoreFiles {
+    StoreFiles::open(dir, "a", &StoreBudget::largest()).unwrap()
 }
 
 #[test]
 fn completes_a_restore_that_was_interrupted_at_any_step() {
     for moved in 0..=2 {
         let scratch = tempfile::tempdir().unwrap();
-        let (dir, ready) = (scratch.path(), scratch.path().join("restore.ready"));
+        let dir = scratch.path();
+        let ready = dir.join("restore.ready");
         std::fs::create_dir(&ready).unwrap();
-        let identity = |dir| {
-            StoreFiles::open(dir, "a", &StoreBudget::largest())
-                .unwrap()
-                .log
-                .identity()
-                .unwrap()
-        };
-        let (_former, restored) = (identity(dir), identity(ready.as_path()));
+        open_or_create(dir);
+        let restored = open_or_create(&ready).log.identity().unwrap();
+
         files::mark(dir, &StoreProblem::new(ProblemKind::LogConflict, "")).unwrap();
         for file in [files::LOG_FILE, files::STATE_FILE].into_iter().take(moved) {
             std::fs::rename(ready.join(file), dir.join(file)).unwrap();
         }
+
         files::finish_restore(dir).unwrap();
-        assert_eq!(
-            (
-                identity(dir),
-                files::marked(dir).unwrap(),
-                ready.try_exists().unwrap()
-            ),
-            (restored, None, false)
-        );
+
+        assert_eq!(open_or_create(dir).log.identity().unwrap(), restored);
+        assert_eq!(files::marked(dir).unwrap(), None);
+        assert!(!ready.try_exists().unwrap());
     }
 }

@@ -4,64 +4,39 @@
 //! store from one.
 
 mod checks;
+mod error;
 mod export;
 mod import;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
-use openraft::{CommittedLeaderId, EntryPayload, LogIdOptionExt};
-use rand::RngCore;
 use slimfaas_model::peer::RecordedStore;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 
-pub use self::checks::ClusterStatus;
+pub use self::checks::{ClusterStatus, UnsafeOperation};
 use self::checks::{SafetyCheck, StoreContent, StoreSurvey};
+pub use self::error::AdminError;
 pub use self::export::Backup;
-use super::files::{self, StoreFiles};
-use super::links::PeerLinks;
-use super::log_database::{NodeIdentity, SavedLog};
-use super::snapshot::SnapshotSource;
-use super::types::{Entropy, LogEntry, LogId, Membership, RaftMember, Vote};
-use super::worker::StoreWorker;
-use crate::backup::{BackupError, BackupReader};
+use crate::backup::BackupReader;
 use crate::bodies::{Bodies, BodyHold};
-use crate::state::ReplicatedState;
-use crate::state::tables::{self, TableError};
-use crate::status::{MemberStatus, ProblemKind, StoreProblem, UNSET};
+use crate::filesystem;
+use crate::raft::files::{self, StoreFiles};
+use crate::raft::rebuild::bootstrap_successor;
+use crate::raft::{SnapshotSource, Store, StoreOptions, StoreWorker};
+use crate::state::{ReplicatedState, tables};
+use crate::status::{MemberStatus, ProblemKind, StoreProblem};
 use crate::volume::Volume;
-use crate::{Store, StoreOptions, filesystem};
 
 /// Maximum wait for a leader to confirm that it has a majority; several elections.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum wait before a reset for the peers to fetch the bodies that they lack.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The reason why an operation of [`StoreAdmin`] failed.
-#[derive(Debug, thiserror::Error)]
-pub enum AdminError {
-    /// The operation is unsafe or impossible now. The text names the next step.
-    #[error("{0}")]
-    Refused(String),
-    /// The backup is unusable, or its transfer failed.
-    #[error(transparent)]
-    Backup(#[from] BackupError),
-    /// The files cannot be read or written.
-    #[error(transparent)]
-    Files(#[from] TableError),
-}
-
-impl From<io::Error> for AdminError {
-    fn from(error: io::Error) -> Self {
-        Self::Files(error.into())
-    }
-}
 
 /// Inspects, backs up and repairs one member's store. Cheap to clone. Its operations block: see
 /// [`StoreAdmin::spawn`].
@@ -85,16 +60,14 @@ impl StoreAdmin {
     ///
     /// Fails if the store has no directory.
     pub fn new(store: Store, bodies: Bodies) -> io::Result<Self> {
-        let volume = store
-            .inner
-            .volume()
-            .ok_or(io::ErrorKind::Unsupported)?
-            .clone();
-        if let Err(error) =
-            filesystem::if_exists(std::fs::remove_dir_all(volume.dir.join(files::STAGING_DIR)))
-        {
+        let volume = store.inner.volume().cloned();
+        let volume = volume.ok_or(io::ErrorKind::Unsupported)?;
+
+        let removed = std::fs::remove_dir_all(volume.dir.join(files::STAGING_DIR));
+        if let Err(error) = filesystem::if_exists(removed) {
             tracing::warn!(%error, "failed to remove the rest of an interrupted restore");
         }
+
         let exclusive = Arc::new(Semaphore::new(1));
         Ok(Self {
             store,
@@ -147,21 +120,25 @@ impl StoreAdmin {
     pub fn restore(&self, input: impl Read, force: bool) -> Result<(), AdminError> {
         let _permit = self.begin()?;
         let mut reader = BackupReader::new(input)?;
-        // Also before the transfer, which may be long.
+
+        // The check also runs before the transfer, which may be long.
         self.approve(checks::restore, force)?;
         let staged = import::stage(&mut reader, &self.volume, self.options())?;
         let approval = self.approve(checks::restore, force)?;
-        let replaced = self
-            .known_clusters(&approval.survey)
-            .chain([reader.summary.header.cluster]);
-        bootstrap_successor(&staged.files, &self.options().name, replaced.collect())?;
+
+        let mut replaced = self.known_clusters(&approval.survey);
+        replaced.insert(reader.summary.header.cluster);
+        bootstrap_successor(&staged.files, &self.options().name, replaced)?;
         staged.files.close();
+
         let hold = BodyHold::all(&self.bodies);
         self.change(approval, move |admin| {
-            Ok(hold.replace(staged.dir.path(), &staged.bodies, || {
+            hold.replace(staged.dir.path(), &staged.bodies, || {
                 files::commit_restore(&admin.volume.dir)
-            })?)
+            })?;
+            Ok(())
         })?;
+
         tracing::warn!(
             force,
             requests = reader.summary.header.requests,
@@ -180,12 +157,14 @@ impl StoreAdmin {
     pub fn recover(&self, force: bool) -> Result<(), AdminError> {
         let _permit = self.begin()?;
         let approval = self.approve(checks::recover, force)?;
-        let replaced = self.known_clusters(&approval.survey).collect();
+
+        let replaced = self.known_clusters(&approval.survey);
         self.change(approval, move |admin| {
             bootstrap_successor(&admin.open_files()?, &admin.options().name, replaced)?;
             files::unmark(&admin.volume.dir)?;
             Ok(filesystem::sync_dir(&admin.volume.dir)?)
         })?;
+
         tracing::warn!(force, "recovered the store as a new cluster");
         Ok(())
     }
@@ -199,18 +178,21 @@ impl StoreAdmin {
     pub fn reset(&self, force: bool) -> Result<(), AdminError> {
         let _permit = self.begin()?;
         let mut approval = self.approve(checks::reset, force)?;
+
+        // The peers may lack bodies that only this member has. The wait outdates the approval.
         if approval.survey.has_other_majority(MemberStatus::can_store) {
             self.runtime
                 .block_on(self.bodies.hand_over(HAND_OVER_TIMEOUT));
             approval = self.approve(checks::reset, force)?;
         }
+
         self.change(approval, |admin| {
             let dir = &admin.volume.dir;
-            Ok(
-                BodyHold::all(&admin.bodies)
-                    .replace(dir, &BTreeSet::new(), || files::reset(dir))?,
-            )
+            let hold = BodyHold::all(&admin.bodies);
+            hold.replace(dir, &BTreeSet::new(), || files::reset(dir))?;
+            Ok(())
         })?;
+
         tracing::warn!(
             force,
             "deleted this gateway's store on an administrator's request"
@@ -223,114 +205,88 @@ impl StoreAdmin {
     }
 
     fn begin(&self) -> Result<OwnedSemaphorePermit, AdminError> {
-        let refused = |reason: &str| AdminError::Refused(reason.to_owned());
         // The operation would take effect whenever the disk returns, long after its checks.
         if self.store.check_responsive().is_err() {
-            return Err(refused(
-                "this gateway's disk hangs: check its volume, or use another gateway",
-            ));
+            return Err(AdminError::DiskStalled);
         }
         let permit = Arc::clone(&self.exclusive).try_acquire_owned();
-        permit.map_err(|_taken| {
-            refused("another backup or repair is in progress on this gateway: try again later")
-        })
+        permit.map_err(|_taken| AdminError::Busy)
     }
 
     /// Returns whether a leader has confirmed that reads include all acknowledged requests.
     fn catch_up(&self) -> bool {
-        self.offline.is_none()
-            && !self.store.shared().has(ProblemKind::NoLeader)
-            && self
-                .runtime
-                .block_on(self.store.catch_up(LEADER_TIMEOUT))
-                .is_ok()
+        if self.offline.is_some() || self.store.has_problem(ProblemKind::NoLeader) {
+            return false;
+        }
+        let caught_up = self.runtime.block_on(self.store.catch_up(LEADER_TIMEOUT));
+        caught_up.is_ok()
     }
 
     /// Calls the peers. The monitor's reports may predate a command that was just run on one of
     /// them.
     fn poll_members(&self) -> ClusterStatus {
-        let (me, links) = (
-            self.store.status(),
-            PeerLinks::new(self.options(), UNSET, UNSET),
-        );
-        let listed = links.peers.borrow().clone();
-        let calls = listed
-            .iter()
-            .filter(|peer| peer.name != links.name)
-            .map(|peer| links.hello(peer, me.has_log));
-        let peers: Vec<_> = self
-            .runtime
-            .block_on(join_all(calls))
-            .into_iter()
-            .flatten()
-            .collect();
-        let names = listed
-            .iter()
-            .map(|peer| peer.name.to_string())
-            .chain(self.store.voters().into_values());
-        let silent = names
-            .filter(|name| peers.iter().chain([&me]).all(|member| member.name != *name))
-            .collect();
+        let me = self.store.status();
+        let listed = self.options().peers.borrow().clone();
+        let peers = self.runtime.block_on(self.store.poll_peers(&me, &listed));
+
+        let mut silent: BTreeSet<_> = listed.iter().map(|peer| peer.name.to_string()).collect();
+        silent.extend(self.store.voters().into_values());
+        for member in peers.iter().chain([&me]) {
+            silent.remove(&member.name);
+        }
         ClusterStatus { me, peers, silent }
     }
 
     /// Collects what the checks need, from the peers and from the open or closed files.
     fn survey(&self) -> StoreSurvey {
+        // A confirmation is not worth the wait if no leader is known.
+        let has_leader = self.store.status().leader.is_some() && self.catch_up();
         let mut survey = StoreSurvey {
-            // Not worth the wait if no leader is known.
-            has_leader: self.store.status().leader.is_some() && self.catch_up(),
+            has_leader,
             status: self.poll_members(),
             ..StoreSurvey::default()
         };
+
         if self.offline.is_some() {
             let advice = "no gateway runs in this directory: start it";
             survey.status.me.problems = vec![StoreProblem::new(ProblemKind::NoLeader, advice)];
             survey.status.me.free_bytes = self.volume.free().ok();
         }
-        let known = survey.clone();
-        self.read_files(move |admin, source| Ok(admin.describe(&source.files, known)?))
-            .unwrap_or_else(|error| {
+
+        let partial = survey.clone();
+        match self.read_files(move |admin, source| Ok(admin.describe(&source.files, partial)?)) {
+            Ok(complete) => complete,
+            Err(error) => {
                 if let AdminError::Files(error) = &error {
                     survey.status.me.problems.push(error.into());
                 }
-                StoreSurvey {
-                    content: StoreContent::Unreadable(error.to_string()),
-                    ..survey
-                }
-            })
+                survey.content = StoreContent::Unreadable(error.to_string());
+                survey
+            }
+        }
     }
 
     /// Completes a survey from the files.
     fn describe(&self, files: &StoreFiles, mut survey: StoreSurvey) -> tables::Result<StoreSurvey> {
-        let (image, me) = (files.image()?, &mut survey.status.me);
+        let image = files.image()?;
         let progress = image.progress()?;
-        let state = ReplicatedState::load(&image, self.store.shared().version_supported)?;
+        let state = ReplicatedState::load(&image, self.store.version_supported())?;
         survey.voters = progress.membership.voter_ids().collect();
-        if self.store.inner.node().is_ok() {
+
+        let me = &mut survey.status.me;
+        if self.store.open_files().is_some() {
             *me = self.store.status();
         } else {
-            me.problems.extend(files::marked(&self.volume.dir)?);
-            let SavedLog { identity, last, .. } = files.log.load(progress.purged, |_, _| {})?;
-            *me = MemberStatus {
-                node: identity.node,
-                cluster: identity.cluster,
-                replaces: identity.replaces,
-                has_log: last.is_some(),
-                version: state.version(),
-                votes: survey.voters.contains(&identity.node),
-                last_term: last.map_or(0, |last| last.leader_id.term),
-                last_log: last.map_or(0, |last| last.index),
-                applied: progress.applied.map_or(0, |applied| applied.index),
-                requests: state.queue.totals().0,
-                request_bytes: state.queue.totals().1,
-                ..me.clone()
-            };
+            // A closed store reports nothing about its content, so that is read here.
+            if let Some(problem) = files::marked(&self.volume.dir)? {
+                me.problems.push(problem);
+            }
+            files.describe_log(&progress, me)?;
+            me.version = state.version();
+            (me.requests, me.request_bytes) = state.queue.totals();
         }
-        survey.content = match me
-            .problems
-            .iter()
-            .find(|problem| problem.kind == ProblemKind::Corrupt)
-        {
+
+        survey.content = match me.problem(ProblemKind::Corrupt) {
             Some(corruption) => StoreContent::Unreadable(corruption.message.clone()),
             None if files.has_work()? => StoreContent::Work,
             None => StoreContent::Empty,
@@ -340,20 +296,21 @@ impl StoreAdmin {
 
     /// Returns the clusters that a new one replaces: those of the members, and the one on the
     /// orchestrator's record.
-    fn known_clusters(&self, survey: &StoreSurvey) -> impl Iterator<Item = u64> {
-        let recorded = match &self.options().desired.borrow().store {
-            RecordedStore::Found(record) => Some(record.cluster),
-            RecordedStore::Absent | RecordedStore::Unknown => None,
-        };
-        survey.status.clusters().chain(recorded)
+    fn known_clusters(&self, survey: &StoreSurvey) -> BTreeSet<u64> {
+        let mut clusters: BTreeSet<u64> = survey.status.clusters().collect();
+        if let RecordedStore::Found(record) = &self.options().desired.borrow().store {
+            clusters.insert(record.cluster);
+        }
+        clusters
     }
 
     fn approve(&self, check: SafetyCheck, force: bool) -> Result<Approval, AdminError> {
         let approval = Approval {
             survey: self.survey(),
-            check: (!force).then_some(check),
+            check: if force { None } else { Some(check) },
         };
-        approval.check().map(|()| approval)
+        approval.check()?;
+        Ok(approval)
     }
 
     /// Changes the closed files, unless a request that arrived since the approval forbids it.
@@ -376,19 +333,18 @@ impl StoreAdmin {
         &self,
         read: impl FnOnce(&Self, &SnapshotSource) -> Result<T, AdminError> + Send + 'static,
     ) -> Result<T, AdminError> {
-        if let Ok(node) = self.store.inner.node()
+        if let Some(source) = self.store.open_files()
             && self.runtime.block_on(self.store.make_readable()).is_ok()
         {
-            return read(self, &node.source);
+            return read(self, &source);
         }
+
         self.with_closed_files(|admin| {
-            read(
-                admin,
-                &SnapshotSource {
-                    files: Arc::new(admin.open_files()?),
-                    volume: Some(admin.volume.clone()),
-                },
-            )
+            let source = SnapshotSource {
+                files: Arc::new(admin.open_files()?),
+                volume: Some(admin.volume.clone()),
+            };
+            read(admin, &source)
         })
     }
 
@@ -404,17 +360,17 @@ impl StoreAdmin {
         &self,
         work: impl FnOnce(&Self) -> Result<T, AdminError> + Send + 'static,
     ) -> Result<T, AdminError> {
+        if self.offline.is_some() {
+            files::finish_restore(&self.volume.dir)?;
+            return work(self);
+        }
+
         let admin = self.clone();
-        let work = move |volume: &Volume| {
+        let done = self.store.inner.with_closed_files(move |volume| {
             files::finish_restore(&volume.dir)?;
             work(&admin)
-        };
-        match self.offline {
-            Some(_) => work(&self.volume),
-            None => self
-                .runtime
-                .block_on(self.store.inner.with_closed_files(work))?,
-        }
+        });
+        self.runtime.block_on(done)?
     }
 }
 
@@ -425,58 +381,12 @@ struct Approval {
 }
 
 impl Approval {
-    fn check(&self) -> Result<(), AdminError> {
-        self.check
-            .map_or(Ok(()), |check| check(&self.survey))
-            .map_err(AdminError::Refused)
+    fn check(&self) -> Result<(), UnsafeOperation> {
+        match self.check {
+            Some(check) => check(&self.survey),
+            None => Ok(()),
+        }
     }
-}
-
-/// Makes closed files those of the only voter of a new cluster, in one transaction. Its membership
-/// follows the whole log, and so commits it: a survivor may not know which of its entries were
-/// acknowledged.
-fn bootstrap_successor(
-    files: &StoreFiles,
-    name: &str,
-    replaced: BTreeSet<u64>,
-) -> tables::Result<()> {
-    let purged = files.image()?.progress()?.purged;
-    let SavedLog {
-        vote,
-        last,
-        committed,
-        ..
-    } = files.log.load(purged, |_, _| {})?;
-    let (cluster, replaces) = (Entropy.next_u64().max(1), Vec::from_iter(replaced));
-    let identity = NodeIdentity {
-        cluster,
-        replaces,
-        ..NodeIdentity::new(name)
-    };
-    let term = vote
-        .map(|vote| vote.leader_id.term)
-        .max(last.map(|last| last.leader_id.term))
-        .unwrap_or(0)
-        + 1;
-    let log_id = LogId::new(
-        CommittedLeaderId::new(term, identity.node),
-        last.next_index(),
-    );
-    let members = BTreeMap::from([(
-        identity.node,
-        RaftMember {
-            name: name.to_owned(),
-        },
-    )]);
-    let payload = EntryPayload::Membership(Membership::new(
-        vec![BTreeSet::from([identity.node])],
-        members,
-    ));
-    let log = files.log.begin()?;
-    log.save_identity(&identity)?;
-    log.save_vote(&Vote::new(term, identity.node))?;
-    log.append(&[LogEntry { log_id, payload }], committed)?;
-    log.commit()
 }
 
 #[cfg(test)]

@@ -26,13 +26,14 @@ impl ClusterStatus {
     /// Returns whether all members answer, vote in the same cluster, have a leader and have no
     /// problem.
     pub fn is_healthy(&self) -> bool {
-        let is_healthy = |member: &MemberStatus| {
-            member.cluster == self.me.cluster
-                && member.votes
-                && member.leader.is_some()
-                && member.problems.is_empty()
-        };
-        self.silent.is_empty() && self.members().all(is_healthy)
+        self.silent.is_empty() && self.members().all(|member| self.is_healthy_member(member))
+    }
+
+    fn is_healthy_member(&self, member: &MemberStatus) -> bool {
+        member.cluster == self.me.cluster
+            && member.votes
+            && member.leader.is_some()
+            && member.problems.is_empty()
     }
 
     /// Returns the ids of the members' present and former clusters.
@@ -76,88 +77,126 @@ impl StoreSurvey {
 
     /// Returns whether the other voters that meet a condition are a majority.
     pub(super) fn has_other_majority(&self, counts: fn(&MemberStatus) -> bool) -> bool {
-        2 * self
+        let voters = self
             .replicas()
-            .filter(|peer| counts(peer) && self.voters.contains(&peer.node))
-            .count()
-            > self.voters.len()
+            .filter(|peer| counts(peer) && self.voters.contains(&peer.node));
+        2 * voters.count() > self.voters.len()
     }
 }
 
-/// Fails with the reason why an operation needs `--force`.
-pub(super) type SafetyCheck = fn(&StoreSurvey) -> Result<(), String>;
+const RECOVERY_ADVICE: &str = "See `slimfaas store status`; --force recovers here anyway";
 
-pub(super) fn restore(survey: &StoreSurvey) -> Result<(), String> {
+/// The reason why an operation needs `--force`. The text names the next step.
+#[derive(Debug, thiserror::Error)]
+pub enum UnsafeOperation {
+    /// The store that would be discarded holds work.
+    #[error(
+        "this gateway's store holds requests or jobs that would be lost. Wait until they are \
+         done, or take a backup and add --force"
+    )]
+    HoldsWork,
+    /// The store that would be discarded cannot be read, for this reason.
+    #[error(
+        "this gateway's store may hold requests, but cannot be read ({0}). --force discards it"
+    )]
+    MayHoldWork(String),
+    /// The store to be recovered cannot be read, for this reason.
+    #[error("this gateway's store cannot be read: {0}")]
+    Unreadable(String),
+    /// There is no log to recover.
+    #[error(
+        "this gateway has no log, so the store would be empty. Recover on a gateway that has \
+         one, or restore a backup. {RECOVERY_ADVICE}"
+    )]
+    NoLog,
+    /// The peer with this name has replaced the cluster.
+    #[error("{0} has already restored or recovered the store. {RECOVERY_ADVICE}")]
+    AlreadyReplaced(String),
+    /// The cluster works.
+    #[error("the store has a working leader, and needs no recovery. {RECOVERY_ADVICE}")]
+    HasLeader,
+    /// The peer with this name has more of the log.
+    #[error("{0} has a longer log: recover on that gateway. {RECOVERY_ADVICE}")]
+    LongerLog(String),
+    /// The peer with this name has caught up further.
+    #[error(
+        "this gateway has not caught up, and may lack bodies: recover on {0}, unless its log is \
+         shorter. {RECOVERY_ADVICE}"
+    )]
+    FullerCopy(String),
+    /// The cluster needs this member's vote or content.
+    #[error(
+        "the other voters are not a working majority that has caught up, so the store would lose \
+         its quorum or requests. Wait until `slimfaas store status` shows them healthy, or add \
+         --force"
+    )]
+    LosesQuorum,
+}
+
+pub(super) type SafetyCheck = fn(&StoreSurvey) -> Result<(), UnsafeOperation>;
+
+pub(super) fn restore(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
     match &survey.content {
         StoreContent::Empty => Ok(()),
-        StoreContent::Work => Err(
-            "this gateway's store holds requests or jobs that would be lost. Wait until they \
-                                   are done, or take a backup and add --force"
-                .to_owned(),
-        ),
-        StoreContent::Unreadable(reason) => Err(format!(
-            "this gateway's store may hold requests, but cannot be read ({reason}). --force discards it"
-        )),
+        StoreContent::Work => Err(UnsafeOperation::HoldsWork),
+        StoreContent::Unreadable(reason) => Err(UnsafeOperation::MayHoldWork(reason.clone())),
     }
 }
 
-pub(super) fn recover(survey: &StoreSurvey) -> Result<(), String> {
-    let me = &survey.status.me;
-    let position = |member: &MemberStatus| (member.last_term, member.last_log);
-    let longest = survey
-        .replicas()
-        .max_by_key(|peer| position(peer))
-        .filter(|peer| position(peer) > position(me));
-    // Voters that have restarted without a leader are all catching up, and none is better than
-    // another.
-    let completeness = |member: &MemberStatus| (member.votes, member.is_full_copy());
-    let fuller = survey
-        .replicas()
-        .find(|peer| completeness(peer) > completeness(me));
-    let successor = survey
-        .status
-        .peers
-        .iter()
-        .find(|peer| peer.replaces.contains(&me.cluster));
-    let reason: &str = if let StoreContent::Unreadable(reason) = &survey.content {
-        return Err(format!("this gateway's store cannot be read: {reason}"));
-    } else if !me.has_log {
-        "this gateway has no log, so the store would be empty. Recover on a gateway that has one, or restore a backup"
-    } else if let Some(MemberStatus { name, .. }) = successor {
-        &format!("{name} has already restored or recovered the store")
-    } else if survey.has_leader || survey.has_other_majority(MemberStatus::can_store) {
-        "the store has a working leader, and needs no recovery"
-    } else if let Some(MemberStatus { name, .. }) = longest {
-        &format!("{name} has a longer log: recover on that gateway")
-    } else if let Some(MemberStatus { name, .. }) = fuller {
-        &format!(
-            "this gateway has not caught up, and may lack bodies: recover on {name}, unless its log is shorter"
-        )
-    } else {
-        return Ok(());
-    };
-    Err(format!(
-        "{reason}. See `slimfaas store status`; --force recovers here anyway"
-    ))
+pub(super) fn recover(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
+    let ClusterStatus { me, peers, .. } = &survey.status;
+    if let StoreContent::Unreadable(reason) = &survey.content {
+        return Err(UnsafeOperation::Unreadable(reason.clone()));
+    }
+    if !me.has_log {
+        return Err(UnsafeOperation::NoLog);
+    }
+
+    if let Some(successor) = me.successor_among(peers) {
+        return Err(UnsafeOperation::AlreadyReplaced(successor.name.clone()));
+    }
+    if survey.has_leader || survey.has_other_majority(MemberStatus::can_store) {
+        return Err(UnsafeOperation::HasLeader);
+    }
+
+    if let Some(longest) = survey.replicas().max_by_key(|peer| log_rank(peer))
+        && log_rank(longest) > log_rank(me)
+    {
+        return Err(UnsafeOperation::LongerLog(longest.name.clone()));
+    }
+    if let Some(fuller) = survey.replicas().find(|peer| is_fuller(peer, me)) {
+        return Err(UnsafeOperation::FullerCopy(fuller.name.clone()));
+    }
+    Ok(())
 }
 
-pub(super) fn reset(survey: &StoreSurvey) -> Result<(), String> {
+/// Orders logs as Raft does: by their last term, and then by their length.
+fn log_rank(member: &MemberStatus) -> (u64, u64) {
+    (member.last_term, member.last_log)
+}
+
+/// Returns whether `peer` has caught up further than `me`. Voters that have restarted without a
+/// leader are all catching up, and none is better than another.
+fn is_fuller(peer: &MemberStatus, me: &MemberStatus) -> bool {
+    (peer.votes, peer.is_full_copy()) > (me.votes, me.is_full_copy())
+}
+
+pub(super) fn reset(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
     if survey.has_other_majority(|peer| peer.can_store() && peer.is_full_copy()) {
         return Ok(());
     }
+
     let me = &survey.status.me;
+    let is_needed_by_peers = me.votes && survey.voters.len() > 1;
     // With these problems, the member is meant to leave its cluster, or takes no part in it.
-    let is_leaving = [
-        ProblemKind::SplitBrain,
-        ProblemKind::Replaced,
-        ProblemKind::LogConflict,
-    ]
-    .map(|is| me.has(is));
-    if me.votes && survey.voters.len() > 1 && !is_leaving.contains(&true) {
-        return Err("the other voters are not a working majority that has caught up, so the store would lose its \
-                    quorum or requests. Wait until `slimfaas store status` shows them healthy, or add --force"
-            .to_owned());
+    let is_leaving = me.has(ProblemKind::SplitBrain)
+        || me.has(ProblemKind::Replaced)
+        || me.has(ProblemKind::LogConflict);
+    if is_needed_by_peers && !is_leaving {
+        return Err(UnsafeOperation::LosesQuorum);
     }
+
+    // The content is discarded, as by a restore.
     restore(survey)
 }
 
@@ -195,11 +234,9 @@ mod tests {
             has_leader: false,
             ..healthy()
         };
-        survey
-            .status
-            .peers
-            .iter_mut()
-            .for_each(|peer| peer.leader = None);
+        for peer in &mut survey.status.peers {
+            peer.leader = None;
+        }
         survey
     }
 
@@ -210,51 +247,64 @@ mod tests {
 
     #[track_caller]
     fn check(operation: SafetyCheck, survey: &StoreSurvey, expected: &str) {
-        let outcome = operation(survey)
-            .err()
-            .unwrap_or_else(|| "allowed".to_owned());
+        let outcome = match operation(survey) {
+            Ok(()) => "allowed".to_owned(),
+            Err(refusal) => refusal.to_string(),
+        };
         assert!(outcome.contains(expected), "{outcome}");
     }
 
     #[test]
     fn recovers_only_the_best_survivor_of_a_cluster_without_a_leader() {
         check(recover, &healthy(), "working leader");
+
         let mut cut_off = StoreSurvey {
             has_leader: false,
             ..healthy()
         };
         check(recover, &cut_off, "working leader");
+
         cut_off.status.peers[0].last_term = 9;
         check(
             recover,
             &with_problem(ProblemKind::LogConflict, cut_off),
             "allowed",
         );
+
         let mut survey = without_quorum();
         check(recover, &survey, "allowed");
-        (survey.status.me.last_log, survey.status.peers[1].last_term) = (99, 1);
+
+        survey.status.me.last_log = 99;
+        survey.status.peers[1].last_term = 1;
         check(recover, &survey, "c has a longer log");
+
         survey.status.peers[1].cluster = 8;
         check(recover, &survey, "allowed");
+
         survey.status.peers[1].replaces = vec![7];
         check(recover, &survey, "c has already");
+
         check(recover, &StoreSurvey::default(), "has no log");
+    }
+
+    fn peers_behind(mut survey: StoreSurvey) -> StoreSurvey {
+        for peer in &mut survey.status.peers {
+            peer.problems
+                .push(StoreProblem::new(ProblemKind::CatchingUp, ""));
+        }
+        survey
     }
 
     #[test]
     fn a_member_that_has_not_caught_up_is_no_copy() {
-        let peers_behind = |mut survey: StoreSurvey| {
-            for peer in &mut survey.status.peers {
-                peer.problems
-                    .push(StoreProblem::new(ProblemKind::CatchingUp, ""));
-            }
-            survey
-        };
         check(reset, &peers_behind(healthy()), "has caught up");
+
         let behind = with_problem(ProblemKind::CatchingUp, without_quorum());
         check(recover, &behind, "recover on b");
+
         let mut all_behind = peers_behind(behind);
         check(recover, &all_behind, "allowed");
+
         all_behind.status.me.votes = false;
         check(recover, &all_behind, "recover on b");
     }
@@ -267,6 +317,7 @@ mod tests {
             &with_problem(ProblemKind::LogConflict, healthy()),
             "would be lost",
         );
+
         let mut degraded = StoreSurvey {
             content: StoreContent::Empty,
             ..healthy()
@@ -278,37 +329,30 @@ mod tests {
             &with_problem(ProblemKind::SplitBrain, degraded),
             "allowed",
         );
+
         check(
             reset,
             &with_problem(ProblemKind::Replaced, without_quorum()),
             "would be lost",
         );
-        let content = StoreContent::Unreadable("corrupt".to_owned());
-        check(
-            reset,
-            &StoreSurvey {
-                content,
-                ..StoreSurvey::default()
-            },
-            "cannot be read",
-        );
+
+        let unreadable = StoreSurvey {
+            content: StoreContent::Unreadable("corrupt".to_owned()),
+            ..StoreSurvey::default()
+        };
+        check(reset, &unreadable, "cannot be read");
     }
 
     #[test]
     fn a_cluster_is_healthy_only_if_every_member_is() {
         assert!(healthy().status.is_healthy());
         assert!(!without_quorum().status.is_healthy());
-        assert!(
-            !with_problem(ProblemKind::Diverged, healthy())
-                .status
-                .is_healthy()
-        );
-        assert!(
-            !ClusterStatus {
-                silent: ["d".to_owned()].into(),
-                ..healthy().status
-            }
-            .is_healthy()
-        );
+
+        let diverged = with_problem(ProblemKind::Diverged, healthy());
+        assert!(!diverged.status.is_healthy());
+
+        let mut with_silent_peer = healthy().status;
+        with_silent_peer.silent.insert("d".to_owned());
+        assert!(!with_silent_peer.is_healthy());
     }
 }

@@ -1,0 +1,278 @@
+//! Takes a backup. The state is copied at the speed of the disk; only that copy and the bodies wait
+//! for the client.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{Read, Write};
+
+use bytes::Bytes;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::request::BodyFile;
+use slimfaas_platform::clock;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::StoreAdmin;
+use super::error::AdminError;
+use crate::backup::{BackupError, BackupHeader, BackupRecord, BackupWriter};
+use crate::bodies::{BodyHold, Missing};
+use crate::raft::{SnapshotSource, Spool};
+use crate::state::ReplicatedState;
+use crate::state::entry::{Batch, decode_entry, encode_entry};
+use crate::state::queue::command::Command;
+use crate::state::queue::plan;
+use crate::state::queue::request::{AttemptEnd, PeerRun};
+use crate::state::tables::{self, TableError};
+use crate::status::UNSET;
+
+const BODY_PART_BYTES: usize = 256 << 10;
+
+/// A backup that is ready to be written. It excludes other operations until it is dropped.
+pub struct Backup {
+    admin: StoreAdmin,
+    copy: StoreCopy,
+    _hold: BodyHold,
+    _permit: OwnedSemaphorePermit,
+}
+
+struct StoreCopy {
+    header: BackupHeader,
+    /// Chunks of rows, followed by `entries` log entries.
+    spooled: Spool,
+    entries: usize,
+    bodies: ReferencedBodies,
+}
+
+/// The body files that the copied state and log entries name.
+struct ReferencedBodies {
+    files: BTreeMap<RequestId, BodyFile>,
+    /// Requests that the entries end, and whose bodies may therefore be gone.
+    ended: BTreeSet<RequestId>,
+}
+
+impl ReferencedBodies {
+    fn add_entry(&mut self, index: u64, content: Bytes) -> tables::Result<()> {
+        let (_, batches) = decode_entry(content).map_err(TableError::undecodable_entry(index))?;
+        for command in batches.into_iter().flat_map(|batch| batch.commands) {
+            self.add_command(command);
+        }
+        Ok(())
+    }
+
+    fn add_command(&mut self, mut command: Command) {
+        if let Some(enqueue) = command.enqueued()
+            && let Some(file) = enqueue.body_file
+        {
+            self.files.insert(enqueue.id, file);
+        }
+        if let Command::Finish { response, .. } = &command {
+            self.files.extend(response.body.files());
+        }
+
+        let ended = match command {
+            Command::Delete(id) => id,
+            Command::Finish { id, response, .. } if is_final_success(response.status) => id,
+            Command::Complete {
+                id,
+                end: AttemptEnd::Status(status),
+                ..
+            } if is_final_success(status) => id,
+            _ => return,
+        };
+        self.ended.insert(ended);
+    }
+}
+
+/// Returns whether a status is a success other than 202, after which a request awaits its report.
+fn is_final_success(status: u16) -> bool {
+    matches!(status, 200 | 201 | 203..300)
+}
+
+impl StoreAdmin {
+    /// Begins a backup of all acknowledged requests or, without a leader, of this member's state
+    /// and whole log.
+    ///
+    /// # Errors
+    ///
+    /// Fails if another operation is in progress, the member has no readable log, or the volume has
+    /// no room for a copy of the state.
+    pub fn backup(&self) -> Result<Backup, AdminError> {
+        let _permit = self.begin()?;
+
+        // Held before the state is read, so that none of its bodies is removed.
+        let hold = BodyHold::all(&self.bodies);
+        let is_linearizable = self.catch_up();
+        let copy =
+            self.read_files(move |admin, source| Ok(admin.copy(source, is_linearizable)?))?;
+        if copy.header.index == 0 && copy.entries == 0 {
+            return Err(AdminError::NoLog);
+        }
+
+        hold.narrow(copy.bodies.files.keys().copied().collect());
+        Ok(Backup {
+            admin: self.clone(),
+            copy,
+            _hold: hold,
+            _permit,
+        })
+    }
+
+    fn copy(&self, source: &SnapshotSource, is_linearizable: bool) -> tables::Result<StoreCopy> {
+        let image = source.files.image()?;
+        let log = &source.files.log;
+        let state = ReplicatedState::load(&image, self.store.version_supported())?;
+        let applied = image.progress()?.applied;
+
+        let (requests, request_bytes) = state.queue.totals();
+        let header = BackupHeader {
+            name: self.options().name.to_string(),
+            cluster: log.identity()?.cluster,
+            created_ms: clock::unix_millis(),
+            version: state.version(),
+            term: applied.map_or(0, |applied| applied.leader_id.term),
+            index: applied.map_or(0, |applied| applied.index),
+            is_linearizable,
+            requests,
+            request_bytes,
+        };
+        let mut bodies = ReferencedBodies {
+            files: plan::bodies(&image)?,
+            ended: BTreeSet::new(),
+        };
+
+        // Without a leader's confirmation, any entry may have been acknowledged.
+        let unapplied = if is_linearizable {
+            None
+        } else {
+            Some(log.contents_after(applied)?)
+        };
+
+        let mut spool = source.copy_rows(&image)?;
+        let mut entries = 0;
+        for entry in unapplied.into_iter().flatten() {
+            let (index, content) = entry?;
+            bodies.add_entry(index, content.clone())?;
+            spool.push(&content)?;
+            entries += 1;
+        }
+
+        Ok(StoreCopy {
+            header,
+            spooled: spool.finish()?,
+            entries,
+            bodies,
+        })
+    }
+}
+
+impl Backup {
+    /// Writes the backup. Blocks for as long as `output` does, which must therefore have a timeout.
+    /// A failure is logged and ends the stream early, with its reason if possible, so that the
+    /// reader's verification fails.
+    pub fn write_to(mut self, output: impl Write) {
+        let BackupHeader {
+            requests,
+            is_linearizable,
+            ..
+        } = self.copy.header;
+        match self.write(output) {
+            Ok(()) => tracing::info!(requests, is_linearizable, "sent a backup of the store"),
+            Err(error) => tracing::warn!(%error, "aborted a backup of the store"),
+        }
+    }
+
+    fn write(&mut self, output: impl Write) -> Result<(), AdminError> {
+        let mut writer =
+            BackupWriter::new(output, &self.copy.header).map_err(BackupError::Transfer)?;
+
+        match self.send_records(&mut writer) {
+            Ok(()) => Ok(writer.finish().map_err(BackupError::Transfer)?),
+            Err(transfer @ AdminError::Backup(_)) => Err(transfer),
+            Err(error) => {
+                send(&mut writer, BackupRecord::Aborted(error.to_string()))?;
+                Err(error)
+            }
+        }
+    }
+
+    fn send_records(&mut self, writer: &mut BackupWriter<impl Write>) -> Result<(), AdminError> {
+        let spooled = &mut self.copy.spooled;
+        while spooled.remaining() > self.copy.entries {
+            send(writer, BackupRecord::Rows(spooled.next_chunk()?))?;
+        }
+        while !spooled.is_done() {
+            send(writer, BackupRecord::Entry(spooled.next_chunk()?))?;
+        }
+
+        let admin = &self.admin;
+        for (&id, &file) in &self.copy.bodies.files {
+            match admin.runtime.block_on(admin.bodies.open_file(id, file)) {
+                Ok(body) => send_body(writer, id, &body)?,
+                Err(Missing::Nowhere | Missing::Unreachable)
+                    if self.copy.bodies.ended.contains(&id) => {}
+                Err(reason) => send(writer, self.record_for_missing(id, reason)?)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the record that stands for an unavailable body. Fails if another gateway may do
+    /// better.
+    fn record_for_missing(
+        &self,
+        id: RequestId,
+        reason: Missing,
+    ) -> Result<BackupRecord, AdminError> {
+        let has_leader = self.copy.header.is_linearizable;
+
+        // If only peers had the body, they removed it when its request was done.
+        let is_up_to_date = has_leader && self.admin.catch_up();
+        if is_up_to_date && self.admin.store.body(id) == Ok(None) {
+            return Ok(deletion(id));
+        }
+
+        match reason {
+            Missing::Nowhere => Ok(BackupRecord::MissingBody(id)),
+            Missing::Unreachable | Missing::Full if !has_leader => {
+                Ok(BackupRecord::MissingBody(id))
+            }
+            reason => Err(AdminError::BodyUnavailable(id, reason)),
+        }
+    }
+}
+
+fn send(writer: &mut BackupWriter<impl Write>, record: BackupRecord) -> Result<(), BackupError> {
+    writer.frame(&record).map_err(BackupError::Transfer)
+}
+
+fn send_body(
+    writer: &mut BackupWriter<impl Write>,
+    id: RequestId,
+    body: &File,
+) -> Result<(), AdminError> {
+    loop {
+        let mut part = Vec::with_capacity(BODY_PART_BYTES);
+        body.take(BODY_PART_BYTES as u64).read_to_end(&mut part)?;
+
+        let is_last = part.len() < BODY_PART_BYTES;
+        let part = Bytes::from(part);
+        send(writer, BackupRecord::Body { id, part, is_last })?;
+        if is_last {
+            return Ok(());
+        }
+    }
+}
+
+/// Returns a log entry that deletes a request.
+fn deletion(id: RequestId) -> BackupRecord {
+    let from = PeerRun {
+        node: UNSET,
+        incarnation: 0,
+    };
+    let batch = Batch {
+        from,
+        number: 0,
+        settled: 0,
+        commands: vec![Command::Delete(id)],
+    };
+    BackupRecord::Entry(encode_entry(0, &[batch.encode()]))
+}

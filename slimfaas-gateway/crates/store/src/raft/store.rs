@@ -1,0 +1,723 @@
+//! The handle to the store: proposals, the state of this member, and peers' calls.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{OptionFuture, join_all};
+use slimfaas_model::codec::Codec;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::peer::Peer;
+use slimfaas_peer::{PeerService, ServiceFuture};
+use slimfaas_platform::clock;
+use slimfaas_platform::workers::{changed_or_pending, wait_or_pending};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+
+use super::handle::{NodeState, StoreInner};
+use super::links::{CallHeader, CallRefusal, PeerLinks, kind, refused, served};
+use super::maintenance;
+use super::node::StoreNode;
+use super::options::StoreOptions;
+use super::proposer::{Proposal, ProposalState};
+use super::shared::{StoreCounters, StoreShared};
+use super::snapshot::SnapshotSource;
+use super::state_database::StateImage;
+use super::worker::StoreWorker;
+use crate::budget::REQUEST_BYTES_MAX;
+use crate::filesystem;
+use crate::state::queue::command::{Command, QueueQuota, Reply};
+use crate::state::queue::function::FunctionQueue;
+use crate::state::queue::request::PeerRun;
+use crate::state::tables::TableError;
+use crate::status::{MemberStatus, ProblemKind, StoreProblem, UNSET, survives_on};
+use crate::types::{Effects, RequestRecord, Role, StoreError};
+
+/// Maximum number of threads that [`Store::read_async`] blocks.
+const READERS_MAX: usize = 4;
+
+/// Timeout of [`Store::read_async`].
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Timeout of [`Store::try_read`]. A scrape makes three such reads, and Prometheus waits 10 seconds
+/// by default.
+const TRY_READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Handle to the store: proposes commands, reads the state, and serves peers.
+#[derive(Clone)]
+pub struct Store {
+    pub(crate) inner: Arc<StoreInner>,
+    /// Names of peers that are running but unreachable.
+    unreached: Option<watch::Receiver<Arc<[Arc<str>]>>>,
+}
+
+/// A subscription to the end of one call; see [`Store::watch_result`].
+pub struct ResultWatch {
+    store: Store,
+    id: RequestId,
+    receiver: Option<watch::Receiver<()>>,
+}
+
+impl ResultWatch {
+    /// Waits until this node has applied the entry that ends the call. It misses an end that
+    /// arrives in a snapshot.
+    pub async fn ended(&mut self) {
+        if let Some(receiver) = &mut self.receiver {
+            // The writer signals the end by dropping the sender.
+            let _ = receiver.changed().await;
+        }
+    }
+}
+
+impl Drop for ResultWatch {
+    fn drop(&mut self) {
+        let mut awaited = self.store.shared().awaited.lock();
+        self.receiver = None;
+        if awaited.get(&self.id).is_some_and(watch::Sender::is_closed) {
+            awaited.remove(&self.id);
+        }
+    }
+}
+
+impl Store {
+    /// Locks the store's directory. [`StoreWorker::run`] opens the files, and reports failures as
+    /// [`Store::problems`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory cannot be opened, and with [`std::io::ErrorKind::WouldBlock`] if it
+    /// is in use.
+    pub fn new(options: StoreOptions) -> std::io::Result<(Self, StoreWorker, Effects)> {
+        let (effects, effects_out) = mpsc::unbounded_channel();
+        let shared = Arc::new(StoreShared::new(
+            options.budget,
+            options.writer.clone(),
+            options.version_max,
+            effects,
+        ));
+        let (tasks, tasks_out) = mpsc::channel(1);
+        let inner = Arc::new(StoreInner {
+            options,
+            shared,
+            node: watch::Sender::new(NodeState::Opening),
+            tasks,
+            readers: Arc::new(Semaphore::new(READERS_MAX)),
+        });
+
+        let lock = match inner.volume() {
+            Some(volume) => Some(filesystem::lock_dir(&volume.dir)?),
+            None => None,
+        };
+        let worker = StoreWorker {
+            inner: Arc::clone(&inner),
+            tasks: tasks_out,
+            _lock: lock,
+        };
+
+        let store = Self {
+            inner,
+            unreached: None,
+        };
+        Ok((store, worker, effects_out))
+    }
+
+    /// Waits while the files are being opened.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if they could not be opened.
+    pub async fn opened(&self) -> Result<(), StoreError> {
+        if self.inner.node().is_ok() && !self.shared().has(ProblemKind::Opening) {
+            return Ok(());
+        }
+
+        let mut node = self.inner.node.subscribe();
+        wait_or_pending(&mut node, |node| !matches!(node, NodeState::Opening)).await;
+        self.inner.node()?;
+
+        // The problem remains until the peers were asked, as one may have another store.
+        let mut problems = self.problems();
+        wait_or_pending(&mut problems, |all| !ProblemKind::Opening.is_among(all)).await;
+        Ok(())
+    }
+
+    /// Makes this handle and its clones reject new requests while an unreachable peer is not a
+    /// voter: that peer may have a separate store (split brain).
+    #[must_use]
+    pub fn with_unreached(self, unreached: Option<watch::Receiver<Arc<[Arc<str>]>>>) -> Self {
+        Self { unreached, ..self }
+    }
+
+    /// Reports to the peers that this process is ending, and that its volume will be deleted.
+    pub fn announce_volume_loss(&self) {
+        self.shared().loses_volume.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether this member is about to lose its volume, and too few voters remain to
+    /// continue without it.
+    pub fn is_ending(&self) -> bool {
+        self.shared().loses_volume.load(Ordering::Relaxed)
+            && !survives_on(&self.peer_statuses(), &self.voters())
+    }
+
+    /// Checks that new requests may be stored.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if a problem prevents it, and [`StoreError::Divided`] if an
+    /// unreachable peer is not a voter. [`StoreError::Stopped`] if the store [is
+    /// ending](Store::is_ending).
+    pub fn check_accepting(&self) -> Result<(), StoreError> {
+        if self.is_ending() {
+            return Err(StoreError::Stopped);
+        }
+        for problem in self.shared().problems.borrow().iter() {
+            if problem.kind.rejects_requests() {
+                return Err(StoreError::Unavailable(problem.kind));
+            }
+        }
+        if self.has_unreachable_non_voter() {
+            return Err(StoreError::Divided);
+        }
+        Ok(())
+    }
+
+    fn has_unreachable_non_voter(&self) -> bool {
+        let Some(unreached) = &self.unreached else {
+            return false;
+        };
+        let unreached = unreached.borrow().clone();
+        if unreached.is_empty() {
+            return false;
+        }
+
+        let voters = self.voters();
+        unreached
+            .iter()
+            .any(|name| voters.values().all(|voter| **voter != **name))
+    }
+
+    /// Returns whether the volume had room for this many bytes beside its reserve, when it was last
+    /// measured.
+    pub fn has_room(&self, bytes: u64) -> bool {
+        self.shared()
+            .free_bytes()
+            .is_none_or(|free| free >= self.shared().budget.reserve.saturating_add(bytes))
+    }
+
+    /// Proposes a command to the current leader. A reply means that the command is on the disks of
+    /// a majority. It is applied once, however often it had to be sent.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unknown`] if the command was sent but not answered within `timeout`: it may
+    /// still be applied. After any other error, nothing was stored.
+    pub async fn propose(
+        &self,
+        mut command: Command,
+        timeout: Duration,
+    ) -> Result<Reply, StoreError> {
+        if let Some(enqueue) = command.enqueued()
+            && enqueue.request.len() > REQUEST_BYTES_MAX
+        {
+            return Err(StoreError::TooLarge);
+        }
+
+        let deadline = clock::now() + timeout;
+        tokio::time::timeout_at(deadline, self.opened())
+            .await
+            .map_err(|_elapsed| StoreError::NotAccepted)??;
+        let node = self.inner.node()?;
+
+        if command.since_version() > self.version() {
+            return Err(StoreError::Unavailable(ProblemKind::OtherVersion));
+        }
+        if command.is_client_request() {
+            self.check_accepting()?;
+        }
+        Self::submit(&node, command, deadline).await
+    }
+
+    /// Queues a command for the next batch, and waits for its reply.
+    async fn submit(
+        node: &StoreNode,
+        command: Command,
+        deadline: clock::Instant,
+    ) -> Result<Reply, StoreError> {
+        let (done, reply) = oneshot::channel();
+        let state = Arc::new(ProposalState::default());
+        let proposal = Proposal {
+            command,
+            state: Arc::clone(&state),
+            deadline,
+            done,
+        };
+
+        match tokio::time::timeout_at(deadline, node.proposals.send(proposal)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(_closed)) => return Err(StoreError::NotAccepted),
+            Err(_elapsed) => return Err(StoreError::Busy),
+        }
+
+        if let Ok(Ok(reply)) = tokio::time::timeout_at(deadline, reply).await {
+            return reply;
+        }
+
+        // A command that was sent may still be applied.
+        let was_never_sent = state.abandon();
+        if was_never_sent {
+            Err(StoreError::NotAccepted)
+        } else {
+            Err(StoreError::Unknown)
+        }
+    }
+
+    /// Returns the cluster version, as this node has applied the log.
+    pub fn version(&self) -> u32 {
+        self.shared().applied.lock().version
+    }
+
+    /// Waits until the cluster has at least this version, which takes a new cluster a moment.
+    /// Returns false at once if a member is known not to support it.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::NotAccepted`] if neither is known within `timeout`.
+    pub async fn reaches_version(
+        &self,
+        version: u32,
+        timeout: Duration,
+    ) -> Result<bool, StoreError> {
+        if self.version() >= version {
+            return Ok(true);
+        }
+
+        let deadline = clock::now() + timeout;
+        let mut applied = self.applied();
+        while self.version() < version {
+            if self.lowest_version_max() < version {
+                return Ok(false);
+            }
+            if clock::now() >= deadline {
+                return Err(StoreError::NotAccepted);
+            }
+            // The peers' reports change without an entry, so they are polled.
+            let _ = tokio::time::timeout(maintenance::POLL_INTERVAL, applied.changed()).await;
+        }
+        Ok(true)
+    }
+
+    /// Returns the latest cluster version to which this node and all peers that answer agree.
+    fn lowest_version_max(&self) -> u32 {
+        self.peer_statuses()
+            .iter()
+            .map(|peer| peer.version_max)
+            .fold(self.inner.options.version_max, u32::min)
+    }
+
+    /// Starts to watch for the result of a call. Read the call afterwards, so that its end cannot
+    /// be missed.
+    pub fn watch_result(&self, id: RequestId) -> ResultWatch {
+        let receiver = self
+            .shared()
+            .awaited
+            .lock()
+            .entry(id)
+            .or_default()
+            .subscribe();
+        ResultWatch {
+            store: self.clone(),
+            id,
+            receiver: Some(receiver),
+        }
+    }
+
+    /// Waits until reads include everything that any node acknowledged before this call.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::NotAccepted`] if this node does not reach the leader's commit index within
+    /// `timeout`, and [`StoreError::Unavailable`] if the store is closed.
+    pub async fn catch_up(&self, timeout: Duration) -> Result<(), StoreError> {
+        let caught_up = async {
+            self.opened().await?;
+            self.inner.node()?.context.catch_up().await;
+            Ok(())
+        };
+        tokio::time::timeout(timeout, caught_up)
+            .await
+            .unwrap_or(Err(StoreError::NotAccepted))
+    }
+
+    /// Waits until this node has caught up with the log, but may lack body files. From the first
+    /// call on, it reports [`ProblemKind::CatchingUp`] until the result is passed to
+    /// [`Store::fetched_bodies`].
+    pub(crate) async fn until_bodies_needed(&self) -> PeerRun {
+        let shared = self.shared();
+        // No process has this id, so the node counts as catching up.
+        shared.fetched_for.lock().get_or_insert(PeerRun {
+            node: UNSET,
+            incarnation: 0,
+        });
+
+        let mut me = shared.me.subscribe();
+        let mut state = self.inner.node.subscribe();
+        let mut problems = self.problems();
+        loop {
+            let run = self.me();
+            let should_catch_up = shared.is_catching_up() && !shared.has(ProblemKind::NoLeader);
+            let node = if should_catch_up {
+                self.inner.node().ok()
+            } else {
+                None
+            };
+            let caught_up = OptionFuture::from(node.as_ref().map(|node| node.context.catch_up()));
+
+            // Any change starts over, because it may have closed the node or outdated `run`.
+            tokio::select! {
+                biased;
+                () = changed_or_pending(&mut me) => {}
+                () = changed_or_pending(&mut state) => {}
+                () = changed_or_pending(&mut problems) => {}
+                Some(()) = caught_up => return run,
+            }
+        }
+    }
+
+    /// Records that this node has every body file that a peer has.
+    pub(crate) fn fetched_bodies(&self, run: PeerRun) {
+        *self.shared().fetched_for.lock() = Some(run);
+        self.shared().reassess_problems();
+    }
+
+    /// Waits until reads include everything that this node has applied. Otherwise they lag by some
+    /// milliseconds.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the store is closed.
+    pub async fn make_readable(&self) -> Result<(), StoreError> {
+        let node = self.inner.node()?;
+        let readable = node.context.disk.make_readable(self.shared()).await;
+        readable.map_err(|_stopped| StoreError::Unavailable(ProblemKind::Failed))
+    }
+
+    /// Runs reads of the state on a blocking thread. Asynchronous code must use this: the disk may
+    /// hang.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `read`, or [`StoreError::Unavailable`] if it takes longer than 10
+    /// seconds.
+    pub async fn read_async<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let reading = async {
+            let store = self.clone();
+            let permit = Arc::clone(&self.inner.readers).acquire_owned().await;
+            let result = self.shared().blocking(move || {
+                // The thread holds the permit, because it stays blocked after a timeout.
+                let _permit = permit;
+                read(&store)
+            });
+            result.await
+        };
+
+        let stalled = StoreError::Unavailable(ProblemKind::DiskStalled);
+        tokio::time::timeout(READ_TIMEOUT, reading)
+            .await
+            .unwrap_or(Err(stalled))
+    }
+
+    /// Runs reads for metrics and status pages, which must work while the disk hangs. Returns
+    /// `None` if they fail or take longer than a second. Must be called on a blocking thread of the
+    /// runtime.
+    pub fn try_read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
+    ) -> Option<T> {
+        self.check_responsive().ok()?;
+
+        let store = self.clone();
+        let (done, result) = std::sync::mpsc::channel();
+        let mut reading = tokio::task::JoinSet::new();
+        reading.spawn(async move { done.send(store.read_async(read).await).is_ok() });
+        result.recv_timeout(TRY_READ_TIMEOUT).ok()?.ok()
+    }
+
+    /// Checks that reads can be expected to return.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] while the disk hangs.
+    pub fn check_responsive(&self) -> Result<(), StoreError> {
+        let stalled = ProblemKind::DiskStalled;
+        if self.shared().has(stalled) {
+            Err(StoreError::Unavailable(stalled))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn shared(&self) -> &StoreShared {
+        &self.inner.shared
+    }
+
+    pub(crate) fn has_problem(&self, kind: ProblemKind) -> bool {
+        self.shared().has(kind)
+    }
+
+    /// Returns the latest cluster version whose entries this node applies.
+    pub(crate) fn version_supported(&self) -> u32 {
+        self.shared().version_supported
+    }
+
+    /// Returns the files, unless they are closed.
+    pub(crate) fn open_files(&self) -> Option<SnapshotSource> {
+        let node = self.inner.node().ok()?;
+        Some(node.source.clone())
+    }
+
+    /// Calls the listed peers in the name of `me`, and returns the status of those that answer.
+    pub(crate) async fn poll_peers(&self, me: &MemberStatus, listed: &[Peer]) -> Vec<MemberStatus> {
+        let links = PeerLinks::new(&self.inner.options, UNSET, UNSET);
+        let others = listed.iter().filter(|peer| peer.name != links.name);
+        let answers = join_all(others.map(|peer| links.hello(peer, me.has_log))).await;
+        answers.into_iter().flatten().collect()
+    }
+
+    pub(crate) fn image(&self) -> Result<StateImage, StoreError> {
+        self.inner
+            .node()?
+            .source
+            .files
+            .image()
+            .map_err(|error| self.corrupt(&error))
+    }
+
+    /// Closes the store because its state cannot be read.
+    pub(crate) fn corrupt(&self, error: &TableError) -> StoreError {
+        StoreError::Unavailable(self.shared().read_failed(error))
+    }
+
+    /// Counters of a function's queue, as this node has applied the log. Returns `None` if it has
+    /// neither requests nor slots.
+    pub fn queue(&self, function: &FunctionId) -> Option<FunctionQueue> {
+        self.shared().queues.lock().functions.get(function).cloned()
+    }
+
+    /// Returns the queue counters of all functions, ordered by namespace and name.
+    pub fn queues(&self) -> Vec<FunctionQueue> {
+        self.shared()
+            .queues
+            .lock()
+            .functions
+            .values()
+            .cloned()
+            .collect()
+    }
+
+    /// Returns a request that has succeeded recently, with its attempts.
+    pub fn ended(&self, id: RequestId) -> Option<RequestRecord> {
+        self.shared()
+            .ended
+            .lock()
+            .iter()
+            .rev()
+            .find(|ended| ended.id == id)
+            .cloned()
+    }
+
+    /// Returns the number and bytes of all queued requests, including dead letters.
+    pub fn totals(&self) -> (u64, u64) {
+        self.shared().totals()
+    }
+
+    /// Returns the limits of the queue that are in force: those that every member can hold.
+    pub fn quota(&self) -> QueueQuota {
+        self.shared().applied.lock().quota
+    }
+
+    /// Returns the functions whose queue has changed since the last call, or `None` if all may
+    /// have. Supports a single reader, which calls it when [`Store::applied`] changes.
+    pub fn take_changed_queues(&self) -> Option<BTreeSet<FunctionId>> {
+        self.shared().queues.lock().changed.replace(BTreeSet::new())
+    }
+
+    pub(crate) fn function_number(&self, id: &FunctionId) -> Option<u64> {
+        let queues = self.shared().queues.lock();
+        queues
+            .by_number
+            .iter()
+            .find(|(_, function)| *function == id)
+            .map(|(number, _)| *number)
+    }
+
+    /// Functions with requests that wait for a slot, by their number in the tables.
+    pub(crate) fn functions_with_ready(&self) -> Vec<(u64, FunctionId)> {
+        let queues = self.shared().queues.lock();
+        let mut functions = Vec::new();
+        for (number, id) in &queues.by_number {
+            if let Some(queue) = queues.functions.get(id)
+                && queue.ready > 0
+            {
+                functions.push((*number, id.clone()));
+            }
+        }
+        functions
+    }
+
+    pub(crate) fn function_of(&self, number: u64) -> Option<FunctionId> {
+        self.shared().queues.lock().by_number.get(&number).cloned()
+    }
+
+    /// The voters that this node knows, with the names under which they are listed.
+    pub fn voters(&self) -> BTreeMap<u64, String> {
+        self.inner
+            .node()
+            .map(|node| node.context.voters())
+            .unwrap_or_default()
+    }
+
+    /// Returns whether a voter has this node's name but another disk: the lost one, which this node
+    /// is to replace.
+    pub fn replaces_a_voter(&self) -> bool {
+        self.voters()
+            .iter()
+            .any(|(node, name)| *node != self.me().node && **name == *self.inner.options.name)
+    }
+
+    /// Returns the log time in Unix milliseconds, with which a new entry would be stamped. All
+    /// times in the state use this clock, which a wrong wall clock of one node does not change.
+    pub fn time_ms(&self) -> u64 {
+        self.shared().time_ms()
+    }
+
+    /// Returns false after a start, until it is known how much time has passed since the last log
+    /// entry.
+    pub fn is_time_settled(&self) -> bool {
+        self.shared().is_time_settled.load(Ordering::Relaxed)
+    }
+
+    /// Returns the seconds by which this node's wall clock is ahead of the log time.
+    pub fn clock_offset_secs(&self) -> i64 {
+        self.shared().clock_offset_secs()
+    }
+
+    /// This process, as assignments name it.
+    pub fn me(&self) -> PeerRun {
+        *self.shared().me.borrow()
+    }
+
+    /// Watches this node's role, which changes with every log entry; receivers may miss values.
+    pub fn role(&self) -> watch::Receiver<Role> {
+        self.shared().role.subscribe()
+    }
+
+    /// Index of the last log entry that reads include.
+    pub fn applied(&self) -> watch::Receiver<Option<u64>> {
+        self.shared().visible.subscribe()
+    }
+
+    /// Watches this member's problems, which are ordered by kind.
+    pub fn problems(&self) -> watch::Receiver<Vec<StoreProblem>> {
+        self.shared().problems.subscribe()
+    }
+
+    /// Returns this member's status.
+    pub fn status(&self) -> MemberStatus {
+        self.inner.status()
+    }
+
+    /// Returns the status of the peers that answered the last poll, at most a second ago.
+    pub fn peer_statuses(&self) -> Arc<[MemberStatus]> {
+        self.shared().peer_reports()
+    }
+
+    /// Returns each follower's name and replication lag in log entries. The list is empty unless
+    /// this node leads.
+    pub fn lags(&self) -> Vec<(Arc<str>, u64)> {
+        let Ok(node) = self.inner.node() else {
+            return Vec::new();
+        };
+        let context = &node.context;
+        let metrics = context.raft.metrics();
+        let metrics = metrics.borrow();
+        let membership = metrics.membership_config.membership();
+        let last = metrics.last_log_index.unwrap_or(0);
+
+        let mut lags = Vec::new();
+        for (id, matching) in metrics.replication.iter().flatten() {
+            if *id != context.links.node
+                && let Some(member) = membership.get_node(id)
+            {
+                let replicated = matching.map_or(0, |matching| matching.index);
+                lags.push((member.name.as_str().into(), last.saturating_sub(replicated)));
+            }
+        }
+        lags
+    }
+
+    /// Returns the counters of disk writes and applied commands.
+    pub fn counters(&self) -> &StoreCounters {
+        &self.shared().counters
+    }
+
+    /// Answers a call of a peer's `Transport`, which must be authenticated. Errors are part of the
+    /// answer.
+    pub async fn serve(&self, payload: Bytes) -> Bytes {
+        let Ok((header, body)) = CallHeader::read(payload) else {
+            return refused(CallRefusal::Malformed);
+        };
+
+        // A hello is answered even while the files are closed.
+        if header.kind == kind::HELLO {
+            if let Ok(node) = self.inner.node()
+                && let Ok((name, has_log)) = Codec::from_row(body)
+            {
+                node.context.links.received_hello(name, has_log);
+            }
+            return served(&self.status().to_row());
+        }
+
+        match self.inner.node() {
+            Ok(node) => node.server.serve(&header, body).await,
+            Err(_closed) => refused(CallRefusal::Unavailable),
+        }
+    }
+
+    /// Index of the first log entry that Raft can still send to a peer.
+    #[cfg(test)]
+    pub(crate) fn first_log(&self) -> u64 {
+        let metrics = self
+            .inner
+            .node()
+            .expect("the store is open")
+            .context
+            .raft
+            .metrics();
+        metrics.borrow().purged.map_or(0, |purged| purged.index + 1)
+    }
+
+    /// Stops Raft without notice to the peers.
+    #[cfg(any(test, feature = "test-util"))]
+    pub(crate) async fn abort(&self) {
+        if let Ok(node) = self.inner.node() {
+            node.context
+                .raft
+                .shutdown()
+                .await
+                .expect("no task of Raft panicked");
+        }
+    }
+}
+
+/// Serves [`slimfaas_peer::CallKind::Raft`] and [`slimfaas_peer::CallKind::Snapshot`].
+impl PeerService for Store {
+    fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
+        Box::pin(async move { Ok(Store::serve(self, request).await) })
+    }
+}

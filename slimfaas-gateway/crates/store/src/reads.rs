@@ -1,0 +1,304 @@
+//! Queries of the replicated state.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::{RequestId, RunId};
+use slimfaas_model::request::BodyFile;
+
+use crate::raft::{StateImage, Store};
+use crate::state::documents::{self, DocumentTotals};
+use crate::state::jobs::plan::{self as jobs_plan, JobsView};
+use crate::state::queue::call::IdempotencyKey;
+use crate::state::queue::command::Reply;
+use crate::state::queue::plan;
+use crate::state::queue::request::QueuedRequest;
+use crate::state::tables::{StateTable, TableError, TableReader, pair, unpair};
+use crate::types::{CallRecord, RequestRecord, StoreError};
+
+/// A request with its sequence number in an index.
+struct IndexedRequest {
+    order: u64,
+    record: RequestRecord,
+}
+
+/// Reads of the state as this node has applied it. They block: see [`Store::read_async`].
+impl Store {
+    /// Returns when the function's oldest request that waits for a slot became due, in milliseconds
+    /// of log time.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn oldest_ready_ms(&self, function: &FunctionId) -> Result<Option<u64>, StoreError> {
+        let Some(number) = self.function_number(function) else {
+            return Ok(None);
+        };
+        self.read(|image| self.first_ready_ms(image, number))
+    }
+
+    /// Returns [`Store::oldest_ready_ms`] for each function that has a ready request.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn all_oldest_ready_ms(&self) -> Result<Vec<(FunctionId, u64)>, StoreError> {
+        self.read(|image| {
+            let mut oldest = Vec::new();
+            for (number, function) in self.functions_with_ready() {
+                if let Some(due_ms) = self.first_ready_ms(image, number)? {
+                    oldest.push((function, due_ms));
+                }
+            }
+            Ok(oldest)
+        })
+    }
+
+    /// Returns the state of a queued request, or `None` if it never existed or is done.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn queued_request(&self, id: RequestId) -> Result<Option<RequestRecord>, StoreError> {
+        let queued = self.read(|image| plan::queued_request(image, id))?;
+        Ok(queued.and_then(|queued| self.with_function(id, queued)))
+    }
+
+    /// Returns the result of a call if it has one, and its queued request otherwise.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn call(&self, id: RequestId) -> Result<Option<CallRecord>, StoreError> {
+        self.read(|image| match plan::result(image, id)? {
+            Some(result) => Ok(Some(CallRecord::Ended(result))),
+            None => Ok(plan::queued_request(image, id)?.map(CallRecord::Queued)),
+        })
+    }
+
+    /// Returns the reply to a request with this idempotency key, if the key is known.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn known_key(&self, key: &IdempotencyKey) -> Result<Option<Reply>, StoreError> {
+        self.read(|image| plan::known_key(image, key))
+    }
+
+    /// Lists up to `max` delayed or blocked requests of a function, in the order in which they were
+    /// stored.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn deferred(
+        &self,
+        function: &FunctionId,
+        max: usize,
+    ) -> Result<Vec<RequestRecord>, StoreError> {
+        let Some(number) = self.function_number(function) else {
+            return Ok(Vec::new());
+        };
+        let rows =
+            self.read(|image| self.scan_index(image, StateTable::Deferred, number, 0, max))?;
+        Ok(rows.into_iter().map(|row| row.record).collect())
+    }
+
+    /// Returns the encoded [`slimfaas_model::request::RequestPayload`] of a queued request.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn request(&self, id: RequestId) -> Result<Option<Bytes>, StoreError> {
+        self.read(|image| match plan::queued_request(image, id)? {
+            Some(queued) => plan::request(image, id, &queued).map(Some),
+            None => Ok(None),
+        })
+    }
+
+    /// Lists up to `max` body files in id order, starting at `from`. A shorter list is the last
+    /// page.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn bodies(
+        &self,
+        from: RequestId,
+        max: usize,
+    ) -> Result<Vec<(RequestId, BodyFile)>, StoreError> {
+        self.read(|image| {
+            let mut found = Vec::new();
+            let mut next = from.0.to_vec();
+            while found.len() < max {
+                let Some((id, file)) = plan::body_from(image, &next)? else {
+                    break;
+                };
+                found.push((id, file));
+                // The smallest key above this one.
+                next = id.0.to_vec();
+                next.push(0);
+            }
+            Ok(found)
+        })
+    }
+
+    /// Returns the body file of a queued request, or `None` if the request does not exist or has an
+    /// inline body.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn body(&self, id: RequestId) -> Result<Option<BodyFile>, StoreError> {
+        match self.read(|image| plan::body_from(image, &id.0))? {
+            Some((first, file)) if first == id => Ok(Some(file)),
+            _ => Ok(None),
+        }
+    }
+
+    /// Lists up to `max` dead letters of a function, oldest first, and the cursor of the next page.
+    /// The first page has cursor zero.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn dead_letters(
+        &self,
+        function: &FunctionId,
+        cursor: u64,
+        max: usize,
+    ) -> Result<(Vec<RequestRecord>, Option<u64>), StoreError> {
+        let Some(number) = self.function_number(function) else {
+            return Ok((Vec::new(), None));
+        };
+
+        // One more row than asked for is the start of the next page.
+        let limit = max.saturating_add(1);
+        let rows =
+            self.read(|image| self.scan_index(image, StateTable::Dead, number, cursor, limit))?;
+
+        let next_cursor = rows.get(max).map(|row| row.order);
+        let page = rows.into_iter().take(max).map(|row| row.record).collect();
+        Ok((page, next_cursor))
+    }
+
+    /// Returns a value that changes whenever the result of [`Store::jobs`] does: the node's id,
+    /// which is new after a restore or a reset, and a counter.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn jobs_version(&self) -> Result<(u64, u64), StoreError> {
+        Ok((self.me().node, self.read(jobs_plan::generation)?))
+    }
+
+    /// The runs and schedules of all jobs.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn jobs(&self) -> Result<JobsView, StoreError> {
+        self.read(jobs_plan::view)
+    }
+
+    /// Returns the specification of a run, or `None` if the run is gone or has ended.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn job_spec(&self, id: RunId) -> Result<Option<Bytes>, StoreError> {
+        self.read(|image| jobs_plan::spec(image, id))
+    }
+
+    /// The size of all API documents, and a number that changes with them.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn document_totals(&self) -> Result<DocumentTotals, StoreError> {
+        self.read(documents::totals)
+    }
+
+    /// The functions that have an API document. Reads all documents.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn document_owners(&self) -> Result<BTreeSet<FunctionId>, StoreError> {
+        self.read(documents::owners)
+    }
+
+    /// The API document of a function, as JSON.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn document(&self, function: &FunctionId) -> Result<Option<Vec<u8>>, StoreError> {
+        self.read(|image| documents::text(image, function))
+    }
+
+    /// Returns a consistent view of the whole state, as of the current value of [`Store::applied`].
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn state(&self) -> Result<impl TableReader + use<>, StoreError> {
+        self.image()
+    }
+
+    fn read<T>(
+        &self,
+        read: impl FnOnce(&StateImage) -> Result<T, TableError>,
+    ) -> Result<T, StoreError> {
+        read(&self.image()?).map_err(|error| self.corrupt(&error))
+    }
+
+    fn first_ready_ms(&self, image: &StateImage, function: u64) -> Result<Option<u64>, TableError> {
+        let rows = self.scan_index(image, StateTable::Ready, function, 0, 1)?;
+        Ok(rows.first().map(|row| row.record.queued.due_ms()))
+    }
+
+    /// Lists requests of one function in the order of an index, with their sequence numbers.
+    fn scan_index(
+        &self,
+        image: &impl TableReader,
+        table: StateTable,
+        function: u64,
+        from: u64,
+        max: usize,
+    ) -> Result<Vec<IndexedRequest>, TableError> {
+        let start = pair(function, from);
+        let mut index = image.scan(table, &start);
+        let mut rows = Vec::new();
+
+        while rows.len() < max
+            && let Some(row) = index.next()
+        {
+            let (key, value) = row?;
+            let order = match unpair(&key) {
+                Some((owner, order)) if owner == function => order,
+                _ => break,
+            };
+            let Ok(id) = <[u8; 16]>::try_from(&*value).map(RequestId) else {
+                break;
+            };
+
+            if let Some(queued) = plan::queued_request(image, id)?
+                && let Some(record) = self.with_function(id, queued)
+            {
+                rows.push(IndexedRequest { order, record });
+            }
+        }
+        Ok(rows)
+    }
+
+    fn with_function(&self, id: RequestId, queued: QueuedRequest) -> Option<RequestRecord> {
+        let function = self.function_of(queued.function)?;
+        Some(RequestRecord {
+            id,
+            function,
+            queued,
+        })
+    }
+}

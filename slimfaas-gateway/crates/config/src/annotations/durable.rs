@@ -31,7 +31,10 @@ enum ScheduledCallError {
     Cron(#[from] CronError),
     #[error("Method: found {}; allowed: {}", quoted(.0), METHODS.join(", "))]
     Method(String),
-    #[error("Path: found {}; allowed: a path that starts with a slash, percent-encoded", quoted(.0))]
+    #[error(
+        "Path: found {}; allowed: a path that starts with a slash, percent-encoded",
+        quoted(.0)
+    )]
     Path(String),
     #[error("ContentType: found {}; allowed: a media type", quoted(.0))]
     ContentType(String),

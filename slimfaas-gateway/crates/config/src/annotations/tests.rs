@@ -497,7 +497,8 @@ fn unmatchable_path_rules_fail_closed() {
         &[("SubscribeEvents", "Private:,a")],
         |spec| spec.subscribe_events = vec![event("a", Visibility::Public)],
         &[
-            r#"SlimFaas/SubscribeEvents: found "Private:", which names no event; the entry is skipped"#,
+            "SlimFaas/SubscribeEvents: found \"Private:\", which names no event; the entry is \
+             skipped",
         ],
     );
 }

@@ -174,8 +174,8 @@ impl ServicePeer<'_> {
         match (self.entry, selector.workload.as_deref(), self.caller) {
             (Some(entry), Some(name), _) => entry.name == name_digest(namespace, name),
             (Some(entry), None, _) => entry.namespace == namespace_digest(namespace),
-            (None, Some(name), Caller::Pod { workload: id, .. } | Caller::Job { job: id }) => {
-                &*id.namespace == namespace && &*id.name == name
+            (None, name, Caller::Pod { workload: id, .. } | Caller::Job { job: id }) => {
+                &*id.namespace == namespace && name.is_none_or(|name| &*id.name == name)
             }
             (None, ..) => false,
         }

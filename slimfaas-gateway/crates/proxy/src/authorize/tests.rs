@@ -283,6 +283,20 @@ fn replicas_and_listed_callers_do_not_wake_by_a_service() {
 }
 
 #[test]
+fn a_listed_namespace_does_not_wake_by_a_service_without_agents() {
+    let function = function(FunctionSpec {
+        passive_callers: vec![CallerSelector::parse("tools/*").unwrap()],
+        ..FunctionSpec::default()
+    });
+
+    for (namespace, expected) in [("tools", true), ("shop", false)] {
+        let caller = pod(namespace, "web");
+        let service = ServiceAuthorization::new(&function, Switched, &peer(&caller)).unwrap();
+        assert_eq!(service.is_passive(), expected, "{namespace}");
+    }
+}
+
+#[test]
 fn a_result_callback_needs_a_listed_url_that_the_caller_may_reach() {
     use CallbackDenied::{Address, NotAFunctionPath, NotListed, UnknownFunction};
 

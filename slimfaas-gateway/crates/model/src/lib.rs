@@ -6,6 +6,7 @@
 //! - access control: [`caller`], [`visibility`], [`path`], [`agent`];
 //! - queue and jobs: [`id`], [`request`], [`delivery`], [`job`], [`cron`], and their binary
 //!   encoding in [`codec`];
+//! - how the features of a function combine: [`plan`];
 //! - scaling: [`schedule`], [`trigger`], [`autoscaler`], [`freeze`];
 //! - functions behind their own Services: [`service`], [`switch`];
 //! - networking: [`address`], [`host`], [`network`], [`peer`];
@@ -35,6 +36,7 @@ pub mod network;
 pub mod path;
 pub mod peer;
 pub mod percent;
+pub mod plan;
 pub mod problem;
 pub mod quantity;
 pub mod request;

@@ -1,0 +1,80 @@
+//! Resolves what a function asks for, and what surrounds it, into what will happen.
+//!
+//! [`FunctionPlan::resolve`] is the only place where features are combined. The gateway, the node
+//! agent and `slimfaas check` all call it, and the status, `slimfaas why` and the dashboard show
+//! its conflicts.
+//!
+//! Read `input` and `conflict` first. `port`, `traffic`, `load` and `sleep` then decide one part of
+//! the plan each. `docs/compatibility.md` lists the result for each pair of features.
+
+mod conflict;
+mod input;
+mod load;
+mod port;
+mod sleep;
+mod traffic;
+
+pub use self::conflict::{
+    AgentGap, Conflict, FreezeConflict, Ineligible, PortAmbiguity, ReleaseConflict,
+};
+pub use self::input::{
+    AgentSupport, BoundService, ContainerPort, GatewayTraits, PlanInput, PodPorts, PodTraits,
+    ResizeTraits, ServiceBinding, ServicePort, ServiceSupport, ServiceTraits, TargetPort,
+    WorkloadTraits,
+};
+pub use self::load::LoadSignal;
+pub use self::port::PortChoice;
+pub use self::sleep::{ScaleToZero, SleepMethod};
+pub use self::traffic::{RoutePath, ServiceRoute, TrafficPath, WAKE_PORTS_MAX, WakePorts};
+use crate::problem::Problem;
+
+/// How one function is reached, scaled and put to sleep.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FunctionPlan {
+    /// The port of the pods that receives calls; `None` if the orchestrator assigns addresses.
+    pub port: Option<u16>,
+    /// The ways to the function besides the gateway's own routes.
+    pub traffic: TrafficPath,
+    /// The signals that add replicas.
+    pub load: LoadSignal,
+    /// What happens while the function is idle.
+    pub sleep: SleepMethod,
+    /// The features that do not work as configured. The other fields hold what happens instead.
+    pub conflicts: Vec<Conflict>,
+}
+
+impl FunctionPlan {
+    /// Resolves the plan. A conflict disables a feature, never the function.
+    pub fn resolve(input: &PlanInput<'_>) -> Self {
+        let mut conflicts = Vec::new();
+
+        let port = port::resolve(input, &mut conflicts);
+        let traffic = traffic::resolve(input, port, &mut conflicts);
+        let load = load::resolve(input, &traffic, &mut conflicts);
+        let sleep = sleep::resolve(input, &traffic, &mut conflicts);
+
+        Self {
+            port,
+            traffic,
+            load,
+            sleep,
+            conflicts,
+        }
+    }
+
+    /// Returns the conflicts that the status lists as problems.
+    pub fn problems(&self) -> impl Iterator<Item = Problem> {
+        self.conflicts
+            .iter()
+            .filter(|conflict| !conflict.has_own_status())
+            .map(Conflict::to_problem)
+    }
+
+    /// Returns why the pods are never frozen although the function asks for it.
+    pub fn freeze_conflict(&self) -> Option<FreezeConflict> {
+        self.conflicts.iter().find_map(|conflict| match conflict {
+            Conflict::NeverFrozen(reason) => Some(*reason),
+            _ => None,
+        })
+    }
+}

@@ -1,0 +1,248 @@
+//! The reasons why a feature does not work as configured. Each message names its remedy.
+
+use crate::problem::Problem;
+
+/// A feature that a function asks for, and does not get.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Conflict {
+    /// The port that receives calls is a guess.
+    #[error(
+        "{reason}; used instead: {chosen}; set this annotation to the name or number of the \
+         application's port"
+    )]
+    AmbiguousPort {
+        /// The port that is used.
+        chosen: u16,
+        /// The reason why it may be wrong.
+        reason: PortAmbiguity,
+    },
+    /// The function asks to be woken by its Services, and has none.
+    #[error("no Service selects the function's pods; check the selector")]
+    NoService,
+    /// Services select the pods, and none of them can wake the function.
+    #[error("the Service {service} is not used: {reason}")]
+    NoEligibleService {
+        /// Name of the first Service.
+        service: String,
+        /// The reason why it is not used.
+        reason: Ineligible,
+    },
+    /// Services without a selector name the function, and no Service leads to the gateways.
+    #[error("the Service {service} is not used: {reason}")]
+    NoProxiedService {
+        /// Name of the first Service.
+        service: String,
+        /// The reason why it is not used.
+        reason: Ineligible,
+    },
+    /// Scaling by demand measures calls in the gateway, which those of a Service bypass.
+    #[error(
+        "scaling by demand does not see the calls that bypass the gateway with \
+         SlimFaas/WakeOnService; add Triggers or a HorizontalPodAutoscaler, or use a Service \
+         without a selector"
+    )]
+    DemandBypassed,
+    /// Only node agents can tell that no client of a Service is connected.
+    #[error("the function never sleeps without node agents; install the chart slimfaas-agent")]
+    WakingNeedsAgents,
+    /// Only node agents can freeze pods.
+    #[error("no pod is frozen without node agents; install the chart slimfaas-agent")]
+    FreezingNeedsAgents,
+    /// The node agents are installed without their freezer.
+    #[error("the agents do not freeze; set their chart's value freezing.enabled")]
+    FreezingDisabled,
+    /// The pods must keep running.
+    #[error("the pod is never frozen, since {}; remove the annotation", .0.as_str())]
+    NeverFrozen(FreezeConflict),
+    /// Frozen pods keep their CPU and memory requests.
+    #[error("requests are not released: {0}")]
+    RequestsKept(ReleaseConflict),
+}
+
+impl Conflict {
+    /// Returns the annotation of the feature that does not work.
+    pub fn annotation(&self) -> &'static str {
+        match self {
+            Self::AmbiguousPort { .. } => "SlimFaas/Port",
+            Self::NoService | Self::NoEligibleService { .. } | Self::WakingNeedsAgents => {
+                "SlimFaas/WakeOnService"
+            }
+            Self::NoProxiedService { .. } => "SlimFaas/Service",
+            Self::DemandBypassed => "SlimFaas/Scale",
+            Self::FreezingNeedsAgents | Self::FreezingDisabled | Self::NeverFrozen(_) => {
+                "SlimFaas/FreezeSeconds"
+            }
+            Self::RequestsKept(_) => "SlimFaas/ReleaseRequests",
+        }
+    }
+
+    /// Describes the conflict as a problem of its annotation.
+    pub fn to_problem(&self) -> Problem {
+        Problem::new(self.annotation(), self.to_string())
+    }
+
+    /// Returns whether the status shows the conflict with the Service or the pod that it concerns,
+    /// instead of among the function's problems.
+    pub fn has_own_status(&self) -> bool {
+        matches!(self, Self::NoProxiedService { .. } | Self::NeverFrozen(_))
+    }
+}
+
+/// The reason why a chosen port may not be the application's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PortAmbiguity {
+    /// `SlimFaas/Port` does not resolve.
+    #[error("the value is neither a port number nor the name of a TCP port of the pod")]
+    InvalidAnnotation,
+    /// The port is the default, or that of a probe or a sidecar.
+    #[error("neither a Service nor a container declares the application's port")]
+    Undeclared,
+    /// Only a guess ranks this other port lower.
+    #[error("port {0} may also be the application's")]
+    Rival(u16),
+    /// No port looks like the application's.
+    #[error("all ports are named like metrics or diagnostic ports")]
+    OnlyAuxiliary,
+    /// The name of the port suggests another protocol or purpose.
+    #[error("the best port is not named like an application's HTTP port")]
+    NotHttp,
+    /// The pod does not declare the target of its Service, but this port.
+    #[error("the pod declares port {0}, but its Service targets another")]
+    NotTargeted(u16),
+}
+
+/// The reason why a Service cannot lead to the gateways.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Ineligible {
+    /// Direct connections would bypass the concurrency limit.
+    #[error(
+        "only the gateway can enforce SlimFaas/LimitSynchronousCalls; use a Service without a \
+         selector"
+    )]
+    LimitsSynchronousCalls,
+    /// The guard would drop direct connections.
+    #[error("SlimFaas/DirectAccess admits only the gateway; use a Service without a selector")]
+    AdmitsOnlyGateway,
+    /// Direct connections would reach private paths.
+    #[error(
+        "only the gateway can enforce the visibility of its paths; use a Service without a \
+         selector"
+    )]
+    PrivatePaths,
+    /// The gateway is itself a client of the Service.
+    #[error(
+        "the gateway calls pods by a DNS name (SlimFaas__BaseFunctionUrl), and would reach itself"
+    )]
+    CalledByName,
+    /// The Service has no address to redirect.
+    #[error("it is headless, so its clients connect to pods; add a Service with a cluster IP")]
+    Headless,
+    /// A connection does not show which workload to wake.
+    #[error("its selector matches several workloads; give the function a Service of its own")]
+    SharedSelector,
+    /// Proxies would not use a gateway on another node.
+    #[error("its internalTrafficPolicy is Local, and most nodes have no gateway")]
+    NodeLocal,
+    /// The gateways have no address in one of the Service's families.
+    #[error("it has an IP family other than the gateway's primary one; set its ipFamilies")]
+    OtherIpFamily,
+    /// The Service is for other ports of the pods.
+    #[error("none of its TCP ports leads to the function's port; check SlimFaas/Port")]
+    NoMatchingPort,
+    /// Earlier Services have used up the function's EndpointSlices.
+    #[error("the function has more than 16 Services")]
+    TooManyServices,
+    /// The gateways do not listen for Services.
+    #[error(
+        "Services are not enabled; set the chart's value services.enabled, or add the component \
+         services"
+    )]
+    FeatureDisabled,
+    /// The gateways have no port left for the function.
+    #[error("no port of SlimFaas__Services__Ports is free for this namespace; enlarge the range")]
+    NoFreePort,
+}
+
+/// The node agents that do not report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AgentGap {
+    /// No agent reports.
+    #[error("no node agent reports; install the agents, or use a Service without a selector")]
+    All,
+    /// Some nodes have no working agent.
+    #[error("only {reporting} of {expected} node agents report")]
+    Some {
+        /// Number of agents that report.
+        reporting: usize,
+        /// Number of nodes that should have one.
+        expected: usize,
+    },
+}
+
+/// The reason why a pod is never frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+pub enum FreezeConflict {
+    /// The pod has `hostNetwork`.
+    #[strum(serialize = "it uses the node's network")]
+    HostNetwork,
+    /// The cluster or the node depends on the pod.
+    #[strum(serialize = "it has a system priority class")]
+    SystemPriority,
+    /// A frozen pod would keep its devices from other pods.
+    #[strum(serialize = "it uses devices")]
+    Devices,
+}
+
+impl FreezeConflict {
+    /// Returns the reason as a node agent reports it.
+    pub fn as_str(self) -> &'static str {
+        self.into()
+    }
+}
+
+/// The reason why frozen pods keep their CPU and memory requests.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReleaseConflict {
+    /// The gateways lack the option and its permissions.
+    #[error("the gateway may not resize pods; set the chart's value releaseRequests.enabled")]
+    FeatureDisabled,
+    /// A pod that does not get its requests back could not be replaced without downtime.
+    #[error(
+        "replacing a pod needs a second one; use a Deployment with the strategy RollingUpdate and \
+         a maxSurge"
+    )]
+    NoSurge,
+    /// An autoscaler divides the usage by the lowered requests.
+    #[error(
+        "an autoscaler sets the replicas, and would misread the utilization of a thawed pod; \
+         scale by demand instead"
+    )]
+    Autoscaler,
+    /// There is nothing to resize.
+    #[error(
+        "its pods have no requests of their own for each container; set resources.requests in the \
+         containers"
+    )]
+    NoRequests,
+    /// The API server would reject the resize.
+    #[error(
+        "its pods have the QoS class Guaranteed, which a resize must not change; set a request \
+         below its limit"
+    )]
+    Guaranteed,
+    /// The kubelet is too old.
+    #[error("its node cannot resize pods in place, which needs Kubernetes 1.33")]
+    OldNode,
+    /// The requests could not be restored.
+    #[error(
+        "the original requests cannot be recorded: its pods have too many containers, or no \
+         managedFields"
+    )]
+    CannotRecord,
+    /// The frozen process would be lost.
+    #[error("a resize would restart a container; remove its resizePolicy")]
+    RestartsContainer,
+    /// The API server has rejected a resize, with this message.
+    #[error("{0}")]
+    Rejected(String),
+}

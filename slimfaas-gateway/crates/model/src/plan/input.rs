@@ -1,0 +1,258 @@
+//! The facts from which a plan is resolved, free of any orchestrator's types.
+
+use std::net::IpAddr;
+
+use super::conflict::{AgentGap, ReleaseConflict};
+use crate::autoscaler::Autoscaler;
+use crate::spec::FunctionSpec;
+
+/// Everything that a function's plan depends on.
+#[derive(Clone, Copy, Debug)]
+pub struct PlanInput<'a> {
+    /// The function's annotations.
+    pub spec: &'a FunctionSpec,
+    /// The Kubernetes workload; `None` for local processes and fixed addresses.
+    pub workload: Option<WorkloadTraits<'a>>,
+    /// The Services that select the pods or name the function, in any order.
+    pub services: &'a [BoundService<'a>],
+    /// The external autoscaler that targets the workload.
+    pub autoscaler: Option<&'a Autoscaler>,
+    /// The state of the node agents.
+    pub agents: AgentSupport,
+    /// The options of the gateways.
+    pub gateway: GatewayTraits,
+}
+
+impl<'a> PlanInput<'a> {
+    /// Returns the input for a function outside of Kubernetes.
+    pub fn standalone(spec: &'a FunctionSpec) -> Self {
+        Self {
+            spec,
+            workload: None,
+            services: &[],
+            autoscaler: None,
+            agents: AgentSupport::Available,
+            gateway: GatewayTraits::default(),
+        }
+    }
+}
+
+/// The properties of a workload.
+#[derive(Clone, Copy, Debug)]
+pub struct WorkloadTraits<'a> {
+    /// Name of the workload.
+    pub name: &'a str,
+    /// The pod template, or for a node agent the pod itself.
+    pub pod: &'a PodTraits,
+    /// The owner accepts that a pod runs beside its replacement.
+    pub can_surge: bool,
+    /// The reason why one of the running pods keeps its requests.
+    pub pod_release_conflict: Option<&'a ReleaseConflict>,
+}
+
+/// The properties of a pod or a pod template.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PodTraits {
+    /// The ports of its containers.
+    pub ports: PodPorts,
+    /// The pod shares the network namespace of its node.
+    pub uses_host_network: bool,
+    /// The name of its priority class starts with `system-`.
+    pub has_system_priority: bool,
+    /// A container has an extended resource, such as a GPU.
+    pub uses_devices: bool,
+    /// The properties that matter for an in-place resize.
+    pub resize: ResizeTraits,
+}
+
+/// The properties that prevent an in-place resize (KEP-1287). A template shows only the first two.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ResizeTraits {
+    /// The QoS class is `Guaranteed`.
+    pub is_guaranteed: bool,
+    /// The `resizePolicy` of a container is `RestartContainer`.
+    pub restarts_container: bool,
+    /// No container has requests, or the pod has them as a whole.
+    pub lacks_container_requests: bool,
+    /// The kubelet reports no allocated resources.
+    pub is_on_old_node: bool,
+    /// The original requests do not fit into the pod's managed fields.
+    pub cannot_record_originals: bool,
+}
+
+/// The evidence about ports in a pod or a pod template.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PodPorts {
+    /// The declared and the probed TCP ports, in the order of the manifest.
+    pub all: Vec<ContainerPort>,
+    /// Value of `SlimFaas/Port`. Each pod has its own, so that a rollout can change the port.
+    pub annotated: Option<String>,
+    /// The number in `prometheus.io/port`.
+    pub scraped: Option<u16>,
+    /// `SlimFaas/AppProtocol` asks for cleartext HTTP/2.
+    pub wants_h2c: bool,
+}
+
+/// A TCP port of a container.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ContainerPort {
+    /// Number of the port.
+    pub number: u16,
+    /// Name of the port.
+    pub name: Option<String>,
+    /// The container may run the application, and is no known sidecar.
+    pub in_main_container: bool,
+    /// The port is listed in `ports`; otherwise only a probe names it.
+    pub is_declared: bool,
+    /// A probe of the container connects to the port.
+    pub is_probed: bool,
+}
+
+impl PodPorts {
+    /// Returns the declared ports in order, as indexed by `{pod_port_N}`.
+    pub fn declared(&self) -> Vec<u16> {
+        self.all
+            .iter()
+            .filter(|port| port.is_declared)
+            .map(|port| port.number)
+            .collect()
+    }
+
+    /// Returns the container port of this name.
+    pub fn named(&self, name: &str) -> Option<&ContainerPort> {
+        self.all
+            .iter()
+            .find(|port| port.name.as_deref() == Some(name))
+    }
+
+    /// Resolves a port number or the name of a container port.
+    pub fn lookup(&self, text: &str) -> Option<u16> {
+        match self.named(text) {
+            Some(port) => Some(port.number),
+            None => text.parse().ok().filter(|number| *number != 0),
+        }
+    }
+
+    /// Returns the port of the pod to which a Service's port leads.
+    pub(super) fn target_of(&self, port: &ServicePort) -> Option<u16> {
+        match &port.target {
+            TargetPort::Number(number) => Some(*number),
+            TargetPort::Name(name) => self.lookup(name),
+        }
+    }
+}
+
+/// A Service, and the way in which it belongs to a function.
+#[derive(Clone, Copy, Debug)]
+pub struct BoundService<'a> {
+    /// The Service.
+    pub service: &'a ServiceTraits,
+    /// Its relation to the function.
+    pub binding: ServiceBinding,
+}
+
+/// The relation of a Service to a function.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServiceBinding {
+    /// The selector matches the function's pods.
+    Selector,
+    /// The selector matches the pods of other workloads too.
+    SharedSelector,
+    /// The Service has no selector, and names the function in `SlimFaas/Service`.
+    Annotation,
+}
+
+/// The properties of a Service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceTraits {
+    /// Name of the Service.
+    pub name: String,
+    /// The TCP ports, in the order of the manifest.
+    pub ports: Vec<ServicePort>,
+    /// The cluster IPs.
+    pub addresses: Vec<IpAddr>,
+    /// `clusterIP` is `None`.
+    pub is_headless: bool,
+    /// `internalTrafficPolicy` is `Local`.
+    pub is_node_local: bool,
+}
+
+/// A TCP port of a Service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServicePort {
+    /// Name of the port; a Service's only port may have an empty one.
+    pub name: String,
+    /// The number to which clients connect.
+    pub number: u16,
+    /// The port of the pods.
+    pub target: TargetPort,
+    /// Value of `appProtocol`, or empty.
+    pub app_protocol: String,
+}
+
+/// The `targetPort` of a Service's port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TargetPort {
+    /// The same number in all pods.
+    Number(u16),
+    /// The name of a container port.
+    Name(String),
+}
+
+/// The state of the node agents. `slimfaas check` reads their DaemonSet, and a gateway counts their
+/// reports.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AgentSupport {
+    /// Nothing shows that an agent is missing.
+    #[default]
+    Available,
+    /// The cluster has no agents.
+    NotInstalled,
+    /// The agents are installed with freezing disabled.
+    WithoutFreezer,
+    /// Agents do not report at the moment, which says nothing about the pods that they have frozen.
+    NotReporting(AgentGap),
+}
+
+impl AgentSupport {
+    /// Classifies the number of agents that report, of those that should.
+    pub fn from_reports(reporting: usize, expected: usize) -> Self {
+        if reporting == 0 {
+            Self::NotReporting(AgentGap::All)
+        } else if reporting < expected {
+            Self::NotReporting(AgentGap::Some {
+                reporting,
+                expected,
+            })
+        } else {
+            Self::Available
+        }
+    }
+}
+
+/// The options of the gateways, as they apply to one function.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GatewayTraits {
+    /// The pod port that the URL template contains as a number.
+    pub fixed_pod_port: Option<u16>,
+    /// The URL template names a Service instead of a pod.
+    pub calls_through_service: bool,
+    /// Whether Services may lead to the gateways.
+    pub services: ServiceSupport,
+    /// The primary addresses of the gateways are IPv6.
+    pub is_ipv6: bool,
+    /// Percentage of their requests that frozen pods may release; 0 if pods may not be resized.
+    pub release_percent: u8,
+}
+
+/// Whether the gateways can accept the connections to a function's Services.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ServiceSupport {
+    /// The gateways have a port for the function, or can assign one.
+    #[default]
+    Available,
+    /// `SlimFaas__Services__Ports` is not set.
+    Disabled,
+    /// The function's namespace has used up its share of the ports.
+    NoFreePort,
+}

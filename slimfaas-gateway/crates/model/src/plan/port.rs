@@ -1,0 +1,374 @@
+//! Chooses the port of a pod that receives calls: the one of `SlimFaas/Port`, else the target of
+//! the function's Service, else the best candidate in the pod.
+
+use super::conflict::{Conflict, PortAmbiguity};
+use super::input::{
+    ContainerPort, PlanInput, PodPorts, ServiceBinding, ServicePort, ServiceTraits,
+};
+
+/// The port of pods whose manifests name none.
+const PORT_ASSUMED: u16 = 8080;
+
+/// Default ports of common HTTP servers. They only break ties.
+const USUAL_PORTS: [u16; 5] = [80, 3000, 5000, 8000, 8080];
+
+/// The port that receives calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PortChoice {
+    /// Number of the port.
+    pub number: u16,
+    /// A Service declares the port as cleartext HTTP/2.
+    pub is_h2c: bool,
+    /// The reason why the choice may be wrong.
+    pub ambiguity: Option<PortAmbiguity>,
+}
+
+pub(super) fn resolve(input: &PlanInput<'_>, conflicts: &mut Vec<Conflict>) -> Option<u16> {
+    let workload = input.workload?;
+    let selecting = input
+        .services
+        .iter()
+        .filter(|bound| bound.binding != ServiceBinding::Annotation)
+        .map(|bound| bound.service);
+
+    let ports = &workload.pod.ports;
+    let choice = ports.choose(workload.name, selecting, input.gateway.fixed_pod_port);
+    if let Some(reason) = choice.ambiguity {
+        conflicts.push(Conflict::AmbiguousPort {
+            chosen: choice.number,
+            reason,
+        });
+    }
+    Some(choice.number)
+}
+
+impl PodPorts {
+    /// Chooses the port for the function named `function`, whose pods `services` select. `fixed` is
+    /// the port in the gateway's URL template.
+    ///
+    /// This step of the plan is public because the pods of a rollout differ from their template.
+    pub fn choose<'a>(
+        &self,
+        function: &str,
+        services: impl IntoIterator<Item = &'a ServiceTraits>,
+        fixed: Option<u16>,
+    ) -> PortChoice {
+        let candidates = self.candidates(function, services.into_iter().collect());
+
+        let annotated = self.annotated.as_deref().and_then(|text| self.lookup(text));
+        // The template's port does not apply to pods with only other ports, such as databases.
+        let fixed = fixed.filter(|fixed| {
+            candidates.is_empty() || candidates.iter().any(|port| port.number == *fixed)
+        });
+
+        let (number, mut ambiguity) = match (annotated.or(fixed), best(&candidates)) {
+            (Some(configured), _) => (configured, None),
+            (None, Some(port)) => (port.number, ambiguity_of(port, &candidates)),
+            (None, None) => (PORT_ASSUMED, Some(PortAmbiguity::Undeclared)),
+        };
+        if self.annotated.is_some() && annotated.is_none() {
+            ambiguity = Some(PortAmbiguity::InvalidAnnotation);
+        }
+
+        let is_h2c = candidates
+            .iter()
+            .any(|port| port.number == number && port.is_h2c);
+        PortChoice {
+            number,
+            is_h2c,
+            ambiguity,
+        }
+    }
+
+    /// Lists the pod's own ports, and then the targets of its Services.
+    fn candidates(&self, function: &str, mut services: Vec<&ServiceTraits>) -> Vec<PortCandidate> {
+        // The order breaks ties, so it must not depend on the caller.
+        services.sort_by_key(|service| &service.name);
+
+        let mut candidates: Vec<_> = self
+            .all
+            .iter()
+            .map(|port| self.pod_candidate(port))
+            .collect();
+        for service in services {
+            let targets = service
+                .ports
+                .iter()
+                .filter_map(|port| self.service_candidate(function, service, port));
+            candidates.extend(targets);
+        }
+        candidates
+    }
+
+    fn pod_candidate(&self, port: &ContainerPort) -> PortCandidate {
+        let name = port.name.as_deref().unwrap_or_default();
+        let may_serve_application = port.is_probed || USUAL_PORTS.contains(&port.number);
+
+        PortCandidate {
+            number: port.number,
+            source: PortSource::Pod {
+                in_main_container: port.in_main_container,
+                is_declared: port.is_declared,
+            },
+            purpose: self.purpose_of(&[name]).unwrap_or(Purpose::Unknown),
+            is_probed: port.is_probed,
+            is_only_scraped: self.scraped == Some(port.number) && !may_serve_application,
+            is_h2c: false,
+        }
+    }
+
+    /// Returns the target of a Service's port, or `None` if the pod has no port of the target's
+    /// name.
+    fn service_candidate(
+        &self,
+        function: &str,
+        service: &ServiceTraits,
+        port: &ServicePort,
+    ) -> Option<PortCandidate> {
+        let number = self.target_of(port)?;
+        let container_port = self.all.iter().find(|port| port.number == number);
+        let in_pod = container_port.map(|port| self.pod_candidate(port));
+        let purpose = self.target_purpose(function, service, port, in_pod);
+
+        let source = PortSource::Service {
+            is_usable: purpose > Purpose::OtherProtocol,
+            has_function_name: service.name == function,
+            has_cluster_ip: !service.is_headless,
+            is_plain_http: purpose >= Purpose::Unknown,
+            is_port_80: port.number == 80,
+        };
+        Some(PortCandidate {
+            number,
+            source,
+            purpose,
+            is_probed: in_pod.is_some_and(|port| port.is_probed),
+            is_only_scraped: in_pod.is_some_and(|port| port.is_only_scraped),
+            is_h2c: declares_h2c(port),
+        })
+    }
+
+    /// Classifies the target of a Service's port by the names of the Service and of both ports.
+    fn target_purpose(
+        &self,
+        function: &str,
+        service: &ServiceTraits,
+        port: &ServicePort,
+        in_pod: Option<PortCandidate>,
+    ) -> Purpose {
+        let by_port_name = self
+            .purpose_of(&[&port.name, &port.app_protocol])
+            .or(in_pod.map(|port| port.purpose))
+            .unwrap_or(Purpose::Unknown);
+
+        let suffix = service_suffix(&service.name, function);
+        if suffix == Some("metrics") {
+            return Purpose::Auxiliary;
+        }
+        let by_suffix = suffix.and_then(Purpose::of_word);
+        if by_suffix.is_some_and(|purpose| purpose <= Purpose::Management) {
+            return by_port_name.min(Purpose::Management);
+        }
+
+        if by_port_name == Purpose::OtherProtocol && declares_h2c(port) {
+            return Purpose::OtherHttp;
+        }
+
+        // Loki, Mimir and Tempo serve their API on this port.
+        let is_probed = in_pod.is_some_and(|port| port.is_probed);
+        if port.name == "http-metrics" && is_probed && service.ports.len() > 1 {
+            return Purpose::Management;
+        }
+        by_port_name
+    }
+
+    /// Classifies the names of a port. The least suitable word decides, as in `http-metrics`.
+    fn purpose_of(&self, names: &[&str]) -> Option<Purpose> {
+        let words = names.iter().flat_map(|name| name.split(['-', '/']));
+        let purposes = words.filter_map(|word| match word {
+            "grpc" | "h2c" | "http2" if self.wants_h2c => Some(Purpose::Http2),
+            _ => Purpose::of_word(word),
+        });
+        purposes.min()
+    }
+}
+
+/// Returns the last word of a Service's name, unless it is part of the function's: `shop-metrics`
+/// serves the metrics of `shop`, but `my-metrics` may be the main Service of `metrics`.
+fn service_suffix<'a>(service: &'a str, function: &str) -> Option<&'a str> {
+    let last_word = service.rsplit('-').next();
+    last_word.filter(|suffix| function.split('-').all(|word| word != *suffix))
+}
+
+fn declares_h2c(port: &ServicePort) -> bool {
+    matches!(&*port.app_protocol, "kubernetes.io/h2c" | "h2c" | "grpc")
+}
+
+/// The purpose of a port, as far as its names show it. Later variants are preferred.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    /// Metrics, diagnostics, or traffic between replicas. Only such a target of a Service yields to
+    /// the pod's ports.
+    Auxiliary,
+    OtherProtocol,
+    /// Administration, which may be the application itself.
+    Management,
+    /// HTTP that needs TLS or HTTP/2.
+    OtherHttp,
+    Unknown,
+    Http,
+    /// HTTP/2, in a function whose annotation asks for it.
+    Http2,
+}
+
+impl Purpose {
+    fn of_word(word: &str) -> Option<Self> {
+        match word {
+            "metrics" | "metric" | "prometheus" | "prom" | "exporter" | "actuator" | "healthz"
+            | "debug" | "pprof" | "jmx" | "gossip" | "memberlist" | "jgroups" | "linkerd"
+            | "dapr" => Some(Self::Auxiliary),
+            "admin" | "management" | "mgmt" | "monitoring" | "telemetry" | "stats" | "status"
+            | "health" | "probe" | "probes" => Some(Self::Management),
+            "grpc" | "ssh" | "smtp" | "amqp" | "mqtt" | "redis" | "mysql" | "postgresql" => {
+                Some(Self::OtherProtocol)
+            }
+            "https" | "tls" | "ssl" | "wss" => Some(Self::OtherHttp),
+            "http" | "web" | "api" | "rest" | "h2c" | "http2" => Some(Self::Http),
+            _ => None,
+        }
+    }
+}
+
+/// The origin of a candidate. Later variants and greater fields are preferred, in the order of the
+/// fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum PortSource {
+    Pod {
+        in_main_container: bool,
+        is_declared: bool,
+    },
+    Service {
+        is_usable: bool,
+        has_function_name: bool,
+        has_cluster_ip: bool,
+        is_plain_http: bool,
+        is_port_80: bool,
+    },
+}
+
+/// A port that may receive calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct PortCandidate {
+    number: u16,
+    source: PortSource,
+    purpose: Purpose,
+    is_probed: bool,
+    /// `prometheus.io/port` names the port, and nothing suggests that it also serves the
+    /// application.
+    is_only_scraped: bool,
+    /// The `appProtocol` of a Service says cleartext HTTP/2.
+    is_h2c: bool,
+}
+
+impl PortCandidate {
+    /// Returns a key by which better candidates sort last.
+    fn rank(&self) -> impl Ord + use<> {
+        (
+            self.purpose != Purpose::Auxiliary,
+            self.source,
+            self.purpose,
+            !self.is_only_scraped,
+        )
+    }
+
+    fn is_declared(&self) -> bool {
+        matches!(
+            self.source,
+            PortSource::Pod {
+                is_declared: true,
+                ..
+            }
+        )
+    }
+}
+
+/// Returns the first candidate of the highest rank. A probe alone does not break a tie: it may use
+/// a management port.
+fn best(candidates: &[PortCandidate]) -> Option<&PortCandidate> {
+    let rank = candidates.iter().map(PortCandidate::rank).max()?;
+    let mut tied = candidates.iter().filter(|port| port.rank() == rank);
+    let first = tied.next()?;
+
+    if USUAL_PORTS.contains(&first.number) {
+        return Some(first);
+    }
+    tied.find(|port| port.is_probed && USUAL_PORTS.contains(&port.number))
+        .or(Some(first))
+}
+
+/// Returns whether only a guess ranks `port` below `chosen`.
+fn is_rival(port: &PortCandidate, chosen: &PortCandidate, candidates: &[PortCandidate]) -> bool {
+    if port.rank() == chosen.rank() {
+        return true;
+    }
+
+    match (chosen.source, port.source) {
+        (PortSource::Service { .. }, PortSource::Pod { .. }) => false,
+        // An unknown name may be that of another protocol.
+        (PortSource::Service { .. }, PortSource::Service { .. }) => {
+            let is_unrecognized =
+                chosen.purpose == Purpose::Unknown && !USUAL_PORTS.contains(&chosen.number);
+            is_unrecognized && port.purpose == Purpose::Management
+        }
+        // A Service is passed over silently only if the pod agrees on the purpose of its target.
+        (PortSource::Pod { .. }, PortSource::Service { .. }) => {
+            !is_declared_as_auxiliary(port.number, candidates)
+        }
+        // Without a Service, nothing shows whether the other port is a proxy that calls must pass.
+        (PortSource::Pod { .. }, PortSource::Pod { is_declared, .. }) => {
+            is_declared && port.purpose > Purpose::Management && !port.is_only_scraped
+        }
+    }
+}
+
+fn is_declared_as_auxiliary(number: u16, candidates: &[PortCandidate]) -> bool {
+    candidates
+        .iter()
+        .filter(|port| port.number == number && port.is_declared())
+        .any(|port| port.purpose == Purpose::Auxiliary || port.is_only_scraped)
+}
+
+/// Explains why `chosen` may be the wrong one of `candidates`.
+fn ambiguity_of(chosen: &PortCandidate, candidates: &[PortCandidate]) -> Option<PortAmbiguity> {
+    let (same_number, others): (Vec<&PortCandidate>, Vec<_>) = candidates
+        .iter()
+        .partition(|port| port.number == chosen.number);
+
+    let rival = others
+        .iter()
+        .find(|port| is_rival(port, chosen, candidates));
+    if let Some(rival) = rival {
+        return Some(PortAmbiguity::Rival(rival.number));
+    }
+
+    if chosen.purpose == Purpose::Auxiliary {
+        return Some(PortAmbiguity::OnlyAuxiliary);
+    }
+    let may_be_http = chosen.purpose >= Purpose::Unknown || chosen.is_h2c;
+    if !may_be_http && !others.is_empty() {
+        return Some(PortAmbiguity::NotHttp);
+    }
+
+    let is_confirmed_by_pod = chosen.is_probed || same_number.iter().any(|port| port.is_declared());
+    match chosen.source {
+        PortSource::Pod {
+            in_main_container: true,
+            is_declared: true,
+        } => None,
+        PortSource::Pod { .. } => Some(PortAmbiguity::Undeclared),
+        PortSource::Service { .. } if is_confirmed_by_pod => None,
+        PortSource::Service { .. } => others
+            .iter()
+            .find(|port| port.is_declared() && port.purpose >= Purpose::Unknown)
+            .map(|declared| PortAmbiguity::NotTargeted(declared.number)),
+    }
+}

@@ -1,0 +1,160 @@
+//! Decides what happens to the pods of an idle function.
+
+use super::conflict::{AgentGap, Conflict, FreezeConflict, ReleaseConflict};
+use super::input::{AgentSupport, PlanInput, PodTraits, ResizeTraits, WorkloadTraits};
+use super::traffic::TrafficPath;
+
+/// The steps by which an idle function goes to sleep, in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SleepMethod {
+    /// The pods are frozen first.
+    pub freezes: bool,
+    /// Percentage of their requests that frozen pods release.
+    pub release_percent: u8,
+    /// The condition for stopping the last pod.
+    pub scale_to_zero: ScaleToZero,
+}
+
+/// The condition for stopping the last pod of a function.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ScaleToZero {
+    /// All calls that should wake the function pass a gateway anyway.
+    AtOnce,
+    /// The function's Services are switched to the gateways first.
+    AfterSwitch,
+    /// Not until all node agents report, since they carry out the switch.
+    AwaitsAgents(AgentGap),
+    /// Not until a Service selects the pods. A function that is at zero stays there.
+    AwaitsService,
+    /// No client of the function's Services could wake it, so it keeps a replica.
+    Never,
+}
+
+pub(super) fn resolve(
+    input: &PlanInput<'_>,
+    traffic: &TrafficPath,
+    conflicts: &mut Vec<Conflict>,
+) -> SleepMethod {
+    let Some(workload) = input.workload else {
+        return SleepMethod {
+            freezes: input.spec.freeze_for.is_some(),
+            release_percent: 0,
+            scale_to_zero: ScaleToZero::AtOnce,
+        };
+    };
+
+    let freezes = resolve_freezing(input, workload.pod, conflicts);
+    let release_percent = resolve_release(input, workload, conflicts);
+    let scale_to_zero = resolve_scale_to_zero(input, traffic, conflicts);
+
+    SleepMethod {
+        freezes,
+        release_percent,
+        scale_to_zero,
+    }
+}
+
+/// Returns whether idle pods are frozen.
+fn resolve_freezing(input: &PlanInput<'_>, pod: &PodTraits, conflicts: &mut Vec<Conflict>) -> bool {
+    if input.spec.freeze_for.is_none() {
+        return false;
+    }
+
+    let conflict = match (pod.freeze_conflict(), input.agents) {
+        (Some(reason), _) => Conflict::NeverFrozen(reason),
+        (None, AgentSupport::NotInstalled) => Conflict::FreezingNeedsAgents,
+        (None, AgentSupport::WithoutFreezer) => Conflict::FreezingDisabled,
+        (None, AgentSupport::Available | AgentSupport::NotReporting(_)) => return true,
+    };
+    conflicts.push(conflict);
+    false
+}
+
+/// Returns the percentage of their requests that frozen pods release.
+fn resolve_release(
+    input: &PlanInput<'_>,
+    workload: WorkloadTraits<'_>,
+    conflicts: &mut Vec<Conflict>,
+) -> u8 {
+    if !input.spec.releases_requests {
+        return 0;
+    }
+
+    let workload_conflict = if input.gateway.release_percent == 0 {
+        Some(ReleaseConflict::FeatureDisabled)
+    } else if !workload.can_surge {
+        Some(ReleaseConflict::NoSurge)
+    } else if input.autoscaler.is_some() {
+        Some(ReleaseConflict::Autoscaler)
+    } else {
+        workload.pod.resize.conflict()
+    };
+    if let Some(reason) = workload_conflict {
+        conflicts.push(Conflict::RequestsKept(reason));
+        return 0;
+    }
+
+    // The conflict of one pod does not keep the others from releasing their requests.
+    if let Some(reason) = workload.pod_release_conflict {
+        conflicts.push(Conflict::RequestsKept(reason.clone()));
+    }
+    input.gateway.release_percent
+}
+
+fn resolve_scale_to_zero(
+    input: &PlanInput<'_>,
+    traffic: &TrafficPath,
+    conflicts: &mut Vec<Conflict>,
+) -> ScaleToZero {
+    if input.spec.wakes_on_service && traffic.routes.is_empty() {
+        return ScaleToZero::AwaitsService;
+    }
+    if traffic.selecting().next().is_none() {
+        return ScaleToZero::AtOnce;
+    }
+    if !traffic.is_switched() {
+        return ScaleToZero::Never;
+    }
+
+    match input.agents {
+        AgentSupport::Available | AgentSupport::WithoutFreezer => ScaleToZero::AfterSwitch,
+        AgentSupport::NotReporting(gap) => ScaleToZero::AwaitsAgents(gap),
+        AgentSupport::NotInstalled => {
+            conflicts.push(Conflict::WakingNeedsAgents);
+            ScaleToZero::AwaitsAgents(AgentGap::All)
+        }
+    }
+}
+
+impl PodTraits {
+    fn freeze_conflict(&self) -> Option<FreezeConflict> {
+        if self.uses_host_network {
+            Some(FreezeConflict::HostNetwork)
+        } else if self.has_system_priority {
+            Some(FreezeConflict::SystemPriority)
+        } else if self.uses_devices {
+            Some(FreezeConflict::Devices)
+        } else {
+            None
+        }
+    }
+}
+
+impl ResizeTraits {
+    /// Returns why a pod with these properties cannot release its requests.
+    pub fn conflict(self) -> Option<ReleaseConflict> {
+        if self.lacks_container_requests {
+            Some(ReleaseConflict::NoRequests)
+        } else if self.is_guaranteed {
+            Some(ReleaseConflict::Guaranteed)
+        } else if self.is_on_old_node {
+            Some(ReleaseConflict::OldNode)
+        } else if self.cannot_record_originals {
+            Some(ReleaseConflict::CannotRecord)
+        } else if self.restarts_container {
+            Some(ReleaseConflict::RestartsContainer)
+        } else {
+            None
+        }
+    }
+}

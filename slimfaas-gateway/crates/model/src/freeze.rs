@@ -72,8 +72,10 @@ pub struct FrozenPods {
 impl FrozenPods {
     /// Returns the reason why the pods will not be frozen, if there is one.
     pub fn why_not(&self) -> Option<&str> {
-        self.obstacle
-            .as_deref()
-            .or((self.unreported > 0).then_some("no node agent reports that it can freeze them"))
+        match &self.obstacle {
+            Some(reason) => Some(reason),
+            None if self.unreported > 0 => Some("no node agent reports that it can freeze them"),
+            None => None,
+        }
     }
 }

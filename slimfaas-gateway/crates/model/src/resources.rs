@@ -3,10 +3,10 @@
 use std::iter::Sum;
 use std::ops::Add;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// An amount of CPU and memory requests. Arithmetic saturates.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Resources {
     /// Thousandths of a CPU.
@@ -33,13 +33,10 @@ impl Resources {
     /// Returns `count` times the amounts.
     #[must_use]
     pub fn times(self, count: u64) -> Self {
-        self.zip(
-            Self {
-                cpu_millis: count,
-                memory_bytes: count,
-            },
-            u64::saturating_mul,
-        )
+        Self {
+            cpu_millis: self.cpu_millis.saturating_mul(count),
+            memory_bytes: self.memory_bytes.saturating_mul(count),
+        }
     }
 }
 

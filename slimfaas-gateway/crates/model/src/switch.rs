@@ -52,8 +52,16 @@ pub struct SwitchInput {
     pub reported_at: Option<Duration>,
 }
 
+impl SwitchInput {
+    /// Returns whether the pods serve, and are meant to.
+    fn is_up(&self) -> bool {
+        self.has_replicas && self.has_ready_pod
+    }
+}
+
 /// The end of a closing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum ClosingOutcome {
     /// The pods may be stopped.
     Done,
@@ -69,11 +77,7 @@ impl ClosingOutcome {
 
     /// Returns the value of the metric label `outcome`.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Done => "done",
-            Self::Called => "called",
-            Self::AgentMissing => "agent_missing",
-        }
+        self.into()
     }
 }
 
@@ -83,20 +87,24 @@ pub struct Switch(SwitchPhase);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SwitchPhase {
+    /// Connections go to the pods.
     Direct,
-    Closing {
-        id: u64,
-        since: Duration,
-        confirmed_at: Option<Duration>,
-        was_direct: bool,
-    },
-    Leaving {
-        id: u64,
-        since: Duration,
-    },
-    Active {
-        ready_since: Option<Duration>,
-    },
+    /// The agents are redirecting connections, and the pods must stay unused.
+    Closing(Closing),
+    /// The pods may be stopped, and have not been seen to terminate.
+    Leaving { id: u64, since: Duration },
+    /// Connections go to the gateways, until a pod has been ready for [`WAKING_TIME`].
+    Active { ready_since: Option<Duration> },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Closing {
+    id: u64,
+    since: Duration,
+    /// Time since which all agents confirm the redirect.
+    confirmed_at: Option<Duration>,
+    /// The closing began in [`SwitchPhase::Direct`], to which a failed one can return at once.
+    was_direct: bool,
 }
 
 impl Switch {
@@ -113,7 +121,7 @@ impl Switch {
     pub fn mode(self) -> SliceMode {
         match self.0 {
             SwitchPhase::Direct => SliceMode::Standby,
-            SwitchPhase::Closing { id, .. } | SwitchPhase::Leaving { id, .. } => {
+            SwitchPhase::Closing(Closing { id, .. }) | SwitchPhase::Leaving { id, .. } => {
                 SliceMode::Closing(id)
             }
             SwitchPhase::Active { .. } => SliceMode::Active,
@@ -131,83 +139,118 @@ impl Switch {
     /// Advances the state, and returns the answer to [`SwitchInput::stop`] once there is one. After
     /// any answer but [`ClosingOutcome::Done`], the next input must not have that request.
     pub fn step(&mut self, input: &SwitchInput) -> Option<ClosingOutcome> {
-        use SwitchPhase::{Active, Closing, Direct, Leaving};
-        let SwitchInput {
-            now,
-            has_replicas,
-            has_ready_pod,
-            stop,
-            used_at,
-            reported_at,
-        } = *input;
-        let is_up = has_replicas && has_ready_pod;
-        let (active, mut outcome) = (
-            Active {
-                ready_since: is_up.then_some(now),
+        match self.0 {
+            SwitchPhase::Closing(closing) => self.step_closing(closing, input),
+            phase => {
+                self.0 = phase.next(input);
+                None
+            }
+        }
+    }
+
+    fn step_closing(
+        &mut self,
+        mut closing: Closing,
+        input: &SwitchInput,
+    ) -> Option<ClosingOutcome> {
+        if input.stop != Some(closing.id) {
+            self.0 = closing.abort(input);
+            return None;
+        }
+
+        // The settle time starts again whenever an agent stops confirming.
+        if input.reported_at.is_none() {
+            closing.confirmed_at = None;
+        } else if closing.confirmed_at.is_none() {
+            closing.confirmed_at = Some(input.now);
+        }
+
+        let outcome = closing.outcome(input);
+        self.0 = match outcome {
+            None => SwitchPhase::Closing(closing),
+            Some(ClosingOutcome::Done) => SwitchPhase::Leaving {
+                id: closing.id,
+                since: input.now,
             },
-            None,
-        );
-        self.0 = match (self.0, stop) {
-            (
-                Closing {
-                    id,
-                    since,
-                    confirmed_at,
-                    was_direct,
-                },
-                _,
-            ) => {
-                let back = if was_direct && is_up { Direct } else { active };
-                let confirmed_at = reported_at.map(|_| confirmed_at.unwrap_or(now));
-                let (next, ended) = if stop != Some(id) {
-                    (back, None)
-                } else if used_at >= since {
-                    (back, Some(ClosingOutcome::Called))
-                } else if confirmed_at.is_some_and(|at| reported_at >= Some(at + SETTLE_TIME)) {
-                    (Leaving { id, since: now }, Some(ClosingOutcome::Done))
-                } else if now >= since + CLOSING_TIMEOUT {
-                    (back, Some(ClosingOutcome::AgentMissing))
-                } else {
-                    (
-                        Closing {
-                            id,
-                            since,
-                            confirmed_at,
-                            was_direct,
-                        },
-                        None,
-                    )
-                };
-                outcome = ended;
-                next
+            Some(ClosingOutcome::Called | ClosingOutcome::AgentMissing) => closing.abort(input),
+        };
+        outcome
+    }
+}
+
+impl SwitchPhase {
+    fn active(input: &SwitchInput) -> Self {
+        Self::Active {
+            ready_since: input.is_up().then_some(input.now),
+        }
+    }
+
+    /// Returns the successor of any phase but a closing.
+    fn next(self, input: &SwitchInput) -> Self {
+        let now = input.now;
+
+        if let Self::Leaving { id, since } = self {
+            let is_scale_pending = input.stop == Some(id);
+            let awaits_termination = input.has_ready_pod && !input.has_replicas;
+            if is_scale_pending || awaits_termination {
+                return Self::Leaving { id, since: now };
             }
-            (Leaving { id, .. }, _) if stop == Some(id) || has_ready_pod && !has_replicas => {
-                Leaving { id, since: now }
+            // The function was woken, but the pod that looks ready may still terminate.
+            if input.has_ready_pod && now < since + LEAVING_TIME {
+                return self;
             }
-            (leaving @ Leaving { since, .. }, _) if has_ready_pod && now < since + LEAVING_TIME => {
-                leaving
-            }
-            (phase, Some(id)) => Closing {
+        }
+
+        if let Some(id) = input.stop {
+            return Self::Closing(Closing {
                 id,
                 since: now,
                 confirmed_at: None,
-                was_direct: phase == Direct,
-            },
-            (Direct, None) if is_up => Direct,
-            (
-                Active {
-                    ready_since: Some(since),
-                },
-                None,
-            ) if is_up && now >= since + WAKING_TIME => Direct,
-            (
-                waking @ Active {
-                    ready_since: Some(_),
-                },
-                None,
-            ) if is_up => waking,
-            (Direct | Leaving { .. } | Active { .. }, None) => active,
+                was_direct: self == Self::Direct,
+            });
+        }
+        if !input.is_up() {
+            return Self::active(input);
+        }
+
+        match self {
+            Self::Direct => Self::Direct,
+            Self::Active {
+                ready_since: Some(since),
+            } if now >= since + WAKING_TIME => Self::Direct,
+            Self::Active {
+                ready_since: Some(_),
+            } => self,
+            _ => Self::active(input),
+        }
+    }
+}
+
+impl Closing {
+    /// Returns how the closing has ended, or `None` while it goes on.
+    fn outcome(self, input: &SwitchInput) -> Option<ClosingOutcome> {
+        let has_settled = match (self.confirmed_at, input.reported_at) {
+            (Some(confirmed_at), Some(reported_at)) => reported_at >= confirmed_at + SETTLE_TIME,
+            _ => false,
         };
-        outcome
+
+        if input.used_at >= self.since {
+            Some(ClosingOutcome::Called)
+        } else if has_settled {
+            Some(ClosingOutcome::Done)
+        } else if input.now >= self.since + CLOSING_TIMEOUT {
+            Some(ClosingOutcome::AgentMissing)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the phase that follows if the pods are not stopped.
+    fn abort(self, input: &SwitchInput) -> SwitchPhase {
+        if self.was_direct && input.is_up() {
+            SwitchPhase::Direct
+        } else {
+            SwitchPhase::active(input)
+        }
     }
 }

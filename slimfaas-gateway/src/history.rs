@@ -87,6 +87,11 @@ impl History {
         let seen = record.and_then(FunctionRecord::seen);
         let at = clock::unix_millis();
         let since = |since: u64| Duration::from_millis(at.saturating_sub(since));
+        let stop_blocker = function
+            .services
+            .stop_blocker
+            .as_ref()
+            .map(ToString::to_string);
         let mut verdict = explain::explain(&ExplainInput {
             now: at,
             spec: &function.spec,
@@ -110,7 +115,7 @@ impl History {
             frozen: function.spec.freeze_for.map(|_| function.frozen_pods()),
             in_flight: live.calls.total().in_flight,
             direct,
-            service_obstacle: function.services.obstacle.as_deref(),
+            service_obstacle: stop_blocker.as_deref(),
             waiting: live.calls.total().waiting,
             queue: record.map(FunctionRecord::queue).unwrap_or_default(),
         });

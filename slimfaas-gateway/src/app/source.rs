@@ -21,7 +21,7 @@ use slimfaas_model::peer::{DesiredNodes, Peer, StoreRecord};
 use slimfaas_model::problem::Problem;
 use slimfaas_orchestrator::jobs::JobRunner;
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture};
-use slimfaas_peer::key::{KeySource, Keys};
+use slimfaas_peer::key::{self, KeySource, Keys};
 use slimfaas_platform::drain;
 use slimfaas_platform::readiness::Readiness;
 use slimfaas_registry::{CallerIndex, IdentityIndex, Registry};
@@ -368,7 +368,6 @@ pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, Kubernete
         templates: config.url_templates()?,
         pod_name: config.pod_name.clone(),
         peer_port: config.peer.port,
-        shares_key: config.peer.key_file.is_none(),
         service_ports: config.service_ports.clone(),
         release_percent: config.release_percent,
     };
@@ -396,7 +395,7 @@ pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, Kubernete
         peers: Some(Peers {
             keys: match config.peer.key_file.clone() {
                 Some(file) => KeySource::File(file),
-                None => KeySource::Shared(cluster.peer_keys()),
+                None => KeySource::Shared(cluster.share_peer_keys(key::generate(), Keys::parse)),
             },
             leads: cluster.leads(),
             membership: cluster.peers(),

@@ -117,7 +117,6 @@ async fn connect() -> Result<Arc<KubeOrchestrator>> {
         templates: UrlTemplates::parse("http://{pod_ip}:{pod_port}", None)?,
         pod_name: "slimfaas-0".to_owned(),
         peer_port: 1,
-        shares_key: false,
         service_ports: None,
         release_percent: 0,
     };

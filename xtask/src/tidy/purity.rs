@@ -28,7 +28,6 @@ const IMPURE_PATHS: &[&str] = &[
 
 /// Data types that pure modules may use although they are defined beside impure code.
 const VALUES: &[&str] = &[
-    "slimfaas_kubernetes::Uid",
     "slimfaas_kubernetes::readiness::ProbeResult",
     "slimfaas_kubernetes::readiness::ProbeTarget",
     "slimfaas_ebpf",

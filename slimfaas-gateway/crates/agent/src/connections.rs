@@ -35,7 +35,7 @@ pub(crate) fn report(
         .collect();
     callers.sort_unstable_by_key(|(_, it)| Reverse((open(it.direct) > 0, it.used_at)));
     let name = |caller: &Identity| match workloads.get(caller) {
-        Some(workload) => workload.shown(),
+        Some(workload) => workload.printable_name(),
         None if *caller == Identity::NODE => "a process of a node".to_owned(),
         None => "an unidentified client".to_owned(),
     };

@@ -52,7 +52,7 @@ pub(crate) fn between(
             function: function.name.to_string(),
             caller: workloads
                 .get(&denial.caller)
-                .map_or_else(|| denial.source.to_string(), PodOwner::shown),
+                .map_or_else(|| denial.source.to_string(), PodOwner::printable_name),
             reason: denial.outcome.as_str().to_owned(),
             count,
         })

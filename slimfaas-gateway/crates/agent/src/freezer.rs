@@ -402,7 +402,7 @@ impl ManagedPod {
             .pod
             .freezable
             .as_ref()
-            .and_then(|freezable| freezable.obstacle);
+            .and_then(|freezable| Some(freezable.conflict?.as_str()));
         Self {
             candidate,
             obstacle,

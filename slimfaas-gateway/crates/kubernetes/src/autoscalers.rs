@@ -6,8 +6,7 @@ use std::sync::Arc;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use slimfaas_model::autoscaler::Autoscaler;
 
-use crate::Uid;
-use crate::pod::PodOwner;
+use crate::object::{PodOwner, Uid};
 
 /// One HorizontalPodAutoscaler, reduced to what the gateway needs.
 #[derive(Clone, Debug, PartialEq)]
@@ -21,10 +20,12 @@ impl AutoscalerFacts {
     /// Extracts the facts, or returns `None` if the object is being deleted or lacks a required
     /// field.
     pub(crate) fn of(object: HorizontalPodAutoscaler) -> Option<Self> {
-        let (metadata, spec) = (object.metadata, object.spec?);
+        let metadata = object.metadata;
+        let spec = object.spec?;
         if metadata.deletion_timestamp.is_some() {
             return None;
         }
+
         let owners = metadata.owner_references.unwrap_or_default();
         let autoscaler = Autoscaler {
             name: metadata.name?.into(),
@@ -32,14 +33,11 @@ impl AutoscalerFacts {
             // The API server's default.
             replicas_min: u32::try_from(spec.min_replicas.unwrap_or(1)).unwrap_or(1),
         };
-        let target = PodOwner {
-            namespace: metadata.namespace?.into(),
-            kind: spec.scale_target_ref.kind.into(),
-            name: spec.scale_target_ref.name.into(),
-        };
+
+        let target = spec.scale_target_ref;
         Some(Self {
             uid: metadata.uid?.into(),
-            target,
+            target: PodOwner::new(&metadata.namespace?, &target.kind, &target.name),
             autoscaler: Arc::new(autoscaler),
         })
     }
@@ -60,12 +58,9 @@ impl Autoscalers {
         }
     }
 
-    pub(crate) fn remove(&mut self, uid: &Uid) -> Vec<PodOwner> {
-        self.0
-            .remove(uid)
-            .map(|former| former.target)
-            .into_iter()
-            .collect()
+    /// Removes an autoscaler and returns its workload.
+    pub(crate) fn remove(&mut self, uid: &Uid) -> Option<PodOwner> {
+        self.0.remove(uid).map(|former| former.target)
     }
 
     pub(crate) fn of(&self, workload: &PodOwner) -> Option<&Arc<Autoscaler>> {

@@ -61,54 +61,26 @@ impl EventSender {
     /// Queues a warning that a function or a run needs its owner's attention; `text` is the
     /// explanation.
     pub(crate) fn attention(&self, about: ObjectReference, text: &str) {
-        self.send(
-            about,
-            EventType::Warning,
-            "NeedsAttention",
-            text.to_owned(),
-            text.to_owned(),
-        );
+        self.send_text(about, EventType::Warning, "NeedsAttention", text);
     }
 
-    /// Queues an Event that the guard of a function's pods was restored (`is_guarded`) or lost.
-    pub(crate) fn protection(&self, about: ObjectReference, is_guarded: bool, text: &str) {
-        match is_guarded {
-            true => self.send(
-                about,
-                EventType::Normal,
-                "Protected",
-                text.to_owned(),
-                text.to_owned(),
-            ),
-            false => self.send(
-                about,
-                EventType::Warning,
-                "Unprotected",
-                text.to_owned(),
-                text.to_owned(),
-            ),
-        }
+    /// Queues an Event that the guard of a function's pods was restored.
+    pub(crate) fn protected(&self, about: ObjectReference, text: &str) {
+        self.send_text(about, EventType::Normal, "Protected", text);
+    }
+
+    /// Queues a warning that the guard of a function's pods was lost.
+    pub(crate) fn unprotected(&self, about: ObjectReference, text: &str) {
+        self.send_text(about, EventType::Warning, "Unprotected", text);
     }
 
     /// Queues a warning that the API server denied the creation of a Job with `message`.
     pub(crate) fn not_created(&self, about: ObjectReference, message: &str) {
-        self.send(
-            about,
-            EventType::Warning,
-            "FailedCreate",
-            message.to_owned(),
-            message.to_owned(),
-        );
+        self.send_text(about, EventType::Warning, "FailedCreate", message);
     }
 
     pub(crate) fn not_resized(&self, about: ObjectReference, text: &str) {
-        self.send(
-            about,
-            EventType::Warning,
-            "NotResized",
-            text.to_owned(),
-            text.to_owned(),
-        );
+        self.send_text(about, EventType::Warning, "NotResized", text);
     }
 
     pub(crate) fn replaced(&self, about: ObjectReference, pod: &str) {
@@ -133,6 +105,11 @@ impl EventSender {
         );
     }
 
+    /// Queues an Event whose text is also its action, so that only equal texts are merged.
+    fn send_text(&self, about: ObjectReference, type_: EventType, reason: &str, text: &str) {
+        self.send(about, type_, reason, text.to_owned(), text.to_owned());
+    }
+
     fn send(
         &self,
         about: ObjectReference,
@@ -148,6 +125,7 @@ impl EventSender {
             action: shortened(action, ACTION_MAX),
             secondary: None,
         };
+
         if self.0.try_send(QueuedEvent { about, event }).is_err() {
             tracing::warn!("dropped a Kubernetes Event: {WAITING_MAX} are already queued");
         }
@@ -168,19 +146,25 @@ impl EventQueue {
             instance: Some(instance),
         };
         let recorder = Recorder::new(client, reporter);
+
         loop {
-            let QueuedEvent { about, event } = tokio::select! {
+            let next = tokio::select! {
                 biased;
                 () = end.signaled() => return,
-                next = self.0.recv() => match next {
-                    Some(next) => next,
-                    None => return,
-                },
+                next = self.0.recv() => next,
             };
+            let Some(QueuedEvent { about, event }) = next else {
+                return;
+            };
+
             if let Err(error) = recorder.publish(&event, &about).await
                 && !permissions.explain(&error)
             {
-                tracing::warn!(%error, reason = event.reason, "failed to create a Kubernetes Event");
+                tracing::warn!(
+                    %error,
+                    reason = event.reason,
+                    "failed to create a Kubernetes Event"
+                );
             }
         }
     }
@@ -209,6 +193,7 @@ mod tests {
     #[tokio::test]
     async fn drops_events_when_the_queue_is_full() {
         let (event_sender, mut event_queue) = channel();
+
         for number in 0..WAITING_MAX + 10 {
             event_sender.scaled(
                 ObjectReference::default(),
@@ -218,6 +203,7 @@ mod tests {
             );
         }
         drop(event_sender);
+
         let mut count = 0;
         while event_queue.0.recv().await.is_some() {
             count += 1;

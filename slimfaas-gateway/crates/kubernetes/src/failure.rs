@@ -4,11 +4,13 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::{ContainerStatus, Event, Pod, PodSpec, PodStatus};
+use k8s_openapi::api::core::v1::{
+    ContainerStateTerminated, ContainerStatus, Event, Pod, PodSpec, PodStatus,
+};
 use slimfaas_model::failure::FailureSeverity::{Broken, Delayed, Slow};
-use slimfaas_model::failure::StartFailure;
+use slimfaas_model::failure::{FailureSeverity, StartFailure};
 
-use crate::Uid;
+use crate::object::Uid;
 
 /// Maximum number of objects whose latest Event is kept; the oldest is evicted first.
 const EVENTS_MAX: usize = 1024;
@@ -21,95 +23,128 @@ const MISSING_VOLUME_SOURCE: [&str; 3] = [
     "hostPath type check failed",
 ];
 
+/// What is expected of a container.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ContainerRole {
+    Init,
+    /// A main container that must keep running.
+    Server,
+    /// A main container that may complete, as in a Job.
+    Task,
+}
+
 /// Returns why a pod does not run, as far as its status shows.
 pub(crate) fn pod_failure(pod: &Pod) -> Option<StartFailure> {
-    let (spec, status) = (pod.spec.as_ref()?, pod.status.as_ref()?);
+    let spec = pod.spec.as_ref()?;
+    let status = pod.status.as_ref()?;
+
     if let Some(reason) = &status.reason {
         // The kubelet has evicted or rejected the pod, and its controller creates another.
         return Some(StartFailure::new(Delayed, reason, text(&status.message)));
     }
-    let mut conditions = status.conditions.iter().flatten();
-    if let Some(denied) =
-        conditions.find(|found| found.type_ == "PodScheduled" && found.status == "False")
-    {
-        return Some(StartFailure::new(
-            Delayed,
-            text(&denied.reason),
-            text(&denied.message),
-        ));
-    }
-    let mut conditions = status.conditions.iter().flatten();
-    if let Some(gated) = conditions.find(|found| text(&found.reason) == "ReadinessGatesNotReady") {
-        return Some(StartFailure::new(
-            Slow,
-            text(&gated.reason),
-            text(&gated.message),
-        ));
-    }
-    let must_keep_running = spec
-        .restart_policy
-        .as_deref()
-        .is_none_or(|policy| policy == "Always");
-    let init = status.init_container_statuses.iter().flatten();
-    let init = init.filter_map(|container| container_failure("init container", container, false));
-    let main = status.container_statuses.iter().flatten();
-    let main =
-        main.filter_map(|container| container_failure("container", container, must_keep_running));
-    init.chain(main).max_by_key(|failure| failure.severity)
+    condition_failure(status).or_else(|| worst_container_failure(spec, status))
 }
 
-fn container_failure(
-    kind: &str,
-    container: &ContainerStatus,
-    must_keep_running: bool,
-) -> Option<StartFailure> {
-    let state = container.state.as_ref().filter(|_| !container.ready)?;
-    let name = &container.name;
+fn condition_failure(status: &PodStatus) -> Option<StartFailure> {
+    let conditions = status.conditions.as_ref()?;
+    let unschedulable = conditions
+        .iter()
+        .find(|condition| condition.type_ == "PodScheduled" && condition.status == "False");
+    let gated = conditions
+        .iter()
+        .find(|condition| text(&condition.reason) == "ReadinessGatesNotReady");
+
+    let (severity, condition) = match unschedulable {
+        Some(condition) => (Delayed, condition),
+        None => (Slow, gated?),
+    };
+    Some(StartFailure::new(
+        severity,
+        text(&condition.reason),
+        text(&condition.message),
+    ))
+}
+
+fn worst_container_failure(spec: &PodSpec, status: &PodStatus) -> Option<StartFailure> {
+    let main_role = match spec.restart_policy.as_deref() {
+        None | Some("Always") => ContainerRole::Server,
+        Some(_) => ContainerRole::Task,
+    };
+
+    let init = status.init_container_statuses.iter().flatten();
+    let main = status.container_statuses.iter().flatten();
+    let of_init = init.filter_map(|container| container_failure(container, ContainerRole::Init));
+    let of_main = main.filter_map(|container| container_failure(container, main_role));
+    of_init
+        .chain(of_main)
+        .max_by_key(|failure| failure.severity)
+}
+
+fn container_failure(container: &ContainerStatus, role: ContainerRole) -> Option<StartFailure> {
+    if container.ready {
+        return None;
+    }
+
+    let state = container.state.as_ref()?;
     let last_exit = state
         .terminated
         .as_ref()
         .or_else(|| container.last_state.as_ref()?.terminated.as_ref());
+    let subject = match role {
+        ContainerRole::Init => format!("init container {}", container.name),
+        ContainerRole::Server | ContainerRole::Task => format!("container {}", container.name),
+    };
+
     if let Some(waiting) = &state.waiting {
         match text(&waiting.reason) {
             "" | "ContainerCreating" | "PodInitializing" => return None,
             // The message of a back-off only has its duration.
             "CrashLoopBackOff" if last_exit.is_some() => {}
             reason => {
-                return Some(StartFailure::new(
-                    Broken,
-                    reason,
-                    &format!("{kind} {name}: {}", text(&waiting.message)),
-                ));
+                let message = format!("{subject}: {}", text(&waiting.message));
+                return Some(StartFailure::new(Broken, reason, &message));
             }
         }
     }
-    let exit = last_exit
-        .filter(|exit| exit.exit_code != 0 || must_keep_running || state.waiting.is_some())?;
+
+    let exit = last_exit?;
+    let has_completed = exit.exit_code == 0 && state.waiting.is_none();
+    if has_completed && role != ContainerRole::Server {
+        return None;
+    }
+    Some(exit_failure(&subject, container, exit))
+}
+
+fn exit_failure(
+    subject: &str,
+    container: &ContainerStatus,
+    exit: &ContainerStateTerminated,
+) -> StartFailure {
     // The kubelet restarts a container at once after its first exit, and any attempt that runs may
     // succeed.
-    let severity = match (state.running.is_some(), container.restart_count) {
+    let severity = match (is_running(container), container.restart_count) {
         (true, ..=1) => Slow,
         (true, _) | (false, 0) => Delayed,
         (false, _) => Broken,
     };
-    let details = exit
-        .message
+
+    let mut message = format!("{subject} ended with exit code {}", exit.exit_code);
+    if severity == Broken {
+        message += " (CrashLoopBackOff)";
+    }
+    if let Some(details) = &exit.message {
+        message += &format!(": {details}");
+    }
+
+    let reason = exit.reason.as_deref().unwrap_or("Error");
+    StartFailure::new(severity, reason, &message)
+}
+
+fn is_running(container: &ContainerStatus) -> bool {
+    container
+        .state
         .as_ref()
-        .map_or_else(String::new, |message| format!(": {message}"));
-    let back_off = if severity == Broken {
-        " (CrashLoopBackOff)"
-    } else {
-        ""
-    };
-    let message = format!(
-        "{kind} {name} ended with exit code {}{back_off}{details}",
-        exit.exit_code
-    );
-    Some(StartFailure::new(
-        severity,
-        exit.reason.as_deref().unwrap_or("Error"),
-        &message,
-    ))
+        .is_some_and(|state| state.running.is_some())
 }
 
 /// The step that a pod has to complete next. It explains a start for which Kubernetes reports no
@@ -138,22 +173,19 @@ impl PendingStep {
         let Some(main) = &status.container_statuses else {
             return Self::Admission(node.clone());
         };
-        let init = status
-            .init_container_statuses
-            .as_deref()
-            .unwrap_or_default();
-        let runs = |found: &ContainerStatus| {
-            found
-                .state
-                .as_ref()
-                .is_some_and(|state| state.running.is_some())
-        };
-        if let Some(running) = init.iter().rfind(|found| !found.ready && runs(found)) {
-            return Self::Initialization(running.name.clone());
+
+        // Sidecars keep running, so the last running init container is the one that blocks.
+        let init = status.init_container_statuses.iter().flatten();
+        let initializing = init
+            .clone()
+            .rfind(|container| !container.ready && is_running(container));
+        if let Some(container) = initializing {
+            return Self::Initialization(container.name.clone());
         }
-        match init.iter().chain(main).find(|found| !found.ready) {
-            Some(found) if runs(found) => Self::Probes(found.name.clone()),
-            Some(found) => Self::Creation(found.name.clone()),
+
+        match init.chain(main).find(|container| !container.ready) {
+            Some(container) if is_running(container) => Self::Probes(container.name.clone()),
+            Some(container) => Self::Creation(container.name.clone()),
             None => Self::Node,
         }
     }
@@ -189,6 +221,7 @@ impl PendingStep {
                 "all containers were last reported ready; check the pod's node".to_owned(),
             ),
         };
+
         StartFailure::new(Slow, reason, &message)
     }
 }
@@ -199,11 +232,12 @@ pub(crate) fn evicted_at(pod: &Pod) -> Option<i64> {
         .status
         .as_ref()
         .filter(|status| status.reason.is_some())?;
+
     let transitions = status
         .conditions
         .iter()
         .flatten()
-        .filter_map(|found| found.last_transition_time.as_ref());
+        .filter_map(|condition| condition.last_transition_time.as_ref());
     transitions
         .chain(&pod.metadata.creation_timestamp)
         .map(|time| time.0.as_second())
@@ -217,26 +251,25 @@ pub(crate) fn deployment_failure(deployment: &Deployment) -> Option<StartFailure
         .status
         .iter()
         .flat_map(|status| status.conditions.iter().flatten());
-    if let Some(failed) = conditions.find(|found| {
+    let failed = conditions.find(|condition| {
         matches!(
-            text(&found.reason),
+            text(&condition.reason),
             "FailedCreate" | "ReplicaSetCreateError"
         )
-    }) {
+    });
+    if let Some(failed) = failed {
         return Some(StartFailure::new(
             Broken,
             text(&failed.reason),
             text(&failed.message),
         ));
     }
-    let paused = || {
-        StartFailure::new(
-            Broken,
-            "DeploymentPaused",
-            "Deployment is paused; run `kubectl rollout resume`",
-        )
-    };
-    deployment.spec.as_ref()?.paused?.then(paused)
+
+    if deployment.spec.as_ref()?.paused == Some(true) {
+        let message = "Deployment is paused; run `kubectl rollout resume`";
+        return Some(StartFailure::new(Broken, "DeploymentPaused", message));
+    }
+    None
 }
 
 fn text(field: &Option<String>) -> &str {
@@ -255,39 +288,39 @@ pub(crate) struct StartEvent {
 impl StartEvent {
     /// Converts an Event, or returns `None` if it does not concern a start.
     pub(crate) fn of(event: Event) -> Option<Self> {
-        let (reason, message) = (text(&event.reason), text(&event.message));
-        let severity = match reason {
-            "FailedCreate" => Broken,
-            "FailedMount"
-                if MISSING_VOLUME_SOURCE
-                    .iter()
-                    .any(|part| message.contains(part)) =>
-            {
-                Broken
-            }
-            "FailedCreatePodSandBox" if event.count > Some(1) => Broken,
-            "FailedMount"
-            | "FailedAttachVolume"
-            | "FailedMapVolume"
-            | "FailedCreatePodSandBox"
-            | "NetworkNotReady"
-            | "FailedCreatePodContainer"
-            | "FailedPrepareDynamicResources"
-            | "FailedPostStartHook" => Delayed,
-            "Unhealthy" | "Pulling" => Slow,
-            _ => return None,
-        };
+        let severity = event_severity(&event)?;
+        let time = event.last_timestamp.or(event.metadata.creation_timestamp)?;
+
         Some(Self {
-            failure: StartFailure::new(severity, reason, message),
+            failure: StartFailure::new(severity, text(&event.reason), text(&event.message)),
             uid: event.metadata.uid?.into(),
             about: event.involved_object.uid?.into(),
-            at: event
-                .last_timestamp
-                .or(event.metadata.creation_timestamp)?
-                .0
-                .as_second(),
+            at: time.0.as_second(),
         })
     }
+}
+
+fn event_severity(event: &Event) -> Option<FailureSeverity> {
+    let lacks_source = MISSING_VOLUME_SOURCE
+        .iter()
+        .any(|part| text(&event.message).contains(part));
+
+    let severity = match text(&event.reason) {
+        "FailedCreate" => Broken,
+        "FailedMount" if lacks_source => Broken,
+        "FailedCreatePodSandBox" if event.count > Some(1) => Broken,
+        "FailedMount"
+        | "FailedAttachVolume"
+        | "FailedMapVolume"
+        | "FailedCreatePodSandBox"
+        | "NetworkNotReady"
+        | "FailedCreatePodContainer"
+        | "FailedPrepareDynamicResources"
+        | "FailedPostStartHook" => Delayed,
+        "Unhealthy" | "Pulling" => Slow,
+        _ => return None,
+    };
+    Some(severity)
 }
 
 /// The latest [`StartEvent`] of each object. Events outlive their causes, so they only explain what
@@ -297,26 +330,25 @@ pub(crate) struct StartEvents(BTreeMap<Uid, StartEvent>);
 
 impl StartEvents {
     pub(crate) fn put(&mut self, event: StartEvent) {
-        if self
-            .0
-            .get(&event.about)
-            .is_none_or(|known| known.at <= event.at)
-        {
+        let stored = self.0.get(&event.about);
+        if stored.is_none_or(|stored| stored.at <= event.at) {
             self.0.insert(Uid::clone(&event.about), event);
         }
-        if self.0.len() > EVENTS_MAX
-            && let Some(oldest) = self
-                .0
-                .values()
-                .min_by_key(|event| event.at)
-                .map(|event| Uid::clone(&event.about))
-        {
-            self.0.remove(&oldest);
+
+        if self.0.len() > EVENTS_MAX {
+            self.evict_oldest();
+        }
+    }
+
+    fn evict_oldest(&mut self) {
+        if let Some(oldest) = self.0.values().min_by_key(|event| event.at) {
+            let object = Uid::clone(&oldest.about);
+            self.0.remove(&object);
         }
     }
 
     pub(crate) fn remove(&mut self, event: &Uid) {
-        self.0.retain(|_, known| known.uid != *event);
+        self.0.retain(|_, stored| stored.uid != *event);
     }
 
     /// Returns the latest failure of the pod, StatefulSet or Job with this UID.
@@ -328,23 +360,31 @@ impl StartEvents {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use slimfaas_model::failure::FailureSeverity;
 
     use super::*;
 
+    fn exit(code: i32) -> Value {
+        json!({"terminated": {"exitCode": code, "reason": "Error"}})
+    }
+
+    fn waiting(reason: &str) -> Value {
+        json!({"waiting": {"reason": reason}})
+    }
+
+    #[track_caller]
+    fn check(list: &str, state: Value, restarts: i32, expected: Option<FailureSeverity>) {
+        let container = json!({
+            "name": "c", "ready": false, "restartCount": restarts, "image": "", "imageID": "",
+            "state": state, "lastState": (restarts > 0).then(|| exit(3)),
+        });
+        let pod = json!({"spec": {"containers": []}, "status": {list: [container]}});
+
+        let failure = pod_failure(&serde_json::from_value(pod.clone()).expect("a pod"));
+        assert_eq!(failure.map(|failure| failure.severity), expected, "{pod}");
+    }
+
     #[test]
     fn grades_the_states_of_containers() {
-        let exit = |code: i32| json!({"terminated": {"exitCode": code, "reason": "Error"}});
-        let waiting = |reason: &str| json!({"waiting": {"reason": reason}});
-        let check = |list: &str, state: Value, restarts: i32, expected: Option<FailureSeverity>| {
-            let container = json!({
-                "name": "c", "ready": false, "restartCount": restarts, "image": "", "imageID": "",
-                "state": state, "lastState": (restarts > 0).then(|| exit(3)),
-            });
-            let pod = json!({"spec": {"containers": []}, "status": {list: [container]}});
-            let failure = pod_failure(&serde_json::from_value(pod.clone()).expect("a pod"));
-            assert_eq!(failure.map(|failure| failure.severity), expected, "{pod}");
-        };
         for list in ["containerStatuses", "initContainerStatuses"] {
             check(list, waiting("PodInitializing"), 0, None);
             check(list, waiting("ErrImagePull"), 0, Some(Broken));
@@ -355,64 +395,59 @@ mod tests {
             check(list, waiting("CrashLoopBackOff"), 1, Some(Broken));
             check(list, json!({"running": {}}), 2, Some(Delayed));
         }
+
         check("initContainerStatuses", exit(0), 1, None);
         check("containerStatuses", exit(0), 1, Some(Broken));
     }
 
+    /// Checks the explanation of a pod on this node.
+    #[track_caller]
+    fn check_slow(node: Option<&str>, status: Value, expected: &str) {
+        let pod = json!({"spec": {"containers": [], "nodeName": node}, "status": status});
+        let pod: Pod = serde_json::from_value(pod).expect("a pod");
+
+        let step = PendingStep::of(
+            pod.spec.as_ref().expect("a spec"),
+            pod.status.as_ref().expect("a status"),
+        );
+        let failure = pod_failure(&pod).unwrap_or_else(|| step.explain());
+
+        assert_eq!(failure.severity, Slow);
+        assert_eq!(failure.reason, expected);
+    }
+
     #[test]
     fn explains_pods_without_errors() {
-        let one =
-            |state: &str, ready: bool| json!([{"name": "c", "ready": ready, "state": {state: {}}}]);
-        let (waiting, running) = (one("waiting", false), one("running", false));
+        let waiting = json!([{"name": "c", "ready": false, "state": {"waiting": {}}}]);
+        let running = json!([{"name": "c", "ready": false, "state": {"running": {}}}]);
+        let ready = json!([{"name": "c", "ready": true, "state": {"running": {}}}]);
+        let initializing = json!({"containerStatuses": waiting, "initContainerStatuses": running});
         let gate = json!({"type": "Ready", "status": "False", "reason": "ReadinessGatesNotReady"});
-        for (node, status, expected) in [
-            (None, json!({}), "NotScheduled"),
-            (Some("n"), json!({}), "NotAdmitted"),
-            (
-                Some("n"),
-                json!({"containerStatuses": waiting}),
-                "ContainerCreating",
-            ),
-            (
-                Some("n"),
-                json!({"containerStatuses": waiting, "initContainerStatuses": running}),
-                "PodInitializing",
-            ),
-            (
-                Some("n"),
-                json!({"containerStatuses": running}),
-                "ContainersNotReady",
-            ),
-            (
-                Some("n"),
-                json!({"containerStatuses": one("running", true)}),
-                "PodNotReady",
-            ),
-            (
-                Some("n"),
-                json!({"conditions": [gate]}),
-                "ReadinessGatesNotReady",
-            ),
+
+        check_slow(None, json!({}), "NotScheduled");
+        for (status, expected) in [
+            (json!({}), "NotAdmitted"),
+            (json!({"containerStatuses": waiting}), "ContainerCreating"),
+            (initializing, "PodInitializing"),
+            (json!({"containerStatuses": running}), "ContainersNotReady"),
+            (json!({"containerStatuses": ready}), "PodNotReady"),
+            (json!({"conditions": [gate]}), "ReadinessGatesNotReady"),
         ] {
-            let pod = json!({"spec": {"containers": [], "nodeName": node}, "status": status});
-            let pod: Pod = serde_json::from_value(pod).expect("a pod");
-            let step = PendingStep::of(
-                pod.spec.as_ref().expect("a spec"),
-                pod.status.as_ref().expect("a status"),
-            );
-            let failure = pod_failure(&pod).unwrap_or_else(|| step.explain());
-            assert_eq!((failure.severity, &*failure.reason), (Slow, expected));
+            check_slow(Some("n"), status, expected);
+        }
+    }
+
+    fn event(about: &str, at: i64, reason: &str) -> StartEvent {
+        StartEvent {
+            uid: format!("{about}-{reason}").into(),
+            about: about.into(),
+            at,
+            failure: StartFailure::new(Slow, reason, ""),
         }
     }
 
     #[test]
     fn keeps_the_latest_event_of_a_limited_number_of_objects() {
-        let event = |about: &str, at: i64, reason: &str| StartEvent {
-            uid: format!("{about}-{reason}").into(),
-            about: about.into(),
-            at,
-            failure: StartFailure::new(Slow, reason, ""),
-        };
         let mut events = StartEvents::default();
         events.put(event("pod", 2, "Pulling"));
         events.put(event("pod", 1, "FailedMount"));
@@ -421,7 +456,11 @@ mod tests {
             events.about("pod").map(|failure| &*failure.reason),
             Some("Pulling")
         );
-        (0..EVENTS_MAX).for_each(|number| events.put(event(&number.to_string(), 3, "Unhealthy")));
-        assert_eq!((events.0.len(), events.about("pod")), (EVENTS_MAX, None));
+
+        for number in 0..EVENTS_MAX {
+            events.put(event(&number.to_string(), 3, "Unhealthy"));
+        }
+        assert_eq!(events.0.len(), EVENTS_MAX);
+        assert_eq!(events.about("pod"), None);
     }
 }

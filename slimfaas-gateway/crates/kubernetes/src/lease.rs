@@ -16,6 +16,8 @@ use slimfaas_platform::drain;
 use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout};
 
+use crate::channel::send_if_changed;
+use crate::client::CONFLICT;
 use crate::rbac::MissingPermissions;
 
 /// A holder that does not renew for this long loses the lease.
@@ -30,6 +32,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The additional delay per ordinal.
 const PER_ORDINAL: Duration = Duration::from_millis(500);
+
+/// Minimum time between two checks.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Debug)]
 pub(crate) struct LeaseCandidate {
@@ -75,7 +80,7 @@ fn step(seen: Option<&ObservedLease>, me: &LeaseCandidate, now: Instant) -> Leas
 fn next_check(seen: Option<&ObservedLease>, me: &LeaseCandidate, now: Instant) -> Instant {
     let next = now + PERIOD;
     match seen.filter(|seen| seen.holder != me.name) {
-        Some(seen) => free_at(seen, me).clamp(now + Duration::from_millis(10), next),
+        Some(seen) => free_at(seen, me).clamp(now + PAUSE_MIN, next),
         None => next,
     }
 }
@@ -89,48 +94,26 @@ pub(crate) async fn run(
     leads: watch::Sender<bool>,
     mut end: drain::Watch,
 ) {
-    let api: Api<LeaseObject> = Api::namespaced(client, &me.namespace);
-    let mut seen: Option<ObservedLease> = None;
-    let mut held_until: Option<Instant> = None;
+    let mut election = Election {
+        api: Api::namespaced(client, &me.namespace),
+        me,
+        seen: None,
+        held_until: None,
+        leads,
+    };
+
     loop {
-        let began = clock::now();
-        match timeout(RESPONSE_TIMEOUT, renew(&api, &me, &mut seen))
-            .await
-            .unwrap_or(Err(LeaseError::Timeout))
-        {
-            // Counted from before the write, while others count from after it.
-            Ok(true) => held_until = Some(began + DURATION),
-            Ok(false) => held_until = None,
-            Err(LeaseError::Api(error)) if permissions.explain(&error) => {}
-            Err(error) => {
-                tracing::warn!(%error, lease = me.lease, "failed to check or renew the leader's lease; will retry")
-            }
-        }
-        let now = clock::now();
-        let holds = held_until.is_some_and(|until| now < until);
-        announce(&leads, holds, &me);
-        let mut next = next_check(seen.as_ref(), &me, now);
-        if let Some(until) = held_until.filter(|_| holds) {
-            next = next.min(until);
-        }
+        election.contend(&permissions).await;
+        let next = election.publish(clock::now());
+
         tokio::select! {
             biased;
             () = end.signaled() => break,
             () = sleep_until(next) => {}
         }
     }
-    announce(&leads, false, &me);
-    if held_until.is_some() {
-        // Without an answer the lease expires.
-        let _released = timeout(RESPONSE_TIMEOUT, release(&api, &me)).await.is_ok();
-    }
-}
 
-fn announce(leads: &watch::Sender<bool>, holds: bool, me: &LeaseCandidate) {
-    let changed = leads.send_if_modified(|leads| std::mem::replace(leads, holds) != holds);
-    if changed {
-        tracing::info!(leads = holds, lease = me.lease, "leadership changed");
-    }
+    election.resign().await;
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -141,42 +124,94 @@ enum LeaseError {
     Api(#[from] Error),
 }
 
-/// Reads the lease and writes it if necessary. Returns whether this gateway holds it.
-async fn renew(
-    api: &Api<LeaseObject>,
-    me: &LeaseCandidate,
-    seen: &mut Option<ObservedLease>,
-) -> Result<bool, LeaseError> {
-    let object = api.get_opt(&me.lease).await?;
-    let now = clock::now();
-    *seen = object
-        .as_ref()
-        .map(|object| observe(object, seen.take(), now));
-    match step(seen.as_ref(), me, now) {
-        LeaseStep::Wait => Ok(false),
-        LeaseStep::Create => {
-            api.create(&PostParams::default(), &lease(me, &me.name, None))
-                .await?;
-            Ok(true)
+/// One gateway's view of the election.
+struct Election {
+    api: Api<LeaseObject>,
+    me: LeaseCandidate,
+    seen: Option<ObservedLease>,
+    /// End of the term that this gateway last wrote, unless it has seen another holder since.
+    held_until: Option<Instant>,
+    leads: watch::Sender<bool>,
+}
+
+impl Election {
+    /// Tries once to acquire or renew the lease. After a failure, the current term runs out.
+    async fn contend(&mut self, permissions: &MissingPermissions) {
+        let began = clock::now();
+        let is_holder = timeout(RESPONSE_TIMEOUT, self.renew()).await;
+
+        match is_holder.unwrap_or(Err(LeaseError::Timeout)) {
+            // Counted from before the write, while others count from after it.
+            Ok(true) => self.held_until = Some(began + DURATION),
+            Ok(false) => self.held_until = None,
+            Err(LeaseError::Api(error)) if permissions.explain(&error) => {}
+            Err(error) => tracing::warn!(
+                %error,
+                lease = self.me.lease,
+                "failed to check or renew the leader's lease; will retry"
+            ),
         }
-        LeaseStep::Take => {
-            let Some(object) = object else {
-                return Ok(false);
-            };
-            match api
-                .replace(
-                    &me.lease,
-                    &PostParams::default(),
-                    &lease(me, &me.name, Some(&object)),
-                )
-                .await
-            {
+    }
+
+    /// Publishes whether this gateway leads, and returns the time of the next check.
+    fn publish(&self, now: Instant) -> Instant {
+        let term_end = self.held_until.filter(|until| now < *until);
+        self.announce(term_end);
+
+        let next = next_check(self.seen.as_ref(), &self.me, now);
+        term_end.map_or(next, |end| end.min(next))
+    }
+
+    fn announce(&self, term_end: Option<Instant>) {
+        let leads = term_end.is_some();
+        let has_changed = send_if_changed(&self.leads, leads);
+        if has_changed {
+            tracing::info!(leads, lease = self.me.lease, "leadership changed");
+        }
+    }
+
+    /// Reads the lease and writes it if necessary. Returns whether this gateway holds it.
+    async fn renew(&mut self) -> Result<bool, LeaseError> {
+        let me = &self.me;
+        let current = self.api.get_opt(&me.lease).await?;
+        let now = clock::now();
+        let former = self.seen.take();
+        self.seen = current.as_ref().map(|object| observe(object, former, now));
+
+        let params = PostParams::default();
+        let held = lease(me, &me.name, current.as_ref());
+        match step(self.seen.as_ref(), me, now) {
+            LeaseStep::Wait => Ok(false),
+            LeaseStep::Create => {
+                self.api.create(&params, &held).await?;
+                Ok(true)
+            }
+            LeaseStep::Take => match self.api.replace(&me.lease, &params, &held).await {
                 Ok(_) => Ok(true),
                 // Another gateway was faster.
-                Err(Error::Api(status)) if status.code == 409 => Ok(false),
+                Err(Error::Api(status)) if status.code == CONFLICT => Ok(false),
                 Err(error) => Err(error.into()),
-            }
+            },
         }
+    }
+
+    async fn resign(&self) {
+        self.announce(None);
+        if self.held_until.is_some() {
+            // If the release fails, the lease expires.
+            let _ = timeout(RESPONSE_TIMEOUT, self.release()).await;
+        }
+    }
+
+    async fn release(&self) -> Result<(), Error> {
+        let name = &self.me.lease;
+        if let Some(current) = self.api.get_opt(name).await? {
+            let free = lease(&self.me, "", Some(&current));
+            self.api
+                .replace(name, &PostParams::default(), &free)
+                .await?;
+        }
+        Ok(())
     }
 }
 
@@ -187,6 +222,7 @@ fn observe(object: &LeaseObject, former: Option<ObservedLease>, now: Instant) ->
         .and_then(|spec| spec.holder_identity.clone())
         .unwrap_or_default();
     let version = object.metadata.resource_version.clone();
+
     match former.filter(|former| former.version == version) {
         Some(former) => former,
         None => ObservedLease {
@@ -197,29 +233,10 @@ fn observe(object: &LeaseObject, former: Option<ObservedLease>, now: Instant) ->
     }
 }
 
-async fn release(api: &Api<LeaseObject>, me: &LeaseCandidate) -> Result<(), Error> {
-    if let Some(object) = api.get_opt(&me.lease).await? {
-        api.replace(
-            &me.lease,
-            &PostParams::default(),
-            &lease(me, "", Some(&object)),
-        )
-        .await?;
-    }
-    Ok(())
-}
-
 /// Builds the Lease that replaces `former`. An empty holder releases the lease.
 fn lease(me: &LeaseCandidate, holder: &str, former: Option<&LeaseObject>) -> LeaseObject {
-    let now = MicroTime(Timestamp::now());
     let former_spec = former.and_then(|former| former.spec.as_ref());
-    let transitions = former_spec
-        .and_then(|spec| spec.lease_transitions)
-        .unwrap_or(0);
-    let acquired = former_spec.and_then(|spec| spec.acquire_time.clone());
-    let former_holder = former_spec.and_then(|spec| spec.holder_identity.as_deref());
-    // A release is no transition.
-    let is_same = former_spec.is_some() && (holder.is_empty() || former_holder == Some(holder));
+
     LeaseObject {
         metadata: ObjectMeta {
             name: Some(me.lease.clone()),
@@ -228,18 +245,30 @@ fn lease(me: &LeaseCandidate, holder: &str, former: Option<&LeaseObject>) -> Lea
             resource_version: former.and_then(|former| former.metadata.resource_version.clone()),
             ..ObjectMeta::default()
         },
-        spec: Some(LeaseSpec {
-            holder_identity: Some(holder.to_owned()),
-            lease_duration_seconds: Some(DURATION_SECONDS),
-            acquire_time: acquired.filter(|_| is_same).or_else(|| Some(now.clone())),
-            renew_time: Some(now),
-            lease_transitions: Some(if is_same {
-                transitions
-            } else {
-                transitions.saturating_add(1)
-            }),
-            ..LeaseSpec::default()
-        }),
+        spec: Some(lease_spec(holder, former_spec)),
+    }
+}
+
+fn lease_spec(holder: &str, former: Option<&LeaseSpec>) -> LeaseSpec {
+    let now = MicroTime(Timestamp::now());
+    let mut transitions = former.and_then(|spec| spec.lease_transitions).unwrap_or(0);
+    let mut acquired = None;
+
+    match former {
+        // Neither a release nor a renewal is a transition.
+        Some(spec) if holder.is_empty() || spec.holder_identity.as_deref() == Some(holder) => {
+            acquired = spec.acquire_time.clone();
+        }
+        _ => transitions = transitions.saturating_add(1),
+    }
+
+    LeaseSpec {
+        holder_identity: Some(holder.to_owned()),
+        lease_duration_seconds: Some(DURATION_SECONDS),
+        acquire_time: Some(acquired.unwrap_or_else(|| now.clone())),
+        renew_time: Some(now),
+        lease_transitions: Some(transitions),
+        ..LeaseSpec::default()
     }
 }
 
@@ -256,68 +285,51 @@ mod tests {
         }
     }
 
+    fn held_by(holder: &str, since: Instant) -> ObservedLease {
+        ObservedLease {
+            holder: holder.to_owned(),
+            version: None,
+            since,
+        }
+    }
+
     #[test]
     fn lowest_ordinal_takes_a_free_lease_first() {
         let start = clock::now();
-        let seen = |holder: &str| ObservedLease {
-            holder: holder.to_owned(),
-            version: None,
-            since: start,
-        };
-        let check =
-            |seen: Option<&ObservedLease>, ordinal, after: Duration, expected: LeaseStep| {
-                let me = candidate("me", ordinal);
-                assert_eq!(
-                    step(seen, &me, start + after),
-                    expected,
-                    "{seen:?} {ordinal} {after:?}"
-                );
-            };
-        let none = Duration::ZERO;
-        check(None, 3, none, LeaseStep::Create);
-        check(Some(&seen("me")), 3, none, LeaseStep::Take);
-        check(Some(&seen("")), 0, none, LeaseStep::Take);
-        check(Some(&seen("")), 1, none, LeaseStep::Wait);
-        check(Some(&seen("")), 1, PER_ORDINAL, LeaseStep::Take);
-        check(
-            Some(&seen("other")),
-            0,
-            DURATION - Duration::from_millis(1),
-            LeaseStep::Wait,
-        );
-        check(Some(&seen("other")), 0, DURATION, LeaseStep::Take);
-        check(Some(&seen("other")), 2, DURATION, LeaseStep::Wait);
-        check(
-            Some(&seen("other")),
-            2,
-            DURATION + PER_ORDINAL * 2,
-            LeaseStep::Take,
-        );
+        let almost_expired = DURATION - Duration::from_millis(1);
+        assert_eq!(step(None, &candidate("me", 3), start), LeaseStep::Create);
+
+        for (holder, ordinal, after, expected) in [
+            ("me", 3, Duration::ZERO, LeaseStep::Take),
+            ("", 0, Duration::ZERO, LeaseStep::Take),
+            ("", 1, Duration::ZERO, LeaseStep::Wait),
+            ("", 1, PER_ORDINAL, LeaseStep::Take),
+            ("other", 0, almost_expired, LeaseStep::Wait),
+            ("other", 0, DURATION, LeaseStep::Take),
+            ("other", 2, DURATION, LeaseStep::Wait),
+            ("other", 2, DURATION + PER_ORDINAL * 2, LeaseStep::Take),
+        ] {
+            let seen = held_by(holder, start);
+            let found = step(Some(&seen), &candidate("me", ordinal), start + after);
+            assert_eq!(found, expected, "{holder} {ordinal} {after:?}");
+        }
     }
 
     #[test]
     fn checks_again_when_the_lease_may_become_free() {
         let start = clock::now();
         let me = candidate("me", 1);
-        let other = ObservedLease {
-            holder: "other".to_owned(),
-            version: None,
-            since: start,
-        };
-        assert_eq!(next_check(Some(&other), &me, start), start + PERIOD);
         let late = start + DURATION;
+        let other = held_by("other", start);
+        let free = held_by("", start);
+
+        assert_eq!(next_check(Some(&other), &me, start), start + PERIOD);
         assert_eq!(next_check(Some(&other), &me, late), late + PER_ORDINAL);
-        let free = ObservedLease {
-            holder: String::new(),
-            ..other
-        };
         assert_eq!(next_check(Some(&free), &me, start), start + PER_ORDINAL);
     }
 
-    #[test]
-    fn only_writes_extend_a_lease() {
-        let start = clock::now();
-        let object = |version: &str| LeaseObject {
+    fn object(version: &str) -> LeaseObject {
+        LeaseObject {
             metadata: ObjectMeta {
                 resource_version: Some(version.to_owned()),
                 ..ObjectMeta::default()
@@ -326,9 +338,15 @@ mod tests {
                 holder_identity: Some("other".to_owned()),
                 ..LeaseSpec::default()
             }),
-        };
+        }
+    }
+
+    #[test]
+    fn only_writes_extend_a_lease() {
+        let start = clock::now();
         let first = observe(&object("1"), None, start);
         let later = start + Duration::from_secs(3);
+
         assert_eq!(observe(&object("1"), Some(first.clone()), later), first);
         assert_eq!(observe(&object("2"), Some(first), later).since, later);
     }

@@ -1,31 +1,30 @@
 //! The node agent's access to the API server: its watches, its Secret, and access reviews. `pods`
-//! reduces each pod to what the agent needs.
+//! reduces each pod to what the agent needs, and `plans` adds what follows from its Services.
 
 pub mod objects;
-pub(crate) mod pods;
+mod plans;
+mod pods;
 
-use std::fmt::Debug;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt};
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::authorization::v1::{
-    ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec,
-};
+use k8s_openapi::api::authorization::v1::ResourceAttributes;
 use k8s_openapi::api::core::v1::{Namespace, Pod, Secret, Service, ServiceAccount};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{Api, PostParams};
 use kube::runtime::watcher;
 use kube::{Client, Resource, ResourceExt};
-use serde::de::DeserializeOwned;
+use slimfaas_model::function::WorkloadKind;
 
-use self::objects::{
-    AGENT_NAME, AgentSecret, AgentWatch, Installation, NodeChange, NodePod, NodeService,
-};
-use crate::ConnectError;
+use self::objects::{AGENT_NAME, AgentSecret, AgentWatch, Installation, NodeChange};
+use self::plans::{NodePlans, PlanEvent};
+use self::pods::WatchedPod;
+use crate::client::{self, CONFLICT, ConnectError, RESPONSE_TIMEOUT, RequestError, with_timeout};
+use crate::kinds::KindInfo;
+use crate::rbac;
 use crate::slice::{self, ServiceSlice};
-use crate::watches::{self, WatchNotice};
+use crate::watches::{self, WatchNotice, Watchable};
 
 /// Selects the ServiceAccounts of gateways.
 const INSTALLATION_LABEL: &str = "slimfaas.io/gateway=true";
@@ -33,7 +32,6 @@ const INSTALLATION_LABEL: &str = "slimfaas.io/gateway=true";
 const KERNEL_LOG: &str = "slimfaas.io/kernel-log";
 /// Objects per page of a list. A tenant can make each one larger than a megabyte.
 const PAGE_SIZE: u32 = 25;
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request of the agent to the API server failed.
 #[derive(Debug, thiserror::Error)]
@@ -49,6 +47,18 @@ pub enum NodeApiError {
     Failed(String),
 }
 
+impl NodeApiError {
+    fn of(error: RequestError) -> Self {
+        match error {
+            RequestError::Timeout => Self::Timeout,
+            _ if error.code() == Some(CONFLICT) => Self::Conflict,
+            RequestError::Failed(error) => Self::Failed(error.to_string()),
+        }
+    }
+}
+
+type NodeChanges = BoxStream<'static, NodeChange>;
+
 /// The agent's client of the API server.
 #[derive(Clone)]
 pub struct NodeApi {
@@ -62,21 +72,55 @@ impl NodeApi {
     /// # Errors
     /// Fails if neither the pod's service account nor a kubeconfig provides a valid configuration.
     pub async fn connect(namespace: &str) -> Result<Self, ConnectError> {
-        let client = Client::try_default()
-            .await
-            .map_err(|error| ConnectError(error.into()))?;
         Ok(Self {
-            client,
+            client: client::connect().await?,
             namespace: namespace.into(),
         })
     }
 
     /// Starts all watches of the agent on `node`. The stream retries after failures and never ends.
     pub fn follow(&self, node: &str) -> BoxStream<'static, NodeChange> {
-        let (client, node) = (|| self.client.clone(), node.to_owned());
-        let config = || watches::config().page_size(PAGE_SIZE);
-        let pod = move |pod: Pod| Some(NodeChange::Pod(Box::new(NodePod::of(&pod, &node)?)));
-        let installation = |account: ServiceAccount| {
+        let daemon_sets = Api::<DaemonSet>::namespaced(self.client.clone(), &self.namespace);
+        let accounts = Api::<ServiceAccount>::namespaced(self.client.clone(), &self.namespace);
+        let namespaces = Api::<Namespace>::all(self.client.clone());
+
+        let watches = [
+            self.watch_pods_and_services(node.to_owned()),
+            self.watch_installations(),
+            self.watch_secret(),
+            self.watch_slices(),
+            watch_agent_object(AgentWatch::DaemonSet, daemon_sets, AGENT_NAME),
+            watch_agent_object(AgentWatch::ServiceAccount, accounts, AGENT_NAME),
+            watch_agent_object(AgentWatch::Namespace, namespaces, &self.namespace),
+        ];
+        stream::select_all(watches).boxed()
+    }
+
+    fn watch_pods_and_services(&self, node: String) -> NodeChanges {
+        let pods = watches::follow(
+            Api::<Pod>::all(self.client.clone()),
+            paged().fields("spec.nodeName!="),
+            move |pod| WatchedPod::of(&pod, &node).map(PlanEvent::Pod),
+            |notice| PlanEvent::Notice(change_of(AgentWatch::Pods, notice)),
+        );
+        let services = watches::follow(
+            Api::<Service>::all(self.client.clone()),
+            paged(),
+            |service| Some(PlanEvent::Service(service.uid()?.into(), Box::new(service))),
+            |notice| PlanEvent::Notice(change_of(AgentWatch::Services, notice)),
+        );
+
+        let mut plans = NodePlans::default();
+        stream::select(pods, services)
+            .flat_map(move |event| stream::iter(plans.apply(event)))
+            .boxed()
+    }
+
+    fn watch_installations(&self) -> NodeChanges {
+        let api = Api::<ServiceAccount>::all(self.client.clone());
+        let config = paged().labels(INSTALLATION_LABEL);
+
+        follow(AgentWatch::Installations, api, config, |account| {
             let installation = Installation {
                 namespace: account.namespace()?.into(),
                 name: account.name_any().into(),
@@ -85,64 +129,26 @@ impl NodeApi {
                 account.uid()?.into(),
                 installation,
             ))
-        };
-        let secret = |secret: Secret| {
-            Some(NodeChange::Secret(
-                secret.uid()?.into(),
-                AgentSecret(Box::new(secret)),
-            ))
-        };
-        let service = |it: Service| {
-            Some(NodeChange::Service(
-                it.uid()?.into(),
-                Box::new(NodeService::of(it)?),
-            ))
-        };
-        let slice = |it: EndpointSlice| {
-            Some(NodeChange::Slice(
-                it.uid()?.into(),
-                Box::new(ServiceSlice::of(&it)?),
-            ))
-        };
-        stream::select_all([
-            follow(
-                AgentWatch::Pods,
-                Api::all(client()),
-                config().fields("spec.nodeName!="),
-                pod,
-            ),
-            follow(
-                AgentWatch::Installations,
-                Api::all(client()),
-                config().labels(INSTALLATION_LABEL),
-                installation,
-            ),
-            follow(
-                AgentWatch::Secret,
-                self.secrets(),
-                config().fields(&format!("metadata.name={AGENT_NAME}")),
-                secret,
-            ),
-            follow(AgentWatch::Services, Api::all(client()), config(), service),
-            follow(
-                AgentWatch::Slices,
-                Api::all(client()),
-                config().labels(slice::SELECTOR),
-                slice,
-            ),
-            own::<DaemonSet>(
-                AgentWatch::DaemonSet,
-                Api::namespaced(client(), &self.namespace),
-                AGENT_NAME,
-            ),
-            own::<ServiceAccount>(
-                AgentWatch::ServiceAccount,
-                Api::namespaced(client(), &self.namespace),
-                AGENT_NAME,
-            ),
-            own::<Namespace>(AgentWatch::Namespace, Api::all(client()), &self.namespace),
-        ])
-        .boxed()
+        })
+    }
+
+    fn watch_secret(&self) -> NodeChanges {
+        let config = paged().fields(&format!("metadata.name={AGENT_NAME}"));
+
+        follow(AgentWatch::Secret, self.secrets(), config, |secret| {
+            let uid = secret.uid()?.into();
+            Some(NodeChange::Secret(uid, AgentSecret(Box::new(secret))))
+        })
+    }
+
+    fn watch_slices(&self) -> NodeChanges {
+        let api = Api::<EndpointSlice>::all(self.client.clone());
+        let config = paged().labels(slice::SELECTOR);
+
+        follow(AgentWatch::Slices, api, config, |object| {
+            let slice = Box::new(ServiceSlice::of(&object)?);
+            Some(NodeChange::Slice(object.uid()?.into(), slice))
+        })
     }
 
     /// Returns whether Kubernetes authorizes an installation to scale the Deployments of
@@ -155,33 +161,24 @@ impl NodeApi {
         installation: &Installation,
         namespace: &str,
     ) -> Result<bool, NodeApiError> {
-        let spec = SubjectAccessReviewSpec {
-            user: Some(format!(
-                "system:serviceaccount:{}:{}",
-                installation.namespace, installation.name
-            )),
-            groups: Some(vec![
-                "system:authenticated".to_owned(),
-                "system:serviceaccounts".to_owned(),
-                format!("system:serviceaccounts:{}", installation.namespace),
-            ]),
-            resource_attributes: Some(ResourceAttributes {
-                namespace: Some(namespace.to_owned()),
-                verb: Some("patch".to_owned()),
-                group: Some("apps".to_owned()),
-                resource: Some("deployments".to_owned()),
-                subresource: Some("scale".to_owned()),
-                ..ResourceAttributes::default()
-            }),
-            ..SubjectAccessReviewSpec::default()
+        let deployments = KindInfo::of(WorkloadKind::Deployment);
+        let access = ResourceAttributes {
+            namespace: Some(namespace.to_owned()),
+            verb: Some("patch".to_owned()),
+            group: Some(deployments.group.to_owned()),
+            resource: Some(deployments.plural.to_owned()),
+            subresource: Some("scale".to_owned()),
+            ..ResourceAttributes::default()
         };
-        let api = Api::<SubjectAccessReview>::all(self.client.clone());
-        let review = SubjectAccessReview {
-            spec,
-            ..SubjectAccessReview::default()
-        };
-        let review = send(api.create(&PostParams::default(), &review)).await?;
-        Ok(review.status.is_some_and(|status| status.allowed))
+
+        let review = rbac::review_access(
+            self.client.clone(),
+            &installation.namespace,
+            &installation.name,
+            access,
+        );
+        let is_allowed = with_timeout(review).await.map_err(NodeApiError::of)?;
+        Ok(is_allowed == Some(true))
     }
 
     /// Reads the agents' Secret.
@@ -189,9 +186,10 @@ impl NodeApi {
     /// # Errors
     /// Fails if the Secret does not exist, or the request fails.
     pub async fn read_secret(&self) -> Result<AgentSecret, NodeApiError> {
-        Ok(AgentSecret(Box::new(
-            send(self.secrets().get(AGENT_NAME)).await?,
-        )))
+        let secret = with_timeout(self.secrets().get(AGENT_NAME))
+            .await
+            .map_err(NodeApiError::of)?;
+        Ok(AgentSecret(Box::new(secret)))
     }
 
     /// Creates the Secret, or replaces the version that `secret` was read from.
@@ -199,13 +197,15 @@ impl NodeApi {
     /// # Errors
     /// Fails if the Secret was created or changed in the meantime, or the request fails.
     pub async fn write_secret(&self, secret: &AgentSecret) -> Result<(), NodeApiError> {
-        let (api, params) = (self.secrets(), PostParams::default());
-        match secret.0.metadata.resource_version {
-            Some(_) => send(api.replace(AGENT_NAME, &params, &secret.0))
-                .await
-                .map(drop),
-            None => send(api.create(&params, &secret.0)).await.map(drop),
-        }
+        let AgentSecret(secret) = secret;
+        let api = self.secrets();
+        let params = PostParams::default();
+
+        let written = match secret.metadata.resource_version {
+            Some(_) => with_timeout(api.replace(AGENT_NAME, &params, secret)).await,
+            None => with_timeout(api.create(&params, secret)).await,
+        };
+        written.map(drop).map_err(NodeApiError::of)
     }
 
     fn secrets(&self) -> Api<Secret> {
@@ -213,55 +213,42 @@ impl NodeApi {
     }
 }
 
-async fn send<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T, NodeApiError> {
-    match tokio::time::timeout(RESPONSE_TIMEOUT, Box::pin(request)).await {
-        Ok(Ok(response)) => Ok(response),
-        Ok(Err(kube::Error::Api(status))) if status.code == 409 => Err(NodeApiError::Conflict),
-        Ok(Err(error)) => Err(NodeApiError::Failed(error.to_string())),
-        Err(_elapsed) => Err(NodeApiError::Timeout),
-    }
+fn paged() -> watcher::Config {
+    watches::config().page_size(PAGE_SIZE)
 }
 
 /// Watches an object whose deletion is part of uninstalling. An established watch outlives the
 /// agent's permissions, so it keeps the longest timeout.
-fn own<K>(watch: AgentWatch, api: Api<K>, name: &str) -> BoxStream<'static, NodeChange>
-where
-    K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
-{
-    follow(
-        watch,
-        api,
-        watcher::Config::default().fields(&format!("metadata.name={name}")),
-        move |object: K| {
-            let uid = object
-                .uid()
-                .filter(|_| object.meta().deletion_timestamp.is_none())?
-                .into();
-            let enables_log = object
-                .annotations()
-                .get(KERNEL_LOG)
-                .is_some_and(|value| value == "true");
-            Some(NodeChange::Own {
-                watch,
-                uid,
-                enables_log,
-            })
-        },
-    )
+fn watch_agent_object<K: Watchable>(watch: AgentWatch, api: Api<K>, name: &str) -> NodeChanges {
+    let config = watcher::Config::default().fields(&format!("metadata.name={name}"));
+
+    follow(watch, api, config, move |object| {
+        if Resource::meta(&object).deletion_timestamp.is_some() {
+            return None;
+        }
+
+        let kernel_log = object.annotations().get(KERNEL_LOG);
+        Some(NodeChange::Own {
+            watch,
+            uid: object.uid()?.into(),
+            enables_log: kernel_log.is_some_and(|value| value == "true"),
+        })
+    })
 }
 
-fn follow<K>(
+fn follow<K: Watchable>(
     watch: AgentWatch,
     api: Api<K>,
     config: watcher::Config,
     read: impl Fn(K) -> Option<NodeChange> + Send + 'static,
-) -> BoxStream<'static, NodeChange>
-where
-    K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
-{
-    watches::into_changes(watcher(api, config), read, move |notice| match notice {
+) -> NodeChanges {
+    watches::follow(api, config, read, move |notice| change_of(watch, notice))
+}
+
+fn change_of(watch: AgentWatch, notice: WatchNotice) -> NodeChange {
+    match notice {
         WatchNotice::Gone(uid) => NodeChange::Gone(watch, uid),
         WatchNotice::Listed => NodeChange::Listed(watch),
         WatchNotice::Failed(error) => NodeChange::Failed(watch, format!("{error:#}")),
-    })
+    }
 }

@@ -2,6 +2,9 @@
 //!
 //! The API server creates an object of one name only once: of several gateways that start together
 //! one succeeds, and the others read its key.
+//!
+//! The gateway supplies the format of the key, so that the node agent, which also uses this crate,
+//! needs none of its cryptography.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,13 +13,14 @@ use std::time::Duration;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::Error;
 use kube::api::{Api, PostParams};
-use kube::{Client, Error};
-use slimfaas_peer::key::{self, KeyError, Keys};
 use slimfaas_platform::drain;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use crate::channel::send_if_changed;
+use crate::client::CONFLICT;
 use crate::rbac::MissingPermissions;
 
 /// Name of the Secret. It is fixed, since the gateways of one namespace form one cluster.
@@ -31,6 +35,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Retry delay after a failure, or while there is no key.
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 
+type InvalidKey = Box<dyn std::error::Error + Send + Sync>;
+
+/// Parses the text of the Secret, and passes valid keys on.
+type PublishKeys = Box<dyn Fn(&str) -> Result<(), InvalidKey> + Send + Sync>;
+
 #[derive(Debug, thiserror::Error)]
 enum PeerSecretError {
     #[error("no response from the API server in {} s", RESPONSE_TIMEOUT.as_secs())]
@@ -38,92 +47,121 @@ enum PeerSecretError {
     #[error("rejected by the API server: {0}")]
     Api(#[from] Error),
     #[error(
-        "the entry `{ENTRY}` is missing or not text: delete the Secret, and the gateways create a new one"
+        "the entry `{ENTRY}` is missing or not text: delete the Secret, and the gateways create a \
+         new one"
     )]
     NoEntry,
     #[error("invalid entry `{ENTRY}`: {0}")]
-    Key(#[from] KeyError),
+    Key(#[from] InvalidKey),
 }
 
-/// Keeps `keys` up to date until the drain. If the Secret becomes invalid, the last keys stay in
-/// use.
-pub(crate) async fn share(
-    client: Client,
-    namespace: String,
-    permissions: MissingPermissions,
-    keys: watch::Sender<Arc<Keys>>,
-    mut end: drain::Watch,
-) {
-    let api: Api<Secret> = Api::namespaced(client, &namespace);
-    // If the Secret is deleted, the same key is written again and connections between gateways
-    // continue.
-    let mut text = key::generate();
-    let mut reported = String::new();
-    loop {
-        let found = timeout(RESPONSE_TIMEOUT, read_or_create(&api, &mut text)).await;
-        let pause = match found.unwrap_or(Err(PeerSecretError::Timeout)) {
-            Ok(found) => {
-                reported.clear();
-                let found = Arc::new(found);
-                keys.send_if_modified(|known| {
-                    std::mem::replace(known, Arc::clone(&found)) != found
-                });
-                POLL_INTERVAL
-            }
-            Err(PeerSecretError::Api(error)) if permissions.explain(&error) => RETRY_AFTER,
-            Err(error) => {
-                let error = error.to_string();
-                if error != reported {
-                    tracing::warn!(
-                        error,
-                        secret = NAME,
-                        "failed to read the peer key; will retry"
-                    );
-                    reported = error;
+pub(crate) struct SharedKey {
+    /// The last valid text. If the Secret is deleted, it is written again, so that the connections
+    /// between gateways continue.
+    text: String,
+    publish: PublishKeys,
+}
+
+impl SharedKey {
+    pub(crate) fn new<K, E>(
+        text: String,
+        parse: fn(&str) -> Result<K, E>,
+        keys: watch::Sender<Arc<K>>,
+    ) -> Self
+    where
+        K: PartialEq + Send + Sync + 'static,
+        E: Into<InvalidKey> + 'static,
+    {
+        let publish: PublishKeys = Box::new(move |text| {
+            let parsed = parse(text).map_err(Into::into)?;
+            send_if_changed(&keys, Arc::new(parsed));
+            Ok(())
+        });
+        Self { text, publish }
+    }
+
+    /// Keeps the keys up to date until the drain. If the Secret becomes invalid, the last keys stay
+    /// in use.
+    pub(crate) async fn run(
+        mut self,
+        api: Api<Secret>,
+        permissions: MissingPermissions,
+        mut end: drain::Watch,
+    ) {
+        let mut last_error = String::new();
+        loop {
+            let response = timeout(RESPONSE_TIMEOUT, self.refresh(&api)).await;
+            let pause = match response.unwrap_or(Err(PeerSecretError::Timeout)) {
+                Ok(()) => {
+                    last_error.clear();
+                    POLL_INTERVAL
                 }
-                RETRY_AFTER
+                Err(PeerSecretError::Api(error)) if permissions.explain(&error) => RETRY_AFTER,
+                Err(error) => {
+                    warn_if_new(error.to_string(), &mut last_error);
+                    RETRY_AFTER
+                }
+            };
+
+            tokio::select! {
+                biased;
+                () = end.signaled() => return,
+                () = sleep(pause) => {}
             }
-        };
-        tokio::select! {
-            biased;
-            () = end.signaled() => return,
-            () = sleep(pause) => {}
+        }
+    }
+
+    async fn refresh(&mut self, api: &Api<Secret>) -> Result<(), PeerSecretError> {
+        let text = read_or_create(api, &self.text).await?;
+        (self.publish)(&text)?;
+        self.text = text;
+        Ok(())
+    }
+}
+
+fn warn_if_new(error: String, last_error: &mut String) {
+    if error != *last_error {
+        tracing::warn!(
+            error,
+            secret = NAME,
+            "failed to read the peer key; will retry"
+        );
+        *last_error = error;
+    }
+}
+
+/// Returns the text of the Secret; if it does not exist, creates it with `text`.
+async fn read_or_create(api: &Api<Secret>, text: &str) -> Result<String, PeerSecretError> {
+    loop {
+        if let Some(secret) = api.get_opt(NAME).await? {
+            return text_of(secret).ok_or(PeerSecretError::NoEntry);
+        }
+
+        match api.create(&PostParams::default(), &secret_with(text)).await {
+            Ok(_) => {
+                tracing::info!(secret = NAME, "created the Secret with the peer key");
+                return Ok(text.to_owned());
+            }
+            // Another gateway was faster.
+            Err(Error::Api(status)) if status.code == CONFLICT => {}
+            Err(error) => return Err(error.into()),
         }
     }
 }
 
-/// Reads the keys from the Secret; if it does not exist, creates it with `text`. Sets `text` to the
-/// Secret's content.
-async fn read_or_create(api: &Api<Secret>, text: &mut String) -> Result<Keys, PeerSecretError> {
-    loop {
-        if let Some(secret) = api.get_opt(NAME).await? {
-            let entry = secret.data.and_then(|mut data| data.remove(ENTRY));
-            let found = entry
-                .and_then(|entry| String::from_utf8(entry.0).ok())
-                .ok_or(PeerSecretError::NoEntry)?;
-            let keys = Keys::parse(&found)?;
-            *text = found;
-            return Ok(keys);
-        }
-        let secret = Secret {
-            metadata: ObjectMeta {
-                name: Some(NAME.to_owned()),
-                ..ObjectMeta::default()
-            },
-            data: Some(BTreeMap::from([(
-                ENTRY.to_owned(),
-                ByteString(text.clone().into_bytes()),
-            )])),
-            ..Secret::default()
-        };
-        match api.create(&PostParams::default(), &secret).await {
-            Ok(_) => {
-                tracing::info!(secret = NAME, "created the Secret with the peer key");
-                return Ok(Keys::parse(text)?);
-            }
-            // Another gateway was faster.
-            Err(Error::Api(status)) if status.code == 409 => {}
-            Err(error) => return Err(error.into()),
-        }
+fn text_of(secret: Secret) -> Option<String> {
+    let ByteString(bytes) = secret.data?.remove(ENTRY)?;
+    String::from_utf8(bytes).ok()
+}
+
+fn secret_with(text: &str) -> Secret {
+    let data = BTreeMap::from([(ENTRY.to_owned(), ByteString(text.into()))]);
+    Secret {
+        metadata: ObjectMeta {
+            name: Some(NAME.to_owned()),
+            ..ObjectMeta::default()
+        },
+        data: Some(data),
+        ..Secret::default()
     }
 }

@@ -4,18 +4,19 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{
-    Container, ContainerStatus, Pod as PodObject, PodCondition, PodSpec, PodStatus,
+    Container, ContainerState, ContainerStatus, Pod as PodObject, PodCondition, PodSpec, PodStatus,
 };
 use kube::ResourceExt;
 use slimfaas_config::annotations::pod_trust;
 use slimfaas_model::failure::StartFailure;
-use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::function::WorkloadKind;
+use slimfaas_model::plan::PodPorts;
 use slimfaas_model::visibility::Trust;
 
-use crate::Uid;
 use crate::failure::{PendingStep, evicted_at, pod_failure};
-use crate::port::PodPorts;
-use crate::requests::PodRequests;
+use crate::object::{BARE_POD, PodOwner, Uid};
+use crate::pod_traits;
+use crate::resource_requests::PodRequests;
 use crate::serving::{self, Serving};
 
 #[derive(Clone, Debug, PartialEq)]
@@ -47,43 +48,6 @@ pub(crate) struct PodFacts {
     pub(crate) others_ready: bool,
 }
 
-/// The owner of a pod: its controller, or the Deployment of the ReplicaSet that controls it. A pod
-/// without a controller is its own owner.
-///
-/// A user who can create pods in a namespace can imitate any workload of that namespace, but none
-/// of another.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PodOwner {
-    /// Namespace of the owner and its pods.
-    pub namespace: Arc<str>,
-    /// Kubernetes kind, such as `Deployment` or `Job`.
-    pub kind: Arc<str>,
-    /// Name of the owning object.
-    pub name: Arc<str>,
-}
-
-impl PodOwner {
-    /// Returns `namespace/name` for terminals. Any tenant can write control characters into an
-    /// owner reference.
-    pub fn shown(&self) -> String {
-        format!(
-            "{}/{}",
-            self.namespace,
-            self.name.replace(char::is_control, "?")
-        )
-    }
-
-    pub(crate) fn into_id(self) -> FunctionId {
-        FunctionId {
-            namespace: self.namespace,
-            name: self.name,
-        }
-    }
-}
-
-/// The owner's kind for a pod without a controller.
-pub(crate) const BARE_POD: &str = "Pod";
-
 /// Deployments set this label on their pods and name ReplicaSets after themselves, a hyphen and the
 /// label's value.
 const TEMPLATE_HASH: &str = "pod-template-hash";
@@ -107,7 +71,10 @@ impl PodFacts {
         let spec = object.spec.as_ref()?;
         let status = object.status.clone().unwrap_or_default();
         let container = serving::container(spec, object.annotations())?;
-        let own = container_status(&status, &container.name);
+        let instance = container_statuses(&status)
+            .map(|container| container.restart_count)
+            .fold(0, i32::wrapping_add);
+
         Some(Self {
             uid: object.uid()?.into(),
             namespace: object.namespace()?.into(),
@@ -118,74 +85,74 @@ impl PodFacts {
             ip: status.pod_ip.as_deref().and_then(|ip| ip.parse().ok()),
             host_network: spec.host_network == Some(true),
             serving: Serving::of(spec, container),
-            ports: PodPorts::of(spec, object.annotations()),
+            ports: pod_traits::read_ports(spec, object.annotations()),
             requests: PodRequests::of(object).map(Box::new),
-            instance: container_statuses(&status)
-                .map(|container| container.restart_count)
-                .fold(0, i32::wrapping_add),
-            stage: stage(object, &status, own),
+            instance,
+            stage: stage(object, &status, container),
             step: PendingStep::of(spec, &status),
             failure: pod_failure(object),
             evicted_at: evicted_at(object),
-            ready: condition(&status, "Ready").is_some_and(is_true),
+            ready: is_true(&status, "Ready"),
             others_ready: others_ready(spec, container, &status),
         })
     }
 
     /// The pod has an address of its own and may accept connections.
     pub(crate) fn can_serve(&self) -> bool {
-        self.ip.is_some()
-            && !matches!(
-                self.stage,
-                Stage::Pending(_) | Stage::Terminating | Stage::Ended
-            )
+        let is_alive = matches!(
+            self.stage,
+            Stage::Scheduled | Stage::Failing(_) | Stage::Running
+        );
+        is_alive && self.ip.is_some()
+    }
+
+    /// Returns whether proxies send the pod new connections to its Services.
+    pub(crate) fn is_routable(&self) -> bool {
+        self.ready && self.can_serve()
+    }
+
+    /// Returns the address by which the pod is known as a caller.
+    pub(crate) fn caller_address(&self) -> Option<IpAddr> {
+        if self.host_network || self.stage == Stage::Ended {
+            return None;
+        }
+        self.ip
     }
 }
 
 fn owner(pod: &PodObject) -> Option<PodOwner> {
-    let namespace: Arc<str> = pod.namespace()?.into();
-    let Some(controller) = pod
-        .owner_references()
-        .iter()
-        .find(|owner| owner.controller == Some(true))
-    else {
-        return Some(PodOwner {
-            namespace,
-            kind: BARE_POD.into(),
-            name: pod.name_any().into(),
-        });
+    let namespace = pod.namespace()?;
+    let mut owners = pod.owner_references().iter();
+    let Some(controller) = owners.find(|owner| owner.controller == Some(true)) else {
+        return Some(PodOwner::new(&namespace, BARE_POD, &pod.name_any()));
     };
-    let deployment = || {
-        let hash = pod
-            .labels()
-            .get(TEMPLATE_HASH)
-            .filter(|_| controller.kind == "ReplicaSet")?;
-        controller
-            .name
-            .strip_suffix(hash.as_str())?
-            .strip_suffix('-')
-    };
-    Some(match deployment() {
-        Some(name) => PodOwner {
-            namespace,
-            kind: WorkloadKind::Deployment.as_str().into(),
-            name: name.into(),
-        },
-        None => PodOwner {
-            namespace,
-            kind: controller.kind.as_str().into(),
-            name: controller.name.as_str().into(),
-        },
-    })
+
+    if controller.kind == "ReplicaSet"
+        && let Some(name) = deployment_name(pod, &controller.name)
+    {
+        let kind = WorkloadKind::Deployment.as_str();
+        return Some(PodOwner::new(&namespace, kind, name));
+    }
+    Some(PodOwner::new(
+        &namespace,
+        &controller.kind,
+        &controller.name,
+    ))
 }
 
-fn stage(object: &PodObject, status: &PodStatus, own: Option<&ContainerStatus>) -> Stage {
+fn deployment_name<'a>(pod: &PodObject, replica_set: &'a str) -> Option<&'a str> {
+    let hash = pod.labels().get(TEMPLATE_HASH)?;
+    replica_set.strip_suffix(hash.as_str())?.strip_suffix('-')
+}
+
+fn stage(object: &PodObject, status: &PodStatus, serving: &Container) -> Stage {
     if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
         return Stage::Ended;
     }
     if object.metadata.deletion_timestamp.is_some() {
         return Stage::Terminating;
     }
+
     let has_node = object
         .spec
         .as_ref()
@@ -195,27 +162,25 @@ fn stage(object: &PodObject, status: &PodStatus, own: Option<&ContainerStatus>) 
             condition(status, "PodScheduled").filter(|condition| condition.status == "False");
         return Stage::Pending(denied.and_then(|condition| condition.reason.clone()));
     }
-    let Some(state) = own.and_then(|own| own.state.as_ref()) else {
-        return Stage::Scheduled;
-    };
+
+    let state = container_status(status, &serving.name).and_then(|status| status.state.as_ref());
+    state.map_or(Stage::Scheduled, container_stage)
+}
+
+fn container_stage(state: &ContainerState) -> Stage {
+    if state.running.is_some() {
+        return Stage::Running;
+    }
+
     let waiting = state
         .waiting
         .as_ref()
         .and_then(|waiting| waiting.reason.as_deref());
-    match waiting {
-        _ if state.running.is_some() => Stage::Running,
+    match (waiting, &state.terminated) {
         // Starting, as far as the status shows.
-        None | Some("ContainerCreating" | "PodInitializing") if state.terminated.is_none() => {
-            Stage::Scheduled
-        }
-        Some(reason) => Stage::Failing(reason.to_owned()),
-        None => Stage::Failing(
-            state
-                .terminated
-                .as_ref()
-                .and_then(|ended| ended.reason.clone())
-                .unwrap_or_else(|| "Terminated".to_owned()),
-        ),
+        (None | Some("ContainerCreating" | "PodInitializing"), None) => Stage::Scheduled,
+        (Some(reason), _) => Stage::Failing(reason.to_owned()),
+        (None, Some(exit)) => Stage::Failing(exit.reason.as_deref().unwrap_or("Terminated").into()),
     }
 }
 
@@ -234,19 +199,19 @@ fn container_status<'a>(status: &'a PodStatus, name: &str) -> Option<&'a Contain
 /// Returns whether the pod meets all conditions of readiness, except possibly the probes of the
 /// serving container.
 fn others_ready(spec: &PodSpec, serving: &Container, status: &PodStatus) -> bool {
-    let is_ready = |container: &Container| {
-        container_status(status, &container.name).is_some_and(|found| found.ready)
-    };
-    let holds = |kind: &str| condition(status, kind).is_some_and(is_true);
     // The pods of an unreachable node are not ready, although their containers are.
-    (holds("Ready") || !is_ready(serving))
-        && serving::running_containers(spec)
-            .all(|other| other.name == serving.name || is_ready(other))
-        && spec
-            .readiness_gates
-            .iter()
-            .flatten()
-            .all(|gate| holds(&gate.condition_type))
+    if is_container_ready(status, serving) && !is_true(status, "Ready") {
+        return false;
+    }
+
+    let mut others = serving::running_containers(spec).filter(|other| other.name != serving.name);
+    let mut gates = spec.readiness_gates.iter().flatten();
+    others.all(|other| is_container_ready(status, other))
+        && gates.all(|gate| is_true(status, &gate.condition_type))
+}
+
+fn is_container_ready(status: &PodStatus, container: &Container) -> bool {
+    container_status(status, &container.name).is_some_and(|status| status.ready)
 }
 
 fn condition<'a>(status: &'a PodStatus, kind: &str) -> Option<&'a PodCondition> {
@@ -257,8 +222,8 @@ fn condition<'a>(status: &'a PodStatus, kind: &str) -> Option<&'a PodCondition> 
         .find(|condition| condition.type_ == kind)
 }
 
-fn is_true(condition: &PodCondition) -> bool {
-    condition.status == "True"
+fn is_true(status: &PodStatus, kind: &str) -> bool {
+    condition(status, kind).is_some_and(|condition| condition.status == "True")
 }
 
 #[cfg(test)]
@@ -267,16 +232,25 @@ mod tests {
 
     use super::*;
 
+    fn controller(kind: &str, name: &str) -> Value {
+        json!({"apiVersion": "apps/v1", "kind": kind, "name": name, "uid": "c", "controller": true})
+    }
+
+    /// Returns a ready pod of the Deployment `fib`, after a JSON merge patch.
     fn facts(changes: Value) -> PodFacts {
         let mut pod = json!({
             "metadata": {
-                "uid": "u", "namespace": "demo", "name": "fib-5-x", "labels": {"pod-template-hash": "5"},
+                "uid": "u", "namespace": "demo", "name": "fib-5-x",
+                "labels": {"pod-template-hash": "5"},
                 "ownerReferences": [
                     {"apiVersion": "v1", "kind": "Node", "name": "n", "uid": "n"},
-                    {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "fib-5", "uid": "rs", "controller": true},
+                    controller("ReplicaSet", "fib-5"),
                 ],
             },
-            "spec": {"nodeName": "node-1", "containers": [{"name": "main", "ports": [{"containerPort": 8080}]}]},
+            "spec": {
+                "nodeName": "node-1",
+                "containers": [{"name": "main", "ports": [{"containerPort": 8080}]}],
+            },
             "status": {
                 "phase": "Running", "podIP": "10.0.0.7",
                 "conditions": [{"type": "Ready", "status": "True"}],
@@ -286,77 +260,51 @@ mod tests {
                 }],
             },
         });
-        merge(&mut pod, changes);
-        PodFacts::of(&serde_json::from_value(pod).expect("a pod")).expect("complete")
-    }
 
-    /// JSON merge patch (RFC 7386), as far as it is needed here.
-    fn merge(into: &mut Value, changes: Value) {
-        match (into, changes) {
-            (Value::Object(into), Value::Object(changes)) => {
-                for (key, change) in changes {
-                    merge(into.entry(key).or_insert(Value::Null), change);
-                }
-            }
-            (into, changes) => *into = changes,
-        }
+        json_patch::merge(&mut pod, &changes);
+        PodFacts::of(&serde_json::from_value(pod).expect("a pod")).expect("complete")
     }
 
     #[test]
     fn reads_an_ordinary_pod() {
         let pod = facts(json!({}));
-        assert_eq!((&*pod.owner.kind, &*pod.owner.name), ("Deployment", "fib"));
+
+        assert_eq!(pod.owner, PodOwner::new("demo", "Deployment", "fib"));
         assert_eq!(pod.ip, Some("10.0.0.7".parse().unwrap()));
-        assert_eq!(
-            (pod.instance, pod.ready, pod.others_ready, pod.can_serve()),
-            (2, true, true, true)
-        );
+        assert_eq!(pod.instance, 2);
+        assert!(pod.ready);
+        assert!(pod.others_ready);
+        assert!(pod.can_serve());
         assert_eq!(pod.stage, Stage::Running);
+    }
+
+    fn owner_of(controllers: &[Value], hash: Option<&str>) -> PodOwner {
+        let labels = json!({"pod-template-hash": hash});
+        facts(json!({"metadata": {"ownerReferences": controllers, "labels": labels}})).owner
     }
 
     #[test]
     fn finds_the_owner() {
-        let check = |controller: Option<(&str, &str)>,
-                     hash: Option<&str>,
-                     kind: &str,
-                     name: &str| {
-            let owners = controller.map(|(kind, name)| {
-                json!([{"apiVersion": "apps/v1", "kind": kind, "name": name, "uid": "u", "controller": true}])
-            });
-            let labels = hash.map(|hash| json!({"pod-template-hash": hash}));
-            let pod = facts(json!({"metadata": {"ownerReferences": owners, "labels": labels}}));
-            assert_eq!(
-                (&*pod.owner.namespace, &*pod.owner.kind, &*pod.owner.name),
-                ("demo", kind, name)
-            );
-        };
-        check(
-            Some(("ReplicaSet", "orders-api-5d4f8")),
-            Some("5d4f8"),
-            "Deployment",
-            "orders-api",
-        );
-        // A ReplicaSet without a Deployment, whatever its name looks like.
-        check(
-            Some(("ReplicaSet", "orders-api")),
-            None,
-            "ReplicaSet",
-            "orders-api",
-        );
-        check(
-            Some(("ReplicaSet", "orders-api")),
-            Some("5d4f8"),
-            "ReplicaSet",
-            "orders-api",
-        );
-        check(
-            Some(("StatefulSet", "data-base")),
-            Some("base"),
-            "StatefulSet",
-            "data-base",
-        );
-        check(Some(("Job", "nightly-28391")), None, "Job", "nightly-28391");
-        check(None, None, "Pod", "fib-5-x");
+        let replica_set = controller("ReplicaSet", "orders-api-5d4f8");
+        let deployment = PodOwner::new("demo", "Deployment", "orders-api");
+        assert_eq!(owner_of(&[replica_set], Some("5d4f8")), deployment);
+
+        // These have no Deployment, whatever their names look like.
+        for (kind, name, hash) in [
+            ("ReplicaSet", "orders-api", None),
+            ("ReplicaSet", "orders-api", Some("5d4f8")),
+            ("StatefulSet", "data-base", Some("base")),
+            ("Job", "nightly-28391", None),
+        ] {
+            let owner = owner_of(&[controller(kind, name)], hash);
+            assert_eq!(owner, PodOwner::new("demo", kind, name));
+        }
+
+        assert_eq!(owner_of(&[], None), PodOwner::new("demo", "Pod", "fib-5-x"));
+    }
+
+    fn container(state: Value) -> Value {
+        json!({"status": {"containerStatuses": [{"name": "main", "ready": false, "state": state}]}})
     }
 
     #[test]
@@ -364,6 +312,7 @@ mod tests {
         let check = |changes: Value, expected: Stage| {
             assert_eq!(facts(changes.clone()).stage, expected, "{changes}")
         };
+
         let unscheduled =
             json!([{"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}]);
         check(
@@ -374,15 +323,11 @@ mod tests {
             json!({"spec": {"nodeName": null}, "status": {"conditions": []}}),
             Stage::Pending(None),
         );
+
         check(
             json!({"status": {"containerStatuses": []}}),
             Stage::Scheduled,
         );
-        let container = |state: Value| {
-            json!({"status": {"containerStatuses": [
-                {"name": "main", "ready": false, "restartCount": 0, "image": "", "imageID": "", "state": state}
-            ]}})
-        };
         check(
             container(json!({"waiting": {"reason": "ContainerCreating"}})),
             Stage::Scheduled,
@@ -396,29 +341,33 @@ mod tests {
             container(json!({"terminated": {"exitCode": 1, "reason": "Error"}})),
             Stage::Failing("Error".to_owned()),
         );
-        check(
-            json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}),
-            Stage::Terminating,
-        );
+
+        let deleted = json!({"deletionTimestamp": "2026-01-01T00:00:00Z"});
+        check(json!({"metadata": deleted}), Stage::Terminating);
         check(json!({"status": {"phase": "Failed"}}), Stage::Ended);
         check(
-            json!({"status": {"phase": "Succeeded"}, "metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}),
+            json!({"status": {"phase": "Succeeded"}, "metadata": deleted}),
             Stage::Ended,
         );
     }
 
     #[test]
     fn others_ready_includes_gates_and_other_containers() {
-        let gate = json!([{"conditionType": "example.com/gate"}]);
         let check = |changes: Value, expected: bool| {
             assert_eq!(facts(changes.clone()).others_ready, expected, "{changes}");
         };
+
+        let gate = json!([{"conditionType": "example.com/gate"}]);
         check(json!({"spec": {"readinessGates": gate}}), false);
-        let open = json!([{"type": "example.com/gate", "status": "True"}, {"type": "Ready", "status": "True"}]);
+        let open = json!([
+            {"type": "example.com/gate", "status": "True"},
+            {"type": "Ready", "status": "True"},
+        ]);
         check(
             json!({"spec": {"readinessGates": gate}, "status": {"conditions": open}}),
             true,
         );
+
         check(
             json!({"status": {"conditions": [{"type": "Ready", "status": "False"}]}}),
             false,
@@ -427,6 +376,7 @@ mod tests {
             json!({"spec": {"initContainers": [{"name": "proxy", "restartPolicy": "Always"}]}}),
             false,
         );
+
         let two =
             json!([{"name": "main", "ports": [{"containerPort": 8080}]}, {"name": "sidecar"}]);
         check(json!({"spec": {"containers": two}}), false);
@@ -438,6 +388,7 @@ mod tests {
             json!({"spec": {"containers": two}, "status": {"containerStatuses": statuses}}),
             true,
         );
+
         statuses[1]["ready"] = json!(false);
         check(
             json!({"spec": {"containers": two}, "status": {"containerStatuses": statuses}}),

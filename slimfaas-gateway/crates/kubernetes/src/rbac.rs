@@ -1,18 +1,64 @@
-//! Reports each RBAC permission that the gateway's service account lacks once, with the rule that
-//! its Role needs.
+//! Asks the API server for the RBAC permissions of service accounts. Reports each permission that
+//! the gateway lacks once, with the rule that its Role needs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use k8s_openapi::api::authorization::v1::{
+    ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec,
+};
+use kube::Client;
+use kube::api::{Api, PostParams};
 use kube::core::Status;
 use kube::runtime::watcher;
 use parking_lot::Mutex;
 use slimfaas_platform::clock::{self, Instant};
 
+use crate::client::{FORBIDDEN, RequestError};
+
 /// Time without a denial after which a permission counts as granted, so that the next denial is
 /// reported again. It is longer than any retry delay.
 const FORGET_AFTER: Duration = Duration::from_secs(300);
+
+/// Asks whether the service account `name` in `namespace` is allowed an `access`. Returns `None` if
+/// the review has no result.
+pub(crate) async fn review_access(
+    client: Client,
+    namespace: &str,
+    name: &str,
+    access: ResourceAttributes,
+) -> kube::Result<Option<bool>> {
+    let groups = vec![
+        "system:authenticated".to_owned(),
+        "system:serviceaccounts".to_owned(),
+        format!("system:serviceaccounts:{namespace}"),
+    ];
+    let spec = SubjectAccessReviewSpec {
+        user: Some(format!("system:serviceaccount:{namespace}:{name}")),
+        groups: Some(groups),
+        resource_attributes: Some(access),
+        ..SubjectAccessReviewSpec::default()
+    };
+    let review = SubjectAccessReview {
+        spec,
+        ..SubjectAccessReview::default()
+    };
+
+    let api = Api::<SubjectAccessReview>::all(client);
+    let reviewed = api.create(&PostParams::default(), &review).await?;
+    Ok(reviewed.status.map(|status| status.allowed))
+}
+
+/// Formats a rule in the syntax of a Role. An empty `name` stands for all objects.
+pub(crate) fn format_rule(group: &str, resource: &str, name: &str, verbs: &str) -> String {
+    let names = if name.is_empty() {
+        String::new()
+    } else {
+        format!(", resourceNames: [{name}]")
+    };
+    format!(r#"{{apiGroups: ["{group}"], resources: [{resource}]{names}, verbs: [{verbs}]}}"#)
+}
 
 /// The reported permissions, with the time of their last denial.
 #[derive(Clone, Default)]
@@ -31,6 +77,12 @@ impl MissingPermissions {
         matches!(error, kube::Error::Api(status) if self.explain_status(status))
     }
 
+    pub(crate) fn explain_request(&self, error: &RequestError) -> bool {
+        error
+            .status()
+            .is_some_and(|status| self.explain_status(status))
+    }
+
     pub(crate) fn explain_watch(&self, error: &watcher::Error) -> bool {
         match error {
             watcher::Error::InitialListFailed(error)
@@ -41,25 +93,25 @@ impl MissingPermissions {
         }
     }
 
-    pub(crate) fn explain_status(&self, status: &Status) -> bool {
+    fn explain_status(&self, status: &Status) -> bool {
         let Some(missing) = MissingPermission::of(status) else {
             return false;
         };
+
         if self.should_report(&missing, clock::now()) {
             let MissingPermission { namespace, rule } = missing;
             tracing::error!(
                 namespace,
                 %rule,
-                "the service account lacks an RBAC permission; add this rule to the gateway's Role in this namespace \
-                 (docs/kubernetes.md has the complete list)"
+                "the service account lacks an RBAC permission; add this rule to the gateway's Role \
+                 in this namespace (docs/kubernetes.md has the complete list)"
             );
         }
         true
     }
 
     fn should_report(&self, missing: &MissingPermission, now: Instant) -> bool {
-        let mut known = self.0.lock();
-        let last = known.insert(missing.clone(), now);
+        let last = self.0.lock().insert(missing.clone(), now);
         last.is_none_or(|last| now.saturating_duration_since(last) > FORGET_AFTER)
     }
 }
@@ -69,16 +121,18 @@ impl MissingPermission {
     /// `… cannot list resource "pods" in API group "" in the namespace "demo"`. Other requests are
     /// forbidden too, for example by quotas.
     fn of(status: &Status) -> Option<Self> {
-        let (_, denied) = status
-            .message
-            .split_once(" cannot ")
-            .filter(|_| status.code == 403)?;
-        let (verb, denied) = denied.split_once(" resource \"")?;
-        let (resource, denied) = denied.split_once("\" in API group \"")?;
-        let (group, denied) = denied.split_once('"')?;
-        let namespace = denied
+        if status.code != FORBIDDEN {
+            return None;
+        }
+
+        let (_, rest) = status.message.split_once(" cannot ")?;
+        let (verb, rest) = rest.split_once(" resource \"")?;
+        let (resource, rest) = rest.split_once("\" in API group \"")?;
+        let (group, rest) = rest.split_once('"')?;
+        let namespace = rest
             .split_once(" in the namespace \"")
             .and_then(|(_, rest)| rest.split_once('"'));
+
         // A watch follows each list.
         let verbs = if matches!(verb, "list" | "watch") {
             "list, watch"
@@ -86,16 +140,10 @@ impl MissingPermission {
             verb
         };
         let name = status.details.as_ref().map_or("", |details| &details.name);
-        let names = if name.is_empty() {
-            String::new()
-        } else {
-            format!(", resourceNames: [{name}]")
-        };
+
         Some(Self {
             namespace: namespace.map_or("", |(namespace, _)| namespace).to_owned(),
-            rule: format!(
-                "{{apiGroups: [\"{group}\"], resources: [{resource}]{names}, verbs: [{verbs}]}}"
-            ),
+            rule: format_rule(group, resource, name, verbs),
         })
     }
 }
@@ -110,26 +158,28 @@ mod tests {
 
     fn forbidden(name: &str, message: &str) -> Status {
         let status = json!({
-            "status": "Failure", "reason": "Forbidden", "code": 403, "message": message, "details": {"name": name},
+            "status": "Failure", "reason": "Forbidden", "code": 403,
+            "message": message, "details": {"name": name},
         });
         serde_json::from_value(status).expect("a Status")
     }
 
+    #[track_caller]
+    fn check(name: &str, denied: &str, expected: Option<&str>) {
+        let status = forbidden(name, &format!("forbidden: {USER} {denied}"));
+
+        assert_eq!(MissingPermission::of(&status), expected.map(permission));
+    }
+
+    fn permission(rule: &str) -> MissingPermission {
+        MissingPermission {
+            namespace: "demo".to_owned(),
+            rule: rule.to_owned(),
+        }
+    }
+
     #[test]
     fn names_the_missing_rule() {
-        let check = |name: &str, denied: &str, expected: Option<&str>| {
-            let found =
-                MissingPermission::of(&forbidden(name, &format!("forbidden: {USER} {denied}")));
-            assert_eq!(
-                found.as_ref().map(|permission| &*permission.rule),
-                expected,
-                "{denied}"
-            );
-            assert!(
-                found.is_none_or(|permission| permission.namespace == "demo"),
-                "{denied}"
-            );
-        };
         check(
             "",
             r#"cannot list resource "deployments" in API group "apps" in the namespace "demo""#,
@@ -137,9 +187,11 @@ mod tests {
         );
         check(
             "slimfaas-peer",
-            r#"cannot get resource "secrets" in API group "" in the namespace "demo": RBAC: role not found"#,
+            "cannot get resource \"secrets\" in API group \"\" in the namespace \"demo\": RBAC: \
+             role not found",
             Some(
-                r#"{apiGroups: [""], resources: [secrets], resourceNames: [slimfaas-peer], verbs: [get]}"#,
+                "{apiGroups: [\"\"], resources: [secrets], resourceNames: [slimfaas-peer], \
+                 verbs: [get]}",
             ),
         );
         check("x", "exceeded quota: pods, used: pods=10", None);
@@ -148,13 +200,10 @@ mod tests {
     #[test]
     fn reports_a_missing_permission_once_until_it_is_granted() {
         let permissions = MissingPermissions::default();
-        let permission = |rule: &str| MissingPermission {
-            namespace: "demo".to_owned(),
-            rule: rule.to_owned(),
-        };
         let start = clock::now();
         assert!(permissions.should_report(&permission("a"), start));
         assert!(permissions.should_report(&permission("b"), start));
+
         let mut now = start;
         for _ in 0..20 {
             now += Duration::from_secs(30);

@@ -1,16 +1,32 @@
 //! Readiness probes from the gateway. They detect within milliseconds that a pod is ready, before
 //! the kubelet does.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::probe::{HealthPolicy, Probe, StartPolicy, wait_ready, watch_health};
 use slimfaas_platform::clock;
 use slimfaas_registry::view::Address;
+use tokio::sync::mpsc;
+use tokio::task::{AbortHandle, JoinSet};
 
-use crate::Uid;
+use crate::object::Uid;
 use crate::pod::PodFacts;
 use crate::serving::ReadinessCheck;
+
+/// Timeout of one probe, equal to the kubelet's default.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Duration of one round of probes. Rounds repeat for as long as the pod exists.
+const ROUND: Duration = Duration::from_secs(3600);
+
+/// Timing of the checks of a pod that serves but is not ready yet, equal to the kubelet's defaults.
+const HEALTH: HealthPolicy = HealthPolicy {
+    period: Duration::from_secs(10),
+    timeout: RESPONSE_TIMEOUT,
+};
 
 /// A starting pod that must pass a probe before it receives requests.
 #[derive(Clone, Debug, PartialEq)]
@@ -45,59 +61,123 @@ impl ProbeResult {
     }
 }
 
-/// Timeout of one probe, equal to the kubelet's default.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+type ResultSender = mpsc::UnboundedSender<(Uid, ProbeResult)>;
 
-/// Duration of one round of probes. Rounds repeat for as long as the pod exists.
-const ROUND: Duration = Duration::from_secs(3600);
+/// The tasks that probe the starting pods of all functions.
+pub(crate) struct RunningProbes {
+    tasks: JoinSet<()>,
+    by_function: BTreeMap<FunctionId, BTreeMap<Uid, RunningProbe>>,
+    results: ResultSender,
+}
 
-/// Timing of the checks of a pod that serves but is not ready yet, equal to the kubelet's defaults.
-const HEALTH: HealthPolicy = HealthPolicy {
-    period: Duration::from_secs(10),
-    timeout: RESPONSE_TIMEOUT,
-};
+struct RunningProbe {
+    target: ProbeTarget,
+    task: AbortHandle,
+}
 
-/// Probes a running pod and reports each step to `found`. Drop the future when the kubelet takes
-/// over or the pod ends.
-pub(crate) async fn probe_pod(pod: ProbeTarget, mut found: impl FnMut(ProbeResult)) {
+impl RunningProbes {
+    pub(crate) fn new(results: ResultSender) -> Self {
+        Self {
+            tasks: JoinSet::new(),
+            by_function: BTreeMap::new(),
+            results,
+        }
+    }
+
+    /// Starts the probes of `wanted` and cancels the function's other probes.
+    pub(crate) fn reconcile(&mut self, function: &FunctionId, wanted: Vec<ProbeTarget>) {
+        let mut former = self.by_function.remove(function).unwrap_or_default();
+
+        for target in wanted {
+            let probe = match former.remove(&target.uid) {
+                Some(running) if running.target == target => running,
+                Some(outdated) => {
+                    outdated.task.abort();
+                    self.start(target)
+                }
+                None => self.start(target),
+            };
+            let probes = self.by_function.entry(function.clone()).or_default();
+            probes.insert(Uid::clone(&probe.target.uid), probe);
+        }
+
+        for unwanted in former.values() {
+            unwanted.task.abort();
+        }
+    }
+
+    fn start(&mut self, target: ProbeTarget) -> RunningProbe {
+        let probing = probe_pod(target.clone(), self.results.clone());
+        let task = self.tasks.spawn(probing);
+        RunningProbe { target, task }
+    }
+
+    /// Frees the next task that ends, or returns `None` if there is no task.
+    pub(crate) async fn reap(&mut self) -> Option<()> {
+        self.tasks.join_next().await.map(drop)
+    }
+
+    pub(crate) async fn shutdown(&mut self) {
+        self.tasks.shutdown().await;
+    }
+}
+
+/// Probes a running pod and reports each step. Drop the future when the kubelet takes over or the
+/// pod ends.
+async fn probe_pod(pod: ProbeTarget, results: ResultSender) {
     // The container started before this instant, so initial delays are never cut short.
     let began = clock::now();
-    let port = pod.port;
-    until_ready(pod.ip, port, &Probe::Tcp).await;
-    let mut report = |passed| {
-        found(ProbeResult {
-            instance: pod.instance,
-            port,
-            passed,
-        })
+    let mut address = pod.address(pod.port);
+    let mut probe = Probe::Tcp;
+
+    until_ready(&address, &probe).await;
+    let listening = ProbeResult {
+        instance: pod.instance,
+        port: pod.port,
+        passed: false,
     };
-    report(false);
+    pod.report(&results, listening);
+
     let Some(checks) = &pod.checks else { return };
-    let mut last = (port, Probe::Tcp);
     for check in checks {
         if let Some(delay) = check.initial_delay.checked_sub(began.elapsed()) {
             tokio::time::sleep(delay).await;
         }
-        last = (
-            check.port,
-            check.path.clone().map_or(Probe::Tcp, Probe::HttpSuccess),
-        );
-        until_ready(pod.ip, last.0, &last.1).await;
+        address = pod.address(check.port);
+        probe = check.path.clone().map_or(Probe::Tcp, Probe::HttpSuccess);
+        until_ready(&address, &probe).await;
     }
-    report(true);
-    // If the probe fails again before the kubelet has seen it succeed, the pod's status does not
-    // change.
-    let address = Address::Socket(SocketAddr::new(pod.ip, last.0));
-    match watch_health(&address, &last.1, HEALTH, report).await {}
+    let ready = ProbeResult {
+        passed: true,
+        ..listening
+    };
+    pod.report(&results, ready);
+
+    // Keep probing: if the probe fails again before the kubelet has seen it succeed, the pod's
+    // status does not change.
+    let health = watch_health(&address, &probe, HEALTH, |passed| {
+        pod.report(&results, ProbeResult { passed, ..ready });
+    });
+    match health.await {}
 }
 
-async fn until_ready(ip: IpAddr, port: u16, probe: &Probe) {
-    let address = Address::Socket(SocketAddr::new(ip, port));
+impl ProbeTarget {
+    fn address(&self, port: u16) -> Address {
+        Address::Socket(SocketAddr::new(self.ip, port))
+    }
+
+    fn report(&self, results: &ResultSender, result: ProbeResult) {
+        // An error means that the worker has ended.
+        let _ = results.send((Uid::clone(&self.uid), result));
+    }
+}
+
+async fn until_ready(address: &Address, probe: &Probe) {
     let policy = StartPolicy {
         startup_timeout: ROUND,
         answer_timeout: RESPONSE_TIMEOUT,
     };
-    while let Err(error) = wait_ready(&address, probe, policy).await {
+    while let Err(error) = wait_ready(address, probe, policy).await {
         tracing::warn!(%address, %error, "pod is still not ready");
     }
 }

@@ -1,11 +1,13 @@
 //! Reaches a cluster from outside, with the user's kubeconfig and permissions.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
 
-use k8s_openapi::api::authorization::v1::SubjectAccessReview;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::authorization::v1::ResourceAttributes;
 use k8s_openapi::api::core::v1::{Namespace, Pod, Secret};
-use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams, PostParams};
+use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::config::KubeConfigOptions;
 use kube::{Client, ResourceExt};
 use serde_json::{Value, json};
@@ -13,22 +15,13 @@ use slimfaas_platform::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::check::Permission;
+use crate::client::{FORBIDDEN, RequestError};
+use crate::kinds::{KINDS, KindInfo};
 use crate::pod::PodFacts;
+use crate::rbac;
 
 const GATEWAYS: &str = "app.kubernetes.io/name=slimfaas";
 const AGENTS: &str = "app.kubernetes.io/name=slimfaas-agent";
-
-/// Group, version and kind of the namespaced objects that [`check`](super::check) examines.
-const NAMESPACED: [(&str, &str, &str); 8] = [
-    ("apps", "v1", "Deployment"),
-    ("apps", "v1", "StatefulSet"),
-    ("apps", "v1", "DaemonSet"),
-    ("batch", "v1", "CronJob"),
-    ("autoscaling", "v2", "HorizontalPodAutoscaler"),
-    ("networking.k8s.io", "v1", "Ingress"),
-    ("", "v1", "Service"),
-    ("", "v1", "PersistentVolumeClaim"),
-];
 
 /// The reason why a cluster or its gateway cannot be reached.
 #[derive(Debug, thiserror::Error)]
@@ -41,7 +34,8 @@ pub enum RemoteError {
     Api(String),
     /// The namespace has no gateway pod that runs.
     #[error(
-        "no gateway runs in the namespace {0}; select that of the gateway with --namespace, or run `slimfaas check`"
+        "no gateway runs in the namespace {0}; select that of the gateway with --namespace, or run \
+         `slimfaas check`"
     )]
     NoGateway(String),
     /// Only other namespaces have gateways.
@@ -57,11 +51,7 @@ pub enum RemoteError {
 
 impl From<kube::Error> for RemoteError {
     fn from(error: kube::Error) -> Self {
-        Self::Api(if let kube::Error::Api(status) = error {
-            status.message
-        } else {
-            error.to_string()
-        })
+        Self::Api(RequestError::Failed(error).message())
     }
 }
 
@@ -78,6 +68,37 @@ pub struct RemoteGateway {
     pod: Pod,
 }
 
+/// The objects of a cluster that [`check`](crate::check) examines.
+#[derive(Default)]
+pub struct ClusterObjects {
+    /// The objects that the user may list.
+    pub objects: Vec<Value>,
+    /// The kinds that the user may not list everywhere.
+    pub forbidden: BTreeSet<String>,
+    uids: BTreeSet<String>,
+}
+
+impl ClusterObjects {
+    /// Adds the new objects of a list, which is `None` if it was forbidden.
+    fn add(&mut self, resource: &ApiResource, list: Option<Vec<DynamicObject>>) {
+        let Some(list) = list else {
+            self.forbidden.insert(resource.kind.clone());
+            return;
+        };
+
+        for item in list {
+            let is_new = self.uids.insert(item.uid().unwrap_or_default());
+            if is_new {
+                // The items of a list lack their type.
+                let mut object = json!(item);
+                object["apiVersion"] = json!(resource.api_version);
+                object["kind"] = json!(resource.kind);
+                self.objects.push(object);
+            }
+        }
+    }
+}
+
 impl RemoteCluster {
     /// Reads the kubeconfig; sends no request yet.
     ///
@@ -87,12 +108,14 @@ impl RemoteCluster {
         context: Option<String>,
         namespace: Option<String>,
     ) -> Result<Self, RemoteError> {
-        let config = kube::Config::from_kubeconfig(&KubeConfigOptions {
+        let options = KubeConfigOptions {
             context,
             ..KubeConfigOptions::default()
-        })
-        .await;
-        let config = config.map_err(|error| RemoteError::Config(error.to_string()))?;
+        };
+        let config = kube::Config::from_kubeconfig(&options)
+            .await
+            .map_err(|error| RemoteError::Config(error.to_string()))?;
+
         Ok(Self {
             client: Client::try_from(config)?,
             namespace,
@@ -114,110 +137,92 @@ impl RemoteCluster {
         let running = ListParams::default()
             .labels(GATEWAYS)
             .fields("status.phase=Running");
-        let mut pods = Api::<Pod>::namespaced(self.client.clone(), self.namespace())
-            .list(&running)
-            .await?
-            .items;
-        let is_elsewhere = pods.is_empty();
-        if is_elsewhere {
-            pods = Api::<Pod>::all(self.client.clone())
-                .list(&running)
-                .await
-                .map(|all| all.items)
-                .unwrap_or_default();
+        let api = Api::<Pod>::namespaced(self.client.clone(), self.namespace());
+        let mut pods = api.list(&running).await?.items;
+        if pods.is_empty() {
+            pods = self.gateways_elsewhere(&running).await?;
         }
-        let mut namespaces: Vec<String> = pods.iter().filter_map(ResourceExt::namespace).collect();
-        namespaces.dedup();
-        if is_elsewhere && namespaces.len() > usize::from(self.namespace.is_none()) {
-            return Err(RemoteError::Elsewhere(namespaces.join(", ")));
-        }
-        let pod = pods
-            .into_iter()
-            .min_by_key(|pod| !PodFacts::of(pod).is_some_and(|it| it.ready && it.can_serve()));
-        let pod = pod.ok_or_else(|| RemoteError::NoGateway(self.namespace().to_owned()))?;
+
+        let ready = pods
+            .iter()
+            .find(|pod| PodFacts::of(pod).is_some_and(|facts| facts.is_routable()));
+        let Some(pod) = ready.or(pods.first()).cloned() else {
+            return Err(RemoteError::NoGateway(self.namespace().to_owned()));
+        };
         Ok(RemoteGateway {
             client: self.client.clone(),
             pod,
         })
     }
 
+    /// Lists the gateways of all namespaces, as far as the user may. Fails unless it is clear that
+    /// these are the ones meant.
+    async fn gateways_elsewhere(&self, running: &ListParams) -> Result<Vec<Pod>, RemoteError> {
+        let listed = Api::<Pod>::all(self.client.clone()).list(running).await;
+        let pods = listed.map(|list| list.items).unwrap_or_default();
+
+        let mut namespaces: Vec<String> = pods.iter().filter_map(ResourceExt::namespace).collect();
+        namespaces.dedup();
+        match namespaces.len() {
+            0 => Ok(pods),
+            1 if self.namespace.is_none() => Ok(pods),
+            _ => Err(RemoteError::Elsewhere(namespaces.join(", "))),
+        }
+    }
+
     /// Lists what [`check`](super::check) examines: in the selected namespace, or else in all that
-    /// the user may read. Also returns the kinds that the user may not list.
+    /// the user may read.
     ///
     /// # Errors
     /// Fails if the API server does not respond, or the selected namespace does not exist.
-    pub async fn objects(&self) -> Result<(Vec<Value>, Vec<&'static str>), RemoteError> {
-        if let Some(name) = &self.namespace
-            && unless_forbidden(
-                Api::<Namespace>::all(self.client.clone())
-                    .get_opt(name)
-                    .await,
-            )? == Some(None)
-        {
-            return Err(RemoteError::NoNamespace(name.clone()));
+    pub async fn objects(&self) -> Result<ClusterObjects, RemoteError> {
+        self.ensure_namespace_exists().await?;
+
+        let mut found = ClusterObjects::default();
+        for resource in namespaced_resources() {
+            found.add(&resource, self.list_selected(&resource).await?);
         }
-        let (mut objects, mut forbidden) = (Vec::new(), Vec::new());
-        for kind in NAMESPACED {
-            let everywhere = if self.namespace.is_none() {
-                self.list(kind, None, "").await?
-            } else {
-                None
-            };
-            let listed = match everywhere {
-                Some(listed) => Some(listed),
-                None => self.list(kind, Some(self.namespace()), "").await?,
-            };
-            forbidden.extend(listed.is_none().then_some(kind.2));
-            objects.extend(listed.into_iter().flatten());
-        }
+
         // Gateways and agents serve other namespaces than their own.
-        for (kind, labels) in [
-            (NAMESPACED[1], GATEWAYS),
-            (NAMESPACED[2], AGENTS),
-            (("", "v1", "Node"), ""),
+        for (resource, labels) in [
+            (resource("apps", "v1", "StatefulSet"), GATEWAYS),
+            (resource("apps", "v1", "DaemonSet"), AGENTS),
+            (resource("", "v1", "Node"), ""),
         ] {
-            let listed = self.list(kind, None, labels).await?;
-            forbidden.extend(listed.is_none().then_some(kind.2));
-            let is_new = |new: &Value| {
-                objects
-                    .iter()
-                    .all(|known| known["metadata"]["uid"] != new["metadata"]["uid"])
-            };
-            objects.extend(
-                listed
-                    .into_iter()
-                    .flatten()
-                    .filter(is_new)
-                    .collect::<Vec<_>>(),
-            );
+            let api = Api::all_with(self.client.clone(), &resource);
+            found.add(&resource, list(api, labels).await?);
         }
-        forbidden.sort_unstable();
-        forbidden.dedup();
-        Ok((objects, forbidden))
+        Ok(found)
     }
 
-    /// Returns `None` if the list is forbidden.
-    async fn list(
+    async fn ensure_namespace_exists(&self) -> Result<(), RemoteError> {
+        let Some(name) = &self.namespace else {
+            return Ok(());
+        };
+
+        let namespaces = Api::<Namespace>::all(self.client.clone());
+        match unless_forbidden(namespaces.get_opt(name).await)? {
+            Some(None) => Err(RemoteError::NoNamespace(name.clone())),
+            // A user who may not read namespaces may still read their objects.
+            Some(Some(_)) | None => Ok(()),
+        }
+    }
+
+    /// Lists a resource in the selected namespace. Without one, lists it everywhere if the user
+    /// may, and otherwise in the default namespace.
+    async fn list_selected(
         &self,
-        (group, version, kind): (&str, &str, &str),
-        namespace: Option<&str>,
-        labels: &str,
-    ) -> kube::Result<Option<Vec<Value>>> {
-        let (client, resource) = (
-            self.client.clone(),
-            ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind)),
-        );
-        let api: Api<DynamicObject> = match namespace {
-            Some(namespace) => Api::namespaced_with(client, namespace, &resource),
-            None => Api::all_with(client, &resource),
-        };
-        let typed = |object: DynamicObject| {
-            let mut object = json!(object);
-            (object["apiVersion"], object["kind"]) = (json!(resource.api_version), json!(kind));
-            object
-        };
-        let listed = unless_forbidden(api.list(&ListParams::default().labels(labels)).await)?;
-        Ok(listed.map(|list| list.into_iter().map(typed).collect()))
+        resource: &ApiResource,
+    ) -> kube::Result<Option<Vec<DynamicObject>>> {
+        if self.namespace.is_none() {
+            let everywhere = list(Api::all_with(self.client.clone(), resource), "").await?;
+            if everywhere.is_some() {
+                return Ok(everywhere);
+            }
+        }
+
+        let api = Api::namespaced_with(self.client.clone(), self.namespace(), resource);
+        list(api, "").await
     }
 
     /// Asks the API server whether a gateway has a permission. Returns `None` if the user may not
@@ -227,36 +232,53 @@ impl RemoteCluster {
     /// Fails if the API server does not respond.
     pub async fn is_granted(&self, permission: &Permission) -> Result<Option<bool>, RemoteError> {
         let Permission {
-            account: (home, account),
-            namespace,
-            group,
-            resource,
-            verb,
-            name,
+            account, target, ..
         } = permission;
-        let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
-        let review = serde_json::from_value(json!({"spec": {
-            "user": format!("system:serviceaccount:{home}:{account}"),
-            "groups": ["system:authenticated", "system:serviceaccounts", format!("system:serviceaccounts:{home}")],
-            "resourceAttributes": {
-                "namespace": namespace, "group": group, "resource": resource, "subresource": subresource,
-                "verb": verb, "name": name,
-            },
-        }}));
-        let reviews = Api::<SubjectAccessReview>::all(self.client.clone());
-        let reviewed = reviews
-            .create(
-                &PostParams::default(),
-                &review.expect("a SubjectAccessReview"),
-            )
-            .await;
-        Ok(unless_forbidden(reviewed)?.and_then(|review| Some(review.status?.allowed)))
+        let path = target.resource.as_str();
+        let (resource, subresource) = path.split_once('/').unwrap_or((path, ""));
+        let access = ResourceAttributes {
+            namespace: Some(permission.namespace.clone()),
+            group: Some(target.group.to_owned()),
+            resource: Some(resource.to_owned()),
+            subresource: Some(subresource.to_owned()),
+            verb: Some(permission.verb.to_owned()),
+            name: Some(target.name.to_owned()),
+            ..ResourceAttributes::default()
+        };
+
+        let client = self.client.clone();
+        let reviewed = rbac::review_access(client, &account.namespace, &account.name, access).await;
+        Ok(unless_forbidden(reviewed)?.flatten())
     }
+}
+
+/// Returns the namespaced resources that [`check`](crate::check) examines.
+fn namespaced_resources() -> Vec<ApiResource> {
+    let mut resources: Vec<_> = KINDS.iter().map(KindInfo::api_resource).collect();
+    resources.extend([
+        resource("apps", "v1", "DaemonSet"),
+        resource("batch", "v1", "CronJob"),
+        resource("autoscaling", "v2", "HorizontalPodAutoscaler"),
+        resource("networking.k8s.io", "v1", "Ingress"),
+        resource("", "v1", "Service"),
+        resource("", "v1", "PersistentVolumeClaim"),
+    ]);
+    resources
+}
+
+fn resource(group: &str, version: &str, kind: &str) -> ApiResource {
+    ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind))
+}
+
+/// Returns `None` if the list is forbidden.
+async fn list(api: Api<DynamicObject>, labels: &str) -> kube::Result<Option<Vec<DynamicObject>>> {
+    let listed = unless_forbidden(api.list(&ListParams::default().labels(labels)).await)?;
+    Ok(listed.map(|list| list.items))
 }
 
 fn unless_forbidden<T>(result: kube::Result<T>) -> kube::Result<Option<T>> {
     match result {
-        Err(kube::Error::Api(status)) if status.code == 403 => Ok(None),
+        Err(kube::Error::Api(status)) if status.code == FORBIDDEN => Ok(None),
         result => result.map(Some),
     }
 }
@@ -270,24 +292,16 @@ impl RemoteGateway {
     /// Returns the administrator's token, or else the viewer's, if the user may read the pod's
     /// Secret with them.
     pub async fn token(&self) -> Option<String> {
-        let volume = self
-            .pod
-            .spec
-            .as_ref()?
-            .volumes
-            .iter()
-            .flatten()
-            .find(|volume| volume.name == "admin-token")?;
+        let mut volumes = self.pod.spec.as_ref()?.volumes.iter().flatten();
+        let volume = volumes.find(|volume| volume.name == "admin-token")?;
+        let secret_name = volume.secret.as_ref()?.secret_name.as_ref()?;
+
         let secrets = Api::<Secret>::namespaced(self.client.clone(), &self.namespace());
-        let mut data = secrets
-            .get(volume.secret.as_ref()?.secret_name.as_ref()?)
-            .await
-            .ok()?
-            .data?;
-        let token = data
-            .remove("token")
-            .or_else(|| data.remove("viewer-token"))?;
-        Some(String::from_utf8(token.0).ok()?.lines().next()?.to_owned())
+        let data = secrets.get(secret_name).await.ok()?.data?;
+
+        let ByteString(token) = data.get("token").or(data.get("viewer-token"))?;
+        let first_line = str::from_utf8(token).ok()?.lines().next()?;
+        Some(first_line.to_owned())
     }
 
     /// Forwards the connections of `listener` to the pod's port of this name, as
@@ -298,37 +312,39 @@ impl RemoteGateway {
         listener: TcpListener,
         failed: fn(io::Error),
     ) -> Infallible {
-        let containers = self.pod.spec.iter().flat_map(|spec| &spec.containers);
-        let port = containers
-            .flat_map(|it| it.ports.iter().flatten())
-            .find(|port| port.name.as_deref() == Some(name));
-        let port = port.and_then(|port| u16::try_from(port.container_port).ok());
+        let pods = Api::namespaced(self.client.clone(), &self.namespace());
         let mut tunnels = JoinSet::new();
+
         loop {
             let accepted = listener.accept().await;
             while tunnels.try_join_next().is_some() {}
-            let (pods, pod) = (
-                Api::namespaced(self.client.clone(), &self.namespace()),
-                self.pod.name_any(),
-            );
-            let port =
-                port.ok_or_else(|| io::Error::other(format!("pod {pod} has no port named {name}")));
-            tunnels.spawn(async move {
-                async { tunnel(&pods, &pod, port?, accepted?.0).await }
-                    .await
-                    .map_err(failed)
-            });
+
+            match (self.port_named(name), accepted) {
+                (Ok(port), Ok((client, _))) => {
+                    let tunnel = tunnel(pods.clone(), self.pod.name_any(), port, client);
+                    tunnels.spawn(async move { tunnel.await.map_err(failed) });
+                }
+                (Err(error), _) | (_, Err(error)) => failed(error),
+            }
         }
+    }
+
+    fn port_named(&self, name: &str) -> io::Result<u16> {
+        let port = PodFacts::of(&self.pod).and_then(|facts| facts.ports.lookup(name));
+        let pod = self.pod.name_any();
+        port.ok_or_else(|| io::Error::other(format!("pod {pod} has no port named {name}")))
     }
 }
 
-async fn tunnel(pods: &Api<Pod>, pod: &str, port: u16, mut client: TcpStream) -> io::Result<()> {
+async fn tunnel(pods: Api<Pod>, pod: String, port: u16, mut client: TcpStream) -> io::Result<()> {
     let mut forwarder = pods
-        .portforward(pod, &[port])
+        .portforward(&pod, &[port])
         .await
         .map_err(io::Error::other)?;
     let mut stream = forwarder.take_stream(port).expect("the port was requested");
-    let _ended = tokio::io::copy_bidirectional(&mut client, &mut stream).await;
+
+    // Either side may end the connection with a reset.
+    let _ = tokio::io::copy_bidirectional(&mut client, &mut stream).await;
     forwarder.abort();
     Ok(())
 }

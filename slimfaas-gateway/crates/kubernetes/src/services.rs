@@ -1,74 +1,53 @@
-//! A Service, reduced to what the gateway needs. Pure.
+//! A Service, reduced to what the plan of a function needs. Pure.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
-use k8s_openapi::api::core::v1::{Service, ServicePort};
+use k8s_openapi::api::core::v1::{Service, ServicePort as PortObject, ServiceSpec};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use slimfaas_config::annotations;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::plan::{ServicePort, ServiceTraits, TargetPort};
 
-use crate::Uid;
+use crate::kinds::KindInfo;
+use crate::object::Uid;
+use crate::serving::{is_tcp, valid_port};
 
 /// A Service that selects pods, or names a function.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct ServiceFacts {
     pub(crate) uid: Uid,
-    pub(crate) name: String,
-    pub(crate) is_headless: bool,
-    /// The cluster IPs.
-    pub(crate) addresses: Vec<IpAddr>,
-    /// The TCP ports, in the order of the manifest.
-    pub(crate) ports: Vec<ServicePort>,
-    /// `internalTrafficPolicy` is `Local`.
-    pub(crate) is_node_local: bool,
+    pub(crate) namespace: String,
+    pub(crate) selector: BTreeMap<String, String>,
     /// The function in `SlimFaas/Service`, if the Service has no selector.
     pub(crate) function: Option<FunctionId>,
-    namespace: String,
-    selector: BTreeMap<String, String>,
+    pub(crate) traits: ServiceTraits,
 }
 
 impl ServiceFacts {
     /// Extracts the facts, or returns `None` if the Service leads to no pod or function, or lacks a
     /// required field.
     pub(crate) fn of(object: Service) -> Option<Self> {
-        let spec = object
-            .spec
-            .filter(|spec| spec.type_.as_deref() != Some("ExternalName"))?;
-        let mut ports = spec.ports?;
-        ports.retain(|port| {
-            port.protocol
-                .as_deref()
-                .is_none_or(|protocol| protocol == "TCP")
-        });
-        let (namespace, selector) = (
-            object.metadata.namespace?,
-            spec.selector.unwrap_or_default(),
-        );
-        let named = object
-            .metadata
-            .annotations
-            .as_ref()
-            .and_then(|all| all.get(annotations::SERVICE));
+        let metadata = object.metadata;
+        let namespace = metadata.namespace?;
+        let mut spec = object.spec?;
+        if spec.type_.as_deref() == Some("ExternalName") {
+            return None;
+        }
+
+        let selector = spec.selector.take().unwrap_or_default();
         let function = if selector.is_empty() {
-            Some(FunctionId::new(&namespace, named?.trim()))
+            let name = metadata.annotations.as_ref()?.get(annotations::SERVICE)?;
+            Some(FunctionId::new(&namespace, name.trim()))
         } else {
             None
         };
+
         Some(Self {
-            uid: object.metadata.uid?.into(),
-            name: object.metadata.name?,
-            is_headless: spec.cluster_ip.as_deref() == Some("None"),
-            addresses: spec
-                .cluster_ips
-                .iter()
-                .flatten()
-                .filter_map(|address| address.parse().ok())
-                .collect(),
-            ports,
-            is_node_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
-            function,
+            uid: metadata.uid?.into(),
             namespace,
             selector,
+            function,
+            traits: read_traits(metadata.name?, spec)?,
         })
     }
 
@@ -80,21 +59,53 @@ impl ServiceFacts {
         kind: WorkloadKind,
         labels: &BTreeMap<String, String>,
     ) -> bool {
-        let is_stateful = kind == WorkloadKind::StatefulSet;
-        let has_label = |(key, value): (&String, &String)| match key.as_str() {
+        if *self.namespace != *id.namespace || self.selector.is_empty() {
+            return false;
+        }
+
+        let has_stable_pods = KindInfo::of(kind).has_stable_pods;
+        self.selector.iter().all(|(key, value)| match key.as_str() {
+            // Both values are the workload's name with a suffix.
             "statefulset.kubernetes.io/pod-name" | "controller-revision-hash" => {
-                is_stateful
-                    && value
-                        .rsplit_once('-')
-                        .is_some_and(|(owner, _)| owner == &*id.name)
+                let owner = value.rsplit_once('-').map(|(owner, _)| owner);
+                has_stable_pods && owner == Some(&id.name)
             }
-            "apps.kubernetes.io/pod-index" => is_stateful,
+            "apps.kubernetes.io/pod-index" => has_stable_pods,
             // The hash does not show its Deployment, so another label must.
-            "pod-template-hash" => !is_stateful && self.selector.len() > 1,
+            "pod-template-hash" => !has_stable_pods && self.selector.len() > 1,
             _ => labels.get(key) == Some(value),
-        };
-        *self.namespace == *id.namespace
-            && self.function.is_none()
-            && self.selector.iter().all(has_label)
+        })
     }
+}
+
+fn read_traits(name: String, spec: ServiceSpec) -> Option<ServiceTraits> {
+    let cluster_ips = spec.cluster_ips.iter().flatten();
+
+    Some(ServiceTraits {
+        name,
+        ports: spec.ports?.into_iter().filter_map(read_tcp_port).collect(),
+        addresses: cluster_ips.filter_map(|ip| ip.parse().ok()).collect(),
+        is_headless: spec.cluster_ip.as_deref() == Some("None"),
+        is_node_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
+    })
+}
+
+fn read_tcp_port(port: PortObject) -> Option<ServicePort> {
+    if !is_tcp(port.protocol.as_deref()) {
+        return None;
+    }
+
+    let number = valid_port(port.port)?;
+    let target = match port.target_port {
+        Some(IntOrString::String(name)) => TargetPort::Name(name),
+        Some(IntOrString::Int(target)) => TargetPort::Number(valid_port(target)?),
+        None => TargetPort::Number(number),
+    };
+
+    Some(ServicePort {
+        name: port.name.unwrap_or_default(),
+        number,
+        target,
+        app_protocol: port.app_protocol.unwrap_or_default(),
+    })
 }

@@ -4,8 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Container, PodSpec, Probe as ProbeObject};
+use k8s_openapi::api::core::v1::{Container, HTTPGetAction, PodSpec, Probe as ProbeObject};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+
+/// Words in the names of containers that do not run the application.
+const SIDECAR_WORDS: [&str; 5] = ["exporter", "metrics", "reloader", "istio", "linkerd"];
 
 /// The startup and readiness probes of the serving container.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,21 +33,26 @@ pub(crate) struct ReadinessCheck {
 impl Serving {
     /// Reads the probes of `container`, which is part of `spec`.
     pub(crate) fn of(spec: &PodSpec, container: &Container) -> Self {
-        let probes = [&container.startup_probe, &container.readiness_probe]
-            .into_iter()
-            .flatten();
-        let checks: Option<Vec<ReadinessCheck>> = probes
-            .map(|probe| readiness_check(probe, container))
-            .collect();
-        let over_http = container
-            .readiness_probe
-            .as_ref()
-            .filter(|probe| probe.http_get.is_some());
-        Self {
+        let checks = if spec.host_network == Some(true) {
             // On the node's network, another process may answer the probes.
-            checks: checks.filter(|_| spec.host_network != Some(true)),
-            has_readiness_probe: container.readiness_probe.is_some(),
-            answers_on: over_http.and_then(|probe| probed_port(probe, container)),
+            None
+        } else {
+            let probes = container
+                .startup_probe
+                .iter()
+                .chain(&container.readiness_probe);
+            probes
+                .map(|probe| readiness_check(probe, container))
+                .collect()
+        };
+
+        let readiness_probe = container.readiness_probe.as_ref();
+        let http_probe = readiness_probe.filter(|probe| probe.http_get.is_some());
+
+        Self {
+            checks,
+            has_readiness_probe: readiness_probe.is_some(),
+            answers_on: http_probe.and_then(|probe| probed_port(probe, container)),
         }
     }
 }
@@ -67,22 +75,27 @@ pub(crate) fn main_containers<'a>(
     spec: &'a PodSpec,
     annotations: &BTreeMap<String, String>,
 ) -> Vec<&'a Container> {
-    let default = annotations.get("kubectl.kubernetes.io/default-container");
-    let rank = |container: &Container| {
-        let mut words = container.name.split('-');
-        let is_sidecar = words.any(|word| {
-            matches!(
-                word,
-                "exporter" | "metrics" | "reloader" | "istio" | "linkerd"
-            )
-        });
-        (default == Some(&container.name), !is_sidecar)
-    };
-    let best = spec.containers.iter().map(rank).max();
-    spec.containers
+    let default_name = annotations.get("kubectl.kubernetes.io/default-container");
+    let default = spec
+        .containers
         .iter()
-        .filter(|container| Some(rank(container)) == best)
-        .collect()
+        .find(|container| Some(&container.name) == default_name);
+    if let Some(default) = default {
+        return vec![default];
+    }
+
+    let (sidecars, others): (Vec<_>, Vec<_>) = spec
+        .containers
+        .iter()
+        .partition(|container| is_named_like_sidecar(container));
+    if others.is_empty() { sidecars } else { others }
+}
+
+fn is_named_like_sidecar(container: &Container) -> bool {
+    container
+        .name
+        .split('-')
+        .any(|word| SIDECAR_WORDS.contains(&word))
 }
 
 /// Returns the containers that run for the pod's lifetime, including native sidecars (KEP-753).
@@ -111,24 +124,30 @@ pub(crate) fn valid_port(number: i32) -> Option<u16> {
     u16::try_from(number).ok().filter(|number| *number != 0)
 }
 
+/// Interprets the `protocol` of a port, whose default is TCP.
+pub(crate) fn is_tcp(protocol: Option<&str>) -> bool {
+    matches!(protocol, None | Some("TCP"))
+}
+
 /// Converts a TCP or plain HTTP probe whose first success counts.
 fn readiness_check(probe: &ProbeObject, container: &Container) -> Option<ReadinessCheck> {
     let get = probe.http_get.as_ref();
-    let is_plain_http = get.is_some_and(|get| {
-        get.scheme.as_deref() != Some("HTTPS")
-            && get.http_headers.as_ref().is_none_or(Vec::is_empty)
-    });
-    if !(is_plain_http || probe.tcp_socket.is_some()) || probe.success_threshold > Some(1) {
+    let is_supported = get.is_some_and(is_plain_http) || probe.tcp_socket.is_some();
+    if !is_supported || probe.success_threshold > Some(1) {
         return None;
     }
+
     let path = get.map(|get| get.path.as_deref().unwrap_or_default());
+    let delay_secs = u64::try_from(probe.initial_delay_seconds.unwrap_or(0)).ok()?;
     Some(ReadinessCheck {
         port: probed_port(probe, container)?,
         path: path.map(|path| format!("/{}", path.strip_prefix('/').unwrap_or(path))),
-        initial_delay: Duration::from_secs(
-            u64::try_from(probe.initial_delay_seconds.unwrap_or(0)).ok()?,
-        ),
+        initial_delay: Duration::from_secs(delay_secs),
     })
+}
+
+fn is_plain_http(get: &HTTPGetAction) -> bool {
+    get.scheme.as_deref() != Some("HTTPS") && get.http_headers.as_ref().is_none_or(Vec::is_empty)
 }
 
 /// Returns the port of a probe that connects to the pod's address. Names refer to ports of the same
@@ -139,8 +158,11 @@ fn probed_port(probe: &ProbeObject, container: &Container) -> Option<u16> {
         (_, Some(tcp)) => (&tcp.host, &tcp.port),
         _ => return valid_port(probe.grpc.as_ref()?.port),
     };
+    if host.is_some() {
+        return None;
+    }
+
     match port {
-        _ if host.is_some() => None,
         IntOrString::Int(number) => valid_port(*number),
         IntOrString::String(name) => {
             let named = container
@@ -189,6 +211,7 @@ mod tests {
                 initial_delay: Duration::from_secs(15),
             },
         ];
+
         assert_eq!(checks(&startup, &readiness, false), Some(expected));
         assert_eq!(checks(&Value::Null, &Value::Null, false), Some(Vec::new()));
     }
@@ -197,6 +220,7 @@ mod tests {
     fn only_plain_http_and_tcp_probes_run_in_the_gateway() {
         let plain = json!({"httpGet": {"port": 5000}});
         assert_eq!(checks(&plain, &plain, true), None);
+
         for opaque in [
             json!({"exec": {"command": ["true"]}}),
             json!({"grpc": {"port": 5000}}),
@@ -207,14 +231,8 @@ mod tests {
             json!({"httpGet": {"port": "nowhere"}}),
             json!({"httpGet": {"port": 5000}, "successThreshold": 2}),
         ] {
-            assert_eq!(
-                (
-                    checks(&opaque, &plain, false),
-                    checks(&plain, &opaque, false)
-                ),
-                (None, None),
-                "{opaque}"
-            );
+            assert_eq!(checks(&opaque, &plain, false), None, "{opaque}");
+            assert_eq!(checks(&plain, &opaque, false), None, "{opaque}");
         }
     }
 }

@@ -6,11 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use kube::ResourceExt;
 use serde_json::{Value, json};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::plan::WAKE_PORTS_MAX;
 use slimfaas_model::switch::SliceMode;
+
+use crate::object::NAME_MAX;
 
 /// Selects these slices. The EndpointSlice controller leaves those of other managers alone.
 pub(crate) const SELECTOR: &str = "endpointslice.kubernetes.io/managed-by=slimfaas";
@@ -23,10 +26,8 @@ const FUNCTION: &str = "slimfaas.io/function";
 const POD_PORT: &str = "slimfaas.io/pod-port";
 const CLOSING: &str = "slimfaas.io/closing";
 
-/// Limits on what is read of a slice, which a tenant may have written.
-const NAME_MAX: usize = 253;
+/// Maximum number of endpoints that are read of a slice, which a tenant may have written.
 const GATEWAYS_MAX: usize = 16;
-pub(crate) const PORTS_MAX: usize = 8;
 
 /// The content of one slice.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,67 +55,44 @@ pub struct ServiceSlice {
 impl ServiceSlice {
     /// Reads a slice, or returns `None` if it lacks a part.
     pub(crate) fn of(object: &EndpointSlice) -> Option<Self> {
-        let annotation = |key: &str| {
-            object
-                .annotations()
-                .get(key)
-                .filter(|text| text.len() <= NAME_MAX)
-        };
-        let port = object.ports.as_ref()?.first()?;
-        let endpoints = || object.endpoints.iter().take(GATEWAYS_MAX);
-        let is_active = endpoints().any(|it| {
-            it.conditions
-                .as_ref()
-                .is_some_and(|it| it.ready == Some(true))
-        });
-        let gateways = endpoints().filter_map(|it| {
-            Some((
-                it.addresses.first()?.parse().ok()?,
-                it.node_name.as_deref().map(Arc::from),
-            ))
-        });
+        let service = object.labels().get(SERVICE_NAME)?;
+        if object.name_any() != name_for(service) {
+            return None;
+        }
+
+        let ports = object.ports.as_ref()?;
+        let port_names = ports
+            .iter()
+            .take(WAKE_PORTS_MAX)
+            .map(|port| port.name.clone().unwrap_or_default());
+
         Some(Self {
-            function: FunctionId::new(&object.namespace()?, annotation(FUNCTION)?),
-            service: object
-                .labels()
-                .get(SERVICE_NAME)
-                .filter(|name| object.name_any() == name_for(name))?
-                .clone(),
-            port_names: object
-                .ports
-                .iter()
-                .flatten()
-                .take(PORTS_MAX)
-                .map(|it| it.name.clone().unwrap_or_default())
-                .collect(),
-            gateway_port: port.port?.try_into().ok()?,
-            pod_port: annotation(POD_PORT).and_then(|text| text.parse().ok()),
+            function: FunctionId::new(&object.namespace()?, annotation(object, FUNCTION)?),
+            service: service.clone(),
+            port_names: port_names.collect(),
+            gateway_port: ports.first()?.port?.try_into().ok()?,
+            pod_port: annotation(object, POD_PORT).and_then(|text| text.parse().ok()),
             is_ipv6: object.address_type == "IPv6",
-            gateways: gateways.collect(),
-            mode: match annotation(CLOSING).and_then(|text| text.parse().ok()) {
-                Some(id) => SliceMode::Closing(id),
-                None if is_active => SliceMode::Active,
-                None => SliceMode::Standby,
-            },
+            gateways: endpoints(object).filter_map(address_and_node).collect(),
+            mode: mode_of(object),
         })
     }
 
     /// Returns the object for server-side apply, given the UID of the RoleBinding [`OWNER`].
     pub(crate) fn manifest(&self, owner: &str) -> Value {
-        // Proxies use a serving, terminating endpoint only if no other one is ready (KEP-1669).
-        // They disagree on what a missing condition means.
-        let is_active = self.mode != SliceMode::Standby;
-        let conditions = json!({"ready": is_active, "serving": true, "terminating": !is_active});
-        let endpoint = |(address, node): &(IpAddr, Option<Arc<str>>)| json!({"addresses": [address], "nodeName": node.as_deref(), "conditions": conditions});
-        let port = |name| json!({"name": name, "port": self.gateway_port, "protocol": "TCP"});
-        let mut annotations = json!({FUNCTION: &*self.function.name});
-        if let Some(port) = self.pod_port {
-            annotations[POD_PORT] = port.to_string().into();
-        }
-        if let SliceMode::Closing(id) = self.mode {
-            annotations[CLOSING] = id.to_string().into();
-        }
         let (label, manager) = SELECTOR.split_once('=').expect("a label and its value");
+        let owner = json!({
+            "apiVersion": "rbac.authorization.k8s.io/v1",
+            "kind": "RoleBinding",
+            "name": OWNER,
+            "uid": owner,
+        });
+        let ports: Vec<Value> = self
+            .port_names
+            .iter()
+            .map(|name| json!({"name": name, "port": self.gateway_port, "protocol": "TCP"}))
+            .collect();
+
         json!({
             "apiVersion": "discovery.k8s.io/v1",
             "kind": "EndpointSlice",
@@ -122,24 +100,73 @@ impl ServiceSlice {
                 "name": name_for(&self.service),
                 "namespace": &*self.function.namespace,
                 "labels": {SERVICE_NAME: self.service, label: manager},
-                "annotations": annotations,
-                "ownerReferences": [
-                    {"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "RoleBinding", "name": OWNER, "uid": owner},
-                ],
+                "annotations": self.annotations_json(),
+                "ownerReferences": [owner],
             },
             "addressType": if self.is_ipv6 { "IPv6" } else { "IPv4" },
-            "ports": self.port_names.iter().map(port).collect::<Vec<_>>(),
-            "endpoints": self.gateways.iter().map(endpoint).collect::<Vec<_>>(),
+            "ports": ports,
+            "endpoints": self.endpoints_json(),
         })
+    }
+
+    fn annotations_json(&self) -> Value {
+        let mut annotations = json!({FUNCTION: &*self.function.name});
+        if let Some(port) = self.pod_port {
+            annotations[POD_PORT] = port.to_string().into();
+        }
+        if let SliceMode::Closing(id) = self.mode {
+            annotations[CLOSING] = id.to_string().into();
+        }
+        annotations
+    }
+
+    fn endpoints_json(&self) -> Value {
+        // Proxies use a serving, terminating endpoint only if no other one is ready (KEP-1669).
+        // They disagree on what a missing condition means.
+        let is_active = self.mode != SliceMode::Standby;
+        let conditions = json!({"ready": is_active, "serving": true, "terminating": !is_active});
+
+        let endpoints = self.gateways.iter().map(|(address, node)| {
+            json!({"addresses": [address], "nodeName": node.as_deref(), "conditions": conditions})
+        });
+        endpoints.collect()
+    }
+}
+
+fn annotation<'a>(object: &'a EndpointSlice, key: &str) -> Option<&'a String> {
+    object
+        .annotations()
+        .get(key)
+        .filter(|text| text.len() <= NAME_MAX)
+}
+
+fn endpoints(object: &EndpointSlice) -> impl Iterator<Item = &Endpoint> {
+    object.endpoints.iter().take(GATEWAYS_MAX)
+}
+
+fn address_and_node(endpoint: &Endpoint) -> Option<(IpAddr, Option<Arc<str>>)> {
+    let address = endpoint.addresses.first()?.parse().ok()?;
+    Some((address, endpoint.node_name.as_deref().map(Arc::from)))
+}
+
+fn mode_of(object: &EndpointSlice) -> SliceMode {
+    let is_active = endpoints(object)
+        .filter_map(|endpoint| endpoint.conditions.as_ref())
+        .any(|conditions| conditions.ready == Some(true));
+
+    match annotation(object, CLOSING).and_then(|text| text.parse().ok()) {
+        Some(id) => SliceMode::Closing(id),
+        None if is_active => SliceMode::Active,
+        None => SliceMode::Standby,
     }
 }
 
 /// Returns the function of each port in the slices. A port that several functions claim stays with
-/// its `known` owner; without one, none gets it, since a tenant may have forged its slice to
+/// its `current` owner; without one, none gets it, since a tenant may have forged its slice to
 /// receive the connections of another.
 pub(crate) fn ports<'a>(
     slices: impl Iterator<Item = &'a ServiceSlice>,
-    known: &BTreeMap<u16, FunctionId>,
+    current: &BTreeMap<u16, FunctionId>,
 ) -> BTreeMap<u16, FunctionId> {
     let mut claims = BTreeMap::<u16, BTreeSet<&FunctionId>>::new();
     for slice in slices {
@@ -148,13 +175,19 @@ pub(crate) fn ports<'a>(
             .or_default()
             .insert(&slice.function);
     }
-    let owner = |(port, claims): (u16, BTreeSet<&FunctionId>)| {
-        let owner = claims
-            .iter()
-            .find(|id| claims.len() == 1 || known.get(&port) == Some(id))?;
-        Some((port, (*owner).clone()))
-    };
-    claims.into_iter().filter_map(owner).collect()
+
+    let mut owners = BTreeMap::new();
+    for (port, claimants) in claims {
+        let owner = if claimants.len() == 1 {
+            claimants.first().copied()
+        } else {
+            current.get(&port).filter(|owner| claimants.contains(owner))
+        };
+        if let Some(owner) = owner {
+            owners.insert(port, owner.clone());
+        }
+    }
+    owners
 }
 
 /// Returns the name of a Service's slice.
@@ -179,12 +212,20 @@ mod tests {
         }
     }
 
+    fn read(manifest: &Value) -> Option<ServiceSlice> {
+        ServiceSlice::of(&serde_json::from_value(manifest.clone()).unwrap())
+    }
+
     #[test]
     fn a_forged_slice_takes_no_port() {
         let slices = ["shop", "evil"].map(|namespace| slice(namespace, SliceMode::Active));
-        let known = ports(slices[..1].iter(), &BTreeMap::new());
-        assert_eq!(known, [(20_017, FunctionId::new("shop", "orders"))].into());
-        assert_eq!(ports(slices.iter(), &known), known);
+
+        let current = ports(slices[..1].iter(), &BTreeMap::new());
+        assert_eq!(
+            current,
+            [(20_017, FunctionId::new("shop", "orders"))].into()
+        );
+        assert_eq!(ports(slices.iter(), &current), current);
         assert_eq!(ports(slices.iter(), &BTreeMap::new()), BTreeMap::new());
     }
 
@@ -197,12 +238,11 @@ mod tests {
         ] {
             let slice = slice("shop", mode);
             let mut manifest = slice.manifest("uid");
+
             let conditions = json!({"ready": ready, "serving": true, "terminating": !ready});
             assert_eq!(manifest["endpoints"][0]["conditions"], conditions);
-            let read = |manifest: &Value| {
-                ServiceSlice::of(&serde_json::from_value(manifest.clone()).unwrap())
-            };
             assert_eq!(read(&manifest), Some(slice));
+
             manifest["metadata"]["name"] = json!("a-copy");
             assert_eq!(read(&manifest), None);
         }

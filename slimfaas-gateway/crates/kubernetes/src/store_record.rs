@@ -12,6 +12,7 @@ use slimfaas_platform::workers::changed_or_pending;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use crate::channel::replace_if_changed;
 use crate::rbac::MissingPermissions;
 
 /// Annotation with the cluster id, in hexadecimal.
@@ -36,24 +37,20 @@ pub(crate) struct StoreLease {
 impl StoreLease {
     /// Reconciles the Lease until the drain.
     pub(crate) async fn run(mut self, permissions: MissingPermissions, mut end: drain::Watch) {
-        let mut reported = None;
+        let mut last_failure = None;
         loop {
-            let failure = match timeout(RESPONSE_TIMEOUT, self.reconcile()).await {
-                Ok(Ok(())) => None,
-                Ok(Err(error)) if permissions.explain(&error) => {
-                    // A Role without this Lease disables the safeguard, not the store.
-                    if self.desired.borrow().store == RecordedStore::Unknown {
-                        self.publish(None);
-                    }
-                    None
-                }
-                Ok(Err(error)) => Some(error.to_string()),
-                Err(_elapsed) => Some("no response from the API server".to_owned()),
-            };
-            if let Some(error) = failure.as_ref().filter(|_| failure != reported) {
-                tracing::warn!(%error, lease = self.name, "failed to read or write the store's record; will retry");
+            let failure = self.attempt(&permissions).await;
+            if let Some(error) = &failure
+                && failure != last_failure
+            {
+                tracing::warn!(
+                    %error,
+                    lease = self.name,
+                    "failed to read or write the store's record; will retry"
+                );
             }
-            reported = failure;
+            last_failure = failure;
+
             tokio::select! {
                 biased;
                 () = end.signaled() => return,
@@ -63,25 +60,40 @@ impl StoreLease {
         }
     }
 
+    /// Reconciles once, and returns the message to log if that fails.
+    async fn attempt(&self, permissions: &MissingPermissions) -> Option<String> {
+        match timeout(RESPONSE_TIMEOUT, self.reconcile()).await {
+            Ok(Ok(())) => None,
+            Ok(Err(error)) if permissions.explain(&error) => {
+                // A Role without this Lease disables the safeguard, not the store.
+                if self.desired.borrow().store == RecordedStore::Unknown {
+                    self.publish(None);
+                }
+                None
+            }
+            Ok(Err(error)) => Some(error.to_string()),
+            Err(_elapsed) => Some("no response from the API server".to_owned()),
+        }
+    }
+
     async fn reconcile(&self) -> Result<(), Error> {
-        let mut lease = self.api.get_opt(&self.name).await?.unwrap_or_default();
+        let lease = self.api.get_opt(&self.name).await?.unwrap_or_default();
         let recorded = parse(&lease);
-        let changed = self
-            .led
-            .borrow()
-            .clone()
-            .filter(|led| Some(led) != recorded.as_ref());
-        self.publish(recorded);
-        let Some(StoreRecord { cluster, voters }) = changed else {
-            return Ok(());
-        };
+        let led = self.led.borrow().clone();
+        self.publish(recorded.clone());
+
+        match led {
+            Some(record) if Some(&record) != recorded.as_ref() => self.write(lease, record).await,
+            _ => Ok(()),
+        }
+    }
+
+    async fn write(&self, mut lease: Lease, record: StoreRecord) -> Result<(), Error> {
         lease.metadata.name = Some(self.name.clone());
-        lease
-            .annotations_mut()
-            .insert(CLUSTER.to_owned(), format!("{cluster:016x}"));
-        lease
-            .annotations_mut()
-            .insert(VOTERS.to_owned(), Vec::from_iter(voters).join(","));
+        let annotations = lease.annotations_mut();
+        annotations.insert(CLUSTER.to_owned(), format!("{:016x}", record.cluster));
+        annotations.insert(VOTERS.to_owned(), Vec::from_iter(record.voters).join(","));
+
         if lease.metadata.resource_version.is_some() {
             self.api
                 .replace(&self.name, &PostParams::default(), &lease)
@@ -95,7 +107,7 @@ impl StoreLease {
     fn publish(&self, record: Option<StoreRecord>) {
         let store = record.map_or(RecordedStore::Absent, RecordedStore::Found);
         self.desired
-            .send_if_modified(|known| std::mem::replace(&mut known.store, store) != known.store);
+            .send_if_modified(|desired| replace_if_changed(&mut desired.store, store));
     }
 }
 

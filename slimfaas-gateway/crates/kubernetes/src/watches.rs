@@ -3,21 +3,20 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
-use std::pin::Pin;
 
-use futures::stream::{self, Stream, StreamExt};
-use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
-use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
-use k8s_openapi::api::core::v1::{Pod, Service};
+use futures::stream::{self, BoxStream, StreamExt};
+use k8s_openapi::NamespaceResourceScope;
 use kube::api::Api;
+use kube::runtime::WatchStreamExt;
 use kube::runtime::watcher::{self, Event};
-use kube::runtime::{WatchStreamExt, watcher as watch};
 use kube::{Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
+use slimfaas_model::function::WorkloadKind;
 
-use crate::Uid;
 use crate::autoscalers::AutoscalerFacts;
 use crate::failure::StartEvent;
+use crate::kinds::{KINDS, KindInfo};
+use crate::object::Uid;
 use crate::pod::PodFacts;
 use crate::services::ServiceFacts;
 use crate::workload::Workload;
@@ -30,124 +29,21 @@ const PAGE_SIZE: u32 = 32;
 /// noticed after this time, so it is shorter than the usual 290.
 const WATCH_SECONDS: u32 = 90;
 
-/// A change of the cluster, or of a watch.
+/// A Kubernetes object that can be watched.
+pub(crate) trait Watchable:
+    Resource + Clone + DeserializeOwned + Debug + Send + 'static
+{
+}
+
+impl<K: Resource + Clone + DeserializeOwned + Debug + Send + 'static> Watchable for K {}
+
+/// A change of the objects in the index, or of one of their watches.
 pub(crate) enum Change {
     Workload(Box<Workload>),
-    WorkloadGone(Uid),
     Pod(Box<PodFacts>),
-    PodGone(Uid),
     Autoscaler(Box<AutoscalerFacts>),
-    AutoscalerGone(Uid),
     Service(Box<ServiceFacts>),
-    ServiceGone(Uid),
-    /// The first list of one kind is complete.
-    Listed(Kind),
-    /// The watch of one kind failed; it is retried.
-    Failed(Kind, watcher::Error),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
-    Deployments,
-    StatefulSets,
-    Pods,
-    Autoscalers,
-    Services,
-}
-
-impl Kind {
-    pub(crate) const ALL: [Self; 5] = [
-        Self::Deployments,
-        Self::StatefulSets,
-        Self::Pods,
-        Self::Autoscalers,
-        Self::Services,
-    ];
-
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Deployments => "deployments",
-            Self::StatefulSets => "statefulsets",
-            Self::Pods => "pods",
-            Self::Autoscalers => "horizontalpodautoscalers",
-            Self::Services => "services",
-        }
-    }
-}
-
-pub(crate) type Changes = Pin<Box<dyn Stream<Item = Change> + Send>>;
-
-/// Returns an endless stream of the changes in a namespace.
-pub(crate) fn of_namespace(client: &Client, namespace: &str) -> Changes {
-    let deployments = follow(
-        watch(
-            Api::<Deployment>::namespaced(client.clone(), namespace),
-            config(),
-        ),
-        Kind::Deployments,
-        |object| {
-            Workload::of_deployment(object).map(|workload| Change::Workload(Box::new(workload)))
-        },
-        Change::WorkloadGone,
-    );
-    let stateful_sets = follow(
-        watch(
-            Api::<StatefulSet>::namespaced(client.clone(), namespace),
-            config(),
-        ),
-        Kind::StatefulSets,
-        |object| {
-            Workload::of_stateful_set(object).map(|workload| Change::Workload(Box::new(workload)))
-        },
-        Change::WorkloadGone,
-    );
-    let pods = follow(
-        watch(Api::<Pod>::namespaced(client.clone(), namespace), config()),
-        Kind::Pods,
-        |object| PodFacts::of(&object).map(|facts| Change::Pod(Box::new(facts))),
-        Change::PodGone,
-    );
-    let autoscalers = follow(
-        watch(
-            Api::<HorizontalPodAutoscaler>::namespaced(client.clone(), namespace),
-            config(),
-        ),
-        Kind::Autoscalers,
-        |object| AutoscalerFacts::of(object).map(|facts| Change::Autoscaler(Box::new(facts))),
-        Change::AutoscalerGone,
-    );
-    let services = follow(
-        watch(
-            Api::<Service>::namespaced(client.clone(), namespace),
-            config(),
-        ),
-        Kind::Services,
-        |object| ServiceFacts::of(object).map(|facts| Change::Service(Box::new(facts))),
-        Change::ServiceGone,
-    );
-    stream::select_all([deployments, stateful_sets, pods, autoscalers, services]).boxed()
-}
-
-/// Watches the Events of a namespace that explain failed starts. `Pulling` is the first sign that a
-/// pod's volumes and sandbox work, and supersedes warnings about them.
-pub(crate) fn start_events(
-    client: &Client,
-    namespace: &str,
-) -> stream::BoxStream<'static, Result<StartEvent, WatchNotice>> {
-    let select = |fields: &str| {
-        let events = watch(
-            Api::namespaced(client.clone(), namespace),
-            config().fields(fields),
-        );
-        into_changes(events, |event| StartEvent::of(event).map(Ok), Err)
-    };
-    stream::select(select("type=Warning"), select("reason=Pulling")).boxed()
-}
-
-pub(crate) fn config() -> watcher::Config {
-    watcher::Config::default()
-        .page_size(PAGE_SIZE)
-        .timeout(WATCH_SECONDS)
+    Notice(WatchedKind, WatchNotice),
 }
 
 /// A watch event that carries no object.
@@ -159,70 +55,112 @@ pub(crate) enum WatchNotice {
     Failed(watcher::Error),
 }
 
-fn follow<K>(
-    events: impl Stream<Item = watcher::Result<Event<K>>> + Send + 'static,
-    kind: Kind,
-    read: fn(K) -> Option<Change>,
-    gone: fn(Uid) -> Change,
-) -> Changes
-where
-    K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
-{
-    into_changes(events, read, move |notice| match notice {
-        WatchNotice::Gone(uid) => gone(uid),
-        WatchNotice::Listed => Change::Listed(kind),
-        WatchNotice::Failed(error) => Change::Failed(kind, error),
-    })
+/// A kind of the objects in the index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WatchedKind {
+    Workloads(WorkloadKind),
+    Pods,
+    Autoscalers,
+    Services,
 }
 
-/// Converts a watch to a stream of changes. Objects that are missing from a relist are reported as
-/// gone.
-pub(crate) fn into_changes<K, C>(
-    events: impl Stream<Item = watcher::Result<Event<K>>> + Send + 'static,
-    read: impl Fn(K) -> Option<C> + Send + 'static,
-    other: impl Fn(WatchNotice) -> C + Send + 'static,
-) -> Pin<Box<dyn Stream<Item = C> + Send>>
-where
-    K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
-    C: Send + 'static,
-{
-    let mut listing = Listing::default();
-    let changes = events.default_backoff().flat_map(move |event| {
-        let gone = |uid| other(WatchNotice::Gone(uid));
-        let changes: Vec<C> = match event {
-            Ok(Event::Init) => {
-                listing.begin();
-                Vec::new()
+impl WatchedKind {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        let workloads = KINDS.iter().map(|info| Self::Workloads(info.kind));
+        workloads.chain([Self::Pods, Self::Autoscalers, Self::Services])
+    }
+
+    /// Returns the name of the resource.
+    pub(crate) fn plural(self) -> &'static str {
+        match self {
+            Self::Workloads(kind) => KindInfo::of(kind).plural,
+            Self::Pods => "pods",
+            Self::Autoscalers => "horizontalpodautoscalers",
+            Self::Services => "services",
+        }
+    }
+
+    /// Returns an endless stream of the changes to this kind in a namespace.
+    pub(crate) fn watch(self, client: &Client, namespace: &str) -> BoxStream<'static, Change> {
+        match self {
+            Self::Workloads(WorkloadKind::Deployment) => {
+                self.watch_as(client, namespace, Workload::of_deployment, Change::Workload)
             }
-            Ok(Event::InitApply(object) | Event::Apply(object)) => {
-                let Some(uid) = object.uid().map(Uid::from) else {
-                    return stream::iter(Vec::new());
-                };
-                match read(object) {
-                    Some(change) => {
-                        listing.has(uid);
-                        vec![change]
-                    }
-                    // The object is no longer relevant.
-                    None => listing.lost(&uid).map(gone).into_iter().collect(),
-                }
+            Self::Workloads(WorkloadKind::StatefulSet) => self.watch_as(
+                client,
+                namespace,
+                Workload::of_stateful_set,
+                Change::Workload,
+            ),
+            Self::Pods => self.watch_as(client, namespace, |pod| PodFacts::of(&pod), Change::Pod),
+            Self::Autoscalers => {
+                self.watch_as(client, namespace, AutoscalerFacts::of, Change::Autoscaler)
             }
-            Ok(Event::Delete(object)) => {
-                let uid = object.uid().map(Uid::from);
-                uid.and_then(|uid| listing.lost(&uid))
-                    .map(gone)
-                    .into_iter()
-                    .collect()
-            }
-            Ok(Event::InitDone) => {
-                let left = listing.end().into_iter().map(gone);
-                left.chain([other(WatchNotice::Listed)]).collect()
-            }
-            Err(error) => vec![other(WatchNotice::Failed(error))],
-        };
-        stream::iter(changes)
+            Self::Services => self.watch_as(client, namespace, ServiceFacts::of, Change::Service),
+        }
+    }
+
+    fn watch_as<K, Facts: 'static>(
+        self,
+        client: &Client,
+        namespace: &str,
+        read: fn(K) -> Option<Facts>,
+        change: fn(Box<Facts>) -> Change,
+    ) -> BoxStream<'static, Change>
+    where
+        K: Watchable<Scope = NamespaceResourceScope, DynamicType = ()>,
+    {
+        follow(
+            Api::namespaced(client.clone(), namespace),
+            config(),
+            move |object| read(object).map(Box::new).map(change),
+            move |notice| Change::Notice(self, notice),
+        )
+    }
+}
+
+/// A change of the Events that explain failed starts.
+pub(crate) enum StartEventChange {
+    Applied(StartEvent),
+    Notice(WatchNotice),
+}
+
+/// Watches the Events of a namespace that explain failed starts. `Pulling` is the first sign that a
+/// pod's volumes and sandbox work, and supersedes warnings about them.
+pub(crate) fn start_events(
+    client: &Client,
+    namespace: &str,
+) -> BoxStream<'static, StartEventChange> {
+    let watches = ["type=Warning", "reason=Pulling"].map(|selector| {
+        follow(
+            Api::namespaced(client.clone(), namespace),
+            config().fields(selector),
+            |event| StartEvent::of(event).map(StartEventChange::Applied),
+            StartEventChange::Notice,
+        )
     });
-    changes.boxed()
+    stream::select_all(watches).boxed()
+}
+
+pub(crate) fn config() -> watcher::Config {
+    watcher::Config::default()
+        .page_size(PAGE_SIZE)
+        .timeout(WATCH_SECONDS)
+}
+
+/// Watches objects as a stream of changes. An object is reported as gone if it is deleted, is
+/// missing from a relist, or `read` no longer accepts it.
+pub(crate) fn follow<K: Watchable, C: Send + 'static>(
+    api: Api<K>,
+    config: watcher::Config,
+    read: impl Fn(K) -> Option<C> + Send + 'static,
+    notify: impl Fn(WatchNotice) -> C + Send + 'static,
+) -> BoxStream<'static, C> {
+    let mut listing = Listing::default();
+    watcher::watcher(api, config)
+        .default_backoff()
+        .flat_map(move |event| stream::iter(listing.apply(event, &read, &notify)))
+        .boxed()
 }
 
 /// The UIDs of the existing objects, tracked across relists.
@@ -234,20 +172,60 @@ struct Listing {
 }
 
 impl Listing {
+    /// Records a watch event, and converts it to changes.
+    fn apply<K: Resource, C>(
+        &mut self,
+        event: watcher::Result<Event<K>>,
+        read: impl Fn(K) -> Option<C>,
+        notify: impl Fn(WatchNotice) -> C,
+    ) -> Vec<C> {
+        let notices = match event {
+            Ok(Event::Init) => {
+                self.begin();
+                Vec::new()
+            }
+            Ok(Event::InitApply(object) | Event::Apply(object)) => {
+                let uid = object.uid().map(Uid::from);
+                if let (Some(uid), Some(change)) = (uid.clone(), read(object)) {
+                    self.insert(uid);
+                    return vec![change];
+                }
+                self.report_gone(uid.as_deref())
+            }
+            Ok(Event::Delete(object)) => self.report_gone(object.uid().as_deref()),
+            Ok(Event::InitDone) => {
+                let missing = self.end().into_iter().map(WatchNotice::Gone);
+                missing.chain([WatchNotice::Listed]).collect()
+            }
+            Err(error) => vec![WatchNotice::Failed(error)],
+        };
+
+        notices.into_iter().map(notify).collect()
+    }
+
+    /// Removes an object, and returns a notice if it had been reported as present.
+    fn report_gone(&mut self, uid: Option<&str>) -> Vec<WatchNotice> {
+        match uid.and_then(|uid| self.remove(uid)) {
+            Some(uid) => vec![WatchNotice::Gone(uid)],
+            None => Vec::new(),
+        }
+    }
+
     fn begin(&mut self) {
         self.unseen = self.present.clone();
     }
 
-    fn has(&mut self, uid: Uid) {
+    fn insert(&mut self, uid: Uid) {
         self.unseen.remove(&uid);
         self.present.insert(uid);
     }
 
-    fn lost(&mut self, uid: &Uid) -> Option<Uid> {
+    fn remove(&mut self, uid: &str) -> Option<Uid> {
         self.unseen.remove(uid);
         self.present.take(uid)
     }
 
+    /// Ends a relist, and returns the objects that it lacks.
     fn end(&mut self) -> Vec<Uid> {
         let gone = std::mem::take(&mut self.unseen);
         self.present.retain(|uid| !gone.contains(uid));
@@ -259,21 +237,27 @@ impl Listing {
 mod tests {
     use super::*;
 
+    fn uid(text: &str) -> Uid {
+        text.into()
+    }
+
     #[test]
     fn relist_detects_deleted_objects() {
-        let uid = |text: &str| Uid::from(text);
         let mut listing = Listing::default();
         listing.begin();
         for name in ["a", "b", "c"] {
-            listing.has(uid(name));
+            listing.insert(uid(name));
         }
         assert!(listing.end().is_empty());
-        assert_eq!(listing.lost(&uid("b")), Some(uid("b")));
-        assert_eq!(listing.lost(&uid("b")), None);
+
+        assert_eq!(listing.remove("b"), Some(uid("b")));
+        assert_eq!(listing.remove("b"), None);
+
         listing.begin();
-        listing.has(uid("a"));
-        listing.has(uid("d"));
+        listing.insert(uid("a"));
+        listing.insert(uid("d"));
         assert_eq!(listing.end(), [uid("c")]);
+
         listing.begin();
         assert_eq!(listing.end(), [uid("a"), uid("d")]);
     }

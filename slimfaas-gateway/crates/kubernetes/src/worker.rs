@@ -1,34 +1,36 @@
-//! The task that applies what watches and probes report to the registry, and reports dependencies and
-//! peers.
+//! The task that applies what watches and probes report to the registry, and reports dependencies
+//! and peers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 
-use futures::stream::{self, StreamExt};
+use futures::stream::{self, Stream, StreamExt};
+use kube::runtime::watcher;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::peer::{NOWHERE, Peer, RecordedStore};
+use slimfaas_model::peer::RecordedStore;
+use slimfaas_model::plan::Conflict;
 use slimfaas_model::problem::Problem;
 use slimfaas_platform::clock;
 use slimfaas_platform::drain;
 use slimfaas_platform::readiness::ReadinessBlocker;
 use slimfaas_platform::workers;
 use tokio::sync::mpsc;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
+use crate::channel::{replace_if_changed, send_if_changed};
 use crate::index::Affected;
 use crate::lease::{self, LeaseCandidate};
-use crate::peer_key;
-use crate::pod::Stage;
-use crate::readiness::{self, ProbeResult, ProbeTarget};
+use crate::object::Uid;
+use crate::readiness::{ProbeResult, RunningProbes};
 use crate::resizer::{self, Resizer};
+use crate::state::KubeOrchestrator;
 use crate::store_record::StoreLease;
-use crate::watches::{self, Change, Kind, WatchNotice};
-use crate::{KubeOrchestrator, Uid};
+use crate::switches;
+use crate::watches::{self, Change, StartEventChange, WatchNotice, WatchedKind};
 
-/// Changes that are applied together, so that a first list costs a few views of the registry instead
-/// of one for each object.
+/// Changes that are applied together, so that a first list costs a few views of the registry
+/// instead of one for each object.
 const BATCH: usize = 512;
 
 /// The Lease's name where the gateway is not run by a workload.
@@ -36,95 +38,54 @@ const LEASE: &str = "slimfaas";
 
 /// State of the running worker.
 struct KubeWorker {
-    cluster: Arc<KubeOrchestrator>,
-    /// Lists that are not complete yet: until then a function would be shown without its pods.
-    awaited: BTreeSet<(usize, Kind)>,
+    kube: Arc<KubeOrchestrator>,
+    /// Namespaces and kinds whose first list is not complete: until then a function would be shown
+    /// without its pods.
+    awaited: Vec<(Arc<str>, WatchedKind)>,
     /// Keeps the gateway unready until all initial lists are complete.
     blocker: Option<ReadinessBlocker>,
     /// Functions whose changes are not in the registry yet.
     unpublished: BTreeSet<FunctionId>,
     /// Background tasks that run for as long as the worker does.
     tasks: JoinSet<()>,
-    probes: JoinSet<()>,
-    probe_results: mpsc::UnboundedSender<(Uid, ProbeResult)>,
-    probing: BTreeMap<FunctionId, BTreeMap<Uid, RunningProbe>>,
+    probes: RunningProbes,
     /// Problems that were already published as Events, by workload.
     announced: BTreeMap<Uid, Vec<Problem>>,
     resizer: Resizer,
     end: drain::Watch,
 }
 
-struct RunningProbe {
-    target: ProbeTarget,
-    task: AbortHandle,
-}
-
 impl KubeOrchestrator {
     /// Watches the cluster until `end`, and drops `listed` once the initial lists are complete.
     /// Call it only once.
     pub async fn run(self: Arc<Self>, listed: ReadinessBlocker, end: drain::Watch) {
-        let namespaces: Vec<&str> = self.namespaces().collect();
-        let numbered = |(number, namespace): (usize, &&str)| {
-            watches::of_namespace(&self.client, namespace)
-                .map(move |change| (number, change))
-                .boxed()
-        };
-        let changes = stream::select_all(namespaces.iter().enumerate().map(numbered));
-        let mut changes = changes.ready_chunks(BATCH);
         // Each pod sends two results, and then at most one for each health check.
-        let (probe_results, mut results) = mpsc::unbounded_channel();
-        let kinds = |number| Kind::ALL.map(|kind| (number, kind));
-        let mut worker = KubeWorker {
-            cluster: Arc::clone(&self),
-            awaited: (0..namespaces.len()).flat_map(kinds).collect(),
-            blocker: Some(listed),
-            unpublished: BTreeSet::new(),
-            tasks: JoinSet::new(),
-            probes: JoinSet::new(),
-            probe_results,
-            probing: BTreeMap::new(),
-            announced: BTreeMap::new(),
-            resizer: Resizer::default(),
-            end: end.clone(),
-        };
-        worker
-            .tasks
-            .spawn(Arc::clone(&self).watch_jobs(end.clone()));
-        worker
-            .tasks
-            .spawn(Arc::clone(&self).watch_start_events(end.clone()));
-        if self.options.shares_key {
-            let (client, namespace) = (self.client.clone(), self.options.namespace.clone());
-            let keys = self.peer_keys.clone();
-            worker.tasks.spawn(peer_key::share(
-                client,
-                namespace,
-                self.permissions.clone(),
-                keys,
-                end.clone(),
-            ));
-        }
-        let (mut end, mut leads) = (end, self.leads());
+        let (result_sender, mut probe_results) = mpsc::unbounded_channel();
+        let probes = RunningProbes::new(result_sender);
+        let mut leads = self.leads();
+        let mut worker = KubeWorker::new(self, probes, listed, end);
+
+        let mut changes = worker.watch().ready_chunks(BATCH);
+        worker.start_tasks();
         let mut resize = tokio::time::interval(resizer::PERIOD);
         resize.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             tokio::select! {
                 biased; // probes before watches: requests wait for them
-                () = end.signaled() => break,
-                Some((uid, result)) = results.recv() => worker.apply_probe(&uid, result),
+                () = worker.end.signaled() => break,
+                Some((uid, result)) = probe_results.recv() => worker.apply_probe(&uid, result),
                 Some(changes) = changes.next() => worker.apply(changes),
                 Ok(()) = leads.changed() => worker.leadership_changed(),
-                Some(ended) = worker.resizer.writes.join_next(), if !worker.resizer.writes.is_empty() => {
-                    workers::unless_panicked(ended).into_iter().for_each(|result| worker.resizer.wrote(&self, result));
+                Some(finished) = worker.resizer.writes.next_finished() => {
+                    worker.resizer.finish_write(finished);
                 }
-                _ = resize.tick(), if !worker.resizer.is_idle() => {
-                    let changed = worker.resizer.pass(&self);
-                    worker.publish(&changed);
-                }
+                _ = resize.tick(), if !worker.resizer.is_idle() => worker.resize_pods(),
                 Some(ended) = worker.tasks.join_next() => drop(workers::unless_panicked(ended)),
-                Some(_ended) = worker.probes.join_next(), if !worker.probes.is_empty() => {}
+                Some(()) = worker.probes.reap() => {}
             }
         }
+
         worker.probes.shutdown().await;
         // The task that holds the Lease releases it and ends by itself.
         while worker.tasks.join_next().await.is_some() {}
@@ -133,143 +94,217 @@ impl KubeOrchestrator {
     /// Keeps the Events in the index current until `end`. Functions are served even without
     /// permission to list them.
     async fn watch_start_events(self: Arc<Self>, mut end: drain::Watch) {
-        let mut changes = stream::select_all(
-            self.namespaces()
-                .map(|name| watches::start_events(&self.client, name)),
-        );
+        let watches = self
+            .namespaces()
+            .map(|namespace| watches::start_events(&self.client, namespace));
+        let mut changes = stream::select_all(watches);
+
         loop {
-            let change = tokio::select! {
+            tokio::select! {
                 biased;
                 () = end.signaled() => return,
-                Some(change) = changes.next() => change,
-            };
-            match change {
-                Ok(event) => {
-                    self.index().events.put(event);
-                    self.jobs.pod_changed();
-                }
-                Err(WatchNotice::Gone(uid)) => self.index().events.remove(&uid),
-                Err(WatchNotice::Failed(error)) if !self.permissions.explain_watch(&error) => {
-                    tracing::warn!(kind = "events", error = %format_args!("{error:#}"), "a watch failed; will retry");
-                }
-                Err(WatchNotice::Failed(_) | WatchNotice::Listed) => {}
+                Some(change) = changes.next() => self.apply_start_event(change),
             }
         }
     }
 
-    pub(crate) fn namespaces(&self) -> impl Iterator<Item = &str> {
-        let others = self
-            .options
-            .other_namespaces
-            .iter()
-            .filter(|other| **other != self.options.namespace);
-        [&self.options.namespace]
-            .into_iter()
-            .chain(others)
-            .map(String::as_str)
+    fn apply_start_event(&self, change: StartEventChange) {
+        match change {
+            StartEventChange::Applied(event) => {
+                self.index().events.put(event);
+                self.jobs.pod_changed();
+            }
+            StartEventChange::Notice(WatchNotice::Gone(uid)) => self.index().events.remove(&uid),
+            StartEventChange::Notice(WatchNotice::Failed(error)) => {
+                self.report_watch_failure("events", &error);
+            }
+            StartEventChange::Notice(WatchNotice::Listed) => {}
+        }
+    }
+
+    /// Logs the failure of a watch, and returns whether a permission is missing.
+    fn report_watch_failure(&self, kind: &str, error: &watcher::Error) -> bool {
+        let is_denied = self.permissions.explain_watch(error);
+        if !is_denied {
+            tracing::warn!(kind, error = %format_args!("{error:#}"), "a watch failed; will retry");
+        }
+        is_denied
     }
 }
 
 impl KubeWorker {
-    fn apply(&mut self, changes: Vec<(usize, Change)>) {
-        let mut dependency = false;
-        let mut pods_changed = false;
-        for (number, change) in changes {
-            pods_changed |= matches!(change, Change::Pod(_) | Change::PodGone(_));
-            let affected = match change {
-                Change::Listed(kind) => {
-                    self.awaited.remove(&(number, kind));
-                    self.note_listing(number, kind, true);
-                    Affected::default()
-                }
-                Change::Failed(kind, error) => {
-                    let is_denied = self.cluster.permissions.explain_watch(&error);
-                    if !is_denied {
-                        tracing::warn!(
-                            kind = kind.as_str(), error = %format_args!("{error:#}"), "a watch failed; will retry"
-                        );
-                    }
-                    if kind == Kind::Autoscalers || (kind == Kind::Services && is_denied) {
-                        // Functions are served even without permission to list autoscalers or
-                        // Services.
-                        self.awaited.remove(&(number, kind));
-                        self.note_listing(number, kind, false);
-                    }
-                    Affected::default()
-                }
-                Change::Autoscaler(facts) => {
-                    self.unpublished
-                        .extend(self.cluster.index().put_autoscaler(*facts));
-                    Affected::default()
-                }
-                Change::AutoscalerGone(uid) => {
-                    self.unpublished
-                        .extend(self.cluster.index().remove_autoscaler(&uid));
-                    Affected::default()
-                }
-                change => self.index(change),
-            };
-            dependency |= affected.dependency;
-            self.unpublished.extend(affected.function);
+    fn new(
+        kube: Arc<KubeOrchestrator>,
+        probes: RunningProbes,
+        listed: ReadinessBlocker,
+        end: drain::Watch,
+    ) -> Self {
+        let mut awaited = Vec::new();
+        for namespace in kube.namespaces() {
+            awaited.extend(WatchedKind::all().map(|kind| (namespace.into(), kind)));
+        }
+
+        Self {
+            resizer: Resizer::new(Arc::clone(&kube)),
+            kube,
+            awaited,
+            blocker: Some(listed),
+            unpublished: BTreeSet::new(),
+            tasks: JoinSet::new(),
+            announced: BTreeMap::new(),
+            probes,
+            end,
+        }
+    }
+
+    /// Starts the awaited watches, and returns their changes with their namespaces.
+    fn watch(&self) -> impl Stream<Item = (Arc<str>, Change)> + use<> {
+        let mut watches = stream::SelectAll::new();
+        for (namespace, kind) in self.awaited.clone() {
+            let changes = kind.watch(&self.kube.client, &namespace);
+            watches.push(changes.map(move |change| (Arc::clone(&namespace), change)));
+        }
+        watches
+    }
+
+    /// Starts the tasks that do not depend on the initial lists.
+    fn start_tasks(&mut self) {
+        let kube = &self.kube;
+        self.tasks
+            .spawn(Arc::clone(kube).watch_jobs(self.end.clone()));
+        self.tasks
+            .spawn(Arc::clone(kube).watch_start_events(self.end.clone()));
+
+        if let Some(shared_key) = kube.shared_key.lock().take() {
+            let secrets = kube::Api::namespaced(kube.client.clone(), &kube.options.namespace);
+            let task = shared_key.run(secrets, kube.permissions.clone(), self.end.clone());
+            self.tasks.spawn(task);
+        }
+    }
+
+    /// Applies a batch of changes to the index, and publishes them once all lists are complete.
+    fn apply(&mut self, changes: Vec<(Arc<str>, Change)>) {
+        let pods_changed = changes.iter().any(|(_, change)| concerns_pod(change));
+        let mut workloads_changed = false;
+        for (namespace, change) in changes {
+            let affected = self.apply_one(&namespace, change);
+            if affected.dependency {
+                workloads_changed = true;
+            }
+            if let Some(function) = affected.function {
+                self.unpublished.insert(function);
+            }
         }
         if !self.awaited.is_empty() {
             return;
         }
+
         let functions = std::mem::take(&mut self.unpublished);
         self.publish(&functions);
-        if pods_changed || self.blocker.is_some() {
-            self.publish_peers();
-            self.cluster.jobs.pod_changed();
-        }
-        if pods_changed || dependency || self.blocker.is_some() {
+
+        if let Some(blocker) = self.blocker.take() {
+            self.publish_pods();
+            self.finish_listing(blocker);
+        } else if pods_changed {
+            self.publish_pods();
+        } else if workloads_changed {
             self.publish_desired();
         }
-        if let Some(blocker) = self.blocker.take() {
-            tracing::info!(
-                functions = self.cluster.registry.view().iter().count(),
-                "listed all workloads and pods"
-            );
-            self.contend_for_lease();
-            self.follow_store_record();
-            self.cluster.listed.send_replace(true);
-            self.tasks
-                .spawn(Arc::clone(&self.cluster).run_switches(blocker, self.end.clone()));
-        }
-        if dependency {
-            self.cluster
+
+        if workloads_changed {
+            self.kube
                 .dependencies
                 .send_modify(|generation| *generation += 1);
         }
     }
 
-    fn index(&mut self, change: Change) -> Affected {
-        let mut index = self.cluster.index();
+    fn apply_one(&mut self, namespace: &str, change: Change) -> Affected {
         match change {
-            Change::Workload(workload) => index.put_workload(*workload),
-            Change::WorkloadGone(uid) => index.remove_workload(&uid),
-            Change::Pod(facts) => index.put_pod(*facts),
-            Change::PodGone(uid) => index.remove_pod(&uid),
+            Change::Workload(workload) => return self.kube.index().put_workload(*workload),
+            Change::Pod(facts) => return self.kube.index().put_pod(*facts),
+            Change::Notice(kind, WatchNotice::Gone(uid)) => return self.remove(kind, &uid),
+            Change::Autoscaler(facts) => {
+                let functions = self.kube.index().put_autoscaler(*facts);
+                self.unpublished.extend(functions);
+            }
             Change::Service(facts) => {
-                self.unpublished
-                    .extend(index.set_service(&Uid::clone(&facts.uid), Some(*facts)));
+                let uid = Uid::clone(&facts.uid);
+                let functions = self.kube.index().set_service(&uid, Some(*facts));
+                self.unpublished.extend(functions);
+            }
+            Change::Notice(kind, WatchNotice::Listed) => self.list_completed(namespace, kind),
+            Change::Notice(kind, WatchNotice::Failed(error)) => {
+                self.watch_failed(namespace, kind, &error)
+            }
+        }
+        Affected::default()
+    }
+
+    fn remove(&mut self, kind: WatchedKind, uid: &Uid) -> Affected {
+        let mut index = self.kube.index();
+        match kind {
+            WatchedKind::Workloads(_) => index.remove_workload(uid),
+            WatchedKind::Pods => index.remove_pod(uid),
+            WatchedKind::Autoscalers => index.remove_autoscaler(uid),
+            WatchedKind::Services => {
+                self.unpublished.extend(index.set_service(uid, None));
                 Affected::default()
             }
-            Change::ServiceGone(uid) => {
-                self.unpublished.extend(index.set_service(&uid, None));
-                Affected::default()
-            }
-            Change::Listed(_)
-            | Change::Failed(..)
-            | Change::Autoscaler(_)
-            | Change::AutoscalerGone(_) => Affected::default(),
         }
     }
 
+    fn list_completed(&mut self, namespace: &str, kind: WatchedKind) {
+        self.stop_awaiting(namespace, kind);
+        if kind == WatchedKind::Services {
+            self.kube.switches.services_listed(namespace);
+        }
+    }
+
+    fn watch_failed(&mut self, namespace: &str, kind: WatchedKind, error: &watcher::Error) {
+        let is_denied = self.kube.report_watch_failure(kind.plural(), error);
+
+        // Functions are served even without permission to list autoscalers or Services.
+        match kind {
+            WatchedKind::Autoscalers => self.stop_awaiting(namespace, kind),
+            WatchedKind::Services if is_denied => {
+                self.stop_awaiting(namespace, kind);
+                self.kube.switches.services_denied(namespace);
+            }
+            WatchedKind::Services | WatchedKind::Workloads(_) | WatchedKind::Pods => {}
+        }
+    }
+
+    fn stop_awaiting(&mut self, namespace: &str, kind: WatchedKind) {
+        let list = (namespace.into(), kind);
+        self.awaited.retain(|awaited| *awaited != list);
+    }
+
+    /// Starts the tasks that need the complete lists. The switches then release `blocker`.
+    fn finish_listing(&mut self, blocker: ReadinessBlocker) {
+        tracing::info!(
+            functions = self.kube.registry.view().iter().count(),
+            "listed all workloads and pods"
+        );
+
+        self.contend_for_lease();
+        self.start_event_queue();
+        self.follow_store_record();
+        self.kube.listed.send_replace(true);
+
+        let switches = switches::run(Arc::clone(&self.kube), blocker, self.end.clone());
+        self.tasks.spawn(switches);
+    }
+
     fn apply_probe(&mut self, uid: &Uid, result: ProbeResult) {
-        let affected = self.cluster.index().put_probe_result(uid, result);
+        let affected = self.kube.index().put_probe_result(uid, result);
         if self.awaited.is_empty() {
             self.publish(&affected.function.into_iter().collect());
         }
+    }
+
+    fn resize_pods(&mut self) {
+        let changed = self.resizer.reconcile_all();
+        self.publish(&changed);
     }
 
     /// Brings the registry, the probes and the Events up to date with the index.
@@ -277,242 +312,228 @@ impl KubeWorker {
         if functions.is_empty() {
             return;
         }
-        let now = clock::now();
-        let (mut reports, mut removed, mut reached, mut probe_targets) =
-            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let mut resources = Vec::new();
-        {
-            let index = self.cluster.index();
-            for id in functions {
-                self.resizer.follow(&index, id);
-                resources.push((id, index.resources(id)));
-                match index.report(id) {
-                    Some(report) => reports.push(report),
-                    None => removed.push(id.clone()),
-                }
-                reached.extend(index.phase_reached(id).map(|phase| (id, phase)));
-                probe_targets.push((id, index.probe_targets(id)));
+
+        let with_host_changes = self.publish_reports(functions);
+        for id in functions {
+            self.publish_details(id);
+        }
+        self.kube.switches.changed(functions.iter().cloned());
+
+        if self.kube.is_leader() {
+            for id in functions.iter().chain(&with_host_changes) {
+                self.announce_problems(id);
             }
         }
-        // Before the registry, which notifies its readers.
+    }
+
+    /// Updates all `functions` in one view. Returns those whose host name problems have changed.
+    fn publish_reports(&self, functions: &BTreeSet<FunctionId>) -> Vec<FunctionId> {
+        let now = clock::now();
+        let mut reports = Vec::new();
+        let mut removed = Vec::new();
+        let mut reached = Vec::new();
+
+        let index = self.kube.index();
+        for id in functions {
+            match index.report(id) {
+                Some(report) => reports.push(report),
+                None => removed.push(id.clone()),
+            }
+            if let Some(phase) = index.phase_reached(id) {
+                reached.push((id, phase));
+            }
+        }
+        drop(index);
+
+        // The phases come first, since the update notifies the requests that read them.
         for (id, phase) in reached {
-            self.cluster.registry.note_start(id, phase, now);
+            self.kube.registry.note_start(id, phase, now);
         }
-        let contested = self.cluster.registry.update(reports, &removed);
-        for (id, resources) in resources {
-            self.cluster.registry.set_resources(id, resources);
-        }
-        self.cluster.switches.changed(functions.iter().cloned());
-        for (id, wanted) in probe_targets {
-            self.reconcile_probes(id, wanted);
-        }
-        if *self.cluster.leads.borrow() {
-            functions
-                .iter()
-                .chain(&contested)
-                .for_each(|id| self.announce_problems(id));
-        }
+        self.kube.registry.update(reports, &removed)
     }
 
-    /// Starts the probes of `wanted` and cancels the function's other probes.
-    fn reconcile_probes(&mut self, function: &FunctionId, wanted: Vec<ProbeTarget>) {
-        let mut former = self.probing.remove(function).unwrap_or_default();
-        let mut probing = BTreeMap::new();
-        for pod in wanted {
-            let uid = Uid::clone(&pod.uid);
-            let is_running = former.get(&uid).is_some_and(|former| former.target == pod);
-            let same = if is_running {
-                former.remove(&uid)
-            } else {
-                None
-            };
-            let entry = same.unwrap_or_else(|| {
-                let (probe_results, about) = (self.probe_results.clone(), Uid::clone(&uid));
-                let found = move |result| {
-                    // An error means that the worker has ended.
-                    let _sent = probe_results.send((Uid::clone(&about), result)).is_ok();
-                };
-                RunningProbe {
-                    target: pod.clone(),
-                    task: self.probes.spawn(readiness::probe_pod(pod, found)),
-                }
-            });
-            probing.insert(uid, entry);
-        }
-        former.values().for_each(|former| former.task.abort());
-        if !probing.is_empty() {
-            self.probing.insert(function.clone(), probing);
-        }
-    }
+    /// Updates a function's plan, its resources and the tasks that follow its pods.
+    fn publish_details(&mut self, id: &FunctionId) {
+        let mut index = self.kube.index();
+        self.resizer.follow(&index, id);
+        let plan = index.plan(id);
+        let resources = index.resources(id);
+        let probe_targets = index.probe_targets(id);
+        drop(index);
 
-    /// Tells the switches whether the Services of the namespace with this `number` are known.
-    fn note_listing(&self, number: usize, kind: Kind, is_listed: bool) {
-        if let Some(namespace) = self
-            .cluster
-            .namespaces()
-            .nth(number)
-            .filter(|_| kind == Kind::Services)
-        {
-            let mut unlisted = self.cluster.switches.unlisted.lock();
-            _ = if is_listed {
-                unlisted.remove(namespace)
-            } else {
-                unlisted.insert(namespace.to_owned())
-            };
+        if let Some(plan) = plan {
+            self.kube.registry.set_plan(id, plan);
         }
+        self.kube.registry.set_resources(id, resources);
+        self.probes.reconcile(id, probe_targets);
     }
 
     fn leadership_changed(&mut self) {
-        self.cluster.switches.changed(self.cluster.index().ids());
-        if *self.cluster.leads.borrow() {
+        let ids = self.kube.index().ids();
+        self.kube.switches.changed(ids.iter().cloned());
+
+        if self.kube.is_leader() {
             // Also problems that the previous leader has announced: the API server keeps Events for
             // an hour only.
-            let ids = self.cluster.index().ids();
-            ids.iter().for_each(|id| self.announce_problems(id));
+            for id in &ids {
+                self.announce_problems(id);
+            }
         } else {
             self.announced.clear();
         }
     }
 
+    /// Logs the new problems of the workloads with this name, and creates Events for them.
     fn announce_problems(&mut self, id: &FunctionId) {
-        let host_problems = self.cluster.registry.host_problems(id);
-        let index = self.cluster.index();
+        let mut function_problems = self.conflicts_to_announce(id);
+        function_problems.extend(self.kube.registry.host_problems(id));
+
+        let index = self.kube.index();
+        let function_uid = index.function_workload(id).map(|workload| &workload.uid);
         for (workload, mut problems) in index.problems(id) {
-            if index
-                .function_workload(id)
-                .is_some_and(|chosen| chosen.uid == workload.uid)
-            {
-                problems.extend_from_slice(&host_problems);
+            if Some(&workload.uid) == function_uid {
+                problems.extend_from_slice(&function_problems);
             }
-            let former = self
-                .announced
-                .insert(Uid::clone(&workload.uid), problems.clone())
-                .unwrap_or_default();
-            for problem in problems.iter().filter(|problem| !former.contains(problem)) {
+
+            let announced = self.announced.entry(Uid::clone(&workload.uid)).or_default();
+            for problem in problems.iter().filter(|new| !announced.contains(new)) {
                 tracing::warn!(function = %id, key = problem.key, "{}", problem.message);
-                self.cluster
+                self.kube
                     .event_sender
                     .problem(workload.reference(), problem);
             }
+            *announced = problems;
         }
+    }
+
+    fn conflicts_to_announce(&self, id: &FunctionId) -> Vec<Problem> {
+        let view = self.kube.registry.view();
+        let Some(function) = view.function(id) else {
+            return Vec::new();
+        };
+
+        let conflicts = function.plan.conflicts.iter();
+        conflicts
+            .filter(|conflict| deserves_event(conflict))
+            .map(Conflict::to_problem)
+            .collect()
+    }
+
+    /// Publishes what follows from the pods of gateways and jobs.
+    fn publish_pods(&self) {
+        self.publish_peers();
+        self.kube.jobs.pod_changed();
+        self.publish_desired();
     }
 
     /// Publishes the peers: the other pods of the workload that runs this gateway.
     fn publish_peers(&self) {
-        let (options, index) = (&self.cluster.options, self.cluster.index());
-        let mut own = self.cluster.own_workload();
-        if own.is_none() {
-            // Cached, since the lookup scans all pods.
-            *own = index
-                .owner_of_pod(&options.namespace, &options.pod_name)
-                .cloned();
+        let kube = &self.kube;
+        let options = &kube.options;
+        let index = kube.index();
+
+        // The result is kept, since the lookup scans all pods.
+        if kube.gateway_workload.get().is_none()
+            && let Some(owner) = index.owner_of_pod(&options.namespace, &options.pod_name)
+        {
+            kube.gateway_workload.get_or_init(|| owner.clone());
         }
-        let Some(workload) = own.clone() else { return };
-        drop(own);
-        // Also terminating pods: they still work on requests.
-        let others = index
-            .owned_by(&workload)
-            .filter(|pod| *pod.name != *options.pod_name && pod.stage != Stage::Ended);
-        let peer = |pod: &super::pod::PodFacts| {
-            let runs = matches!(pod.stage, Stage::Running | Stage::Terminating);
-            let address = pod
-                .ip
-                .filter(|_| runs)
-                .map_or(NOWHERE, |ip| SocketAddr::new(ip, options.peer_port));
-            Peer {
-                name: Arc::clone(&pod.name),
-                address,
-                ready: pod.ready && pod.can_serve(),
-            }
+        let Some(workload) = kube.gateway_workload.get() else {
+            return;
         };
-        let mut peers: Vec<Peer> = others.map(peer).collect();
-        peers.sort_by(|one, other| one.name.cmp(&other.name));
-        let alone = peers.is_empty();
-        self.cluster
-            .alone
-            .send_if_modified(|known| std::mem::replace(known, alone) != alone);
-        self.cluster.peers.send_if_modified(|known| {
-            let changed = **known != *peers;
-            if changed {
-                *known = peers.into();
-            }
-            changed
-        });
+
+        let peers = index.peers(workload, &options.pod_name, options.peer_port);
+        send_if_changed(&kube.alone, peers.is_empty());
+        send_if_changed(&kube.peers, peers.into());
     }
 
     /// Publishes which gateways should exist: only a scale-down of the gateway's own workload
     /// removes one.
     fn publish_desired(&self) {
-        let Some(workload) = self.cluster.own_workload().clone() else {
+        let Some(workload) = self.kube.gateway_workload.get() else {
             return;
         };
-        let mut desired = self.cluster.index().desired_pods(&workload);
-        self.cluster.desired.send_if_modified(|known| {
-            (desired.are_ephemeral, desired.store) = (known.are_ephemeral, known.store.clone());
-            let changed = *known != desired;
-            *known = desired;
-            changed
+
+        let mut desired = self.kube.index().desired_pods(workload);
+        self.kube.desired.send_if_modified(|current| {
+            // Other tasks own these fields.
+            desired.are_ephemeral = current.are_ephemeral;
+            desired.store = current.store.clone();
+            replace_if_changed(current, desired)
         });
     }
 
     /// Starts to read and write the record of the store. Only the pods of a StatefulSet return to
     /// their volumes.
     fn follow_store_record(&mut self) {
-        let cluster = &self.cluster;
-        let Some(own) = cluster
-            .own_workload()
-            .clone()
-            .filter(|own| &*own.kind == "StatefulSet")
-        else {
+        let kube = &self.kube;
+        let workload = kube.gateway_workload.get();
+        let Some(workload) = workload.filter(|workload| workload.has_stable_pods()) else {
             return;
         };
-        cluster
-            .desired
+
+        kube.desired
             .send_modify(|desired| desired.store = RecordedStore::Unknown);
         let lease = StoreLease {
-            api: kube::Api::namespaced(cluster.client.clone(), &own.namespace),
-            name: format!("{}-store", own.name),
-            led: cluster.led_store.subscribe(),
-            desired: cluster.desired.clone(),
+            api: kube::Api::namespaced(kube.client.clone(), &workload.namespace),
+            name: format!("{}-store", workload.name),
+            led: kube.led_store.subscribe(),
+            desired: kube.desired.clone(),
         };
         self.tasks
-            .spawn(lease.run(cluster.permissions.clone(), self.end.clone()));
+            .spawn(lease.run(kube.permissions.clone(), self.end.clone()));
     }
 
     fn contend_for_lease(&mut self) {
-        let cluster = &self.cluster;
-        let options = &cluster.options;
-        let lease = cluster
-            .own_workload()
-            .as_ref()
-            .map_or(LEASE.to_owned(), |own| own.name.to_string());
+        let kube = &self.kube;
+        let options = &kube.options;
+        let workload = kube.gateway_workload.get();
+        let lease = workload.map_or(LEASE, |workload| &workload.name).to_owned();
         let candidate = LeaseCandidate {
             namespace: options.namespace.clone(),
             lease,
             name: options.pod_name.clone(),
             ordinal: ordinal(&options.pod_name),
         };
-        let leads = cluster.leads.clone();
-        let permissions = cluster.permissions.clone();
+
         self.tasks.spawn(lease::run(
-            cluster.client.clone(),
+            kube.client.clone(),
             candidate,
-            permissions,
-            leads,
+            kube.permissions.clone(),
+            kube.leads.clone(),
             self.end.clone(),
         ));
-        let event_queue = cluster.event_queue.lock().take();
-        if let Some(event_queue) = event_queue {
-            let instance = options.pod_name.clone();
-            let permissions = cluster.permissions.clone();
-            self.tasks.spawn(event_queue.run(
-                cluster.client.clone(),
-                instance,
-                permissions,
-                self.end.clone(),
-            ));
-        }
     }
+
+    fn start_event_queue(&mut self) {
+        let kube = &self.kube;
+        let Some(event_queue) = kube.event_queue.lock().take() else {
+            return;
+        };
+
+        self.tasks.spawn(event_queue.run(
+            kube.client.clone(),
+            kube.options.pod_name.clone(),
+            kube.permissions.clone(),
+            self.end.clone(),
+        ));
+    }
+}
+
+fn concerns_pod(change: &Change) -> bool {
+    matches!(
+        change,
+        Change::Pod(_) | Change::Notice(WatchedKind::Pods, WatchNotice::Gone(_))
+    )
+}
+
+/// Conflicts about Services get no Event, since they come and go while manifests are applied.
+fn deserves_event(conflict: &Conflict) -> bool {
+    let is_about_services = matches!(
+        conflict,
+        Conflict::NoService | Conflict::NoEligibleService { .. }
+    );
+    !is_about_services && !conflict.has_own_status()
 }
 
 /// The ordinal of a StatefulSet's pod; 0 for other pods.
@@ -529,14 +550,9 @@ mod tests {
 
     #[test]
     fn ordinals_of_pods() {
-        assert_eq!(
-            [
-                ordinal("slimfaas-0"),
-                ordinal("slimfaas-12"),
-                ordinal("laptop"),
-                ordinal("a-b")
-            ],
-            [0, 12, 0, 0]
-        );
+        assert_eq!(ordinal("slimfaas-0"), 0);
+        assert_eq!(ordinal("slimfaas-12"), 12);
+        assert_eq!(ordinal("laptop"), 0);
+        assert_eq!(ordinal("a-b"), 0);
     }
 }

@@ -7,20 +7,19 @@ use k8s_openapi::api::apps::v1::{Deployment, DeploymentStrategy, StatefulSet};
 use k8s_openapi::api::core::v1::{ObjectReference, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use serde::Deserialize;
+use serde_json::Value;
 use slimfaas_config::annotations;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::plan::PodTraits;
 use slimfaas_model::resources::Resources;
 
-use crate::Uid;
 use crate::failure::deployment_failure;
-use crate::pod::PodOwner;
-use crate::port::PodPorts;
+use crate::kinds::{self, KindInfo};
+use crate::object::{FIELD_MANAGER, PodOwner, Uid};
 use crate::services::ServiceFacts;
-use crate::{requests, serving};
-
-/// The field manager of the gateways' scale requests.
-pub(crate) const FIELD_MANAGER: &str = "slimfaas";
+use crate::{pod_traits, resource_requests, serving};
 
 /// One Deployment or StatefulSet at one moment.
 #[derive(Clone, Debug, PartialEq)]
@@ -52,21 +51,30 @@ pub(crate) struct Workload {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct FunctionParts {
     pub(crate) annotations: BTreeMap<String, String>,
-    pub(crate) ports: PodPorts,
+    pub(crate) pod: PodTraits,
     /// Image of the serving container.
     pub(crate) image: Option<Arc<str>>,
     /// Requests of one pod.
     pub(crate) requests: Resources,
-    /// The reason why its pods cannot be resized.
-    pub(crate) resize_obstacle: Option<&'static str>,
 }
 
 impl Workload {
+    /// Converts a manifest of any kind, or returns `None` if it is no valid workload.
+    pub(crate) fn of_manifest(object: &Value) -> Option<Self> {
+        match KindInfo::named(object["kind"].as_str()?)?.kind {
+            WorkloadKind::Deployment => Self::of_deployment(Deployment::deserialize(object).ok()?),
+            WorkloadKind::StatefulSet => {
+                Self::of_stateful_set(StatefulSet::deserialize(object).ok()?)
+            }
+        }
+    }
+
     /// Converts a Deployment, or returns `None` if it is being deleted or lacks a required field.
     pub(crate) fn of_deployment(object: Deployment) -> Option<Self> {
         let failure = deployment_failure(&object);
         let spec = object.spec?;
         let ready = object.status.and_then(|status| status.ready_replicas);
+
         let workload = Self::new(
             object.metadata,
             WorkloadKind::Deployment,
@@ -84,6 +92,8 @@ impl Workload {
     pub(crate) fn of_stateful_set(object: StatefulSet) -> Option<Self> {
         let spec = object.spec?;
         let ready = object.status.and_then(|status| status.ready_replicas);
+        let first_ordinal = spec.ordinals.and_then(|ordinals| ordinals.start);
+
         let workload = Self::new(
             object.metadata,
             WorkloadKind::StatefulSet,
@@ -91,12 +101,8 @@ impl Workload {
             ready,
             &spec.template,
         )?;
-        let first_ordinal = spec
-            .ordinals
-            .and_then(|ordinals| ordinals.start)
-            .unwrap_or(0);
         Some(Self {
-            first_ordinal: u32::try_from(first_ordinal).unwrap_or(0),
+            first_ordinal: first_ordinal.map_or(0, unsigned),
             ..workload
         })
     }
@@ -111,32 +117,36 @@ impl Workload {
         if metadata.deletion_timestamp.is_some() {
             return None;
         }
+
         let id = FunctionId::new(metadata.namespace.as_deref()?, metadata.name.as_deref()?);
+        let created = metadata.creation_timestamp.map(|time| time.0.as_second());
+        let managed_fields = metadata.managed_fields.unwrap_or_default();
+        let labels = template
+            .metadata
+            .as_ref()
+            .and_then(|metadata| metadata.labels.clone());
+
         Some(Self {
             uid: metadata.uid?.into(),
             id,
             kind,
-            created: metadata
-                .creation_timestamp
-                .map_or(0, |time| time.0.as_second()),
+            created: created.unwrap_or(0),
             generation: metadata.generation,
-            replicas_manager: metadata
-                .managed_fields
-                .as_deref()
-                .and_then(replicas_manager),
-            // The API server's default.
-            replicas_requested: u32::try_from(replicas.unwrap_or(1)).unwrap_or(0),
-            replicas_ready: u32::try_from(ready.unwrap_or(0)).unwrap_or(0),
+            replicas_manager: replicas_manager(&managed_fields),
+            // The API server's default is one replica.
+            replicas_requested: replicas.map_or(1, unsigned),
+            replicas_ready: ready.map_or(0, unsigned),
             failure: None,
             can_surge: false,
             first_ordinal: 0,
-            labels: template
-                .metadata
-                .as_ref()
-                .and_then(|metadata| metadata.labels.clone())
-                .unwrap_or_default(),
+            labels: labels.unwrap_or_default(),
             function: function_parts(template),
         })
+    }
+
+    /// Returns whether both versions of a workload have the same spec, ports and Services.
+    pub(crate) fn is_same_function(&self, other: &Self) -> bool {
+        self.id == other.id && self.function == other.function && self.labels == other.labels
     }
 
     /// The names of the pods that a StatefulSet asks for.
@@ -162,18 +172,14 @@ impl Workload {
     }
 
     /// Returns the sort key among workloads with the same name; the lowest one is the function.
-    pub(crate) fn precedence(&self) -> (i64, bool, &str) {
-        (
-            self.created,
-            self.kind == WorkloadKind::StatefulSet,
-            &self.uid,
-        )
+    pub(crate) fn precedence(&self) -> impl Ord {
+        (self.created, kinds::row_of(self.kind), &self.uid)
     }
 
     /// Returns the object reference for Events about this workload.
     pub(crate) fn reference(&self) -> ObjectReference {
         ObjectReference {
-            api_version: Some("apps/v1".to_owned()),
+            api_version: Some(KindInfo::of(self.kind).api_resource().api_version),
             kind: Some(self.kind.as_str().to_owned()),
             namespace: Some(self.id.namespace.to_string()),
             name: Some(self.id.name.to_string()),
@@ -183,21 +189,25 @@ impl Workload {
     }
 }
 
+fn unsigned(count: i32) -> u32 {
+    u32::try_from(count).unwrap_or(0)
+}
+
 fn function_parts(template: &PodTemplateSpec) -> Option<FunctionParts> {
     let annotations = template.metadata.as_ref()?.annotations.as_ref()?;
     if !annotations::is_function(annotations) {
         return None;
     }
+
     let spec = template.spec.as_ref();
     let image = spec.and_then(|spec| serving::container(spec, annotations)?.image.as_deref());
+    let pod = spec.map(|spec| pod_traits::read(spec, annotations));
+
     Some(FunctionParts {
         annotations: annotations::relevant(annotations),
-        ports: spec
-            .map(|spec| PodPorts::of(spec, annotations))
-            .unwrap_or_default(),
+        pod: pod.unwrap_or_default(),
         image: image.map(Arc::from),
-        resize_obstacle: spec.and_then(requests::template_obstacle),
-        requests: spec.map(requests::of_template).unwrap_or_default(),
+        requests: spec.map(resource_requests::of_template).unwrap_or_default(),
     })
 }
 
@@ -211,22 +221,24 @@ fn can_surge(strategy: DeploymentStrategy) -> bool {
 }
 
 fn replicas_manager(entries: &[ManagedFieldsEntry]) -> Option<Arc<str>> {
-    let owns = |entry: &&ManagedFieldsEntry| {
-        entry
-            .fields_v1
-            .as_ref()
-            .is_some_and(|fields| fields.0.pointer("/f:spec/f:replicas").is_some())
-    };
     let owners: Vec<&str> = entries
         .iter()
-        .filter(owns)
+        .filter(|entry| owns_replicas(entry))
         .filter_map(|entry| entry.manager.as_deref())
         .collect();
+
     // Clients that apply the current value share the ownership without having changed it.
-    owners
-        .first()
-        .filter(|_| !owners.contains(&FIELD_MANAGER))
-        .map(|owner| Arc::from(*owner))
+    if owners.contains(&FIELD_MANAGER) {
+        return None;
+    }
+    owners.first().copied().map(Arc::from)
+}
+
+fn owns_replicas(entry: &ManagedFieldsEntry) -> bool {
+    entry
+        .fields_v1
+        .as_ref()
+        .is_some_and(|fields| fields.0.pointer("/f:spec/f:replicas").is_some())
 }
 
 #[cfg(test)]
@@ -235,62 +247,61 @@ mod tests {
 
     use super::*;
 
+    fn entry(manager: &str, part: &str) -> ManagedFieldsEntry {
+        let entry = json!({"manager": manager, "fieldsV1": {part: {"f:replicas": {}}}});
+        serde_json::from_value(entry).unwrap()
+    }
+
+    fn read(object: Value) -> Option<Workload> {
+        Workload::of_deployment(serde_json::from_value(object).expect("a deployment"))
+    }
+
     #[test]
     fn names_the_other_client_that_owns_the_replicas() {
-        let entry = |manager: &str, part: &str| -> ManagedFieldsEntry {
-            serde_json::from_value(
-                json!({"manager": manager, "fieldsV1": {part: {"f:replicas": {}}}}),
-            )
-            .unwrap()
-        };
         let mut entries = vec![entry("kube-controller-manager", "f:status")];
         assert_eq!(replicas_manager(&entries), None);
+
         entries.push(entry("helm", "f:spec"));
         assert_eq!(replicas_manager(&entries).as_deref(), Some("helm"));
+
         entries.push(entry(FIELD_MANAGER, "f:spec"));
         assert_eq!(replicas_manager(&entries), None);
     }
 
     #[test]
     fn a_function_is_annotated_on_its_pod_template() {
-        let read = |object: serde_json::Value| {
-            Workload::of_deployment(serde_json::from_value(object).expect("a deployment"))
-        };
+        let annotations =
+            json!({"SlimFaas/Function": "True", "SlimFaas/ReplicasMin": "1", "other": "x"});
         let template = json!({
-            "metadata": {"annotations": {"SlimFaas/Function": "True", "SlimFaas/ReplicasMin": "1", "other": "x"}},
+            "metadata": {"annotations": annotations},
             "spec": {"containers": [{"name": "main", "ports": [{"containerPort": 5000}]}]},
         });
         let mut object = json!({
-            "metadata": {"uid": "u", "namespace": "demo", "name": "fib", "creationTimestamp": "1970-01-01T00:00:09Z"},
+            "metadata": {
+                "uid": "u", "namespace": "demo", "name": "fib",
+                "creationTimestamp": "1970-01-01T00:00:09Z",
+            },
             "spec": {"selector": {}, "template": template},
             "status": {"readyReplicas": 3},
         });
+
         let workload = read(object.clone()).expect("a workload");
         assert_eq!(workload.id, FunctionId::new("demo", "fib"));
-        assert_eq!(
-            (
-                workload.created,
-                workload.replicas_requested,
-                workload.replicas_ready
-            ),
-            (9, 1, 3)
-        );
+        assert_eq!(workload.created, 9);
+        assert_eq!(workload.replicas_requested, 1);
+        assert_eq!(workload.replicas_ready, 3);
+
         let function = workload.function.expect("a function");
-        assert_eq!(
-            function
-                .annotations
-                .get("SlimFaas/ReplicasMin")
-                .map(String::as_str),
-            Some("1")
-        );
-        assert_eq!(function.ports.declared(), [5000]);
+        assert_eq!(function.annotations["SlimFaas/ReplicasMin"], "1");
+        assert_eq!(function.pod.ports.declared(), [5000]);
 
         // Annotations of the workload itself are ignored, as in SlimFaas (.NET).
         object["metadata"]["annotations"] = json!({"SlimFaas/Function": "true"});
         object["spec"]["template"]["metadata"] = json!({});
         object["spec"]["replicas"] = json!(0);
         let plain = read(object.clone()).expect("a workload");
-        assert_eq!((plain.function, plain.replicas_requested), (None, 0));
+        assert_eq!(plain.function, None);
+        assert_eq!(plain.replicas_requested, 0);
 
         object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         assert_eq!(read(object), None);

@@ -1,9 +1,13 @@
 //! The state of a function's Kubernetes Services, and its use by callers that bypass the gateways.
 
-use serde::Serialize;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::plan::AgentGap;
 
 /// The path of new connections to a Service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServiceState {
     /// Connections go to the pods. The gateways are the fallback.
     Direct,
@@ -22,7 +26,7 @@ pub enum ServiceState {
 }
 
 /// One Service of a function.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, serde::Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceStatus {
     /// Name of the Service.
@@ -36,15 +40,36 @@ pub struct ServiceStatus {
     pub reason: String,
 }
 
+/// The reason why stopping a function's last pod could lose connections to its Services.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StopBlocker {
+    /// The function's plan has a conflict that says why.
+    #[error("no Service can wake it")]
+    NoWakingService,
+    /// An eligible Service does not lead to the gateways yet.
+    #[error("the Service {} is not used: {}", .0.name, .0.reason)]
+    SliceNotWritten(ServiceStatus),
+    /// Some nodes would not redirect their connections.
+    #[error(transparent)]
+    AgentsMissing(AgentGap),
+    /// The pod of this name may have connections.
+    #[error("no agent counts the connections of pod {0}")]
+    PodNotCounted(Arc<str>),
+    /// The node of this name may still connect to the pods.
+    #[error("the agent of node {0} has not confirmed the redirect")]
+    RedirectUnconfirmed(String),
+    /// No report shows that the pods have stayed unused since the redirect.
+    #[error("a node agent reports too late")]
+    ReportLate,
+}
+
 /// The Services of a function that has asked for them to wake it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FunctionServices {
     /// The Services, ordered by name.
     pub all: Vec<ServiceStatus>,
-    /// A mistake that the function's owner has to correct.
-    pub problem: Option<String>,
-    /// The reason why stopping the last pod could lose connections, so that the gateway does not.
-    pub obstacle: Option<String>,
+    /// The reason why the gateway does not stop the last pod.
+    pub stop_blocker: Option<StopBlocker>,
     /// Services select the function's pods, and none of them can wake it.
     pub cannot_wake: bool,
     /// The pods may be stopped at any moment, so requests wait.
@@ -55,7 +80,8 @@ impl FunctionServices {
     /// Returns whether the function needs a replica for the callers of its Services, even if it is
     /// idle.
     pub fn needs_replica(&self, replicas_requested: u32) -> bool {
-        self.cannot_wake || self.obstacle.is_some() && replicas_requested > 0
+        let cannot_stop = self.stop_blocker.is_some() && replicas_requested > 0;
+        self.cannot_wake || cannot_stop
     }
 
     /// Returns whether a Service always leads through the gateways.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use slimfaas_model::autoscaler::Autoscaler;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::plan::{FunctionPlan, PlanInput};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::FunctionResources;
 use slimfaas_model::service::FunctionServices;
@@ -58,6 +59,8 @@ pub(crate) struct Entry {
     pub(crate) endpoints: HashMap<Arc<str>, Arc<Endpoint>>,
     /// Requests wait for a dependency, even if there are endpoints.
     pub(crate) holds_requests: bool,
+    /// The plan that the orchestrator has resolved; `None` if it follows from the report alone.
+    pub(crate) plan: Option<Arc<FunctionPlan>>,
     pub(crate) services: Arc<FunctionServices>,
     pub(crate) resources: FunctionResources,
     /// The names of `SlimFaas/Hosts` that the function did not get.
@@ -71,6 +74,7 @@ impl Entry {
             live: Arc::new(live),
             endpoints: HashMap::new(),
             holds_requests: false,
+            plan: None,
             services: Arc::default(),
             resources: FunctionResources::default(),
             host_problems: Vec::new(),
@@ -88,12 +92,14 @@ impl Entry {
         self.record_replicas(&endpoints);
         self.replace_endpoints(&endpoints, retired);
 
+        let plan = self.plan();
         let holds_requests = self.holds_requests || self.services.holds_requests;
         Function {
             id: self.report.id.clone(),
             kind: self.report.kind,
             spec: Arc::clone(&self.report.spec),
-            problems: self.problems(),
+            problems: self.problems(&plan),
+            plan,
             services: Arc::clone(&self.services),
             resources: self.resources,
             image: self.report.image.clone(),
@@ -155,17 +161,27 @@ impl Entry {
         }
     }
 
-    /// Returns the reported problems, followed by those of host names and Services.
-    fn problems(&self) -> Arc<[Problem]> {
-        if self.host_problems.is_empty() && self.services.problem.is_none() {
+    fn plan(&self) -> Arc<FunctionPlan> {
+        if let Some(plan) = &self.plan {
+            return Arc::clone(plan);
+        }
+
+        let input = PlanInput {
+            autoscaler: self.report.autoscaler.as_deref(),
+            ..PlanInput::standalone(&self.report.spec)
+        };
+        Arc::new(FunctionPlan::resolve(&input))
+    }
+
+    /// Returns the reported problems, followed by those of the plan and of host names.
+    fn problems(&self, plan: &FunctionPlan) -> Arc<[Problem]> {
+        if self.host_problems.is_empty() && plan.conflicts.is_empty() {
             return Arc::clone(&self.report.problems);
         }
 
         let mut problems = self.report.problems.to_vec();
+        problems.extend(plan.problems());
         problems.extend_from_slice(&self.host_problems);
-        if let Some(message) = &self.services.problem {
-            problems.push(Problem::new("SlimFaas/WakeOnService", message));
-        }
         problems.into()
     }
 }

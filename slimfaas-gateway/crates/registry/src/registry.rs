@@ -9,6 +9,7 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::host::HostRules;
+use slimfaas_model::plan::FunctionPlan;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::FunctionResources;
 use slimfaas_model::service::FunctionServices;
@@ -172,6 +173,12 @@ impl Registry {
     /// is not ready.
     pub fn hold_requests(&self, id: &FunctionId, holds: bool) {
         self.amend(id, holds, |entry| &mut entry.holds_requests);
+    }
+
+    /// Sets the plan of a function whose orchestrator knows more than its report shows. Other
+    /// functions have the plan that follows from their spec.
+    pub fn set_plan(&self, id: &FunctionId, plan: FunctionPlan) {
+        self.amend(id, Some(Arc::new(plan)), |entry| &mut entry.plan);
     }
 
     /// Sets the state of a function's Services.

@@ -13,6 +13,7 @@ use slimfaas_model::autoscaler::Autoscaler;
 use slimfaas_model::freeze::FrozenPods;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::host::HostRules;
+use slimfaas_model::plan::FunctionPlan;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::{FunctionResources, Resources};
 use slimfaas_model::service::{DirectConnections, FunctionServices};
@@ -203,6 +204,8 @@ pub struct Function {
     pub pods: Vec<Pod>,
     /// Endpoints of the ready pods.
     pub endpoints: Arc<[Arc<Endpoint>]>,
+    /// How the function is reached, scaled and put to sleep, and which features conflict.
+    pub plan: Arc<FunctionPlan>,
     /// The Services that can wake the function.
     pub services: Arc<FunctionServices>,
     /// The CPU and memory requests of the pods.

@@ -6,7 +6,9 @@ use std::{fs, io};
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
 use serde_json::{Value, json};
-use slimfaas_kubernetes::check::{self, Examination, Finding, Permission, ScalerRules, Severity};
+use slimfaas_kubernetes::check::{
+    self, CheckReport, Examination, Finding, Origin, Permission, ScalerRules, Severity,
+};
 use slimfaas_scaler::dependency_problems;
 use slimfaas_scaler::scraper::query_problems;
 
@@ -18,6 +20,14 @@ Examples:
   slimfaas check                              all namespaces that you may read
   slimfaas check -f deployment.yaml -f k8s/
   helm template ./chart | slimfaas check -f -";
+
+const SCALER_RULES: ScalerRules = ScalerRules {
+    dependencies: dependency_problems,
+    triggers: query_problems,
+};
+
+/// Files that mark a directory whose manifests must be rendered first.
+const TEMPLATE_MARKERS: [&str; 3] = ["Chart.yaml", "kustomization.yaml", "kustomization.yml"];
 
 #[derive(Args)]
 pub(super) struct CheckArguments {
@@ -35,104 +45,86 @@ pub(super) struct CheckArguments {
 }
 
 pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
-    let (examination, denied) = if arguments.file.is_empty() {
-        of_cluster(&arguments.cluster)
+    let checks_cluster = arguments.file.is_empty();
+    let report = if checks_cluster {
+        check_cluster(&arguments.cluster)
             .await
             .context("cannot examine the cluster; examine manifests with --file")?
     } else {
-        let objects = arguments
-            .file
-            .iter()
-            .map(|path| read(path))
-            .collect::<Result<Vec<_>>>()?
-            .concat();
+        let namespace = arguments.cluster.namespace.as_deref().unwrap_or("default");
+        check_files(&arguments.file, namespace)?
+    };
+
+    arguments
+        .output
+        .print(&json!(report.findings), || describe_report(&report))?;
+
+    if checks_cluster {
         ensure!(
-            !objects.is_empty(),
-            "the files contain no Kubernetes object; render charts and kustomizations first"
+            report.installations > 0,
+            "found no gateway; install one, or ask for permission to list StatefulSets"
         );
-        let examination = Examination::new(
-            objects,
-            false,
-            arguments.cluster.namespace.as_deref().unwrap_or("default"),
-        );
-        let denied = examination
-            .permissions()
-            .into_iter()
-            .filter(|permission| !examination.grants(permission))
-            .collect();
-        (examination, denied)
+    }
+    let failures = if arguments.strict {
+        report.findings.len()
+    } else {
+        count(&report, Severity::Error)
     };
-    let gateways = examination.gateways();
-    let (findings, functions) = examination.finish(
-        &denied,
-        ScalerRules {
-            dependencies: dependency_problems,
-            triggers: query_problems,
-        },
-    );
-    let errors = findings
-        .iter()
-        .filter(|finding| finding.severity == Severity::Error)
-        .count();
-    let counts = [
-        (gateways, "installation"),
-        (functions, "function"),
-        (errors, "error"),
-        (findings.len() - errors, "warning"),
-    ];
-    let counts =
-        counts.map(|(count, word)| format!("{count} {word}{}", if count == 1 { "" } else { "s" }));
-    let text = || {
-        format!(
-            "{}{}\n",
-            findings.iter().map(describe).collect::<String>(),
-            counts.join(", ")
-        )
-    };
-    arguments.output.print(&json!(findings), text)?;
-    ensure!(
-        gateways > 0 || !arguments.file.is_empty(),
-        "found no gateway; install one, or ask for permission to list StatefulSets"
-    );
-    ensure!(
-        errors == 0 && (findings.is_empty() || !arguments.strict),
-        "the check has failed"
-    );
+    ensure!(failures == 0, "the check has failed");
     Ok(())
 }
 
-/// Returns the cluster's objects, and the permissions that its gateways lack.
-async fn of_cluster(options: &ClusterOptions) -> Result<(Examination, Vec<Permission>)> {
+async fn check_cluster(options: &ClusterOptions) -> Result<CheckReport> {
     let cluster = options.connect().await?;
-    let (objects, forbidden) = cluster.objects().await?;
-    if !forbidden.is_empty() {
+    let listed = cluster.objects().await?;
+    if !listed.forbidden.is_empty() {
+        let kinds = Vec::from_iter(listed.forbidden).join(", ");
         note(&format!(
-            "You may not list every {}, so findings may be missing or wrong.",
-            forbidden.join(", ")
+            "You may not list every {kinds}, so findings may be missing or wrong."
         ));
     }
-    let examination = Examination::new(
-        objects,
-        true,
-        options.namespace.as_deref().unwrap_or_default(),
-    );
+
+    let namespace = options.namespace.as_deref().unwrap_or_default();
+    let examination = Examination::new(listed.objects, Origin::Cluster, namespace);
+
     let mut denied = Vec::new();
     for permission in examination.permissions() {
         match cluster.is_granted(&permission).await? {
-            Some(is_granted) => denied.extend((!is_granted).then_some(permission)),
+            Some(true) => {}
+            Some(false) => denied.push(permission),
             None => {
                 note("You may not create SubjectAccessReviews, so RBAC is not examined.");
                 break;
             }
         }
     }
-    Ok((examination, denied))
+    Ok(examination.finish(&denied, SCALER_RULES))
+}
+
+fn check_files(paths: &[PathBuf], namespace: &str) -> Result<CheckReport> {
+    let mut objects = Vec::new();
+    for path in paths {
+        objects.extend(read(path)?);
+    }
+    ensure!(
+        !objects.is_empty(),
+        "the files contain no Kubernetes object; render charts and kustomizations first"
+    );
+
+    let examination = Examination::new(objects, Origin::Manifests, namespace);
+    let denied: Vec<Permission> = examination
+        .permissions()
+        .into_iter()
+        .filter(|permission| !examination.grants(permission))
+        .collect();
+    Ok(examination.finish(&denied, SCALER_RULES))
 }
 
 fn read(path: &Path) -> Result<Vec<Value>> {
     if path.is_dir() {
         return read_directory(path);
     }
+
     let text = if path.as_os_str() == "-" {
         io::read_to_string(io::stdin())
     } else {
@@ -149,44 +141,64 @@ fn read_directory(dir: &Path) -> Result<Vec<Value>> {
     for entry in fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))? {
         let entry = entry?;
         let path = entry.path();
+        let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+
         if !entry.file_type()?.is_dir() {
-            if path
-                .extension()
-                .is_some_and(|it| it == "yaml" || it == "yml" || it == "json")
-            {
+            if is_manifest(&path) {
                 objects.extend(read(&path)?);
             }
-        } else if ["Chart.yaml", "kustomization.yaml", "kustomization.yml"]
-            .iter()
-            .any(|it| path.join(it).is_file())
-        {
+        } else if needs_rendering(&path) {
             note(&format!(
                 "Skipped {}: pipe `helm template` or `kubectl kustomize` into --file -.",
                 path.display()
             ));
-        } else if !entry.file_name().as_encoded_bytes().starts_with(b".") {
+        } else if !is_hidden {
             objects.extend(read_directory(&path)?);
         }
     }
     Ok(objects)
 }
 
-fn describe(
-    Finding {
-        severity,
-        object,
-        message,
-    }: &Finding,
-) -> String {
-    let mut text = format!(
-        "{}: {}\n",
-        if *severity == Severity::Error {
-            "error"
-        } else {
-            "warning"
-        },
-        printable(object)
-    );
-    wrap(message, "  ", &mut text);
+fn is_manifest(path: &Path) -> bool {
+    let extension = path.extension().and_then(|extension| extension.to_str());
+    matches!(extension, Some("yaml" | "yml" | "json"))
+}
+
+fn needs_rendering(dir: &Path) -> bool {
+    TEMPLATE_MARKERS.iter().any(|name| dir.join(name).is_file())
+}
+
+fn count(report: &CheckReport, severity: Severity) -> usize {
+    report
+        .findings
+        .iter()
+        .filter(|finding| finding.severity == severity)
+        .count()
+}
+
+fn describe_report(report: &CheckReport) -> String {
+    let findings: String = report.findings.iter().map(describe_finding).collect();
+    let totals = [
+        pluralize(report.installations, "installation"),
+        pluralize(report.functions, "function"),
+        pluralize(count(report, Severity::Error), "error"),
+        pluralize(count(report, Severity::Warning), "warning"),
+    ];
+    format!("{findings}{}\n", totals.join(", "))
+}
+
+fn pluralize(count: usize, noun: &str) -> String {
+    let suffix = if count == 1 { "" } else { "s" };
+    format!("{count} {noun}{suffix}")
+}
+
+fn describe_finding(finding: &Finding) -> String {
+    let severity = match finding.severity {
+        Severity::Error => "error",
+        Severity::Warning => "warning",
+    };
+
+    let mut text = format!("{severity}: {}\n", printable(&finding.object));
+    wrap(&finding.message, "  ", &mut text);
     text + "\n"
 }

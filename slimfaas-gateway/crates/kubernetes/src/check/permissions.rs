@@ -4,58 +4,12 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::installation::Gateway;
-use super::{Finding, Severity, items, namespace, text};
-
-/// API group, resource, verbs separated by spaces, and the name of the only object that is needed.
-type Rule = (&'static str, &'static str, &'static str, &'static str);
-
-const EVERYWHERE: &[Rule] = &[
-    ("apps", "deployments", "list watch", ""),
-    ("apps", "statefulsets", "list watch", ""),
-    ("apps", "deployments/scale", "patch", ""),
-    ("apps", "statefulsets/scale", "patch", ""),
-    ("", "pods", "list watch", ""),
-    ("", "services", "list watch", ""),
-    ("autoscaling", "horizontalpodautoscalers", "list watch", ""),
-    ("batch", "cronjobs", "list watch", ""),
-    ("batch", "jobs", "get list watch create patch delete", ""),
-    ("", "pods/log", "get", ""),
-    ("", "events", "list watch", ""),
-    ("events.k8s.io", "events", "create patch", ""),
-];
-const AT_HOME: &[Rule] = &[
-    ("coordination.k8s.io", "leases", "create", ""),
-    ("coordination.k8s.io", "leases", "get update", "slimfaas"),
-    (
-        "coordination.k8s.io",
-        "leases",
-        "get update",
-        "slimfaas-store",
-    ),
-];
-const PEER_KEY: &[Rule] = &[
-    ("", "secrets", "create", ""),
-    ("", "secrets", "get", "slimfaas-peer"),
-];
-const SERVICES: &[Rule] = &[
-    (
-        "discovery.k8s.io",
-        "endpointslices",
-        "list watch create patch delete",
-        "",
-    ),
-    (
-        "rbac.authorization.k8s.io",
-        "rolebindings",
-        "get",
-        "slimfaas-services",
-    ),
-];
-const RESIZE: &[Rule] = &[
-    ("", "pods/resize", "patch", ""),
-    ("", "pods/eviction", "create", ""),
-];
+use super::finding::{Finding, Severity};
+use super::gateway::Gateway;
+use super::manifest::{items, kind, name, namespace, text};
+use crate::kinds::KINDS;
+use crate::node::objects::Installation;
+use crate::rbac::format_rule;
 
 /// Resources without which functions are still served and scaled.
 const OPTIONAL: [&str; 6] = [
@@ -70,142 +24,225 @@ const OPTIONAL: [&str; 6] = [
 /// One verb on one resource, for a gateway's service account.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permission {
-    /// Namespace and name of the service account.
-    pub(crate) account: (String, String),
+    pub(crate) account: Installation,
     pub(crate) namespace: String,
-    pub(crate) group: &'static str,
-    pub(crate) resource: &'static str,
+    pub(crate) target: RuleTarget,
     pub(crate) verb: &'static str,
+}
+
+/// The objects to which a rule applies.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RuleTarget {
+    pub(crate) group: &'static str,
+    pub(crate) resource: String,
     /// Name of the object; empty for all.
     pub(crate) name: &'static str,
 }
 
+struct Rule {
+    target: RuleTarget,
+    /// The verbs, separated by spaces.
+    verbs: &'static str,
+}
+
+impl Rule {
+    fn new(group: &'static str, resource: &str, verbs: &'static str) -> Self {
+        let target = RuleTarget {
+            group,
+            resource: resource.to_owned(),
+            name: "",
+        };
+        Self { target, verbs }
+    }
+
+    fn only(mut self, name: &'static str) -> Self {
+        self.target.name = name;
+        self
+    }
+}
+
+/// Returns the rules that every gateway needs in each namespace that it serves.
+fn common_rules() -> Vec<Rule> {
+    let mut rules = vec![
+        Rule::new("", "pods", "list watch"),
+        Rule::new("", "services", "list watch"),
+        Rule::new("autoscaling", "horizontalpodautoscalers", "list watch"),
+        Rule::new("batch", "cronjobs", "list watch"),
+        Rule::new("batch", "jobs", "get list watch create patch delete"),
+        Rule::new("", "pods/log", "get"),
+        Rule::new("", "events", "list watch"),
+        Rule::new("events.k8s.io", "events", "create patch"),
+    ];
+
+    for kind in KINDS {
+        rules.push(Rule::new(kind.group, kind.plural, "list watch"));
+        rules.push(Rule::new(kind.group, &kind.scale_resource(), "patch"));
+    }
+    rules
+}
+
+fn rules_in(namespace: &str, gateway: &Gateway) -> Vec<Rule> {
+    let config = &gateway.config;
+    let is_home = namespace == config.namespace;
+    let mut rules = common_rules();
+
+    if is_home {
+        rules.extend([
+            Rule::new("coordination.k8s.io", "leases", "create"),
+            Rule::new("coordination.k8s.io", "leases", "get update").only("slimfaas"),
+            Rule::new("coordination.k8s.io", "leases", "get update").only("slimfaas-store"),
+        ]);
+    }
+    if is_home && config.peer.key_file.is_none() {
+        rules.push(Rule::new("", "secrets", "create"));
+        rules.push(Rule::new("", "secrets", "get").only("slimfaas-peer"));
+    }
+
+    if config.service_ports.is_some() {
+        let slice_verbs = "list watch create patch delete";
+        rules.extend([
+            Rule::new("discovery.k8s.io", "endpointslices", slice_verbs),
+            Rule::new("rbac.authorization.k8s.io", "rolebindings", "get").only("slimfaas-services"),
+        ]);
+    }
+    if config.release_percent > 0 {
+        rules.push(Rule::new("", "pods/resize", "patch"));
+        rules.push(Rule::new("", "pods/eviction", "create"));
+    }
+    rules
+}
+
 pub(super) fn needed(gateway: &Gateway) -> Vec<Permission> {
-    let (config, mut needed) = (&gateway.config, Vec::new());
+    let mut needed = Vec::new();
     for namespace in gateway.namespaces() {
-        let is_home = namespace == config.namespace;
-        let sets = [
-            (EVERYWHERE, true),
-            (AT_HOME, is_home),
-            (PEER_KEY, is_home && config.peer.key_file.is_none()),
-            (SERVICES, config.service_ports.is_some()),
-            (RESIZE, config.release_percent > 0),
-        ];
-        for &(group, resource, verbs, name) in sets
-            .into_iter()
-            .filter(|(_, applies)| *applies)
-            .flat_map(|(rules, _)| rules)
-        {
-            let permission = |verb| Permission {
+        for rule in rules_in(namespace, gateway) {
+            needed.extend(rule.verbs.split(' ').map(|verb| Permission {
                 account: gateway.account.clone(),
                 namespace: namespace.to_owned(),
-                group,
-                resource,
+                target: rule.target.clone(),
                 verb,
-                name,
-            };
-            needed.extend(verbs.split(' ').map(permission));
+            }));
         }
     }
     needed
 }
 
-pub(super) fn is_granted(objects: &[Value], permission: &Permission) -> bool {
-    let (home, account) = &permission.account;
-    let applies = |object: &Value, kind: &str| {
-        object["kind"] == kind && namespace(object) == permission.namespace
-            || object["kind"] == format!("Cluster{kind}")
-    };
-    let is_subject = |binding: &Value, subject: &Value| {
-        let subject_home = subject["namespace"].as_str().unwrap_or(namespace(binding));
-        subject["kind"] == "ServiceAccount" && subject["name"] == **account && subject_home == home
-    };
-    let allows = |rule: &Value| {
-        let has = |field: &str, wanted: &str| {
-            items(&rule[field]).any(|entry| [wanted, "*"].contains(&text(entry)))
-        };
-        has("apiGroups", permission.group)
-            && has("resources", permission.resource)
-            && has("verbs", permission.verb)
-            && (items(&rule["resourceNames"]).next().is_none()
-                || has("resourceNames", permission.name))
-    };
-    let bindings = objects.iter().filter(|it| {
-        applies(it, "RoleBinding") && items(&it["subjects"]).any(|subject| is_subject(it, subject))
-    });
-    bindings.map(|binding| &binding["roleRef"]).any(|bound| {
-        let is_bound = |role: &&Value| {
-            applies(role, "Role")
-                && (&role["kind"], &role["metadata"]["name"]) == (&bound["kind"], &bound["name"])
-        };
+impl Permission {
+    /// Returns whether the Roles and bindings among `objects` grant the permission.
+    pub(super) fn is_granted_by(&self, objects: &[Value]) -> bool {
+        let bindings: Vec<_> = self
+            .applicable(objects, "RoleBinding")
+            .filter(|binding| self.is_subject_of(binding))
+            .collect();
+
+        self.applicable(objects, "Role")
+            .filter(|role| bindings.iter().any(|binding| binds(binding, role)))
+            .flat_map(|role| items(&role["rules"]))
+            .any(|rule| self.is_allowed_by(rule))
+    }
+
+    /// Returns the objects of the `wanted` kind in the permission's namespace, and those of its
+    /// cluster-wide variant.
+    fn applicable<'a>(
+        &self,
+        objects: &'a [Value],
+        wanted: &str,
+    ) -> impl Iterator<Item = &'a Value> {
         objects
             .iter()
-            .filter(is_bound)
-            .any(|role| items(&role["rules"]).any(allows))
-    })
+            .filter(move |object| match kind(object).strip_prefix("Cluster") {
+                Some(cluster_wide) => cluster_wide == wanted,
+                None => kind(object) == wanted && namespace(object) == self.namespace,
+            })
+    }
+
+    fn is_subject_of(&self, binding: &Value) -> bool {
+        items(&binding["subjects"]).any(|subject| {
+            let home = subject["namespace"].as_str().unwrap_or(namespace(binding));
+            subject["kind"] == "ServiceAccount"
+                && subject["name"] == *self.account.name
+                && *home == *self.account.namespace
+        })
+    }
+
+    fn is_allowed_by(&self, rule: &Value) -> bool {
+        let names = &rule["resourceNames"];
+        let covers_object = items(names).next().is_none() || covers(names, self.target.name);
+
+        covers_object
+            && covers(&rule["apiGroups"], self.target.group)
+            && covers(&rule["resources"], &self.target.resource)
+            && covers(&rule["verbs"], self.verb)
+    }
 }
+
+fn binds(binding: &Value, role: &Value) -> bool {
+    let reference = &binding["roleRef"];
+    reference["kind"] == kind(role) && reference["name"] == name(role)
+}
+
+fn covers(list: &Value, wanted: &str) -> bool {
+    items(list).any(|entry| [wanted, "*"].contains(&text(entry)))
+}
+
+/// The verbs that one account lacks in one namespace.
+type MissingVerbs<'a> = BTreeMap<&'a RuleTarget, Vec<&'static str>>;
 
 /// Returns one finding for each rule that a Role lacks, or one for a namespace without any
 /// permission.
 pub(super) fn findings(denied: &[Permission]) -> Vec<Finding> {
-    let mut verbs = BTreeMap::<_, BTreeMap<_, Vec<&str>>>::new();
-    for Permission {
-        account,
-        namespace,
-        group,
-        resource,
-        verb,
-        name,
-    } in denied
-    {
-        verbs
-            .entry((account, namespace))
+    let mut by_role = BTreeMap::<_, MissingVerbs<'_>>::new();
+    for permission in denied {
+        let role = (&permission.account, &permission.namespace);
+        let missing = by_role.entry(role).or_default();
+        missing
+            .entry(&permission.target)
             .or_default()
-            .entry((*group, *resource, *name))
-            .or_default()
-            .push(verb);
+            .push(permission.verb);
     }
+
+    by_role
+        .iter()
+        .flat_map(|((account, namespace), missing)| role_findings(account, namespace, missing))
+        .collect()
+}
+
+fn role_findings(
+    account: &Installation,
+    namespace: &str,
+    missing: &MissingVerbs<'_>,
+) -> Vec<Finding> {
+    let lacks_role = common_rules()
+        .iter()
+        .all(|rule| missing.contains_key(&rule.target));
+    if lacks_role {
+        let message = format!(
+            "has no permissions in the namespace {namespace}; add the gateway's Role and \
+             RoleBinding there"
+        );
+        return vec![account_finding(Severity::Error, account, message)];
+    }
+
     let mut findings = Vec::new();
-    for (((home, account), namespace), rules) in verbs {
-        let mut add = |severity, message| {
-            findings.push(Finding {
-                severity,
-                object: format!("ServiceAccount {home}/{account}"),
-                message,
-            })
+    for (target, verbs) in missing {
+        let severity = if OPTIONAL.contains(&&*target.resource) {
+            Severity::Warning
+        } else {
+            Severity::Error
         };
-        if EVERYWHERE
-            .iter()
-            .all(|&(group, resource, _, name)| rules.contains_key(&(group, resource, name)))
-        {
-            add(
-                Severity::Error,
-                format!(
-                    "has no permissions in the namespace {namespace}; add the gateway's Role and RoleBinding there"
-                ),
-            );
-            continue;
-        }
-        for ((group, resource, name), verbs) in rules {
-            let names = if name.is_empty() {
-                String::new()
-            } else {
-                format!(", resourceNames: [{name}]")
-            };
-            let rule = format!(
-                r#"{{apiGroups: ["{group}"], resources: [{resource}]{names}, verbs: [{}]}}"#,
-                verbs.join(", ")
-            );
-            let severity = if OPTIONAL.contains(&resource) {
-                Severity::Warning
-            } else {
-                Severity::Error
-            };
-            add(
-                severity,
-                format!("lacks a permission in the namespace {namespace}; add {rule} to its Role"),
-            );
-        }
+        let verbs = verbs.join(", ");
+        let rule = format_rule(target.group, &target.resource, target.name, &verbs);
+        let message =
+            format!("lacks a permission in the namespace {namespace}; add {rule} to its Role");
+        findings.push(account_finding(severity, account, message));
     }
     findings
+}
+
+fn account_finding(severity: Severity, account: &Installation, message: String) -> Finding {
+    Finding {
+        severity,
+        object: format!("ServiceAccount {}/{}", account.namespace, account.name),
+        message,
+    }
 }

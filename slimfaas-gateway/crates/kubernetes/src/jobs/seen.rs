@@ -1,18 +1,22 @@
 //! Derives the state of a run from its Job and pods. Pure.
 
-use std::sync::Arc;
-
-use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
+use kube::ResourceExt;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::{RunState, millis_of_ticks};
 use slimfaas_orchestrator::seen_runs::SeenRun;
 
 use super::object;
-use crate::pod::{PodFacts, PodOwner, Stage};
+use crate::index::Index;
+use crate::object::{JOB, PodOwner};
+use crate::pod::{PodFacts, Stage};
+
+/// Reasons of a waiting container whose image cannot be pulled.
+const IMAGE_ERRORS: [&str; 3] = ["ImagePullBackOff", "ErrImagePull", "InvalidImageName"];
 
 #[derive(Clone, Debug)]
-pub(super) struct ObservedRun {
+pub(crate) struct ObservedRun {
     pub(super) id: RunId,
     /// The Job, as the owner of the run's pods.
     pub(super) owner: PodOwner,
@@ -22,57 +26,63 @@ pub(super) struct ObservedRun {
 impl ObservedRun {
     /// Reads a run from its Job, or returns `None` if SlimFaas did not create the Job.
     pub(super) fn of(job: &Job) -> Option<Self> {
-        let labels = job.metadata.labels.as_ref()?;
-        let millis = |label: &str| {
-            labels
-                .get(label)
-                .and_then(|ticks| ticks.parse().ok())
-                .map_or(0, millis_of_ticks)
+        let namespace = job.metadata.namespace.as_deref()?;
+        let labels = job.labels();
+        let held = if job.annotations().contains_key(object::HELD) {
+            job.metadata.uid.as_deref()
+        } else {
+            None
         };
-        let ttl = job
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.ttl_seconds_after_finished)
-            .unwrap_or_default();
-        let ttl = u32::try_from(ttl)
-            .unwrap_or_default()
-            .saturating_sub(object::TTL_MARGIN_SECONDS);
-        let is_held = job
-            .metadata
-            .annotations
-            .iter()
-            .flatten()
-            .any(|(name, _)| name == object::HELD);
+
         let seen = SeenRun {
-            job: FunctionId::new(
-                job.metadata.namespace.as_deref()?,
-                labels.get(object::JOB_NAME)?,
-            ),
+            job: FunctionId::new(namespace, labels.get(object::JOB_NAME)?),
             state: state(job),
             failure: None,
-            queued_ms: millis(object::QUEUED),
-            started_ms: millis(object::STARTED),
-            ttl_ms: u64::from(ttl) * 1000,
+            queued_ms: label_millis(job, object::QUEUED),
+            started_ms: label_millis(job, object::STARTED),
+            ttl_ms: requested_ttl_millis(job),
             is_leaving: job.metadata.deletion_timestamp.is_some(),
-            held: job
-                .metadata
-                .uid
-                .as_deref()
-                .filter(|_| is_held)
-                .map(Into::into),
+            held: held.map(Into::into),
         };
-        let name = job.metadata.name.as_deref()?.into();
-        let owner = PodOwner {
-            namespace: Arc::clone(&seen.job.namespace),
-            kind: "Job".into(),
-            name,
-        };
+
         Some(Self {
             id: RunId::parse(labels.get(object::RUN_ID)?)?,
-            owner,
+            owner: PodOwner::new(namespace, JOB, job.metadata.name.as_deref()?),
             seen,
         })
     }
+
+    /// Returns the run of the Job with this UID, with what its pods and Events add.
+    pub(super) fn refined(&self, uid: &str, index: &Index) -> SeenRun {
+        let mut seen = self.seen.clone();
+        seen.failure = index.job_failure(uid, &self.owner);
+
+        // Only the pods show what a run waits for.
+        if seen.state == RunState::Pending || seen.state == RunState::Running {
+            seen.state = with_pods(seen.state, index.owned_by(&self.owner));
+        }
+        seen
+    }
+}
+
+/// Reads a label with .NET ticks as Unix milliseconds; zero if it is missing.
+fn label_millis(job: &Job, label: &str) -> u64 {
+    job.labels()
+        .get(label)
+        .and_then(|ticks| ticks.parse().ok())
+        .map_or(0, millis_of_ticks)
+}
+
+/// Returns the time to live that the run asked for, without the margin that its Job has.
+fn requested_ttl_millis(job: &Job) -> u64 {
+    let with_margin = job
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.ttl_seconds_after_finished);
+    let seconds = object::unsigned(with_margin)
+        .unwrap_or(0)
+        .saturating_sub(object::TTL_MARGIN_SECONDS);
+    u64::from(seconds) * 1000
 }
 
 /// Derives the state from a Job's status. Only the conditions show that it has ended: a failed pod
@@ -81,24 +91,18 @@ fn state(job: &Job) -> RunState {
     let Some(status) = &job.status else {
         return RunState::Pending;
     };
-    let condition = |kind: &str| {
-        status
-            .conditions
-            .iter()
-            .flatten()
-            .find(|condition| condition.type_ == kind && condition.status == "True")
-    };
-    if condition("Complete").is_some() {
+
+    if true_condition(status, "Complete").is_some() {
         return RunState::Succeeded;
     }
-    if let Some(failed) = condition("Failed") {
-        let reason = failed.reason.clone().unwrap_or_else(|| "Failed".to_owned());
-        let message = failed
-            .message
-            .as_deref()
-            .map_or_else(String::new, |message| format!(": {message}"));
-        return RunState::Failed(format!("{reason}{message}"));
+    if let Some(failed) = true_condition(status, "Failed") {
+        let reason = failed.reason.as_deref().unwrap_or("Failed");
+        return match &failed.message {
+            Some(message) => RunState::Failed(format!("{reason}: {message}")),
+            None => RunState::Failed(reason.to_owned()),
+        };
     }
+
     if status.active.unwrap_or(0) > 0 {
         RunState::Running
     } else {
@@ -106,26 +110,29 @@ fn state(job: &Job) -> RunState {
     }
 }
 
-pub(super) fn with_pods<'a>(state: RunState, pods: impl Iterator<Item = &'a PodFacts>) -> RunState {
-    let mut shown = None;
+fn true_condition<'a>(status: &'a JobStatus, kind: &str) -> Option<&'a JobCondition> {
+    status
+        .conditions
+        .iter()
+        .flatten()
+        .find(|condition| condition.type_ == kind && condition.status == "True")
+}
+
+fn with_pods<'a>(state: RunState, pods: impl Iterator<Item = &'a PodFacts>) -> RunState {
+    let mut waiting = None;
     for pod in pods {
         match &pod.stage {
             Stage::Running => return RunState::Running,
-            Stage::Failing(reason)
-                if matches!(
-                    &**reason,
-                    "ImagePullBackOff" | "ErrImagePull" | "InvalidImageName"
-                ) =>
-            {
-                shown = Some(RunState::ImagePullBackOff);
+            Stage::Failing(reason) if IMAGE_ERRORS.contains(&reason.as_str()) => {
+                waiting = Some(RunState::ImagePullBackOff);
             }
             Stage::Pending(_) | Stage::Scheduled | Stage::Failing(_) => {
-                shown = shown.or(Some(RunState::Pending));
+                waiting = waiting.or(Some(RunState::Pending));
             }
             Stage::Terminating | Stage::Ended => {}
         }
     }
-    shown.unwrap_or(state)
+    waiting.unwrap_or(state)
 }
 
 #[cfg(test)]
@@ -135,14 +142,21 @@ mod tests {
 
     use super::*;
 
+    #[track_caller]
+    fn check(status: Value, expected: RunState) {
+        let labels = json!({
+            "slimfaas-job-name": "report",
+            "slimfaas-job-element-id": "0190a6b0-0000-7000-8000-000000000001",
+        });
+        let metadata = json!({"namespace": "demo", "name": "run", "labels": labels});
+        let job = json!({"metadata": metadata, "status": status});
+
+        let run = ObservedRun::of(&serde_json::from_value(job).expect("a Job")).expect("a run");
+        assert_eq!(run.seen.state, expected, "{status}");
+    }
+
     #[test]
     fn job_ends_with_a_condition() {
-        let check = |status: Value, expected: RunState| {
-            let labels = json!({"slimfaas-job-name": "report", "slimfaas-job-element-id": "0190a6b0-0000-7000-8000-000000000001"});
-            let job = json!({"metadata": {"namespace": "demo", "name": "run", "labels": labels}, "status": status});
-            let run = ObservedRun::of(&serde_json::from_value(job).expect("a Job")).expect("a run");
-            assert_eq!(run.seen.state, expected, "{status}");
-        };
         check(json!({}), RunState::Pending);
         check(json!({"active": 1, "failed": 1}), RunState::Running);
         check(json!({"failed": 1}), RunState::Pending);
@@ -154,25 +168,33 @@ mod tests {
             json!({"conditions": [{"type": "Complete", "status": "True"}], "succeeded": 1}),
             RunState::Succeeded,
         );
-        let failed = json!({"type": "Failed", "status": "True", "reason": "BackoffLimitExceeded", "message": "too often"});
+
+        let failed = json!({
+            "type": "Failed", "status": "True",
+            "reason": "BackoffLimitExceeded", "message": "too often",
+        });
         check(
             json!({"conditions": [failed]}),
             RunState::Failed("BackoffLimitExceeded: too often".to_owned()),
         );
     }
 
+    fn pod(state: Value) -> PodFacts {
+        let container = json!({"name": "report", "ready": false, "state": state});
+        let pod = json!({
+            "metadata": {"uid": "u", "namespace": "demo", "name": "report-x"},
+            "spec": {"nodeName": "n", "containers": [{"name": "report"}]},
+            "status": {"phase": "Pending", "containerStatuses": [container]},
+        });
+        PodFacts::of(&serde_json::from_value::<Pod>(pod).expect("a pod")).expect("complete")
+    }
+
+    fn waiting(reason: &str) -> PodFacts {
+        pod(json!({"waiting": {"reason": reason}}))
+    }
+
     #[test]
     fn pods_refine_the_state() {
-        let pod = |state: Value| {
-            let container = json!({"name": "report", "ready": false, "restartCount": 0, "image": "", "imageID": "", "state": state});
-            let pod = json!({
-                "metadata": {"uid": "u", "namespace": "demo", "name": "report-x"},
-                "spec": {"nodeName": "n", "containers": [{"name": "report"}]},
-                "status": {"phase": "Pending", "containerStatuses": [container]},
-            });
-            PodFacts::of(&serde_json::from_value::<Pod>(pod).expect("a pod")).expect("complete")
-        };
-        let waiting = |reason: &str| pod(json!({"waiting": {"reason": reason}}));
         let check = |pods: &[PodFacts], expected: RunState| {
             assert_eq!(
                 with_pods(RunState::Running, pods.iter()),
@@ -180,6 +202,7 @@ mod tests {
                 "{pods:?}"
             );
         };
+
         check(&[], RunState::Running);
         check(&[waiting("ContainerCreating")], RunState::Pending);
         check(&[waiting("ErrImagePull")], RunState::ImagePullBackOff);

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Secret, Service};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use kube::ResourceExt;
 
 pub use super::pods::{Freezable, NodePod, PodAccess};
-pub use crate::pod::PodOwner;
+pub use crate::object::PodOwner;
 pub use crate::slice::ServiceSlice;
 
 /// Name of the agents' DaemonSet, ServiceAccount and Secret.
@@ -79,24 +80,27 @@ pub struct NodeService {
 
 impl NodeService {
     /// Maximum number of ports that are kept. The API server has no limit.
-    const PORTS_MAX: usize = 32;
+    pub(super) const PORTS_MAX: usize = 32;
 
     /// Converts a Service, or returns `None` if it has no selector or no cluster IP.
-    pub(super) fn of(object: Service) -> Option<Self> {
-        let spec = object.spec.filter(|spec| spec.selector.is_some())?;
-        let addresses: Vec<IpAddr> = spec
-            .cluster_ips?
-            .iter()
-            .filter_map(|address| address.parse().ok())
-            .collect();
-        let ports = spec.ports?.into_iter().take(Self::PORTS_MAX);
-        let ports = ports
-            .filter_map(|port| Some((port.name.unwrap_or_default(), port.port.try_into().ok()?)))
-            .collect();
-        let (namespace, name) = (object.metadata.namespace?.into(), object.metadata.name?);
-        (!addresses.is_empty()).then_some(Self {
-            namespace,
-            name,
+    pub(super) fn of(object: &Service) -> Option<Self> {
+        let spec = object.spec.as_ref()?;
+        let cluster_ips = spec.cluster_ips.iter().flatten();
+        let addresses: Vec<IpAddr> = cluster_ips.filter_map(|ip| ip.parse().ok()).collect();
+        if spec.selector.is_none() || addresses.is_empty() {
+            return None;
+        }
+
+        let mut ports = Vec::new();
+        for port in spec.ports.as_ref()?.iter().take(Self::PORTS_MAX) {
+            if let Ok(number) = port.port.try_into() {
+                ports.push((port.name.clone().unwrap_or_default(), number));
+            }
+        }
+
+        Some(Self {
+            namespace: object.namespace()?.into(),
+            name: object.metadata.name.clone()?,
             addresses,
             ports,
         })
@@ -120,23 +124,19 @@ impl AgentSecret {
     /// Returns an empty Secret, to be garbage-collected with the agents' ServiceAccount if its UID
     /// is given.
     pub fn owned_by(service_account: Option<&str>) -> Self {
-        let owner = |uid: &str| OwnerReference {
-            api_version: "v1".to_owned(),
-            kind: "ServiceAccount".to_owned(),
-            name: AGENT_NAME.to_owned(),
-            uid: uid.to_owned(),
-            ..OwnerReference::default()
-        };
-        let owner_references = service_account.map(|uid| vec![owner(uid)]);
-        let metadata = ObjectMeta {
-            name: Some(AGENT_NAME.to_owned()),
-            owner_references,
-            ..ObjectMeta::default()
-        };
-        Self(Box::new(Secret {
-            metadata,
-            ..Secret::default()
-        }))
+        let mut secret = Secret::default();
+        secret.metadata.name = Some(AGENT_NAME.to_owned());
+
+        if let Some(uid) = service_account {
+            secret.owner_references_mut().push(OwnerReference {
+                api_version: "v1".to_owned(),
+                kind: "ServiceAccount".to_owned(),
+                name: AGENT_NAME.to_owned(),
+                uid: uid.to_owned(),
+                ..OwnerReference::default()
+            });
+        }
+        Self(Box::new(secret))
     }
 
     /// Returns the value of an entry, unless it is missing or not text.
@@ -147,7 +147,9 @@ impl AgentSecret {
     /// Sets or removes an entry.
     pub fn set(&mut self, entry: &str, value: Option<String>) {
         let data = self.0.data.get_or_insert_default();
-        data.remove(entry);
-        data.extend(value.map(|value| (entry.to_owned(), ByteString(value.into_bytes()))));
+        match value {
+            Some(value) => data.insert(entry.to_owned(), ByteString(value.into_bytes())),
+            None => data.remove(entry),
+        };
     }
 }

@@ -1,30 +1,36 @@
 //! Reduces a Pod object to what the node agent needs. Any tenant can write one, so all parts are
 //! bounded. Pure.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Container, Pod as PodObject, PodSpec};
+use k8s_openapi::api::core::v1::{Pod as PodObject, PodSpec};
 use kube::ResourceExt;
 use slimfaas_config::annotations;
+use slimfaas_model::function::WorkloadKind;
+use slimfaas_model::plan::{
+    BoundService, FreezeConflict, FunctionPlan, PlanInput, PodPorts, PodTraits, ServiceBinding,
+    WorkloadTraits,
+};
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_model::visibility::{CallerSelector, DirectAccess, Trust};
 
-use crate::pod::{BARE_POD, PodFacts, PodOwner, Stage};
-use crate::port::declared_ports;
-use crate::serving::running_containers;
+use crate::object::{BARE_POD, NAME_MAX, PodOwner};
+use crate::pod::{PodFacts, Stage};
+use crate::pod_traits::{self, PROMETHEUS_PORT};
+use crate::services::ServiceFacts;
 
 /// Annotation of the API object that the kubelet creates for a static pod; its value is the static
 /// pod's UID.
 const MIRROR: &str = "kubernetes.io/config.mirror";
-/// Maximum length of an object's name. The API server does not apply it to owner references and
-/// annotations.
-const NAME_MAX: usize = 253;
 /// Maximum exclusions and scrape ports of a pod, so that they fit its share of the eBPF maps.
 const EXCLUSIONS_MAX: usize = 64;
 const SCRAPE_PORTS_MAX: usize = 8;
 /// Port of a gateway that declares none named `http`.
 const GATEWAY_PORT: u16 = 5000;
+/// Parts of the names of RuntimeClasses whose pods have a network stack of their own.
+const SANDBOXES: [&str; 3] = ["gvisor", "runsc", "kata"];
 
 /// A scheduled pod of any node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,11 +90,49 @@ pub struct PodAccess {
     pub open_ports: Vec<u16>,
     /// Ports that serve metrics.
     pub scrape_ports: Vec<u16>,
-    /// Ports that receive calls, as far as the pod shows it.
+    /// Ports that receive calls, by the function's plan.
     pub call_ports: Vec<u16>,
 }
 
 impl PodAccess {
+    fn of(object: &PodObject, facts: &PodFacts, function: &FunctionSpec) -> Self {
+        let excluded = function
+            .excluded_callers
+            .iter()
+            .filter(|name| name.len() <= NAME_MAX);
+        let open_ports = function
+            .open_ports
+            .iter()
+            .filter_map(|text| facts.ports.lookup(text));
+
+        let mut access = Self {
+            is_guarded: function.is_guarded(),
+            is_gateways_only: function.direct_access == DirectAccess::Guarded,
+            is_sandboxed: object.spec.as_ref().is_some_and(is_sandboxed),
+            excluded: excluded.cloned().collect(),
+            allowed: resolve_callers(&function.allowed_callers, &facts.namespace),
+            passive: resolve_callers(&function.passive_callers, &facts.namespace),
+            open_ports: open_ports.collect(),
+            scrape_ports: scrape_ports(object, &facts.ports),
+            // They depend on the Services, so `LocalFunctionPod::replan` sets them.
+            call_ports: Vec::new(),
+        };
+        access.limit_exclusions(&facts.namespace);
+        access
+    }
+
+    /// Sends the whole `namespace` through the gateway if the exclusions do not fit the eBPF maps.
+    /// Dropping one would admit its caller.
+    fn limit_exclusions(&mut self, namespace: &str) {
+        let excludes_all = self.excluded.iter().any(|name| name == "*");
+        if excludes_all || self.excluded.len() > EXCLUSIONS_MAX {
+            self.is_gateways_only = true;
+            self.excluded = Vec::new();
+            self.allowed
+                .retain(|caller| *caller.namespace != *namespace);
+        }
+    }
+
     /// Returns whether a port serves metrics and receives no calls.
     pub fn only_serves_metrics(&self, port: u16) -> bool {
         self.scrape_ports.contains(&port) && !self.call_ports.contains(&port)
@@ -101,169 +145,192 @@ pub struct Freezable {
     /// Container IDs, as the container runtime assigns them.
     pub containers: Vec<Arc<str>>,
     /// Reason why the pod cannot be frozen although it has opted in.
-    pub obstacle: Option<&'static str>,
+    pub conflict: Option<FreezeConflict>,
 }
 
 impl NodePod {
-    /// Converts a pod for the agent on `own_node`. Returns `None` if the pod is not scheduled or
-    /// has ended.
-    pub fn of(object: &PodObject, own_node: &str) -> Option<Self> {
-        let facts = PodFacts::of(object).filter(|facts| facts.stage != Stage::Ended)?;
-        let spec = object.spec.as_ref()?;
-        let node = spec.node_name.as_deref()?;
-        let is_function = annotations::is_function(object.annotations());
-        let function =
-            (is_function && node == own_node).then(|| annotations::parse(object.annotations()).0);
-        let is_ready = facts.ready && facts.stage == Stage::Running;
-        let may_freeze = is_ready
-            && function
-                .as_ref()
-                .is_some_and(|function| function.freeze_for.is_some());
-        let ip = facts
-            .ip
-            .filter(|_| facts.can_serve() && !facts.host_network);
-        let mut owner = facts.owner.clone();
-        if owner.kind.len().max(owner.name.len()) > NAME_MAX {
-            (owner.kind, owner.name) = (BARE_POD.into(), Arc::clone(&facts.name));
+    /// Converts a pod that no Service selects, for the agent on `agent_node`. Returns `None` if the
+    /// pod is not scheduled or has ended.
+    pub fn of(object: &PodObject, agent_node: &str) -> Option<Self> {
+        match WatchedPod::of(object, agent_node)? {
+            WatchedPod::LocalFunction(mut local) => {
+                local.replan([]);
+                Some(local.pod)
+            }
+            WatchedPod::Other(pod) => Some(*pod),
         }
+    }
+
+    /// Reads the parts that the agents of all nodes need.
+    fn without_rules(object: &PodObject, spec: &PodSpec, facts: &PodFacts) -> Option<Self> {
+        let mirror_of = object
+            .annotations()
+            .get(MIRROR)
+            .filter(|uid| uid.len() <= NAME_MAX);
+        let service_account = spec.service_account_name.as_deref().unwrap_or("default");
+
+        let ip = facts.caller_address();
+        let http_port = facts.ports.lookup("http").unwrap_or(GATEWAY_PORT);
+        let address = match ip {
+            Some(ip) if facts.can_serve() => Some(SocketAddr::new(ip, http_port)),
+            _ => None,
+        };
+
         Some(Self {
-            mirror_of: object
-                .annotations()
-                .get(MIRROR)
-                .filter(|uid| uid.len() <= NAME_MAX)
-                .map(|uid| uid.as_str().into()),
-            owner,
-            node: node.into(),
-            service_account: spec
-                .service_account_name
-                .as_deref()
-                .unwrap_or("default")
-                .into(),
+            uid: Arc::clone(&facts.uid),
+            mirror_of: mirror_of.map(|uid| uid.as_str().into()),
+            name: Arc::clone(&facts.name),
+            owner: bounded_owner(facts),
+            node: facts.node.clone()?,
+            service_account: service_account.into(),
             trust: facts.trust,
-            is_function,
-            is_ready,
+            is_function: annotations::is_function(object.annotations()),
+            is_ready: facts.ready && facts.stage == Stage::Running,
             may_refuse: facts.stage == Stage::Terminating || !facts.serving.has_readiness_probe,
-            ip: facts.ip.filter(|_| !facts.host_network),
-            address: ip.map(|ip| SocketAddr::new(ip, port(spec, "http").unwrap_or(GATEWAY_PORT))),
-            peer_port: port(spec, "peer"),
-            access: function.map(|function| Box::new(access(object, spec, &facts, function))),
-            freezable: if may_freeze { freezable(object) } else { None },
-            uid: facts.uid,
-            name: facts.name,
+            ip,
+            address,
+            peer_port: facts.ports.lookup("peer"),
+            access: None,
+            freezable: None,
         })
     }
 }
 
-fn access(
-    object: &PodObject,
-    spec: &PodSpec,
-    facts: &PodFacts,
-    function: FunctionSpec,
-) -> PodAccess {
-    let annotated = object
-        .annotations()
-        .get("prometheus.io/port")
-        .and_then(|text| port(spec, text.trim()));
-    let declared = running_containers(spec).flat_map(declared_ports);
-    let named = declared
-        .filter(|(_, name)| name.is_some_and(|name| name.contains("metrics")))
-        .map(|(port, _)| port);
-    let runtime = spec.runtime_class_name.as_deref().unwrap_or_default();
-    let mut access = PodAccess {
-        is_guarded: function.is_guarded(),
-        is_gateways_only: function.direct_access == DirectAccess::Guarded,
-        is_sandboxed: ["gvisor", "runsc", "kata"]
-            .into_iter()
-            .any(|name| runtime.contains(name)),
-        excluded: function
-            .excluded_callers
-            .into_iter()
-            .filter(|name| name.len() <= NAME_MAX)
-            .collect(),
-        allowed: function
-            .allowed_callers
-            .iter()
-            .map(|caller| caller.relative_to(&facts.namespace))
-            .collect(),
-        passive: function
-            .passive_callers
-            .iter()
-            .map(|caller| caller.relative_to(&facts.namespace))
-            .collect(),
-        open_ports: function
-            .open_ports
-            .iter()
-            .filter_map(|text| port(spec, text))
-            .collect(),
-        scrape_ports: annotated
-            .into_iter()
-            .chain(named)
-            .take(SCRAPE_PORTS_MAX)
-            .collect(),
-        call_ports: vec![facts.ports.choose(&facts.owner.name, &[], None).number],
-    };
-    // Dropping an exclusion would admit its caller, so the whole namespace must use the gateway
-    // instead.
-    if access.excluded.len() > EXCLUSIONS_MAX || access.excluded.iter().any(|name| name == "*") {
-        access.is_gateways_only = true;
-        access.excluded = Vec::new();
-        access
-            .allowed
-            .retain(|caller| *caller.namespace != *facts.namespace);
-    }
-    access
+/// A pod as its watch reports it.
+pub(super) enum WatchedPod {
+    LocalFunction(Box<LocalFunctionPod>),
+    Other(Box<NodePod>),
 }
 
-/// Resolves the number or name of a TCP port.
-fn port(spec: &PodSpec, text: &str) -> Option<u16> {
-    let named = running_containers(spec)
-        .flat_map(declared_ports)
-        .find(|(_, name)| *name == Some(text));
-    named
-        .map(|(number, _)| number)
-        .or_else(|| text.parse().ok())
+/// A function's pod on the agent's node, with the inputs of its plan.
+pub(super) struct LocalFunctionPod {
+    pub(super) pod: NodePod,
+    spec: FunctionSpec,
+    traits: PodTraits,
+    labels: BTreeMap<String, String>,
+}
+
+impl WatchedPod {
+    /// Returns `None` if the pod is not scheduled or has ended.
+    pub(super) fn of(object: &PodObject, agent_node: &str) -> Option<Self> {
+        let facts = PodFacts::of(object).filter(|facts| facts.stage != Stage::Ended)?;
+        let pod_spec = object.spec.as_ref()?;
+        let mut pod = NodePod::without_rules(object, pod_spec, &facts)?;
+        if !pod.is_function || *pod.node != *agent_node {
+            return Some(Self::Other(Box::new(pod)));
+        }
+
+        // The gateways report invalid annotations.
+        let (spec, _problems) = annotations::parse(object.annotations());
+        pod.access = Some(Box::new(PodAccess::of(object, &facts, &spec)));
+        if pod.is_ready && spec.freeze_for.is_some() {
+            pod.freezable = freezable(object);
+        }
+
+        Some(Self::LocalFunction(Box::new(LocalFunctionPod {
+            pod,
+            spec,
+            traits: pod_traits::read(pod_spec, object.annotations()),
+            labels: object.labels().clone(),
+        })))
+    }
+}
+
+impl LocalFunctionPod {
+    pub(super) fn is_selected_by(&self, service: &ServiceFacts) -> bool {
+        let owner = &self.pod.owner;
+        // The pods of other controllers have no ordinals either.
+        let kind = owner.workload_kind().unwrap_or(WorkloadKind::Deployment);
+        service.selects(&owner.id(), kind, &self.labels)
+    }
+
+    /// Updates the pod's rules by its plan, given the `services` of its namespace.
+    pub(super) fn replan<'a>(&mut self, services: impl IntoIterator<Item = &'a ServiceFacts>) {
+        let plan = self.plan(services);
+
+        if let Some(access) = &mut self.pod.access {
+            access.call_ports = Vec::from_iter(plan.port);
+        }
+        if let Some(freezable) = &mut self.pod.freezable {
+            freezable.conflict = plan.freeze_conflict();
+        }
+    }
+
+    /// Resolves the plan. The agent sees neither workloads nor the gateways' options, so only the
+    /// parts about ports and freezing are meaningful.
+    fn plan<'a>(&self, services: impl IntoIterator<Item = &'a ServiceFacts>) -> FunctionPlan {
+        let selecting: Vec<_> = services
+            .into_iter()
+            .filter(|facts| self.is_selected_by(facts))
+            .map(|facts| BoundService {
+                service: &facts.traits,
+                binding: ServiceBinding::Selector,
+            })
+            .collect();
+        let workload = WorkloadTraits {
+            name: &self.pod.owner.name,
+            pod: &self.traits,
+            can_surge: false,
+            pod_release_conflict: None,
+        };
+
+        FunctionPlan::resolve(&PlanInput {
+            workload: Some(workload),
+            services: &selecting,
+            ..PlanInput::standalone(&self.spec)
+        })
+    }
+}
+
+/// Returns the pod's owner, or the pod itself if its owner reference cannot name a real object.
+fn bounded_owner(facts: &PodFacts) -> PodOwner {
+    let owner = &facts.owner;
+    if owner.kind.len() > NAME_MAX || owner.name.len() > NAME_MAX {
+        return PodOwner::new(&facts.namespace, BARE_POD, &facts.name);
+    }
+    owner.clone()
+}
+
+/// Completes the selectors that name no namespace with that of the pod.
+fn resolve_callers(callers: &[CallerSelector], namespace: &str) -> Vec<CallerSelector> {
+    callers
+        .iter()
+        .map(|caller| caller.relative_to(namespace))
+        .collect()
+}
+
+fn is_sandboxed(spec: &PodSpec) -> bool {
+    let runtime = spec.runtime_class_name.as_deref().unwrap_or_default();
+    SANDBOXES.iter().any(|name| runtime.contains(name))
+}
+
+fn scrape_ports(object: &PodObject, ports: &PodPorts) -> Vec<u16> {
+    let annotation = object.annotations().get(PROMETHEUS_PORT);
+    let annotated = annotation.and_then(|text| ports.lookup(text.trim()));
+    let named = ports
+        .all
+        .iter()
+        .filter(|port| port.name.as_deref().unwrap_or_default().contains("metrics"))
+        .map(|port| port.number);
+
+    annotated
+        .into_iter()
+        .chain(named)
+        .take(SCRAPE_PORTS_MAX)
+        .collect()
 }
 
 fn freezable(object: &PodObject) -> Option<Freezable> {
-    let (spec, status) = (object.spec.as_ref()?, object.status.as_ref()?);
-    let ids = status
-        .container_statuses
-        .iter()
-        .flatten()
-        .filter_map(|container| container.container_id.as_deref());
-    let containers = ids
-        .filter_map(|id| Some(id.split_once("://")?.1.into()))
+    let statuses = object.status.as_ref()?.container_statuses.iter().flatten();
+    let containers = statuses
+        .filter_map(|container| container.container_id.as_deref()?.split_once("://"))
+        .map(|(_runtime, id)| id.into())
         .collect();
+
     Some(Freezable {
         containers,
-        obstacle: freezing_obstacle(spec),
+        conflict: None,
     })
-}
-
-/// Returns the reason why a pod is never frozen.
-pub(crate) fn freezing_obstacle(spec: &PodSpec) -> Option<&'static str> {
-    if spec.host_network == Some(true) {
-        Some("it uses the node's network")
-    } else if spec
-        .priority_class_name
-        .as_deref()
-        .is_some_and(|class| class.starts_with("system-"))
-    {
-        Some("it has a system priority class")
-    } else if spec.containers.iter().any(uses_devices) {
-        Some("it uses devices")
-    } else {
-        None
-    }
-}
-
-/// Extended resources have names with a slash, such as `nvidia.com/gpu`.
-fn uses_devices(container: &Container) -> bool {
-    let limits = container
-        .resources
-        .as_ref()
-        .and_then(|resources| resources.limits.as_ref());
-    limits.is_some_and(|limits| limits.keys().any(|name| name.contains('/')))
 }
 
 #[cfg(test)]
@@ -274,39 +341,40 @@ mod tests {
 
     fn pod(annotations: &Value, spec: &Value, ready: &str) -> Option<NodePod> {
         let mut object = json!({
-            "metadata": {"uid": "u", "namespace": "shop", "name": "orders-1", "annotations": annotations},
+            "metadata": {
+                "uid": "u", "namespace": "shop", "name": "orders-1", "annotations": annotations,
+            },
             "spec": {"nodeName": "n", "containers": [{"name": "main"}]},
             "status": {
-                "phase": "Running", "podIP": "10.0.0.7", "conditions": [{"type": "Ready", "status": ready}],
+                "phase": "Running", "podIP": "10.0.0.7",
+                "conditions": [{"type": "Ready", "status": ready}],
                 "containerStatuses": [{
                     "name": "main", "ready": true, "restartCount": 0, "image": "", "imageID": "",
                     "containerID": "containerd://abc", "state": {"running": {}},
                 }],
             },
         });
-        object["spec"]
-            .as_object_mut()?
-            .extend(spec.as_object()?.clone());
+
+        json_patch::merge(&mut object["spec"], spec);
         object["metadata"]["annotations"]["SlimFaas/Function"] = json!("true");
         NodePod::of(&serde_json::from_value(object).ok()?, "n")
+    }
+
+    fn freezable(annotations: &Value, ready: &str) -> Option<Freezable> {
+        pod(annotations, &json!({}), ready)
+            .expect("a pod")
+            .freezable
     }
 
     #[test]
     fn only_ready_pods_with_the_annotation_are_frozen() {
         let wanted = json!({"SlimFaas/FreezeSeconds": "60"});
-        let freezable = |annotations: &Value, ready| {
-            pod(annotations, &json!({}), ready)
-                .expect("a pod")
-                .freezable
+        let expected = Freezable {
+            containers: vec![Arc::from("abc")],
+            conflict: None,
         };
-        let containers = vec![Arc::from("abc")];
-        assert_eq!(
-            freezable(&wanted, "True"),
-            Some(Freezable {
-                containers,
-                obstacle: None
-            })
-        );
+
+        assert_eq!(freezable(&wanted, "True"), Some(expected));
         assert_eq!(freezable(&wanted, "False"), None);
         assert_eq!(
             freezable(&json!({"SlimFaas/FreezeSeconds": "0"}), "True"),
@@ -315,35 +383,45 @@ mod tests {
         assert_eq!(freezable(&json!({}), "True"), None);
     }
 
+    #[derive(PartialEq)]
+    enum Admits {
+        Anyone,
+        Namespace,
+        Gateways,
+    }
+
+    #[track_caller]
+    fn check(annotations: Value, expected: Admits) {
+        let access = pod(&annotations, &json!({}), "True")
+            .and_then(|pod| pod.access)
+            .expect("a function");
+
+        assert_eq!(access.is_guarded, expected != Admits::Anyone);
+        assert_eq!(access.is_gateways_only, expected == Admits::Gateways);
+    }
+
+    fn private(key: &str, text: &str) -> Value {
+        json!({"SlimFaas/DefaultVisibility": "Private", key: text})
+    }
+
     #[test]
     fn private_and_invalid_annotations_guard() {
-        let check = |annotations: Value, expected: (bool, bool)| {
-            let access = pod(&annotations, &json!({}), "True")
-                .and_then(|pod| pod.access)
-                .expect("a function");
-            assert_eq!(
-                (access.is_guarded, access.is_gateways_only),
-                expected,
-                "{annotations}"
-            );
-        };
-        let private =
-            |key: &str, text: &str| json!({"SlimFaas/DefaultVisibility": "Private", key: text});
-        check(json!({}), (false, false));
+        check(json!({}), Admits::Anyone);
         check(
             json!({"SlimFaas/DefaultVisibility": "Privat"}),
-            (true, false),
+            Admits::Namespace,
         );
-        check(json!({"SlimFaas/DirectAccess": "Garded"}), (true, true));
-        check(private("SlimFaas/DirectAccess", "Open"), (false, false));
+        check(json!({"SlimFaas/DirectAccess": "Garded"}), Admits::Gateways);
+        check(private("SlimFaas/DirectAccess", "Open"), Admits::Anyone);
         check(
             private("SlimFaas/PathsStartWithVisibility", "Public:/a"),
-            (false, false),
+            Admits::Anyone,
         );
         check(
             private("SlimFaas/PathsStartWithVisibility", "Publc:/a"),
-            (true, false),
+            Admits::Namespace,
         );
+
         let many: Vec<String> = (0..=EXCLUSIONS_MAX)
             .map(|number| format!("w{number}"))
             .collect();
@@ -352,22 +430,29 @@ mod tests {
                 "SlimFaas/ExcludeDeploymentsFromVisibilityPrivate",
                 &many.join(","),
             ),
-            (true, true),
+            Admits::Gateways,
         );
+    }
+
+    fn port(name: &str, number: u16) -> Value {
+        json!({"name": name, "containerPort": number})
     }
 
     #[test]
     fn resolves_ports_of_containers_and_sidecars() {
         let annotations =
             json!({"SlimFaas/OpenPorts": "7070,admin,missing", "prometheus.io/port": "9090"});
-        let port = |name: &str, number: u16| json!({"name": name, "containerPort": number});
         let spec = json!({
             "containers": [{"name": "main", "ports": [port("http", 80), port("admin", 81)]}],
-            "initContainers": [{"name": "side", "restartPolicy": "Always", "ports": [port("http-metrics", 82)]}],
+            "initContainers": [
+                {"name": "side", "restartPolicy": "Always", "ports": [port("http-metrics", 82)]},
+            ],
         });
+
         let access = pod(&annotations, &spec, "True")
             .and_then(|pod| pod.access)
             .expect("a function");
+
         assert_eq!(access.open_ports, [7070, 81]);
         assert_eq!(access.scrape_ports, [9090, 82]);
         assert_eq!(access.call_ports, [80]);
@@ -377,6 +462,7 @@ mod tests {
     fn some_pods_cannot_be_frozen() {
         let wanted = json!({"SlimFaas/FreezeSeconds": "60"});
         let gpu = json!([{"name": "main", "resources": {"limits": {"nvidia.com/gpu": "1"}}}]);
+
         for (spec, expected) in [
             (json!({}), None),
             (
@@ -389,8 +475,8 @@ mod tests {
             ),
             (json!({"containers": gpu}), Some("it uses devices")),
         ] {
-            let obstacle = pod(&wanted, &spec, "True").and_then(|pod| pod.freezable?.obstacle);
-            assert_eq!(obstacle, expected, "{spec}");
+            let conflict = pod(&wanted, &spec, "True").and_then(|pod| pod.freezable?.conflict);
+            assert_eq!(conflict.map(FreezeConflict::as_str), expected, "{spec}");
         }
     }
 }

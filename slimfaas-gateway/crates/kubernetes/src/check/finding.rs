@@ -1,0 +1,47 @@
+//! The mistakes that a check reports.
+
+use std::fmt::Display;
+
+use serde::Serialize;
+use serde_json::Value;
+
+use super::manifest::{kind, name, namespace};
+
+/// The seriousness of a finding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub enum Severity {
+    /// Something does not work as its configuration says.
+    Error,
+    /// A risk that may be intended, or a mistake that other manifests may correct.
+    Warning,
+}
+
+/// A mistake in one object.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Finding {
+    /// Its seriousness.
+    pub severity: Severity,
+    /// The object, as `Kind namespace/name`.
+    pub object: String,
+    /// The mistake, followed by its remedy.
+    pub message: String,
+}
+
+impl Finding {
+    pub(super) fn new(severity: Severity, object: &Value, message: impl Display) -> Self {
+        Self {
+            severity,
+            object: format!("{} {}/{}", kind(object), namespace(object), name(object)),
+            message: message.to_string(),
+        }
+    }
+
+    pub(super) fn error(object: &Value, message: impl Display) -> Self {
+        Self::new(Severity::Error, object, message)
+    }
+
+    pub(super) fn warning(object: &Value, message: impl Display) -> Self {
+        Self::new(Severity::Warning, object, message)
+    }
+}

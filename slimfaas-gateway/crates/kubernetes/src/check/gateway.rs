@@ -1,0 +1,105 @@
+//! Recognizes the workload of a gateway, and reads its options.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{Container, PodSpec};
+use serde_json::Value;
+use slimfaas_config::Config;
+use slimfaas_config::env::{self, Invalid, Loaded};
+
+use super::finding::Finding;
+use super::manifest::{namespace, template};
+use crate::node::objects::Installation;
+
+/// The workload of a gateway.
+pub(super) struct Gateway {
+    pub(super) object: Value,
+    pub(super) pod: PodSpec,
+    pub(super) config: Config,
+    pub(super) account: Installation,
+}
+
+impl Gateway {
+    /// Recognizes a gateway, and validates the options that its manifest contains.
+    pub(super) fn of(object: &Value, findings: &mut Vec<Finding>) -> Option<Self> {
+        let pod = template(object)?.spec?;
+        let container = pod
+            .containers
+            .iter()
+            .find(|container| runs_gateway(container))?;
+        let config = load_config(object, container, findings)?;
+
+        let account_name = pod.service_account_name.as_deref().unwrap_or("default");
+        let account = Installation {
+            namespace: namespace(object).into(),
+            name: account_name.into(),
+        };
+
+        Some(Self {
+            object: object.clone(),
+            pod,
+            config,
+            account,
+        })
+    }
+
+    pub(super) fn namespaces(&self) -> impl Iterator<Item = &str> {
+        let others = self
+            .config
+            .other_namespaces
+            .iter()
+            .filter(|other| **other != self.config.namespace);
+        std::iter::once(&self.config.namespace)
+            .chain(others)
+            .map(String::as_str)
+    }
+
+    pub(super) fn serves(&self, namespace: &str) -> bool {
+        self.namespaces().any(|served| served == namespace)
+    }
+}
+
+fn runs_gateway(container: &Container) -> bool {
+    let words = container.command.iter().chain(&container.args).flatten();
+    let has_subcommand = words.clone().any(|word| word == "gateway");
+    let is_slimfaas = words
+        .chain(&container.image)
+        .any(|word| word.contains("slimfaas"));
+    has_subcommand && is_slimfaas
+}
+
+fn load_config(
+    object: &Value,
+    container: &Container,
+    findings: &mut Vec<Finding>,
+) -> Option<Config> {
+    let mut variables = literal_variables(container);
+    variables
+        .entry("SlimFaas__Namespace".to_owned())
+        .or_insert_with(|| namespace(object).to_owned());
+
+    let Loaded { config, warnings } = match env::load(variables.clone()) {
+        Ok(loaded) => loaded,
+        // The other rules go on with the valid options.
+        Err(Invalid { problems, .. }) => {
+            for problem in problems {
+                findings.push(Finding::error(object, format!("does not start: {problem}")));
+                variables.remove(&problem.key);
+            }
+            env::load(variables).ok()?
+        }
+    };
+
+    for warning in warnings {
+        findings.push(Finding::warning(object, warning));
+    }
+    Some(config)
+}
+
+/// Returns the environment variables whose values are in the manifest.
+fn literal_variables(container: &Container) -> BTreeMap<String, String> {
+    let variables = container.env.iter().flatten();
+    variables
+        .filter_map(|variable| Some((variable.name.clone(), variable.value.clone()?)))
+        .collect()
+}

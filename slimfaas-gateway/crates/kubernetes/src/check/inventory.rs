@@ -1,0 +1,175 @@
+//! The objects under examination, and the relations between them.
+
+use serde_json::{Value, json};
+use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::plan::AgentSupport;
+
+use super::finding::{Finding, Severity};
+use super::gateway::Gateway;
+use super::manifest::{items, kind, name, namespace, stringify, text, typed};
+use crate::kinds::KindInfo;
+use crate::node::objects::AGENT_NAME;
+use crate::services::ServiceFacts;
+
+/// The source of the objects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// An API server, so an object that is missing does not exist.
+    Cluster,
+    /// Files, which others may complete.
+    Manifests,
+}
+
+pub(super) struct Inventory {
+    pub(super) objects: Vec<Value>,
+    pub(super) gateways: Vec<Gateway>,
+    origin: Origin,
+}
+
+impl Inventory {
+    /// Prepares the objects, and reports those that Kubernetes or a gateway would reject.
+    pub(super) fn new(
+        mut objects: Vec<Value>,
+        origin: Origin,
+        namespace: &str,
+        findings: &mut Vec<Finding>,
+    ) -> Self {
+        for (position, object) in objects.iter_mut().enumerate() {
+            normalize(object, position, namespace, findings);
+        }
+
+        if origin == Origin::Cluster && !namespace.is_empty() {
+            objects.retain(|object| {
+                let gateway = Gateway::of(object, &mut Vec::new());
+                gateway.is_none_or(|gateway| gateway.serves(namespace))
+            });
+        }
+
+        let gateways = objects
+            .iter()
+            .filter_map(|object| Gateway::of(object, findings))
+            .collect();
+        Self {
+            objects,
+            gateways,
+            origin,
+        }
+    }
+
+    pub(super) fn is_cluster(&self) -> bool {
+        self.origin == Origin::Cluster
+    }
+
+    /// Reports a reference of `object` to another that is not in the inventory.
+    pub(super) fn missing(&self, object: &Value, message: impl std::fmt::Display) -> Finding {
+        let severity = match self.origin {
+            Origin::Cluster => Severity::Error,
+            Origin::Manifests => Severity::Warning,
+        };
+        Finding::new(severity, object, message)
+    }
+
+    pub(super) fn of_kind(&self, wanted: &'static str) -> impl Iterator<Item = &Value> {
+        self.objects
+            .iter()
+            .filter(move |object| kind(object) == wanted)
+    }
+
+    pub(super) fn in_namespace(&self, wanted: &str) -> impl Iterator<Item = &Value> {
+        self.objects
+            .iter()
+            .filter(move |object| namespace(object) == wanted)
+    }
+
+    pub(super) fn gateway_for(&self, namespace: &str) -> Option<&Gateway> {
+        self.gateways
+            .iter()
+            .find(|gateway| gateway.serves(namespace))
+    }
+
+    /// Returns the DaemonSet of the node agents.
+    pub(super) fn agents(&self) -> Option<&Value> {
+        self.of_kind("DaemonSet").find(|set| {
+            set["spec"]["template"]["metadata"]["labels"]["app.kubernetes.io/name"] == AGENT_NAME
+        })
+    }
+
+    pub(super) fn agent_support(&self) -> AgentSupport {
+        match self.agents() {
+            Some(agents) if !has_freezer(agents) => AgentSupport::WithoutFreezer,
+            None if self.is_cluster() => AgentSupport::NotInstalled,
+            Some(_) | None => AgentSupport::Available,
+        }
+    }
+
+    /// Returns the Services that select a workload's pods.
+    pub(super) fn services_of(&self, workload: &Value) -> impl Iterator<Item = &Value> {
+        let id = FunctionId::new(namespace(workload), name(workload));
+        // The pods of a DaemonSet have no ordinals either.
+        let kind =
+            KindInfo::named(kind(workload)).map_or(WorkloadKind::Deployment, |info| info.kind);
+        let labels = typed(&workload["spec"]["template"]["metadata"]["labels"]).unwrap_or_default();
+
+        self.of_kind("Service").filter(move |service| {
+            let facts = typed(service).and_then(ServiceFacts::of);
+            facts.is_some_and(|facts| facts.selects(&id, kind, &labels))
+        })
+    }
+
+    /// Returns the name of a Service by which external clients reach a workload's pods.
+    pub(super) fn exposing_service(&self, workload: &Value) -> Option<&str> {
+        self.services_of(workload)
+            .find(|service| self.is_exposed(service))
+            .map(name)
+    }
+
+    fn is_exposed(&self, service: &Value) -> bool {
+        if matches!(text(&service["spec"]["type"]), "LoadBalancer" | "NodePort") {
+            return true;
+        }
+
+        self.of_kind("Ingress")
+            .filter(|ingress| namespace(ingress) == namespace(service))
+            .flat_map(backends)
+            .any(|backend| backend["service"]["name"] == name(service))
+    }
+}
+
+/// Gives an object the form that an API server would return, with its `position` as its UID.
+fn normalize(
+    object: &mut Value,
+    position: usize,
+    default_namespace: &str,
+    findings: &mut Vec<Finding>,
+) {
+    if !object["metadata"].is_object() {
+        return;
+    }
+
+    let metadata = &mut object["metadata"];
+    metadata["uid"] = json!(position.to_string());
+    if metadata["namespace"].is_null() {
+        metadata["namespace"] = json!(default_namespace);
+    }
+
+    let mut unquoted = Vec::new();
+    stringify(object, &mut unquoted);
+    for key in unquoted {
+        let message =
+            format!("{key}: Kubernetes rejects a value that is not a string; put it in quotes");
+        findings.push(Finding::error(object, message));
+    }
+}
+
+/// The watchdog, which thaws pods if the agent fails, is only installed with the freezer.
+fn has_freezer(agents: &Value) -> bool {
+    let containers = &agents["spec"]["template"]["spec"]["containers"];
+    items(containers).any(|container| container["name"] == "watchdog")
+}
+
+fn backends(ingress: &Value) -> impl Iterator<Item = &Value> {
+    let paths = items(&ingress["spec"]["rules"]).flat_map(|rule| items(&rule["http"]["paths"]));
+    paths
+        .map(|path| &path["backend"])
+        .chain([&ingress["spec"]["defaultBackend"]])
+}

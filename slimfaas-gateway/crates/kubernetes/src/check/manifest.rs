@@ -1,0 +1,134 @@
+//! Parses manifests, and reads their fields without requiring them to be valid.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::PodTemplateSpec;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
+use slimfaas_config::annotations;
+
+use crate::kinds::KindInfo;
+
+/// The parser's message about a text that is neither YAML nor JSON.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct ManifestError(String);
+
+/// Parses YAML or JSON documents, and unpacks lists. Documents that are no Kubernetes objects are
+/// skipped.
+///
+/// # Errors
+/// Returns the parser's message, with the line.
+pub fn parse(text: &str) -> Result<Vec<Value>, ManifestError> {
+    // kubectl reads YAML 1.1, in which a file mode such as 0644 is octal.
+    let options = serde_saphyr::options! { legacy_octal_numbers: true };
+    let documents: Vec<Value> = serde_saphyr::from_multiple_with_options(text, options)
+        .map_err(|error| error.render_with_formatter(&serde_saphyr::UserMessageFormatter))
+        .map_err(ManifestError)?;
+
+    let mut objects = Vec::new();
+    for document in documents {
+        match document["items"].as_array() {
+            Some(items) => objects.extend_from_slice(items),
+            None => objects.push(document),
+        }
+    }
+
+    objects.retain(|object| object["kind"].is_string() && object["metadata"]["name"].is_string());
+    Ok(objects)
+}
+
+/// Converts annotations and quantities to strings, as the typed objects expect. Collects the names
+/// of the `SlimFaas/…` annotations that were none.
+pub(super) fn stringify(value: &mut Value, unquoted: &mut Vec<String>) {
+    match value {
+        Value::Array(items) => {
+            for item in items {
+                stringify(item, unquoted);
+            }
+        }
+        Value::Object(fields) => {
+            for (name, field) in fields {
+                stringify_field(name, field, unquoted);
+            }
+        }
+        _ => {}
+    }
+}
+
+fn stringify_field(name: &str, field: &mut Value, unquoted: &mut Vec<String>) {
+    match (name, &mut *field) {
+        ("divisor" | "sizeLimit", Value::Number(number)) => *field = json!(number.to_string()),
+        ("annotations" | "requests" | "limits" | "overhead", Value::Object(entries)) => {
+            stringify_entries(entries, unquoted)
+        }
+        _ => stringify(field, unquoted),
+    }
+}
+
+fn stringify_entries(entries: &mut Map<String, Value>, unquoted: &mut Vec<String>) {
+    for (key, entry) in entries.iter_mut().filter(|(_, entry)| !entry.is_string()) {
+        if annotations::is_ours(key) {
+            unquoted.push(key.clone());
+        }
+        *entry = json!(entry.to_string());
+    }
+}
+
+pub(super) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+pub(super) fn items(value: &Value) -> impl Iterator<Item = &Value> + Clone {
+    value.as_array().into_iter().flatten()
+}
+
+pub(super) fn namespace(object: &Value) -> &str {
+    text(&object["metadata"]["namespace"])
+}
+
+pub(super) fn name(object: &Value) -> &str {
+    text(&object["metadata"]["name"])
+}
+
+pub(super) fn kind(object: &Value) -> &str {
+    text(&object["kind"])
+}
+
+pub(super) fn typed<T: DeserializeOwned>(object: &Value) -> Option<T> {
+    T::deserialize(object).ok()
+}
+
+/// Returns whether the object is of a kind that can be a function.
+pub(super) fn is_scalable(object: &Value) -> bool {
+    KindInfo::named(kind(object)).is_some()
+}
+
+/// Returns whether the object keeps pods running.
+pub(super) fn runs_pods(object: &Value) -> bool {
+    is_scalable(object) || kind(object) == "DaemonSet"
+}
+
+pub(super) fn is_function(object: &Value) -> bool {
+    let of_pods = slimfaas_annotations(&object["spec"]["template"]);
+    is_scalable(object) && annotations::is_function(&of_pods)
+}
+
+/// Returns the `SlimFaas/…` annotations of an object or a template.
+pub(super) fn slimfaas_annotations(object: &Value) -> BTreeMap<String, String> {
+    let all = object["metadata"]["annotations"]
+        .as_object()
+        .into_iter()
+        .flatten();
+    all.filter(|(key, _)| annotations::is_ours(key))
+        .map(|(key, value)| (key.clone(), text(value).to_owned()))
+        .collect()
+}
+
+/// Returns the pod template of an object that keeps pods running.
+pub(super) fn template(object: &Value) -> Option<PodTemplateSpec> {
+    if !runs_pods(object) {
+        return None;
+    }
+    typed(&object["spec"]["template"])
+}

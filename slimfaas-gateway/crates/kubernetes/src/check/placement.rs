@@ -1,0 +1,178 @@
+//! Finds objects that a gateway cannot read, and annotations that it would not see.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::PodTemplateSpec;
+use serde::Deserialize;
+use serde_json::Value;
+use slimfaas_config::{annotations, jobs};
+
+use super::finding::Finding;
+use super::inventory::Inventory;
+use super::manifest::{is_function, is_scalable, kind, name, runs_pods, slimfaas_annotations};
+use crate::workload::Workload;
+
+/// Ends of the paths below which a `SlimFaas/…` key is in its place.
+const KEY_MAPS: [&str; 4] = [
+    "metadata.annotations.",
+    "metadata.labels.",
+    "selector.",
+    "nodeSelector.",
+];
+
+#[derive(Debug, thiserror::Error)]
+enum Misplacement {
+    #[error("{0} is not an annotation; check its indentation")]
+    StrayKey(String),
+    #[error("has an invalid pod template: {0}; see `kubectl apply --dry-run=server`")]
+    InvalidTemplate(#[from] serde_json::Error),
+    #[error("is not a valid workload; see `kubectl apply --dry-run=server`")]
+    InvalidWorkload,
+    #[error("{0} does not make it a function; annotate its pods with SlimFaas/Function: \"true\"")]
+    MisspelledFunction(String),
+    #[error("{0} is ignored here; move it to spec.template.metadata.annotations")]
+    OnWorkload(String),
+    #[error("{0} has no effect; add SlimFaas/Function: \"true\" in exactly this spelling")]
+    NotAFunction(String),
+    #[error("cannot be a function; use a Deployment or a StatefulSet")]
+    UnsupportedKind,
+    #[error("is ignored as a job; set spec.suspend: true")]
+    JobNotSuspended,
+    #[error("is ignored as a job; give it a name of 3 to 30 characters")]
+    InvalidJobName,
+    #[error(
+        "SlimFaas/Service is ignored; remove the selector, or use SlimFaas/WakeOnService on the \
+         pods"
+    )]
+    ServiceHasSelector,
+    #[error("{0} is ignored here; move it to the pod template")]
+    OnService(String),
+}
+
+pub(super) fn examine(inventory: &Inventory, findings: &mut Vec<Finding>) {
+    for object in &inventory.objects {
+        if let Err(mistake) = check_object(object) {
+            findings.push(Finding::error(object, mistake));
+        }
+    }
+}
+
+fn check_object(object: &Value) -> Result<(), Misplacement> {
+    if runs_pods(object) || matches!(kind(object), "CronJob" | "Service") {
+        check_structure(object)?;
+    }
+
+    let mut pod_annotations = slimfaas_annotations(&object["spec"]["template"]);
+    // The trust level applies to any pod.
+    pod_annotations.retain(|key, _| !key.starts_with("SlimFaas/DefaultTrust"));
+    if pod_annotations.is_empty() {
+        check_spelling(object)?;
+    }
+
+    // A Deployment's ReplicaSets have its template.
+    let has_owner = !object["metadata"]["ownerReferences"].is_null();
+    match kind(object) {
+        _ if is_scalable(object) => check_workload(object, &pod_annotations),
+        "Service" => check_service(object),
+        _ if annotations::is_function(&pod_annotations) && !has_owner => {
+            Err(Misplacement::UnsupportedKind)
+        }
+        "CronJob" => check_cron_job(object),
+        _ => Ok(()),
+    }
+}
+
+/// Checks that the other rules can read an object, and find its annotations.
+fn check_structure(object: &Value) -> Result<(), Misplacement> {
+    if let Some(path) = stray_key(object, "") {
+        return Err(Misplacement::StrayKey(path));
+    }
+
+    Option::<PodTemplateSpec>::deserialize(&object["spec"]["template"])?;
+    Ok(())
+}
+
+/// Returns the path of a `SlimFaas/…` key below `value` that is neither an annotation nor a label.
+fn stray_key(value: &Value, path: &str) -> Option<String> {
+    if KEY_MAPS.iter().any(|end| path.ends_with(end)) {
+        return None;
+    }
+
+    value.as_object()?.iter().find_map(|(key, field)| {
+        if annotations::is_ours(key) {
+            Some(format!("{path}{key}"))
+        } else {
+            stray_key(field, &format!("{path}{key}."))
+        }
+    })
+}
+
+/// Looks for a label or an annotation of the pods that resembles `SlimFaas/Function`.
+fn check_spelling(object: &Value) -> Result<(), Misplacement> {
+    let metadata = &object["spec"]["template"]["metadata"];
+    let maps = [&metadata["labels"], &metadata["annotations"]];
+
+    for (key, _) in maps.into_iter().filter_map(Value::as_object).flatten() {
+        let lowercase = key.to_lowercase();
+        if lowercase.starts_with("slimf") && lowercase.ends_with("/function") {
+            return Err(Misplacement::MisspelledFunction(key.clone()));
+        }
+    }
+    Ok(())
+}
+
+fn check_workload(
+    object: &Value,
+    pod_annotations: &BTreeMap<String, String>,
+) -> Result<(), Misplacement> {
+    let mut workload_keys = slimfaas_annotations(object).into_keys();
+    if let Some(key) = workload_keys.find(|key| !pod_annotations.contains_key(key)) {
+        return Err(Misplacement::OnWorkload(key));
+    }
+
+    if is_function(object) {
+        let is_terminating = !object["metadata"]["deletionTimestamp"].is_null();
+        if !is_terminating && Workload::of_manifest(object).is_none() {
+            return Err(Misplacement::InvalidWorkload);
+        }
+        return Ok(());
+    }
+
+    let opts_out = pod_annotations
+        .get("SlimFaas/Function")
+        .is_some_and(|value| value.trim().eq_ignore_ascii_case("false"));
+    match pod_annotations.keys().next() {
+        Some(key) if !opts_out => Err(Misplacement::NotAFunction(key.clone())),
+        _ => Ok(()),
+    }
+}
+
+fn check_cron_job(object: &Value) -> Result<(), Misplacement> {
+    if !jobs::is_job(&slimfaas_annotations(object)) {
+        return Ok(());
+    }
+
+    if object["spec"]["suspend"] != true {
+        return Err(Misplacement::JobNotSuspended);
+    }
+    if !jobs::is_name(name(object)) {
+        return Err(Misplacement::InvalidJobName);
+    }
+    Ok(())
+}
+
+fn check_service(object: &Value) -> Result<(), Misplacement> {
+    let mut remaining = slimfaas_annotations(object);
+    let function = remaining.remove(annotations::SERVICE);
+    let has_selector = object["spec"]["selector"]
+        .as_object()
+        .is_some_and(|selector| !selector.is_empty());
+    if has_selector && function.is_some() {
+        return Err(Misplacement::ServiceHasSelector);
+    }
+
+    match remaining.into_keys().next() {
+        Some(key) => Err(Misplacement::OnService(key)),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,235 @@
+//! The entries of the index: objects of the API server, with what the gateway has derived from
+//! them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use slimfaas_model::failure::StartFailure;
+use slimfaas_model::problem::Problem;
+use slimfaas_model::spec::FunctionSpec;
+use slimfaas_model::visibility::Trust;
+use slimfaas_registry::pod::PodState;
+use slimfaas_registry::start::StartPhase;
+
+use crate::object::Uid;
+use crate::pod::{PodFacts, Stage};
+use crate::readiness::{ProbeResult, ProbeTarget};
+use crate::services::ServiceFacts;
+use crate::workload::Workload;
+
+pub(super) struct TrackedWorkload {
+    pub(super) workload: Workload,
+    /// `None` if the workload is not a function.
+    pub(super) parsed: Option<ParsedFunction>,
+}
+
+/// The facts about a function that change only with its annotations, ports and Services.
+pub(super) struct ParsedFunction {
+    pub(super) spec: Arc<FunctionSpec>,
+    pub(super) problems: Vec<Problem>,
+    /// The Services that select the pod template.
+    pub(super) services: Vec<Arc<ServiceFacts>>,
+    /// The gateway's URL template names a Service instead of a pod.
+    pub(super) is_called_through_service: bool,
+}
+
+pub(super) struct TrackedPod {
+    pub(super) facts: PodFacts,
+    /// The port that receives calls.
+    pub(super) port: u16,
+    pub(super) probe: Option<ProbeResult>,
+    /// The instance of the serving container that Kubernetes has reported as ready: from then on
+    /// only its readiness counts.
+    ready_instance: Option<i32>,
+    pub(super) resize: ResizeState,
+}
+
+impl TrackedPod {
+    /// Tracks a version of a pod, and keeps what still holds of the `former` one.
+    pub(super) fn new(facts: PodFacts, port: u16, former: Option<Self>) -> Self {
+        let mut pod = Self {
+            probe: ProbeResult::of_kubelet(&facts, port),
+            facts,
+            port,
+            ready_instance: None,
+            resize: ResizeState::default(),
+        };
+
+        if let Some(former) = former {
+            pod.resize = former.resize;
+            pod.ready_instance = former.ready_instance;
+            if former.probe.is_some_and(|probe| pod.is_subject_of(probe)) {
+                pod.probe = former.probe;
+            }
+        }
+
+        if pod.facts.ready {
+            pod.ready_instance = Some(pod.facts.instance);
+        }
+        pod
+    }
+
+    /// Returns whether a probe result is about the pod's present containers and port.
+    pub(super) fn is_subject_of(&self, probe: ProbeResult) -> bool {
+        probe.instance == self.facts.instance && probe.port == self.port
+    }
+
+    fn was_ready(&self) -> bool {
+        self.ready_instance == Some(self.facts.instance)
+    }
+
+    /// Returns whether the pod can receive requests.
+    pub(super) fn is_ready(&self) -> bool {
+        // Without any result, the port does not accept connections yet.
+        let Some(probe) = self.probe else {
+            return false;
+        };
+        if !self.facts.can_serve() {
+            return false;
+        }
+
+        // The gateway's probe counts only until Kubernetes first reports the instance as ready.
+        if self.was_ready() {
+            return self.facts.ready;
+        }
+        probe.passed && self.facts.stage == Stage::Running && self.facts.others_ready
+    }
+
+    pub(super) fn state(&self) -> PodState {
+        if self.is_ready() {
+            return PodState::Ready;
+        }
+
+        match &self.facts.stage {
+            Stage::Terminating | Stage::Ended => PodState::Terminating,
+            Stage::Pending(reason) => PodState::Pending(reason.clone()),
+            Stage::Failing(reason) => PodState::Failed(reason.clone()),
+            Stage::Scheduled | Stage::Running => match &self.facts.failure {
+                // An init container or a sidecar fails.
+                Some(failure) if failure.is_broken() => PodState::Failed(failure.reason.clone()),
+                _ => PodState::Starting,
+            },
+        }
+    }
+
+    pub(super) fn phase(&self) -> Option<StartPhase> {
+        match self.facts.stage {
+            Stage::Terminating | Stage::Ended | Stage::Pending(_) => None,
+            _ if self.is_ready() => Some(StartPhase::Listening),
+            Stage::Running => Some(StartPhase::Started),
+            Stage::Scheduled | Stage::Failing(_) => Some(StartPhase::Scheduled),
+        }
+    }
+
+    /// Returns what to probe if the pod runs, but its port is not open yet or the kubelet has not
+    /// reported it as ready.
+    pub(super) fn probe_target(&self) -> Option<ProbeTarget> {
+        let facts = &self.facts;
+        if self.probe.is_some() && self.was_ready() {
+            return None;
+        }
+
+        // A container is reported as running only after the init containers and its postStart
+        // hook.
+        let is_running = facts.ready || facts.stage == Stage::Running;
+        if !is_running || !facts.can_serve() {
+            return None;
+        }
+
+        Some(ProbeTarget {
+            uid: Uid::clone(&facts.uid),
+            instance: facts.instance,
+            ip: facts.ip?,
+            port: self.port,
+            checks: facts.serving.checks.clone(),
+        })
+    }
+}
+
+/// The part of a pod's state that the resizer determines.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ResizeState {
+    pub(crate) replacement: Option<Replacement>,
+    /// The API server's reason for rejecting the last release; only the leader knows it.
+    pub(crate) rejection: Option<String>,
+}
+
+/// The stage in the replacement of a thawed pod that does not get its requests back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Replacement {
+    /// The pod serves until another one is ready.
+    Starved,
+    /// The pod gets no new requests, and is evicted once its connections have ended.
+    Draining,
+}
+
+impl Replacement {
+    /// Describes the pod's state for the status.
+    pub(super) fn describe(self) -> &'static str {
+        match self {
+            Self::Starved => {
+                "runs with reduced requests until it is replaced; its node or quota has no room \
+                 for more"
+            }
+            Self::Draining => {
+                "replaced, since it did not get its requests back; waits for its connections to end"
+            }
+        }
+    }
+}
+
+/// The latest pod of a workload that a kubelet evicted or rejected. StatefulSets delete such pods
+/// at once.
+pub(super) struct Eviction {
+    pub(super) failure: StartFailure,
+    /// Time of the eviction, in Unix seconds.
+    pub(super) at: i64,
+    /// Number of evictions in close succession.
+    pub(super) count: u32,
+}
+
+/// A reference to a pod, by which untrusted pods sort first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PodByTrust {
+    is_trusted: bool,
+    pub(super) uid: Uid,
+}
+
+impl PodByTrust {
+    pub(super) fn of(pod: &PodFacts) -> Self {
+        Self {
+            is_trusted: pod.trust == Trust::Trusted,
+            uid: Uid::clone(&pod.uid),
+        }
+    }
+}
+
+/// An ordered map with one or more values for each key.
+pub(super) struct MultiMap<K, V>(BTreeMap<K, BTreeSet<V>>);
+
+impl<K: Ord, V: Ord> MultiMap<K, V> {
+    pub(super) fn new() -> Self {
+        Self(BTreeMap::new())
+    }
+
+    pub(super) fn insert(&mut self, key: K, value: V) {
+        self.0.entry(key).or_default().insert(value);
+    }
+
+    pub(super) fn remove(&mut self, key: &K, value: &V) {
+        if let Some(values) = self.0.get_mut(key) {
+            values.remove(value);
+            if values.is_empty() {
+                self.0.remove(key);
+            }
+        }
+    }
+
+    pub(super) fn get<'a>(&'a self, key: &K) -> impl Iterator<Item = &'a V> + use<'a, K, V> {
+        self.0.get(key).into_iter().flatten()
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &K> {
+        self.0.keys()
+    }
+}

@@ -1,0 +1,105 @@
+//! Implements the traits by which the gateway scales functions and identifies callers.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use slimfaas_ebpf::contract::NameDigest;
+use slimfaas_model::caller::Caller;
+use slimfaas_model::failure::StartFailure;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::spec::Dependency;
+use slimfaas_orchestrator::logs::{LogError, LogStream, ReplicaLog};
+use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
+use slimfaas_platform::clock;
+use slimfaas_registry::{CallerIndex, IdentityIndex};
+
+use crate::state::KubeOrchestrator;
+
+impl Orchestrator for KubeOrchestrator {
+    fn scale<'a>(&'a self, scaling: &'a Scaling) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
+        Box::pin(self.patch_scale(scaling))
+    }
+
+    /// Any Deployment or StatefulSet in the function's namespace is ready when one of its pods is.
+    fn dependency_ready(&self, function: &FunctionId, name: &Dependency) -> Option<bool> {
+        self.index().dependency_ready(function, name)
+    }
+
+    fn start_failure(&self, workload: &FunctionId) -> Option<StartFailure> {
+        self.index()
+            .start_failure(workload, clock::utc().timestamp())
+    }
+
+    fn replicas_manager(&self, function: &FunctionId, replicas: u32) -> Option<Arc<str>> {
+        let index = self.index();
+        let workload = index.function_workload(function)?;
+        if workload.replicas_requested != replicas {
+            return None;
+        }
+        workload.replicas_manager.clone()
+    }
+
+    fn logs<'a>(
+        &'a self,
+        function: &'a FunctionId,
+        wanted: &'a ReplicaLog,
+    ) -> OrchestratorFuture<'a, Result<LogStream, LogError>> {
+        Box::pin(self.open_replica_log(function, wanted))
+    }
+
+    fn supports_guards(&self) -> bool {
+        true
+    }
+
+    fn report_protection(&self, function: &FunctionId, is_guarded: bool, text: &str) {
+        match self.reference_to(function) {
+            Some(about) if is_guarded => self.event_sender.protected(about, text),
+            Some(about) => self.event_sender.unprotected(about, text),
+            None => {}
+        }
+    }
+
+    fn report_attention(&self, function: &FunctionId, text: &str) {
+        if let Some(about) = self.reference_to(function) {
+            self.event_sender.attention(about, text);
+        }
+    }
+}
+
+impl KubeOrchestrator {
+    fn caller_of(&self, peer: SocketAddr) -> Caller {
+        self.index()
+            .caller(peer.ip().to_canonical(), self.gateway_workload.get())
+            .unwrap_or(Caller::Outside)
+    }
+}
+
+/// Identifies callers by the address of their pod, on nodes without an agent. Host-network pods and
+/// processes of nodes are outside.
+impl CallerIndex for KubeOrchestrator {
+    fn identify(&self, peer: SocketAddr, _local: SocketAddr) -> BoxFuture<'_, Caller> {
+        Box::pin(std::future::ready(self.caller_of(peer)))
+    }
+
+    fn identify_now(&self, peer: SocketAddr) -> Option<Caller> {
+        Some(self.caller_of(peer))
+    }
+
+    fn leads_to_private_function(&self, address: IpAddr) -> bool {
+        self.index().leads_to_private_function(address)
+    }
+}
+
+/// Identifies callers by the tag that their kernel put into the SYN.
+impl IdentityIndex for KubeOrchestrator {
+    fn caller(&self, workload: NameDigest) -> Caller {
+        self.index()
+            .identified(workload, self.gateway_workload.get())
+            .unwrap_or(Caller::Outside)
+    }
+
+    fn node_of(&self, address: IpAddr) -> Option<Arc<str>> {
+        self.index().pod_at(address)?.node.clone()
+    }
+}

@@ -1,0 +1,236 @@
+//! The state that the tasks of this crate share, and the channels by which the gateway follows it.
+
+use std::error::Error;
+use std::ops::RangeInclusive;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use kube::Client;
+use parking_lot::{Mutex, MutexGuard};
+use slimfaas_config::url_template::UrlTemplates;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::peer::{DesiredNodes, Peer, StoreRecord};
+use slimfaas_model::plan::{AgentGap, AgentSupport, ServiceSupport};
+use slimfaas_registry::Registry;
+use tokio::sync::watch;
+
+use crate::client::{self, ConnectError, RequestError};
+use crate::events::{self, EventQueue, EventSender};
+use crate::index::{Index, PlanEnvironment};
+use crate::jobs::KubeJobs;
+use crate::object::PodOwner;
+use crate::own_pod::{self, OwnPod};
+use crate::peer_key::SharedKey;
+use crate::rbac::MissingPermissions;
+use crate::switch_inbox::SwitchInbox;
+use crate::workload::Workload;
+
+/// Configuration of a [`KubeOrchestrator`].
+pub struct KubeOptions {
+    /// The gateway's own namespace, which contains its Lease.
+    pub namespace: String,
+    /// Further namespaces whose functions are served.
+    pub other_namespaces: Vec<String>,
+    /// Templates of the URLs at which a function's pod is reached.
+    pub templates: UrlTemplates,
+    /// Name of this gateway's pod.
+    pub pod_name: String,
+    /// TCP port on which gateways accept connections from peers.
+    pub peer_port: u16,
+    /// Ports for the Services of functions; `None` if no Service may lead to the gateways.
+    pub service_ports: Option<RangeInclusive<u16>>,
+    /// Percentage of their requests that frozen pods may release; 0 if the gateways may not resize
+    /// pods.
+    pub release_percent: u8,
+}
+
+impl KubeOptions {
+    /// Returns the inputs of plans that apply until the gateways and the agents are known.
+    fn initial_environment(&self) -> PlanEnvironment {
+        let services = match self.service_ports {
+            Some(_) => ServiceSupport::Available,
+            None => ServiceSupport::Disabled,
+        };
+
+        PlanEnvironment {
+            agents: AgentSupport::NotReporting(AgentGap::All),
+            services,
+            is_ipv6: false,
+            release_percent: self.release_percent,
+        }
+    }
+}
+
+/// The functions of the watched namespaces. No watch starts before [`KubeOrchestrator::run`].
+pub struct KubeOrchestrator {
+    pub(crate) client: Client,
+    pub(crate) options: KubeOptions,
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) permissions: MissingPermissions,
+    pub(crate) event_sender: EventSender,
+    pub(crate) jobs: KubeJobs,
+    pub(crate) switches: SwitchInbox,
+    index: Mutex<Index>,
+    /// The workload that runs the gateways, once this gateway's pod was found.
+    pub(crate) gateway_workload: OnceLock<PodOwner>,
+
+    // The worker takes these when it starts their tasks.
+    pub(crate) event_queue: Mutex<Option<EventQueue>>,
+    pub(crate) shared_key: Mutex<Option<SharedKey>>,
+
+    // The methods that subscribe to these channels describe them.
+    pub(crate) dependencies: watch::Sender<u64>,
+    pub(crate) peers: watch::Sender<Arc<[Peer]>>,
+    pub(crate) desired: watch::Sender<DesiredNodes>,
+    pub(crate) led_store: watch::Sender<Option<StoreRecord>>,
+    pub(crate) listed: watch::Sender<bool>,
+    pub(crate) leads: watch::Sender<bool>,
+    pub(crate) alone: watch::Sender<bool>,
+}
+
+impl KubeOrchestrator {
+    /// Finds the API server by the pod's service account or a kubeconfig; sends no request yet.
+    ///
+    /// # Errors
+    /// Fails if neither provides a valid client configuration.
+    pub async fn connect(
+        options: KubeOptions,
+        registry: Arc<Registry>,
+    ) -> Result<Arc<Self>, ConnectError> {
+        let client = client::connect().await?;
+        let index = Index::new(options.templates.clone(), options.initial_environment());
+        let (event_sender, event_queue) = events::channel();
+
+        Ok(Arc::new(Self {
+            client,
+            options,
+            registry,
+            permissions: MissingPermissions::default(),
+            event_sender,
+            jobs: KubeJobs::default(),
+            switches: SwitchInbox::default(),
+            index: Mutex::new(index),
+            gateway_workload: OnceLock::new(),
+            event_queue: Mutex::new(Some(event_queue)),
+            shared_key: Mutex::default(),
+            dependencies: watch::Sender::new(0),
+            peers: watch::Sender::new(Arc::new([])),
+            desired: watch::Sender::default(),
+            led_store: watch::Sender::default(),
+            listed: watch::Sender::new(false),
+            leads: watch::Sender::new(false),
+            alone: watch::Sender::new(true),
+        }))
+    }
+
+    /// Reads the spec of the gateway's pod, which stores in `dir`. Returns `None` if there is no
+    /// such pod, or the API server does not provide it within 10 seconds.
+    pub async fn read_own_pod(&self, dir: &Path) -> Option<OwnPod> {
+        let pod = own_pod::read(
+            self.client.clone(),
+            &self.options.namespace,
+            &self.options.pod_name,
+            dir,
+        )
+        .await?;
+
+        self.desired
+            .send_modify(|desired| desired.are_ephemeral = pod.is_ephemeral);
+        Some(pod)
+    }
+
+    /// Returns the sender for the store that this gateway leads, which is then recorded in a Lease.
+    pub fn led_store(&self) -> watch::Sender<Option<StoreRecord>> {
+        self.led_store.clone()
+    }
+
+    /// Subscribes to a counter that changes whenever the result of `dependency_ready` may have
+    /// changed.
+    pub fn dependency_changes(&self) -> watch::Receiver<u64> {
+        self.dependencies.subscribe()
+    }
+
+    /// Subscribes to the peers: the other pods of the gateway's own workload.
+    pub fn peers(&self) -> watch::Receiver<Arc<[Peer]>> {
+        self.peers.subscribe()
+    }
+
+    /// Subscribes to the set of gateways that the gateway's own workload requests.
+    pub fn desired(&self) -> watch::Receiver<DesiredNodes> {
+        self.desired.subscribe()
+    }
+
+    /// Lets the gateways share the keys of their peer port in a Secret, which gets `new_key` if it
+    /// does not exist. The keys have their default until the API server has responded. Call this
+    /// before [`Self::run`].
+    pub fn share_peer_keys<K, E>(
+        &self,
+        new_key: String,
+        parse: fn(&str) -> Result<K, E>,
+    ) -> watch::Receiver<Arc<K>>
+    where
+        K: Default + PartialEq + Send + Sync + 'static,
+        E: Error + Send + Sync + 'static,
+    {
+        let (sender, receiver) = watch::channel(Arc::default());
+        *self.shared_key.lock() = Some(SharedKey::new(new_key, parse, sender));
+        receiver
+    }
+
+    /// Subscribes to whether the initial list of pods is complete; until then the peers are
+    /// unknown.
+    pub fn is_listed(&self) -> watch::Receiver<bool> {
+        self.listed.subscribe()
+    }
+
+    /// Subscribes to whether this gateway holds the leader Lease.
+    pub fn leads(&self) -> watch::Receiver<bool> {
+        self.leads.subscribe()
+    }
+
+    /// Subscribes to whether this gateway has no peers.
+    pub fn is_alone(&self) -> watch::Receiver<bool> {
+        self.alone.subscribe()
+    }
+
+    pub(crate) fn index(&self) -> MutexGuard<'_, Index> {
+        self.index.lock()
+    }
+
+    pub(crate) fn is_leader(&self) -> bool {
+        *self.leads.borrow()
+    }
+
+    /// Returns the watched namespaces, starting with the gateway's.
+    pub(crate) fn namespaces(&self) -> impl Iterator<Item = &str> {
+        let others = self
+            .options
+            .other_namespaces
+            .iter()
+            .filter(|other| **other != self.options.namespace);
+        [&self.options.namespace]
+            .into_iter()
+            .chain(others)
+            .map(String::as_str)
+    }
+
+    /// Returns the subject of Events about a function.
+    pub(crate) fn reference_to(&self, function: &FunctionId) -> Option<ObjectReference> {
+        self.index()
+            .function_workload(function)
+            .map(Workload::reference)
+    }
+
+    /// Sends a request with a timeout, and logs missing permissions.
+    pub(crate) async fn request<T>(
+        &self,
+        request: impl Future<Output = kube::Result<T>>,
+    ) -> Result<T, RequestError> {
+        let response = client::with_timeout(request).await;
+        if let Err(error) = &response {
+            self.permissions.explain_request(error);
+        }
+        response
+    }
+}

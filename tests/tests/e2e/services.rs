@@ -3,6 +3,7 @@
 mod application;
 mod cycles;
 mod failures;
+mod metrics_port;
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -127,8 +128,10 @@ fn services_wake_functions_and_bypass_the_gateway_while_they_are_awake() -> Resu
             });
             let ports =
                 scope.spawn(|| any_port_and_protocol_wakes_but_no_own_call(&fixture, &callers[1]));
+            let loki =
+                scope.spawn(|| metrics_port::calls_keep_the_function_up(&fixture, &callers[1]));
             let application = application::sleeps_and_wakes(&fixture, &callers[0]);
-            [in_use, ineligible, ports]
+            [in_use, ineligible, ports, loki]
                 .into_iter()
                 .try_for_each(|part| part.join().expect("errors are returned"))
                 .and(application)

@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU32;
 use slimfaas_model::function::WorkloadKind;
 use slimfaas_peer::PeerNetworkOptions;
 use slimfaas_peer::key::{KeySource, Keys};
+use slimfaas_peer::stats::PeerCallOutcome;
 use slimfaas_registry::FunctionReport;
 use slimfaas_registry::live::Live;
 
@@ -38,7 +39,7 @@ impl Member {
 
     /// Number of digests that peers have accepted from this gateway.
     fn digests_sent(&self) -> u64 {
-        self.stats.calls_done(CallKind::Activity)
+        self.stats.calls(CallKind::Activity, PeerCallOutcome::Done)
     }
 
     /// Requests in flight and waiting, on all gateways.

@@ -24,16 +24,20 @@ const TRANSFER_MIB: u32 = 2048;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    let (caller, server) = (echo("caller", KEY), spawn_server());
+    let caller = echo("caller", KEY);
+    let server = spawn_server();
+
     for concurrency in [1, 16, 256] {
         measure_call_rate(&caller.client, server, concurrency).await;
     }
+
     let began = clock::now();
     transfer(caller.client.clone(), server).await;
     println!(
         "bulk: {:.0} MiB/s",
         f64::from(TRANSFER_MIB) / began.elapsed().as_secs_f64()
     );
+
     measure_latency_during_transfer(&caller.client, server).await;
 }
 
@@ -43,6 +47,7 @@ fn spawn_server() -> SocketAddr {
     network.register(CallKind::Raft, Arc::new(Size));
     network.register(CallKind::Snapshot, Arc::new(Size));
     let address = network.address();
+
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -67,6 +72,7 @@ async fn measure_call_rate(client: &PeerClient, server: SocketAddr, concurrency:
             calls
         });
     }
+
     let rate = callers.join_all().await.into_iter().sum::<u32>() / CALL_RATE_SECS;
     let micros = 1e6 * f64::from(concurrency) / f64::from(rate);
     println!("1 KiB, concurrency {concurrency}: {rate} calls/s, mean {micros:.0} µs");
@@ -75,20 +81,19 @@ async fn measure_call_rate(client: &PeerClient, server: SocketAddr, concurrency:
 async fn measure_latency_during_transfer(client: &PeerClient, server: SocketAddr) {
     let mut bulk = JoinSet::new();
     bulk.spawn(transfer(client.clone(), server));
+
     let mut latencies = Vec::new();
     while bulk.try_join_next().is_none() {
         let began = clock::now();
         short_call(client, server).await;
         latencies.push(began.elapsed());
     }
+
     latencies.sort();
-    let at = |percent: usize| latencies[latencies.len() * percent / 100];
-    println!(
-        "1 KiB during a transfer: p50 {:?}, p99 {:?}, {} calls",
-        at(50),
-        at(99),
-        latencies.len()
-    );
+    let calls = latencies.len();
+    let p50 = latencies[calls / 2];
+    let p99 = latencies[calls * 99 / 100];
+    println!("1 KiB during a transfer: p50 {p50:?}, p99 {p99:?}, {calls} calls");
 }
 
 async fn short_call(client: &PeerClient, server: SocketAddr) {
@@ -108,7 +113,8 @@ async fn transfer(client: PeerClient, server: SocketAddr) {
     let part = Bytes::from(vec![0; 1 << 20]);
     let mut parts = JoinSet::new();
     for _ in 0..TRANSFER_MIB {
-        let (client, part) = (client.clone(), part.clone());
+        let client = client.clone();
+        let part = part.clone();
         parts.spawn(async move {
             client
                 .call(server, CallKind::Snapshot, part, soon())

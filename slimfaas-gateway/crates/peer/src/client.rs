@@ -11,8 +11,8 @@ use slimfaas_model::backoff::Backoff;
 use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::mpsc;
 
-use crate::limits::{BACKOFF_MAX, BACKOFF_MIN, CONNECTIONS_MAX, IDLE_MAX, bulk_bytes};
-use crate::link::{LinkState, PeerLink};
+use crate::limits::{BACKOFF_MAX, BACKOFF_MIN, CONNECTIONS_MAX, bulk_bytes};
+use crate::link::{LinkError, LinkState, PeerLink};
 use crate::service::{CallError, CallKind, NotDone};
 use crate::stats::PeerStats;
 
@@ -20,9 +20,15 @@ use crate::stats::PeerStats;
 #[derive(Clone)]
 pub struct PeerClient(Arc<ClientState>);
 
+/// The calls that share a connection. Small ones never wait behind bulk transfers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum TrafficClass {
+    Small,
+    Bulk,
+}
+
 struct ClientState {
-    /// The links by peer, and by whether they are for bulk transfers.
-    links: Mutex<BTreeMap<(SocketAddr, bool), Arc<PeerLink>>>,
+    links: Mutex<BTreeMap<(SocketAddr, TrafficClass), Arc<PeerLink>>>,
     /// Passes new links to the task that runs them. Holds at most [`CONNECTIONS_MAX`], and is
     /// closed at shutdown.
     new_links: mpsc::UnboundedSender<Arc<PeerLink>>,
@@ -56,7 +62,7 @@ impl PeerClient {
         deadline: Instant,
     ) -> Result<Bytes, CallError> {
         let result = self.try_call(address, kind, payload, deadline).await;
-        self.0.stats.called(kind, &result);
+        self.0.stats.record_call(kind, &result);
         result
     }
 
@@ -70,63 +76,70 @@ impl PeerClient {
         if payload.len() > kind.limits().request {
             return Err(CallError::NotDone(NotDone::TooLarge));
         }
-        let is_bulk = bulk_bytes(kind, payload.len()) > 0;
+
+        let class = match bulk_bytes(kind, payload.len()) {
+            0 => TrafficClass::Small,
+            _ => TrafficClass::Bulk,
+        };
         loop {
-            let link = self.link(address, is_bulk).map_err(CallError::NotDone)?;
-            if let Some(result) = link.call(kind, &payload, deadline).await {
-                return result;
+            let link = self.link(address, class).map_err(CallError::NotDone)?;
+            match link.call(kind, &payload, deadline).await {
+                Ok(reply) => return Ok(reply),
+                Err(LinkError::Call(error)) => return Err(error),
+                Err(LinkError::Retired) => continue,
             }
         }
     }
 
     /// Returns the current link, or starts one.
-    fn link(&self, address: SocketAddr, is_bulk: bool) -> Result<Arc<PeerLink>, NotDone> {
+    fn link(&self, address: SocketAddr, class: TrafficClass) -> Result<Arc<PeerLink>, NotDone> {
         let mut links = self.0.links.lock();
         if self.0.closing.load(Ordering::Relaxed) {
             return Err(NotDone::Closing);
         }
-        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-        if let Some(link) = links.get(&(address, is_bulk)) {
+
+        let mut next_backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        if let Some(link) = links.get(&(address, class)) {
             match &*link.state.borrow() {
                 LinkState::Retired => {}
-                LinkState::Failed {
-                    until,
-                    backoff: longer,
-                    ..
-                } if *until <= clock::now() => backoff = longer.clone(),
+                LinkState::Failed { until, backoff, .. } if *until <= clock::now() => {
+                    next_backoff = backoff.clone();
+                }
+                // This includes a link that is backing off, whose calls fail immediately.
                 _ => return Ok(Arc::clone(link)),
             }
         }
-        links.remove(&(address, is_bulk));
-        links.retain(|_, link| match &*link.state.borrow() {
-            LinkState::Connecting | LinkState::Open(_) => true,
-            LinkState::Failed { until, .. } => clock::now() < *until + IDLE_MAX,
-            LinkState::Retired => false,
-        });
+
+        links.remove(&(address, class));
+        links.retain(|_, link| !link.is_obsolete());
         if links.len() >= CONNECTIONS_MAX {
             return Err(NotDone::TooManyPeers);
         }
-        let link = Arc::new(PeerLink::new(address, backoff));
+
+        let link = Arc::new(PeerLink::new(address, next_backoff));
         self.0
             .new_links
             .send(Arc::clone(&link))
             .map_err(|_ended| NotDone::Closing)?;
-        links.insert((address, is_bulk), Arc::clone(&link));
+        links.insert((address, class), Arc::clone(&link));
         Ok(link)
     }
 
     /// Closes the connections to a peer once their calls have ended.
     pub(crate) fn leave(&self, address: SocketAddr) {
-        self.0
-            .links
-            .lock()
-            .range((address, false)..=(address, true))
-            .for_each(|(_, link)| link.retire());
+        let links = self.0.links.lock();
+        for class in [TrafficClass::Small, TrafficClass::Bulk] {
+            if let Some(link) = links.get(&(address, class)) {
+                link.retire();
+            }
+        }
     }
 
     /// Starts no more calls, and closes every connection once its calls have ended.
     pub(crate) fn close(&self) {
         self.0.closing.store(true, Ordering::Relaxed);
-        self.0.links.lock().values().for_each(|link| link.retire());
+        for link in self.0.links.lock().values() {
+            link.retire();
+        }
     }
 }

@@ -36,39 +36,43 @@ impl Dialer {
     /// Connects, and runs the connection until it ends.
     pub(crate) async fn run(mut self, link: Arc<PeerLink>) {
         let peer = link.address;
-        match self.connect(&link).await {
-            Ok((stream, negotiated)) => {
-                tracing::debug!(%peer, "connected to peer");
-                match self.transfer(&link, stream, negotiated).await {
-                    Ok(()) => tracing::debug!(%peer, "closed connection to peer"),
-                    Err(reason) => tracing::info!(%peer, %reason, "lost connection to peer"),
-                }
-                link.retire();
-            }
-            Err(reason) => self.fail(&link, &reason),
+        let (stream, negotiated) = match self.connect(&link).await {
+            Ok(connected) => connected,
+            Err(error) => return self.fail(&link, &error),
+        };
+        tracing::debug!(%peer, "connected to peer");
+
+        match self.transfer(&link, stream, negotiated).await {
+            Ok(()) => tracing::debug!(%peer, "closed connection to peer"),
+            Err(reason) => tracing::info!(%peer, %reason, "lost connection to peer"),
         }
+        link.retire();
     }
 
+    /// Records a failed attempt, and makes the link's calls fail until its backoff ends.
     fn fail(&self, link: &PeerLink, reason: &HandshakeError) {
         let mut backoff = link.backoff.clone();
         let delay = backoff.next_delay();
+
         if !matches!(reason, HandshakeError::Io(_)) {
             self.stats
                 .handshakes_failed_outgoing
                 .fetch_add(1, Ordering::Relaxed);
         }
-        // The first failure only; a missing key is logged by its source.
-        if delay == BACKOFF_MIN && !matches!(reason, HandshakeError::NoKey) {
+        // A missing key is logged by its source.
+        let is_first_failure = delay == BACKOFF_MIN;
+        if is_first_failure && !matches!(reason, HandshakeError::NoKey) {
             tracing::warn!(peer = %link.address, %reason, "failed to connect to peer; will retry");
         }
-        let why = match reason {
+
+        let error = match reason {
             HandshakeError::Io(error) if error.kind() == ErrorKind::ConnectionRefused => {
                 NotDone::NotRunning
             }
             _ => NotDone::Unreachable(reason.to_string().into()),
         };
         link.state.send_replace(LinkState::Failed {
-            why,
+            error,
             until: clock::now() + delay,
             backoff,
         });
@@ -80,6 +84,7 @@ impl Dialer {
         link: &PeerLink,
     ) -> Result<(net::TcpStream, Negotiated), HandshakeError> {
         let keys = Arc::clone(&self.keys.borrow_and_update());
+
         let mut rejected = HandshakeError::NoKey;
         for key in keys.all() {
             match timeout(HANDSHAKE_TIMEOUT, self.connect_with(link, key)).await {
@@ -101,6 +106,7 @@ impl Dialer {
         Ok((stream, negotiated))
     }
 
+    /// Runs HTTP/2 on an authenticated connection until it ends.
     async fn transfer(
         &mut self,
         link: &PeerLink,
@@ -109,6 +115,7 @@ impl Dialer {
     ) -> Result<(), ConnectionError> {
         let stats = Arc::clone(&self.stats);
         let _open = InProgress::count(&stats.outgoing);
+
         let stream = EncryptedStream::new(stream, negotiated.session, &stats);
         let mut builder = wire::configured!(Builder::new());
         let (sender, mut connection) = builder
@@ -116,22 +123,10 @@ impl Dialer {
             .initial_max_send_streams(CALLS_MAX)
             .handshake(stream)
             .await?;
-        // The link may have been retired meanwhile.
-        link.state.send_modify(|state| {
-            if matches!(state, LinkState::Connecting) {
-                *state = LinkState::Open(sender);
-            }
-        });
+        link.open(sender);
+
         let pings = connection.ping_pong().expect("taken once");
-        let retire = async {
-            tokio::select! {
-                biased; // either
-                () = self.outdated(&negotiated.key) => {}
-                () = idle(link) => {}
-            }
-            link.retire();
-            std::future::pending().await
-        };
+        let retire = self.retire_when_stale(link, &negotiated.key);
         // `FuturesUnordered` polls the timers only when they were woken themselves, not for each
         // call.
         let mut timers = FuturesUnordered::from_iter([
@@ -145,16 +140,24 @@ impl Dialer {
         }
     }
 
+    /// Retires the link once it is idle or its key is outdated. Never resolves, so that running
+    /// calls can finish.
+    async fn retire_when_stale<T>(&mut self, link: &PeerLink, key: &PeerKey) -> T {
+        tokio::select! {
+            biased; // the order does not matter
+            () = self.outdated(key) => {}
+            () = idle(link) => {}
+        }
+
+        link.retire();
+        std::future::pending().await
+    }
+
     /// Resolves at once when the current key changes, and after a while when the peer did not have
     /// it yet.
     async fn outdated(&mut self, key: &PeerKey) {
-        let _is_changed = timeout(CURRENT_KEY_AFTER, self.keys.changed())
-            .await
-            .is_ok();
-        self.keys
-            .wait_for(|keys| keys.current() != Some(key))
-            .await
-            .ok();
+        let _ = timeout(CURRENT_KEY_AFTER, self.keys.changed()).await;
+        let _ = self.keys.wait_for(|keys| keys.current() != Some(key)).await;
     }
 }
 

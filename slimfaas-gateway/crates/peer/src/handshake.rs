@@ -18,13 +18,17 @@ use slimfaas_platform::net::TcpStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::key::{Keys, PeerKey};
-use crate::noise::{Handshake, NoiseSession};
+use crate::noise::{HANDSHAKE_OVERHEAD, Handshake, NoiseSession};
 
 /// The longest name of a pod.
 pub(crate) const NAME_BYTES_MAX: usize = 253;
 
-const FIRST_BYTES_MAX: usize = 48 + 4 + NAME_BYTES_MAX;
-const SECOND_BYTES: usize = 48 + 6;
+const VERSIONS_BYTES: usize = 4;
+const WELCOME_BYTES: usize = 2 + VERSIONS_BYTES;
+const FIRST_BYTES_MAX: usize = HANDSHAKE_OVERHEAD + VERSIONS_BYTES + NAME_BYTES_MAX;
+const SECOND_BYTES: usize = HANDSHAKE_OVERHEAD + WELCOME_BYTES;
+
+const NO_COMMON_VERSION: u16 = 0;
 
 /// The protocol versions that a gateway speaks: more than one only during a rolling update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +55,7 @@ impl Versions {
         out.extend_from_slice(&self.oldest.to_be_bytes());
     }
 
-    fn read(bytes: [u8; 4]) -> Self {
+    fn read(bytes: [u8; VERSIONS_BYTES]) -> Self {
         let [n0, n1, o0, o1] = bytes;
         Self {
             newest: u16::from_be_bytes([n0, n1]),
@@ -62,9 +66,10 @@ impl Versions {
 
 impl fmt::Display for Versions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.newest == self.oldest {
-            true => write!(f, "version {}", self.newest),
-            false => write!(f, "versions {} to {}", self.oldest, self.newest),
+        if self.newest == self.oldest {
+            write!(f, "version {}", self.newest)
+        } else {
+            write!(f, "versions {} to {}", self.oldest, self.newest)
         }
     }
 }
@@ -84,7 +89,8 @@ pub(crate) enum HandshakeError {
     #[error("the peer's reply is not authentic; check that no other process listens on this port")]
     NotAuthentic,
     #[error(
-        "the peer speaks {theirs} and this gateway {ours} of the peer protocol; update the older one"
+        "the peer speaks {theirs} and this gateway {ours} of the peer protocol; update the older \
+         one"
     )]
     Version { ours: Versions, theirs: Versions },
 }
@@ -103,29 +109,28 @@ pub(crate) async fn initiate(
     name: &str,
     ours: Versions,
 ) -> Result<Negotiated, HandshakeError> {
-    let mut hello = Vec::with_capacity(4 + name.len());
+    let mut hello = Vec::with_capacity(VERSIONS_BYTES + name.len());
     ours.write(&mut hello);
     hello.extend_from_slice(name.as_bytes());
     let (mut handshake, first) = Handshake::initiate(key.bytes(), &hello);
     send(stream, &first).await?;
-    let second = receive(stream, SECOND_BYTES)
-        .await
-        .map_err(|failed| match failed {
-            // A peer that cannot decrypt the first message closes the connection without a reply.
-            HandshakeError::Io(error) if is_close(&error) => HandshakeError::KeyRejected,
-            other => other,
-        })?;
-    let answer = handshake
+
+    let second = match receive(stream, SECOND_BYTES).await {
+        // A peer that cannot decrypt the first message closes the connection without a reply.
+        Err(HandshakeError::Io(error)) if is_close(&error) => {
+            return Err(HandshakeError::KeyRejected);
+        }
+        result => result?,
+    };
+    let welcome = handshake
         .read(&second)
         .map_err(|_forged| HandshakeError::NotAuthentic)?;
-    let answer: [u8; 6] = answer
-        .try_into()
-        .map_err(|_cut| HandshakeError::NotAuthentic)?;
-    let [v0, v1, theirs @ ..] = answer;
-    let (version, theirs) = (u16::from_be_bytes([v0, v1]), Versions::read(theirs));
-    if version == 0 || ours.agree(theirs) != Some(version) {
+
+    let (version, theirs) = parse_welcome(&welcome).ok_or(HandshakeError::NotAuthentic)?;
+    if version == NO_COMMON_VERSION || ours.agree(theirs) != Some(version) {
         return Err(HandshakeError::Version { ours, theirs });
     }
+
     Ok(Negotiated {
         session: handshake.finish(),
         key: key.clone(),
@@ -141,36 +146,43 @@ pub(crate) async fn respond(
     ours: Versions,
 ) -> Result<Negotiated, HandshakeError> {
     let first = receive(stream, FIRST_BYTES_MAX).await?;
-    let read = |key: &PeerKey| {
-        Handshake::respond(key.bytes(), &first)
-            .ok()
-            .map(|(state, hello)| (key.clone(), state, hello))
-    };
-    let (key, mut handshake, hello) = keys
-        .all()
-        .iter()
-        .find_map(read)
-        .ok_or(HandshakeError::Unauthenticated)?;
-    let (theirs, name) = hello
-        .split_first_chunk()
-        .ok_or(HandshakeError::Unauthenticated)?;
-    let theirs = Versions::read(*theirs);
-    let caller = std::str::from_utf8(name)
-        .map_err(|_not_text| HandshakeError::Unauthenticated)?
-        .into();
+    let decrypted = keys.all().iter().find_map(|key| {
+        let (handshake, hello) = Handshake::respond(key.bytes(), &first).ok()?;
+        Some((key, handshake, hello))
+    });
+    let (key, mut handshake, hello) = decrypted.ok_or(HandshakeError::Unauthenticated)?;
+    let (theirs, caller) = parse_hello(&hello).ok_or(HandshakeError::Unauthenticated)?;
+
+    // The reply is also sent without a common version, so that the initiator can report the
+    // mismatch.
     let version = ours.agree(theirs);
-    let mut welcome = version.unwrap_or(0).to_be_bytes().to_vec();
+    let mut welcome = version.unwrap_or(NO_COMMON_VERSION).to_be_bytes().to_vec();
     ours.write(&mut welcome);
     let second = handshake.write(&welcome);
     send(stream, &second).await?;
-    match version {
-        Some(_) => Ok(Negotiated {
-            session: handshake.finish(),
-            key,
-            caller,
-        }),
-        None => Err(HandshakeError::Version { ours, theirs }),
+    if version.is_none() {
+        return Err(HandshakeError::Version { ours, theirs });
     }
+
+    Ok(Negotiated {
+        session: handshake.finish(),
+        key: key.clone(),
+        caller: caller.into(),
+    })
+}
+
+/// Parses the payload of the first message: the initiator's versions and name.
+fn parse_hello(hello: &[u8]) -> Option<(Versions, &str)> {
+    let (versions, name) = hello.split_first_chunk()?;
+    let name = std::str::from_utf8(name).ok()?;
+    Some((Versions::read(*versions), name))
+}
+
+/// Parses the payload of the second message: the chosen version, and the responder's versions.
+fn parse_welcome(welcome: &[u8]) -> Option<(u16, Versions)> {
+    let (chosen, versions) = welcome.split_first_chunk()?;
+    let versions = Versions::read(versions.try_into().ok()?);
+    Some((u16::from_be_bytes(*chosen), versions))
 }
 
 fn is_close(error: &io::Error) -> bool {
@@ -182,11 +194,8 @@ fn is_close(error: &io::Error) -> bool {
 }
 
 async fn send(stream: &mut TcpStream, message: &[u8]) -> Result<(), HandshakeError> {
-    let mut framed = u16::try_from(message.len())
-        .expect("handshake messages are short")
-        .to_be_bytes()
-        .to_vec();
-    framed.extend_from_slice(message);
+    let len = u16::try_from(message.len()).expect("handshake messages are short");
+    let framed = [&len.to_be_bytes(), message].concat();
     Ok(stream.write_all(&framed).await?)
 }
 
@@ -195,6 +204,7 @@ async fn receive(stream: &mut TcpStream, bytes_max: usize) -> Result<Vec<u8>, Ha
     if len > bytes_max {
         return Err(HandshakeError::Unauthenticated);
     }
+
     let mut message = vec![0; len];
     stream.read_exact(&mut message).await?;
     Ok(message)
@@ -204,22 +214,24 @@ async fn receive(stream: &mut TcpStream, bytes_max: usize) -> Result<Vec<u8>, Ha
 mod tests {
     use super::*;
 
+    fn versions(oldest: u16, newest: u16) -> Versions {
+        Versions { newest, oldest }
+    }
+
     #[test]
     fn agrees_on_the_newest_common_version() {
-        let of = |(oldest, newest)| Versions { newest, oldest };
         for (one, other, expected) in [
-            ((1, 1), (1, 1), Some(1)),
-            ((1, 2), (1, 1), Some(1)),
-            ((1, 3), (2, 5), Some(3)),
-            ((1, 1), (2, 2), None),
-            ((1, 2), (3, 4), None),
+            (versions(1, 1), versions(1, 1), Some(1)),
+            (versions(1, 2), versions(1, 1), Some(1)),
+            (versions(1, 3), versions(2, 5), Some(3)),
+            (versions(1, 1), versions(2, 2), None),
+            (versions(1, 2), versions(3, 4), None),
         ] {
-            assert_eq!(of(one).agree(of(other)), expected, "{one:?} {other:?}");
-            assert_eq!(of(other).agree(of(one)), expected, "{other:?} {one:?}");
+            assert_eq!(one.agree(other), expected, "{one:?} {other:?}");
+            assert_eq!(other.agree(one), expected, "{other:?} {one:?}");
         }
-        assert_eq!(
-            (of((1, 1)).to_string(), of((1, 2)).to_string()),
-            ("version 1".into(), "versions 1 to 2".into())
-        );
+
+        assert_eq!(versions(1, 1).to_string(), "version 1");
+        assert_eq!(versions(1, 2).to_string(), "versions 1 to 2");
     }
 }

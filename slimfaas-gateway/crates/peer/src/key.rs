@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use slimfaas_platform::workers;
 use tokio::sync::watch;
 
 use crate::noise;
@@ -96,6 +97,7 @@ impl Keys {
             .lines()
             .map(str::trim)
             .filter(|line| !line.is_empty() && !line.starts_with('#'));
+
         let mut keys = Vec::new();
         for (index, line) in lines.enumerate() {
             if index == KEYS_MAX {
@@ -104,11 +106,10 @@ impl Keys {
             if line.chars().count() < CHARACTERS_MIN {
                 return Err(KeyError::TooShort(index + 1));
             }
-            keys.push(PeerKey(noise::digest(&[
-                b"slimfaas peer key\n",
-                line.as_bytes(),
-            ])));
+            let digest = noise::digest(&[b"slimfaas peer key\n", line.as_bytes()]);
+            keys.push(PeerKey(digest));
         }
+
         if keys.is_empty() {
             Err(KeyError::None)
         } else {
@@ -155,88 +156,105 @@ impl KeySource {
         match self {
             Self::Fixed(keys) => Ok(keys.clone()),
             Self::Shared(shared) => Ok(Keys::clone(&shared.borrow())),
-            Self::File(path) | Self::FileEvery(path, _) => {
-                read(path).or_else(|error| match error.is_not_found() {
-                    true => Ok(Keys::default()),
-                    false => Err(error),
-                })
-            }
+            Self::File(path) | Self::FileEvery(path, _) => match read_file(path) {
+                Err(error) if error.is_not_found() => Ok(Keys::default()),
+                result => result,
+            },
         }
     }
 
     /// Keeps `keys` up to date and never returns. If the file becomes invalid or is removed, the
     /// last keys stay in use.
     pub(crate) async fn follow(self, keys: watch::Sender<Arc<Keys>>) {
-        let (path, period) = match self {
-            Self::File(path) => (path, RELOAD_PERIOD),
-            Self::FileEvery(path, period) => (path, period),
-            Self::Fixed(_) => return std::future::pending().await,
+        match self {
+            Self::File(path) => follow_file(&path, RELOAD_PERIOD, &keys).await,
+            Self::FileEvery(path, period) => follow_file(&path, period, &keys).await,
+            Self::Fixed(_) => std::future::pending().await,
             Self::Shared(mut shared) => loop {
-                let now = Arc::clone(&shared.borrow_and_update());
-                replace(&keys, now);
-                if shared.changed().await.is_err() {
-                    std::future::pending::<()>().await;
-                }
+                let latest = Arc::clone(&shared.borrow_and_update());
+                publish(&keys, latest);
+                workers::changed_or_pending(&mut shared).await;
             },
-        };
-        let mut known_problem = String::new();
-        loop {
-            tokio::time::sleep(period).await;
-            // A few hundred bytes, mostly from the page cache: not worth a thread.
-            match read(&path) {
-                Ok(read) => {
-                    known_problem.clear();
-                    replace(&keys, Arc::new(read));
-                }
-                Err(problem) => {
-                    let problem = problem.to_string();
-                    if problem != known_problem {
-                        let has_key = !keys.borrow().all().is_empty();
-                        tracing::warn!(problem, has_key, "failed to read the peer key; will retry");
-                        known_problem = problem;
-                    }
+        }
+    }
+}
+
+async fn follow_file(path: &Path, period: Duration, keys: &watch::Sender<Arc<Keys>>) {
+    let mut logged_problem = String::new();
+    loop {
+        tokio::time::sleep(period).await;
+
+        // A few hundred bytes, mostly from the page cache: not worth a thread.
+        match read_file(path) {
+            Ok(latest) => {
+                logged_problem.clear();
+                publish(keys, Arc::new(latest));
+            }
+            Err(error) => {
+                let problem = error.to_string();
+                if problem != logged_problem {
+                    let has_key = !keys.borrow().all().is_empty();
+                    tracing::warn!(problem, has_key, "failed to read the peer key; will retry");
+                    logged_problem = problem;
                 }
             }
         }
     }
 }
 
-fn replace(keys: &watch::Sender<Arc<Keys>>, now: Arc<Keys>) {
-    if keys.send_if_modified(|known| std::mem::replace(known, Arc::clone(&now)) != now) {
+fn publish(keys: &watch::Sender<Arc<Keys>>, latest: Arc<Keys>) {
+    let has_changed = *keys.borrow() != latest;
+    if has_changed {
+        keys.send_replace(latest);
         tracing::info!("peer keys changed");
     }
 }
 
-fn read(path: &Path) -> Result<Keys, KeyError> {
-    let failed = |source| KeyError::Read {
-        path: path.to_owned(),
-        source,
-    };
-    if std::fs::metadata(path).map_err(failed)?.len() > FILE_BYTES_MAX {
+fn read_file(path: &Path) -> Result<Keys, KeyError> {
+    let metadata = std::fs::metadata(path).map_err(|error| read_error(path, error))?;
+    if metadata.len() > FILE_BYTES_MAX {
         return Err(KeyError::TooLarge(path.to_owned()));
     }
-    Keys::parse(&std::fs::read_to_string(path).map_err(failed)?)
+
+    let text = std::fs::read_to_string(path).map_err(|error| read_error(path, error))?;
+    Keys::parse(&text)
+}
+
+fn read_error(path: &Path, source: io::Error) -> KeyError {
+    KeyError::Read {
+        path: path.to_owned(),
+        source,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn keys(text: &str) -> Keys {
+        Keys::parse(text).unwrap()
+    }
+
+    /// Asserts the number of keys in `text`, or the start of the error message.
+    #[track_caller]
+    fn check(text: &str, expected: Result<usize, &str>) {
+        let found = Keys::parse(text)
+            .map(|keys| keys.0.len())
+            .map_err(|error| error.to_string());
+        match (found, expected) {
+            (Ok(found), Ok(expected)) => assert_eq!(found, expected, "{text:?}"),
+            (Err(found), Err(expected)) => {
+                assert!(found.starts_with(expected), "{text:?}: {found}")
+            }
+            (found, expected) => panic!("{text:?}: {found:?} instead of {expected:?}"),
+        }
+    }
+
     #[test]
     fn parses_one_key_per_line() {
-        let check = |text: &str, expected: Result<usize, &str>| {
-            let found = Keys::parse(text)
-                .map(|keys| keys.0.len())
-                .map_err(|error| error.to_string());
-            match (found, expected) {
-                (Ok(found), Ok(expected)) => assert_eq!(found, expected, "{text:?}"),
-                (Err(found), Err(expected)) => {
-                    assert!(found.starts_with(expected), "{text:?}: {found}")
-                }
-                (found, expected) => panic!("{text:?}: {found:?} instead of {expected:?}"),
-            }
-        };
-        let (one, short) = ("k".repeat(32), "k".repeat(31));
+        let one = "k".repeat(32);
+        let short = "k".repeat(31);
+
         check(&one, Ok(1));
         check(&format!("# from the Secret\n\n  {one}\r\n{one}2\n"), Ok(2));
         check(&"é".repeat(32), Ok(1));
@@ -249,7 +267,6 @@ mod tests {
 
     #[test]
     fn ignores_only_surrounding_blanks() {
-        let keys = |text: &str| Keys::parse(text).unwrap();
         let one = "k".repeat(32);
         assert_eq!(keys(&one), keys(&format!(" {one}\n")));
         assert_ne!(keys(&one), keys(&one.to_uppercase()));
@@ -264,10 +281,13 @@ mod tests {
         let file = dir.join("key");
         let source = KeySource::File(file.clone());
         assert_eq!(source.read().unwrap(), Keys::default());
+
         std::fs::write(&file, "short").unwrap();
         assert!(matches!(source.read(), Err(KeyError::TooShort(1))));
+
         std::fs::write(&file, "k".repeat(65 << 10)).unwrap();
         assert!(matches!(source.read(), Err(KeyError::TooLarge(_))));
+
         std::fs::write(&file, "k".repeat(32)).unwrap();
         assert_eq!(
             source.read().unwrap(),

@@ -101,32 +101,27 @@ impl PeerNetwork {
     /// Fails if the name is too long, the key file is unreadable or invalid, or the port cannot be
     /// bound.
     pub fn bind(options: PeerNetworkOptions) -> Result<Self, BindError> {
-        let PeerNetworkOptions {
-            listen,
-            name,
-            keys: source,
-        } = options;
-        if name.len() > NAME_BYTES_MAX {
+        if options.name.len() > NAME_BYTES_MAX {
             return Err(BindError::Name);
         }
-        let keys = watch::Sender::new(Arc::new(source.read()?));
-        let failed = |source| BindError::Listen {
-            address: listen,
-            source,
-        };
-        net::check_unused(listen).map_err(failed)?;
-        let listener = net::listen(listen).map_err(failed)?;
-        let address = listener.local_addr().map_err(failed)?;
-        let (services, stats) = (Arc::default(), Arc::default());
+
+        let keys = options.keys.read()?;
+        let (listener, address) =
+            listen_exclusively(options.listen).map_err(|source| BindError::Listen {
+                address: options.listen,
+                source,
+            })?;
+
+        let stats = Arc::default();
         let (client, links) = PeerClient::new(&stats);
         Ok(Self {
             listener,
             address,
-            services,
-            name,
+            services: Arc::default(),
+            name: options.name,
             versions: VERSIONS,
-            source,
-            keys,
+            source: options.keys,
+            keys: watch::Sender::new(Arc::new(keys)),
             stats,
             client,
             links,
@@ -168,43 +163,38 @@ impl PeerNetwork {
         membership: watch::Receiver<Arc<[Peer]>>,
         drain: drain::Watch,
     ) -> io::Result<()> {
-        let Self {
-            listener,
-            services,
-            name,
-            versions,
-            source,
-            keys,
-            stats,
-            client,
-            links,
-            ..
-        } = self;
-        let listener = TcpListener::from_std(listener)?;
+        let listener = TcpListener::from_std(self.listener)?;
         let dialer = Dialer {
-            name,
-            versions,
-            keys: keys.subscribe(),
-            stats: Arc::clone(&stats),
+            name: self.name,
+            versions: self.versions,
+            keys: self.keys.subscribe(),
+            stats: Arc::clone(&self.stats),
         };
         let server = PeerServer {
-            versions,
-            keys: keys.subscribe(),
-            services,
-            stats,
-            logged: Arc::default(),
+            versions: self.versions,
+            keys: self.keys.subscribe(),
+            services: self.services,
+            stats: self.stats,
+            last_warning: Arc::default(),
         };
-        let connections = join(
-            server.run(listener, drain.clone()),
-            run_links(dialer, &client, links, membership, drain),
-        );
+
+        let incoming = server.run(listener, drain.clone());
+        let outgoing = run_links(dialer, &self.client, self.links, membership, drain);
         tokio::select! {
             biased; // keys are reloaded until the last connection has ended
-            _ended = connections => {}
-            () = source.follow(keys) => {}
+            _ended = join(incoming, outgoing) => {}
+            () = self.source.follow(self.keys) => {}
         }
         Ok(())
     }
+}
+
+/// Listens on a port that no other process uses. Returns the listener and its actual address.
+fn listen_exclusively(address: SocketAddr) -> io::Result<(std::net::TcpListener, SocketAddr)> {
+    net::check_unused(address)?;
+    let listener = net::listen(address)?;
+    let bound = listener.local_addr()?;
+    Ok((listener, bound))
 }
 
 /// Runs every link that the client creates; after the drain's start, resolves when the last one has
@@ -219,27 +209,37 @@ async fn run_links(
     let mut running = JoinSet::new();
     let mut members = BTreeSet::new();
     membership.mark_changed();
+
     loop {
         tokio::select! {
             biased; // links end before new ones start
             () = drain.signaled() => break,
-            Some(ended) = running.join_next() => drop(workers::unless_panicked(ended)),
+            Some(ended) = running.join_next() => {
+                workers::unless_panicked(ended);
+            }
             Ok(()) = membership.changed() => {
-                let now: BTreeSet<SocketAddr> = membership.borrow_and_update().iter().map(|peer| peer.address).collect();
-                members.difference(&now).for_each(|left| client.leave(*left));
-                members = now;
+                let current = addresses(&membership.borrow_and_update());
+                for former in members.difference(&current) {
+                    client.leave(*former);
+                }
+                members = current;
             }
             Some(link) = links.recv() => {
                 running.spawn(dialer.clone().run(link));
             }
         }
     }
+
     client.close();
     tokio::select! {
         biased; // prefer an orderly end
         () = async { while running.join_next().await.is_some() {} } => {}
         () = drain.forced() => {}
     }
+}
+
+fn addresses(peers: &[Peer]) -> BTreeSet<SocketAddr> {
+    peers.iter().map(|peer| peer.address).collect()
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ pub(crate) const TAG_BYTES: usize = 16;
 pub(crate) const PLAIN_BYTES_MAX: usize = RECORD_BYTES_MAX - TAG_BYTES;
 
 /// Bytes that each handshake message adds to its payload: an ephemeral key and a tag.
-const HANDSHAKE_OVERHEAD: usize = 32 + TAG_BYTES;
+pub(crate) const HANDSHAKE_OVERHEAD: usize = 32 + TAG_BYTES;
 
 /// The peer has another key, or the data was modified.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -35,22 +35,16 @@ pub(crate) struct Handshake(HandshakeState);
 impl Handshake {
     /// Starts as the initiator; returns the first message.
     pub(crate) fn initiate(key: &[u8; 32], payload: &[u8]) -> (Self, Vec<u8>) {
-        let mut handshake = Self(
-            builder(key)
-                .build_initiator()
-                .expect("the builder has all that the pattern needs"),
-        );
+        let state = builder(key).build_initiator();
+        let mut handshake = Self(state.expect("the builder has all that the pattern needs"));
         let message = handshake.write(payload);
         (handshake, message)
     }
 
     /// Starts as the responder; returns the payload of the first message.
     pub(crate) fn respond(key: &[u8; 32], message: &[u8]) -> Result<(Self, Vec<u8>), NotAuthentic> {
-        let mut handshake = Self(
-            builder(key)
-                .build_responder()
-                .expect("the builder has all that the pattern needs"),
-        );
+        let state = builder(key).build_responder();
+        let mut handshake = Self(state.expect("the builder has all that the pattern needs"));
         let payload = handshake.read(message)?;
         Ok((handshake, payload))
     }
@@ -76,11 +70,8 @@ impl Handshake {
     }
 
     pub(crate) fn finish(self) -> NoiseSession {
-        NoiseSession(
-            self.0
-                .into_stateless_transport_mode()
-                .expect("both messages were exchanged"),
-        )
+        let transport = self.0.into_stateless_transport_mode();
+        NoiseSession(transport.expect("both messages were exchanged"))
     }
 }
 
@@ -132,7 +123,10 @@ impl CryptoResolver for Primitives {
     }
 
     fn resolve_dh(&self, choice: &DHChoice) -> Option<Box<dyn Dh>> {
-        matches!(choice, DHChoice::Curve25519).then(|| Box::<X25519>::default() as Box<dyn Dh>)
+        if !matches!(choice, DHChoice::Curve25519) {
+            return None;
+        }
+        Some(Box::<X25519>::default())
     }
 
     fn resolve_hash(&self, choice: &HashChoice) -> Option<Box<dyn Hash>> {
@@ -213,7 +207,10 @@ pub(crate) fn digest(parts: &[&[u8]]) -> [u8; 32] {
         .resolve_hash(&HashChoice::SHA256)
         .expect("ring has SHA-256");
     hash.reset();
-    parts.iter().for_each(|part| hash.input(part));
+    for part in parts {
+        hash.input(part);
+    }
+
     let mut digest = [0; 32];
     hash.result(&mut digest);
     digest
@@ -231,6 +228,7 @@ mod tests {
         let (mut caller, first) = Handshake::initiate(&key("a"), b"hello");
         let (mut responder, hello) = Handshake::respond(&key("a"), &first).unwrap();
         assert_eq!(hello, b"hello");
+
         let second = responder.write(b"welcome");
         assert_eq!(caller.read(&second).unwrap(), b"welcome");
         (caller.finish(), responder.finish())
@@ -242,12 +240,15 @@ mod tests {
         let (other, _) = sessions();
         let mut record = Vec::new();
         caller.seal(7, b"one", &mut record);
+
         let mut plain = Vec::new();
         responder.open(7, &record, &mut plain).unwrap();
         assert_eq!(plain, b"one");
+
         assert_eq!(responder.open(8, &record, &mut plain), Err(NotAuthentic));
         assert_eq!(other.open(7, &record, &mut plain), Err(NotAuthentic));
         assert_eq!(caller.open(7, &record, &mut plain), Err(NotAuthentic));
+
         record[0] ^= 1;
         assert_eq!(responder.open(7, &record, &mut plain), Err(NotAuthentic));
     }
@@ -255,9 +256,11 @@ mod tests {
     #[test]
     fn largest_record_fits() {
         let (caller, responder) = sessions();
-        let (mut record, mut plain) = (Vec::new(), Vec::new());
+        let mut record = Vec::new();
         caller.seal(0, &vec![1; PLAIN_BYTES_MAX], &mut record);
         assert_eq!(record.len(), RECORD_BYTES_MAX);
+
+        let mut plain = Vec::new();
         responder.open(0, &record, &mut plain).unwrap();
         assert_eq!(plain, vec![1; PLAIN_BYTES_MAX]);
     }
@@ -275,6 +278,7 @@ mod tests {
         let (_gone, first) = Handshake::initiate(&key("a"), b"hello");
         let (mut responder, _) = Handshake::respond(&key("a"), &first).unwrap();
         let _second = responder.write(b"welcome");
+
         let (forger, _) = sessions();
         let mut record = Vec::new();
         forger.seal(0, b"x", &mut record);
@@ -284,14 +288,15 @@ mod tests {
         );
     }
 
+    fn bytes(hex: &str) -> Vec<u8> {
+        (0..hex.len())
+            .step_by(2)
+            .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap())
+            .collect()
+    }
+
     #[test]
     fn curve_matches_rfc_7748() {
-        let bytes = |hex: &str| -> Vec<u8> {
-            (0..hex.len())
-                .step_by(2)
-                .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap())
-                .collect()
-        };
         // Section 6.1, Bob's keys.
         let mut bob = X25519::default();
         bob.set(&bytes(
@@ -301,9 +306,11 @@ mod tests {
             bob.pubkey(),
             bytes("de9edb7d7b7dc1b4d35b61c2ece435373f8343c85b78674dadfc7e146f882b4f")
         );
+
         // Section 5.2, the first iteration.
         let nine = bytes(&format!("09{}", "00".repeat(31)));
-        let (mut nines, mut shared) = (X25519::default(), [0; 32]);
+        let mut nines = X25519::default();
+        let mut shared = [0; 32];
         nines.set(&nine);
         nines.dh(&nine, &mut shared).unwrap();
         assert_eq!(

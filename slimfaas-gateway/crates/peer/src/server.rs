@@ -7,14 +7,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
+use h2::PingPong;
 use h2::server::Builder;
 use parking_lot::Mutex;
 use slimfaas_platform::clock::{self, Instant};
-use slimfaas_platform::drain;
 use slimfaas_platform::metrics::InProgress;
 use slimfaas_platform::net::{TcpListener, TcpStream};
+use slimfaas_platform::{drain, workers};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
@@ -39,7 +41,8 @@ pub(crate) struct PeerServer {
     pub(crate) keys: watch::Receiver<Arc<Keys>>,
     pub(crate) services: Arc<Services>,
     pub(crate) stats: Arc<PeerStats>,
-    pub(crate) logged: Arc<Mutex<Option<Instant>>>,
+    /// Time at which a rejected connection was last logged.
+    pub(crate) last_warning: Arc<Mutex<Option<Instant>>>,
 }
 
 struct AuthenticatedPeer {
@@ -48,42 +51,70 @@ struct AuthenticatedPeer {
     caller: Arc<str>,
 }
 
+/// The connections that are not authenticated yet.
+#[derive(Default)]
+struct PendingHandshakes {
+    tasks: JoinSet<Option<AuthenticatedPeer>>,
+    oldest_first: VecDeque<AbortHandle>,
+}
+
+/// A reason to stop serving a connection.
+enum ConnectionEnd {
+    /// Send GOAWAY, and let the running calls finish.
+    Graceful,
+    /// Drop the running calls.
+    Forced,
+    Failed(ConnectionError),
+}
+
 impl PeerServer {
     /// Accepts until the drain starts; resolves when the last connection has ended.
     pub(crate) async fn run(self, listener: TcpListener, mut drain: drain::Watch) {
-        let mut pending: JoinSet<Option<AuthenticatedPeer>> = JoinSet::new();
-        let mut oldest: VecDeque<AbortHandle> = VecDeque::new();
+        let mut pending = PendingHandshakes::default();
         let mut connections = JoinSet::new();
+
         loop {
             tokio::select! {
                 biased; // the drain first, then what frees a connection
                 () = drain.signaled() => break,
                 Some(_) = connections.join_next() => {}
-                Some(authenticated) = pending.join_next() => {
+                Some(authenticated) = pending.tasks.join_next() => {
                     if let Ok(Some(peer)) = authenticated
                         && connections.len() < CONNECTIONS_MAX
                     {
                         connections.spawn(self.clone().serve(peer, drain.clone()));
                     }
                 }
-                accepted = listener.accept() => {
-                    let Ok((stream, address)) = accepted else {
-                        sleep(ACCEPT_RETRY_DELAY).await;
-                        continue;
-                    };
-                    oldest.retain(|task| !task.is_finished());
-                    if oldest.len() >= PENDING_MAX
-                        && let Some(task) = oldest.pop_front()
-                    {
-                        task.abort();
-                        self.record_rejection(address, &HandshakeError::TimedOut);
-                    }
-                    oldest.push_back(pending.spawn(self.clone().authenticate(stream, address)));
-                }
+                accepted = listener.accept() => match accepted {
+                    Ok((stream, address)) => self.start_handshake(&mut pending, stream, address),
+                    Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
+                },
             }
         }
-        drop((listener, pending));
+
+        drop(listener);
+        drop(pending);
         while connections.join_next().await.is_some() {}
+    }
+
+    /// Spawns the handshake of a new connection. At the limit, the oldest handshake is evicted.
+    fn start_handshake(
+        &self,
+        pending: &mut PendingHandshakes,
+        stream: TcpStream,
+        address: SocketAddr,
+    ) {
+        pending.oldest_first.retain(|task| !task.is_finished());
+        if pending.oldest_first.len() >= PENDING_MAX
+            && let Some(oldest) = pending.oldest_first.pop_front()
+        {
+            oldest.abort();
+            self.record_rejection(address, &HandshakeError::TimedOut);
+        }
+
+        let handshake = self.clone().authenticate(stream, address);
+        let task = pending.tasks.spawn(handshake);
+        pending.oldest_first.push_back(task);
     }
 
     async fn authenticate(
@@ -104,6 +135,9 @@ impl PeerServer {
         stream.set_nodelay(true)?;
         let keys = Arc::clone(&self.keys.borrow());
         let negotiated = handshake::respond(&mut stream, &keys, self.versions).await?;
+
+        // The first message can be replayed, so only a valid record proves that the peer has the
+        // key.
         let mut stream = EncryptedStream::new(stream, negotiated.session, &self.stats);
         match poll_fn(|cx| stream.poll_record(cx)).await {
             Ok(true) => Ok(AuthenticatedPeer {
@@ -130,75 +164,88 @@ impl PeerServer {
         peer: AuthenticatedPeer,
         drain: drain::Watch,
     ) -> Result<(), ConnectionError> {
-        let handshake = timeout(
-            HANDSHAKE_TIMEOUT,
-            wire::configured!(Builder::new()).handshake(peer.stream),
-        );
-        let mut connection = handshake
+        let handshake = wire::configured!(Builder::new()).handshake(peer.stream);
+        let mut connection = timeout(HANDSHAKE_TIMEOUT, handshake)
             .await
             .map_err(|_elapsed| ConnectionError::Silent)??;
+
         let pings = connection.ping_pong().expect("taken once");
-        let (serving, mut calls) = (
-            IncomingCalls::new(peer.caller, &self.services, &self.stats),
-            JoinSet::new(),
-        );
-        let (mut signaled, mut forced) = (drain.clone(), drain);
-        // `FuturesUnordered` polls these only when they were woken themselves, not for each call.
-        let mut events = FuturesUnordered::from_iter([
-            signaled.signaled().map(|()| None).boxed(),
-            self.revoked(&peer.key).map(|()| None).boxed(),
-            forced.forced().map(|()| Some(Ok(()))).boxed(),
-            self.revoked(&peer.key)
-                .then(|()| sleep(REVOKED_GRACE))
-                .map(|()| Some(Ok(())))
-                .boxed(),
-            wire::keep_alive(pings)
-                .map(|error| Some(Err(error)))
-                .boxed(),
-        ]);
+        let incoming = IncomingCalls::new(peer.caller, &self.services, &self.stats);
+        let mut calls = JoinSet::new();
+        let mut ends = self.watch_for_end(&peer.key, &drain, pings);
+
         loop {
             tokio::select! {
-                biased; // requests that have arrived are handled, whatever happens to the connection
+                biased; // requests that have arrived are handled even if the connection ends
                 accepted = connection.accept() => {
-                    let Some((request, respond)) = accepted.transpose()? else { return Ok(()) };
-                    // Bounds the number of finished tasks.
+                    let Some((request, respond)) = accepted.transpose()? else {
+                        return Ok(());
+                    };
+                    // Reaps finished calls, so that the set stays bounded.
                     while calls.try_join_next().is_some() {}
-                    calls.spawn(Arc::clone(&serving).serve(request, respond));
+                    calls.spawn(Arc::clone(&incoming).serve(request, respond));
                 }
-                Some(event) = events.next() => match event {
-                    None => connection.graceful_shutdown(),
-                    Some(ended) => return ended,
+                Some(end) = ends.next() => match end {
+                    ConnectionEnd::Graceful => connection.graceful_shutdown(),
+                    ConnectionEnd::Forced => return Ok(()),
+                    ConnectionEnd::Failed(error) => return Err(error),
                 },
             }
         }
     }
 
+    /// Returns the events that end a connection. `FuturesUnordered` polls them only when they were
+    /// woken themselves, not for each call.
+    fn watch_for_end<'a>(
+        &'a self,
+        key: &'a PeerKey,
+        drain: &'a drain::Watch,
+        pings: PingPong,
+    ) -> FuturesUnordered<BoxFuture<'a, ConnectionEnd>> {
+        let draining = async { drain.clone().signaled().await };
+        let drain_expired = async { drain.clone().forced().await };
+        let grace_expired = async {
+            self.revoked(key).await;
+            sleep(REVOKED_GRACE).await;
+        };
+
+        FuturesUnordered::from_iter([
+            draining.map(|()| ConnectionEnd::Graceful).boxed(),
+            self.revoked(key).map(|()| ConnectionEnd::Graceful).boxed(),
+            drain_expired.map(|()| ConnectionEnd::Forced).boxed(),
+            grace_expired.map(|()| ConnectionEnd::Forced).boxed(),
+            wire::keep_alive(pings).map(ConnectionEnd::Failed).boxed(),
+        ])
+    }
+
     async fn revoked(&self, key: &PeerKey) {
-        if self
-            .keys
-            .clone()
-            .wait_for(|keys| !keys.accepts(key))
-            .await
-            .is_err()
-        {
-            std::future::pending::<()>().await;
-        }
+        workers::wait_or_pending(&mut self.keys.clone(), |keys| !keys.accepts(key)).await;
     }
 
     fn record_rejection(&self, address: SocketAddr, failure: &HandshakeError) {
         // Port probes connect and disconnect without a handshake.
         if matches!(failure, HandshakeError::Io(_)) {
-            tracing::debug!(%address, %failure, "connection to the peer port ended before the handshake");
+            tracing::debug!(
+                %address,
+                %failure,
+                "connection to the peer port ended before the handshake"
+            );
             return;
         }
+
         self.stats
             .handshakes_failed_incoming
             .fetch_add(1, Ordering::Relaxed);
+
         let now = clock::now();
-        let mut logged = self.logged.lock();
-        if logged.is_none_or(|last| now >= last + REJECTION_LOG_PERIOD) {
-            *logged = Some(now);
-            tracing::warn!(%address, %failure, "rejected a connection to the peer port; not logging others for a minute");
+        let mut last_warning = self.last_warning.lock();
+        if last_warning.is_none_or(|last| now >= last + REJECTION_LOG_PERIOD) {
+            *last_warning = Some(now);
+            tracing::warn!(
+                %address,
+                %failure,
+                "rejected a connection to the peer port; not logging others for a minute"
+            );
         }
     }
 }

@@ -6,7 +6,10 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 
 /// The subject of a call. Its number is part of the wire format and is never reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr, strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "kebab-case")]
 #[repr(u8)]
 pub enum CallKind {
     /// The activity of the calling gateway's functions.
@@ -20,6 +23,7 @@ pub enum CallKind {
     /// Parts of a request body, read from the peer.
     BodyRead = 5,
     /// Transfers of permits of functions that have a concurrency limit.
+    #[strum(serialize = "places")]
     Permits = 7,
 }
 
@@ -79,14 +83,7 @@ impl CallKind {
 
     /// Returns the value of the metric label `kind`.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Activity => "activity",
-            Self::Raft => "raft",
-            Self::Snapshot => "snapshot",
-            Self::BodyWrite => "body-write",
-            Self::BodyRead => "body-read",
-            Self::Permits => "places",
-        }
+        self.into()
     }
 
     pub(crate) fn index(self) -> usize {
@@ -94,10 +91,6 @@ impl CallKind {
             .into_iter()
             .position(|kind| kind == self)
             .expect("every kind is listed")
-    }
-
-    pub(crate) fn of(code: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| *kind as u8 == code)
     }
 }
 
@@ -182,9 +175,11 @@ mod tests {
     #[test]
     fn codes_round_trip() {
         for kind in CallKind::ALL {
-            assert_eq!(CallKind::of(kind as u8), Some(kind));
+            assert_eq!(CallKind::from_repr(kind as u8), Some(kind));
             assert_eq!(CallKind::ALL[kind.index()], kind);
         }
-        assert_eq!((CallKind::of(0), CallKind::of(9)), (None, None));
+
+        assert_eq!(CallKind::from_repr(0), None);
+        assert_eq!(CallKind::from_repr(9), None);
     }
 }

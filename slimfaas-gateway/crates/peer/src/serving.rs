@@ -16,9 +16,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout_at;
 
 use crate::limits::{BULK_BYTES_MAX, bulk_bytes};
-use crate::service::{CallKind, ERROR_BYTES_MAX, PeerService};
+use crate::service::{CallKind, ERROR_BYTES_MAX, PeerService, ServiceError};
 use crate::stats::PeerStats;
-use crate::wire;
+use crate::wire::{self, CallHead};
 
 #[derive(Default)]
 pub(crate) struct Services(Mutex<[Option<Arc<dyn PeerService>>; CallKind::ALL.len()]>);
@@ -38,6 +38,32 @@ pub(crate) struct IncomingCalls {
     services: Arc<Services>,
     stats: Arc<PeerStats>,
     bulk: Arc<Semaphore>,
+}
+
+/// A call that has a service and is within the limits.
+struct AdmittedCall {
+    head: CallHead,
+    service: Arc<dyn PeerService>,
+    bulk: OwnedSemaphorePermit,
+}
+
+/// The reason why a call that reached its service has no reply.
+#[derive(Debug, thiserror::Error)]
+enum ServeFailure {
+    #[error(transparent)]
+    Service(#[from] ServiceError),
+    #[error("the reply is larger than its kind allows")]
+    ReplyTooLarge,
+    #[error("the service panicked")]
+    Panicked,
+}
+
+impl ServeFailure {
+    fn into_body(self) -> Bytes {
+        let mut message = self.to_string();
+        message.truncate(message.floor_char_boundary(ERROR_BYTES_MAX));
+        message.into()
+    }
 }
 
 /// The body of a reply, which holds the call's share of [`BULK_BYTES_MAX`] until it is sent.
@@ -80,51 +106,73 @@ impl IncomingCalls {
         };
         // Without a response, the stream is reset.
         let Some((status, body)) = answer else { return };
+
         let mut response = Response::new(());
         *response.status_mut() = status;
-        if let Ok(mut stream) = respond.send_response(response, body.is_empty())
-            && !body.is_empty()
-        {
-            stream.send_data(body, true).ok();
+        // Sending fails only if the caller is gone.
+        let Ok(mut stream) = respond.send_response(response, body.is_empty()) else {
+            return;
+        };
+        if !body.is_empty() {
+            let _ = stream.send_data(body, true);
         }
     }
 
     /// Returns `None` if the request is incomplete or its deadline passes.
     async fn answer(&self, mut request: Request<RecvStream>) -> Option<(StatusCode, Bytes)> {
-        let refusal = |status| Some((status, Bytes::new()));
-        let call = wire::parse(&request).and_then(|call| Some((call, self.services.of(call.0)?)));
-        let Some(((kind, bytes, time), service)) = call else {
-            return refusal(StatusCode::NOT_FOUND);
+        let call = match self.admit(&request) {
+            Ok(call) => call,
+            Err(status) => return Some((status, Bytes::new())),
         };
-        if bytes > kind.limits().request {
-            return refusal(StatusCode::PAYLOAD_TOO_LARGE);
+
+        let deadline = clock::now() + call.head.timeout;
+        let reading = wire::read_body(request.body_mut(), call.head.bytes);
+        let Ok(Ok(payload)) = timeout_at(deadline, reading).await else {
+            return None;
+        };
+
+        match timeout_at(deadline, self.run_service(call, payload)).await {
+            Ok(Ok(reply)) => Some((StatusCode::OK, Bytes::from_owner(reply))),
+            Ok(Err(failure)) => Some((StatusCode::INTERNAL_SERVER_ERROR, failure.into_body())),
+            Err(_elapsed) => None,
         }
-        let Ok(bulk) =
-            Arc::clone(&self.bulk).try_acquire_many_owned(bulk_bytes(kind, bytes) as u32)
-        else {
-            return refusal(StatusCode::TOO_MANY_REQUESTS);
-        };
-        let deadline = clock::now() + time;
-        let payload = timeout_at(deadline, wire::read_body(request.body_mut(), bytes))
-            .await
-            .ok()?
-            .ok()?;
+    }
+
+    /// Checks a call before its body is read. Fails with the status that rejects it.
+    fn admit(&self, request: &Request<RecvStream>) -> Result<AdmittedCall, StatusCode> {
+        let head = wire::parse(request).ok_or(StatusCode::NOT_FOUND)?;
+        let service = self.services.of(head.kind).ok_or(StatusCode::NOT_FOUND)?;
+        if head.bytes > head.kind.limits().request {
+            return Err(StatusCode::PAYLOAD_TOO_LARGE);
+        }
+
+        let bulk = Arc::clone(&self.bulk)
+            .try_acquire_many_owned(bulk_bytes(head.kind, head.bytes) as u32)
+            .map_err(|_exhausted| StatusCode::TOO_MANY_REQUESTS)?;
+        Ok(AdmittedCall {
+            head,
+            service,
+            bulk,
+        })
+    }
+
+    async fn run_service(&self, call: AdmittedCall, payload: Bytes) -> Result<Reply, ServeFailure> {
+        let kind = call.head.kind;
         self.stats.served[kind.index()].fetch_add(1, Ordering::Relaxed);
-        let served =
-            AssertUnwindSafe(async { service.serve(Arc::clone(&self.from), payload).await })
-                .catch_unwind();
-        let mut error = match timeout_at(deadline, served).await.ok()? {
-            Ok(Ok(body)) if body.len() <= kind.limits().reply => {
-                return Some((
-                    StatusCode::OK,
-                    Bytes::from_owner(Reply { body, _bulk: bulk }),
-                ));
-            }
-            Ok(Ok(_)) => "the reply is larger than its kind allows".to_owned(),
-            Ok(Err(error)) => error.0,
-            Err(_panic) => "the service panicked".to_owned(),
-        };
-        error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
-        Some((StatusCode::INTERNAL_SERVER_ERROR, error.into()))
+
+        // The block also covers a panic while the service creates its future.
+        let serving = async { call.service.serve(Arc::clone(&self.from), payload).await };
+        let body = AssertUnwindSafe(serving)
+            .catch_unwind()
+            .await
+            .map_err(|_panic| ServeFailure::Panicked)??;
+        if body.len() > kind.limits().reply {
+            return Err(ServeFailure::ReplyTooLarge);
+        }
+
+        Ok(Reply {
+            body,
+            _bulk: call.bulk,
+        })
     }
 }

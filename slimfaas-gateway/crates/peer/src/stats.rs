@@ -3,83 +3,120 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-use slimfaas_platform::metrics::{Instruments, KeyValue, Measurement, Series};
+use slimfaas_platform::metrics::{Instruments, KeyValue, Series};
+use strum::VariantArray as _;
 
 use crate::service::{CallError, CallKind};
 
-/// The outcomes of calls, as labels of metrics.
-const OUTCOMES: [&str; 4] = ["done", "failed", "not-done", "unknown"];
+/// The outcome of an outgoing call, as a metric label.
+#[derive(Clone, Copy, Debug, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "kebab-case")]
+pub enum PeerCallOutcome {
+    /// The service replied.
+    Done,
+    /// See [`CallError::Failed`].
+    Failed,
+    /// See [`CallError::NotDone`].
+    NotDone,
+    /// See [`CallError::Unknown`].
+    Unknown,
+}
 
 /// Counters and gauges of one gateway's peer port.
 #[derive(Debug, Default)]
 pub struct PeerStats {
-    /// Outgoing calls, by [`CallKind::ALL`] and outcome: done, failed, not done, unknown.
-    pub calls: [[AtomicU64; OUTCOMES.len()]; CallKind::ALL.len()],
+    /// Outgoing calls, by kind and outcome.
+    calls: [[AtomicU64; PeerCallOutcome::VARIANTS.len()]; CallKind::ALL.len()],
     /// Incoming calls, by [`CallKind::ALL`].
-    pub served: [AtomicU64; CallKind::ALL.len()],
+    pub(crate) served: [AtomicU64; CallKind::ALL.len()],
     /// Encrypted bytes written to outgoing and incoming connections.
-    pub bytes_sent: AtomicU64,
+    pub(crate) bytes_sent: AtomicU64,
     /// Encrypted bytes read from outgoing and incoming connections.
-    pub bytes_received: AtomicU64,
+    pub(crate) bytes_received: AtomicU64,
     /// Open connections that this gateway initiated.
-    pub outgoing: AtomicI64,
+    pub(crate) outgoing: AtomicI64,
     /// Open connections that peers initiated.
-    pub incoming: AtomicI64,
+    pub(crate) incoming: AtomicI64,
     /// Failed handshakes that this gateway initiated.
-    pub handshakes_failed_outgoing: AtomicU64,
+    pub(crate) handshakes_failed_outgoing: AtomicU64,
     /// Incoming connections that failed to authenticate.
-    pub handshakes_failed_incoming: AtomicU64,
+    pub(crate) handshakes_failed_incoming: AtomicU64,
     /// Ready peers without recent activity data.
-    pub silent: AtomicI64,
+    silent: AtomicI64,
 }
 
 impl PeerStats {
     /// Declares the metrics of the peer port.
     pub fn register(self: Arc<Self>, instruments: &Instruments) {
-        let occurred =
-            |count: &AtomicU64| Some(count.load(Ordering::Relaxed)).filter(|count| *count > 0);
-        let kind = |kind: CallKind| KeyValue::new("kind", kind.as_str());
         instruments
             .observe(self)
-            .counter("slimfaas_peer_calls_total", "Calls from this gateway to peers.", move |stats, series| {
-                for called in CallKind::ALL {
-                    for (outcome, count) in OUTCOMES.into_iter().zip(&stats.calls[called.index()]) {
-                        series.observe(&[kind(called), KeyValue::new("outcome", outcome)], occurred(count));
-                    }
-                }
-            })
-            .counter("slimfaas_peer_served_total", "Calls from peers to this gateway.", move |stats, series| {
-                for served in CallKind::ALL {
-                    series.observe(&[kind(served)], occurred(&stats.served[served.index()]));
-                }
-            })
-            .counter("slimfaas_peer_bytes_total", "Bytes on peer connections.", |stats, series| {
-                by_direction(series, [("sent", &stats.bytes_sent), ("received", &stats.bytes_received)]);
-            })
+            .counter(
+                "slimfaas_peer_calls_total",
+                "Calls from this gateway to peers.",
+                |stats, series| stats.observe_calls(series),
+            )
+            .counter(
+                "slimfaas_peer_served_total",
+                "Calls from peers to this gateway.",
+                |stats, series| stats.observe_served(series),
+            )
+            .counter(
+                "slimfaas_peer_bytes_total",
+                "Bytes on peer connections.",
+                |stats, series| stats.observe_bytes(series),
+            )
             .amount(
                 "slimfaas_peer_connections",
-                "Open peer connections, by initiator: this gateway (outgoing) or the peer (incoming).",
-                |stats, series| by_direction(series, [("outgoing", &stats.outgoing), ("incoming", &stats.incoming)]),
+                "Open peer connections, by initiator: this gateway (outgoing) or the peer \
+                 (incoming).",
+                |stats, series| stats.observe_connections(series),
             )
             .counter(
                 "slimfaas_peer_handshakes_failed_total",
                 "Peer connections that ended before both sides had authenticated.",
-                |stats, series| {
-                    let (outgoing, incoming) = (&stats.handshakes_failed_outgoing, &stats.handshakes_failed_incoming);
-                    by_direction(series, [("outgoing", outgoing), ("incoming", incoming)]);
-                },
+                |stats, series| stats.observe_failed_handshakes(series),
             )
             .value(
                 "slimfaas_peers_silent",
-                "Ready gateways that do not report the activity of their functions; nothing is scaled down meanwhile.",
-                |stats| stats.silent.load(Ordering::Relaxed),
+                "Ready gateways that do not report the activity of their functions; nothing is \
+                 scaled down meanwhile.",
+                |stats| stats.silent_peers(),
             );
     }
 
-    /// Returns the number of outgoing calls of one kind that have succeeded.
-    pub fn calls_done(&self, kind: CallKind) -> u64 {
-        let [done, ..] = &self.calls[kind.index()];
-        done.load(Ordering::Relaxed)
+    /// Returns the number of outgoing calls that ended with `outcome`.
+    pub fn calls(&self, kind: CallKind, outcome: PeerCallOutcome) -> u64 {
+        self.calls[kind.index()][outcome as usize].load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of incoming calls that reached their service.
+    pub fn served(&self, kind: CallKind) -> u64 {
+        self.served[kind.index()].load(Ordering::Relaxed)
+    }
+
+    /// Returns the encrypted bytes read from all connections.
+    pub fn bytes_received(&self) -> u64 {
+        self.bytes_received.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of open connections that this gateway initiated.
+    pub fn outgoing(&self) -> i64 {
+        self.outgoing.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of open connections that peers initiated.
+    pub fn incoming(&self) -> i64 {
+        self.incoming.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of failed handshakes that this gateway initiated.
+    pub fn handshakes_failed_outgoing(&self) -> u64 {
+        self.handshakes_failed_outgoing.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of incoming connections that failed to authenticate.
+    pub fn handshakes_failed_incoming(&self) -> u64 {
+        self.handshakes_failed_incoming.load(Ordering::Relaxed)
     }
 
     /// Returns the number of ready peers without recent activity data.
@@ -93,19 +130,57 @@ impl PeerStats {
         self.silent.store(count, Ordering::Relaxed);
     }
 
-    pub(crate) fn called<T>(&self, kind: CallKind, result: &Result<T, CallError>) {
+    pub(crate) fn record_call<T>(&self, kind: CallKind, result: &Result<T, CallError>) {
         let outcome = match result {
-            Ok(_) => 0,
-            Err(CallError::Failed(_)) => 1,
-            Err(CallError::NotDone(_)) => 2,
-            Err(CallError::Unknown(_)) => 3,
+            Ok(_) => PeerCallOutcome::Done,
+            Err(CallError::Failed(_)) => PeerCallOutcome::Failed,
+            Err(CallError::NotDone(_)) => PeerCallOutcome::NotDone,
+            Err(CallError::Unknown(_)) => PeerCallOutcome::Unknown,
         };
-        self.calls[kind.index()][outcome].fetch_add(1, Ordering::Relaxed);
+        self.calls[kind.index()][outcome as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn observe_calls(&self, series: &Series<'_>) {
+        for kind in CallKind::ALL {
+            for &outcome in PeerCallOutcome::VARIANTS {
+                let count = self.calls(kind, outcome);
+                if count > 0 {
+                    let outcome_label = KeyValue::new("outcome", <&str>::from(outcome));
+                    series.observe(&[kind_label(kind), outcome_label], count);
+                }
+            }
+        }
+    }
+
+    fn observe_served(&self, series: &Series<'_>) {
+        for kind in CallKind::ALL {
+            let count = self.served(kind);
+            if count > 0 {
+                series.observe(&[kind_label(kind)], count);
+            }
+        }
+    }
+
+    fn observe_bytes(&self, series: &Series<'_>) {
+        series.observe(&direction("sent"), &self.bytes_sent);
+        series.observe(&direction("received"), &self.bytes_received);
+    }
+
+    fn observe_connections(&self, series: &Series<'_>) {
+        series.observe(&direction("outgoing"), &self.outgoing);
+        series.observe(&direction("incoming"), &self.incoming);
+    }
+
+    fn observe_failed_handshakes(&self, series: &Series<'_>) {
+        series.observe(&direction("outgoing"), &self.handshakes_failed_outgoing);
+        series.observe(&direction("incoming"), &self.handshakes_failed_incoming);
     }
 }
 
-fn by_direction(series: &Series<'_>, values: [(&'static str, impl Measurement); 2]) {
-    for (direction, value) in values {
-        series.observe(&[KeyValue::new("direction", direction)], value);
-    }
+fn kind_label(kind: CallKind) -> KeyValue {
+    KeyValue::new("kind", kind.as_str())
+}
+
+fn direction(name: &'static str) -> [KeyValue; 1] {
+    [KeyValue::new("direction", name)]
 }

@@ -4,10 +4,11 @@
 #[path = "../tests/peer/paused.rs"]
 mod paused;
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use h2::SendStream;
+use h2::client::{ResponseFuture, SendRequest};
 use http::StatusCode;
 use slimfaas_platform::clock;
 use slimfaas_platform::net::TcpStream;
@@ -53,6 +54,42 @@ struct Running {
     _tasks: JoinSet<()>,
 }
 
+impl Running {
+    async fn call(&self, address: SocketAddr, kind: CallKind) -> Result<Bytes, CallError> {
+        let deadline = clock::now() + TIMEOUT;
+        self.client
+            .call(address, kind, Bytes::new(), deadline)
+            .await
+    }
+}
+
+/// An HTTP/2 client that does not respect the limits of the peer port.
+struct RawClient {
+    sender: SendRequest<Bytes>,
+    _connection: JoinSet<Result<(), h2::Error>>,
+}
+
+impl RawClient {
+    async fn connect(address: SocketAddr) -> Self {
+        let (sender, connection) = h2::client::handshake(dial(address).await).await.unwrap();
+        Self {
+            sender,
+            _connection: JoinSet::from_iter([connection]),
+        }
+    }
+
+    /// Sends the head of a call that announces a payload of `bytes`.
+    fn start(&mut self, kind: CallKind, bytes: usize) -> (ResponseFuture, SendStream<Bytes>) {
+        let request = wire::request(kind, bytes, TIMEOUT);
+        self.sender.send_request(request, bytes == 0).unwrap()
+    }
+
+    async fn status(&mut self, kind: CallKind, bytes: usize) -> StatusCode {
+        let (response, _body) = self.start(kind, bytes);
+        response.await.unwrap().status()
+    }
+}
+
 fn gateway(versions: Versions) -> Running {
     let listen = ([127, 0, 0, 1], 0).into();
     let options = PeerNetworkOptions {
@@ -62,18 +99,17 @@ fn gateway(versions: Versions) -> Running {
     };
     let mut gateway = PeerNetwork::bind(options).unwrap();
     gateway.versions = versions;
-    [CallKind::Raft, CallKind::BodyRead]
-        .into_iter()
-        .for_each(|kind| gateway.register(kind, Arc::new(Silent)));
+    gateway.register(CallKind::Raft, Arc::new(Silent));
+    gateway.register(CallKind::BodyRead, Arc::new(Silent));
+    let address = gateway.address();
+    let client = gateway.client();
+    let stats = gateway.stats();
+
     let (drain, watch) = drain::channel();
-    let (address, client, stats) = (gateway.address(), gateway.client(), gateway.stats());
+    let (_, no_peers) = watch::channel(Arc::from([]));
     let mut tasks = JoinSet::new();
-    tasks.spawn(async move {
-        gateway
-            .run(watch::Sender::new(Arc::from([])).subscribe(), watch)
-            .await
-            .unwrap()
-    });
+    tasks.spawn(async move { gateway.run(no_peers, watch).await.unwrap() });
+
     Running {
         address,
         client,
@@ -113,25 +149,23 @@ async fn until(what: &str, mut done: impl FnMut() -> bool) {
 
 #[tokio::test]
 async fn version_mismatch_is_reported_on_both_ends() {
-    let (old, new) = (gateway(FIRST), gateway(VERSIONS));
+    let old = gateway(FIRST);
+    let new = gateway(VERSIONS);
+
     for (from, to, ours, theirs) in [(&old, &new, 1, 2), (&new, &old, 2, 1)] {
-        let deadline = clock::now() + TIMEOUT;
-        let refused = from
-            .client
-            .call(to.address, CallKind::Raft, Bytes::new(), deadline)
-            .await;
+        let refused = from.call(to.address, CallKind::Raft).await;
+
         let why = format!(
-            "the peer speaks version {theirs} and this gateway version {ours} of the peer protocol; update the older one"
+            "the peer speaks version {theirs} and this gateway version {ours} of the peer \
+             protocol; update the older one"
         );
         assert_eq!(
             refused,
             Err(CallError::NotDone(NotDone::Unreachable(why.into())))
         );
-        assert_eq!(
-            to.stats.handshakes_failed_incoming.load(Ordering::Relaxed),
-            1
-        );
+        assert_eq!(to.stats.handshakes_failed_incoming(), 1);
     }
+
     let mut stream = TcpStream::connect(new.address).await.unwrap();
     let refused = handshake::initiate(&mut stream, keys().current().unwrap(), "raw", FIRST).await;
     assert!(matches!(
@@ -147,6 +181,7 @@ async fn version_mismatch_is_reported_on_both_ends() {
 async fn replayed_first_message_does_not_authenticate() {
     let gateway = gateway(VERSIONS);
     let (_, first) = Handshake::initiate(keys().current().unwrap().bytes(), &[0, 2, 0, 2, b'x']);
+
     let mut stream = TcpStream::connect(gateway.address).await.unwrap();
     let framed = [
         &u16::try_from(first.len()).unwrap().to_be_bytes()[..],
@@ -159,6 +194,7 @@ async fn replayed_first_message_does_not_authenticate() {
         .write_all(&[&[0, 40][..], &[9; 40]].concat())
         .await
         .unwrap();
+
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).await.ok();
     assert_eq!(
@@ -166,13 +202,9 @@ async fn replayed_first_message_does_not_authenticate() {
         2 + 48 + 6,
         "only the second message, which is useless without the secrets"
     );
-    assert_eq!(gateway.stats.incoming.load(Ordering::Relaxed), 0);
+    assert_eq!(gateway.stats.incoming(), 0);
     until("it is counted", || {
-        gateway
-            .stats
-            .handshakes_failed_incoming
-            .load(Ordering::Relaxed)
-            == 1
+        gateway.stats.handshakes_failed_incoming() == 1
     })
     .await;
 }
@@ -180,61 +212,48 @@ async fn replayed_first_message_does_not_authenticate() {
 #[tokio::test]
 async fn refuses_calls_beyond_the_limits_one_by_one() {
     let gateway = gateway(VERSIONS);
-    let (mut sender, connection) = h2::client::handshake(dial(gateway.address).await)
-        .await
-        .unwrap();
-    let _connection = JoinSet::from_iter([connection]);
-    let mut call = |kind, bytes| {
-        sender
-            .send_request(wire::request(kind, bytes, TIMEOUT), bytes == 0)
-            .unwrap()
-    };
-    let served =
-        |kind: CallKind| gateway.stats.served[kind.index()].load(Ordering::Relaxed) as usize;
-    let (too_large, _body) = call(CallKind::Raft, CallKind::Raft.limits().request + 1);
-    assert_eq!(
-        too_large.await.unwrap().status(),
-        StatusCode::PAYLOAD_TOO_LARGE
-    );
-    assert_eq!(
-        call(CallKind::Permits, 0).0.await.unwrap().status(),
-        StatusCode::NOT_FOUND
-    );
+    let stats = &gateway.stats;
+    let mut client = RawClient::connect(gateway.address).await;
+
+    let too_large = CallKind::Raft.limits().request + 1;
+    let status = client.status(CallKind::Raft, too_large).await;
+    assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE);
+    let status = client.status(CallKind::Permits, 0).await;
+    assert_eq!(status, StatusCode::NOT_FOUND);
 
     let fit = BULK_BYTES_MAX / bulk_bytes(CallKind::BodyRead, 0);
-    let mut running: Vec<_> = (0..fit).map(|_| call(CallKind::BodyRead, 0)).collect();
-    assert_eq!(
-        call(CallKind::BodyRead, 0).0.await.unwrap().status(),
-        StatusCode::TOO_MANY_REQUESTS
-    );
-    // A cancelled call frees its share.
+    let mut running: Vec<_> = (0..fit)
+        .map(|_| client.start(CallKind::BodyRead, 0))
+        .collect();
+    let status = client.status(CallKind::BodyRead, 0).await;
+    assert_eq!(status, StatusCode::TOO_MANY_REQUESTS);
+
+    // A cancelled call frees its share. The round trip lets the cancellation arrive.
     running.pop();
-    assert_eq!(
-        call(CallKind::Permits, 0).0.await.unwrap().status(),
-        StatusCode::NOT_FOUND
-    );
-    running.push(call(CallKind::BodyRead, 0));
-    until("it is served", || served(CallKind::BodyRead) == fit + 1).await;
+    let status = client.status(CallKind::Permits, 0).await;
+    assert_eq!(status, StatusCode::NOT_FOUND);
+    running.push(client.start(CallKind::BodyRead, 0));
+    until("it is served", || {
+        stats.served(CallKind::BodyRead) == fit as u64 + 1
+    })
+    .await;
 
     // A body that is longer than announced reaches no service.
-    let (longer, mut body) = call(CallKind::Raft, 1);
+    let (longer, mut body) = client.start(CallKind::Raft, 1);
     body.send_data(Bytes::from_static(b"xx"), true).unwrap();
     assert!(longer.await.is_err());
-    assert_eq!(
-        (served(CallKind::Raft), sender.current_max_send_streams()),
-        (0, CALLS_MAX)
-    );
+    assert_eq!(stats.served(CallKind::Raft), 0);
+    assert_eq!(client.sender.current_max_send_streams(), CALLS_MAX);
 }
 
 #[tokio::test]
 async fn the_deadline_of_a_call_includes_its_body() {
     let gateway = gateway(VERSIONS);
-    let (mut sender, connection) = h2::client::handshake(dial(gateway.address).await)
-        .await
-        .unwrap();
-    let _connection = JoinSet::from_iter([connection]);
+    let mut client = RawClient::connect(gateway.address).await;
+
     let request = wire::request(CallKind::Raft, 1, Duration::from_millis(10));
-    let (response, _unsent_body) = sender.send_request(request, false).unwrap();
+    let (response, _unsent_body) = client.sender.send_request(request, false).unwrap();
+
     let reset = tokio::time::timeout(TIMEOUT, response)
         .await
         .expect("the call ends")
@@ -245,26 +264,28 @@ async fn the_deadline_of_a_call_includes_its_body() {
 #[tokio::test]
 async fn closes_connections_on_protocol_violations_and_silence() {
     let gateway = gateway(VERSIONS);
-    let open = || gateway.stats.incoming.load(Ordering::Relaxed);
+    let stats = &gateway.stats;
     let mut stream = dial_silently(gateway.address).await;
-    until("it is open", || open() == 1).await;
+    until("it is open", || stats.incoming() == 1).await;
+
     // DATA on stream 0.
     stream.write_all(&[0; 9]).await.unwrap();
     stream.flush().await.unwrap();
     // The violation must close the connection, not the silence after it.
-    without_timers(yield_until(|| open() == 0)).await;
+    without_timers(yield_until(|| stats.incoming() == 0)).await;
 
     let began = clock::now();
     let _stream = dial_silently(gateway.address).await;
-    until("it is open", || open() == 1).await;
-    until("it is closed for its silence", || open() == 0).await;
+    until("it is open", || stats.incoming() == 1).await;
+    until("it is closed for its silence", || stats.incoming() == 0).await;
     assert!(began.elapsed() >= PING_PERIOD + PING_TIMEOUT);
 }
 
 #[tokio::test]
 async fn limits_the_number_of_connections() {
     let gateway = gateway(VERSIONS);
-    let open = || gateway.stats.incoming.load(Ordering::Relaxed);
+    let stats = &gateway.stats;
+
     // On a busy machine the handshakes take longer than a ping may, which would close the first
     // connections.
     without_timers(async {
@@ -272,15 +293,11 @@ async fn limits_the_number_of_connections() {
         for _ in 0..CONNECTIONS_MAX {
             held.push(dial_silently(gateway.address).await);
         }
-        yield_until(|| open() == CONNECTIONS_MAX as i64).await;
-        assert!(
-            dial_silently(gateway.address)
-                .await
-                .read_u8()
-                .await
-                .is_err()
-        );
-        assert_eq!(open(), CONNECTIONS_MAX as i64);
+        yield_until(|| stats.incoming() == CONNECTIONS_MAX as i64).await;
+
+        let mut excess = dial_silently(gateway.address).await;
+        assert!(excess.read_u8().await.is_err());
+        assert_eq!(stats.incoming(), CONNECTIONS_MAX as i64);
     })
     .await;
 }
@@ -291,6 +308,7 @@ async fn calls_to_a_silent_peer_have_an_unknown_outcome() {
     let address = listener.local_addr().unwrap();
     let listener = TcpListener::from_std(listener).unwrap();
     let gateway = gateway(VERSIONS);
+
     let mut mute = JoinSet::new();
     mute.spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
@@ -299,11 +317,10 @@ async fn calls_to_a_silent_peer_have_an_unknown_outcome() {
             .unwrap();
         stream.read_to_end(&mut Vec::new()).await.ok();
     });
+
     let began = clock::now();
-    let lost = gateway
-        .client
-        .call(address, CallKind::Raft, Bytes::new(), began + TIMEOUT)
-        .await;
+    let lost = gateway.call(address, CallKind::Raft).await;
+
     assert_eq!(lost, Err(CallError::Unknown(Lost::Disconnected)));
     assert!(
         began.elapsed() >= PING_PERIOD + PING_TIMEOUT,
@@ -312,32 +329,28 @@ async fn calls_to_a_silent_peer_have_an_unknown_outcome() {
     );
 }
 
+/// Advances the paused clock in steps, so that pings get their replies.
+async fn advance_gradually(time: Duration) {
+    for _ in 0..time.as_millis() / 100 {
+        tokio::time::advance(Duration::from_millis(100)).await;
+    }
+}
+
 #[tokio::test]
 async fn closes_idle_connections_and_keeps_used_ones() {
-    let (one, other) = (gateway(VERSIONS), gateway(VERSIONS));
-    let call = || {
-        one.client.call(
-            other.address,
-            CallKind::Permits,
-            Bytes::new(),
-            clock::now() + TIMEOUT,
-        )
-    };
-    let open = || one.stats.outgoing.load(Ordering::Relaxed);
-    // In steps, so that pings get their replies.
-    let pass = async |time: Duration| {
-        for _ in 0..time.as_millis() / 100 {
-            tokio::time::advance(Duration::from_millis(100)).await;
-        }
-    };
+    let one = gateway(VERSIONS);
+    let other = gateway(VERSIONS);
+
     without_timers(async {
         for _ in 0..3 {
-            assert_eq!(call().await, Err(CallError::NotDone(NotDone::NoService)));
-            pass(IDLE_MAX * 9 / 10).await;
-            assert_eq!(open(), 1);
+            let result = one.call(other.address, CallKind::Permits).await;
+            assert_eq!(result, Err(CallError::NotDone(NotDone::NoService)));
+            advance_gradually(IDLE_MAX * 9 / 10).await;
+            assert_eq!(one.stats.outgoing(), 1);
         }
-        pass(2 * IDLE_MAX).await;
-        yield_until(|| open() == 0).await;
+
+        advance_gradually(2 * IDLE_MAX).await;
+        yield_until(|| one.stats.outgoing() == 0).await;
     })
     .await;
 }

@@ -5,7 +5,9 @@
 //! content-length: 120          admits the call before its body arrives
 //! timeout-ms: 500              the time that remains until the caller's deadline
 //!
-//! 200 with the reply, 500 with the service's error, or a refusal that no service has seen: 404, 413, 429
+//! 200                          the reply
+//! 500                          the service's error
+//! 404, 413, 429                a rejection that no service has seen
 //! ```
 
 use std::time::Duration;
@@ -20,6 +22,15 @@ use crate::limits::{PING_PERIOD, PING_TIMEOUT};
 use crate::service::{CallError, CallKind, NotDone, ServiceError};
 
 const TIMEOUT_MS: HeaderName = HeaderName::from_static("timeout-ms");
+
+/// The description of a call in the head of its request.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct CallHead {
+    pub(crate) kind: CallKind,
+    /// Size of the payload.
+    pub(crate) bytes: usize,
+    pub(crate) timeout: Duration,
+}
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectionError {
@@ -59,41 +70,42 @@ pub(crate) fn request(kind: CallKind, bytes: usize, timeout: Duration) -> Reques
         "http://p/5",
         "http://p/7",
     ];
-    let request = Request::post(Uri::from_static(URLS[kind.index()])).header(CONTENT_LENGTH, bytes);
+
     let millis = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-    request
+    Request::post(Uri::from_static(URLS[kind.index()]))
+        .header(CONTENT_LENGTH, bytes)
         .header(TIMEOUT_MS, millis)
         .body(())
         .expect("numbers are valid header values")
 }
 
-/// Returns the kind, the size in bytes and the timeout of a call.
-pub(crate) fn parse<B>(request: &Request<B>) -> Option<(CallKind, usize, Duration)> {
-    let number = |name| {
-        request
-            .headers()
-            .get(name)?
-            .to_str()
-            .ok()?
-            .parse::<u32>()
-            .ok()
-    };
-    let kind = CallKind::of(request.uri().path().strip_prefix('/')?.parse().ok()?)?;
-    Some((
-        kind,
-        number(CONTENT_LENGTH)? as usize,
-        Duration::from_millis(number(TIMEOUT_MS)?.into()),
-    ))
+pub(crate) fn parse<B>(request: &Request<B>) -> Option<CallHead> {
+    let kind = request.uri().path().strip_prefix('/')?.parse().ok()?;
+    let bytes = numeric_header(request, CONTENT_LENGTH)?;
+    let timeout_ms = numeric_header(request, TIMEOUT_MS)?;
+
+    Some(CallHead {
+        kind: CallKind::from_repr(kind)?,
+        bytes: bytes as usize,
+        timeout: Duration::from_millis(timeout_ms.into()),
+    })
+}
+
+fn numeric_header<B>(request: &Request<B>, name: HeaderName) -> Option<u32> {
+    request.headers().get(name)?.to_str().ok()?.parse().ok()
 }
 
 pub(crate) fn into_result(status: StatusCode, body: Bytes) -> Result<Bytes, CallError> {
-    Err(match status {
-        StatusCode::OK => return Ok(body),
-        StatusCode::NOT_FOUND => CallError::NotDone(NotDone::NoService),
-        StatusCode::PAYLOAD_TOO_LARGE => CallError::NotDone(NotDone::TooLarge),
-        StatusCode::TOO_MANY_REQUESTS => CallError::NotDone(NotDone::Busy),
-        _ => CallError::Failed(ServiceError(String::from_utf8_lossy(&body).into_owned())),
-    })
+    match status {
+        StatusCode::OK => Ok(body),
+        StatusCode::NOT_FOUND => Err(CallError::NotDone(NotDone::NoService)),
+        StatusCode::PAYLOAD_TOO_LARGE => Err(CallError::NotDone(NotDone::TooLarge)),
+        StatusCode::TOO_MANY_REQUESTS => Err(CallError::NotDone(NotDone::Busy)),
+        _ => {
+            let message = String::from_utf8_lossy(&body).into_owned();
+            Err(CallError::Failed(ServiceError(message)))
+        }
+    }
 }
 
 /// Reads a body of at most `bytes_max`, into an allocation of its own: services keep payloads, and
@@ -105,13 +117,15 @@ pub(crate) async fn read_body(body: &mut RecvStream, bytes_max: usize) -> Result
         if whole.len() + part.len() > bytes_max {
             return Err(Reason::FRAME_SIZE_ERROR.into());
         }
+
         if whole.is_empty() {
             // Untouched pages cost no memory, and growing would copy.
-            whole.reserve(if body.is_end_stream() {
+            let capacity = if body.is_end_stream() {
                 part.len()
             } else {
                 bytes_max
-            });
+            };
+            whole.reserve(capacity);
         }
         whole.extend_from_slice(&part);
     }
@@ -138,8 +152,14 @@ mod tests {
     fn requests_round_trip() {
         let timeout = Duration::from_millis(1500);
         for kind in CallKind::ALL {
-            assert_eq!(parse(&request(kind, 7, timeout)), Some((kind, 7, timeout)));
+            let expected = CallHead {
+                kind,
+                bytes: 7,
+                timeout,
+            };
+            assert_eq!(parse(&request(kind, 7, timeout)), Some(expected));
         }
+
         assert_eq!(parse(&Request::post("/2").body(()).unwrap()), None);
     }
 }

@@ -1,7 +1,6 @@
 //! Peers without a key, with another one, and with a changing one.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,21 +14,17 @@ use crate::fixture::{Echo, KEY, Running, bind, echo, run, soon, until};
 use crate::paused::without_timers;
 
 async fn call(from: &Running, to: &Running) -> Result<Bytes, CallError> {
-    from.client
-        .call(
-            to.address,
-            CallKind::Raft,
-            Bytes::from_static(b"hello"),
-            soon(),
-        )
-        .await
+    from.call(to.address, CallKind::Raft, "hello").await
 }
 
 #[tokio::test]
 async fn rejects_another_key_in_both_directions() {
-    let (one, other) = (echo("one", KEY), echo("other", &format!("{KEY}!")));
+    let one = echo("one", KEY);
+    let other = echo("other", &format!("{KEY}!"));
+
     for (from, to) in [(&one, &other), (&other, &one)] {
         let refused = call(from, to).await;
+
         let Err(CallError::NotDone(NotDone::Unreachable(why))) = refused else {
             panic!("{refused:?}")
         };
@@ -37,17 +32,9 @@ async fn rejects_another_key_in_both_directions() {
             &*why,
             "the peer does not accept this gateway's key; check that both have the same key file"
         );
-        assert_eq!(
-            from.stats
-                .handshakes_failed_outgoing
-                .load(Ordering::Relaxed),
-            1
-        );
-        assert_eq!(
-            to.stats.handshakes_failed_incoming.load(Ordering::Relaxed),
-            1
-        );
-        assert_eq!(to.stats.served[1].load(Ordering::Relaxed), 0);
+        assert_eq!(from.stats.handshakes_failed_outgoing(), 1);
+        assert_eq!(to.stats.handshakes_failed_incoming(), 1);
+        assert_eq!(to.stats.served(CallKind::Raft), 0);
     }
 }
 
@@ -55,6 +42,7 @@ async fn rejects_another_key_in_both_directions() {
 async fn answer(to: &Running, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(to.address).await.expect("connects");
     stream.write_all(bytes).await.expect("writes");
+
     let mut answer = Vec::new();
     // The connection may be reset.
     tokio::time::timeout_at(soon(), stream.read_to_end(&mut answer))
@@ -77,12 +65,12 @@ async fn unauthenticated_connections_get_no_reply_and_are_closed() {
     ] {
         assert_eq!(answer(&gateway, bytes).await, b"", "{bytes:?}");
     }
+
     // A complete first message, made without the key, is rejected without waiting for the handshake
     // timeout.
-    assert_eq!(
-        without_timers(answer(&gateway, &[&[0, 60][..], &[9; 60]].concat())).await,
-        b""
-    );
+    let forged = [&[0, 60][..], &[9; 60]].concat();
+    assert_eq!(without_timers(answer(&gateway, &forged)).await, b"");
+
     let other = echo("other", KEY);
     assert_eq!(
         call(&other, &gateway).await,
@@ -92,22 +80,25 @@ async fn unauthenticated_connections_get_no_reply_and_are_closed() {
 
 #[tokio::test]
 async fn unauthenticated_connections_cannot_keep_peers_out() {
-    let (one, other) = (echo("one", KEY), echo("other", KEY));
+    let one = echo("one", KEY);
+    let other = echo("other", KEY);
     let mut held = Vec::new();
+
     without_timers(async {
         for _ in 0..100 {
             held.push(TcpStream::connect(one.address).await.expect("connects"));
         }
         assert_eq!(call(&other, &one).await, Ok(Bytes::from_static(b"hello")));
         assert!(
-            one.stats.handshakes_failed_incoming.load(Ordering::Relaxed) >= 68,
+            one.stats.handshakes_failed_incoming() >= 68,
             "the oldest are evicted"
         );
     })
     .await;
+
     // The rest is closed by the timeout.
     until("all are closed", || {
-        one.stats.handshakes_failed_incoming.load(Ordering::Relaxed) == 100
+        one.stats.handshakes_failed_incoming() == 100
     })
     .await;
 }
@@ -141,23 +132,24 @@ async fn rotates_keys_without_downtime() {
     let dir = std::env::temp_dir().join(format!("slimfaas-peer-{}", std::process::id()));
     std::fs::create_dir_all(&dir).unwrap();
     let files = ["one", "two"].map(|name| dir.join(name));
-    let (old, new) = (KEY.to_owned(), format!("{KEY}, anew"));
+    let old = KEY.to_owned();
+    let new = format!("{KEY}, anew");
     std::fs::write(&files[0], &old).unwrap();
-    let [one, two] = [from_file("one", &files[0]), from_file("two", &files[1])];
+    let one = from_file("one", &files[0]);
+    let two = from_file("two", &files[1]);
+
+    // The second gateway has no key yet.
     for (from, to) in [(&one, &two), (&two, &one)] {
-        assert!(
-            call(from, to)
-                .await
-                .is_err_and(|error| matches!(error, CallError::NotDone(_))),
-            "one of them has no key yet"
-        );
+        assert!(matches!(call(from, to).await, Err(CallError::NotDone(_))));
     }
+
     std::fs::write(&files[1], &old).unwrap();
     let end = soon();
     while call(&one, &two).await.is_err() || call(&two, &one).await.is_err() {
         assert!(clock::now() < end, "the new key file was not loaded");
         tokio::time::sleep(RELOAD_PERIOD).await;
     }
+
     // Gateways get a changed Secret at different times, so calls must work after each step.
     let both = format!("{new}\n{old}");
     for (file, text) in [(0, &both), (1, &both), (1, &new), (0, &new)] {
@@ -167,12 +159,11 @@ async fn rotates_keys_without_downtime() {
         std::fs::rename(&next, &files[file]).unwrap();
         check_calls_across_a_reload(&one, &two, &format!("file {file} is {text}")).await;
     }
+
     let late = echo("late", &old);
-    assert!(
-        call(&late, &one)
-            .await
-            .is_err_and(|error| matches!(error, CallError::NotDone(_)))
-    );
+    let refused = call(&late, &one).await;
+    assert!(matches!(refused, Err(CallError::NotDone(_))));
+
     // An invalid file does not replace the last keys.
     std::fs::write(&files[0], "short").unwrap();
     check_calls_across_a_reload(&one, &two, "file 0 is invalid").await;

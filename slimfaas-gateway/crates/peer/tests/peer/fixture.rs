@@ -9,7 +9,7 @@ use slimfaas_model::peer::Peer;
 use slimfaas_peer::key::{KeySource, Keys};
 use slimfaas_peer::stats::PeerStats;
 use slimfaas_peer::{
-    CallKind, PeerClient, PeerNetwork, PeerNetworkOptions, PeerService, ServiceFuture,
+    CallError, CallKind, PeerClient, PeerNetwork, PeerNetworkOptions, PeerService, ServiceFuture,
 };
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::drain;
@@ -31,6 +31,30 @@ pub(crate) struct Running {
     pub(crate) tasks: JoinSet<()>,
 }
 
+impl Running {
+    /// Makes a call whose deadline only a failing test reaches.
+    pub(crate) fn call<P: Into<Bytes>>(
+        &self,
+        address: SocketAddr,
+        kind: CallKind,
+        payload: P,
+    ) -> impl Future<Output = Result<Bytes, CallError>> + use<P> {
+        self.call_within(TIMEOUT, address, kind, payload)
+    }
+
+    pub(crate) fn call_within<P: Into<Bytes>>(
+        &self,
+        timeout: Duration,
+        address: SocketAddr,
+        kind: CallKind,
+        payload: P,
+    ) -> impl Future<Output = Result<Bytes, CallError>> + use<P> {
+        let client = self.client.clone();
+        let deadline = clock::now() + timeout;
+        async move { client.call(address, kind, payload.into(), deadline).await }
+    }
+}
+
 pub(crate) fn bind(name: &str, keys: KeySource) -> PeerNetwork {
     let listen = SocketAddr::from(([127, 0, 0, 1], 0));
     PeerNetwork::bind(PeerNetworkOptions {
@@ -50,11 +74,15 @@ pub(crate) fn run(gateway: PeerNetwork) -> Running {
 }
 
 pub(crate) fn run_with(gateway: PeerNetwork, members: watch::Sender<Arc<[Peer]>>) -> Running {
+    let address = gateway.address();
+    let client = gateway.client();
+    let stats = gateway.stats();
+
     let (drain, watch) = drain::channel();
     let membership = members.subscribe();
-    let (address, client, stats) = (gateway.address(), gateway.client(), gateway.stats());
     let mut tasks = JoinSet::new();
     tasks.spawn(async move { gateway.run(membership, watch).await.expect("runs") });
+
     Running {
         address,
         client,
@@ -68,9 +96,9 @@ pub(crate) fn run_with(gateway: PeerNetwork, members: watch::Sender<Arc<[Peer]>>
 /// A peer whose services echo their requests.
 pub(crate) fn echo(name: &str, key: &str) -> Running {
     let gateway = bind(name, fixed(key));
-    CallKind::ALL
-        .into_iter()
-        .for_each(|kind| gateway.register(kind, Arc::new(Echo)));
+    for kind in CallKind::ALL {
+        gateway.register(kind, Arc::new(Echo));
+    }
     run(gateway)
 }
 

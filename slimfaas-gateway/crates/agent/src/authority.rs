@@ -33,6 +33,24 @@ pub(crate) struct ReviewRequest {
     pub(crate) namespace: Arc<str>,
 }
 
+/// The answer to a [`ReviewRequest`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReviewResult {
+    Allowed,
+    Denied,
+    /// The API server did not answer.
+    Failed,
+}
+
+/// The namespaces whose authority the agent must know.
+#[derive(Default)]
+pub(crate) struct NeededNamespaces {
+    /// Namespaces with function pods or gateway slices.
+    pub(crate) all: BTreeSet<Arc<str>>,
+    /// Those of them with a function pod on this node.
+    pub(crate) local: BTreeSet<Arc<str>>,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReviewState {
     Unknown,
@@ -48,6 +66,55 @@ struct CachedReview {
     delay: Duration,
 }
 
+impl CachedReview {
+    fn due_at(due: Instant) -> Self {
+        Self {
+            state: ReviewState::Unknown,
+            due,
+            delay: DELAY_MIN,
+        }
+    }
+
+    /// Applies a result and schedules the next review. Returns whether the state has changed.
+    fn record(&mut self, result: ReviewResult, now: Instant) -> bool {
+        let before = self.state;
+        self.state = match (result, before) {
+            (ReviewResult::Failed, _) => before,
+            (ReviewResult::Allowed, _) => ReviewState::Allowed,
+            (ReviewResult::Denied, ReviewState::Allowed) => ReviewState::Revoked(now),
+            (ReviewResult::Denied, ReviewState::Revoked(at)) if now < at + GRACE => before,
+            (ReviewResult::Denied, _) => ReviewState::Denied,
+        };
+
+        let has_changed = self.state != before;
+        self.delay = if has_changed {
+            DELAY_MIN
+        } else {
+            DELAY_MAX.min(self.delay * 2)
+        };
+        self.due = now + self.delay;
+        has_changed
+    }
+
+    fn keeps_guards(&self) -> bool {
+        matches!(self.state, ReviewState::Allowed | ReviewState::Revoked(_))
+    }
+}
+
+/// A review in the schedule. The order of the fields is that of their priority.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ScheduledReview<'a> {
+    at: Instant,
+    /// No pod of this node is waiting for it.
+    can_wait: bool,
+    due: Instant,
+    /// The installation is in another namespace, so it is less likely to be allowed.
+    is_foreign: bool,
+    namespace: &'a Arc<str>,
+    installation: &'a Installation,
+}
+
+#[derive(Default)]
 struct NamespaceReviews {
     reviews: BTreeMap<Installation, CachedReview>,
     /// Time since which the namespace has had no function pod.
@@ -68,10 +135,42 @@ impl NamespaceReviews {
     }
 
     fn settle(&mut self) {
-        self.is_settled |= self
-            .reviews
-            .values()
-            .all(|review| review.state != ReviewState::Unknown);
+        let mut reviews = self.reviews.values();
+        if reviews.all(|review| review.state != ReviewState::Unknown) {
+            self.is_settled = true;
+        }
+    }
+
+    /// Keeps exactly one review for each of `installations`.
+    fn sync(&mut self, installations: &BTreeMap<Installation, Arc<str>>, now: Instant) {
+        self.reviews
+            .retain(|installation, _| installations.contains_key(installation));
+        for installation in installations.keys() {
+            self.reviews
+                .entry(installation.clone())
+                .or_insert_with(|| CachedReview::due_at(now));
+        }
+
+        // Without installations, no review would ever end the inherited guards.
+        if installations.is_empty() {
+            self.inherited_at = None;
+        }
+        self.settle();
+    }
+
+    /// Returns whether `result` ends the grace period for the guards of an earlier agent.
+    fn ends_inheritance(&self, result: ReviewResult, now: Instant) -> bool {
+        self.inherited_at.is_some_and(|since| match result {
+            ReviewResult::Allowed => true,
+            ReviewResult::Denied => now >= since + GRACE,
+            ReviewResult::Failed => false,
+        })
+    }
+
+    fn allows(&self, installation: &Installation) -> bool {
+        self.reviews
+            .get(installation)
+            .is_some_and(|review| review.state == ReviewState::Allowed)
     }
 }
 
@@ -97,58 +196,43 @@ impl AuthorityCache {
     }
 
     pub(crate) fn remove(&mut self, uid: &str) {
-        self.installations.retain(|_, known| **known != *uid);
+        self.installations.retain(|_, stored| **stored != *uid);
     }
 
     pub(crate) fn installations(&self) -> &BTreeMap<Installation, Arc<str>> {
         &self.installations
     }
 
-    /// Schedules reviews of the current installations. `needed` has the namespaces with function
-    /// pods, and whether one is on this node. `is_guarded` tells whether the kernel already guards
-    /// a pod of a namespace.
+    /// Schedules reviews of the current installations. `is_guarded` tells whether the kernel
+    /// already guards a pod of a namespace.
     pub(crate) fn track(
         &mut self,
-        needed: &BTreeMap<Arc<str>, bool>,
+        needed: &NeededNamespaces,
         is_guarded: impl Fn(&str) -> bool,
         now: Instant,
     ) {
-        for (name, is_local) in needed {
-            if *is_local || self.namespaces.len() * self.installations.len() < PREFETCH_MAX {
-                self.namespaces
-                    .entry(Arc::clone(name))
-                    .or_insert_with(|| NamespaceReviews {
-                        reviews: BTreeMap::new(),
-                        idle_since: None,
-                        is_local: *is_local,
-                        is_settled: false,
-                        inherited_at: is_guarded(name).then_some(now),
-                    });
-            }
-        }
-        for (name, namespace) in &mut self.namespaces {
-            namespace.is_local = needed.get(name) == Some(&true);
-            namespace.idle_since =
-                (!needed.contains_key(name)).then_some(namespace.idle_since.unwrap_or(now));
-            namespace
-                .reviews
-                .retain(|installation, _| self.installations.contains_key(installation));
-            for installation in self.installations.keys() {
-                let review = CachedReview {
-                    state: ReviewState::Unknown,
-                    due: now,
-                    delay: DELAY_MIN,
+        for name in &needed.all {
+            let has_room = self.namespaces.len() * self.installations.len() < PREFETCH_MAX;
+            let may_add = has_room || needed.local.contains(name);
+            if may_add && !self.namespaces.contains_key(name) {
+                let namespace = NamespaceReviews {
+                    inherited_at: is_guarded(name).then_some(now),
+                    ..NamespaceReviews::default()
                 };
-                namespace
-                    .reviews
-                    .entry(installation.clone())
-                    .or_insert(review);
+                self.namespaces.insert(Arc::clone(name), namespace);
             }
-            namespace
-                .inherited_at
-                .take_if(|_| self.installations.is_empty());
-            namespace.settle();
         }
+
+        for (name, namespace) in &mut self.namespaces {
+            namespace.is_local = needed.local.contains(name);
+            if needed.all.contains(name) {
+                namespace.idle_since = None;
+            } else {
+                namespace.idle_since.get_or_insert(now);
+            }
+            namespace.sync(&self.installations, now);
+        }
+
         self.namespaces
             .retain(|_, namespace| namespace.idle_since.is_none_or(|since| now < since + GRACE));
     }
@@ -156,31 +240,38 @@ impl AuthorityCache {
     /// Returns the next review and its time. Reviews that a pod of this node is waiting for come
     /// first.
     pub(crate) fn next_review(&self, now: Instant) -> Option<(Instant, ReviewRequest)> {
-        let paced = self.paused_until.map_or(now, |until| until.max(now));
-        let all = self.namespaces.iter().flat_map(|(name, namespace)| {
-            namespace.reviews.iter().map(move |(installation, review)| {
-                let is_foreign = installation.namespace != *name;
-                let is_urgent = review.state == ReviewState::Unknown && namespace.is_urgent();
-                let at = review.due.max(if is_urgent { now } else { paced });
-                (at, !is_urgent, review.due, is_foreign, name, installation)
-            })
-        });
-        let (at, .., namespace, installation) = all.min()?;
-        Some((
-            at,
-            ReviewRequest {
-                installation: installation.clone(),
-                namespace: Arc::clone(namespace),
-            },
-        ))
+        let next = self.schedule(now).min()?;
+        let request = ReviewRequest {
+            installation: next.installation.clone(),
+            namespace: Arc::clone(next.namespace),
+        };
+        Some((next.at, request))
     }
 
-    /// Records the result of a review, or `None` if it failed. Returns whether authority or guards
-    /// may have changed.
+    fn schedule(&self, now: Instant) -> impl Iterator<Item = ScheduledReview<'_>> {
+        let after_pause = self.paused_until.map_or(now, |until| until.max(now));
+
+        self.namespaces.iter().flat_map(move |(name, namespace)| {
+            namespace.reviews.iter().map(move |(installation, review)| {
+                let is_urgent = review.state == ReviewState::Unknown && namespace.is_urgent();
+                let earliest = if is_urgent { now } else { after_pause };
+                ScheduledReview {
+                    at: review.due.max(earliest),
+                    can_wait: !is_urgent,
+                    due: review.due,
+                    is_foreign: installation.namespace != *name,
+                    namespace: name,
+                    installation,
+                }
+            })
+        })
+    }
+
+    /// Records the result of a review. Returns whether authority or guards may have changed.
     pub(crate) fn record(
         &mut self,
         request: &ReviewRequest,
-        is_allowed: Option<bool>,
+        result: ReviewResult,
         now: Instant,
     ) -> bool {
         self.paused_until = Some(now + PACE);
@@ -190,26 +281,15 @@ impl AuthorityCache {
         let Some(review) = namespace.reviews.get_mut(&request.installation) else {
             return false;
         };
-        let before = review.state;
-        review.state = match (is_allowed, before) {
-            (None, _) => before,
-            (Some(true), _) => ReviewState::Allowed,
-            (Some(false), ReviewState::Allowed) => ReviewState::Revoked(now),
-            (Some(false), ReviewState::Revoked(at)) if now < at + GRACE => before,
-            (Some(false), _) => ReviewState::Denied,
-        };
-        let has_changed = review.state != before;
-        review.delay = if has_changed {
-            DELAY_MIN
-        } else {
-            DELAY_MAX.min(review.delay * 2)
-        };
-        review.due = now + review.delay;
+
+        let has_changed = review.record(result, now);
         namespace.settle();
-        let ended = namespace
-            .inherited_at
-            .take_if(|at| is_allowed.is_some_and(|allowed| allowed || now >= *at + GRACE));
-        has_changed || ended.is_some()
+
+        if namespace.ends_inheritance(result, now) {
+            namespace.inherited_at = None;
+            return true;
+        }
+        has_changed
     }
 
     /// Returns whether all namespaces with function pods on this node have been reviewed.
@@ -219,38 +299,37 @@ impl AuthorityCache {
 
     /// Returns whether the pods of a namespace get the guards that they ask for.
     pub(crate) fn guards(&self, name: &str) -> bool {
-        let holds = |review: &CachedReview| {
-            matches!(review.state, ReviewState::Allowed | ReviewState::Revoked(_))
-        };
-        self.installed_in(name).next().is_some()
-            || self.namespaces.get(name).is_none_or(|namespace| {
-                !namespace.is_settled
-                    || namespace.inherited_at.is_some()
-                    || namespace.reviews.values().any(holds)
-            })
+        if self.installed_in(name).next().is_some() {
+            return true;
+        }
+
+        match self.namespaces.get(name) {
+            Some(namespace) if namespace.is_settled => {
+                namespace.inherited_at.is_some()
+                    || namespace.reviews.values().any(CachedReview::keeps_guards)
+            }
+            // Fails closed until the namespace has been reviewed.
+            _ => true,
+        }
     }
 
     /// Returns the installations with authority over a namespace.
     pub(crate) fn over(&self, namespace: &str) -> impl Iterator<Item = &Installation> {
-        let reviews = self
-            .namespaces
+        self.namespaces
             .get(namespace)
             .into_iter()
-            .flat_map(|namespace| &namespace.reviews);
-        reviews
+            .flat_map(|namespace| &namespace.reviews)
             .filter(|(_, review)| review.state == ReviewState::Allowed)
             .map(|(installation, _)| installation)
     }
 
     /// Returns the tracked namespaces over which an installation has authority.
     pub(crate) fn of(&self, installation: &Installation) -> BTreeSet<Arc<str>> {
-        let allowed = self.namespaces.iter().filter(|(_, namespace)| {
-            namespace
-                .reviews
-                .get(installation)
-                .is_some_and(|review| review.state == ReviewState::Allowed)
-        });
-        allowed.map(|(name, _)| Arc::clone(name)).collect()
+        self.namespaces
+            .iter()
+            .filter(|(_, namespace)| namespace.allows(installation))
+            .map(|(name, _)| Arc::clone(name))
+            .collect()
     }
 
     fn installed_in(&self, namespace: &str) -> impl Iterator<Item = &Installation> {
@@ -264,14 +343,31 @@ impl AuthorityCache {
 mod tests {
     use slimfaas_platform::clock;
 
+    use super::ReviewResult::{Allowed, Denied, Failed};
     use super::*;
+
+    /// The treatment of the pods in the namespace `shop`.
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    enum Access {
+        Open,
+        Guarded,
+        /// Guarded, with an installation that has authority.
+        Served,
+    }
+
+    fn shop() -> NeededNamespaces {
+        NeededNamespaces {
+            all: ["shop".into()].into(),
+            local: ["shop".into()].into(),
+        }
+    }
 
     /// Adds an installation in `home`, whose UID is `home` too, and returns its review for the
     /// namespace `shop`.
     fn install(
         cache: &mut AuthorityCache,
         home: &str,
-        is_inherited: bool,
+        inherited: Access,
         now: Instant,
     ) -> ReviewRequest {
         let installation = Installation {
@@ -279,58 +375,66 @@ mod tests {
             name: "slimfaas".into(),
         };
         cache.put(home.into(), installation.clone());
-        cache.track(&[("shop".into(), true)].into(), |_| is_inherited, now);
+        cache.track(&shop(), |_| inherited != Access::Open, now);
+
         ReviewRequest {
             installation,
             namespace: "shop".into(),
         }
     }
 
+    /// Asserts the access after `results`, which are two thirds of the grace period apart.
+    #[track_caller]
+    fn check(home: &str, inherited: Access, results: &[ReviewResult], expected: Access) {
+        let mut cache = AuthorityCache::default();
+        let mut now = clock::now();
+        let request = install(&mut cache, home, inherited, now);
+
+        for result in results {
+            now += GRACE * 2 / 3;
+            cache.record(&request, *result, now);
+        }
+        let is_served = cache.over("shop").next().is_some();
+        assert_eq!(cache.guards("shop"), expected != Access::Open);
+        assert_eq!(is_served, expected == Access::Served);
+
+        cache.remove(home);
+        cache.track(&shop(), |_| true, now);
+        assert!(!cache.guards("shop"), "guards outlast the installation");
+    }
+
     #[test]
     fn errors_and_brief_revocations_open_nothing() {
-        // Results are two thirds of the grace period apart. `expected` is (guarded, authorized).
-        let check =
-            |home: &str, is_inherited: bool, results: &[Option<bool>], expected: (bool, bool)| {
-                let (mut cache, mut now) = (AuthorityCache::default(), clock::now());
-                let request = install(&mut cache, home, is_inherited, now);
-                for result in results {
-                    now += GRACE * 2 / 3;
-                    cache.record(&request, *result, now);
-                }
-                let found = (cache.guards("shop"), cache.over("shop").next().is_some());
-                assert_eq!(found, expected, "{home} {is_inherited} {results:?}");
-                cache.remove(home);
-                cache.track(&[("shop".into(), true)].into(), |_| true, now);
-                assert!(!cache.guards("shop"), "guards outlast the installation");
-            };
-        let (yes, no) = (Some(true), Some(false));
-        check("faas", false, &[None, None], (true, false));
-        check("faas", false, &[no], (false, false));
-        check("faas", false, &[no, yes, None, None], (true, true));
-        check("faas", false, &[yes, no, no], (true, false));
-        check("faas", false, &[yes, no, no, no], (false, false));
-        check("faas", true, &[no, None], (true, false));
-        check("faas", true, &[no, no], (false, false));
-        check("shop", false, &[no, no, no], (true, false));
+        use Access::{Guarded, Open, Served};
+
+        check("faas", Open, &[Failed, Failed], Guarded);
+        check("faas", Open, &[Denied], Open);
+        check("faas", Open, &[Denied, Allowed, Failed, Failed], Served);
+        check("faas", Open, &[Allowed, Denied, Denied], Guarded);
+        check("faas", Open, &[Allowed, Denied, Denied, Denied], Open);
+        check("faas", Guarded, &[Denied, Failed], Guarded);
+        check("faas", Guarded, &[Denied, Denied], Open);
+        check("shop", Open, &[Denied, Denied, Denied], Guarded);
     }
 
     #[test]
     fn new_installations_are_paced_limited_and_close_nothing() {
-        let (mut cache, now) = (AuthorityCache::default(), clock::now());
-        let first = install(&mut cache, "faas", false, now);
+        let mut cache = AuthorityCache::default();
+        let now = clock::now();
+        let first = install(&mut cache, "faas", Access::Open, now);
         assert_eq!(cache.next_review(now), Some((now, first.clone())));
-        cache.record(&first, Some(false), now);
-        let hostile = install(&mut cache, "evil", false, now);
+        cache.record(&first, Denied, now);
+
+        let hostile = install(&mut cache, "evil", Access::Open, now);
         assert!(!cache.guards("shop"));
         assert_eq!(cache.next_review(now), Some((now + PACE, hostile)));
-        for name in (0..100).map(|number| Arc::<str>::from(number.to_string())) {
-            cache.put(
-                Arc::clone(&name),
-                Installation {
-                    namespace: "evil".into(),
-                    name,
-                },
-            );
+
+        for number in 0..100 {
+            let installation = Installation {
+                namespace: "evil".into(),
+                name: number.to_string().into(),
+            };
+            cache.put(Arc::clone(&installation.name), installation);
         }
         assert_eq!(cache.installations().len(), 1 + INSTALLATIONS_PER_NAMESPACE);
     }

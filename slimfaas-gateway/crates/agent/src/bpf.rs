@@ -58,11 +58,12 @@ pub(crate) fn create_link(
     attach_type: u32,
 ) -> io::Result<OwnedFd> {
     let mut attributes = LinkCreate {
-        program: number(program),
-        target: number(cgroup),
+        program: raw_fd(program),
+        target: raw_fd(cgroup),
         attach_type,
         flags: 0,
     };
+
     let link = bpf(BPF_LINK_CREATE, &mut attributes)?;
     // SAFETY: the call has just opened it, and nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(link) })
@@ -73,7 +74,7 @@ pub(crate) fn pin(link: &OwnedFd, path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut attributes = ObjectPin {
         path: path.as_ptr() as u64,
-        object: number(link.as_fd()),
+        object: raw_fd(link.as_fd()),
         flags: 0,
     };
     bpf(BPF_OBJ_PIN, &mut attributes).map(drop)
@@ -91,12 +92,11 @@ pub(crate) fn detach_pinned(path: &Path) -> io::Result<()> {
     let link = bpf(BPF_OBJ_GET, &mut attributes)?;
     // SAFETY: the call has just opened it, and nothing else owns it.
     let link = unsafe { OwnedFd::from_raw_fd(link) };
-    match bpf(
-        BPF_LINK_DETACH,
-        &mut LinkDetach {
-            link: number(link.as_fd()),
-        },
-    ) {
+
+    let mut detach = LinkDetach {
+        link: raw_fd(link.as_fd()),
+    };
+    match bpf(BPF_LINK_DETACH, &mut detach) {
         Err(error) if error.raw_os_error() != Some(libc::ENOLINK) => Err(error),
         _ => Ok(()),
     }
@@ -105,7 +105,7 @@ pub(crate) fn detach_pinned(path: &Path) -> io::Result<()> {
 /// Counts the programs that are attached directly to a cgroup.
 pub(crate) fn count_attached(cgroup: BorrowedFd<'_>, attach_type: u32) -> io::Result<usize> {
     let mut attributes = ProgQuery {
-        target: number(cgroup),
+        target: raw_fd(cgroup),
         attach_type,
         query_flags: 0,
         attach_flags: 0,
@@ -113,11 +113,12 @@ pub(crate) fn count_attached(cgroup: BorrowedFd<'_>, attach_type: u32) -> io::Re
         count: 0,
         padding: 0,
     };
+
     bpf(BPF_PROG_QUERY, &mut attributes)?;
     Ok(attributes.count as usize)
 }
 
-fn number(fd: BorrowedFd<'_>) -> u32 {
+fn raw_fd(fd: BorrowedFd<'_>) -> u32 {
     u32::try_from(fd.as_raw_fd()).expect("an open file has a positive number")
 }
 
@@ -132,6 +133,7 @@ fn bpf<T>(command: libc::c_int, attributes: &mut T) -> io::Result<libc::c_int> {
             size_of::<T>(),
         )
     };
+
     if result < 0 {
         return Err(io::Error::last_os_error());
     }

@@ -14,7 +14,6 @@ use std::path::Path;
 
 use facts::{FactError, Facts};
 use kernel::{HOOKS, KernelVersion, LOWEST_KERNEL};
-use mountinfo::Mount;
 use serde::Serialize;
 
 /// The result of all checks of a node. It displays as text and serializes as JSON.
@@ -36,8 +35,9 @@ pub(crate) struct Requirement {
     next_step: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, strum::Display)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub(crate) enum FindingState {
     Ok,
     /// Identity works with restrictions.
@@ -61,6 +61,7 @@ impl CapabilityReport {
             .as_deref()
             .ok()
             .and_then(KernelVersion::parse);
+
         let mut findings = vec![kernel_version(facts, version), bpf_syscall(facts)];
         findings.extend(CAPABILITIES.map(|required| capability(required, facts)));
         findings.extend([
@@ -71,28 +72,28 @@ impl CapabilityReport {
             unprivileged_bpf(facts),
             swap_space(facts),
         ]);
+        let identity_can_run = findings
+            .iter()
+            .all(|finding| finding.state != FindingState::Missing);
+
+        let hooks = HOOKS.iter().map(|hook| HookState {
+            hook,
+            available: version.map(|version| version >= hook.since),
+        });
         Self {
-            identity_can_run: findings
-                .iter()
-                .all(|finding| finding.state != FindingState::Missing),
+            identity_can_run,
             findings,
-            hooks: HOOKS
-                .iter()
-                .map(|hook| HookState {
-                    hook,
-                    available: version.map(|version| version >= hook.since),
-                })
-                .collect(),
+            hooks: hooks.collect(),
         }
     }
 }
 
 impl Requirement {
-    /// Creates a requirement whose state is `without` unless it is met.
-    const fn new(topic: &'static str, without: FindingState, reason: &'static str) -> Self {
+    /// Creates a requirement, which has the state `if_unmet` until it is found to be met.
+    const fn new(topic: &'static str, if_unmet: FindingState, reason: &'static str) -> Self {
         Self {
             topic,
-            state: without,
+            state: if_unmet,
             found: String::new(),
             reason,
             next_step: None,
@@ -124,19 +125,17 @@ impl Requirement {
 fn kernel_version(facts: &Facts, version: Option<KernelVersion>) -> Requirement {
     let reason = "the programs need the TCP header options of sock_ops, from Linux 5.10 on";
     let requirement = Requirement::new("kernel version", FindingState::Missing, reason);
+
     match (&facts.kernel_release, version) {
         (Err(error), _) => requirement.unknown(error),
         (Ok(release), Some(version)) if version >= LOWEST_KERNEL => requirement.met(release),
         (Ok(release), Some(version)) => {
-            let lacks: Vec<&str> = HOOKS
-                .iter()
-                .filter(|hook| hook.since > version)
-                .map(|hook| hook.name)
-                .collect();
+            let found = format!("{release}, which lacks {}", missing_hooks(version));
             let next = format!(
-                "run this node with Linux {LOWEST_KERNEL} or later; a vendor's back-ports do not count here"
+                "run this node with Linux {LOWEST_KERNEL} or later; a vendor's back-ports do not \
+                 count here"
             );
-            requirement.unmet(format!("{release}, which lacks {}", lacks.join(", ")), next)
+            requirement.unmet(found, next)
         }
         (Ok(release), None) => {
             let found = format!("{release:?}, which does not start with a version");
@@ -145,9 +144,20 @@ fn kernel_version(facts: &Facts, version: Option<KernelVersion>) -> Requirement 
     }
 }
 
+fn missing_hooks(version: KernelVersion) -> String {
+    let names: Vec<&str> = HOOKS
+        .iter()
+        .filter(|hook| hook.since > version)
+        .map(|hook| hook.name)
+        .collect();
+    names.join(", ")
+}
+
 fn bpf_syscall(facts: &Facts) -> Requirement {
-    let reason = "loads programs and creates maps; a kernel that has it has the setting kernel.unprivileged_bpf_disabled";
+    let reason = "loads programs and creates maps; a kernel that has it has the setting \
+                  kernel.unprivileged_bpf_disabled";
     let requirement = Requirement::new("bpf system call", FindingState::Missing, reason);
+
     match &facts.unprivileged_bpf_disabled {
         Ok(Some(_)) => requirement.met("present"),
         Ok(None) => requirement.unmet(
@@ -161,26 +171,34 @@ fn bpf_syscall(facts: &Facts) -> Requirement {
 /// The predecessor of [`CAPABILITIES`], which still includes them.
 const CAP_SYS_ADMIN: u32 = 21;
 
-/// The required capabilities: name, bit in `CapEff`, and reason.
-const CAPABILITIES: [(&str, u32, &str); 3] = [
-    ("CAP_BPF", 39, "to load programs and to create maps"),
-    (
-        "CAP_NET_ADMIN",
-        12,
-        "to load programs of network types and to attach them to cgroups",
-    ),
-    (
-        "CAP_PERFMON",
-        38,
-        "without it the verifier rejects variable offsets (Spectre hardening)",
-    ),
+struct Capability {
+    name: &'static str,
+    /// Position in `CapEff`.
+    bit: u32,
+    reason: &'static str,
+}
+
+const CAPABILITIES: [Capability; 3] = [
+    Capability {
+        name: "CAP_BPF",
+        bit: 39,
+        reason: "to load programs and to create maps",
+    },
+    Capability {
+        name: "CAP_NET_ADMIN",
+        bit: 12,
+        reason: "to load programs of network types and to attach them to cgroups",
+    },
+    Capability {
+        name: "CAP_PERFMON",
+        bit: 38,
+        reason: "without it the verifier rejects variable offsets (Spectre hardening)",
+    },
 ];
 
-fn capability(
-    (name, bit, reason): (&'static str, u32, &'static str),
-    facts: &Facts,
-) -> Requirement {
+fn capability(Capability { name, bit, reason }: Capability, facts: &Facts) -> Requirement {
     let requirement = Requirement::new(name, FindingState::Missing, reason);
+
     match &facts.effective_capabilities {
         Err(error) => requirement.unknown(error),
         Ok(set) if set & (1 << bit) != 0 => requirement.met("effective"),
@@ -198,6 +216,7 @@ fn capability(
 fn user_namespace(facts: &Facts) -> Requirement {
     let reason = "the kernel honours BPF capabilities only in the initial one";
     let requirement = Requirement::new("user namespace", FindingState::Missing, reason);
+
     match &facts.is_initial_user_namespace {
         Ok(true) => requirement.met("the initial one"),
         Ok(false) => {
@@ -217,16 +236,19 @@ fn cgroup_hierarchy(facts: &Facts) -> Requirement {
         Ok(mounts) => mounts,
         Err(error) => return requirement.unknown(error),
     };
+
     if let Some(root) = facts.cgroup_roots.first() {
         return requirement.met(format!("whole hierarchy at {}", root.display()));
     }
+
     let partial: Vec<String> = mounts
         .iter()
         .filter(|mount| mount.is_cgroup2())
         .map(|mount| mount.point.display().to_string())
         .collect();
     if partial.is_empty() {
-        let next = "mount it (mount -t cgroup2 none /sys/fs/cgroup/unified), or mount the node's into the agent's container";
+        let next = "mount it (mount -t cgroup2 none /sys/fs/cgroup/unified), or mount the node's \
+                    into the agent's container";
         requirement.unmet("not mounted", next)
     } else {
         let found = format!("only a part of the hierarchy at {}", partial.join(", "));
@@ -238,43 +260,42 @@ fn cgroup_hierarchy(facts: &Facts) -> Requirement {
 }
 
 fn bpffs(facts: &Facts) -> Requirement {
-    let reason = "pinned there, programs and maps outlive the agent; otherwise enforcement ends with its process";
+    let reason = "pinned there, programs and maps outlive the agent; otherwise enforcement ends \
+                  with its process";
     let requirement = Requirement::new("bpffs", FindingState::Limited, reason);
     let mounts = match &facts.mounts {
         Ok(mounts) => mounts,
         Err(error) => return requirement.unknown(error),
     };
-    let candidates: Vec<&Mount> = mounts.iter().filter(|mount| mount.is_bpffs()).collect();
-    match (
-        candidates.iter().find(|mount| !mount.read_only),
-        candidates.first(),
-    ) {
-        (Some(writable), _) => requirement.met(format!("at {}", writable.point.display())),
-        (None, Some(read_only)) => {
-            let found = format!("read-only at {}", read_only.point.display());
-            requirement.unmet(found, "mount it writable into the agent's container")
-        }
-        (None, None) => {
-            let next = "mount it (mount -t bpf bpf /sys/fs/bpf), or mount the node's into the agent's container, outside \
-                        of /sys/fs, where AppArmor may deny writes";
-            requirement.unmet("not mounted", next)
-        }
+
+    if let Some(writable) = mounts.iter().find(|mount| mount.is_writable_bpffs()) {
+        return requirement.met(format!("at {}", writable.point.display()));
     }
+    if let Some(read_only) = mounts.iter().find(|mount| mount.is_bpffs()) {
+        let found = format!("read-only at {}", read_only.point.display());
+        return requirement.unmet(found, "mount it writable into the agent's container");
+    }
+
+    let next = "mount it (mount -t bpf bpf /sys/fs/bpf), or mount the node's into the agent's \
+                container, outside of /sys/fs, where AppArmor may deny writes";
+    requirement.unmet("not mounted", next)
 }
 
 fn kernel_btf(facts: &Facts) -> Requirement {
     let reason = "describes the kernel's types; not required, since the programs use none of them";
-    Requirement::new("kernel BTF", FindingState::Ok, reason).met(match &facts.has_kernel_btf {
+    let found = match &facts.has_kernel_btf {
         Ok(true) => format!("at /{}", facts::KERNEL_BTF),
         Ok(false) => "absent".to_owned(),
         Err(error) => format!("unknown: {error}"),
-    })
+    };
+    Requirement::new("kernel BTF", FindingState::Ok, reason).met(found)
 }
 
 fn unprivileged_bpf(facts: &Facts) -> Requirement {
     let reason =
         "hardening: the agent has capabilities, and other processes should not have access to BPF";
     let requirement = Requirement::new("unprivileged BPF", FindingState::Limited, reason);
+
     match &facts.unprivileged_bpf_disabled {
         Ok(Some(0)) => {
             let next = "set kernel.unprivileged_bpf_disabled to 1 or 2 on the node";
@@ -288,7 +309,7 @@ fn unprivileged_bpf(facts: &Facts) -> Requirement {
 
 fn swap_space(facts: &Facts) -> Requirement {
     let reason = "takes the memory of frozen pods; not required, since they can keep it";
-    Requirement::new("swap space", FindingState::Ok, reason).met(match facts.swaps.as_deref() {
+    let found = match facts.swaps.as_deref() {
         Ok([]) => "none: frozen pods keep their memory (see docs/freezing.md for zram)".to_owned(),
         Ok(swaps) if swaps.iter().all(|swap| swap.contains("zram")) => swaps.join(", "),
         Ok(swaps) => format!(
@@ -296,7 +317,32 @@ fn swap_space(facts: &Facts) -> Requirement {
             swaps.join(", ")
         ),
         Err(error) => format!("unknown: {error}"),
-    })
+    };
+    Requirement::new("swap space", FindingState::Ok, reason).met(found)
+}
+
+impl fmt::Display for Requirement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:<8} {:<16} {}", self.state, self.topic, self.found)?;
+        if let Some(next) = &self.next_step {
+            write!(f, "\n{:<8} why: {}", "", self.reason)?;
+            write!(f, "\n{:<8} next: {next}", "")?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for HookState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kernel::Hook { name, purpose, .. } = self.hook;
+        let since = self.hook.since.to_string();
+        let availability = match self.available {
+            Some(true) => "here",
+            Some(false) => "not here",
+            None => "unknown",
+        };
+        write!(f, "{since:<5} {name} ({availability}): {purpose}")
+    }
 }
 
 impl fmt::Display for CapabilityReport {
@@ -308,43 +354,25 @@ impl fmt::Display for CapabilityReport {
         };
         writeln!(
             f,
-            "In-kernel identity {can} on this node, according to its kernel version and this process's permissions.\n"
+            "In-kernel identity {can} on this node, according to its kernel version and this \
+             process's permissions.\n"
         )?;
         for finding in &self.findings {
-            let state = match finding.state {
-                FindingState::Ok => "ok",
-                FindingState::Limited => "limited",
-                FindingState::Missing => "missing",
-            };
-            writeln!(f, "{state:<8} {:<16} {}", finding.topic, finding.found)?;
-            if let Some(next) = &finding.next_step {
-                writeln!(
-                    f,
-                    "{:<8} why: {}\n{:<8} next: {next}",
-                    "", finding.reason, ""
-                )?;
-            }
+            writeln!(f, "{finding}")?;
         }
+
         writeln!(
             f,
             "\nKernel features that the eBPF programs use, by first Linux version:"
         )?;
-        for state in &self.hooks {
-            let here = match state.available {
-                Some(true) => "here",
-                Some(false) => "not here",
-                None => "unknown",
-            };
-            let since = state.hook.since.to_string();
-            writeln!(
-                f,
-                "{since:<5} {} ({here}): {}",
-                state.hook.name, state.hook.purpose
-            )?;
+        for hook in &self.hooks {
+            writeln!(f, "{hook}")?;
         }
+
         writeln!(
             f,
-            "\nNo program was loaded: CONFIG_CGROUP_BPF, seccomp filters and security modules were not checked."
+            "\nNo program was loaded: CONFIG_CGROUP_BPF, seccomp filters and security modules \
+             were not checked."
         )
     }
 }

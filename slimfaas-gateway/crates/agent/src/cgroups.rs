@@ -25,32 +25,46 @@ pub(crate) fn find(root: &Path) -> io::Result<FoundCgroups> {
 }
 
 fn find_parents(dir: &Path, levels: u32, found: &mut FoundCgroups) {
-    for (path, name, id) in children(dir) {
+    for Subdirectory { path, name, id } in subdirectories(dir) {
+        // The cgroups of systemd's services and scopes are not searched.
+        let is_systemd_unit = name.ends_with(".service") || name.ends_with(".scope");
         if is_parent(&name) {
-            found.parents.insert(id, path.clone());
             find_pods(&path, POD_LEVELS, found);
-        } else if levels > 1 && !name.ends_with(".service") && !name.ends_with(".scope") {
+            found.parents.insert(id, path);
+        } else if levels > 1 && !is_systemd_unit {
             find_parents(&path, levels - 1, found);
         }
     }
 }
 
 fn find_pods(dir: &Path, levels: u32, found: &mut FoundCgroups) {
-    for (path, name, id) in children(dir) {
-        match pod_uid(&name) {
-            Some(uid) => _ = found.pods.insert(uid.into(), PodCgroup { id, path }),
-            None if levels > 1 => find_pods(&path, levels - 1, found),
-            None => {}
+    for Subdirectory { path, name, id } in subdirectories(dir) {
+        if let Some(uid) = pod_uid(&name) {
+            found.pods.insert(uid.into(), PodCgroup { id, path });
+        } else if levels > 1 {
+            find_pods(&path, levels - 1, found);
         }
     }
 }
 
-fn children(dir: &Path) -> impl Iterator<Item = (PathBuf, String, CgroupId)> {
+struct Subdirectory {
+    path: PathBuf,
+    name: String,
+    id: CgroupId,
+}
+
+fn subdirectories(dir: &Path) -> impl Iterator<Item = Subdirectory> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| {
-        let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
-        let name = entry.file_name().into_string().ok().filter(|_| is_dir)?;
-        Some((entry.path(), name, entry.metadata().ok()?.ino()))
+        if !entry.file_type().ok()?.is_dir() {
+            return None;
+        }
+
+        Some(Subdirectory {
+            path: entry.path(),
+            name: entry.file_name().into_string().ok()?,
+            id: entry.metadata().ok()?.ino(),
+        })
     })
 }
 
@@ -64,9 +78,10 @@ fn is_parent(name: &str) -> bool {
 /// with underscores).
 fn pod_uid(name: &str) -> Option<String> {
     let plain = name.strip_suffix(".slice").unwrap_or(name);
-    let uid = plain
-        .strip_prefix("pod")
-        .or_else(|| Some(plain.rsplit_once("-pod")?.1))?;
+    let uid = match plain.strip_prefix("pod") {
+        Some(uid) => uid,
+        None => plain.rsplit_once("-pod").map(|(_parents, uid)| uid)?,
+    };
     Some(uid.replace('_', "-"))
 }
 
@@ -78,9 +93,10 @@ mod tests {
 
     #[test]
     fn recognizes_pods_by_name() {
-        let check = |name: &str, expected: Option<&str>| {
+        fn check(name: &str, expected: Option<&str>) {
             assert_eq!(pod_uid(name).as_deref(), expected, "{name}");
-        };
+        }
+
         check("pod0f3d1c9e-8a55-4b1e-9f3e-6f2b8d7c4a10", Some(UID));
         check(
             "kubepods-burstable-pod0f3d1c9e_8a55_4b1e_9f3e_6f2b8d7c4a10.slice",
@@ -109,6 +125,7 @@ mod tests {
         ] {
             assert!(is_parent(name), "{name}");
         }
+
         for name in [
             "kubepods-burstable.slice",
             "kubepods.service",
@@ -120,38 +137,39 @@ mod tests {
         }
     }
 
+    fn create(parent: &Path, name: &str) -> PodCgroup {
+        let path = parent.join(name);
+        fs::create_dir_all(&path).expect("a directory");
+        PodCgroup {
+            id: fs::metadata(&path).expect("it is there").ino(),
+            path,
+        }
+    }
+
     #[test]
     fn finds_pods_in_a_hierarchy() {
         let dir = tempfile::tempdir().expect("a directory");
-        let make_pod = |path: &str| {
-            let path = dir.path().join(path);
-            fs::create_dir_all(&path).expect("a directory");
-            PodCgroup {
-                id: fs::metadata(&path).expect("it is there").ino(),
-                path,
-            }
-        };
-        let make = |path: &str| make_pod(path).id;
+        let root = create(dir.path(), "");
+        create(&root.path, &format!("system.slice/pod{UID}"));
+
+        let cgroupfs = create(&root.path, "kubepods");
+        let pod = create(&cgroupfs.path, &format!("burstable/pod{UID}"));
+        create(&pod.path, "c1");
+
         let other = "11111111-2222-3333-4444-555555555555";
-        make(&format!("kubepods/burstable/pod{UID}/c1"));
-        let pod = make_pod(&format!("kubepods/burstable/pod{UID}"));
-        let nested = make_pod(&format!(
-            "node.slice/kubelet.slice/kubelet-kubepods.slice/kubelet-kubepods-besteffort.slice/\
-             kubelet-kubepods-besteffort-pod{}.slice",
-            other.replace('-', "_")
-        ));
-        make(&format!("system.slice/pod{UID}"));
-        let found = find(dir.path()).expect("a hierarchy");
-        assert_eq!(found.root, make(""));
-        let parents = [
-            "kubepods",
+        let systemd = create(
+            &root.path,
             "node.slice/kubelet.slice/kubelet-kubepods.slice",
-        ]
-        .map(make_pod);
-        assert_eq!(
-            found.parents,
-            parents.map(|parent| (parent.id, parent.path)).into()
         );
+        let class = "kubelet-kubepods-besteffort";
+        let slice = format!("{class}.slice/{class}-pod{}.slice", other.replace('-', "_"));
+        let nested = create(&systemd.path, &slice);
+
+        let found = find(&root.path).expect("a hierarchy");
+
+        assert_eq!(found.root, root.id);
+        let parents = [cgroupfs, systemd].map(|parent| (parent.id, parent.path));
+        assert_eq!(found.parents, parents.into());
         assert_eq!(
             found.pods,
             [(UID.into(), pod), (other.into(), nested)].into()

@@ -7,6 +7,7 @@ use std::time::Duration;
 use slimfaas_ebpf::contract::{Connections, Identity};
 use slimfaas_kubernetes::node::objects::{NodePod, PodOwner};
 use slimfaas_model::agent::PodConnections;
+use slimfaas_model::duration::millis;
 
 /// Maximum number of callers that a report names for one pod.
 const CALLERS_MAX: usize = 4;
@@ -28,17 +29,10 @@ pub(crate) fn report(
     now: Duration,
 ) -> PodConnections {
     let used_at = Duration::from_nanos(counts.used_at);
-    let is_recent = |caller: &Connections| Duration::from_nanos(caller.used_at) + RECENT >= used_at;
-    let mut callers: Vec<_> = callers
-        .iter()
-        .filter(|(_, it)| open(it.direct) > 0 || is_recent(it))
+    let callers = main_callers(callers, used_at)
+        .map(|caller| caller_name(caller, workloads))
         .collect();
-    callers.sort_unstable_by_key(|(_, it)| Reverse((open(it.direct) > 0, it.used_at)));
-    let name = |caller: &Identity| match workloads.get(caller) {
-        Some(workload) => workload.printable_name(),
-        None if *caller == Identity::NODE => "a process of a node".to_owned(),
-        None => "an unidentified client".to_owned(),
-    };
+
     PodConnections {
         namespace: pod.owner.namespace.to_string(),
         function: pod.owner.name.to_string(),
@@ -46,15 +40,33 @@ pub(crate) fn report(
         open: open(counts.direct),
         passive: Some(open(counts.passive)),
         version: counts.used_at,
-        idle_ms: now
-            .saturating_sub(used_at)
-            .as_millis()
-            .try_into()
-            .unwrap_or(u64::MAX),
-        callers: callers
-            .into_iter()
-            .take(CALLERS_MAX)
-            .map(|(caller, _)| name(caller))
-            .collect(),
+        idle_ms: millis(now.saturating_sub(used_at)),
+        callers,
+    }
+}
+
+/// Selects the callers to name: connected ones first, then the most recent ones.
+fn main_callers(
+    callers: &[(Identity, Connections)],
+    pod_used_at: Duration,
+) -> impl Iterator<Item = Identity> {
+    let mut callers = callers.to_vec();
+    callers.retain(|(_, counts)| {
+        let is_recent = Duration::from_nanos(counts.used_at) + RECENT >= pod_used_at;
+        open(counts.direct) > 0 || is_recent
+    });
+    callers.sort_unstable_by_key(|(_, counts)| Reverse((open(counts.direct) > 0, counts.used_at)));
+
+    callers
+        .into_iter()
+        .take(CALLERS_MAX)
+        .map(|(caller, _)| caller)
+}
+
+fn caller_name(caller: Identity, workloads: &BTreeMap<Identity, PodOwner>) -> String {
+    match workloads.get(&caller) {
+        Some(workload) => workload.printable_name(),
+        None if caller == Identity::NODE => "a process of a node".to_owned(),
+        None => "an unidentified client".to_owned(),
     }
 }

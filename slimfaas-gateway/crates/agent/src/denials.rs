@@ -29,33 +29,51 @@ pub struct KernelDenial {
     pub age: Duration,
 }
 
+impl KernelDenial {
+    /// Returns the fields that identify the entry in the kernel's map.
+    fn key(&self) -> impl Ord {
+        (self.function, self.caller, self.port, self.outcome)
+    }
+
+    /// Describes `count` of the SYNs. Returns `None` if the function no longer exists.
+    fn report(&self, count: u64, workloads: &BTreeMap<Identity, PodOwner>) -> Option<Denial> {
+        let function = workloads.get(&self.function)?;
+        let caller = match workloads.get(&self.caller) {
+            Some(workload) => workload.printable_name(),
+            None => self.source.to_string(),
+        };
+
+        Some(Denial {
+            namespace: function.namespace.to_string(),
+            function: function.name.to_string(),
+            caller,
+            reason: self.outcome.as_str().to_owned(),
+            count,
+        })
+    }
+}
+
 /// Returns the denials between two readings of the kernel's map.
 pub(crate) fn between(
     before: &[KernelDenial],
     after: &[KernelDenial],
     workloads: &BTreeMap<Identity, PodOwner>,
 ) -> Vec<Denial> {
-    let key = |denial: &KernelDenial| (denial.function, denial.caller, denial.port, denial.outcome);
-    let reported: BTreeMap<_, _> = before
+    let earlier_counts: BTreeMap<_, _> = before
         .iter()
-        .map(|denial| (key(denial), denial.count))
+        .map(|denial| (denial.key(), denial.count))
         .collect();
-    let report = |denial: &KernelDenial| {
+
+    let mut reports = Vec::new();
+    for denial in after {
+        let earlier = earlier_counts.get(&denial.key()).copied().unwrap_or(0);
         // An entry that was evicted starts again from zero.
-        let count = reported
-            .get(&key(denial))
-            .and_then(|old| denial.count.checked_sub(*old))
-            .unwrap_or(denial.count);
-        let function = workloads.get(&denial.function).filter(|_| count > 0)?;
-        Some(Denial {
-            namespace: function.namespace.to_string(),
-            function: function.name.to_string(),
-            caller: workloads
-                .get(&denial.caller)
-                .map_or_else(|| denial.source.to_string(), PodOwner::printable_name),
-            reason: denial.outcome.as_str().to_owned(),
-            count,
-        })
-    };
-    after.iter().filter_map(report).collect()
+        let count = denial.count.checked_sub(earlier).unwrap_or(denial.count);
+        if count > 0
+            && let Some(report) = denial.report(count, workloads)
+        {
+            reports.push(report);
+        }
+    }
+    reports
 }

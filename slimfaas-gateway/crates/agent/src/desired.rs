@@ -58,36 +58,46 @@ impl MapContents {
     /// update grants no workload more than both versions do, except for changes of the workload's
     /// own entry.
     pub fn changes(&self, to: &Self) -> Vec<MapChange> {
-        let ports = strictest(&self.ports, &to.ports, |a, b| {
-            PortFlags(stricter(a.0, b.0, PortFlags::PEER.0))
-        });
-        let rules = strictest(&self.rules, &to.rules, |a, b| {
-            RuleFlags(stricter(a.0, b.0, RuleFlags::EXCLUDED.0))
-        });
+        use MapChange::*;
+
+        let strict_ports = strictest(&self.ports, &to.ports, stricter_port);
+        let strict_rules = strictest(&self.rules, &to.rules, stricter_rule);
+
         let mut changes = Vec::new();
-        changes.extend(removals(
-            &self.cgroups,
-            &to.cgroups,
-            MapChange::RemoveCgroup,
-        ));
-        changes.extend(removals(&self.known, &to.known, MapChange::RemoveWorkload));
-        changes.extend(removals(&self.guards, &to.guards, MapChange::RemoveGuard));
-        // A rule for a peer takes effect with a peer port, so ports change only while the rules are
-        // strictest.
-        changes.extend(removals(&self.rules, &rules, MapChange::RemoveRule));
-        changes.extend(updates(&self.rules, &rules, MapChange::SetRule));
-        changes.extend(removals(&self.ports, &ports, MapChange::RemovePort));
-        changes.extend(updates(&self.ports, &ports, MapChange::SetPort));
-        changes.extend(updates(&self.guards, &to.guards, MapChange::SetGuard));
-        changes.extend(removals(&ports, &to.ports, MapChange::RemovePort));
-        changes.extend(updates(&ports, &to.ports, MapChange::SetPort));
-        changes.extend(removals(&rules, &to.rules, MapChange::RemoveRule));
-        changes.extend(updates(&rules, &to.rules, MapChange::SetRule));
-        changes.extend((self.keys != to.keys).then_some(MapChange::SetKeys(to.keys)));
-        changes.extend(updates(&self.known, &to.known, MapChange::SetWorkload));
-        changes.extend(updates(&self.cgroups, &to.cgroups, MapChange::SetCgroup));
+        changes.extend(removals(&self.cgroups, &to.cgroups, RemoveCgroup));
+        changes.extend(removals(&self.known, &to.known, RemoveWorkload));
+        changes.extend(removals(&self.guards, &to.guards, RemoveGuard));
+
+        // Tighten to what both versions allow. A rule for a peer takes effect with a peer port, so
+        // ports change only while the rules are strictest.
+        changes.extend(removals(&self.rules, &strict_rules, RemoveRule));
+        changes.extend(updates(&self.rules, &strict_rules, SetRule));
+        changes.extend(removals(&self.ports, &strict_ports, RemovePort));
+        changes.extend(updates(&self.ports, &strict_ports, SetPort));
+
+        // Switch the guards, and relax to the new version in the opposite order.
+        changes.extend(updates(&self.guards, &to.guards, SetGuard));
+        changes.extend(removals(&strict_ports, &to.ports, RemovePort));
+        changes.extend(updates(&strict_ports, &to.ports, SetPort));
+        changes.extend(removals(&strict_rules, &to.rules, RemoveRule));
+        changes.extend(updates(&strict_rules, &to.rules, SetRule));
+
+        // New callers get their identities last, once all rules about them are in place.
+        if self.keys != to.keys {
+            changes.push(SetKeys(to.keys));
+        }
+        changes.extend(updates(&self.known, &to.known, SetWorkload));
+        changes.extend(updates(&self.cgroups, &to.cgroups, SetCgroup));
         changes
     }
+}
+
+fn stricter_port(a: PortFlags, b: PortFlags) -> PortFlags {
+    PortFlags(stricter(a.0, b.0, PortFlags::PEER.0))
+}
+
+fn stricter_rule(a: RuleFlags, b: RuleFlags) -> RuleFlags {
+    RuleFlags(stricter(a.0, b.0, RuleFlags::EXCLUDED.0))
 }
 
 /// Keeps the grants that both sets of flags have, and the `restrictions` that either has.
@@ -97,16 +107,22 @@ const fn stricter(a: u32, b: u32, restrictions: u32) -> u32 {
 
 /// Merges two maps of flags, in which a missing entry has no flag.
 fn strictest<K: Ord + Copy, V: Copy + Default + PartialEq>(
-    a: &BTreeMap<K, V>,
-    b: &BTreeMap<K, V>,
+    from: &BTreeMap<K, V>,
+    to: &BTreeMap<K, V>,
     merge: fn(V, V) -> V,
 ) -> BTreeMap<K, V> {
-    let merged = |key: &K| {
-        let (a, b) = (a.get(key).copied(), b.get(key).copied());
-        let flags = merge(a.unwrap_or_default(), b.unwrap_or_default());
-        (a == b || flags != V::default()).then_some((*key, flags))
-    };
-    a.keys().chain(b.keys()).filter_map(merged).collect()
+    let mut merged = BTreeMap::new();
+    for key in from.keys().chain(to.keys()) {
+        let old = from.get(key).copied();
+        let new = to.get(key).copied();
+        let flags = merge(old.unwrap_or_default(), new.unwrap_or_default());
+
+        // An unchanged entry stays even without flags, so that it causes no write.
+        if old == new || flags != V::default() {
+            merged.insert(*key, flags);
+        }
+    }
+    merged
 }
 
 /// Returns a change for each key of `from` that is not in `to`.
@@ -158,13 +174,10 @@ mod tests {
                 name: digest(3),
                 ..IdentityEntry::default()
             };
-            let rule = |caller| {
-                self.rules
-                    .get(&RuleKey { pod: 0, caller })
-                    .copied()
-                    .unwrap_or_default()
-            };
-            let rules = policy::matching_rules(&entry, rule);
+            let rules = policy::matching_rules(&entry, |caller| {
+                let key = RuleKey { pod: 0, caller };
+                self.rules.get(&key).copied().unwrap_or_default()
+            });
             let sender = SynSender {
                 check: TagCheck::Valid(Identity(9)),
                 entry: Some(&entry),
@@ -172,15 +185,12 @@ mod tests {
                 is_loopback: false,
                 is_translated: false,
             };
-            let (guard, port) = (
-                self.guards.get(&0),
-                self.ports
-                    .get(&PortKey::new(0, 0))
-                    .copied()
-                    .unwrap_or_default(),
-            );
-            guard.is_some_and(|guard| !policy::is_guarded(guard.flags, port))
-                || policy::decide_guard(&sender, guard, port).allows()
+
+            let guard = self.guards.get(&0);
+            let port_key = PortKey::new(0, 0);
+            let port = self.ports.get(&port_key).copied().unwrap_or_default();
+            let is_open = guard.is_some_and(|guard| !policy::is_guarded(guard.flags, port));
+            is_open || policy::decide_guard(&sender, guard, port).allows()
         }
 
         fn apply(&mut self, change: MapChange) {
@@ -202,19 +212,23 @@ mod tests {
 
     fn any_desired() -> impl Strategy<Value = MapContents> {
         let cgroups = prop::collection::btree_map(0..6_u64, (0..4_u32).prop_map(Identity), 0..5);
+
         let entry = (0..4_u32).prop_map(|flags| IdentityEntry {
             flags: IdentityFlags(flags),
             ..IdentityEntry::default()
         });
         let known = prop::collection::btree_map((2..8_u32).prop_map(Identity), entry, 0..5);
+
         let guard = (0..3_u32).prop_map(|flags| GuardEntry {
             function: Identity(5),
             namespace: SHOP,
             flags: GuardFlags(flags),
         });
         let guards = prop::collection::btree_map(0..2_u64, guard, 0..3);
+
         let port = (0..2_u16).prop_map(|port| PortKey::new(0, port));
         let ports = prop::collection::btree_map(port, (0..16_u32).prop_map(PortFlags), 0..3);
+
         let caller = (0..4_u32).prop_map(|caller| RuleKey {
             pod: 0,
             caller: digest(caller),
@@ -222,10 +236,12 @@ mod tests {
         // A peer port is no restriction for a peer.
         let flags = (0..32_u32).prop_map(|flags| RuleFlags(flags & !RuleFlags::PEER.0));
         let rules = prop::collection::btree_map(caller, flags, 0..3);
+
         let keys = (0..3_u32).prop_map(|generation| TagKeys {
             generation,
             ..TagKeys::default()
         });
+
         (cgroups, known, guards, ports, rules, keys).prop_map(
             |(cgroups, known, guards, ports, rules, keys)| MapContents {
                 cgroups,
@@ -240,12 +256,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn interrupted_update_admits_no_caller_that_both_versions_deny(from in any_desired(), to in any_desired()) {
+        fn interrupted_update_admits_no_caller_that_both_versions_deny(
+            from in any_desired(),
+            to in any_desired(),
+        ) {
             let mut state = from.clone();
             for change in from.changes(&to) {
                 state.apply(change);
                 for caller in [SHOP, digest(2)] {
-                    prop_assert!(!state.admits(caller) || from.admits(caller) || to.admits(caller), "{change:?}");
+                    if state.admits(caller) {
+                        prop_assert!(from.admits(caller) || to.admits(caller), "{change:?}");
+                    }
                 }
             }
         }
@@ -255,6 +276,7 @@ mod tests {
             let mut state = from.clone();
             let changes = from.changes(&to);
             prop_assert_eq!(changes.is_empty(), from == to);
+
             for change in changes {
                 state.apply(change);
             }

@@ -6,13 +6,12 @@
 //! is on the path of a thaw.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::error::Error;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt as _;
 use futures::future::join_all;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
@@ -21,18 +20,19 @@ use slimfaas_model::address::Address;
 use slimfaas_model::agent::{
     Denial, GuardReport, NodeReport, PodConnections, REPORT_PATH, ReportReply,
 };
-use slimfaas_model::freeze::PodReport;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::clock::{self, Instant};
-use slimfaas_platform::net;
-use slimfaas_platform::net::client;
+use slimfaas_platform::net::client::{self, ResponseBodyError};
+use slimfaas_platform::net::{self, TcpStream};
+use slimfaas_platform::workers::wait_or_pending;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::freezer::FreezerChannels;
+use super::freezer::{FreezerChannels, PodReports};
 use super::policy::{KnownGateway, NodeFacts};
+use super::redirects::ConfirmedClosing;
 
 /// Interval between reports while no pod's freezer state changes.
 const PERIOD: Duration = Duration::from_secs(2);
@@ -46,6 +46,7 @@ const OUTAGE_GRACE: Duration = Duration::from_secs(15);
 /// Minimum interval between reports.
 const SPACING: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Consecutive failures that are logged; fewer are part of a gateway's start.
 const FAILURES_LOGGED: u64 = 20;
@@ -59,16 +60,40 @@ const DENIALS_MAX: usize = 8;
 /// gateways need not.
 const PERMISSION_TTL: Duration = Duration::from_secs(600);
 
-type ExchangeError = Box<dyn Error + Send + Sync>;
+/// The reason why a gateway did not answer a report.
+#[derive(Debug, thiserror::Error)]
+enum ReportError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Request(#[from] http::Error),
+    #[error(transparent)]
+    Response(#[from] ResponseBodyError),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Timeout(#[from] tokio::time::error::Elapsed),
+    #[error("the gateway answered {0}")]
+    Status(StatusCode),
+}
 
 impl KnownGateway {
     fn may_see(&self, namespace: &str) -> bool {
         self.authority.contains(namespace)
     }
 
-    fn visible(&self, pods: &[(Arc<str>, PodReport)]) -> Vec<(Arc<str>, PodReport)> {
+    fn visible_pods(&self, pods: &PodReports) -> PodReports {
         pods.iter()
             .filter(|(_, pod)| self.may_see(&pod.namespace))
+            .map(|(uid, pod)| (Arc::clone(uid), pod.clone()))
+            .collect()
+    }
+
+    /// Copies the items in the namespaces of this gateway's authority.
+    fn visible<T: Clone>(&self, items: &[T], namespace: fn(&T) -> &str) -> Vec<T> {
+        items
+            .iter()
+            .filter(|item| self.may_see(namespace(item)))
             .cloned()
             .collect()
     }
@@ -78,29 +103,38 @@ impl KnownGateway {
 #[derive(Default)]
 pub(crate) struct NodeTraffic {
     pub(crate) connections: Vec<PodConnections>,
-    /// Namespace and id of each slice's closing that is in force.
-    pub(crate) closings: Vec<(Arc<str>, u64)>,
+    pub(crate) closings: Vec<ConfirmedClosing>,
+}
+
+/// The part of the traffic that a gateway must learn at once if it changes.
+#[derive(PartialEq)]
+struct UrgentTraffic {
+    closings: Vec<u64>,
+    pods_in_direct_use: Vec<String>,
 }
 
 impl NodeTraffic {
-    /// Returns what a gateway must learn at once if it changes: its closings, and the pods that are
-    /// in direct use.
-    fn urgent(&self, gateway: &KnownGateway) -> (Vec<u64>, Vec<String>) {
-        let closings = self
-            .closings
+    fn closings(&self, gateway: &KnownGateway) -> Vec<u64> {
+        self.closings
             .iter()
-            .filter(|(namespace, _)| gateway.may_see(namespace));
-        let is_used =
-            |pod: &&PodConnections| pod.open > 0 || Duration::from_millis(pod.idle_ms) < PERIOD;
-        let used = self
+            .filter(|closing| gateway.may_see(&closing.namespace))
+            .map(|closing| closing.id)
+            .collect()
+    }
+
+    fn urgent(&self, gateway: &KnownGateway) -> UrgentTraffic {
+        let pods_in_direct_use = self
             .connections
             .iter()
-            .filter(is_used)
-            .filter(|pod| gateway.may_see(&pod.namespace));
-        (
-            closings.map(|(_, id)| *id).collect(),
-            used.map(|pod| pod.pod.clone()).collect(),
-        )
+            .filter(|pod| pod.open > 0 || Duration::from_millis(pod.idle_ms) < PERIOD)
+            .filter(|pod| gateway.may_see(&pod.namespace))
+            .map(|pod| pod.pod.clone())
+            .collect();
+
+        UrgentTraffic {
+            closings: self.closings(gateway),
+            pods_in_direct_use,
+        }
     }
 }
 
@@ -130,27 +164,69 @@ struct ReporterState {
 struct ReportRecipient {
     /// Denials for the next report.
     denials: Vec<Denial>,
-    /// The gateway's last reply, by pod UID; empty if the exchange failed.
-    votes: Vec<(Arc<str>, bool)>,
+    /// The gateway's last reply; empty if the exchange failed.
+    votes: Vec<FreezeVote>,
     /// Time of the first of the consecutive failed exchanges.
     failing_since: Option<Instant>,
     task: JoinSet<()>,
 }
 
+struct FreezeVote {
+    pod_uid: Arc<str>,
+    may_freeze: bool,
+}
+
+impl ReportRecipient {
+    /// Merges a denial into the next report, unless its function has too many.
+    fn add_denial(&mut self, new: &Denial) {
+        let mut of_function = 0;
+        for old in &mut self.denials {
+            if old.namespace != new.namespace || old.function != new.function {
+                continue;
+            }
+            if old.caller == new.caller && old.reason == new.reason {
+                old.count = old.count.saturating_add(new.count);
+                return;
+            }
+            of_function += 1;
+        }
+
+        if of_function < DENIALS_MAX {
+            self.denials.push(new.clone());
+        }
+    }
+
+    /// Records the reply to a report on `pods`, or `None` if the exchange failed.
+    fn record_reply(&mut self, pods: &PodReports, reply: Option<&ReportReply>) {
+        self.votes.clear();
+        let Some(reply) = reply else {
+            self.failing_since.get_or_insert_with(clock::now);
+            return;
+        };
+        self.failing_since = None;
+
+        // Votes are matched by position, so a gateway cannot name a pod that it was not told of.
+        for (uid, vote) in pods.keys().zip(&reply.may_freeze) {
+            if let Some(may_freeze) = *vote {
+                self.votes.push(FreezeVote {
+                    pod_uid: Arc::clone(uid),
+                    may_freeze,
+                });
+            }
+        }
+    }
+}
+
 impl GatewayLink {
     /// Creates a link without gateways. `freezer` is `None` if this agent freezes no pods.
     pub(crate) fn start(node: String, freezer: Option<FreezerChannels>) -> Self {
-        let idle = || FreezerChannels {
-            reports: watch::channel(Arc::default()).1,
-            allowed: watch::Sender::default(),
-        };
-        let (freezer, traffic) = (freezer.unwrap_or_else(idle), watch::Sender::default());
         let reporter = Arc::new(Reporter {
             node,
-            freezer,
-            traffic,
+            freezer: freezer.unwrap_or_else(FreezerChannels::disconnected),
+            traffic: watch::Sender::default(),
             state: Mutex::default(),
         });
+
         let mut expiry = JoinSet::new();
         expiry.spawn(Arc::clone(&reporter).expire_permissions());
         Self {
@@ -160,30 +236,27 @@ impl GatewayLink {
     }
 
     /// Replaces the gateways and the guards. Call it only once the kernel enforces these guards.
-    pub(crate) fn publish(
-        &self,
-        NodeFacts {
-            mut gateways,
-            guards,
-            agents,
-        }: NodeFacts,
-    ) {
+    pub(crate) fn publish(&self, facts: NodeFacts) {
+        let mut gateways = facts.gateways;
         gateways.sort_unstable();
-        let by_namespace = gateways.chunk_by(|one, other| one.namespace == other.namespace);
-        let wanted: BTreeSet<&KnownGateway> = by_namespace
-            .flat_map(|pods| pods.iter().take(GATEWAYS_MAX))
+        let wanted: BTreeSet<&KnownGateway> = gateways
+            .chunk_by(|one, other| one.namespace == other.namespace)
+            .flat_map(|in_namespace| in_namespace.iter().take(GATEWAYS_MAX))
             .collect();
+
         let mut state = self.reporter.state.lock();
-        (state.guards, state.agents) = (guards, agents);
+        state.guards = facts.guards;
+        state.agents = facts.agents;
+
+        // Dropping a recipient aborts its task.
         state
             .recipients
             .retain(|gateway, _| wanted.contains(gateway));
         for gateway in wanted {
             let recipient = state.recipients.entry(gateway.clone()).or_default();
             if recipient.task.is_empty() {
-                recipient
-                    .task
-                    .spawn(Arc::clone(&self.reporter).run(gateway.clone()));
+                let reporter = Arc::clone(&self.reporter);
+                recipient.task.spawn(reporter.run(gateway.clone()));
             }
         }
     }
@@ -197,44 +270,32 @@ impl GatewayLink {
     /// authority.
     pub(crate) fn working_gateways(&self) -> BTreeMap<IpAddr, BTreeSet<Arc<str>>> {
         let state = self.reporter.state.lock();
-        let healthy = state
+        let healthy_namespaces: BTreeSet<_> = state
             .recipients
             .iter()
-            .filter(|(_, recipient)| recipient.failing_since.is_none());
-        let served: BTreeSet<_> = healthy.map(|(gateway, _)| &gateway.namespace).collect();
-        let working = state.recipients.iter().filter(|(gateway, recipient)| {
-            recipient.failing_since.is_none_or(|at| {
-                !served.contains(&gateway.namespace) && clock::now() < at + OUTAGE_GRACE
-            })
-        });
+            .filter(|(_, recipient)| recipient.failing_since.is_none())
+            .map(|(gateway, _)| &gateway.namespace)
+            .collect();
+
+        let mut working = BTreeMap::new();
+        for (gateway, recipient) in &state.recipients {
+            // A failing gateway is only a last resort, and only briefly.
+            if let Some(since) = recipient.failing_since {
+                let has_healthy_peer = healthy_namespaces.contains(&gateway.namespace);
+                if has_healthy_peer || clock::now() >= since + OUTAGE_GRACE {
+                    continue;
+                }
+            }
+            working.insert(gateway.address.ip(), gateway.authority.clone());
+        }
         working
-            .map(|(gateway, _)| (gateway.address.ip(), gateway.authority.clone()))
-            .collect()
     }
 
     /// Adds a denial to the next report for each gateway with authority over the function.
-    pub(crate) fn deny(&self, new: Denial) {
-        let is_same_function =
-            |old: &Denial| old.namespace == new.namespace && old.function == new.function;
-        let is_same = |old: &Denial| {
-            is_same_function(old) && old.caller == new.caller && old.reason == new.reason
-        };
-        let mut state = self.reporter.state.lock();
-        for (_, recipient) in state
-            .recipients
-            .iter_mut()
-            .filter(|(gateway, _)| gateway.may_see(&new.namespace))
-        {
-            if let Some(old) = recipient.denials.iter_mut().find(|old| is_same(old)) {
-                old.count = old.count.saturating_add(new.count);
-            } else if recipient
-                .denials
-                .iter()
-                .filter(|old| is_same_function(old))
-                .count()
-                < DENIALS_MAX
-            {
-                recipient.denials.push(new.clone());
+    pub(crate) fn report_denial(&self, denial: &Denial) {
+        for (gateway, recipient) in &mut self.reporter.state.lock().recipients {
+            if gateway.may_see(&denial.namespace) {
+                recipient.add_denial(denial);
             }
         }
     }
@@ -246,17 +307,14 @@ impl GatewayLink {
             .into_keys()
             .map(|gateway| gateway.address)
             .collect();
+
         let report = NodeReport {
             node: self.reporter.node.clone(),
             is_leaving: true,
             ..NodeReport::default()
         };
-        let _best_effort = join_all(
-            addresses
-                .into_iter()
-                .map(|address| exchange(address, &report)),
-        )
-        .await;
+        // Failures are ignored: an unreachable gateway must not prevent the uninstall.
+        join_all(addresses.iter().map(|address| exchange(*address, &report))).await;
     }
 }
 
@@ -270,95 +328,80 @@ impl Drop for GatewayLink {
 impl Reporter {
     /// Reports to one gateway until the task is aborted.
     async fn run(self: Arc<Self>, gateway: KnownGateway) {
-        let (mut freezable, mut traffic) = (self.freezer.reports.clone(), self.traffic.subscribe());
-        let (mut failures, mut heartbeat) = (0, clock::now());
+        let mut failures = 0;
+        let mut next_heartbeat = clock::now();
+
         loop {
-            let pods = gateway.visible(&freezable.borrow());
-            let urgent = traffic.borrow().urgent(&gateway);
+            let pods = gateway.visible_pods(&self.freezer.reports.borrow());
+            let urgent = self.traffic.borrow().urgent(&gateway);
             let report = self.take_report(&gateway, &pods);
-            let is_empty = report
-                == NodeReport {
-                    node: self.node.clone(),
-                    agents: report.agents,
-                    ..NodeReport::default()
-                };
-            if !is_empty || clock::now() >= heartbeat {
+
+            if has_content(&report) || clock::now() >= next_heartbeat {
                 let reply = exchange(gateway.address, &report).await;
-                self.record_votes(&gateway, &pods, reply.as_ref().ok());
+                self.record_reply(&gateway, &pods, reply.as_ref().ok());
                 if let Err(error) = reply {
                     failures += 1;
-                    if failures == FAILURES_LOGGED {
-                        tracing::warn!(%error, namespace = %gateway.namespace, pod = %gateway.name,
-                            "failed to report to a gateway; will retry (check NetworkPolicies and its node's agent)");
-                    }
+                    log_if_persistent(&gateway, &error, failures);
                     sleep(RETRY_DELAY).await;
                     continue;
                 }
-                (failures, heartbeat) = (0, clock::now() + IDLE_PERIOD);
+
+                failures = 0;
+                next_heartbeat = clock::now() + IDLE_PERIOD;
             }
+
             sleep(SPACING).await;
-            let changed = async {
-                let has_freezer = freezable
-                    .wait_for(|all| gateway.visible(all) != pods)
-                    .await
-                    .is_ok();
-                if !has_freezer {
-                    std::future::pending::<()>().await;
-                }
-            };
-            tokio::select! {
-                biased; // each leads to a report
-                () = changed => {}
-                _changed = traffic.wait_for(|traffic| traffic.urgent(&gateway) != urgent).map(drop) => {}
-                () = sleep(if urgent.0.is_empty() { PERIOD } else { CLOSING_PERIOD }) => {}
-            }
+            self.wait_for_next_report(&gateway, &pods, &urgent).await;
         }
     }
 
-    fn take_report(&self, gateway: &KnownGateway, pods: &[(Arc<str>, PodReport)]) -> NodeReport {
-        let (mut state, traffic) = (self.state.lock(), self.traffic.borrow());
-        let denials = state
-            .recipients
-            .get_mut(gateway)
-            .map(|recipient| std::mem::take(&mut recipient.denials));
+    /// Waits until the reported `pods` or the `urgent` traffic are outdated, or the period ends.
+    async fn wait_for_next_report(
+        &self,
+        gateway: &KnownGateway,
+        pods: &PodReports,
+        urgent: &UrgentTraffic,
+    ) {
+        let period = if urgent.closings.is_empty() {
+            PERIOD
+        } else {
+            CLOSING_PERIOD
+        };
+        let mut reports = self.freezer.reports.clone();
+        let mut traffic = self.traffic.subscribe();
+
+        tokio::select! {
+            biased; // each leads to a report
+            () = wait_or_pending(&mut reports, |all| gateway.visible_pods(all) != *pods) => {}
+            () = wait_or_pending(&mut traffic, |all| all.urgent(gateway) != *urgent) => {}
+            () = sleep(period) => {}
+        }
+    }
+
+    /// Builds the next report for a gateway, which consumes its pending denials.
+    fn take_report(&self, gateway: &KnownGateway, pods: &PodReports) -> NodeReport {
+        let mut state = self.state.lock();
+        let traffic = self.traffic.borrow();
+        let denials = match state.recipients.get_mut(gateway) {
+            Some(recipient) => std::mem::take(&mut recipient.denials),
+            None => Vec::new(),
+        };
+
         NodeReport {
             node: self.node.clone(),
             is_leaving: false,
-            guards: state
-                .guards
-                .iter()
-                .filter(|guard| gateway.may_see(&guard.namespace))
-                .cloned()
-                .collect(),
-            freezable: pods.iter().map(|(_, pod)| pod.clone()).collect(),
-            denials: denials.unwrap_or_default(),
-            connections: traffic
-                .connections
-                .iter()
-                .filter(|pod| gateway.may_see(&pod.namespace))
-                .cloned()
-                .collect(),
-            closings: traffic.urgent(gateway).0,
+            guards: gateway.visible(&state.guards, |guard| &guard.namespace),
+            freezable: pods.values().cloned().collect(),
+            denials,
+            connections: gateway.visible(&traffic.connections, |pod| &pod.namespace),
+            closings: traffic.closings(gateway),
             agents: state.agents,
         }
     }
 
-    fn record_votes(
-        &self,
-        gateway: &KnownGateway,
-        pods: &[(Arc<str>, PodReport)],
-        reply: Option<&ReportReply>,
-    ) {
-        let votes = pods
-            .iter()
-            .zip(reply.into_iter().flat_map(|reply| &reply.may_freeze));
+    fn record_reply(&self, gateway: &KnownGateway, pods: &PodReports, reply: Option<&ReportReply>) {
         if let Some(recipient) = self.state.lock().recipients.get_mut(gateway) {
-            recipient.failing_since = reply
-                .is_none()
-                .then(|| recipient.failing_since.unwrap_or_else(clock::now));
-            recipient.votes = votes
-                .filter_map(|((uid, _), vote)| Some((Arc::clone(uid), (*vote)?)))
-                .collect();
+            recipient.record_reply(pods, reply);
         }
         self.update_freezer();
     }
@@ -386,60 +429,89 @@ impl ReporterState {
             .recipients
             .values()
             .flat_map(|recipient| &recipient.votes);
-        self.permitted.extend(
-            votes
-                .clone()
-                .map(|(uid, _)| (Arc::clone(uid), now + PERMISSION_TTL)),
-        );
-        for (uid, _) in votes.filter(|(_, may_freeze)| !may_freeze) {
-            self.permitted.remove(uid);
+        let (permissions, vetoes): (Vec<_>, Vec<_>) = votes.partition(|vote| vote.may_freeze);
+
+        for vote in permissions {
+            self.permitted
+                .insert(Arc::clone(&vote.pod_uid), now + PERMISSION_TTL);
         }
+        for vote in vetoes {
+            self.permitted.remove(&vote.pod_uid);
+        }
+
         self.permitted.retain(|_, expiry| now < *expiry);
         self.permitted.keys().cloned().collect()
     }
 }
 
+/// Returns whether a report is more than a heartbeat.
+fn has_content(report: &NodeReport) -> bool {
+    let heartbeat = NodeReport {
+        node: report.node.clone(),
+        agents: report.agents,
+        ..NodeReport::default()
+    };
+    *report != heartbeat
+}
+
+fn log_if_persistent(gateway: &KnownGateway, error: &ReportError, failures: u64) {
+    if failures == FAILURES_LOGGED {
+        tracing::warn!(
+            %error,
+            namespace = %gateway.namespace,
+            pod = %gateway.name,
+            "failed to report to a gateway; will retry (check NetworkPolicies and its node's agent)"
+        );
+    }
+}
+
 /// Posts a report on a new connection, whose tag proves that both nodes still accept the same keys.
-async fn exchange(address: SocketAddr, report: &NodeReport) -> Result<ReportReply, ExchangeError> {
+async fn exchange(address: SocketAddr, report: &NodeReport) -> Result<ReportReply, ReportError> {
     let body = Full::new(Bytes::from(serde_json::to_vec(report)?));
     let request = Request::post(REPORT_PATH)
         .header(header::HOST, address.to_string())
         .body(body)?;
-    let (reader, writer) = net::connect(&Address::Socket(address), PERIOD)
-        .await?
-        .into_split();
-    let stream = tokio::io::join(reader.take(REPLY_BYTES_MAX), writer);
-    let response = async {
-        let mut response = client::open(
-            stream,
-            UpstreamProtocol::Http1,
-            client::BUFFER_BYTES,
-            request,
-        )
-        .await?;
-        Ok::<_, ExchangeError>((response.status, response.bytes(usize::MAX).await?))
-    };
-    let (status, body) = timeout(EXCHANGE_TIMEOUT, response).await??;
+
+    let stream = net::connect(&Address::Socket(address), CONNECT_TIMEOUT).await?;
+    let (status, reply) = timeout(EXCHANGE_TIMEOUT, send(stream, request)).await??;
     if status != StatusCode::OK {
-        return Err(format!("the gateway answered {status}").into());
+        return Err(ReportError::Status(status));
     }
-    Ok(serde_json::from_slice(&body)?)
+    Ok(serde_json::from_slice(&reply)?)
+}
+
+async fn send(
+    stream: TcpStream,
+    request: Request<Full<Bytes>>,
+) -> Result<(StatusCode, Bytes), ResponseBodyError> {
+    // The stream is limited instead of the body, so that response heads count too.
+    let (reader, writer) = stream.into_split();
+    let limited = tokio::io::join(reader.take(REPLY_BYTES_MAX), writer);
+
+    let protocol = UpstreamProtocol::Http1;
+    let mut response = client::open(limited, protocol, client::BUFFER_BYTES, request).await?;
+    let body = response.bytes(usize::MAX).await?;
+    Ok((response.status, body))
 }
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_model::freeze::FreezeState;
+    use slimfaas_model::freeze::{FreezeState, PodReport};
 
     use super::*;
 
     fn gateway(namespace: &str, name: &str) -> KnownGateway {
-        let (address, authority) = (([127, 0, 0, 1], 1).into(), [namespace.into()].into());
         KnownGateway {
             namespace: namespace.into(),
             name: name.into(),
-            address,
-            authority,
+            address: ([127, 0, 0, 1], 1).into(),
+            authority: [namespace.into()].into(),
         }
+    }
+
+    fn take_report(link: &GatewayLink, namespace: &str) -> NodeReport {
+        link.reporter
+            .take_report(&gateway(namespace, "0"), &PodReports::new())
     }
 
     // These tests never yield, so no task connects to a gateway.
@@ -447,24 +519,22 @@ mod tests {
     #[tokio::test]
     async fn only_gateways_with_authority_decide_on_freezing() {
         let link = GatewayLink::start("node".to_owned(), None);
-        let (one, two, hostile) = (
-            gateway("shop", "one"),
-            gateway("shop", "two"),
-            gateway("bank", "hostile"),
-        );
+        let one = gateway("shop", "one");
+        let two = gateway("shop", "two");
+        let hostile = gateway("bank", "hostile");
         link.publish(NodeFacts {
             gateways: vec![one.clone(), two.clone(), hostile.clone()],
             ..NodeFacts::default()
         });
-        let state = FreezeState::Awake;
         let pod = PodReport {
             namespace: "shop".into(),
             function: "f".into(),
             pod: "f-1".into(),
-            state,
+            state: FreezeState::Awake,
             working_set: None,
         };
-        let pods = [(Arc::from("uid"), pod)];
+        let pods = PodReports::from([(Arc::from("uid"), pod)]);
+
         for (gateway, vote, expected) in [
             (&hostile, Some(true), false),
             (&two, None, false),
@@ -478,22 +548,17 @@ mod tests {
                 may_freeze: vec![vote; 100],
             };
             link.reporter
-                .record_votes(gateway, &gateway.visible(&pods), Some(&reply));
-            assert_eq!(
-                link.reporter.freezer.allowed.borrow().contains("uid"),
-                expected,
-                "{gateway:?} {vote:?}"
-            );
+                .record_reply(gateway, &gateway.visible_pods(&pods), Some(&reply));
+
+            let is_allowed = link.reporter.freezer.allowed.borrow().contains("uid");
+            assert_eq!(is_allowed, expected, "{gateway:?} {vote:?}");
         }
+
+        // The permission outlasts the gateways, until it expires.
         link.publish(NodeFacts::default());
-        assert_eq!(link.reporter.state.lock().tally(clock::now()).len(), 1);
-        assert!(
-            link.reporter
-                .state
-                .lock()
-                .tally(clock::now() + PERMISSION_TTL)
-                .is_empty()
-        );
+        let mut state = link.reporter.state.lock();
+        assert_eq!(state.tally(clock::now()).len(), 1);
+        assert!(state.tally(clock::now() + PERMISSION_TTL).is_empty());
     }
 
     #[tokio::test]
@@ -506,6 +571,7 @@ mod tests {
             pod: "f-1".into(),
             problem: None,
         };
+
         link.publish(NodeFacts {
             gateways: hostile.chain([gateway("shop", "0")]).collect(),
             guards: vec![guard],
@@ -515,29 +581,26 @@ mod tests {
             link.reporter.state.lock().recipients.len(),
             GATEWAYS_MAX + 1
         );
+
         for number in 0..100 {
-            let (caller, reason) = ((number / 2).to_string(), String::new());
-            link.deny(Denial {
+            link.report_denial(&Denial {
                 namespace: "shop".into(),
                 function: "f".into(),
-                caller,
-                reason,
+                caller: (number / 2).to_string(),
+                reason: String::new(),
                 count: 1,
             });
         }
-        let report = |namespace| link.reporter.take_report(&gateway(namespace, "0"), &[]);
-        assert_eq!(
-            report("bank"),
-            NodeReport {
-                node: "node".to_owned(),
-                ..NodeReport::default()
-            }
-        );
-        let own = report("shop");
-        assert_eq!(
-            (own.guards.len(), own.denials.len(), own.denials[0].count),
-            (1, DENIALS_MAX, 2)
-        );
-        assert!(report("shop").denials.is_empty());
+        let empty = NodeReport {
+            node: "node".to_owned(),
+            ..NodeReport::default()
+        };
+        assert_eq!(take_report(&link, "bank"), empty);
+
+        let report = take_report(&link, "shop");
+        assert_eq!(report.guards.len(), 1);
+        assert_eq!(report.denials.len(), DENIALS_MAX);
+        assert_eq!(report.denials[0].count, 2);
+        assert!(take_report(&link, "shop").denials.is_empty());
     }
 }

@@ -6,6 +6,7 @@ mod connections;
 mod error;
 mod links;
 mod maps;
+mod programs;
 mod redirects;
 
 use std::collections::BTreeMap;
@@ -14,22 +15,23 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub(crate) use arrivals::{ArrivalCounters, ThawReports};
-use aya::programs::{CgroupSkb, CgroupSockAddr, CgroupSockopt, Program, SockOps};
 use aya::{Ebpf, EbpfLoader};
 use aya_log::EbpfLogger;
-pub(crate) use connections::{CallerCounts, ConnectionCounts};
-pub use error::KernelError;
-pub(crate) use maps::now;
-pub use maps::{Forger, KernelCounters};
-
-pub use crate::denials::KernelDenial;
 use rustix::process::{Resource, Rlimit};
-use slimfaas_ebpf::contract::{KernelSetting, map_names, program_names};
+use slimfaas_ebpf::contract::{KernelSetting, map_names};
 
+pub(crate) use self::arrivals::{ArrivalCounters, ThawReports};
+pub(crate) use self::connections::{CallerCounts, ConnectionCounts};
+pub use self::error::KernelError;
+pub(crate) use self::maps::now;
+pub use self::maps::{Forger, KernelCounters};
+pub use self::programs::LoadedProgram;
+use self::programs::{ARRIVALS, EVERYWHERE, GUARD};
+pub(crate) use self::redirects::KernelRedirect;
 use super::bpf;
 use super::desired::{MapChange, MapContents};
 use super::pins::Pins;
+pub use crate::denials::KernelDenial;
 
 /// The maps that outlive the agent.
 const PINNED: [&str; 15] = [
@@ -49,22 +51,6 @@ const PINNED: [&str; 15] = [
     map_names::CALLERS,
     map_names::COUNTED,
 ];
-
-/// A program's name, with its `enum bpf_attach_type`.
-type Attachment = (&'static str, u32);
-
-/// The programs that attach to the root of the cgroup hierarchy.
-const EVERYWHERE: [Attachment; 4] = [
-    (program_names::SOCK_OPS, 3),
-    (program_names::CONNECT4, 10),
-    (program_names::CONNECT6, 11),
-    (program_names::GETSOCKOPT, 21),
-];
-/// The guard program. It attaches to the parent of all pods, so it is in place before a new pod
-/// starts.
-const GUARD: Attachment = (program_names::GUARD, 0);
-/// The program that counts arrivals. It attaches only to pods that may be frozen.
-const ARRIVALS: Attachment = (program_names::ARRIVALS, 0);
 
 /// Arguments of [`Kernel::load`].
 pub struct LoadOptions<'a> {
@@ -86,18 +72,6 @@ pub struct Kernel {
     pub(crate) redirects: redirects::Redirects,
 }
 
-/// The verifier's statistics of one eBPF program.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LoadedProgram {
-    /// Name of the program in the ELF object.
-    pub name: &'static str,
-    /// Size in 8-byte instructions, after the verifier's rewrites.
-    pub instructions: u32,
-    /// Instructions that the verifier processed, over all paths; its limit is a million. `None`
-    /// before Linux 5.16.
-    pub verified_instructions: Option<u32>,
-}
-
 impl Kernel {
     /// Loads the programs without attaching them. With pins, the maps of an earlier agent are
     /// reused with their contents.
@@ -106,41 +80,26 @@ impl Kernel {
     /// Fails if the object is invalid or incomplete, the kernel rejects it, or the maps cannot be
     /// pinned.
     pub fn load(options: LoadOptions<'_>) -> Result<Self, KernelError> {
-        // Before Linux 5.11 maps count as locked memory, which containers may have little of. If
-        // this fails, so does loading, with a better error.
-        let unlimited = Rlimit {
-            current: None,
-            maximum: None,
-        };
-        let _kept = rustix::process::setrlimit(Resource::Memlock, unlimited);
-        let mut loader = EbpfLoader::new();
-        // The programs use none of the kernel's types, so they load without its BTF.
-        loader.btf(None);
-        if let Some(pins) = &options.pins {
-            let dir = pins.maps()?;
-            for name in PINNED {
-                loader.map_pin_path(name, dir.join(name));
-            }
+        raise_locked_memory_limit();
+        let mut ebpf = load_object(options.object, options.pins.as_ref())?;
+
+        for program in programs::required() {
+            program.load(&mut ebpf)?;
         }
-        let mut ebpf = loader.load(options.object).map_err(KernelError::load)?;
-        for (name, _) in programs().chain(options.freezing.then_some(ARRIVALS)) {
-            let program = ebpf.program_mut(name).ok_or(KernelError::Missing(name))?;
-            load_program(program).map_err(|error| KernelError::program(name, "load", error))?;
+        if options.freezing {
+            ARRIVALS.load(&mut ebpf)?;
         }
+
         let maps = maps::Maps::take(&mut ebpf)?;
         let log = EbpfLogger::init_with_logger(&mut ebpf, ProgramLog)
-            .map_err(|error| KernelError::Log(error.to_string()))?;
-        let (connections, redirects) = (
-            ConnectionCounts::take(&mut ebpf)?,
-            redirects::Redirects::take(&mut ebpf)?,
-        );
+            .map_err(|error| KernelError::Log(Box::new(error)))?;
         Ok(Self {
-            ebpf,
             maps,
             log,
+            connections: ConnectionCounts::take(&mut ebpf)?,
+            redirects: redirects::Redirects::take(&mut ebpf)?,
             links: links::CgroupLinks::new(options.pins),
-            connections,
-            redirects,
+            ebpf,
         })
     }
 
@@ -158,19 +117,30 @@ impl Kernel {
         root: &Path,
         parents: &BTreeMap<u64, PathBuf>,
     ) -> Result<(), KernelError> {
-        self.guard(parents).and_then(|()| self.attach_everywhere(root)).inspect_err(|_| {
+        if let Err(failure) = self.attach_all(root, parents) {
             if let Err(error) = self.links.abandon() {
-                tracing::error!(%error, "failed to detach new programs; old and new are both attached");
+                tracing::error!(
+                    %error,
+                    "failed to detach new programs; old and new are both attached"
+                );
             }
-        })?;
+            return Err(failure);
+        }
+
         self.links.remove_earlier()
     }
 
-    fn attach_everywhere(&mut self, root: &Path) -> Result<(), KernelError> {
-        EVERYWHERE.into_iter().try_for_each(|attachment| {
-            let what = attachable(&self.ebpf, attachment)?;
-            self.links.add(what.name.to_owned(), what, root)
-        })
+    fn attach_all(
+        &mut self,
+        root: &Path,
+        parents: &BTreeMap<u64, PathBuf>,
+    ) -> Result<(), KernelError> {
+        self.guard(parents)?;
+        for program in EVERYWHERE {
+            let fd = program.fd(&self.ebpf)?;
+            self.links.add(program.name, program, fd, root)?;
+        }
+        Ok(())
     }
 
     /// Attaches the guard to exactly these parents of pods, by inode number; skips those that no
@@ -179,33 +149,35 @@ impl Kernel {
     /// # Errors
     /// Returns the first failure to attach or detach, after attempting every cgroup.
     pub fn guard(&mut self, parents: &BTreeMap<u64, PathBuf>) -> Result<(), KernelError> {
-        let what = attachable(&self.ebpf, GUARD)?;
-        let prefix = format!("{}-", what.name);
+        let fd = GUARD.fd(&self.ebpf)?;
+        let prefix = format!("{}-", GUARD.name);
         let wanted: BTreeMap<String, &Path> = parents
             .iter()
             .map(|(id, path)| (format!("{prefix}{id}"), path.as_path()))
             .collect();
-        let mut result = Ok(());
+
+        let mut first_error = None;
         for (link, path) in &wanted {
-            if !self.links.has(link) {
-                result = result.and(
-                    self.links
-                        .add(link.clone(), what, path)
-                        .or_else(KernelError::unless_gone),
-                );
+            if self.links.has(link) {
+                continue;
+            }
+            if let Err(error) = self.links.add(link, GUARD, fd, path)
+                && !error.is_cgroup_gone()
+            {
+                first_error.get_or_insert(error);
             }
         }
+
         for link in self.links.with_prefix(&prefix) {
-            if !wanted.contains_key(&link) {
-                let fail = |source| KernelError::Link {
-                    name: what.name,
-                    operation: "detach",
-                    source,
-                };
-                result = result.and(self.links.remove(&link).map_err(fail));
+            if wanted.contains_key(&link) {
+                continue;
+            }
+            if let Err(error) = self.links.remove(&link) {
+                first_error.get_or_insert(KernelError::link(GUARD.name, "detach", error));
             }
         }
-        result
+
+        first_error.map_or(Ok(()), Err)
     }
 
     /// Takes the maps and the program that the freezer needs. Call it only once.
@@ -281,34 +253,42 @@ impl Kernel {
         self.maps.forgers()
     }
 
-    fn is_loaded(&self, name: &'static str) -> bool {
-        program(&self.ebpf, name).is_ok_and(|program| program.fd().is_ok())
-    }
-
     /// Returns the verifier's statistics of the loaded programs.
     ///
     /// # Errors
     /// Fails if the kernel rejects the query.
     pub fn programs(&self) -> Result<Vec<LoadedProgram>, KernelError> {
-        let info = |(name, _)| {
-            let info = program(&self.ebpf, name)?
-                .info()
-                .map_err(|error| KernelError::program(name, "query", error))?;
-            Ok(LoadedProgram {
-                name,
-                instructions: info.size_translated().unwrap_or(0) / 8,
-                verified_instructions: info.verified_instruction_count(),
-            })
-        };
-        let loaded = programs()
+        programs::required()
             .chain([ARRIVALS])
-            .filter(|(name, _)| self.is_loaded(name));
-        loaded.map(info).collect()
+            .filter(|program| program.fd(&self.ebpf).is_ok())
+            .map(|program| program.statistics(&self.ebpf))
+            .collect()
     }
 }
 
-fn programs() -> impl Iterator<Item = Attachment> {
-    EVERYWHERE.into_iter().chain([GUARD])
+/// Before Linux 5.11 maps count as locked memory, which containers may have little of.
+fn raise_locked_memory_limit() {
+    let unlimited = Rlimit {
+        current: None,
+        maximum: None,
+    };
+    // If the limit stays too low, loading fails with a better error.
+    let _ = rustix::process::setrlimit(Resource::Memlock, unlimited);
+}
+
+/// Parses the ELF object, and creates its maps or opens the pinned ones.
+fn load_object(object: &[u8], pins: Option<&Pins>) -> Result<Ebpf, KernelError> {
+    let mut loader = EbpfLoader::new();
+    // The programs use none of the kernel's types, so they load without its BTF.
+    loader.btf(None);
+
+    if let Some(pins) = pins {
+        let dir = pins.maps()?;
+        for name in PINNED {
+            loader.map_pin_path(name, dir.join(name));
+        }
+    }
+    loader.load(object).map_err(KernelError::load)
 }
 
 /// Counts all programs that are attached directly to a cgroup, at the hooks that this agent uses.
@@ -317,31 +297,14 @@ fn programs() -> impl Iterator<Item = Attachment> {
 /// # Errors
 /// Fails if the cgroup cannot be opened or queried.
 pub fn attached_programs(cgroup: &Path) -> Result<usize, KernelError> {
-    let fail = |source| KernelError::Cgroup {
-        path: cgroup.to_owned(),
-        source,
-    };
-    let file = File::open(cgroup).map_err(fail)?;
-    let count = |(_, attach_type)| bpf::count_attached(file.as_fd(), attach_type).map_err(fail);
-    programs().map(count).sum()
-}
+    let file = File::open(cgroup).map_err(|error| KernelError::cgroup(cgroup, error))?;
 
-fn program<'a>(ebpf: &'a Ebpf, name: &'static str) -> Result<&'a Program, KernelError> {
-    ebpf.program(name).ok_or(KernelError::Missing(name))
-}
-
-fn attachable(
-    ebpf: &Ebpf,
-    (name, attach_type): Attachment,
-) -> Result<links::Attachable<'_>, KernelError> {
-    let program = program(ebpf, name)?
-        .fd()
-        .map_err(|error| KernelError::program(name, "find", error))?;
-    Ok(links::Attachable {
-        name,
-        program: program.as_fd(),
-        attach_type,
-    })
+    let mut count = 0;
+    for program in programs::required() {
+        count += bpf::count_attached(file.as_fd(), program.attach_type)
+            .map_err(|error| KernelError::cgroup(cgroup, error))?;
+    }
+    Ok(count)
 }
 
 struct ProgramLog;
@@ -356,14 +319,4 @@ impl log::Log for ProgramLog {
     }
 
     fn flush(&self) {}
-}
-
-fn load_program(program: &mut Program) -> Result<(), aya::programs::ProgramError> {
-    match program {
-        Program::CgroupSockAddr(program) => CgroupSockAddr::load(program),
-        Program::SockOps(program) => SockOps::load(program),
-        Program::CgroupSockopt(program) => CgroupSockopt::load(program),
-        Program::CgroupSkb(program) => CgroupSkb::load(program),
-        _ => Err(aya::programs::ProgramError::UnexpectedProgramType),
-    }
 }

@@ -28,8 +28,8 @@ const EXIT_OUTPUT: u8 = 74;
 #[command(
     name = "slimfaas-agent",
     version,
-    after_help = "\
-Exit status: 0 done, 1 a requirement is missing or the command failed, 64 invalid arguments, 74 output could not be written."
+    after_help = "Exit status: 0 done, 1 a requirement is missing or the command failed, \
+                  64 invalid arguments, 74 output could not be written."
 )]
 struct AgentCli {
     #[command(subcommand)]
@@ -107,6 +107,7 @@ fn main() -> ExitCode {
         Ok(arguments) => arguments,
         Err(error) => return print_usage(&error),
     };
+
     let result = match arguments.command {
         AgentCommand::Check { json } => return check(json),
         AgentCommand::Run(options) => run(*options),
@@ -118,6 +119,10 @@ fn main() -> ExitCode {
         AgentCommand::Verify { programs, freezing } => verify(programs.as_deref(), freezing),
         AgentCommand::Detach { pins } => detach(pins.as_deref()),
     };
+    print_result(result)
+}
+
+fn print_result(result: anyhow::Result<String>) -> ExitCode {
     match result {
         Ok(output) => match write!(io::stdout(), "{output}") {
             Ok(()) => ExitCode::SUCCESS,
@@ -131,42 +136,40 @@ fn main() -> ExitCode {
 }
 
 fn print_usage(error: &clap::Error) -> ExitCode {
-    let wanted = matches!(
+    let was_requested = matches!(
         error.kind(),
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion
     );
     match error.print() {
         Err(_) => ExitCode::from(EXIT_OUTPUT),
-        Ok(()) if wanted => ExitCode::SUCCESS,
+        Ok(()) if was_requested => ExitCode::SUCCESS,
         Ok(()) => ExitCode::from(EXIT_USAGE),
     }
 }
 
 fn run(RunArguments { options, log }: RunArguments) -> anyhow::Result<String> {
-    log::start(&Log {
-        filter: log,
-        format: LogFormat::Json,
-        no_color: true,
-    })?;
+    start_log(&log)?;
+
     runtime()?.block_on(async {
         let termination = Termination::listen().context("cannot listen for signals")?;
-        Box::pin(slimfaas_agent::run(options, termination))
-            .await
-            .map_err(anyhow::Error::from)
-    })?;
-    Ok(String::new())
+        Box::pin(slimfaas_agent::run(options, termination)).await?;
+        Ok(String::new())
+    })
+}
+
+fn start_log(filter: &str) -> Result<(), log::LogError> {
+    log::start(&Log {
+        filter: filter.to_owned(),
+        format: LogFormat::Json,
+        no_color: true,
+    })
 }
 
 fn rotate_key(namespace: &str, step_seconds: u32) -> anyhow::Result<String> {
-    log::start(&Log {
-        filter: "info".to_owned(),
-        format: LogFormat::Json,
-        no_color: true,
-    })?;
-    runtime()?.block_on(slimfaas_agent::rotate_key(
-        namespace,
-        Duration::from_secs(step_seconds.into()),
-    ))?;
+    start_log("info")?;
+
+    let step = Duration::from_secs(step_seconds.into());
+    runtime()?.block_on(slimfaas_agent::rotate_key(namespace, step))?;
     Ok("rotated the tag key\n".to_owned())
 }
 
@@ -178,11 +181,8 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
 }
 
 fn watchdog(dir: &Path, cgroup: Option<PathBuf>) -> anyhow::Result<String> {
-    log::start(&Log {
-        filter: "info".to_owned(),
-        format: LogFormat::Json,
-        no_color: true,
-    })?;
+    start_log("info")?;
+
     let root = match cgroup {
         Some(root) => root,
         None => AgentPaths::find_cgroups()?,
@@ -215,11 +215,13 @@ fn verify(programs: Option<&Path>, freezing: bool) -> anyhow::Result<String> {
     let object = read_object(programs)?;
     // Reports missing requirements more clearly than the kernel does.
     AgentPaths::find()?;
+
     let kernel = Kernel::load(LoadOptions {
         object: &object,
         pins: None,
         freezing,
     })?;
+
     let mut table = String::from("program          instructions    processed by the verifier\n");
     for program in kernel.programs()? {
         let verified = program
@@ -241,6 +243,7 @@ fn detach(pins: Option<&Path>) -> anyhow::Result<String> {
             None => return Ok("no bpffs is mounted, so nothing can be pinned\n".to_owned()),
         },
     };
+
     let removed = pins.detach()?;
     Ok(format!("removed {removed} pinned programs and maps\n"))
 }

@@ -12,11 +12,11 @@ use slimfaas_kubernetes::node::objects::{
 };
 use slimfaas_platform::clock::Instant;
 
-use super::authority::AuthorityCache;
+use super::authority::{AuthorityCache, NeededNamespaces};
 use super::desired::MapContents;
 use super::redirects::{ObservedServices, RedirectPlan};
 use super::secrets::ObservedSecret;
-use super::uninstall::OwnObjects;
+use super::uninstall::AgentObjects;
 
 /// Maximum number of cached pods, so that their workloads always fit the kernel's map. Tests reach
 /// it sooner.
@@ -39,11 +39,17 @@ pub(crate) struct PodCgroup {
     pub(crate) path: PathBuf,
 }
 
+struct CachedPod {
+    pod: Box<NodePod>,
+    /// The digests of the pod's workload.
+    entry: IdentityEntry,
+}
+
 #[derive(Default)]
 pub(crate) struct ObservedState {
     node: Arc<str>,
-    /// The pods of all nodes by UID, with the digests of their workloads.
-    pods: BTreeMap<Arc<str>, (Box<NodePod>, IdentityEntry)>,
+    /// The pods of all nodes, by UID.
+    pods: BTreeMap<Arc<str>, CachedPod>,
     pods_per_namespace: BTreeMap<Arc<str>, usize>,
     /// UIDs of this node's pods.
     local: BTreeSet<Arc<str>>,
@@ -56,11 +62,11 @@ pub(crate) struct ObservedState {
     /// Number of pods that were dropped because the cache was full.
     pub(crate) evicted: u64,
     pub(crate) is_kernel_log_enabled: bool,
-    pub(crate) found: FoundCgroups,
+    pub(crate) cgroups: FoundCgroups,
     pub(crate) authority: AuthorityCache,
     pub(crate) secret: ObservedSecret,
     pub(crate) services: ObservedServices,
-    pub(crate) own: OwnObjects,
+    pub(crate) agent_objects: AgentObjects,
 }
 
 impl ObservedState {
@@ -73,71 +79,98 @@ impl ObservedState {
 
     /// Applies a watch event, and returns whether the policy may have changed.
     pub(crate) fn apply(&mut self, change: NodeChange) -> bool {
-        self.is_stale &= !matches!(
-            change,
-            NodeChange::Pod(_) | NodeChange::Listed(AgentWatch::Pods)
-        );
+        self.update_staleness(&change);
+
         match change {
             NodeChange::Pod(pod) => return self.put_pod(pod),
-            NodeChange::Installation(uid, installation) => self.authority.put(uid, installation),
-            NodeChange::Secret(uid, secret) => self.secret.put(uid, secret),
+            NodeChange::Gone(watch, uid) => return self.remove(watch, uid),
+            // A slice matters only if its namespace is new, and needs access reviews.
+            NodeChange::Slice(uid, slice) => return self.services.put_slice(uid, *slice),
+            // Services only affect the redirects, which are planned periodically.
             NodeChange::Service(uid, service) => {
                 self.services.put_service(uid, *service);
                 return false;
             }
-            // Only a new namespace needs access reviews.
-            NodeChange::Slice(uid, slice) => return self.services.put_slice(uid, *slice),
-            NodeChange::Gone(AgentWatch::Services | AgentWatch::Slices, uid) => {
-                self.services.remove(&uid);
-                return false;
-            }
+            NodeChange::Installation(uid, installation) => self.authority.put(uid, installation),
+            NodeChange::Secret(uid, secret) => self.secret.put(uid, secret),
             NodeChange::Own {
                 watch,
                 uid,
                 enables_log,
             } => {
-                self.own.put(watch, uid);
+                self.agent_objects.put(watch, uid);
                 if watch == AgentWatch::DaemonSet {
                     self.is_kernel_log_enabled = enables_log;
                 }
             }
-            NodeChange::Gone(AgentWatch::Pods, uid) => match self.pods.get_mut(&uid) {
-                Some((pod, _)) if self.found.pods.contains_key(&uid) => {
-                    (pod.is_ready, pod.address, pod.freezable) = (false, None, None);
-                    self.deleted.insert(uid);
-                }
-                _ => self.remove_pod(&uid),
-            },
-            NodeChange::Gone(AgentWatch::Installations, uid) => self.authority.remove(&uid),
-            NodeChange::Gone(AgentWatch::Secret, uid) => self.secret.remove(&uid),
-            NodeChange::Gone(watch, uid) => self.own.remove(watch, &uid),
-            NodeChange::Listed(watch) => _ = self.listed.insert(watch),
-            NodeChange::Failed(watch, _) => self.is_stale |= watch == AgentWatch::Pods,
+            NodeChange::Listed(watch) => {
+                self.listed.insert(watch);
+            }
+            NodeChange::Failed(..) => {}
         }
         true
     }
 
+    fn update_staleness(&mut self, change: &NodeChange) {
+        match change {
+            NodeChange::Pod(_) | NodeChange::Listed(AgentWatch::Pods) => self.is_stale = false,
+            NodeChange::Failed(AgentWatch::Pods, _) => self.is_stale = true,
+            _ => {}
+        }
+    }
+
+    /// Applies a deletion, and returns whether the policy may have changed.
+    fn remove(&mut self, watch: AgentWatch, uid: Arc<str>) -> bool {
+        match watch {
+            AgentWatch::Services | AgentWatch::Slices => {
+                self.services.remove(&uid);
+                return false;
+            }
+            AgentWatch::Pods => self.mark_deleted(uid),
+            AgentWatch::Installations => self.authority.remove(&uid),
+            AgentWatch::Secret => self.secret.remove(&uid),
+            AgentWatch::DaemonSet | AgentWatch::ServiceAccount | AgentWatch::Namespace => {
+                self.agent_objects.remove(watch, &uid);
+            }
+        }
+        true
+    }
+
+    /// Removes a pod, or keeps it for its guard while its cgroup exists.
+    fn mark_deleted(&mut self, uid: Arc<str>) {
+        match self.pods.get_mut(&uid) {
+            Some(CachedPod { pod, .. }) if self.cgroups.pods.contains_key(&uid) => {
+                pod.is_ready = false;
+                pod.address = None;
+                pod.freezable = None;
+                self.deleted.insert(uid);
+            }
+            _ => self.remove_pod(&uid),
+        }
+    }
+
+    /// Adds or replaces a pod, and returns whether it has changed.
     fn put_pod(&mut self, pod: Box<NodePod>) -> bool {
-        if self
-            .pods
-            .get(&pod.uid)
-            .is_some_and(|(known, _)| *known == pod)
+        if let Some(cached) = self.pods.get(&pod.uid)
+            && cached.pod == pod
         {
             return false;
         }
+
         self.remove_pod(&pod.uid);
         if self.pods.len() >= PODS_MAX {
             self.evict();
         }
+
         if pod.node == self.node {
             self.local.insert(Arc::clone(&pod.uid));
         }
-        *self
-            .pods_per_namespace
-            .entry(Arc::clone(&pod.owner.namespace))
-            .or_default() += 1;
+        let namespace = Arc::clone(&pod.owner.namespace);
+        *self.pods_per_namespace.entry(namespace).or_default() += 1;
+
         let entry = entry_of(&pod.owner.namespace, &pod.owner.kind, &pod.owner.name);
-        self.pods.insert(Arc::clone(&pod.uid), (pod, entry));
+        self.pods
+            .insert(Arc::clone(&pod.uid), CachedPod { pod, entry });
         true
     }
 
@@ -151,10 +184,10 @@ impl ObservedState {
             .map(|(name, _)| name);
         let victim = self
             .pods()
-            .find(|(pod, _)| {
-                Some(&pod.owner.namespace) == largest && !self.found.pods.contains_key(&pod.uid)
-            })
-            .map(|(pod, _)| Arc::clone(&pod.uid));
+            .filter(|pod| Some(&pod.owner.namespace) == largest)
+            .find(|pod| !self.cgroups.pods.contains_key(&pod.uid))
+            .map(|pod| Arc::clone(&pod.uid));
+
         if let Some(uid) = victim {
             self.remove_pod(&uid);
             self.evicted += 1;
@@ -164,67 +197,79 @@ impl ObservedState {
     fn remove_pod(&mut self, uid: &str) {
         self.local.remove(uid);
         self.deleted.remove(uid);
-        let Some((pod, _)) = self.pods.remove(uid) else {
+        let Some(CachedPod { pod, .. }) = self.pods.remove(uid) else {
             return;
         };
+
         match self.pods_per_namespace.get_mut(&pod.owner.namespace) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => _ = self.pods_per_namespace.remove(&pod.owner.namespace),
+            _ => {
+                self.pods_per_namespace.remove(&pod.owner.namespace);
+            }
         }
     }
 
     /// Stores the result of a cgroup scan, and returns whether it changed.
-    pub(crate) fn set_found(&mut self, found: FoundCgroups) -> bool {
+    pub(crate) fn set_cgroups(&mut self, found: FoundCgroups) -> bool {
         let ended: Vec<_> = self
             .deleted
             .extract_if(.., |uid| !found.pods.contains_key(uid))
             .collect();
-        ended.iter().for_each(|uid| self.remove_pod(uid));
-        std::mem::replace(&mut self.found, found) != self.found
+        for uid in ended {
+            self.remove_pod(&uid);
+        }
+
+        let has_changed = self.cgroups != found;
+        self.cgroups = found;
+        has_changed
     }
 
     /// Schedules the access reviews that the current pods and installations need, once both are
     /// listed.
-    pub(crate) fn track_authority(&mut self, held: &MapContents, now: Instant) {
+    pub(crate) fn track_authority(&mut self, enforced: &MapContents, now: Instant) {
         if !self.has_listed([AgentWatch::Pods, AgentWatch::Installations]) {
             return;
         }
-        let mut needed: BTreeMap<Arc<str>, bool> = self
-            .services
-            .namespaces()
-            .map(|name| (name, false))
-            .collect();
-        for (pod, _) in self.pods().filter(|(pod, _)| pod.is_function) {
-            *needed.entry(Arc::clone(&pod.owner.namespace)).or_default() |= pod.node == self.node;
+
+        let mut needed = NeededNamespaces::default();
+        needed.all.extend(self.services.namespaces());
+        for pod in self.pods().filter(|pod| pod.is_function) {
+            needed.all.insert(Arc::clone(&pod.owner.namespace));
+            if pod.node == self.node {
+                needed.local.insert(Arc::clone(&pod.owner.namespace));
+            }
         }
-        let is_guarded = |namespace: &str| {
-            let digest = namespace_digest(namespace);
-            held.guards
-                .values()
-                .any(|guard| guard.namespace == digest && !guard.flags.has(GuardFlags::OPEN))
-        };
-        self.authority.track(&needed, is_guarded, now);
+
+        self.authority
+            .track(&needed, |namespace| has_guard_in(enforced, namespace), now);
     }
 
     /// Returns the Secret to write if it is missing or invalid, unless the agents are being
     /// uninstalled.
     pub(crate) fn secret_to_write(&self, random: fn() -> u128) -> Option<AgentSecret> {
-        if !self.has_listed([AgentWatch::Secret, AgentWatch::ServiceAccount])
-            || self.own.is_any_deleted()
-        {
+        let is_listed = self.has_listed([AgentWatch::Secret, AgentWatch::ServiceAccount]);
+        if !is_listed || self.agent_objects.is_any_deleted() {
             return None;
         }
-        self.secret
-            .repair(self.own.uid(AgentWatch::ServiceAccount), random)
+
+        let owner = self.agent_objects.uid(AgentWatch::ServiceAccount);
+        self.secret.repair(owner, random)
     }
 
     fn has_listed(&self, watches: [AgentWatch; 2]) -> bool {
         watches.iter().all(|watch| self.listed.contains(watch))
     }
 
+    /// Returns the pods of all nodes.
+    pub(crate) fn pods(&self) -> impl Iterator<Item = &NodePod> {
+        self.pods.values().map(|cached| &*cached.pod)
+    }
+
     /// Returns the pods of all nodes, with the digests of their workloads.
-    pub(crate) fn pods(&self) -> impl Iterator<Item = (&NodePod, IdentityEntry)> {
-        self.pods.values().map(|(pod, entry)| (&**pod, *entry))
+    pub(crate) fn pods_with_entries(&self) -> impl Iterator<Item = (&NodePod, IdentityEntry)> {
+        self.pods
+            .values()
+            .map(|cached| (&*cached.pod, cached.entry))
     }
 
     /// Plans this node's redirects; see [`ObservedServices::plan`].
@@ -239,32 +284,37 @@ impl ObservedState {
             .pods
             .iter()
             .filter(|(uid, _)| !self.deleted.contains(*uid))
-            .map(|(_, (pod, _))| &**pod);
+            .map(|(_, cached)| &*cached.pod);
         self.services.plan(pods, may_use, seed, now)
     }
 
     /// Returns the pods of this node, with their cgroups once these exist.
     pub(crate) fn local_pods(&self) -> impl Iterator<Item = (&NodePod, Option<&PodCgroup>)> {
-        self.local
-            .iter()
-            .filter_map(|uid| Some((&*self.pods.get(uid)?.0, self.found.pods.get(uid))))
+        self.local.iter().filter_map(|uid| {
+            let cached = self.pods.get(uid)?;
+            Some((&*cached.pod, self.cgroups.pods.get(uid)))
+        })
     }
 
     /// Returns the installation of a gateway. A function that shares the gateways' ServiceAccount
     /// is not one of them.
     pub(crate) fn installation_of(&self, pod: &NodePod) -> Option<Installation> {
+        if pod.is_function {
+            return None;
+        }
+
         let account = Installation {
             namespace: Arc::clone(&pod.owner.namespace),
             name: Arc::clone(&pod.service_account),
         };
-        (!pod.is_function && self.authority.installations().contains_key(&account))
-            .then_some(account)
+        let is_installation = self.authority.installations().contains_key(&account);
+        is_installation.then_some(account)
     }
 
     /// Returns the parent cgroups of this node's pods. Others belong to nodes that share the
     /// kernel.
-    pub(crate) fn own_parents(&self) -> BTreeMap<CgroupId, PathBuf> {
-        let mut parents = self.found.parents.clone();
+    pub(crate) fn local_parents(&self) -> BTreeMap<CgroupId, PathBuf> {
+        let mut parents = self.cgroups.parents.clone();
         if parents.len() > 1 {
             parents.retain(|_, parent| {
                 self.local_pods()
@@ -285,23 +335,29 @@ impl ObservedState {
 
     /// Describes the inputs that a complete policy still lacks.
     pub(crate) fn pending(&self) -> Vec<&'static str> {
-        let inputs = [
-            (self.listed.contains(&AgentWatch::Pods), "the list of pods"),
-            (
-                self.listed.contains(&AgentWatch::Installations),
-                "the list of the gateways' ServiceAccounts",
-            ),
-            (self.authority.is_settled(), "SubjectAccessReviews"),
-            (self.secret.keyring.is_some(), "the Secret slimfaas-agent"),
-            (
-                !self.found.parents.is_empty(),
-                "the cgroup of the kubelet's pods",
-            ),
-        ];
-        inputs
-            .into_iter()
-            .filter(|(is_present, _)| !is_present)
-            .map(|(_, what)| what)
-            .collect()
+        let mut pending = Vec::new();
+        if !self.listed.contains(&AgentWatch::Pods) {
+            pending.push("the list of pods");
+        }
+        if !self.listed.contains(&AgentWatch::Installations) {
+            pending.push("the list of the gateways' ServiceAccounts");
+        }
+        if !self.authority.is_settled() {
+            pending.push("SubjectAccessReviews");
+        }
+        if self.secret.keyring.is_none() {
+            pending.push("the Secret slimfaas-agent");
+        }
+        if self.cgroups.parents.is_empty() {
+            pending.push("the cgroup of the kubelet's pods");
+        }
+        pending
     }
+}
+
+fn has_guard_in(maps: &MapContents, namespace: &str) -> bool {
+    let digest = namespace_digest(namespace);
+    maps.guards
+        .values()
+        .any(|guard| guard.namespace == digest && !guard.flags.has(GuardFlags::OPEN))
 }

@@ -20,7 +20,8 @@ pub enum AgentPathsError {
     Unsupported(String),
     /// The ELF object with the eBPF programs could not be read.
     #[error(
-        "cannot read the eBPF programs {path}: {source} (images contain them; `cargo xtask build-ebpf` builds them)"
+        "cannot read the eBPF programs {path}: {source} (images contain them; `cargo xtask \
+         build-ebpf` builds them)"
     )]
     Object {
         /// Path of the object file.
@@ -30,7 +31,7 @@ pub enum AgentPathsError {
     },
     /// The path of the running binary is unknown.
     #[error("cannot find this executable: {0}")]
-    Own(io::Error),
+    Executable(io::Error),
 }
 
 /// The mounts that the agent uses on this node.
@@ -64,20 +65,19 @@ impl AgentPaths {
 
     fn of(facts: &Facts) -> Result<Self, AgentPathsError> {
         let report = CapabilityReport::of(facts);
-        let missing = report
+        let missing: Vec<String> = report
             .findings
             .iter()
-            .filter(|finding| finding.state == FindingState::Missing);
-        let missing: Vec<String> = missing
+            .filter(|finding| finding.state == FindingState::Missing)
             .map(|finding| format!("{}: {}", finding.topic, finding.found))
             .collect();
-        let Some(cgroups) = facts.cgroup_roots.first().filter(|_| missing.is_empty()) else {
-            return Err(AgentPathsError::Unsupported(missing.join("; ")));
+        let cgroups = match facts.cgroup_roots.first() {
+            Some(root) if missing.is_empty() => root,
+            _ => return Err(AgentPathsError::Unsupported(missing.join("; "))),
         };
+
         let mounts = facts.mounts.as_deref().unwrap_or_default();
-        let bpffs = mounts
-            .iter()
-            .find(|mount| mount.is_bpffs() && !mount.read_only);
+        let bpffs = mounts.iter().find(|mount| mount.is_writable_bpffs());
         Ok(Self {
             cgroups: cgroups.clone(),
             pins: bpffs.map(|mount| Pins::new(&mount.point.join(PINS))),
@@ -93,7 +93,7 @@ pub fn read_object(named: Option<&Path>) -> Result<Vec<u8>, AgentPathsError> {
     let path = match named {
         Some(path) => path.to_owned(),
         None => std::env::current_exe()
-            .map_err(AgentPathsError::Own)?
+            .map_err(AgentPathsError::Executable)?
             .with_file_name(OBJECT),
     };
     std::fs::read(&path).map_err(|source| AgentPathsError::Object { path, source })

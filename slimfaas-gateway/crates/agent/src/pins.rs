@@ -24,6 +24,16 @@ pub struct PinsError {
     source: io::Error,
 }
 
+impl PinsError {
+    fn new(operation: &'static str, path: &Path, source: io::Error) -> Self {
+        Self {
+            operation,
+            path: path.to_owned(),
+            source,
+        }
+    }
+}
+
 /// The agent's directory of pinned links and maps.
 #[derive(Clone, Debug)]
 pub struct Pins {
@@ -52,10 +62,9 @@ impl Pins {
             .iter()
             .filter_map(|name| name.strip_prefix(LINKS)?.parse::<u64>().ok())
             .max();
-        let path = self.root.join(format!(
-            "{LINKS}{}",
-            last.map_or(1, |last| last.saturating_add(1))
-        ));
+        let generation = last.unwrap_or(0).saturating_add(1);
+
+        let path = self.root.join(format!("{LINKS}{generation}"));
         create(&path)?;
         Ok(path)
     }
@@ -63,24 +72,21 @@ impl Pins {
     /// Removes the links of earlier starts, then the maps of other versions. Returns the number of
     /// removed links.
     pub(crate) fn remove_all_but(&self, links: &Path) -> Result<usize, PinsError> {
-        let own_maps = format!("{MAPS}{MAPS_VERSION}");
+        let entries = self.entries()?;
+
         let mut removed = 0;
-        for name in self
-            .entries()?
-            .iter()
-            .filter(|name| name.starts_with(LINKS))
-        {
+        for name in entries.iter().filter(|name| name.starts_with(LINKS)) {
             let path = self.root.join(name);
             if path != links {
                 removed += remove_links(&path)?;
             }
         }
-        for name in self
-            .entries()?
-            .iter()
-            .filter(|name| name.starts_with(MAPS) && **name != own_maps)
-        {
-            remove(&self.root.join(name))?;
+
+        let current_maps = format!("{MAPS}{MAPS_VERSION}");
+        for name in entries.iter().filter(|name| name.starts_with(MAPS)) {
+            if *name != current_maps {
+                remove(&self.root.join(name))?;
+            }
         }
         Ok(removed)
     }
@@ -92,6 +98,7 @@ impl Pins {
     pub fn detach(&self) -> Result<usize, PinsError> {
         let mut removed = 0;
         let entries = self.entries()?;
+
         // Links first, since the programs use the maps.
         for name in entries.iter().filter(|name| name.starts_with(LINKS)) {
             removed += remove_links(&self.root.join(name))?;
@@ -99,79 +106,56 @@ impl Pins {
         for name in entries.iter().filter(|name| name.starts_with(MAPS)) {
             removed += remove(&self.root.join(name))?;
         }
+
         match fs::remove_dir(&self.root) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => Err(PinsError {
-                operation: "remove",
-                path: self.root.clone(),
-                source,
-            }),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(PinsError::new("remove", &self.root, error))
+            }
             _ => Ok(removed),
         }
     }
 
     fn entries(&self) -> Result<Vec<String>, PinsError> {
-        let fail = |source| PinsError {
-            operation: "list",
-            path: self.root.clone(),
-            source,
+        let paths = match files(&self.root) {
+            Err(error) if error.source.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            result => result?,
         };
-        let entries = match fs::read_dir(&self.root) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(fail(error)),
-        };
-        let mut names = Vec::new();
-        for entry in entries {
-            names.extend(entry.map_err(fail)?.file_name().into_string());
-        }
+
+        let mut names: Vec<String> = paths
+            .iter()
+            .filter_map(|path| path.file_name()?.to_str())
+            .map(str::to_owned)
+            .collect();
         names.sort_unstable();
         Ok(names)
     }
 }
 
 fn create(path: &Path) -> Result<(), PinsError> {
-    fs::create_dir_all(path).map_err(|source| PinsError {
-        operation: "create",
-        path: path.to_owned(),
-        source,
-    })
+    fs::create_dir_all(path).map_err(|error| PinsError::new("create", path, error))
 }
 
 /// Detaches the links in a directory and removes it; returns their number.
 pub(crate) fn remove_links(path: &Path) -> Result<usize, PinsError> {
     for link in files(path)? {
-        detach_pinned(&link).map_err(|source| PinsError {
-            operation: "detach",
-            path: link,
-            source,
-        })?;
+        detach_pinned(&link).map_err(|error| PinsError::new("detach", &link, error))?;
     }
     remove(path)
 }
 
 fn files(path: &Path) -> Result<Vec<PathBuf>, PinsError> {
-    let fail = |source| PinsError {
-        operation: "list",
-        path: path.to_owned(),
-        source,
-    };
     fs::read_dir(path)
-        .map_err(fail)?
-        .map(|entry| entry.map(|entry| entry.path()).map_err(fail))
-        .collect()
+        .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect())
+        .map_err(|error| PinsError::new("list", path, error))
 }
 
 /// Removes a directory with its files; returns their number.
 fn remove(path: &Path) -> Result<usize, PinsError> {
-    let fail = |source| PinsError {
-        operation: "remove",
-        path: path.to_owned(),
-        source,
-    };
     let files = files(path)?;
     for file in &files {
-        fs::remove_file(file).map_err(fail)?;
+        fs::remove_file(file).map_err(|error| PinsError::new("remove", path, error))?;
     }
-    fs::remove_dir(path).map_err(fail)?;
+
+    fs::remove_dir(path).map_err(|error| PinsError::new("remove", path, error))?;
     Ok(files.len())
 }

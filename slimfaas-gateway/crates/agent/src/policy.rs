@@ -15,7 +15,7 @@ use slimfaas_model::agent::GuardReport;
 use slimfaas_model::visibility::{CallerSelector, Trust};
 
 use super::desired::MapContents;
-use super::observed::{CgroupId, ObservedState};
+use super::observed::{CgroupId, ObservedState, PodCgroup};
 
 /// Length of a UID that the API server assigns. The kubelet gives static pods a shorter hash.
 const UID_LEN: usize = 36;
@@ -46,82 +46,87 @@ pub(crate) struct NodePolicy {
 }
 
 impl NodePolicy {
-    /// Returns the policy, or `None` until the Secret is known. `held` are the keys that the kernel
-    /// has.
+    /// Returns the policy, or `None` until the Secret is known.
     pub(crate) fn plan(
         observed: &ObservedState,
         settings: &PolicySettings,
-        held: TagKeys,
+        keys_in_kernel: TagKeys,
     ) -> Option<Self> {
         let keyring = observed.secret.keyring?;
-        let maps = MapContents {
-            keys: keyring.tag_keys(held),
-            ..MapContents::default()
-        };
-        let mut policy = Self {
-            maps,
-            ..Self::default()
-        };
-        policy.add_workloads(observed, settings, keyring.salt());
+        let salt = keyring.salt();
+
+        let mut policy = Self::default();
+        policy.maps.keys = keyring.tag_keys(keys_in_kernel);
+        policy.add_workloads(observed, settings, salt);
+        policy.remove_contested(salt);
         policy.add_node(observed);
+
         for (pod, cgroup) in observed.local_pods() {
-            let Some(cgroup) = cgroup.map(|cgroup| cgroup.id) else {
-                continue;
-            };
-            let namespace = &*pod.owner.namespace;
-            let is_contested = policy.contested.contains(&pod.owner);
-            let function = if is_contested {
-                Identity::NONE
-            } else {
-                identity(keyring.salt(), &pod.owner)
-            };
-            let access = pod
-                .access
-                .as_deref()
-                .filter(|_| observed.authority.guards(namespace));
-            let flags = match access.filter(|access| access.is_guarded) {
-                None => GuardFlags::OPEN,
-                Some(access) if access.is_gateways_only => GuardFlags::GATEWAYS_ONLY,
-                Some(_) => GuardFlags::default(),
-            };
-            policy.maps.cgroups.insert(cgroup, function);
-            policy.maps.guards.insert(
-                cgroup,
-                GuardEntry {
-                    function,
-                    namespace: namespace_digest(namespace),
-                    flags,
-                },
-            );
-            if let Some(access) = access {
-                policy.add_ports(cgroup, access);
-                policy.add_rules(cgroup, rules(observed, settings, namespace, access));
-            }
-            if let (Some(installation), Some(port)) = (observed.installation_of(pod), pod.peer_port)
-                && has_agents_everywhere(observed, settings, &installation)
-            {
-                policy
-                    .maps
-                    .ports
-                    .insert(PortKey::new(cgroup, port), PortFlags::PEER);
-                policy.add_rules(cgroup, [(digest_of(&installation), RuleFlags::PEER)]);
-            }
+            let Some(cgroup) = cgroup else { continue };
+            policy.add_local_pod(observed, settings, pod, cgroup.id, salt);
+            policy.guard_peer_port(observed, settings, pod, cgroup.id);
         }
         Some(policy)
     }
 
+    /// Adds the identity and the guard of a pod on this node.
+    fn add_local_pod(
+        &mut self,
+        observed: &ObservedState,
+        settings: &PolicySettings,
+        pod: &NodePod,
+        cgroup: CgroupId,
+        salt: Key,
+    ) {
+        let function = if self.contested.contains(&pod.owner) {
+            Identity::NONE
+        } else {
+            identity(salt, &pod.owner)
+        };
+        self.maps.cgroups.insert(cgroup, function);
+
+        // A pod stays open in a namespace that no gateway serves, whatever it asks for.
+        let namespace = &*pod.owner.namespace;
+        let mut guard = GuardEntry {
+            function,
+            namespace: namespace_digest(namespace),
+            flags: GuardFlags::OPEN,
+        };
+        if let Some(access) = &pod.access
+            && observed.authority.guards(namespace)
+        {
+            guard.flags = guard_flags(access);
+            self.add_ports(cgroup, access);
+            self.add_rules(cgroup, rules(observed, settings, namespace, access));
+        }
+        self.maps.guards.insert(cgroup, guard);
+    }
+
+    /// Closes the peer port of a gateway's pod to all but the gateways of its installation.
+    fn guard_peer_port(
+        &mut self,
+        observed: &ObservedState,
+        settings: &PolicySettings,
+        pod: &NodePod,
+        cgroup: CgroupId,
+    ) {
+        if let Some(port) = pod.peer_port
+            && let Some(installation) = observed.installation_of(pod)
+            && has_agents_everywhere(observed, settings, &installation)
+        {
+            let key = PortKey::new(cgroup, port);
+            self.maps.ports.insert(key, PortFlags::PEER);
+            self.add_rules(cgroup, [(digest_of(&installation), RuleFlags::PEER)]);
+        }
+    }
+
     /// Adds the workloads of all nodes. A workload has the flags of all its pods.
     fn add_workloads(&mut self, observed: &ObservedState, settings: &PolicySettings, salt: Key) {
-        for (pod, entry) in observed.pods() {
+        for (pod, digests) in observed.pods_with_entries() {
             let identity = identity(salt, &pod.owner);
-            let first = self
-                .workloads
-                .entry(identity)
-                .or_insert_with(|| pod.owner.clone());
-            if *first != pod.owner {
-                self.contested.extend([first.clone(), pod.owner.clone()]);
-            }
-            let entry = self.maps.known.entry(identity).or_insert(entry);
+            self.claim_identity(identity, &pod.owner);
+
+            let entry = self.maps.known.entry(identity).or_insert(digests);
             if let Some(installation) = observed.installation_of(pod) {
                 entry.installation = digest_of(&installation);
                 entry.flags = entry.flags.with(IdentityFlags::GATEWAY);
@@ -133,7 +138,22 @@ impl NodePolicy {
                 entry.flags = entry.flags.with(IdentityFlags::UNTRUSTED);
             }
         }
-        for identity in self.contested.iter().map(|owner| identity(salt, owner)) {
+    }
+
+    /// Assigns an identity to a workload. If another one has it, both become contested.
+    fn claim_identity(&mut self, identity: Identity, workload: &PodOwner) {
+        let holder = self
+            .workloads
+            .entry(identity)
+            .or_insert_with(|| workload.clone());
+        if holder != workload {
+            self.contested.extend([holder.clone(), workload.clone()]);
+        }
+    }
+
+    fn remove_contested(&mut self, salt: Key) {
+        for workload in &self.contested {
+            let identity = identity(salt, workload);
             self.maps.known.remove(&identity);
             self.workloads.remove(&identity);
         }
@@ -141,43 +161,40 @@ impl NodePolicy {
 
     /// Adds the node's own processes, and its static pods, which may include the API server.
     fn add_node(&mut self, observed: &ObservedState) {
-        let found = &observed.found;
+        let found = &observed.cgroups;
         // Without a known parent, pods would pass for the node.
         if !found.parents.is_empty() {
             self.maps.cgroups.insert(found.root, Identity::NODE);
         }
-        self.maps
-            .cgroups
-            .extend(found.parents.keys().map(|parent| (*parent, Identity::NONE)));
+        for parent in found.parents.keys() {
+            self.maps.cgroups.insert(*parent, Identity::NONE);
+        }
+
         // A forged mirror pod opens nothing: the entry of the pod that it names replaces this one.
         let mirrored = observed
             .local_pods()
-            .filter_map(|(pod, _)| found.pods.get(pod.mirror_of.as_ref()?));
-        self.maps.guards.extend(
-            mirrored
-                .map(|cgroup| cgroup.id)
-                .chain(static_pods(observed))
-                .map(|id| (id, STATIC_POD)),
-        );
+            .filter_map(|(pod, _)| found.pods.get(pod.mirror_of.as_ref()?))
+            .map(|cgroup| cgroup.id);
+        for cgroup in mirrored.chain(static_pods(observed)) {
+            self.maps.guards.insert(cgroup, STATIC_POD);
+        }
     }
 
     fn add_ports(&mut self, pod: CgroupId, access: &PodAccess) {
-        let open = access
-            .open_ports
-            .iter()
-            .map(|port| (*port, PortFlags::OPEN));
-        let scraped =
-            access
-                .scrape_ports
-                .iter()
-                .map(|port| match access.only_serves_metrics(*port) {
-                    true => (*port, PortFlags::SCRAPE.with(PortFlags::NO_CALLS)),
-                    false => (*port, PortFlags::SCRAPE),
-                });
-        for (port, added) in open.chain(scraped) {
-            let flags = self.maps.ports.entry(PortKey::new(pod, port)).or_default();
-            *flags = flags.with(added);
+        for &port in &access.open_ports {
+            self.add_port_flags(pod, port, PortFlags::OPEN);
         }
+        for &port in &access.scrape_ports {
+            self.add_port_flags(pod, port, PortFlags::SCRAPE);
+            if access.only_serves_metrics(port) {
+                self.add_port_flags(pod, port, PortFlags::NO_CALLS);
+            }
+        }
+    }
+
+    fn add_port_flags(&mut self, pod: CgroupId, port: u16, added: PortFlags) {
+        let flags = self.maps.ports.entry(PortKey::new(pod, port)).or_default();
+        *flags = flags.with(added);
     }
 
     fn add_rules(
@@ -202,11 +219,21 @@ pub(crate) const STATIC_POD: GuardEntry = GuardEntry {
 /// Returns the cgroups of the static pods that can be recognized without the API server.
 pub(crate) fn static_pods(observed: &ObservedState) -> impl Iterator<Item = CgroupId> {
     observed
-        .found
+        .cgroups
         .pods
         .iter()
         .filter(|(uid, _)| uid.len() != UID_LEN)
         .map(|(_, cgroup)| cgroup.id)
+}
+
+fn guard_flags(access: &PodAccess) -> GuardFlags {
+    if !access.is_guarded {
+        GuardFlags::OPEN
+    } else if access.is_gateways_only {
+        GuardFlags::GATEWAYS_ONLY
+    } else {
+        GuardFlags::default()
+    }
 }
 
 /// Returns the rules of a function's pod. Exclusions come first, so that exceeding the pod's share
@@ -217,40 +244,31 @@ fn rules(
     namespace: &str,
     access: &PodAccess,
 ) -> Vec<(NameDigest, RuleFlags)> {
-    let selected = |caller: &CallerSelector| match &caller.workload {
+    let mut rules = Vec::new();
+    for name in &access.excluded {
+        rules.push((name_digest(namespace, name), RuleFlags::EXCLUDED));
+    }
+
+    for installation in observed.authority.over(namespace) {
+        rules.push((digest_of(installation), RuleFlags::GATEWAY));
+    }
+    for caller in &access.allowed {
+        rules.push((selector_digest(caller), RuleFlags::ALLOWED));
+    }
+    for caller in &settings.monitors {
+        rules.push((selector_digest(caller), RuleFlags::MONITOR));
+    }
+    for caller in &access.passive {
+        rules.push((selector_digest(caller), RuleFlags::PASSIVE));
+    }
+    rules
+}
+
+fn selector_digest(caller: &CallerSelector) -> NameDigest {
+    match &caller.workload {
         Some(name) => name_digest(&caller.namespace, name),
         None => namespace_digest(&caller.namespace),
-    };
-    let excluded = access
-        .excluded
-        .iter()
-        .map(|name| (name_digest(namespace, name), RuleFlags::EXCLUDED));
-    excluded
-        .chain(
-            observed
-                .authority
-                .over(namespace)
-                .map(|installation| (digest_of(installation), RuleFlags::GATEWAY)),
-        )
-        .chain(
-            access
-                .allowed
-                .iter()
-                .map(|caller| (selected(caller), RuleFlags::ALLOWED)),
-        )
-        .chain(
-            settings
-                .monitors
-                .iter()
-                .map(|caller| (selected(caller), RuleFlags::MONITOR)),
-        )
-        .chain(
-            access
-                .passive
-                .iter()
-                .map(|caller| (selected(caller), RuleFlags::PASSIVE)),
-        )
-        .collect()
+    }
 }
 
 /// Returns whether each gateway of an installation has a ready agent. If not, a guard on the peer
@@ -260,14 +278,21 @@ fn has_agents_everywhere(
     settings: &PolicySettings,
     installation: &Installation,
 ) -> bool {
-    let pods = || observed.pods().map(|(pod, _)| pod);
-    let nodes: BTreeSet<_> = pods()
-        .filter(|pod| pod.is_ready && settings.is_agent(pod))
-        .map(|pod| &pod.node)
-        .collect();
-    pods().all(|pod| {
-        nodes.contains(&pod.node) || observed.installation_of(pod).as_ref() != Some(installation)
-    })
+    let agent_nodes = nodes_with(observed, |pod| pod.is_ready && settings.is_agent(pod));
+
+    observed
+        .pods()
+        .filter(|pod| !agent_nodes.contains(&*pod.node))
+        .all(|pod| observed.installation_of(pod).as_ref() != Some(installation))
+}
+
+/// Returns the nodes that have a matching pod.
+fn nodes_with(observed: &ObservedState, matches: impl Fn(&NodePod) -> bool) -> BTreeSet<&str> {
+    observed
+        .pods()
+        .filter(|pod| matches(pod))
+        .map(|pod| &*pod.node)
+        .collect()
 }
 
 pub(crate) fn identity(salt: Key, owner: &PodOwner) -> Identity {
@@ -301,50 +326,66 @@ pub(crate) struct NodeFacts {
 
 /// Returns the gateways and the guards to report to them, once the kernel holds the policy.
 pub(crate) fn node_facts(observed: &ObservedState, settings: &PolicySettings) -> NodeFacts {
-    let gateways = observed.pods().filter_map(|(pod, _)| {
-        let (address, installation) = (pod.address?, observed.installation_of(pod)?);
-        let authority = observed.authority.of(&installation);
-        Some(KnownGateway {
-            namespace: installation.namespace,
-            name: Arc::clone(&pod.name),
-            address,
-            authority,
-        })
-    });
-    let guards = observed.local_pods().filter_map(|(pod, cgroup)| {
-        let access = pod.access.as_ref().filter(|access| access.is_guarded)?;
-        let problem = match cgroup {
-            _ if access.is_sandboxed => {
-                Some("its RuntimeClass bypasses the node's network stack; use a NetworkPolicy")
-            }
-            Some(_) => None,
-            None if pod.is_ready => {
-                Some("the agent cannot find its cgroup; run `slimfaas-agent check` on its node")
-            }
-            None => return None,
-        };
-        Some(GuardReport {
-            namespace: pod.owner.namespace.to_string(),
-            function: pod.owner.name.to_string(),
-            pod: pod.name.to_string(),
-            problem: problem.map(str::to_owned),
-        })
-    });
-    let nodes = |has: &dyn Fn(&NodePod) -> bool| -> BTreeSet<&Arc<str>> {
-        observed
-            .pods()
-            .filter(|(pod, _)| has(pod))
-            .map(|(pod, _)| &pod.node)
-            .collect()
-    };
-    let agents = nodes(&|pod| settings.is_agent(pod))
-        .intersection(&nodes(&|pod| pod.is_ready))
-        .count();
+    let gateways = observed
+        .pods()
+        .filter_map(|pod| running_gateway(observed, pod))
+        .collect();
+    let guards = observed
+        .local_pods()
+        .filter_map(|(pod, cgroup)| guard_report(pod, cgroup))
+        .collect();
+
+    let agent_nodes = nodes_with(observed, |pod| settings.is_agent(pod));
+    let live_nodes = nodes_with(observed, |pod| pod.is_ready);
+    let agents = agent_nodes.intersection(&live_nodes).count();
+
     NodeFacts {
-        gateways: gateways.collect(),
-        guards: guards.collect(),
+        gateways,
+        guards,
         agents: agents.try_into().unwrap_or(u32::MAX),
     }
+}
+
+fn running_gateway(observed: &ObservedState, pod: &NodePod) -> Option<KnownGateway> {
+    let address = pod.address?;
+    let installation = observed.installation_of(pod)?;
+
+    Some(KnownGateway {
+        authority: observed.authority.of(&installation),
+        namespace: installation.namespace,
+        name: Arc::clone(&pod.name),
+        address,
+    })
+}
+
+/// The reason why a pod does not get the guard that it asks for.
+#[derive(Debug, thiserror::Error)]
+enum GuardProblem {
+    #[error("its RuntimeClass bypasses the node's network stack; use a NetworkPolicy")]
+    Sandboxed,
+    #[error("the agent cannot find its cgroup; run `slimfaas-agent check` on its node")]
+    NoCgroup,
+}
+
+fn guard_report(pod: &NodePod, cgroup: Option<&PodCgroup>) -> Option<GuardReport> {
+    let access = pod.access.as_ref().filter(|access| access.is_guarded)?;
+    let problem = if access.is_sandboxed {
+        Some(GuardProblem::Sandboxed)
+    } else if cgroup.is_some() {
+        None
+    } else if pod.is_ready {
+        Some(GuardProblem::NoCgroup)
+    } else {
+        // The pod is starting, and its cgroup may still appear.
+        return None;
+    };
+
+    Some(GuardReport {
+        namespace: pod.owner.namespace.to_string(),
+        function: pod.owner.name.to_string(),
+        pod: pod.name.to_string(),
+        problem: problem.map(|problem| problem.to_string()),
+    })
 }
 
 #[cfg(test)]

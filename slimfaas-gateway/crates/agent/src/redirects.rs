@@ -5,7 +5,7 @@
 //! tenant can only redirect the Services and pods of its own namespace, and only to a gateway with
 //! authority over it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,29 +26,118 @@ const ADDRESS_LINGER: Duration = Duration::from_secs(30);
 /// The Services of the cluster, and the slices of gateways.
 #[derive(Default)]
 pub(crate) struct ObservedServices {
-    /// The namespace and the Service of each object, by its UID.
-    names: BTreeMap<Arc<str>, (Arc<str>, String)>,
+    /// The Service of each object, by the object's UID.
+    names: BTreeMap<Arc<str>, ServiceName>,
     services: ByService<NodeService>,
     slices: ByService<ServiceSlice>,
     /// Addresses of the pods of redirected functions, with the time at which they were last seen.
     addresses: BTreeMap<IpAddr, (PodOwner, Instant)>,
 }
 
+struct ServiceName {
+    namespace: Arc<str>,
+    name: String,
+}
+
 /// Objects with their UIDs, by namespace and name of the Service.
 type ByService<T> = BTreeMap<Arc<str>, BTreeMap<String, (Arc<str>, T)>>;
+
+/// The redirected pod addresses of each function.
+type PodAddresses<'a> = BTreeMap<FunctionId, Vec<(IpAddr, &'a PodOwner)>>;
 
 /// The redirects of one node.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct RedirectPlan {
-    /// For each destination: the gateway, and the function if the destination is one of its pods.
-    pub(crate) redirects: BTreeMap<SocketAddr, (SocketAddr, Option<PodOwner>)>,
-    /// Namespace and id of the closing of each slice whose redirects are all included.
-    pub(crate) closings: Vec<(Arc<str>, u64)>,
+    /// The redirect of each destination.
+    pub(crate) redirects: BTreeMap<SocketAddr, PlannedRedirect>,
+    pub(crate) closings: Vec<ConfirmedClosing>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct PlannedRedirect {
+    pub(crate) gateway: SocketAddr,
+    /// The function, if the destination is one of its pods and not its Service.
+    pub(crate) function: Option<PodOwner>,
+}
+
+/// The closing of a slice whose redirects are all part of the plan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ConfirmedClosing {
+    pub(crate) namespace: Arc<str>,
+    pub(crate) id: u64,
+}
+
+impl RedirectPlan {
+    /// Adds all redirects of a slice, or none if the plan would have more than `limit`.
+    fn add(
+        &mut self,
+        slice: &ServiceSlice,
+        redirects: Vec<(SocketAddr, PlannedRedirect)>,
+        limit: usize,
+    ) {
+        if self.redirects.len() + redirects.len() > limit {
+            return;
+        }
+
+        self.redirects.extend(redirects);
+        if let SliceMode::Closing(id) = slice.mode {
+            let namespace = Arc::clone(&slice.function.namespace);
+            self.closings.push(ConfirmedClosing { namespace, id });
+        }
+    }
+}
+
+/// The functions that have an active or closing slice, by namespace and name.
+#[derive(Default)]
+struct RedirectedFunctions<'a> {
+    all: BTreeSet<(&'a str, &'a str)>,
+    closing: BTreeSet<(&'a str, &'a str)>,
+}
+
+/// The treatment of connections to a pod's own address.
+enum AddressAction {
+    Redirect,
+    KeepAsIs,
+    Release,
+}
+
+impl<'a> RedirectedFunctions<'a> {
+    fn of(slices: &'a ByService<ServiceSlice>) -> Self {
+        let mut functions = Self::default();
+        for slice in slices.values().flat_map(redirecting) {
+            let name = (&*slice.function.namespace, &*slice.function.name);
+            functions.all.insert(name);
+            if matches!(slice.mode, SliceMode::Closing(_)) {
+                functions.closing.insert(name);
+            }
+        }
+        functions
+    }
+
+    fn decide_address(&self, pod: &NodePod) -> AddressAction {
+        let name = (&*pod.owner.namespace, &*pod.owner.name);
+        if !pod.is_function || !self.all.contains(&name) {
+            return AddressAction::Release;
+        }
+
+        if self.closing.contains(&name) || pod.may_refuse {
+            AddressAction::Redirect
+        } else if pod.is_ready {
+            // The watch of pods may be behind that of slices.
+            AddressAction::KeepAsIs
+        } else {
+            // An operator may have to reach a starting pod before that gets ready.
+            AddressAction::Release
+        }
+    }
 }
 
 impl ObservedServices {
     pub(crate) fn put_service(&mut self, uid: Arc<str>, service: NodeService) {
-        let name = (Arc::clone(&service.namespace), service.name.clone());
+        let name = ServiceName {
+            namespace: Arc::clone(&service.namespace),
+            name: service.name.clone(),
+        };
         if put(&mut self.services, &uid, &name, service) {
             self.names.insert(uid, name);
         }
@@ -56,8 +145,12 @@ impl ObservedServices {
 
     /// Returns whether the slice is the first of its namespace.
     pub(crate) fn put_slice(&mut self, uid: Arc<str>, slice: ServiceSlice) -> bool {
-        let name = (Arc::clone(&slice.function.namespace), slice.service.clone());
-        let is_first = !self.slices.contains_key(&name.0);
+        let name = ServiceName {
+            namespace: Arc::clone(&slice.function.namespace),
+            name: slice.service.clone(),
+        };
+        let is_first = !self.slices.contains_key(&name.namespace);
+
         if put(&mut self.slices, &uid, &name, slice) {
             self.names.insert(uid, name);
         }
@@ -85,116 +178,152 @@ impl ObservedServices {
         seed: usize,
         now: Instant,
     ) -> RedirectPlan {
-        let is_active = |slice: &&ServiceSlice| slice.mode != SliceMode::Standby;
-        let active = self
-            .slices
-            .values()
-            .flat_map(BTreeMap::values)
-            .map(|(_, slice)| slice)
-            .filter(is_active);
-        let mut functions = BTreeMap::<(&str, &str), bool>::new();
-        for ServiceSlice { function, mode, .. } in active {
-            *functions
-                .entry((&function.namespace, &function.name))
-                .or_default() |= *mode != SliceMode::Active;
-        }
-        self.addresses
-            .retain(|_, (_, seen)| now < *seen + ADDRESS_LINGER);
+        self.update_addresses(pods, now);
+        let addresses = self.addresses_by_function();
+
         let mut plan = RedirectPlan::default();
-        if functions.is_empty() {
-            self.addresses.clear();
-            return plan;
-        }
-        let mut others = Vec::new();
-        for (pod, ip) in pods.filter_map(|pod| Some((pod, pod.ip?))) {
-            match functions
-                .get(&(&*pod.owner.namespace, &*pod.owner.name))
-                .filter(|_| pod.is_function)
-            {
-                Some(&is_closing) if is_closing || pod.may_refuse => {
-                    self.addresses.insert(ip, (pod.owner.clone(), now));
-                }
-                // The watch of pods may be behind that of slices.
-                Some(_) if pod.is_ready => {}
-                // An operator may have to reach a starting pod before that gets ready.
-                _ => others.push(ip),
-            }
-        }
-        // An address may have been given to another pod.
-        others.iter().for_each(|ip| _ = self.addresses.remove(ip));
-        let mut addresses = BTreeMap::<FunctionId, Vec<(IpAddr, &PodOwner)>>::new();
-        for (ip, (owner, _)) in &self.addresses {
-            addresses
-                .entry(FunctionId::new(&owner.namespace, &owner.name))
-                .or_default()
-                .push((*ip, owner));
-        }
         for (namespace, slices) in &self.slices {
-            // A namespace never takes more than it leaves free.
+            // A namespace may use half of the remaining entries, so it cannot starve later ones.
             let limit = plan.redirects.len().midpoint(REDIRECTS_MAX as usize);
-            for slice in slices.values().map(|(_, slice)| slice).filter(is_active) {
-                let service = self
-                    .services
-                    .get(namespace)
-                    .and_then(|services| services.get(&slice.service));
-                let gateways: Vec<_> = slice
-                    .gateways
-                    .iter()
-                    .map(|it| it.0)
-                    .filter(|ip| may_use(namespace, *ip))
-                    .collect();
-                let gateway = seed
-                    .wrapping_add(slice.gateway_port.into())
-                    .checked_rem(gateways.len());
-                let (Some((_, service)), Some(gateway), Some(pod_port)) =
-                    (service, gateway, slice.pod_port)
-                else {
-                    continue;
-                };
-                let ports: Vec<_> = service
-                    .ports
-                    .iter()
-                    .filter(|(name, _)| slice.port_names.contains(name))
-                    .collect();
-                if ports.len() != slice.port_names.len() {
-                    continue;
-                }
-                let of_address = |&ip| {
-                    ports
-                        .iter()
-                        .map(move |(_, port)| (SocketAddr::new(ip, *port), None))
-                };
-                let to = SocketAddr::new(gateways[gateway], slice.gateway_port);
-                let pods = addresses.get(&slice.function).into_iter().flatten();
-                let sources: Vec<_> = (service.addresses.iter().flat_map(of_address))
-                    .chain(pods.map(|(ip, owner)| (SocketAddr::new(*ip, pod_port), Some(*owner))))
-                    .filter(|(from, _)| from.is_ipv6() == to.is_ipv6())
-                    .collect();
-                if plan.redirects.len() + sources.len() > limit {
-                    continue;
-                }
-                plan.redirects.extend(
-                    sources
-                        .into_iter()
-                        .map(|(from, owner)| (from, (to, owner.cloned()))),
-                );
-                if let SliceMode::Closing(id) = slice.mode {
-                    plan.closings.push((Arc::clone(namespace), id));
+
+            for slice in redirecting(slices) {
+                if let Some(gateway) = choose_gateway(slice, |ip| may_use(namespace, ip), seed)
+                    && let Some(redirects) = self.redirects_of(slice, gateway, &addresses)
+                {
+                    plan.add(slice, redirects, limit);
                 }
             }
         }
         plan
     }
+
+    /// Updates the pod addresses that are redirected.
+    fn update_addresses<'a>(&mut self, pods: impl Iterator<Item = &'a NodePod>, now: Instant) {
+        let functions = RedirectedFunctions::of(&self.slices);
+        if functions.all.is_empty() {
+            self.addresses.clear();
+            return;
+        }
+        self.addresses
+            .retain(|_, (_, last_seen)| now < *last_seen + ADDRESS_LINGER);
+
+        let mut released = Vec::new();
+        for pod in pods {
+            let Some(ip) = pod.ip else { continue };
+            match functions.decide_address(pod) {
+                AddressAction::Redirect => {
+                    self.addresses.insert(ip, (pod.owner.clone(), now));
+                }
+                AddressAction::KeepAsIs => {}
+                AddressAction::Release => released.push(ip),
+            }
+        }
+
+        // Releases come last, so that they win if an address has been given to another pod.
+        for ip in released {
+            self.addresses.remove(&ip);
+        }
+    }
+
+    fn addresses_by_function(&self) -> PodAddresses<'_> {
+        let mut addresses = PodAddresses::new();
+        for (ip, (owner, _)) in &self.addresses {
+            let function = FunctionId::new(&owner.namespace, &owner.name);
+            addresses.entry(function).or_default().push((*ip, owner));
+        }
+        addresses
+    }
+
+    /// Returns the redirects of a slice's Service and pods, or `None` if they would be incomplete.
+    fn redirects_of(
+        &self,
+        slice: &ServiceSlice,
+        gateway: SocketAddr,
+        addresses: &PodAddresses<'_>,
+    ) -> Option<Vec<(SocketAddr, PlannedRedirect)>> {
+        let services = self.services.get(&slice.function.namespace)?;
+        let (_, service) = services.get(&slice.service)?;
+        let pod_port = slice.pod_port?;
+
+        let mut redirects = Vec::new();
+        for destination in service_destinations(service, &slice.port_names)? {
+            let redirect = PlannedRedirect {
+                gateway,
+                function: None,
+            };
+            redirects.push((destination, redirect));
+        }
+        for &(ip, owner) in addresses.get(&slice.function).into_iter().flatten() {
+            let redirect = PlannedRedirect {
+                gateway,
+                function: Some(owner.clone()),
+            };
+            redirects.push((SocketAddr::new(ip, pod_port), redirect));
+        }
+
+        // A redirect cannot change the address family of a socket.
+        redirects.retain(|(destination, _)| destination.is_ipv6() == gateway.is_ipv6());
+        Some(redirects)
+    }
+}
+
+/// Returns the slices of a namespace that ask for redirects.
+fn redirecting(
+    slices: &BTreeMap<String, (Arc<str>, ServiceSlice)>,
+) -> impl Iterator<Item = &ServiceSlice> {
+    slices
+        .values()
+        .map(|(_, slice)| slice)
+        .filter(|slice| slice.mode != SliceMode::Standby)
+}
+
+/// Picks one of a slice's usable gateways. The choice is stable, and differs by node and function.
+fn choose_gateway(
+    slice: &ServiceSlice,
+    is_usable: impl Fn(IpAddr) -> bool,
+    seed: usize,
+) -> Option<SocketAddr> {
+    let usable: Vec<IpAddr> = slice
+        .gateways
+        .iter()
+        .map(|(ip, _)| *ip)
+        .filter(|ip| is_usable(*ip))
+        .collect();
+    if usable.is_empty() {
+        return None;
+    }
+
+    let index = seed.wrapping_add(slice.gateway_port.into()) % usable.len();
+    Some(SocketAddr::new(usable[index], slice.gateway_port))
+}
+
+/// Returns each address of a Service with each of the named ports, or `None` if it lacks one.
+fn service_destinations(service: &NodeService, port_names: &[String]) -> Option<Vec<SocketAddr>> {
+    let ports: Vec<u16> = service
+        .ports
+        .iter()
+        .filter(|(name, _)| port_names.contains(name))
+        .map(|(_, port)| *port)
+        .collect();
+    if ports.len() != port_names.len() {
+        return None;
+    }
+
+    let mut destinations = Vec::new();
+    for ip in &service.addresses {
+        destinations.extend(ports.iter().map(|port| SocketAddr::new(*ip, *port)));
+    }
+    Some(destinations)
 }
 
 /// Stores an object unless its namespace has too many, and returns whether it did.
 fn put<T>(
-    objects: &mut ByService<T>,
+    all: &mut ByService<T>,
     uid: &Arc<str>,
-    (namespace, name): &(Arc<str>, String),
+    ServiceName { namespace, name }: &ServiceName,
     object: T,
 ) -> bool {
-    let objects = objects.entry(Arc::clone(namespace)).or_default();
+    let objects = all.entry(Arc::clone(namespace)).or_default();
     let has_room = objects.len() < OBJECTS_PER_NAMESPACE_MAX || objects.contains_key(name);
     if has_room {
         objects.insert(name.clone(), (Arc::clone(uid), object));
@@ -203,13 +332,13 @@ fn put<T>(
 }
 
 /// Removes an object, unless another one has taken its name.
-fn remove<T>(all: &mut ByService<T>, uid: &str, (namespace, name): &(Arc<str>, String)) {
+fn remove<T>(all: &mut ByService<T>, uid: &str, ServiceName { namespace, name }: &ServiceName) {
     let Some(objects) = all.get_mut(namespace) else {
         return;
     };
-    if objects
-        .get(name)
-        .is_some_and(|(stored, _)| **stored == *uid)
+
+    if let Some((stored, _)) = objects.get(name)
+        && **stored == *uid
     {
         objects.remove(name);
     }
@@ -229,8 +358,14 @@ mod tests {
 
     fn pod(namespace: &str, name: &str, ip: &str) -> NodePod {
         let object = json!({
-            "metadata": {"uid": ip, "namespace": namespace, "name": name, "annotations": {"SlimFaas/Function": "true"}},
-            "spec": {"nodeName": "n", "containers": [{"name": "c"}]}, "status": {"podIP": ip},
+            "metadata": {
+                "uid": ip,
+                "namespace": namespace,
+                "name": name,
+                "annotations": {"SlimFaas/Function": "true"},
+            },
+            "spec": {"nodeName": "n", "containers": [{"name": "c"}]},
+            "status": {"podIP": ip},
         });
         NodePod::of(&serde_json::from_value(object).unwrap(), "n").unwrap()
     }
@@ -239,20 +374,17 @@ mod tests {
         observed: &mut ObservedServices,
         namespace: &str,
         name: &str,
-        last: u8,
+        number: u8,
         mode: SliceMode,
     ) {
-        let (addresses, ports) = (
-            vec![[10, 96, 0, last].into()],
-            vec![("other".into(), 81), ("http".into(), 80)],
-        );
         let service = NodeService {
             namespace: namespace.into(),
             name: name.into(),
-            addresses,
-            ports,
+            addresses: vec![[10, 96, 0, number].into()],
+            ports: vec![("other".into(), 81), ("http".into(), 80)],
         };
-        observed.put_service(format!("service-{last}").into(), service);
+        observed.put_service(format!("service-{number}").into(), service);
+
         let slice = ServiceSlice {
             function: FunctionId::new(namespace, name),
             service: name.into(),
@@ -263,36 +395,36 @@ mod tests {
             gateways: vec![([192, 0, 2, 1].into(), None), (GATEWAY.into(), None)],
             mode,
         };
-        observed.put_slice(format!("slice-{last}").into(), slice);
+        observed.put_slice(format!("slice-{number}").into(), slice);
     }
 
-    /// Returns the redirected destinations and the confirmed closings. The gateway has authority
-    /// over `shop`.
-    fn plan(
-        observed: &mut ObservedServices,
-        pods: &[NodePod],
-        now: Instant,
-    ) -> (Vec<String>, usize) {
+    struct PlanSummary {
+        destinations: Vec<String>,
+        closings: usize,
+    }
+
+    /// Plans the redirects for a gateway with authority over `shop`.
+    fn plan(observed: &mut ObservedServices, pods: &[NodePod], now: Instant) -> PlanSummary {
         let plan = observed.plan(
             pods.iter(),
             |namespace, ip| namespace == "shop" && ip == IpAddr::from(GATEWAY),
             0,
             now,
         );
-        assert!(
-            plan.redirects
-                .values()
-                .all(|(to, _)| *to == (GATEWAY, 20_000).into())
-        );
-        (
-            plan.redirects.keys().map(ToString::to_string).collect(),
-            plan.closings.len(),
-        )
+        for redirect in plan.redirects.values() {
+            assert_eq!(redirect.gateway, (GATEWAY, 20_000).into());
+        }
+
+        PlanSummary {
+            destinations: plan.redirects.keys().map(ToString::to_string).collect(),
+            closings: plan.closings.len(),
+        }
     }
 
     #[test]
     fn redirects_only_the_own_service_and_pods_to_a_gateway_with_authority() {
-        let (mut observed, now) = (ObservedServices::default(), clock::now());
+        let mut observed = ObservedServices::default();
+        let now = clock::now();
         let pods = [
             pod("shop", "orders", "10.0.1.1"),
             pod("shop", "web", "10.0.1.2"),
@@ -301,21 +433,21 @@ mod tests {
         add(&mut observed, "shop", "orders", 1, SliceMode::Closing(7));
         add(&mut observed, "shop", "web", 2, SliceMode::Standby);
         add(&mut observed, "bank", "orders", 3, SliceMode::Closing(7));
-        assert_eq!(
-            plan(&mut observed, &pods, now),
-            (vec!["10.0.1.1:8080".into(), "10.96.0.1:80".into()], 1)
-        );
+
+        let planned = plan(&mut observed, &pods, now);
+        assert_eq!(planned.destinations, ["10.0.1.1:8080", "10.96.0.1:80"]);
+        assert_eq!(planned.closings, 1);
+
         observed.remove("service-1");
-        assert_eq!(
-            plan(&mut observed, &pods, now),
-            (Vec::new(), 0),
-            "nothing is confirmed that is not in force"
-        );
+        let planned = plan(&mut observed, &pods, now);
+        assert!(planned.destinations.is_empty());
+        assert_eq!(planned.closings, 0, "only closings in force are confirmed");
     }
 
     #[test]
     fn a_deleted_pods_address_is_redirected_until_it_expires_or_is_reused() {
-        let (mut observed, now) = (ObservedServices::default(), clock::now());
+        let mut observed = ObservedServices::default();
+        let now = clock::now();
         add(&mut observed, "shop", "orders", 1, SliceMode::Active);
         plan(
             &mut observed,
@@ -325,27 +457,24 @@ mod tests {
             ],
             now,
         );
+
         let reused = [pod("bank", "ledger", "10.0.1.2")];
         assert_eq!(
-            plan(&mut observed, &reused, now).0,
+            plan(&mut observed, &reused, now).destinations,
             ["10.0.1.1:8080", "10.96.0.1:80"]
         );
+
         assert_eq!(
-            plan(&mut observed, &[], now + ADDRESS_LINGER).0,
+            plan(&mut observed, &[], now + ADDRESS_LINGER).destinations,
             ["10.96.0.1:80"]
         );
     }
 
     #[test]
     fn a_pod_with_a_readiness_probe_is_reached_by_its_address_until_a_closing() {
-        let (mut observed, now) = (ObservedServices::default(), clock::now());
-        let probed = |is_ready| {
-            [NodePod {
-                may_refuse: false,
-                is_ready,
-                ..pod("shop", "orders", "10.0.1.1")
-            }]
-        };
+        let mut observed = ObservedServices::default();
+        let now = clock::now();
+
         for (mode, is_ready, redirects) in [
             (SliceMode::Active, false, 1),
             (SliceMode::Active, true, 1),
@@ -354,8 +483,14 @@ mod tests {
             (SliceMode::Active, false, 1),
         ] {
             add(&mut observed, "shop", "orders", 1, mode);
+            let probed = NodePod {
+                may_refuse: false,
+                is_ready,
+                ..pod("shop", "orders", "10.0.1.1")
+            };
+
             assert_eq!(
-                plan(&mut observed, &probed(is_ready), now).0.len(),
+                plan(&mut observed, &[probed], now).destinations.len(),
                 redirects,
                 "{mode:?}, ready: {is_ready}"
             );
@@ -365,17 +500,16 @@ mod tests {
     #[test]
     fn a_namespace_with_many_services_displaces_no_other() {
         let mut observed = ObservedServices::default();
-        (10..30).for_each(|last| {
-            add(
-                &mut observed,
-                "bank",
-                &last.to_string(),
-                last,
-                SliceMode::Active,
-            )
-        });
+        for number in 10..30 {
+            let name = number.to_string();
+            add(&mut observed, "bank", &name, number, SliceMode::Active);
+        }
         add(&mut observed, "shop", "orders", 1, SliceMode::Active);
+
         assert_eq!(observed.names.len(), 2 * (OBJECTS_PER_NAMESPACE_MAX + 1));
-        assert_eq!(plan(&mut observed, &[], clock::now()).0, ["10.96.0.1:80"]);
+        assert_eq!(
+            plan(&mut observed, &[], clock::now()).destinations,
+            ["10.96.0.1:80"]
+        );
     }
 }

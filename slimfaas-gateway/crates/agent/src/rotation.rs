@@ -38,6 +38,7 @@ pub async fn rotate_key(namespace: &str, step: Duration) -> Result<(), RotationE
     loop {
         let secret = api.read_secret().await?;
         let keyring = Keyring::read(&secret).ok_or(RotationError::Invalid)?;
+
         // Between the read and the conditional write, so that concurrent rotations cannot shorten a
         // step.
         if keyring.is_rotating() {
@@ -47,6 +48,7 @@ pub async fn rotate_key(namespace: &str, step: Duration) -> Result<(), RotationE
             );
             tokio::time::sleep(step).await;
         }
+
         let keyring = keyring.advance(random_key);
         api.write_secret(&keyring.write(secret)).await?;
         if !keyring.is_rotating() {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,23 +11,29 @@ use futures::stream::StreamExt;
 use parking_lot::Mutex;
 use slimfaas_ebpf::contract::{GuardFlags, Identity};
 use slimfaas_kubernetes::ConnectError;
-use slimfaas_kubernetes::node::objects::{AGENT_NAME, AgentWatch, NodeChange, NodePod};
+use slimfaas_kubernetes::node::objects::{
+    AGENT_NAME, AgentSecret, AgentWatch, NodeChange, NodePod,
+};
 use slimfaas_kubernetes::node::{NodeApi, NodeApiError};
+use slimfaas_model::agent::PodConnections;
 use slimfaas_model::visibility::CallerSelector;
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::net;
 use slimfaas_platform::signal::Termination;
 use tokio::task::JoinSet;
 
-use super::authority::ReviewRequest;
+use super::authority::{ReviewRequest, ReviewResult};
 use super::desired::MapContents;
-use super::freezer::{FreezeCandidate, FreezeOptions, Freezer};
+use super::freezer::{Candidates, FreezeCandidate, FreezeOptions, Freezer, FreezerChannels};
 use super::gateways::{GatewayLink, NodeTraffic};
-use super::kernel::{self, CallerCounts, Kernel, KernelDenial, KernelError, LoadOptions};
+use super::kernel::{
+    self, CallerCounts, Kernel, KernelDenial, KernelError, KernelRedirect, LoadOptions,
+};
 use super::observed::{CgroupId, ObservedState};
 use super::paths::{AgentPaths, AgentPathsError, read_object};
 use super::pins::{Pins, PinsError};
 use super::policy::{self, NodePolicy, PolicySettings};
+use super::redirects::ConfirmedClosing;
 use super::rotation::random_key;
 use super::status::{self, AgentStatus};
 use super::{cgroups, connections, denials};
@@ -61,7 +67,12 @@ pub struct RunOptions {
     namespace: String,
     /// Callers that may scrape all guarded pods: comma-separated `namespace/*` or
     /// `namespace/workload`
-    #[arg(long, env = "SLIMFAAS_MONITORING_CALLERS", default_value = "monitoring/*", value_parser = parse_callers)]
+    #[arg(
+        long,
+        env = "SLIMFAAS_MONITORING_CALLERS",
+        default_value = "monitoring/*",
+        value_parser = parse_callers
+    )]
     monitoring_callers: Box<[CallerSelector]>,
     /// Seconds without a working agent for which new pods stay closed until they are classified; 0
     /// leaves them open
@@ -80,15 +91,24 @@ pub struct RunOptions {
     freezing: FreezeOptions,
 }
 
-fn parse_callers(text: &str) -> Result<Box<[CallerSelector]>, &'static str> {
-    let entries = text
-        .split(',')
+impl RunOptions {
+    fn policy_settings(&self) -> PolicySettings {
+        PolicySettings {
+            namespace: self.namespace.clone(),
+            monitors: self.monitoring_callers.to_vec(),
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("expected `namespace/*` or `namespace/workload`")]
+struct InvalidMonitor;
+
+fn parse_callers(text: &str) -> Result<Box<[CallerSelector]>, InvalidMonitor> {
+    text.split(',')
         .map(str::trim)
-        .filter(|entry| !entry.is_empty());
-    entries
-        .map(|entry| {
-            CallerSelector::parse(entry).ok_or("expected `namespace/*` or `namespace/workload`")
-        })
+        .filter(|entry| !entry.is_empty())
+        .map(|entry| CallerSelector::parse(entry).ok_or(InvalidMonitor))
         .collect()
 }
 
@@ -117,7 +137,8 @@ pub enum AgentError {
     },
     /// The freezer could not start.
     #[error(
-        "cannot freeze pods: {0} (check the directory of --watchdog, and that the cgroups are mounted writable)"
+        "cannot freeze pods: {0} (check the directory of --watchdog, and that the cgroups are \
+         mounted writable)"
     )]
     Freezer(#[source] io::Error),
     /// The cgroup hierarchy could not be scanned.
@@ -141,29 +162,110 @@ pub async fn run(options: RunOptions, termination: Termination) -> Result<(), Ag
     let mut agent = Agent::load(&options)?;
     agent.scan_cgroups().await?;
     agent.publish_status();
-    let listener = net::listen(options.listen)
-        .and_then(net::TcpListener::from_std)
-        .map_err(|source| AgentError::Listen {
-            address: options.listen,
-            source,
-        })?;
-    let mut tasks = JoinSet::new();
-    let shown = Arc::clone(&agent.status);
-    tasks.spawn(net::status::serve(listener, move |path| {
-        status::answer(path, &shown.lock())
-    }));
-    agent.follow(&api, &options.node, termination).await?;
-    if !agent.observed.own.is_uninstalled() {
-        tracing::info!("shutting down; pinned programs stay attached");
-        return Ok(());
+    let _status_server = serve_status(options.listen, Arc::clone(&agent.status))?;
+
+    agent.run(&api, &options.node, termination).await?;
+
+    if agent.observed.agent_objects.is_uninstalled() {
+        return agent.uninstall().await;
     }
-    agent.link.leave().await;
-    let pins = agent.pins.take();
-    // Thaws all pods, and closes the links that are not pinned.
-    drop(agent);
-    pins.as_ref().map(Pins::detach).transpose()?;
-    tracing::info!("uninstalled; detached all programs");
+    tracing::info!("shutting down; pinned programs stay attached");
     Ok(())
+}
+
+/// Serves probes and metrics until the returned task is dropped.
+fn serve_status(
+    address: SocketAddr,
+    status: Arc<Mutex<AgentStatus>>,
+) -> Result<JoinSet<()>, AgentError> {
+    let listener = net::listen(address)
+        .and_then(net::TcpListener::from_std)
+        .map_err(|source| AgentError::Listen { address, source })?;
+
+    let server = net::status::serve(listener, move |path| status::answer(path, &status.lock()));
+    Ok(JoinSet::from_iter([server]))
+}
+
+fn load_kernel(options: &RunOptions, pins: Option<Pins>) -> Result<Kernel, AgentError> {
+    let object = read_object(options.programs.as_deref())?;
+    if pins.is_none() {
+        tracing::warn!("no writable bpffs is mounted; enforcement will end with this process");
+    }
+
+    Ok(Kernel::load(LoadOptions {
+        object: &object,
+        pins,
+        freezing: options.freezing.watchdog.is_some(),
+    })?)
+}
+
+fn start_freezer(
+    options: &FreezeOptions,
+    root: &Path,
+    kernel: &mut Kernel,
+) -> Result<Option<(Freezer, FreezerChannels)>, AgentError> {
+    // Without a watchdog, nothing would thaw the pods if the agent failed.
+    let Some(dir) = &options.watchdog else {
+        return Ok(None);
+    };
+
+    let (counters, thaws) = kernel.take_arrivals()?;
+    Freezer::start(root, dir, options, counters, thaws)
+        .map(Some)
+        .map_err(AgentError::Freezer)
+}
+
+async fn review_access(api: NodeApi, request: ReviewRequest) -> (ReviewRequest, ReviewResult) {
+    let answer = api
+        .may_scale(&request.installation, &request.namespace)
+        .await;
+
+    let result = match answer {
+        Ok(true) => ReviewResult::Allowed,
+        Ok(false) => ReviewResult::Denied,
+        Err(error) => {
+            tracing::warn!(
+                %error,
+                ?request,
+                "failed to review a gateway's access; keeping the last result"
+            );
+            ReviewResult::Failed
+        }
+    };
+    (request, result)
+}
+
+async fn write_secret(api: NodeApi, secret: AgentSecret) {
+    match api.write_secret(&secret).await {
+        Ok(()) => tracing::info!(
+            secret = AGENT_NAME,
+            "wrote the Secret, which was missing or invalid"
+        ),
+        // Another agent was faster.
+        Err(NodeApiError::Conflict) => {}
+        Err(error) => {
+            tracing::warn!(%error, secret = AGENT_NAME, "failed to write the Secret; will retry");
+        }
+    }
+
+    tokio::time::sleep(SECRET_PAUSE).await;
+}
+
+/// The times at which the periodic work was last done.
+struct LastRuns {
+    scan: Instant,
+    traffic: Instant,
+    status: Instant,
+}
+
+impl LastRuns {
+    fn at(now: Instant) -> Self {
+        Self {
+            scan: now,
+            traffic: now,
+            status: now,
+        }
+    }
 }
 
 struct Agent {
@@ -177,7 +279,7 @@ struct Agent {
     hold: Duration,
     observed: ObservedState,
     /// The policy that the kernel holds.
-    held: NodePolicy,
+    enforced: NodePolicy,
     /// The last reading of the kernel's denials.
     denials: Vec<KernelDenial>,
     /// The last reading of the callers of pods.
@@ -188,6 +290,7 @@ struct Agent {
     is_attached: bool,
     /// The observed state has changed since the last successful update of the maps.
     is_behind: bool,
+    /// Number of updates that the kernel has rejected.
     refused: u64,
     fast_scan_until: Instant,
 }
@@ -196,44 +299,25 @@ impl Agent {
     /// Loads the programs with the maps of an earlier agent, if there was one.
     fn load(options: &RunOptions) -> Result<Self, AgentError> {
         let paths = AgentPaths::find()?;
-        let object = read_object(options.programs.as_deref())?;
         let pins = options.pins.as_deref().map(Pins::new).or(paths.pins);
-        if pins.is_none() {
-            tracing::warn!("no writable bpffs is mounted; enforcement will end with this process");
-        }
         let root = options.cgroup.clone().unwrap_or(paths.cgroups);
-        let watchdog = options.freezing.watchdog.as_ref();
-        let mut kernel = Kernel::load(LoadOptions {
-            object: &object,
-            pins: pins.clone(),
-            freezing: watchdog.is_some(),
-        })?;
-        // Without a watchdog, nothing would thaw the pods if the agent failed.
-        let freezer = watchdog.map(|dir| {
-            Freezer::start(
-                root.clone(),
-                dir,
-                &options.freezing,
-                kernel.take_arrivals()?,
-            )
-            .map_err(AgentError::Freezer)
-        });
-        let (freezer, channels) = freezer.transpose()?.unzip();
+
+        let mut kernel = load_kernel(options, pins.clone())?;
+        let (freezer, channels) = start_freezer(&options.freezing, &root, &mut kernel)?.unzip();
+        let inherited = NodePolicy {
+            maps: kernel.read()?,
+            ..NodePolicy::default()
+        };
+
         Ok(Self {
             freezer,
             link: GatewayLink::start(options.node.clone(), channels),
             pins,
             root,
-            settings: PolicySettings {
-                namespace: options.namespace.clone(),
-                monitors: options.monitoring_callers.to_vec(),
-            },
+            settings: options.policy_settings(),
             hold: Duration::from_secs(options.hold_seconds.into()),
             observed: ObservedState::new(&options.node),
-            held: NodePolicy {
-                maps: kernel.read()?,
-                ..NodePolicy::default()
-            },
+            enforced: inherited,
             denials: kernel.denials()?,
             callers: CallerCounts::new(),
             status: Arc::default(),
@@ -247,63 +331,105 @@ impl Agent {
 
     /// Reconciles until termination was requested and its cause is known. Requests to the API
     /// server run in tasks, because a new pod must be identified before its first connection.
-    async fn follow(
+    async fn run(
         &mut self,
         api: &NodeApi,
         node: &str,
         mut termination: Termination,
     ) -> Result<(), AgentError> {
         let mut changes = api.follow(node).ready_chunks(BATCH);
-        let (mut reviews, mut secret_writes) = (JoinSet::new(), JoinSet::new());
-        let [mut scanned_at, mut reported_at, mut sampled_at] = [clock::now(); 3];
-        let mut signaled_at: Option<Instant> = None;
+        let mut reviews = JoinSet::new();
+        let mut secret_writes = JoinSet::new();
+        let mut last = LastRuns::at(clock::now());
+        let mut signaled_at = None;
+
         loop {
-            let review_at = self.start_review(api, &mut reviews);
+            let next_review = self.start_review(api, &mut reviews);
             self.repair_secret(api, &mut secret_writes);
+            let next_timer = (last.scan + self.scan_period()).min(last.traffic + TRAFFIC_PERIOD);
+
             tokio::select! {
                 biased; // termination first, and timers only after all events
-                _signal = termination.wait(), if signaled_at.is_none() => signaled_at = Some(clock::now()),
-                Some(Ok((request, is_allowed))) = reviews.join_next() => {
-                    self.is_behind |= self.observed.authority.record(&request, is_allowed, clock::now());
+                _signal = termination.wait(), if signaled_at.is_none() => {
+                    signaled_at = Some(clock::now());
+                }
+                Some(Ok((request, result))) = reviews.join_next() => {
+                    self.record_review(&request, result);
                 }
                 Some(_ended) = secret_writes.join_next() => {}
-                Some(batch) = changes.next() => batch.into_iter().for_each(|change| self.observe(change, node)),
-                () = clock::until(review_at) => {}
-                () = clock::until(Some((scanned_at + self.scan_period()).min(sampled_at + TRAFFIC_PERIOD))) => {}
+                Some(batch) = changes.next() => {
+                    for change in batch {
+                        self.observe(change, node);
+                    }
+                }
+                () = clock::until(next_review) => {}
+                () = tokio::time::sleep_until(next_timer) => {}
             }
+
             let now = clock::now();
-            if signaled_at.is_some_and(|at| self.observed.own.may_exit(now - at)) {
+            if signaled_at.is_some_and(|at| self.observed.agent_objects.may_exit(now - at)) {
                 return Ok(());
             }
-            if now >= scanned_at + self.scan_period() {
-                if let Err(error) = self.scan_cgroups().await {
-                    tracing::warn!(%error, "failed to scan cgroups; new pods have no identity yet");
-                }
-                scanned_at = clock::now();
+            self.run_due_work(&mut last, now).await?;
+        }
+    }
+
+    /// Reconciles if necessary, and does the periodic work that is due.
+    async fn run_due_work(&mut self, last: &mut LastRuns, now: Instant) -> Result<(), KernelError> {
+        if now >= last.scan + self.scan_period() {
+            if let Err(error) = self.scan_cgroups().await {
+                tracing::warn!(%error, "failed to scan cgroups; new pods have no identity yet");
             }
-            if self.is_behind {
-                self.reconcile()?;
+            last.scan = clock::now();
+        }
+
+        if self.is_behind {
+            self.reconcile()?;
+        }
+
+        if now >= last.traffic + TRAFFIC_PERIOD {
+            last.traffic = now;
+            if let Err(error) = self.update_traffic() {
+                tracing::error!(%error, "failed to count or redirect connections; will retry");
             }
-            if now >= sampled_at + TRAFFIC_PERIOD {
-                sampled_at = now;
-                if let Err(error) = self.follow_traffic() {
-                    tracing::error!(%error, "failed to count or redirect connections; will retry");
-                }
+        }
+
+        if now >= last.status + SCAN_PERIOD {
+            last.status = now;
+            if let Err(error) = self.renew_settings().and_then(|()| self.read_callers()) {
+                tracing::error!(%error, "failed to access BPF maps; will retry");
             }
-            if now >= reported_at + SCAN_PERIOD {
-                reported_at = now;
-                if let Err(error) = self.renew_settings().and_then(|()| self.read_callers()) {
-                    tracing::error!(%error, "failed to access BPF maps; will retry");
-                }
-                self.publish_status();
-            }
+            self.publish_status();
+        }
+        Ok(())
+    }
+
+    async fn uninstall(mut self) -> Result<(), AgentError> {
+        self.link.leave().await;
+
+        let pins = self.pins.take();
+        // Thaws all pods, and closes the links that are not pinned.
+        drop(self);
+        if let Some(pins) = pins {
+            pins.detach()?;
+        }
+
+        tracing::info!("uninstalled; detached all programs");
+        Ok(())
+    }
+
+    fn record_review(&mut self, request: &ReviewRequest, result: ReviewResult) {
+        let now = clock::now();
+        let has_changed = self.observed.authority.record(request, result, now);
+        if has_changed {
+            self.is_behind = true;
         }
     }
 
     fn observe(&mut self, change: NodeChange, node: &str) {
         match &change {
             NodeChange::Pod(pod) if *pod.node == *node => {
-                self.fast_scan_until = clock::now() + FAST_SCAN_TIMEOUT
+                self.fast_scan_until = clock::now() + FAST_SCAN_TIMEOUT;
             }
             NodeChange::Gone(
                 kind @ (AgentWatch::DaemonSet | AgentWatch::ServiceAccount | AgentWatch::Namespace),
@@ -315,11 +441,19 @@ impl Agent {
                 );
             }
             NodeChange::Failed(watch, error) => {
-                tracing::warn!(?watch, %error, "a watch failed; keeping the last known policy, and will retry");
+                tracing::warn!(
+                    ?watch,
+                    %error,
+                    "a watch failed; keeping the last known policy, and will retry"
+                );
             }
             _ => {}
         }
-        self.is_behind |= self.observed.apply(change);
+
+        let affects_policy = self.observed.apply(change);
+        if affects_policy {
+            self.is_behind = true;
+        }
     }
 
     /// Starts the next SubjectAccessReview, one at a time. Returns its time instead if it is not
@@ -327,46 +461,30 @@ impl Agent {
     fn start_review(
         &self,
         api: &NodeApi,
-        running: &mut JoinSet<(ReviewRequest, Option<bool>)>,
+        running: &mut JoinSet<(ReviewRequest, ReviewResult)>,
     ) -> Option<Instant> {
         if !running.is_empty() {
             return None;
         }
+
         let now = clock::now();
         let (at, request) = self.observed.authority.next_review(now)?;
         if at > now {
             return Some(at);
         }
-        let api = api.clone();
-        running.spawn(async move {
-            let result = api.may_scale(&request.installation, &request.namespace).await;
-            if let Err(error) = &result {
-                tracing::warn!(%error, ?request, "failed to review a gateway's access; keeping the last result");
-            }
-            (request, result.ok())
-        });
+
+        running.spawn(review_access(api.clone(), request));
         None
     }
 
     /// Writes the Secret if it is missing or invalid. One agent succeeds, and all use what the
     /// watch reports.
     fn repair_secret(&self, api: &NodeApi, running: &mut JoinSet<()>) {
-        let Some(secret) = self
-            .observed
-            .secret_to_write(random_key)
-            .filter(|_| running.is_empty())
-        else {
-            return;
-        };
-        let api = api.clone();
-        running.spawn(async move {
-            match api.write_secret(&secret).await {
-                Ok(()) => tracing::info!(secret = AGENT_NAME, "wrote the Secret, which was missing or invalid"),
-                Err(NodeApiError::Conflict) => {}
-                Err(error) => tracing::warn!(%error, secret = AGENT_NAME, "failed to write the Secret; will retry"),
-            }
-            tokio::time::sleep(SECRET_PAUSE).await;
-        });
+        if running.is_empty()
+            && let Some(secret) = self.observed.secret_to_write(random_key)
+        {
+            running.spawn(write_secret(api.clone(), secret));
+        }
     }
 
     fn scan_period(&self) -> Duration {
@@ -380,94 +498,144 @@ impl Agent {
     async fn scan_cgroups(&mut self) -> Result<(), AgentError> {
         let root = self.root.clone();
         // A full node has hundreds of directories.
-        let found = tokio::task::spawn_blocking(move || cgroups::find(&root)).await;
-        let found = found.map_err(io::Error::other).flatten();
-        let found = found.map_err(|source| AgentError::Cgroups {
-            path: self.root.clone(),
-            source,
-        })?;
-        self.is_behind |= self.observed.set_found(found);
+        let found = tokio::task::spawn_blocking(move || cgroups::find(&root))
+            .await
+            .map_err(io::Error::other)
+            .flatten()
+            .map_err(|source| AgentError::Cgroups {
+                path: self.root.clone(),
+                source,
+            })?;
+
+        let has_changed = self.observed.set_cgroups(found);
+        if has_changed {
+            self.is_behind = true;
+        }
         Ok(())
     }
 
     /// Updates the maps, and attaches the programs after the first complete update. Only a failure
     /// to attach is fatal.
     fn reconcile(&mut self) -> Result<(), KernelError> {
-        self.observed.track_authority(&self.held.maps, clock::now());
-        let is_complete = self.is_attached || self.observed.pending().is_empty();
-        let planned = is_complete
-            .then(|| NodePolicy::plan(&self.observed, &self.settings, self.held.maps.keys));
-        let Some(planned) = planned.flatten() else {
-            // The API server that this agent is waiting for may be a static pod of this node.
-            let mut maps = self.held.maps.clone();
-            maps.guards.extend(
-                policy::static_pods(&self.observed).map(|cgroup| (cgroup, policy::STATIC_POD)),
-            );
-            self.write(maps);
+        self.observed
+            .track_authority(&self.enforced.maps, clock::now());
+        let Some(planned) = self.plan_policy() else {
+            self.open_static_pods();
             return Ok(());
         };
-        for workload in planned.contested.difference(&self.held.contested) {
+
+        self.enforce(planned);
+        if self.is_behind {
+            // The kernel has rejected a change, so there is nothing to attach or report yet.
+            return Ok(());
+        }
+
+        // Counting starts after the rules are written, since they classify the connections.
+        self.count_connections();
+        if !self.is_attached {
+            self.attach()?;
+        }
+        self.publish_node_facts();
+        self.update_freezer();
+        Ok(())
+    }
+
+    /// Returns the policy, or `None` while an input of the first one is missing.
+    fn plan_policy(&self) -> Option<NodePolicy> {
+        if !self.is_attached && !self.observed.pending().is_empty() {
+            return None;
+        }
+        NodePolicy::plan(&self.observed, &self.settings, self.enforced.maps.keys)
+    }
+
+    /// Adds the static pods to the inherited policy: the API server that this agent is waiting for
+    /// may be one of them.
+    fn open_static_pods(&mut self) {
+        let mut maps = self.enforced.maps.clone();
+        for cgroup in policy::static_pods(&self.observed) {
+            maps.guards.insert(cgroup, policy::STATIC_POD);
+        }
+        self.write_maps(maps);
+    }
+
+    fn enforce(&mut self, planned: NodePolicy) {
+        for workload in planned.contested.difference(&self.enforced.contested) {
             tracing::error!(
                 ?workload,
                 "identity collision; the workload counts as external until it is renamed"
             );
         }
-        (self.held.workloads, self.held.contested) = (planned.workloads, planned.contested);
-        self.write(planned.maps);
-        if self.is_behind {
-            return Ok(());
+
+        self.enforced.workloads = planned.workloads;
+        self.enforced.contested = planned.contested;
+        self.write_maps(planned.maps);
+    }
+
+    fn count_connections(&self) {
+        let cgroups = self.observed.cgroups.pods.values();
+        let existing: BTreeSet<_> = cgroups.map(|cgroup| cgroup.id).collect();
+        let wanted = self.counted_pods().map(|(_, cgroup)| cgroup);
+
+        let counts = &self.kernel.connections;
+        if let Err(error) = counts.follow(wanted, |cgroup| existing.contains(&cgroup)) {
+            tracing::error!(
+                %error,
+                "failed to count the connections of a pod; it may be stopped while in use"
+            );
         }
-        // After the rules, by which connections are classified.
-        let cgroups: BTreeSet<_> = self
-            .observed
-            .found
-            .pods
-            .values()
-            .map(|cgroup| cgroup.id)
-            .collect();
-        if let Err(error) = self
-            .kernel
-            .connections
-            .follow(self.counted().map(|(_, id)| id), |id| cgroups.contains(&id))
-        {
-            tracing::error!(%error, "failed to count the connections of a pod; it may be stopped while in use");
-        }
-        if !self.is_attached {
-            self.is_attached = true;
-            self.renew_settings()?;
-            // The redirects of an earlier agent end with its programs.
-            self.link
-                .publish(policy::node_facts(&self.observed, &self.settings));
-            self.update_redirects()?;
-            self.kernel
-                .attach(&self.root, &self.observed.own_parents())?;
-            tracing::info!(pinned = self.pins.is_some(), "enforcing identity");
-            self.publish_status();
-        }
-        self.link
-            .publish(policy::node_facts(&self.observed, &self.settings));
-        self.follow_freezable();
+    }
+
+    /// Replaces the programs of an earlier agent with those of this one.
+    fn attach(&mut self) -> Result<(), KernelError> {
+        self.is_attached = true;
+        self.renew_settings()?;
+
+        // The redirects of an earlier agent end with its programs.
+        self.publish_node_facts();
+        self.update_redirects()?;
+
+        self.kernel
+            .attach(&self.root, &self.observed.local_parents())?;
+        tracing::info!(pinned = self.pins.is_some(), "enforcing identity");
+        self.publish_status();
         Ok(())
     }
 
+    fn publish_node_facts(&self) {
+        let facts = policy::node_facts(&self.observed, &self.settings);
+        self.link.publish(facts);
+    }
+
     /// Writes the maps, and stays behind if the kernel rejects a change.
-    fn write(&mut self, maps: MapContents) {
-        let mut result = self
-            .renew_settings()
-            .and(self.kernel.apply(&self.held.maps.changes(&maps)));
-        if self.is_attached {
-            result = result.and(self.kernel.guard(&self.observed.own_parents()));
-        }
-        self.is_behind = result.is_err();
-        let held = result.map(|()| maps).or_else(|error| {
-            self.refused += 1;
-            tracing::error!(%error, "failed to update BPF maps; will retry");
-            self.kernel.read()
-        });
-        match held {
-            Ok(maps) => self.held.maps = maps,
+    fn write_maps(&mut self, maps: MapContents) {
+        let Err(error) = self.try_write_maps(&maps) else {
+            self.is_behind = false;
+            self.enforced.maps = maps;
+            return;
+        };
+
+        self.is_behind = true;
+        self.refused += 1;
+        tracing::error!(%error, "failed to update BPF maps; will retry");
+
+        // Some of the changes may have taken effect.
+        match self.kernel.read() {
+            Ok(actual) => self.enforced.maps = actual,
             Err(error) => tracing::error!(%error, "failed to read back BPF maps"),
         }
+    }
+
+    /// Attempts every step even after a failure, and returns the first error.
+    fn try_write_maps(&mut self, maps: &MapContents) -> Result<(), KernelError> {
+        let renewed = self.renew_settings();
+        let applied = self.kernel.apply(&self.enforced.maps.changes(maps));
+        let guarded = if self.is_attached {
+            self.kernel.guard(&self.observed.local_parents())
+        } else {
+            Ok(())
+        };
+
+        renewed.and(applied).and(guarded)
     }
 
     /// Renews the hold on unclassified pods, but only while this agent can classify them, and
@@ -480,130 +648,144 @@ impl Agent {
     }
 
     /// Returns the pods whose connections are counted, with their cgroups.
-    fn counted(&self) -> impl Iterator<Item = (&NodePod, CgroupId)> {
-        let is_counted = |pod: &NodePod| {
-            pod.access
-                .as_ref()
-                .is_some_and(|access| !access.is_sandboxed)
-        };
-        self.observed
-            .local_pods()
-            .filter_map(move |(pod, cgroup)| Some((pod, cgroup.filter(|_| is_counted(pod))?.id)))
+    fn counted_pods(&self) -> impl Iterator<Item = (&NodePod, CgroupId)> {
+        self.observed.local_pods().filter_map(|(pod, cgroup)| {
+            if pod.access.as_ref()?.is_sandboxed {
+                return None;
+            }
+            Some((pod, cgroup?.id))
+        })
     }
 
     /// Updates the redirects and then samples the connections, so that no confirmation comes with
     /// an older sample.
-    fn follow_traffic(&mut self) -> Result<(), KernelError> {
+    fn update_traffic(&mut self) -> Result<(), KernelError> {
         if !self.is_attached {
             return Ok(());
         }
-        let closings = self.update_redirects();
-        let report = |(pod, id)| {
-            let (counts, callers) = (
-                self.kernel.connections.read(id).ok()?,
-                self.callers.get(&id),
-            );
-            Some(connections::report(
-                pod,
-                counts,
-                callers.map_or(&[], |it| it),
-                &self.held.workloads,
-                kernel::now(),
-            ))
+
+        // After a failure, the connections are still reported, but no closing is confirmed.
+        let (closings, result) = match self.update_redirects() {
+            Ok(closings) => (closings, Ok(())),
+            Err(error) => (Vec::new(), Err(error)),
         };
-        let connections = self.counted().filter_map(report).collect();
+        let connections = self
+            .counted_pods()
+            .filter_map(|(pod, cgroup)| self.sample_connections(pod, cgroup))
+            .collect();
+
         self.link.publish_traffic(NodeTraffic {
             connections,
-            closings: closings.as_ref().cloned().unwrap_or_default(),
+            closings,
         });
-        closings.map(drop)
+        result
+    }
+
+    fn sample_connections(&self, pod: &NodePod, cgroup: CgroupId) -> Option<PodConnections> {
+        let counts = self.kernel.connections.read(cgroup).ok()?;
+        let callers = self.callers.get(&cgroup).map_or(&[][..], Vec::as_slice);
+        let workloads = &self.enforced.workloads;
+
+        let report = connections::report(pod, counts, callers, workloads, kernel::now());
+        Some(report)
     }
 
     /// Writes the redirects, and returns the closings that they confirm.
-    fn update_redirects(&mut self) -> Result<Vec<(Arc<str>, u64)>, KernelError> {
+    fn update_redirects(&mut self) -> Result<Vec<ConfirmedClosing>, KernelError> {
         let gateways = self.link.working_gateways();
-        let may_use = |namespace: &str, ip| {
-            gateways
-                .get(&ip)
-                .is_some_and(|authority| authority.contains(namespace))
-        };
-        let plan = self.observed.plan_redirects(may_use, clock::now());
-        let salt = self
-            .observed
-            .secret
-            .keyring
-            .map(|keyring| keyring.salt())
-            .unwrap_or_default();
-        let identity =
-            |owner: Option<_>| owner.map_or(Identity::NONE, |owner| policy::identity(salt, &owner));
-        let wanted: BTreeMap<_, _> = plan
-            .redirects
-            .into_iter()
-            .map(|(from, (to, pod))| (from, (to, identity(pod))))
-            .collect();
-        self.kernel.redirects.set(&wanted).map(|()| plan.closings)
+        let plan = self.observed.plan_redirects(
+            |namespace, ip| {
+                gateways
+                    .get(&ip)
+                    .is_some_and(|authority| authority.contains(namespace))
+            },
+            clock::now(),
+        );
+
+        let keyring = self.observed.secret.keyring;
+        let salt = keyring.map(|keyring| keyring.salt()).unwrap_or_default();
+        let mut wanted = BTreeMap::new();
+        for (destination, redirect) in plan.redirects {
+            let gateway = redirect.gateway;
+            let function = match &redirect.function {
+                Some(owner) => policy::identity(salt, owner),
+                None => Identity::NONE,
+            };
+            wanted.insert(destination, KernelRedirect { gateway, function });
+        }
+
+        self.kernel.redirects.set(&wanted)?;
+        Ok(plan.closings)
     }
 
-    fn follow_freezable(&self) {
+    /// Passes the freezer the pods that ask to be frozen, in namespaces that a gateway serves.
+    fn update_freezer(&self) {
         let Some(freezer) = &self.freezer else { return };
-        let candidates = self.observed.local_pods().filter_map(|(pod, cgroup)| {
-            let is_served = self
-                .observed
-                .authority
-                .over(&pod.owner.namespace)
-                .next()
-                .is_some();
-            let cgroup = cgroup
-                .filter(|_| is_served && pod.freezable.is_some())?
-                .clone();
-            Some((
-                Arc::clone(&pod.uid),
-                FreezeCandidate {
+        let authority = &self.observed.authority;
+
+        let mut candidates = Candidates::new();
+        for (pod, cgroup) in self.observed.local_pods() {
+            let Some(cgroup) = cgroup else { continue };
+            let is_served = authority.over(&pod.owner.namespace).next().is_some();
+            if is_served && pod.freezable.is_some() {
+                let candidate = FreezeCandidate {
                     pod: pod.clone(),
-                    cgroup,
-                },
-            ))
-        });
-        freezer.follow(candidates.collect());
+                    cgroup: cgroup.clone(),
+                };
+                candidates.insert(Arc::clone(&pod.uid), candidate);
+            }
+        }
+        freezer.set_candidates(candidates);
     }
 
     /// Reads the callers that were counted or denied, and reports the latter.
     fn read_callers(&mut self) -> Result<(), KernelError> {
         self.kernel.print_log();
         self.callers = self.kernel.connections.callers()?;
-        let before = std::mem::replace(&mut self.denials, self.kernel.denials()?);
-        for denial in denials::between(&before, &self.denials, &self.held.workloads) {
-            self.link.deny(denial);
+
+        let current = self.kernel.denials()?;
+        for denial in denials::between(&self.denials, &current, &self.enforced.workloads) {
+            self.link.report_denial(&denial);
         }
+        self.denials = current;
         Ok(())
     }
 
+    /// Describes what the agent is waiting for before it is ready.
+    fn pending(&self) -> Vec<&'static str> {
+        if self.is_attached {
+            return Vec::new();
+        }
+
+        let mut pending = self.observed.pending();
+        if pending.is_empty() {
+            pending.push("the kernel to accept the policy");
+        }
+        pending
+    }
+
     fn publish_status(&self) {
-        let maps = &self.held.maps;
-        let pending = match self.observed.pending() {
-            _ if self.is_attached => Vec::new(),
-            inputs if inputs.is_empty() => vec!["the kernel to accept the policy"],
-            inputs => inputs,
-        };
-        let (redirects, redirected) = self.kernel.redirects.counts();
+        let maps = &self.enforced.maps;
+        let guards = maps
+            .guards
+            .values()
+            .filter(|guard| !guard.flags.has(GuardFlags::OPEN))
+            .count();
+
         *self.status.lock() = AgentStatus {
-            pending,
+            pending: self.pending(),
             counters: self.kernel.counters().unwrap_or_default(),
             forgers: self.kernel.forgers().unwrap_or_default(),
             cgroups: maps.cgroups.len(),
             known: maps.known.len(),
-            guards: maps
-                .guards
-                .values()
-                .filter(|guard| !guard.flags.has(GuardFlags::OPEN))
-                .count(),
+            guards,
             installations: self.observed.authority.installations().len(),
-            contested: self.held.contested.len(),
+            contested: self.enforced.contested.len(),
             evicted: self.observed.evicted,
             awaited: self.observed.awaited(),
             refused: self.refused,
-            redirects,
-            redirected,
+            redirects: self.kernel.redirects.destinations(),
+            redirected: self.kernel.redirects.connections(),
             key_generation: maps.keys.generation,
         };
     }

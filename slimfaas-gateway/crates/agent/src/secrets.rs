@@ -5,9 +5,14 @@ use std::sync::Arc;
 use slimfaas_ebpf::contract::{Key, TagKeys};
 use slimfaas_kubernetes::node::objects::AgentSecret;
 
-/// Entries of the Secret, each with 32 hexadecimal digits. The last two exist only during a
-/// rotation.
-const ENTRIES: [&str; 4] = ["salt", "current", "next", "previous"];
+// Entries of the Secret. The last two exist only during a rotation.
+const SALT: &str = "salt";
+const CURRENT: &str = "current";
+const NEXT: &str = "next";
+const PREVIOUS: &str = "previous";
+
+/// Hexadecimal digits of each entry.
+const DIGITS: usize = 32;
 
 /// The contents of a valid Secret.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,29 +35,19 @@ impl Keyring {
 
     /// Returns `None` without a salt or a current key. Malformed entries count as missing.
     pub(crate) fn read(secret: &AgentSecret) -> Option<Self> {
-        let [salt, current, next, previous] = ENTRIES.map(|entry| {
-            let digits = secret.get(entry)?.trim();
-            u128::from_str_radix(digits, 16)
-                .ok()
-                .filter(|_| digits.len() == 32)
-        });
         Some(Self {
-            salt: salt?,
-            current: current?,
-            next,
-            previous,
+            salt: read_entry(secret, SALT)?,
+            current: read_entry(secret, CURRENT)?,
+            next: read_entry(secret, NEXT),
+            previous: read_entry(secret, PREVIOUS),
         })
     }
 
     pub(crate) fn write(self, mut secret: AgentSecret) -> AgentSecret {
-        for (entry, value) in ENTRIES.into_iter().zip([
-            Some(self.salt),
-            Some(self.current),
-            self.next,
-            self.previous,
-        ]) {
-            secret.set(entry, value.map(|value| format!("{value:032x}")));
-        }
+        secret.set(SALT, Some(to_hex(self.salt)));
+        secret.set(CURRENT, Some(to_hex(self.current)));
+        secret.set(NEXT, self.next.map(to_hex));
+        secret.set(PREVIOUS, self.previous.map(to_hex));
         secret
     }
 
@@ -85,22 +80,40 @@ impl Keyring {
     }
 
     /// Returns the keys in the layout of the eBPF map, with a new generation if they differ from
-    /// `held`.
-    pub(crate) fn tag_keys(self, held: TagKeys) -> TagKeys {
-        let keys = TagKeys {
+    /// those in the kernel.
+    pub(crate) fn tag_keys(self, in_kernel: TagKeys) -> TagKeys {
+        let mut keys = TagKeys {
             current: key(self.current),
-            next: self.next.map(key).unwrap_or_default(),
-            previous: self.previous.map(key).unwrap_or_default(),
-            present: TagKeys::HAS_CURRENT
-                | self.next.map_or(0, |_| TagKeys::HAS_NEXT)
-                | self.previous.map_or(0, |_| TagKeys::HAS_PREVIOUS),
-            generation: held.generation,
+            present: TagKeys::HAS_CURRENT,
+            generation: in_kernel.generation,
+            ..TagKeys::default()
         };
-        TagKeys {
-            generation: held.generation.wrapping_add(u32::from(keys != held)),
-            ..keys
+        if let Some(next) = self.next {
+            keys.next = key(next);
+            keys.present |= TagKeys::HAS_NEXT;
         }
+        if let Some(previous) = self.previous {
+            keys.previous = key(previous);
+            keys.present |= TagKeys::HAS_PREVIOUS;
+        }
+
+        if keys != in_kernel {
+            keys.generation = keys.generation.wrapping_add(1);
+        }
+        keys
     }
+}
+
+fn read_entry(secret: &AgentSecret, name: &str) -> Option<u128> {
+    let digits = secret.get(name)?.trim();
+    if digits.len() != DIGITS {
+        return None;
+    }
+    u128::from_str_radix(digits, 16).ok()
+}
+
+fn to_hex(value: u128) -> String {
+    format!("{value:0DIGITS$x}")
 }
 
 fn key(value: u128) -> Key {
@@ -123,7 +136,7 @@ impl ObservedSecret {
     }
 
     pub(crate) fn remove(&mut self, uid: &str) {
-        self.object.take_if(|(known, _)| **known == *uid);
+        self.object.take_if(|(stored, _)| **stored == *uid);
     }
 
     /// Returns the Secret to write if it is missing or invalid. It has the keys in use, if there
@@ -134,36 +147,43 @@ impl ObservedSecret {
             Some((_, secret)) => secret.clone(),
             None => AgentSecret::owned_by(owner),
         };
-        Some(
-            self.keyring
-                .unwrap_or_else(|| Keyring::generate(random))
-                .write(secret),
-        )
+
+        let keyring = self.keyring.unwrap_or_else(|| Keyring::generate(random));
+        Some(keyring.write(secret))
     }
 }
 
 #[cfg(test)]
 mod tests {
-
     use slimfaas_ebpf::contract::Identity;
     use slimfaas_ebpf::tag::{Tag, matching_key};
 
     use super::*;
     use crate::rotation::random_key;
 
+    fn accepts(receiver: Keyring, sender: Keyring) -> bool {
+        let tag = Tag::sign(Identity(7), 1, key(sender.current));
+        matching_key(tag, 1, &receiver.tag_keys(TagKeys::default())).is_some()
+    }
+
+    fn repaired_keys(observed: &ObservedSecret) -> Option<Keyring> {
+        Keyring::read(&observed.repair(None, random_key)?)
+    }
+
     #[test]
     fn adjacent_steps_of_a_rotation_accept_each_other() {
-        let accepts = |receiver: Keyring, sender: Keyring| {
-            let tag = Tag::sign(Identity(7), 1, key(sender.current));
-            matching_key(tag, 1, &receiver.tag_keys(TagKeys::default())).is_some()
-        };
         let first = Keyring::generate(random_key);
-        let last = (0..3).fold(first, |before, _| {
-            let after = before.advance(random_key);
-            assert!(accepts(before, after) && accepts(after, before));
-            after
-        });
-        assert!(!last.is_rotating() && !accepts(last, first));
+
+        let mut last = first;
+        for _ in 0..3 {
+            let next = last.advance(random_key);
+            assert!(accepts(last, next));
+            assert!(accepts(next, last));
+            last = next;
+        }
+
+        assert!(!last.is_rotating());
+        assert!(!accepts(last, first));
         assert_eq!(last.salt(), first.salt());
     }
 
@@ -177,26 +197,17 @@ mod tests {
             observed.keyring.is_none(),
             "another agent may create the Secret first"
         );
+
         observed.put("new".into(), secret.clone());
         observed.remove("old");
         assert!(observed.repair(None, random_key).is_none());
         let in_use = Some(observed.keyring.expect("the Secret is valid"));
+
         secret.set("current", Some("12".to_owned()));
         observed.put("new".into(), secret);
-        assert!(
-            observed
-                .repair(None, random_key)
-                .as_ref()
-                .and_then(Keyring::read)
-                == in_use
-        );
+        assert!(repaired_keys(&observed) == in_use);
+
         observed.remove("new");
-        assert!(
-            observed
-                .repair(None, random_key)
-                .as_ref()
-                .and_then(Keyring::read)
-                == in_use
-        );
+        assert!(repaired_keys(&observed) == in_use);
     }
 }

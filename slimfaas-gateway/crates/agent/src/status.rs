@@ -1,10 +1,7 @@
 //! Answers `/health`, `/ready` and `/metrics` of the agent.
 
 use http::StatusCode;
-use prometheus::{
-    GaugeVec, IntCounterVec, Opts, Registry, TextEncoder, register_gauge_with_registry,
-    register_int_counter_with_registry,
-};
+use prometheus::{Gauge, GaugeVec, IntCounter, IntCounterVec, Opts, Registry, TextEncoder};
 use slimfaas_ebpf::contract::Counter;
 
 use super::kernel::{Forger, KernelCounters};
@@ -29,15 +26,15 @@ pub(crate) struct AgentStatus {
     pub(crate) key_generation: u32,
 }
 
-pub(crate) fn answer(path: &str, shown: &AgentStatus) -> (StatusCode, String) {
+pub(crate) fn answer(path: &str, status: &AgentStatus) -> (StatusCode, String) {
     match path {
         "/health" => (StatusCode::OK, "OK".to_owned()),
-        "/ready" if shown.pending.is_empty() => (StatusCode::OK, "READY".to_owned()),
+        "/ready" if status.pending.is_empty() => (StatusCode::OK, "READY".to_owned()),
         "/ready" => {
-            let reasons: String = shown
+            let reasons: String = status
                 .pending
                 .iter()
-                .map(|what| format!("\nwaiting for {what}"))
+                .map(|input| format!("\nwaiting for {input}"))
                 .collect();
             (
                 StatusCode::SERVICE_UNAVAILABLE,
@@ -46,113 +43,142 @@ pub(crate) fn answer(path: &str, shown: &AgentStatus) -> (StatusCode, String) {
         }
         "/metrics" => (
             StatusCode::OK,
-            metrics(shown).expect("names and labels are valid constants"),
+            metrics(status).expect("names and labels are valid constants"),
         ),
         _ => (StatusCode::NOT_FOUND, String::new()),
     }
 }
 
 /// Renders the status in the Prometheus text format.
-fn metrics(shown: &AgentStatus) -> prometheus::Result<String> {
+fn metrics(status: &AgentStatus) -> prometheus::Result<String> {
     let registry = Registry::new_custom(Some("slimfaas_agent".to_owned()), None)?;
+    register_outcomes(&registry, &status.counters)?;
+    register_forgers(&registry, &status.forgers)?;
+    register_tags(&registry, &status.counters)?;
+    register_totals(&registry, status)?;
+    register_gauges(&registry, status)?;
+
+    TextEncoder::new().encode_to_string(&registry.gather())
+}
+
+fn register_outcomes(registry: &Registry, counters: &KernelCounters) -> prometheus::Result<()> {
     let opts = Opts::new(
         "guarded_connections_total",
         "Connections to guarded ports of this node.",
     );
-    let outcomes = IntCounterVec::new(opts, &["outcome", "allowed"])?;
-    for (outcome, count) in &shown.counters.outcomes {
-        outcomes
-            .with_label_values(&[outcome.as_str(), &outcome.allows().to_string()])
+    let family = IntCounterVec::new(opts, &["outcome", "allowed"])?;
+
+    for (outcome, count) in &counters.outcomes {
+        let allowed = outcome.allows().to_string();
+        family
+            .with_label_values(&[outcome.as_str(), &allowed])
             .inc_by(*count);
     }
-    let forgers = GaugeVec::new(
-        Opts::new("forged_tags", "Recent forged tags by source address."),
-        &["address"],
-    )?;
-    for forger in &shown.forgers {
-        forgers
+    registry.register(Box::new(family))
+}
+
+fn register_forgers(registry: &Registry, forgers: &[Forger]) -> prometheus::Result<()> {
+    let opts = Opts::new("forged_tags", "Recent forged tags by source address.");
+    let family = GaugeVec::new(opts, &["address"])?;
+
+    for forger in forgers {
+        family
             .with_label_values(&[forger.address.to_string()])
             .set(forger.count as f64);
     }
-    registry.register(Box::new(outcomes))?;
-    registry.register(Box::new(forgers))?;
-    let count = |counter: Counter| shown.counters.counted.get(&counter).copied().unwrap_or(0);
-    for (name, help, value) in [
-        (
-            "tags_written_total",
-            "SYNs sent with a tag.",
-            count(Counter::TagWritten),
-        ),
-        (
-            "tags_refused_total",
-            "SYNs without room for their tag.",
-            count(Counter::TagRefused),
-        ),
-        (
-            "tags_verified_total",
-            "Accepted connections with a valid tag.",
-            count(Counter::TagVerified),
-        ),
-        (
-            "tags_forged_total",
-            "Accepted connections with a forged tag.",
-            count(Counter::TagForged),
-        ),
-        (
-            "pods_evicted_total",
-            "Pods dropped from the agent's full cache.",
-            shown.evicted,
-        ),
-        (
-            "redirected_total",
-            "Connections that the kernel sent to a gateway.",
-            shown.redirected,
-        ),
-        (
-            "refusals_total",
-            "Updates that the kernel rejected.",
-            shown.refused,
-        ),
-    ] {
-        register_int_counter_with_registry!(name, help, registry)?.inc_by(value);
+    registry.register(Box::new(family))
+}
+
+fn register_tags(registry: &Registry, counters: &KernelCounters) -> prometheus::Result<()> {
+    for kind in Counter::ALL {
+        let (name, help) = match kind {
+            Counter::TagWritten => ("tags_written_total", "SYNs sent with a tag."),
+            Counter::TagRefused => ("tags_refused_total", "SYNs without room for their tag."),
+            Counter::TagVerified => (
+                "tags_verified_total",
+                "Accepted connections with a valid tag.",
+            ),
+            Counter::TagForged => (
+                "tags_forged_total",
+                "Accepted connections with a forged tag.",
+            ),
+        };
+
+        let count = counters.counted.get(&kind).copied().unwrap_or(0);
+        counter(registry, name, help, count)?;
     }
-    for (name, help, value) in [
-        ("cgroups", "Cgroups with an identity.", shown.cgroups),
+    Ok(())
+}
+
+fn register_totals(registry: &Registry, status: &AgentStatus) -> prometheus::Result<()> {
+    counter(
+        registry,
+        "pods_evicted_total",
+        "Pods dropped from the agent's full cache.",
+        status.evicted,
+    )?;
+    counter(
+        registry,
+        "redirected_total",
+        "Connections that the kernel sent to a gateway.",
+        status.redirected,
+    )?;
+    counter(
+        registry,
+        "refusals_total",
+        "Updates that the kernel rejected.",
+        status.refused,
+    )
+}
+
+fn register_gauges(registry: &Registry, status: &AgentStatus) -> prometheus::Result<()> {
+    let gauges = [
+        ("cgroups", "Cgroups with an identity.", status.cgroups),
         (
             "pods_awaited",
             "Pods without a known cgroup.",
-            shown.awaited,
+            status.awaited,
         ),
         (
             "known_workloads",
             "Workloads that the kernel knows.",
-            shown.known,
+            status.known,
         ),
-        ("guarded_pods", "Guarded pods of this node.", shown.guards),
+        ("guarded_pods", "Guarded pods of this node.", status.guards),
         (
             "redirects",
             "Addresses of Services and pods that lead to a gateway.",
-            shown.redirects,
+            status.redirects,
         ),
         (
             "installations",
             "ServiceAccounts of gateways.",
-            shown.installations,
+            status.installations,
         ),
         (
             "contested_workloads",
             "Workloads without an identity because of a collision.",
-            shown.contested,
+            status.contested,
         ),
         (
             "key_generation",
             "Changes of the tag keys.",
-            shown.key_generation as usize,
+            status.key_generation as usize,
         ),
-    ] {
-        register_gauge_with_registry!(name, help, registry)?.set(value as f64);
+    ];
+
+    for (name, help, value) in gauges {
+        let gauge = Gauge::new(name, help)?;
+        gauge.set(value as f64);
+        registry.register(Box::new(gauge))?;
     }
-    TextEncoder::new().encode_to_string(&registry.gather())
+    Ok(())
+}
+
+fn counter(registry: &Registry, name: &str, help: &str, value: u64) -> prometheus::Result<()> {
+    let counter = IntCounter::new(name, help)?;
+    counter.inc_by(value);
+    registry.register(Box::new(counter))
 }
 
 #[cfg(test)]
@@ -163,33 +189,37 @@ mod tests {
 
     #[test]
     fn is_ready_when_nothing_is_pending() {
-        let mut shown = AgentStatus::default();
-        assert_eq!(answer("/ready", &shown).0, StatusCode::OK);
-        shown.pending = vec!["the tag keys"];
-        assert_eq!(answer("/ready", &shown).0, StatusCode::SERVICE_UNAVAILABLE);
-        assert_eq!(answer("/health", &shown).0, StatusCode::OK);
-        assert_eq!(answer("/metrics", &shown).0, StatusCode::OK);
-        assert_eq!(answer("/", &shown).0, StatusCode::NOT_FOUND);
+        let mut status = AgentStatus::default();
+        assert_eq!(answer("/ready", &status).0, StatusCode::OK);
+
+        status.pending = vec!["the tag keys"];
+        assert_eq!(answer("/ready", &status).0, StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(answer("/health", &status).0, StatusCode::OK);
+        assert_eq!(answer("/metrics", &status).0, StatusCode::OK);
+        assert_eq!(answer("/", &status).0, StatusCode::NOT_FOUND);
     }
 
     #[test]
     fn metrics_have_names_and_labels() {
-        let mut shown = AgentStatus {
+        let mut status = AgentStatus {
             guards: 3,
             ..AgentStatus::default()
         };
-        shown
+        status
             .counters
             .outcomes
             .insert(GuardOutcome::OtherNamespace, 7);
-        shown.counters.counted.insert(Counter::TagForged, 2);
-        shown.forgers.push(Forger {
+        status.counters.counted.insert(Counter::TagForged, 2);
+        status.forgers.push(Forger {
             address: "10.0.0.7".parse().expect("an address"),
             count: 2,
         });
-        let text = metrics(&shown).unwrap();
+
+        let text = metrics(&status).unwrap();
+
         for line in [
-            "slimfaas_agent_guarded_connections_total{allowed=\"false\",outcome=\"other_namespace\"} 7",
+            "slimfaas_agent_guarded_connections_total\
+             {allowed=\"false\",outcome=\"other_namespace\"} 7",
             "slimfaas_agent_tags_forged_total 2",
             "slimfaas_agent_forged_tags{address=\"10.0.0.7\"} 2",
             "slimfaas_agent_guarded_pods 3",

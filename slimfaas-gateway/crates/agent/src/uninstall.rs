@@ -16,9 +16,9 @@ const UNINSTALL_WAIT: Duration = Duration::from_secs(15);
 /// UIDs of the agents' DaemonSet, ServiceAccount and namespace; `None` after a deletion. An object
 /// that was never seen does not count as deleted.
 #[derive(Default)]
-pub(crate) struct OwnObjects(BTreeMap<AgentWatch, Option<Arc<str>>>);
+pub(crate) struct AgentObjects(BTreeMap<AgentWatch, Option<Arc<str>>>);
 
-impl OwnObjects {
+impl AgentObjects {
     pub(crate) fn put(&mut self, kind: AgentWatch, uid: Arc<str>) {
         self.0.insert(kind, Some(uid));
     }
@@ -38,21 +38,27 @@ impl OwnObjects {
         self.0.values().any(Option::is_none)
     }
 
+    fn is_deleted(&self, kind: AgentWatch) -> bool {
+        self.0.get(&kind).is_some_and(Option::is_none)
+    }
+
     pub(crate) fn is_uninstalled(&self) -> bool {
-        let is_deleted = |kind| self.0.get(&kind).is_some_and(Option::is_none);
-        is_deleted(AgentWatch::Namespace)
-            || (is_deleted(AgentWatch::DaemonSet) && is_deleted(AgentWatch::ServiceAccount))
+        if self.is_deleted(AgentWatch::Namespace) {
+            return true;
+        }
+
+        // Either one alone may be deleted in order to be created again.
+        self.is_deleted(AgentWatch::DaemonSet) && self.is_deleted(AgentWatch::ServiceAccount)
     }
 
     /// Returns whether an agent that received SIGTERM `elapsed` ago knows enough to exit.
     pub(crate) fn may_exit(&self, elapsed: Duration) -> bool {
-        self.is_uninstalled()
-            || elapsed
-                >= if self.is_any_deleted() {
-                    UNINSTALL_WAIT
-                } else {
-                    EVENT_WAIT
-                }
+        let wait = if self.is_any_deleted() {
+            UNINSTALL_WAIT
+        } else {
+            EVENT_WAIT
+        };
+        self.is_uninstalled() || elapsed >= wait
     }
 }
 
@@ -62,32 +68,39 @@ mod tests {
 
     use super::*;
 
+    #[derive(PartialEq)]
+    enum Cause {
+        Restart,
+        Undecided,
+        Uninstall,
+    }
+
+    #[track_caller]
+    fn check(deleted: &[(AgentWatch, &str)], expected: Cause) {
+        let mut objects = AgentObjects::default();
+        assert!(!objects.is_uninstalled());
+
+        for kind in [DaemonSet, ServiceAccount, Namespace] {
+            objects.put(kind, "new".into());
+        }
+        for (kind, uid) in deleted {
+            objects.remove(*kind, uid);
+        }
+
+        assert_eq!(objects.is_uninstalled(), expected == Cause::Uninstall);
+        assert_eq!(objects.may_exit(EVENT_WAIT), expected != Cause::Undecided);
+        assert!(objects.may_exit(UNINSTALL_WAIT));
+    }
+
     #[test]
     fn only_a_complete_removal_is_an_uninstall() {
-        let check = |deleted: &[(AgentWatch, &str)], expected: (bool, bool)| {
-            let mut own = OwnObjects::default();
-            assert!(!own.is_uninstalled());
-            [DaemonSet, ServiceAccount, Namespace]
-                .into_iter()
-                .for_each(|kind| own.put(kind, "new".into()));
-            deleted
-                .iter()
-                .for_each(|(kind, uid)| own.remove(*kind, uid));
-            assert_eq!(
-                (own.is_uninstalled(), own.may_exit(EVENT_WAIT)),
-                expected,
-                "{deleted:?}"
-            );
-            assert!(own.may_exit(UNINSTALL_WAIT));
-        };
-        check(&[], (false, true));
-        check(&[(DaemonSet, "new")], (false, false));
-        check(&[(ServiceAccount, "new")], (false, false));
-        check(
-            &[(DaemonSet, "old"), (ServiceAccount, "old")],
-            (false, true),
-        );
-        check(&[(DaemonSet, "new"), (ServiceAccount, "new")], (true, true));
-        check(&[(Namespace, "new")], (true, true));
+        use Cause::{Restart, Undecided, Uninstall};
+
+        check(&[], Restart);
+        check(&[(DaemonSet, "new")], Undecided);
+        check(&[(ServiceAccount, "new")], Undecided);
+        check(&[(DaemonSet, "old"), (ServiceAccount, "old")], Restart);
+        check(&[(DaemonSet, "new"), (ServiceAccount, "new")], Uninstall);
+        check(&[(Namespace, "new")], Uninstall);
     }
 }

@@ -15,6 +15,9 @@ const MOUNTINFO: &str = "proc/self/mountinfo";
 const SWAPS: &str = "proc/swaps";
 const UNPRIVILEGED_BPF: &str = "proc/sys/kernel/unprivileged_bpf_disabled";
 
+/// Characters of a malformed file that an error quotes.
+const EXCERPT_CHARS_MAX: usize = 80;
+
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FactError {
     #[error("cannot read {path}: {source}")]
@@ -42,15 +45,14 @@ impl Facts {
     /// Reads the facts below `root`, which is `/` except in tests.
     pub(crate) fn read(root: &Path) -> Self {
         let mounts = read_text(root, MOUNTINFO).map(|text| mountinfo::parse(&text));
+        let cgroup_roots = cgroup_roots(root, mounts.as_deref().unwrap_or_default());
+
         Self {
             kernel_release: read_text(root, KERNEL_RELEASE).map(|text| text.trim().to_owned()),
-            effective_capabilities: read_form(root, STATUS, parse_effective_capabilities),
+            effective_capabilities: read_parsed(root, STATUS, parse_effective_capabilities),
             is_initial_user_namespace: read_text(root, UID_MAP)
                 .map(|text| is_initial_uid_map(&text)),
-            cgroup_roots: mounts
-                .as_deref()
-                .map(|mounts| cgroup_roots(root, mounts))
-                .unwrap_or_default(),
+            cgroup_roots,
             mounts,
             has_kernel_btf: exists(root.join(KERNEL_BTF)),
             unprivileged_bpf_disabled: read_unprivileged_bpf(root),
@@ -68,16 +70,15 @@ fn read_text(root: &Path, path: &str) -> Result<String, FactError> {
     }
 }
 
-fn read_form<T>(
+fn read_parsed<T>(
     root: &Path,
     path: &str,
     parse: impl Fn(&str) -> Option<T>,
 ) -> Result<T, FactError> {
     let text = read_text(root, path)?;
-    // Bounds the length of the error message.
     parse(&text).ok_or_else(|| FactError::Malformed {
         path: root.join(path),
-        found: text.chars().take(80).collect(),
+        found: text.chars().take(EXCERPT_CHARS_MAX).collect(),
     })
 }
 
@@ -87,7 +88,7 @@ fn exists(path: PathBuf) -> Result<bool, FactError> {
 }
 
 fn read_unprivileged_bpf(root: &Path) -> Result<Option<u32>, FactError> {
-    match read_form(root, UNPRIVILEGED_BPF, |text| text.trim().parse().ok()) {
+    match read_parsed(root, UNPRIVILEGED_BPF, |text| text.trim().parse().ok()) {
         Ok(value) => Ok(Some(value)),
         Err(FactError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
@@ -115,20 +116,20 @@ fn is_initial_uid_map(text: &str) -> bool {
     text.split_whitespace().eq(["0", "0", "4294967295"])
 }
 
-/// Every cgroup except the root of the hierarchy has `cgroup.type`. The root in mountinfo does not
-/// help, since it is relative to the reader's cgroup namespace.
 fn cgroup_roots(root: &Path, mounts: &[Mount]) -> Vec<PathBuf> {
-    let is_whole = |mount: &&Mount| {
-        let directory = root.join(mount.point.strip_prefix("/").unwrap_or(&mount.point));
-        let has = |file: &str| directory.join(file).try_exists().unwrap_or(false);
-        has("cgroup.controllers") && !has("cgroup.type")
-    };
     mounts
         .iter()
-        .filter(|mount| mount.is_cgroup2())
-        .filter(is_whole)
+        .filter(|mount| mount.is_cgroup2() && is_whole_hierarchy(root, mount))
         .map(|mount| mount.point.clone())
         .collect()
+}
+
+/// Every cgroup except the root of the hierarchy has `cgroup.type`. The root in mountinfo does not
+/// help, since it is relative to the reader's cgroup namespace.
+fn is_whole_hierarchy(root: &Path, mount: &Mount) -> bool {
+    let dir = root.join(mount.point.strip_prefix("/").unwrap_or(&mount.point));
+    let is_cgroup = dir.join("cgroup.controllers").is_file();
+    is_cgroup && !dir.join("cgroup.type").is_file()
 }
 
 #[cfg(test)]
@@ -137,10 +138,14 @@ mod tests {
 
     #[test]
     fn parses_effective_capabilities() {
-        let check = |status: &str, expected: Option<u64>| {
+        fn check(status: &str, expected: Option<u64>) {
             assert_eq!(parse_effective_capabilities(status), expected, "{status:?}");
-        };
-        let status = "Name:\tcat\nCapInh:\t0000000000000001\nCapEff:\t000001fffeffffff\nCapBnd:\t0000000000000002\n";
+        }
+
+        let status = "Name:\tcat\n\
+                      CapInh:\t0000000000000001\n\
+                      CapEff:\t000001fffeffffff\n\
+                      CapBnd:\t0000000000000002\n";
         check(status, Some(0x01FF_FEFF_FFFF));
         check("CapEff:\t0000000000000000\n", Some(0));
         check("CapPrm:\t0000000000000001\n", None);
@@ -150,8 +155,10 @@ mod tests {
 
     #[test]
     fn only_the_full_identity_map_is_the_initial_namespace() {
-        let check =
-            |text: &str, expected: bool| assert_eq!(is_initial_uid_map(text), expected, "{text:?}");
+        fn check(text: &str, expected: bool) {
+            assert_eq!(is_initial_uid_map(text), expected, "{text:?}");
+        }
+
         check("         0          0 4294967295\n", true);
         check("         0     100000      65536\n", false);
         check(

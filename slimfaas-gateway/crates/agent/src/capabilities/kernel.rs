@@ -53,69 +53,54 @@ pub(crate) struct Hook {
     pub(crate) purpose: &'static str,
 }
 
-const fn hook(name: &'static str, major: u32, minor: u32, purpose: &'static str) -> Hook {
-    Hook {
-        name,
-        since: KernelVersion { major, minor },
-        purpose,
-    }
+const fn linux(major: u32, minor: u32) -> KernelVersion {
+    KernelVersion { major, minor }
 }
 
 pub(crate) const HOOKS: [Hook; 8] = [
-    hook(
-        "cgroup/connect4 and connect6",
-        4,
-        17,
-        "run when a process connects",
-    ),
-    hook(
-        "socket storage in connect and sock_ops",
-        5,
-        3,
-        "store identity and verdict with the socket",
-    ),
-    hook(
-        "cgroup/getsockopt",
-        5,
-        3,
-        "report the caller's identity to the gateway",
-    ),
-    hook(
-        "bpf_link on cgroups",
-        5,
-        7,
-        "keep programs attached while the agent is replaced",
-    ),
-    hook(
-        "bpf_get_current_ancestor_cgroup_id in connect",
-        5,
-        7,
-        "find the pod of the process that connects",
-    ),
-    hook(
-        "bpf_skb_ancestor_cgroup_id in cgroup_skb/ingress",
-        5,
-        8,
-        "guard the ports of private functions",
-    ),
-    hook(
-        "detaching a link",
-        5,
-        9,
-        "remove the programs, including those of an earlier agent",
-    ),
-    hook(
-        "TCP header options in sock_ops",
-        5,
-        10,
-        "write the tag into the SYN, and read it",
-    ),
+    Hook {
+        name: "cgroup/connect4 and connect6",
+        since: linux(4, 17),
+        purpose: "run when a process connects",
+    },
+    Hook {
+        name: "socket storage in connect and sock_ops",
+        since: linux(5, 3),
+        purpose: "store identity and verdict with the socket",
+    },
+    Hook {
+        name: "cgroup/getsockopt",
+        since: linux(5, 3),
+        purpose: "report the caller's identity to the gateway",
+    },
+    Hook {
+        name: "bpf_link on cgroups",
+        since: linux(5, 7),
+        purpose: "keep programs attached while the agent is replaced",
+    },
+    Hook {
+        name: "bpf_get_current_ancestor_cgroup_id in connect",
+        since: linux(5, 7),
+        purpose: "find the pod of the process that connects",
+    },
+    Hook {
+        name: "bpf_skb_ancestor_cgroup_id in cgroup_skb/ingress",
+        since: linux(5, 8),
+        purpose: "guard the ports of private functions",
+    },
+    Hook {
+        name: "detaching a link",
+        since: linux(5, 9),
+        purpose: "remove the programs, including those of an earlier agent",
+    },
+    Hook {
+        name: "TCP header options in sock_ops",
+        since: linux(5, 10),
+        purpose: "write the tag into the SYN, and read it",
+    },
 ];
 
-pub(crate) const LOWEST_KERNEL: KernelVersion = KernelVersion {
-    major: 5,
-    minor: 10,
-};
+pub(crate) const LOWEST_KERNEL: KernelVersion = linux(5, 10);
 
 #[cfg(test)]
 mod tests {
@@ -123,10 +108,11 @@ mod tests {
 
     #[test]
     fn parses_releases() {
-        let check = |release: &str, expected: Option<(u32, u32)>| {
+        fn check(release: &str, expected: Option<(u32, u32)>) {
             let expected = expected.map(|(major, minor)| KernelVersion { major, minor });
             assert_eq!(KernelVersion::parse(release), expected, "{release:?}");
-        };
+        }
+
         check("6.18.44-fc-v657", Some((6, 18)));
         check("6.1.0-28-amd64", Some((6, 1)));
         check("5.15.167.4-microsoft-standard-WSL2", Some((5, 15)));
@@ -134,6 +120,7 @@ mod tests {
         check("5.10", Some((5, 10)));
         check("7.0-rc1", Some((7, 0)));
         check("6.12+", Some((6, 12)));
+
         check("", None);
         check("6", None);
         check("6.", None);
@@ -145,7 +132,10 @@ mod tests {
 
     #[test]
     fn orders_versions_numerically() {
-        let version = |text| KernelVersion::parse(text).expect("a version");
+        fn version(text: &str) -> KernelVersion {
+            KernelVersion::parse(text).expect("a version")
+        }
+
         assert!(version("5.9") < version("5.10"));
         assert!(version("5.19") < version("6.0"));
         assert_eq!(version("5.10.1"), version("5.10.200"));

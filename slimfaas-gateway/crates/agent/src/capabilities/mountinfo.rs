@@ -20,6 +20,10 @@ impl Mount {
     pub(crate) fn is_bpffs(&self) -> bool {
         self.fs_type == "bpf"
     }
+
+    pub(crate) fn is_writable_bpffs(&self) -> bool {
+        self.is_bpffs() && !self.read_only
+    }
 }
 
 /// Returns the mounts in the order of the file; skips malformed lines.
@@ -28,32 +32,23 @@ pub(crate) fn parse(text: &str) -> Vec<Mount> {
 }
 
 fn parse_line(line: &str) -> Option<Mount> {
-    let MountInfo {
-        mount_point,
-        fs_type,
-        mount_options,
-        super_options,
-        ..
-    } = MountInfo::from_line(line).ok()?;
-    // procfs-core keeps the kernel's escapes. The backslash is last, so that it starts no further
-    // escape.
-    let escapes = [
-        (r"\040", " "),
-        (r"\011", "\t"),
-        (r"\012", "\n"),
-        (r"\134", r"\"),
-    ];
-    let point = escapes
-        .iter()
-        .fold(mount_point.to_str()?.to_owned(), |point, (from, to)| {
-            point.replace(from, to)
-        });
-    let read_only = mount_options.contains_key("ro") || super_options.contains_key("ro");
+    let info = MountInfo::from_line(line).ok()?;
+    let read_only = info.mount_options.contains_key("ro") || info.super_options.contains_key("ro");
+
     Some(Mount {
-        point: point.into(),
-        fs_type,
+        point: unescape(info.mount_point.to_str()?).into(),
+        fs_type: info.fs_type,
         read_only,
     })
+}
+
+/// Replaces the kernel's octal escapes, which procfs-core keeps.
+fn unescape(path: &str) -> String {
+    // The backslash is last, so that it starts no further escape.
+    path.replace(r"\040", " ")
+        .replace(r"\011", "\t")
+        .replace(r"\012", "\n")
+        .replace(r"\134", r"\")
 }
 
 #[cfg(test)]
@@ -72,7 +67,8 @@ mod tests {
     fn unified_hierarchy() {
         let text = "\
 25 30 0:23 / /sys rw,nosuid,nodev,noexec,relatime shared:7 - sysfs sysfs rw
-29 25 0:26 / /sys/fs/cgroup rw,nosuid,nodev,noexec,relatime shared:4 - cgroup2 cgroup2 rw,nsdelegate,memory_recursiveprot
+29 25 0:26 / /sys/fs/cgroup rw,nosuid,nodev,noexec,relatime shared:4 - cgroup2 cgroup2 \
+    rw,nsdelegate,memory_recursiveprot
 33 25 0:30 / /sys/fs/bpf rw,nosuid,nodev,noexec,relatime shared:12 - bpf bpf rw,mode=700
 ";
         let expected = [
@@ -128,7 +124,10 @@ mod tests {
 
     #[test]
     fn skips_malformed_lines() {
-        let check = |line: &str| assert_eq!(parse(line), [], "{line:?}");
+        fn check(line: &str) {
+            assert_eq!(parse(line), [], "{line:?}");
+        }
+
         check("");
         check("nonsense");
         check("41 31 0:38 / /point rw,relatime cgroup2 cgroup2 rw");

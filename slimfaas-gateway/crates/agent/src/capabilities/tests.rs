@@ -1,17 +1,24 @@
+//! Tests of the report on a node's requirements.
+
 use std::fs;
 use std::io;
 
 use super::*;
 
+const CAP_NET_ADMIN: u64 = 1 << 12;
+const CAP_PERFMON: u64 = 1 << 38;
+const CAP_BPF: u64 = 1 << 39;
+
+const CGROUP_MOUNT: &str = "29 25 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n";
+const BPFFS_MOUNT: &str = "33 25 0:30 / /sys/fs/bpf rw - bpf bpf rw\n";
+
 /// A machine that meets all requirements; tests remove some.
 fn good_machine() -> Facts {
     Facts {
         kernel_release: Ok("6.1.0-28-amd64".into()),
-        effective_capabilities: Ok(1 << 39 | 1 << 12 | 1 << 38),
+        effective_capabilities: Ok(CAP_BPF | CAP_NET_ADMIN | CAP_PERFMON),
         is_initial_user_namespace: Ok(true),
-        mounts: Ok(mountinfo::parse(
-            "29 25 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n33 25 0:30 / /sys/fs/bpf rw - bpf bpf rw\n",
-        )),
+        mounts: Ok(mountinfo::parse(&[CGROUP_MOUNT, BPFFS_MOUNT].concat())),
         cgroup_roots: vec!["/sys/fs/cgroup".into()],
         has_kernel_btf: Ok(true),
         unprivileged_bpf_disabled: Ok(Some(2)),
@@ -35,12 +42,11 @@ fn complaints(facts: &Facts) -> Vec<(&'static str, FindingState, String)> {
         .filter(|finding| finding.state != FindingState::Ok)
         .map(|finding| (finding.topic, finding.state, finding.found.clone()))
         .collect();
-    assert_eq!(
-        report.identity_can_run,
-        complaints
-            .iter()
-            .all(|(_, state, _)| *state != FindingState::Missing)
-    );
+
+    let is_any_missing = complaints
+        .iter()
+        .any(|(_, state, _)| *state == FindingState::Missing);
+    assert_eq!(report.identity_can_run, !is_any_missing);
     for finding in &report.findings {
         assert_eq!(
             finding.next_step.is_some(),
@@ -58,72 +64,92 @@ fn good_machine_has_no_findings() {
     assert!(CapabilityReport::of(&good_machine()).identity_can_run);
 }
 
+/// Asserts that a good machine has exactly this finding after `change`.
+#[track_caller]
+fn check(change: fn(&mut Facts), topic: &'static str, state: FindingState, found: &str) {
+    let mut facts = good_machine();
+    change(&mut facts);
+    assert_eq!(complaints(&facts), [(topic, state, found.to_owned())]);
+}
+
 #[test]
 fn names_each_missing_requirement() {
-    let check =
-        |spoil: &dyn Fn(&mut Facts), topic: &'static str, state: FindingState, found: &str| {
-            let mut facts = good_machine();
-            spoil(&mut facts);
-            assert_eq!(complaints(&facts), [(topic, state, found.to_owned())]);
-        };
     let missing = FindingState::Missing;
     let limited = FindingState::Limited;
+
     let odd = "\"odd\", which does not start with a version";
     check(
-        &|f| f.kernel_release = Ok("odd".into()),
+        |facts| facts.kernel_release = Ok("odd".into()),
         "kernel version",
         missing,
         odd,
     );
+
     check(
-        &|f| f.effective_capabilities = Ok(1 << 12 | 1 << 38),
+        |facts| facts.effective_capabilities = Ok(CAP_NET_ADMIN | CAP_PERFMON),
         "CAP_BPF",
         missing,
         "not effective",
     );
     check(
-        &|f| f.effective_capabilities = Ok(1 << 39 | 1 << 38),
+        |facts| facts.effective_capabilities = Ok(CAP_BPF | CAP_PERFMON),
         "CAP_NET_ADMIN",
         missing,
         "not effective",
     );
     check(
-        &|f| f.effective_capabilities = Ok(1 << 39 | 1 << 12),
+        |facts| facts.effective_capabilities = Ok(CAP_BPF | CAP_NET_ADMIN),
         "CAP_PERFMON",
         missing,
         "not effective",
     );
     check(
-        &|f| f.is_initial_user_namespace = Ok(false),
+        |facts| facts.is_initial_user_namespace = Ok(false),
         "user namespace",
         missing,
         "a nested one",
     );
+
     let part = "only a part of the hierarchy at /sys/fs/cgroup";
-    check(&|f| f.cgroup_roots.clear(), "cgroup v2", missing, part);
     check(
-        &|f| f.unprivileged_bpf_disabled = Ok(None),
+        |facts| facts.cgroup_roots.clear(),
+        "cgroup v2",
+        missing,
+        part,
+    );
+    check(
+        |facts| facts.unprivileged_bpf_disabled = Ok(None),
         "bpf system call",
         missing,
         "absent",
     );
     check(
-        &|f| f.unprivileged_bpf_disabled = Ok(Some(0)),
+        |facts| facts.unprivileged_bpf_disabled = Ok(Some(0)),
         "unprivileged BPF",
         limited,
         "allowed for every process",
     );
+
     check(
-        &|f| f.kernel_release = unreadable(),
+        |facts| facts.kernel_release = unreadable(),
         "kernel version",
         missing,
         "unknown: cannot read /x: permission denied",
     );
-    let only = |text: &'static str| move |f: &mut Facts| f.mounts = Ok(mountinfo::parse(text));
-    let cgroup_only = only("29 25 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n");
-    check(&cgroup_only, "bpffs", limited, "not mounted");
-    let read_only = only("33 25 0:30 / /sys/fs/bpf ro - bpf bpf rw\n");
-    check(&read_only, "bpffs", limited, "read-only at /sys/fs/bpf");
+
+    check(
+        |facts| facts.mounts = Ok(mountinfo::parse(CGROUP_MOUNT)),
+        "bpffs",
+        limited,
+        "not mounted",
+    );
+    const READ_ONLY_BPFFS: &str = "33 25 0:30 / /sys/fs/bpf ro - bpf bpf rw\n";
+    check(
+        |facts| facts.mounts = Ok(mountinfo::parse(READ_ONLY_BPFFS)),
+        "bpffs",
+        limited,
+        "read-only at /sys/fs/bpf",
+    );
 }
 
 #[test]
@@ -139,25 +165,29 @@ fn lowest_kernel_is_sufficient() {
     );
 }
 
+/// Returns the hooks that a kernel lacks, and asserts that the finding names them.
+fn lacks(release: &str) -> Vec<&'static str> {
+    let mut facts = good_machine();
+    facts.kernel_release = Ok(release.into());
+
+    let report = CapabilityReport::of(&facts);
+    let hooks = report
+        .hooks
+        .iter()
+        .filter(|state| state.available == Some(false));
+    let names: Vec<&str> = hooks.map(|state| state.hook.name).collect();
+
+    let found = format!("{release}, which lacks {}", names.join(", "));
+    assert_eq!(
+        complaints(&facts),
+        [("kernel version", FindingState::Missing, found)]
+    );
+    names
+}
+
 /// Each version that introduced something, and the one before it.
 #[test]
 fn older_kernels_are_rejected_with_what_they_lack() {
-    let lacks = |release: &str| -> Vec<&'static str> {
-        let mut facts = good_machine();
-        facts.kernel_release = Ok(release.into());
-        let report = CapabilityReport::of(&facts);
-        let hooks = report
-            .hooks
-            .iter()
-            .filter(|state| state.available == Some(false));
-        let names: Vec<&str> = hooks.map(|state| state.hook.name).collect();
-        let found = format!("{release}, which lacks {}", names.join(", "));
-        assert_eq!(
-            complaints(&facts),
-            [("kernel version", FindingState::Missing, found)]
-        );
-        names
-    };
     let options = "TCP header options in sock_ops";
     let detaching = "detaching a link";
     let skb = "bpf_skb_ancestor_cgroup_id in cgroup_skb/ingress";
@@ -165,6 +195,7 @@ fn older_kernels_are_rejected_with_what_they_lack() {
     let process = "bpf_get_current_ancestor_cgroup_id in connect";
     let storage = "socket storage in connect and sock_ops";
     let answer = "cgroup/getsockopt";
+
     assert_eq!(lacks("5.9.16"), [options]);
     assert_eq!(lacks("5.8.18"), [detaching, options]);
     assert_eq!(lacks("5.7.19"), [skb, detaching, options]);
@@ -196,6 +227,7 @@ fn reports_all_problems_at_once() {
         unprivileged_bpf_disabled: unreadable(),
         swaps: unreadable(),
     };
+
     let found: Vec<_> = complaints(&facts)
         .into_iter()
         .map(|(topic, state, _)| (topic, state))
@@ -211,6 +243,7 @@ fn reports_all_problems_at_once() {
         ("bpffs", FindingState::Limited),
     ];
     assert_eq!(found, expected);
+
     assert!(
         CapabilityReport::of(&facts)
             .hooks
@@ -222,12 +255,15 @@ fn reports_all_problems_at_once() {
 #[test]
 fn text_names_what_is_missing_and_the_next_step() {
     let mut facts = good_machine();
-    facts.effective_capabilities = Ok(1 << 12 | 1 << 38);
+    facts.effective_capabilities = Ok(CAP_NET_ADMIN | CAP_PERFMON);
+
     let text = CapabilityReport::of(&facts).to_string();
     let lines: Vec<&str> = text.lines().collect();
+
     assert_eq!(
         lines[0],
-        "In-kernel identity cannot run on this node, according to its kernel version and this process's permissions."
+        "In-kernel identity cannot run on this node, according to its kernel version and this \
+         process's permissions."
     );
     assert_eq!(lines[2], "ok       kernel version   6.1.0-28-amd64");
     assert_eq!(lines[4], "missing  CAP_BPF          not effective");
@@ -249,6 +285,7 @@ fn json_field_names_are_stable() {
     let json = serde_json::to_value(CapabilityReport::of(&good_machine()))
         .expect("a report is serializable");
     assert_eq!(json["identity_can_run"], true);
+
     let kernel = serde_json::json!({
         "topic": "kernel version",
         "state": "ok",
@@ -257,6 +294,7 @@ fn json_field_names_are_stable() {
         "next_step": null,
     });
     assert_eq!(json["findings"][0], kernel);
+
     let connect = serde_json::json!({
         "name": "cgroup/connect4 and connect6",
         "since": "4.17",
@@ -319,14 +357,16 @@ fn reads_facts_from_files() {
         .file("sys/fs/cgroup/cgroup.controllers", "")
         .file("sys/fs/cgroup/cgroup.type", "domain\n")
         .file("host/c group/cgroup.controllers", "");
+
     let facts = Facts::read(&machine.0);
+
     assert_eq!(
         facts.kernel_release.as_deref().ok(),
         Some("6.8.0-49-generic")
     );
     assert_eq!(
         facts.effective_capabilities.as_ref().ok(),
-        Some(&(1 << 12 | 1 << 38 | 1 << 39))
+        Some(&(CAP_NET_ADMIN | CAP_PERFMON | CAP_BPF))
     );
     assert_eq!(facts.cgroup_roots, [Path::new("/host/c group")]);
     assert_eq!(facts.has_kernel_btf.as_ref().ok(), Some(&false));
@@ -347,6 +387,7 @@ fn missing_setting_differs_from_an_unreadable_one() {
         Facts::read(&machine.0).unprivileged_bpf_disabled,
         Ok(None)
     ));
+
     machine.file("proc/sys/kernel/unprivileged_bpf_disabled", "what\n");
     let error = Facts::read(&machine.0)
         .unprivileged_bpf_disabled

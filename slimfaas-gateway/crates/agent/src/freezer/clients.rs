@@ -15,6 +15,14 @@ use tokio::task::JoinHandle;
 
 use crate::connections::open;
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClientPresence {
+    Connected,
+    Absent,
+    /// The table of sockets is being read; ask again.
+    Pending,
+}
+
 #[derive(Default)]
 pub(super) struct Clients {
     is_count_complete: bool,
@@ -23,34 +31,50 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    /// Returns whether clients are connected, or `None` while the table of sockets is read.
-    /// `process` is any PID in the pod, and `proc` is the node's procfs.
-    pub(super) fn are_connected(
+    /// Checks for connected clients. `process` is any PID in the pod, and `proc` is the node's
+    /// procfs.
+    pub(super) fn check(
         &mut self,
         proc: &Path,
         process: u32,
         counts: Connections,
         only_serves_metrics: impl Fn(u16) -> bool,
-    ) -> io::Result<Option<bool>> {
-        let are_counted = open(counts.direct) > 0 || open(counts.passive) > 0;
-        if are_counted || self.is_count_complete {
+    ) -> io::Result<ClientPresence> {
+        if open(counts.direct) > 0 || open(counts.passive) > 0 {
+            // The result of a running search would be outdated by the next check.
             self.search = None;
-            return Ok(Some(are_counted));
+            return Ok(ClientPresence::Connected);
         }
+        if self.is_count_complete {
+            return Ok(ClientPresence::Absent);
+        }
+
+        let Some(ports) = self.poll_search(proc, process)? else {
+            return Ok(ClientPresence::Pending);
+        };
+        if !are_all_scrapes(&ports, open(counts.scrapes), only_serves_metrics) {
+            return Ok(ClientPresence::Connected);
+        }
+
+        self.is_count_complete = true;
+        Ok(ClientPresence::Absent)
+    }
+
+    /// Returns the local port of each inbound connection, or `None` until the search has ended.
+    fn poll_search(&mut self, proc: &Path, process: u32) -> io::Result<Option<Vec<u16>>> {
         let Some(search) = &mut self.search else {
             let proc = proc.to_owned();
-            self.search = Some(tokio::task::spawn_blocking(move || {
-                to_servers_of(&proc, process)
-            }));
+            let search = tokio::task::spawn_blocking(move || to_servers_of(&proc, process));
+            self.search = Some(search);
             return Ok(None);
         };
-        let Some(found) = search.now_or_never() else {
+        let Some(joined) = search.now_or_never() else {
             return Ok(None);
         };
+
         self.search = None;
-        let ports = found.map_err(io::Error::other)??;
-        self.is_count_complete = are_all_scrapes(&ports, open(counts.scrapes), only_serves_metrics);
-        Ok(Some(!self.is_count_complete))
+        let ports = joined.map_err(io::Error::other)??;
+        Ok(Some(ports))
     }
 }
 
@@ -87,22 +111,19 @@ mod tests {
 
     #[tokio::test]
     async fn finds_connections_that_are_older_than_the_count() {
-        let mut clients = Clients::default();
-        let mut answer = async || loop {
-            let found = clients.are_connected(
-                Path::new("/proc"),
-                std::process::id(),
-                Connections::default(),
-                |_| false,
-            );
-            if let Some(are) = found.expect("readable") {
-                return are;
-            }
-            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
-        };
         let server = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let client = TcpStream::connect(server.local_addr().expect("bound")).expect("accepted");
-        assert!(answer().await);
-        drop((client, server));
+        let _client = TcpStream::connect(server.local_addr().expect("bound")).expect("accepted");
+        let mut clients = Clients::default();
+        let counts = Connections::default();
+
+        let mut presence = ClientPresence::Pending;
+        while presence == ClientPresence::Pending {
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+            presence = clients
+                .check(Path::new("/proc"), std::process::id(), counts, |_| false)
+                .expect("readable");
+        }
+
+        assert_eq!(presence, ClientPresence::Connected);
     }
 }

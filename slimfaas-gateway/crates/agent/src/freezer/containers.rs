@@ -13,13 +13,16 @@ use std::time::Duration;
 
 use slimfaas_platform::clock;
 
+const FREEZE: &str = "cgroup.freeze";
+const MIB: u64 = 1 << 20;
+
 /// Maximum wait for all processes to stop. One that is blocked on a device can take longer; then
 /// the pod is thawed.
 const FREEZE_TIMEOUT: Duration = Duration::from_millis(20);
 const FREEZE_POLL_INTERVAL: Duration = Duration::from_micros(100);
 /// Bytes that are paged out per step. A thaw can cancel the page-out between steps.
-const STEP_MAX: u64 = 64 << 20;
-const STEP_MIN: u64 = 4 << 20;
+const STEP_MAX: u64 = 64 * MIB;
+const STEP_MIN: u64 = 4 * MIB;
 /// Divisor for the share of the node's swap space that stays free: one tenth.
 const SWAP_RESERVE_DIVISOR: u64 = 10;
 
@@ -45,6 +48,7 @@ impl Containers {
                 cgroups.push(entry.path());
             }
         }
+
         if ids.is_empty() || cgroups.len() != ids.len() {
             return Err(io::Error::other(format!(
                 "{} of {} containers have a cgroup",
@@ -52,6 +56,7 @@ impl Containers {
                 ids.len()
             )));
         }
+
         Ok(Self {
             pod: pod.to_owned(),
             cgroups,
@@ -67,9 +72,10 @@ impl Containers {
         reason = "on the freezer's own thread, for a moment"
     )]
     pub fn freeze(&self) -> io::Result<bool> {
-        self.cgroups
-            .iter()
-            .try_for_each(|cgroup| fs::write(cgroup.join(FREEZE), "1"))?;
+        for cgroup in &self.cgroups {
+            fs::write(cgroup.join(FREEZE), "1")?;
+        }
+
         let deadline = clock::now() + FREEZE_TIMEOUT;
         loop {
             if self.cgroups.iter().all(|cgroup| is_frozen(cgroup)) {
@@ -97,10 +103,7 @@ impl Containers {
     /// CPU time of all processes so far.
     pub(super) fn cpu_time(&self) -> io::Result<Duration> {
         let text = fs::read_to_string(self.pod.join("cpu.stat"))?;
-        let micros = text
-            .lines()
-            .find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok());
-        micros
+        number_after(&text, "usage_usec ")
             .map(Duration::from_micros)
             .ok_or_else(|| io::Error::other("cpu.stat has no usage_usec"))
     }
@@ -108,32 +111,20 @@ impl Containers {
     /// Returns the pod's working set as the kubelet defines it: memory usage without inactive file
     /// pages. In bytes, and rounded up to MiB, so that it rarely changes.
     pub(super) fn working_set(&self) -> Option<u64> {
-        let read = |usage: PathBuf, inactive: &str| {
-            let stat = fs::read_to_string(usage.with_file_name("memory.stat")).ok()?;
-            let inactive: u64 = stat
-                .lines()
-                .find_map(|line| line.strip_prefix(inactive)?.parse().ok())?;
-            let usage: u64 = fs::read_to_string(usage).ok()?.trim().parse().ok()?;
-            usage
-                .saturating_sub(inactive)
-                .checked_next_multiple_of(1 << 20)
-        };
-        read(self.pod.join("memory.current"), "inactive_file ").or_else(|| {
-            read(
-                memory_file_v1(&self.pod, "memory.usage_in_bytes")?,
-                "total_inactive_file ",
-            )
-        })
+        if let Some(bytes) = working_set(&self.pod.join("memory.current"), "inactive_file ") {
+            return Some(bytes);
+        }
+
+        let usage_file = memory_file_v1(&self.pod, "memory.usage_in_bytes")?;
+        working_set(&usage_file, "total_inactive_file ")
     }
 
     /// Returns the first process of each container that is visible in this PID namespace.
     pub(super) fn first_processes(&self) -> Vec<u32> {
-        let first = |cgroup: &PathBuf| {
-            processes_below(cgroup)
-                .into_iter()
-                .find(|process| *process > 0)
-        };
-        self.cgroups.iter().filter_map(first).collect()
+        self.cgroups
+            .iter()
+            .filter_map(|cgroup| processes_below(cgroup).into_iter().find(|pid| *pid > 0))
+            .collect()
     }
 
     /// All processes of the containers.
@@ -148,24 +139,24 @@ impl Containers {
     /// first ones: `kubectl exec`, a probe or a hook. The parent of such a process is not in the
     /// pod.
     pub(super) fn has_command(&self, proc: &Path, processes: &[u32]) -> bool {
-        // Processes without a parent go to the sandbox if the containers share its process
-        // namespace.
-        let sandboxes = fs::read_dir(&self.pod)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|entry| entry.path());
+        // Orphans are adopted by the sandbox if the containers share its PID namespace.
+        let mut in_pod: BTreeSet<u32> = processes.iter().copied().collect();
+        for sandbox in entries(&self.pod).filter(|path| self.is_sandbox(path)) {
+            in_pod.extend(processes_below(&sandbox));
+        }
+
+        let started_outside = processes
+            .iter()
+            .filter_map(|process| parent(proc, *process))
+            .filter(|parent| !in_pod.contains(parent))
+            .count();
+        started_outside > self.cgroups.len()
+    }
+
+    fn is_sandbox(&self, path: &PathBuf) -> bool {
         // CRI-O's monitors are parents like a runtime outside the pod.
-        let is_monitor = |path: &Path| path.to_string_lossy().contains("conmon");
-        let others = sandboxes
-            .filter(|path| path.is_dir() && !self.cgroups.contains(path) && !is_monitor(path));
-        let pod: BTreeSet<u32> = others
-            .flat_map(|cgroup| processes_below(&cgroup))
-            .chain(processes.iter().copied())
-            .collect();
-        let is_started_outside =
-            |process: &&u32| parent(proc, **process).is_some_and(|parent| !pod.contains(&parent));
-        processes.iter().filter(is_started_outside).count() > self.cgroups.len()
+        let is_monitor = path.to_string_lossy().contains("conmon");
+        path.is_dir() && !self.cgroups.contains(path) && !is_monitor
     }
 
     /// Pages out the memory of the frozen containers until `end` is set. Returns whether all
@@ -174,25 +165,43 @@ impl Containers {
     /// # Errors
     /// Fails if the memory controller's files are missing or cannot be read or written.
     pub fn page_out(&self, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
-        self.cgroups
-            .iter()
-            .try_fold(true, |all, cgroup| Ok(page_out(cgroup, proc, end)? && all))
+        let mut is_complete = true;
+        for cgroup in &self.cgroups {
+            let is_paged_out = page_out(cgroup, proc, end)?;
+            is_complete = is_complete && is_paged_out;
+        }
+        Ok(is_complete)
     }
 }
 
-const FREEZE: &str = "cgroup.freeze";
+/// Lists a directory, which is taken to be empty if it has been removed.
+fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+}
+
+/// Returns the number on the line of `text` that starts with `key`.
+fn number_after(text: &str, key: &str) -> Option<u64> {
+    let rest = text.lines().find_map(|line| line.strip_prefix(key))?;
+    rest.split_whitespace().next()?.parse().ok()
+}
+
+fn working_set(usage_file: &Path, inactive_key: &str) -> Option<u64> {
+    let stat = fs::read_to_string(usage_file.with_file_name("memory.stat")).ok()?;
+    let inactive = number_after(&stat, inactive_key)?;
+    let usage: u64 = fs::read_to_string(usage_file).ok()?.trim().parse().ok()?;
+    usage.saturating_sub(inactive).checked_next_multiple_of(MIB)
+}
 
 /// Thaws the containers of all pods below `root`, and returns their number. Also resets their swap
 /// limit to zero, since an interrupted page-out may have raised it.
 pub(super) fn thaw_all(root: &Path) -> io::Result<usize> {
     let mut thawed = 0;
     for pod in crate::cgroups::find(root)?.pods.values() {
-        let containers = fs::read_dir(&pod.path)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|entry| entry.path());
-        for cgroup in containers {
+        for cgroup in entries(&pod.path) {
             let should_be_frozen =
                 fs::read_to_string(cgroup.join(FREEZE)).is_ok_and(|text| text.trim() == "1");
             if should_be_frozen {
@@ -207,22 +216,22 @@ pub(super) fn thaw_all(root: &Path) -> io::Result<usize> {
 
 fn thaw(cgroup: &Path) -> io::Result<()> {
     match fs::write(cgroup.join(FREEZE), "0") {
-        Err(error)
-            if error.kind() != io::ErrorKind::NotFound
-                && error.raw_os_error() != Some(libc::ENODEV) =>
-        {
-            Err(error)
-        }
-        _ => Ok(()),
+        // A container that has been removed needs no thaw.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(()),
+        result => result,
     }
 }
 
 fn reset_swap_limit(cgroup: &Path) {
     for limit in swap_limits(cgroup) {
-        if fs::read_to_string(&limit).is_ok_and(|limit| limit.trim() == "max")
-            && let Err(error) = fs::write(&limit, "0")
-        {
-            tracing::warn!(%error, cgroup = %cgroup.display(), "failed to reset a container's swap limit");
+        let is_raised = fs::read_to_string(&limit).is_ok_and(|text| text.trim() == "max");
+        if is_raised && let Err(error) = fs::write(&limit, "0") {
+            tracing::warn!(
+                %error,
+                cgroup = %cgroup.display(),
+                "failed to reset a container's swap limit"
+            );
         }
     }
 }
@@ -236,10 +245,11 @@ fn is_frozen(cgroup: &Path) -> bool {
 /// systemd. Excludes the cgroup of CRI-O's monitor, which must keep running.
 fn is_container(name: &str, id: &str) -> bool {
     let plain = name.strip_suffix(".scope").unwrap_or(name);
-    plain == id
-        || plain
-            .strip_suffix(id)
-            .is_some_and(|runtime| runtime.ends_with('-') && !runtime.contains("conmon"))
+    match plain.strip_suffix(id) {
+        Some("") => true,
+        Some(runtime) => runtime.ends_with('-') && !runtime.contains("conmon"),
+        None => false,
+    }
 }
 
 /// Returns the PIDs in a cgroup, or in its children, where some runtimes put the processes.
@@ -248,12 +258,8 @@ fn processes_below(cgroup: &Path) -> Vec<u32> {
     if !text.is_empty() {
         return text.lines().filter_map(|line| line.parse().ok()).collect();
     }
-    let below = fs::read_dir(cgroup)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path());
-    below
+
+    entries(cgroup)
         .filter(|path| path.is_dir())
         .flat_map(|path| processes_below(&path))
         .collect()
@@ -261,13 +267,9 @@ fn processes_below(cgroup: &Path) -> Vec<u32> {
 
 fn parent(proc: &Path, process: u32) -> Option<u32> {
     let text = fs::read_to_string(proc.join(format!("{process}/stat"))).ok()?;
-    // The name before it may contain anything.
-    text.rsplit_once(')')?
-        .1
-        .split_whitespace()
-        .nth(1)?
-        .parse()
-        .ok()
+    // The format is `PID (NAME) STATE PPID …`, and the name may contain anything.
+    let (_, after_name) = text.rsplit_once(')')?;
+    after_name.split_whitespace().nth(1)?.parse().ok()
 }
 
 /// Returns whether a process has a pending stop signal, which it can handle only after a thaw.
@@ -288,34 +290,33 @@ fn page_out(cgroup: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
     if !reclaim.try_exists()? {
         return page_out_v1(cgroup);
     }
+
     // The kubelet usually allows containers no swap. Pages stay swapped out after the limit is
     // restored.
-    let mut former = Vec::new();
-    for limit in swap_limits(cgroup) {
-        former.push((fs::read_to_string(&limit)?, limit));
-    }
-    let result = former
+    let files = swap_limits(cgroup);
+    let former_limits = files
         .iter()
-        .try_for_each(|(_, limit)| fs::write(limit, "max"));
-    let result = result.and_then(|()| reclaim_all(&reclaim, proc, end));
-    for (limit, path) in former {
-        fs::write(path, limit.trim())?;
+        .map(fs::read_to_string)
+        .collect::<io::Result<Vec<_>>>()?;
+
+    let result = files
+        .iter()
+        .try_for_each(|file| fs::write(file, "max"))
+        .and_then(|()| reclaim_all(&reclaim, proc, end));
+
+    for (file, limit) in files.iter().zip(former_limits) {
+        fs::write(file, limit.trim())?;
     }
     result
 }
 
 /// Returns the `memory.swap.max` files of a container's cgroup and of its children.
 fn swap_limits(cgroup: &Path) -> Vec<PathBuf> {
-    let below = fs::read_dir(cgroup)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path());
-    let limits = [cgroup.to_owned()]
-        .into_iter()
-        .chain(below)
-        .map(|group| group.join("memory.swap.max"));
-    limits.filter(|limit| limit.is_file()).collect()
+    std::iter::once(cgroup.to_owned())
+        .chain(entries(cgroup))
+        .map(|dir| dir.join("memory.swap.max"))
+        .filter(|limit| limit.is_file())
+        .collect()
 }
 
 fn reclaim_all(reclaim: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
@@ -323,13 +324,16 @@ fn reclaim_all(reclaim: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool
     // again.
     let mut option = " swappiness=max";
     let mut step = STEP_MAX;
+
     while step >= STEP_MIN {
         if end.load(Ordering::Relaxed) || !has_swap_space(proc)? {
             return Ok(false);
         }
         match fs::write(reclaim, format!("{step}{option}")) {
             Ok(()) => {}
+            // Less than a step was reclaimable.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => step /= 2,
+            // An older kernel, which does not know the option.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput && !option.is_empty() => {
                 option = ""
             }
@@ -341,45 +345,33 @@ fn reclaim_all(reclaim: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool
 
 /// Pages out all memory at once, on hybrid nodes whose memory controller is in cgroup v1.
 fn page_out_v1(cgroup: &Path) -> io::Result<bool> {
-    let missing =
-        || io::Error::other("the kernel has neither memory.reclaim nor memory.force_empty for it");
-    fs::write(
-        memory_file_v1(cgroup, "memory.force_empty").ok_or_else(missing)?,
-        "0",
-    )
-    .map(|()| true)
+    let file = memory_file_v1(cgroup, "memory.force_empty").ok_or_else(|| {
+        io::Error::other("the kernel has neither memory.reclaim nor memory.force_empty for it")
+    })?;
+    fs::write(file, "0")?;
+    Ok(true)
 }
 
 /// Finds a file of the cgroup v1 memory controller for a cgroup v2 directory.
 fn memory_file_v1(cgroup: &Path, name: &str) -> Option<PathBuf> {
-    let below = |root: &Path| {
-        Some(
-            root.parent()?
-                .join("memory")
-                .join(cgroup.strip_prefix(root).ok()?),
-        )
-    };
-    let is_there = |file: &PathBuf| file.try_exists().unwrap_or(false);
-    let roots = cgroup
+    // The root of the v2 hierarchy has no `cgroup.type`, and the v1 controllers are mounted beside
+    // it.
+    let mut roots = cgroup
         .ancestors()
-        .filter(|dir| !is_there(&dir.join("cgroup.type")));
-    roots
-        .filter_map(below)
-        .map(|twin| twin.join(name))
-        .find(is_there)
+        .filter(|dir| !dir.join("cgroup.type").is_file());
+
+    roots.find_map(|root| {
+        let relative = cgroup.strip_prefix(root).ok()?;
+        let file = root.parent()?.join("memory").join(relative).join(name);
+        file.is_file().then_some(file)
+    })
 }
 
 /// Returns whether the node has free swap space above the reserve. `proc` is the node's procfs.
 pub(super) fn has_swap_space(proc: &Path) -> io::Result<bool> {
     let text = fs::read_to_string(proc.join("meminfo"))?;
-    let kib = |name: &str| {
-        let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-        line.trim().split(' ').next()?.parse::<u64>().ok()
-    };
-    let (total, free) = (
-        kib("SwapTotal:").unwrap_or(0),
-        kib("SwapFree:").unwrap_or(0),
-    );
+    let total = number_after(&text, "SwapTotal:").unwrap_or(0);
+    let free = number_after(&text, "SwapFree:").unwrap_or(0);
     Ok(free > total / SWAP_RESERVE_DIVISOR)
 }
 
@@ -401,39 +393,36 @@ mod tests {
         }
     }
 
+    fn write(dir: &Path, file: &str, text: &str) {
+        let path = dir.join(file);
+        fs::create_dir_all(path.parent().expect("in a directory")).expect("a directory");
+        fs::write(path, text).expect("written");
+    }
+
     #[test]
     fn commands_of_the_runtime_are_noticed() {
         let dir = tempfile::tempdir().expect("a directory");
-        let write = |path: &str, text: &str| {
-            let path = dir.path().join(path);
-            fs::create_dir_all(path.parent().expect("in a directory")).expect("a directory");
-            fs::write(path, text).expect("written");
-        };
-        for (cgroup, processes) in [
-            ("sandbox", "10\n"),
-            ("main", "20\n21\n22\n"),
-            ("side", "30\n"),
-        ] {
-            write(&format!("pod/{cgroup}/cgroup.procs"), processes);
-        }
-        // A child, and one whose parent has ended.
-        for (process, parent) in [(10, 5), (20, 5), (21, 20), (22, 10), (30, 5)] {
-            write(
-                &format!("proc/{process}/stat"),
-                &format!("{process} (a ) b) S {parent} 1 1"),
-            );
-        }
         let pod = dir.path().join("pod");
+        let proc = dir.path().join("proc");
+        write(&pod, "sandbox/cgroup.procs", "10\n");
+        write(&pod, "main/cgroup.procs", "20\n21\n22\n");
+        write(&pod, "side/cgroup.procs", "30\n");
+        // 21 is a child, and 22 an orphan.
+        for (process, parent) in [(10, 5), (20, 5), (21, 20), (22, 10), (30, 5)] {
+            let stat = format!("{process} (a ) b) S {parent} 1 1");
+            write(&proc, &format!("{process}/stat"), &stat);
+        }
+
         let containers = Containers::find(&pod, &["main".into(), "side".into()]).expect("found");
-        let has_command =
-            || containers.has_command(&dir.path().join("proc"), &containers.processes());
-        assert!(!has_command());
-        write("pod/main/cgroup.procs", "20\n21\n22\n23\n");
-        write("proc/23/stat", "23 (runc:[2:INIT]) S 6 1 1");
-        assert!(has_command());
+        assert!(!containers.has_command(&proc, &containers.processes()));
+
+        write(&pod, "main/cgroup.procs", "20\n21\n22\n23\n");
+        write(&proc, "23/stat", "23 (runc:[2:INIT]) S 6 1 1");
+        assert!(containers.has_command(&proc, &containers.processes()));
+
         // CRI-O's monitors may be in the pod.
-        write("pod/crio-conmon-main.scope/cgroup.procs", "5\n6\n");
-        assert!(has_command());
+        write(&pod, "crio-conmon-main.scope/cgroup.procs", "5\n6\n");
+        assert!(containers.has_command(&proc, &containers.processes()));
     }
 
     #[test]
@@ -444,6 +433,7 @@ mod tests {
             cgroups: Vec::new(),
         };
         assert_eq!(containers.working_set(), None);
+
         fs::write(dir.path().join("memory.current"), "9000000\n").expect("written");
         fs::write(
             dir.path().join("memory.stat"),
@@ -457,6 +447,7 @@ mod tests {
     fn pending_signals_are_seen() {
         let proc = tempfile::tempdir().expect("a directory");
         fs::create_dir(proc.path().join("7")).expect("a directory");
+
         for (pending, expected) in [
             ("0000000000004000", true),
             ("0000000000000004", true),

@@ -20,8 +20,30 @@ pub(crate) struct FreezeTimes {
     pub(crate) page_out: Duration,
 }
 
+impl FreezeTimes {
+    /// Returns the sampling interval during the quiet period.
+    fn sample_interval(self) -> Duration {
+        SAMPLE_INTERVAL.min(self.quiet)
+    }
+}
+
+/// The reason why a pod is not frozen now. If it lasts, the pod becomes unfit.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub(crate) enum FreezeBlocker {
+    #[error("it receives traffic continuously")]
+    Traffic,
+    #[error("it uses CPU without receiving requests")]
+    CpuUsage,
+    #[error("an exec command is running in it")]
+    ExecCommand,
+    #[error("clients keep connections to it open")]
+    OpenConnections,
+    #[error("one of its processes does not stop")]
+    UnstoppableProcess,
+}
+
 /// Delay after a visit before the pod is frozen again.
-const VISIT: Duration = Duration::from_millis(200);
+const VISIT_LINGER: Duration = Duration::from_millis(200);
 /// Maximum duration of a visit; a longer one counts as use.
 const VISIT_MAX: Duration = Duration::from_secs(10);
 /// Sampling interval of a pod that is about to be frozen.
@@ -58,16 +80,19 @@ enum FreezePhase {
         memory: PodMemory,
     },
     /// The pod is thawed for a visit.
-    Visited {
-        arrivals: Arrivals,
-        began: Instant,
-        last: Instant,
-        memory: PodMemory,
-    },
+    Visited(Visit),
     Unfit {
-        reason: &'static str,
+        reason: FreezeBlocker,
         until: Instant,
     },
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Visit {
+    arrivals: Arrivals,
+    began: Instant,
+    last_activity: Instant,
+    memory: PodMemory,
 }
 
 /// The state of a frozen pod's memory.
@@ -108,143 +133,164 @@ impl FreezePlan {
     pub(crate) fn is_frozen(&self) -> bool {
         matches!(
             self.phase,
-            FreezePhase::Frozen { .. } | FreezePhase::Visited { .. }
+            FreezePhase::Frozen { .. } | FreezePhase::Visited(_)
         )
     }
 
     pub(crate) fn state(&self) -> FreezeState {
         match &self.phase {
-            FreezePhase::Frozen {
-                memory: PodMemory::PagedOut,
-                ..
+            FreezePhase::Frozen { memory, .. } | FreezePhase::Visited(Visit { memory, .. }) => {
+                match memory {
+                    PodMemory::Resident { .. } => FreezeState::Frozen,
+                    PodMemory::PagedOut => FreezeState::PagedOut,
+                }
             }
-            | FreezePhase::Visited {
-                memory: PodMemory::PagedOut,
-                ..
-            } => FreezeState::PagedOut,
-            FreezePhase::Frozen { .. } | FreezePhase::Visited { .. } => FreezeState::Frozen,
-            FreezePhase::Unfit { reason, .. } => FreezeState::Unfit((*reason).to_owned()),
+            FreezePhase::Unfit { reason, .. } => FreezeState::Unfit(reason.to_string()),
             FreezePhase::Awake | FreezePhase::Quieting { .. } => FreezeState::Awake,
         }
     }
 
-    /// Decides the next step. Call it again after [`FreezeStep::Thaw`] and [`FreezeStep::PageOut`].
-    pub(crate) fn step(
+    /// Decides the next step while freezing is allowed. Call it again after [`FreezeStep::Thaw`]
+    /// and [`FreezeStep::PageOut`].
+    pub(crate) fn step(&mut self, sample: ActivitySample, times: FreezeTimes) -> FreezeStep {
+        match self.phase {
+            FreezePhase::Awake => {
+                self.begin_quiet_period(sample);
+                FreezeStep::Wait(times.sample_interval())
+            }
+            FreezePhase::Quieting { quiet, since } => {
+                self.step_quieting(quiet, since, sample, times)
+            }
+            FreezePhase::Frozen { arrivals, memory } => {
+                self.step_frozen(arrivals, memory, sample, times)
+            }
+            FreezePhase::Visited(visit) => self.step_visited(visit, sample, times),
+            FreezePhase::Unfit { until, .. } => self.step_unfit(until, sample.at),
+        }
+    }
+
+    /// Decides the next step while freezing is not allowed.
+    pub(crate) fn keep_awake(&mut self, now: Instant) -> FreezeStep {
+        let step = match self.phase {
+            FreezePhase::Unfit { until, .. } => return self.step_unfit(until, now),
+            FreezePhase::Frozen { .. } => FreezeStep::Thaw,
+            _ => FreezeStep::Wait(SAMPLE_INTERVAL),
+        };
+
+        self.phase = FreezePhase::Awake;
+        step
+    }
+
+    fn step_quieting(
         &mut self,
+        quiet: ActivitySample,
+        since: Instant,
         sample: ActivitySample,
-        may_freeze: bool,
         times: FreezeTimes,
     ) -> FreezeStep {
         let now = sample.at;
-        match &mut self.phase {
-            FreezePhase::Unfit { until, .. } if now < *until => FreezeStep::Wait(*until - now),
-            FreezePhase::Unfit { .. } => {
-                self.phase = FreezePhase::Awake;
-                FreezeStep::Wait(Duration::ZERO)
-            }
-            FreezePhase::Awake if may_freeze => {
-                self.phase = FreezePhase::Quieting {
-                    quiet: sample,
-                    since: now,
-                };
-                FreezeStep::Wait(SAMPLE_INTERVAL.min(times.quiet))
-            }
-            FreezePhase::Awake => FreezeStep::Wait(SAMPLE_INTERVAL),
-            _ if !may_freeze => {
-                let was_frozen = matches!(self.phase, FreezePhase::Frozen { .. });
-                self.phase = FreezePhase::Awake;
-                if was_frozen {
-                    FreezeStep::Thaw
-                } else {
-                    FreezeStep::Wait(SAMPLE_INTERVAL)
-                }
-            }
-            FreezePhase::Quieting { quiet, .. } => {
-                if is_used(quiet.arrivals, sample.arrivals) {
-                    *quiet = sample;
-                    return FreezeStep::Wait(self.postpone(
-                        now,
-                        times,
-                        "it receives traffic continuously",
-                    ));
-                }
-                let lasts = now - quiet.at;
-                if lasts < times.quiet {
-                    return FreezeStep::Wait(SAMPLE_INTERVAL.min(times.quiet - lasts));
-                }
-                if sample.cpu_time.saturating_sub(quiet.cpu_time) > lasts / IDLE_CPU_DIVISOR {
-                    *quiet = sample;
-                    return FreezeStep::Wait(self.postpone(
-                        now,
-                        times,
-                        "it uses CPU without receiving requests",
-                    ));
-                }
-                if sample.has_command {
-                    return FreezeStep::Wait(self.postpone(
-                        now,
-                        times,
-                        "an exec command is running in it",
-                    ));
-                }
-                FreezeStep::Freeze
-            }
-            FreezePhase::Frozen { arrivals, memory } => {
-                let (seen, memory) = (*arrivals, *memory);
-                if sample.arrivals != seen || sample.has_command {
-                    self.arrived(seen, sample, memory);
-                    return FreezeStep::Thaw;
-                }
-                match memory {
-                    PodMemory::Resident { until } if until <= now => {
-                        // Schedules a retry in case the page-out fails.
-                        let memory = PodMemory::Resident {
-                            until: now + times.page_out.max(PAGE_OUT_RETRY_DELAY),
-                        };
-                        self.phase = FreezePhase::Frozen {
-                            arrivals: seen,
-                            memory,
-                        };
-                        FreezeStep::PageOut
-                    }
-                    _ => FreezeStep::Wait(SAMPLE_INTERVAL_FROZEN),
-                }
-            }
-            FreezePhase::Visited {
-                arrivals,
-                began,
-                last,
-                memory,
-            } => {
-                if is_used(*arrivals, sample.arrivals) {
-                    let (seen, memory) = (*arrivals, *memory);
-                    self.arrived(seen, sample, memory);
-                    return FreezeStep::Wait(SAMPLE_INTERVAL.min(times.quiet));
-                }
-                if *arrivals != sample.arrivals || sample.has_command {
-                    (*arrivals, *last) = (sample.arrivals, now);
-                }
-                if now - *began > VISIT_MAX {
-                    self.phase = FreezePhase::Quieting {
-                        quiet: sample,
-                        since: now,
-                    };
-                    return FreezeStep::Wait(SAMPLE_INTERVAL.min(times.quiet));
-                }
-                let lasts = now - *last;
-                if lasts < VISIT {
-                    FreezeStep::Wait(VISIT - lasts)
-                } else {
-                    FreezeStep::Freeze
-                }
-            }
+        let restarted = FreezePhase::Quieting {
+            quiet: sample,
+            since,
+        };
+        if is_used(quiet.arrivals, sample.arrivals) {
+            self.phase = restarted;
+            return FreezeStep::Wait(self.postpone(now, times, FreezeBlocker::Traffic));
         }
+
+        let quiet_for = now - quiet.at;
+        if quiet_for < times.quiet {
+            return FreezeStep::Wait(SAMPLE_INTERVAL.min(times.quiet - quiet_for));
+        }
+
+        // CPU usage is averaged over the whole period, so a brief spike does not restart it.
+        let cpu_time = sample.cpu_time.saturating_sub(quiet.cpu_time);
+        if cpu_time > quiet_for / IDLE_CPU_DIVISOR {
+            self.phase = restarted;
+            return FreezeStep::Wait(self.postpone(now, times, FreezeBlocker::CpuUsage));
+        }
+
+        if sample.has_command {
+            return FreezeStep::Wait(self.postpone(now, times, FreezeBlocker::ExecCommand));
+        }
+        FreezeStep::Freeze
+    }
+
+    fn step_frozen(
+        &mut self,
+        arrivals: Arrivals,
+        memory: PodMemory,
+        sample: ActivitySample,
+        times: FreezeTimes,
+    ) -> FreezeStep {
+        let now = sample.at;
+        if is_used(arrivals, sample.arrivals) {
+            self.begin_quiet_period(sample);
+            return FreezeStep::Thaw;
+        }
+
+        if is_visited(arrivals, sample) {
+            self.phase = FreezePhase::Visited(Visit {
+                arrivals: sample.arrivals,
+                began: now,
+                last_activity: now,
+                memory,
+            });
+            return FreezeStep::Thaw;
+        }
+
+        match memory {
+            PodMemory::Resident { until } if until <= now => {
+                // Schedules a retry in case the page-out fails.
+                let retry_at = now + times.page_out.max(PAGE_OUT_RETRY_DELAY);
+                self.phase = FreezePhase::Frozen {
+                    arrivals,
+                    memory: PodMemory::Resident { until: retry_at },
+                };
+                FreezeStep::PageOut
+            }
+            _ => FreezeStep::Wait(SAMPLE_INTERVAL_FROZEN),
+        }
+    }
+
+    fn step_visited(
+        &mut self,
+        mut visit: Visit,
+        sample: ActivitySample,
+        times: FreezeTimes,
+    ) -> FreezeStep {
+        let now = sample.at;
+        let is_too_long = now - visit.began > VISIT_MAX;
+        if is_too_long || is_used(visit.arrivals, sample.arrivals) {
+            self.begin_quiet_period(sample);
+            return FreezeStep::Wait(times.sample_interval());
+        }
+
+        if is_visited(visit.arrivals, sample) {
+            visit.arrivals = sample.arrivals;
+            visit.last_activity = now;
+            self.phase = FreezePhase::Visited(visit);
+        }
+
+        let idle_for = now - visit.last_activity;
+        if idle_for < VISIT_LINGER {
+            FreezeStep::Wait(VISIT_LINGER - idle_for)
+        } else {
+            FreezeStep::Freeze
+        }
+    }
+
+    fn step_unfit(&mut self, until: Instant, now: Instant) -> FreezeStep {
+        if now >= until {
+            self.phase = FreezePhase::Awake;
+        }
+        FreezeStep::Wait(until.saturating_duration_since(now))
     }
 
     /// Records that the pod is frozen, and that nothing has arrived since `arrivals` were read.
     pub(crate) fn frozen(&mut self, now: Instant, arrivals: Arrivals, times: FreezeTimes) {
         let memory = match self.phase {
-            FreezePhase::Visited { memory, .. } => memory,
+            FreezePhase::Visited(visit) => visit.memory,
             _ => PodMemory::Resident {
                 until: now + times.page_out,
             },
@@ -254,7 +300,7 @@ impl FreezePlan {
 
     /// Records that the frozen pod's memory is paged out.
     pub(crate) fn paged_out(&mut self) {
-        if let FreezePhase::Frozen { memory, .. } | FreezePhase::Visited { memory, .. } =
+        if let FreezePhase::Frozen { memory, .. } | FreezePhase::Visited(Visit { memory, .. }) =
             &mut self.phase
         {
             *memory = PodMemory::PagedOut;
@@ -267,38 +313,30 @@ impl FreezePlan {
         &mut self,
         sample: ActivitySample,
         times: FreezeTimes,
-        reason: Option<&'static str>,
+        reason: Option<FreezeBlocker>,
     ) -> Duration {
         match (&mut self.phase, reason) {
             (FreezePhase::Quieting { .. }, Some(reason)) => self.postpone(sample.at, times, reason),
             // The next sample accounts for the arrival.
             (FreezePhase::Quieting { .. }, None) => Duration::ZERO,
-            (FreezePhase::Visited { last, .. }, _) => {
-                *last = sample.at;
-                VISIT
+            (FreezePhase::Visited(visit), _) => {
+                visit.last_activity = sample.at;
+                VISIT_LINGER
             }
             _ => SAMPLE_INTERVAL,
         }
     }
 
-    /// Records an arrival for a pod that is frozen or was thawed for a visit.
-    fn arrived(&mut self, seen: Arrivals, sample: ActivitySample, memory: PodMemory) {
-        self.phase = if is_used(seen, sample.arrivals) {
-            FreezePhase::Quieting {
-                quiet: sample,
-                since: sample.at,
-            }
-        } else {
-            FreezePhase::Visited {
-                arrivals: sample.arrivals,
-                began: sample.at,
-                last: sample.at,
-                memory,
-            }
+    fn begin_quiet_period(&mut self, sample: ActivitySample) {
+        self.phase = FreezePhase::Quieting {
+            quiet: sample,
+            since: sample.at,
         };
     }
 
-    fn postpone(&mut self, now: Instant, times: FreezeTimes, reason: &'static str) -> Duration {
+    /// Makes the pod unfit if it has been blocked for too long. Returns the delay until the next
+    /// sample.
+    fn postpone(&mut self, now: Instant, times: FreezeTimes, reason: FreezeBlocker) -> Duration {
         if let FreezePhase::Quieting { since, .. } = self.phase
             && now - since > times.quiet + UNFIT_AFTER
         {
@@ -307,13 +345,18 @@ impl FreezePlan {
                 until: now + UNFIT_BACKOFF,
             };
         }
-        SAMPLE_INTERVAL.min(times.quiet)
+        times.sample_interval()
     }
 }
 
 /// Returns whether traffic other than visits has arrived.
 fn is_used(before: Arrivals, now: Arrivals) -> bool {
-    (before.calls, before.data) != (now.calls, now.data)
+    before.calls != now.calls || before.data != now.data
+}
+
+/// Returns whether a visit has arrived, or an exec command is running.
+fn is_visited(before: Arrivals, sample: ActivitySample) -> bool {
+    before.visits != sample.arrivals.visits || sample.has_command
 }
 
 #[cfg(test)]

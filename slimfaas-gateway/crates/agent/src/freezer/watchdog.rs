@@ -41,9 +41,11 @@ pub(super) fn is_running(dir: &Path) -> bool {
 /// Fails if the lock files in `dir` cannot be created or locked.
 #[expect(clippy::disallowed_methods, reason = "the process does nothing else")]
 pub fn watch(dir: &Path, root: &Path) -> io::Result<()> {
-    let _own = lock(&dir.join(WATCHDOG), FlockOperation::LockExclusive)?;
+    let _watchdog_lock = lock(&dir.join(WATCHDOG), FlockOperation::LockExclusive)?;
+
     loop {
-        let agent = lock_as_agent(dir)?;
+        // Blocks for as long as an agent is running.
+        let agent_lock = lock_as_agent(dir)?;
         match containers::thaw_all(root) {
             Ok(0) => {}
             Ok(containers) => tracing::warn!(
@@ -52,7 +54,8 @@ pub fn watch(dir: &Path, root: &Path) -> io::Result<()> {
             ),
             Err(error) => tracing::error!(%error, "failed to thaw containers; will retry"),
         }
-        drop(agent);
+
+        drop(agent_lock);
         std::thread::sleep(POLL_INTERVAL);
     }
 }
@@ -61,6 +64,7 @@ fn lock(path: &Path, operation: FlockOperation) -> io::Result<File> {
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;
     }
+
     let file = File::options()
         .create(true)
         .truncate(false)
@@ -78,9 +82,11 @@ mod tests {
     fn lock_shows_whether_the_watchdog_is_running() {
         let dir = tempfile::tempdir().expect("a directory");
         assert!(!is_running(dir.path()));
+
         let watchdog =
             lock(&dir.path().join(WATCHDOG), FlockOperation::LockExclusive).expect("free");
         assert!(is_running(dir.path()));
+
         drop(watchdog);
         assert!(!is_running(dir.path()));
     }

@@ -1,7 +1,6 @@
 //! The eBPF program that counts incoming traffic of pods that may be frozen, and its maps.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
@@ -9,15 +8,17 @@ use aya::Ebpf;
 use aya::maps::{MapData, MapError, PerCpuHashMap, PerCpuValues, RingBuf};
 use slimfaas_ebpf::contract::{Arrivals, map_names};
 
+use super::connections::ConnectionCounts;
+use super::error::KernelError;
+use super::links;
 use super::maps::{KernelMap, take};
-use super::{ARRIVALS, ConnectionCounts, KernelError, attachable};
-use crate::bpf;
+use super::programs::ARRIVALS;
 
 /// Counters of incoming traffic per pod. Pods are identified by the inode number of their cgroup.
 pub(crate) struct ArrivalCounters {
     program: OwnedFd,
     /// The counters, with one value per CPU.
-    arrivals: PerCpuHashMap<MapData, u64, [u8; 24]>,
+    arrivals: PerCpuHashMap<MapData, u64, [u8; size_of::<Arrivals>()]>,
     frozen: KernelMap<u64, u32>,
     pub(crate) connections: ConnectionCounts,
     /// Links by pod. They are not pinned, since nothing is frozen without an agent.
@@ -32,44 +33,31 @@ impl ArrivalCounters {
         ebpf: &mut Ebpf,
         connections: ConnectionCounts,
     ) -> Result<(Self, ThawReports), KernelError> {
-        let reports = RingBuf::try_from(take(ebpf, map_names::THAWS)?);
-        let fail = |source| KernelError::Link {
-            name: ARRIVALS.0,
-            operation: "copy",
-            source,
-        };
+        let reports = take(ebpf, map_names::THAWS)?;
+        let arrivals = take(ebpf, map_names::ARRIVALS)?;
+        let frozen = KernelMap::take(ebpf, map_names::FROZEN)?;
+        let program = ARRIVALS
+            .fd(ebpf)?
+            .try_clone_to_owned()
+            .map_err(|error| KernelError::link(ARRIVALS.name, "copy", error))?;
+
         let counters = Self {
-            arrivals: PerCpuHashMap::try_from(take(ebpf, map_names::ARRIVALS)?)
-                .map_err(fail_to_use)?,
-            frozen: KernelMap::take(ebpf, map_names::FROZEN)?,
+            program,
+            arrivals,
+            frozen,
             connections,
-            program: attachable(ebpf, ARRIVALS)?
-                .program
-                .try_clone_to_owned()
-                .map_err(fail)?,
             links: BTreeMap::new(),
         };
-        Ok((
-            counters,
-            reports.map_err(|error| KernelError::map(map_names::THAWS, error))?,
-        ))
+        Ok((counters, reports))
     }
 
     /// Starts counting a pod's incoming traffic.
     pub(crate) fn follow(&mut self, pod: u64, cgroup: &Path) -> Result<(), KernelError> {
-        let none = vec![Arrivals::default().to_bytes(); cpu_count()?];
-        let none = PerCpuValues::try_from(none).map_err(KernelError::CpuCount)?;
-        self.arrivals.insert(pod, none, 0).map_err(fail_to_use)?;
-        let file = File::open(cgroup).map_err(|source| KernelError::Cgroup {
-            path: cgroup.to_owned(),
-            source,
-        })?;
-        let link = bpf::create_link(self.program.as_fd(), file.as_fd(), ARRIVALS.1);
-        let link = link.map_err(|source| KernelError::Link {
-            name: ARRIVALS.0,
-            operation: "attach",
-            source,
-        })?;
+        let zeroes = vec![Arrivals::default().to_bytes(); cpu_count()?];
+        let per_cpu = PerCpuValues::try_from(zeroes).map_err(KernelError::CpuCount)?;
+        self.arrivals.insert(pod, per_cpu, 0).map_err(map_error)?;
+
+        let link = links::attach(ARRIVALS, self.program.as_fd(), cgroup)?;
         self.links.insert(pod, link);
         Ok(())
     }
@@ -79,20 +67,20 @@ impl ArrivalCounters {
         self.frozen.remove(&pod)?;
         match self.arrivals.remove(&pod) {
             Ok(()) | Err(MapError::KeyNotFound) => Ok(()),
-            Err(error) => Err(fail_to_use(error)),
+            Err(error) => Err(map_error(error)),
         }
     }
 
     pub(crate) fn read(&self, pod: u64) -> Result<Arrivals, KernelError> {
-        let parts = self.arrivals.get(&pod, 0).map_err(fail_to_use)?;
-        Ok(parts
-            .iter()
-            .map(Arrivals::from_bytes)
-            .fold(Arrivals::default(), |sum, part| Arrivals {
-                calls: sum.calls + part.calls,
-                visits: sum.visits + part.visits,
-                data: sum.data + part.data,
-            }))
+        let per_cpu = self.arrivals.get(&pod, 0).map_err(map_error)?;
+
+        let mut sum = Arrivals::default();
+        for part in per_cpu.iter().map(Arrivals::from_bytes) {
+            sum.calls += part.calls;
+            sum.visits += part.visits;
+            sum.data += part.data;
+        }
+        Ok(sum)
     }
 
     /// Requests a thaw report for the pod's next arrival.
@@ -101,7 +89,7 @@ impl ArrivalCounters {
     }
 }
 
-fn fail_to_use(error: MapError) -> KernelError {
+fn map_error(error: MapError) -> KernelError {
     KernelError::map(map_names::ARRIVALS, error)
 }
 

@@ -7,7 +7,7 @@ use aya::Ebpf;
 use parking_lot::Mutex;
 use slimfaas_ebpf::contract::{CALLERS_MAX, ConnectionOrigin, Connections, Identity, map_names};
 
-use super::KernelError;
+use super::error::KernelError;
 use super::maps::KernelMap;
 
 /// The open connections of pods, by the inode number of their cgroup. The main loop and the freezer
@@ -16,8 +16,8 @@ use super::maps::KernelMap;
 pub(crate) struct ConnectionCounts(Arc<CountMaps>);
 
 struct CountMaps {
-    pods: Mutex<KernelMap<u64, [u8; 32]>>,
-    callers: Mutex<KernelMap<[u8; 16], [u8; 32]>>,
+    pods: Mutex<KernelMap<u64, [u8; size_of::<Connections>()]>>,
+    callers: Mutex<KernelMap<[u8; size_of::<ConnectionOrigin>()], [u8; size_of::<Connections>()]>>,
 }
 
 /// The direct connections of each pod's callers.
@@ -26,10 +26,8 @@ pub(crate) type CallerCounts = BTreeMap<u64, Vec<(Identity, Connections)>>;
 impl ConnectionCounts {
     pub(super) fn take(ebpf: &mut Ebpf) -> Result<Self, KernelError> {
         let pods = Mutex::new(KernelMap::take(ebpf, map_names::CONNECTIONS)?);
-        Ok(Self(Arc::new(CountMaps {
-            pods,
-            callers: Mutex::new(KernelMap::take(ebpf, map_names::CALLERS)?),
-        })))
+        let callers = Mutex::new(KernelMap::take(ebpf, map_names::CALLERS)?);
+        Ok(Self(Arc::new(CountMaps { pods, callers })))
     }
 
     /// Starts to count `pods`. A count lasts while its cgroup `exists`, since a new one would miss
@@ -40,13 +38,19 @@ impl ConnectionCounts {
         exists: impl Fn(u64) -> bool,
     ) -> Result<(), KernelError> {
         let mut map = self.0.pods.lock();
-        let counted = map.read(|pod, _| (pod, ()))?;
-        counted
-            .keys()
-            .filter(|pod| !exists(**pod))
-            .try_for_each(|pod| map.remove(pod))?;
-        pods.filter(|pod| !counted.contains_key(pod))
-            .try_for_each(|pod| map.insert(&pod, &Connections::default().to_bytes()))
+        let counted = map.read(|pod| pod, |_counts| ())?;
+
+        for pod in counted.keys() {
+            if !exists(*pod) {
+                map.remove(pod)?;
+            }
+        }
+        for pod in pods {
+            if !counted.contains_key(&pod) {
+                map.insert(&pod, &Connections::default().to_bytes())?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the counts of a pod; fails if it is not counted.
@@ -56,14 +60,15 @@ impl ConnectionCounts {
 
     /// Reads the callers of all pods, and removes those of pods that are no longer counted.
     pub(crate) fn callers(&self) -> Result<CallerCounts, KernelError> {
-        let (mut map, mut callers) = (self.0.callers.lock(), CallerCounts::new());
+        let mut map = self.0.callers.lock();
+        let mut callers = CallerCounts::new();
+
         for (key, counts) in map.sample(CALLERS_MAX)? {
             let ConnectionOrigin { pod, caller, .. } = ConnectionOrigin::from_bytes(&key);
-            if callers.contains_key(&pod) || self.read(pod).is_ok() {
-                callers
-                    .entry(pod)
-                    .or_default()
-                    .push((caller, Connections::from_bytes(&counts)));
+            let is_counted = callers.contains_key(&pod) || self.read(pod).is_ok();
+            if is_counted {
+                let counts = Connections::from_bytes(&counts);
+                callers.entry(pod).or_default().push((caller, counts));
             } else {
                 map.remove(&key)?;
             }

@@ -2,11 +2,12 @@
 
 use std::error::Error;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use aya::EbpfError;
 use aya::maps::MapError;
 use aya::programs::ProgramError;
+use libc::{E2BIG, EACCES, EINVAL, ENODEV, EPERM};
 
 use crate::pins::PinsError;
 
@@ -65,7 +66,7 @@ pub enum KernelError {
     },
     /// The reader of the programs' log could not be set up.
     #[error("cannot read the log of the eBPF programs: {0}")]
-    Log(String),
+    Log(Box<aya_log::Error>),
     /// The number of CPUs, which per-CPU maps need, is unknown.
     #[error("cannot count the CPUs: {0}")]
     CpuCount(#[source] io::Error),
@@ -75,12 +76,27 @@ pub enum KernelError {
 }
 
 impl KernelError {
-    /// Ignores errors about a cgroup that was removed meanwhile.
-    pub(super) fn unless_gone(self) -> Result<(), Self> {
-        match &self {
-            Self::Cgroup { source, .. } if source.kind() == io::ErrorKind::NotFound => Ok(()),
-            Self::Link { source, .. } if source.raw_os_error() == Some(libc::ENODEV) => Ok(()),
-            _ => Err(self),
+    /// Returns whether the error is about a cgroup that was removed meanwhile.
+    pub(super) fn is_cgroup_gone(&self) -> bool {
+        match self {
+            Self::Cgroup { source, .. } => source.kind() == io::ErrorKind::NotFound,
+            Self::Link { source, .. } => source.raw_os_error() == Some(ENODEV),
+            _ => false,
+        }
+    }
+
+    pub(super) fn cgroup(path: &Path, source: io::Error) -> Self {
+        Self::Cgroup {
+            path: path.to_owned(),
+            source,
+        }
+    }
+
+    pub(super) fn link(name: &'static str, operation: &'static str, source: io::Error) -> Self {
+        Self::Link {
+            name,
+            operation,
+            source,
         }
     }
 
@@ -101,10 +117,9 @@ impl KernelError {
     }
 
     pub(super) fn map(name: &'static str, source: MapError) -> Self {
-        const E2BIG: i32 = 7;
-        let full = os_error(&source) == Some(E2BIG);
+        let is_full = os_error(&source) == Some(E2BIG);
         let source = Box::new(source);
-        if full {
+        if is_full {
             Self::Full { name, source }
         } else {
             Self::Map { name, source }
@@ -119,9 +134,6 @@ fn os_error(error: &(dyn Error + 'static)) -> Option<i32> {
 }
 
 fn hint(error: &(dyn Error + 'static)) -> &'static str {
-    const EPERM: i32 = 1;
-    const EACCES: i32 = 13;
-    const EINVAL: i32 = 22;
     match os_error(error) {
         Some(EPERM) => {
             " (check CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN, a seccomp profile and kernel lockdown)"
@@ -145,14 +157,17 @@ mod tests {
         #[derive(Debug, thiserror::Error)]
         #[error("outer")]
         struct Outer(#[source] io::Error);
-        let check = |code: i32, expected: &str| {
+
+        for (code, expected) in [
+            (EPERM, "CAP_BPF"),
+            (EACCES, "verifier"),
+            (EINVAL, "slimfaas-agent check"),
+        ] {
             let error = Outer(io::Error::from_raw_os_error(code));
             assert_eq!(os_error(&error), Some(code));
             assert!(hint(&error).contains(expected), "{code}");
-        };
-        check(1, "CAP_BPF");
-        check(13, "verifier");
-        check(22, "slimfaas-agent check");
+        }
+
         assert_eq!(hint(&Outer(io::Error::from_raw_os_error(2))), "");
         assert_eq!(os_error(&Outer(io::Error::other("x"))), None);
     }

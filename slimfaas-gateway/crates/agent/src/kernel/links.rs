@@ -6,16 +6,20 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use super::KernelError;
+use super::error::KernelError;
+use super::programs::Attachment;
 use crate::bpf;
 use crate::pins::{Pins, remove_links};
 
-/// A loaded program and where it attaches.
-#[derive(Clone, Copy)]
-pub(super) struct Attachable<'a> {
-    pub(super) name: &'static str,
-    pub(super) program: BorrowedFd<'a>,
-    pub(super) attach_type: u32,
+/// Attaches a loaded program to a cgroup, for as long as the returned link is open or pinned.
+pub(super) fn attach(
+    program: Attachment,
+    fd: BorrowedFd<'_>,
+    cgroup: &Path,
+) -> Result<OwnedFd, KernelError> {
+    let target = File::open(cgroup).map_err(|error| KernelError::cgroup(cgroup, error))?;
+    bpf::create_link(fd, target.as_fd(), program.attach_type)
+        .map_err(|error| KernelError::link(program.name, "attach", error))
 }
 
 pub(super) struct CgroupLinks {
@@ -36,36 +40,27 @@ impl CgroupLinks {
         }
     }
 
+    /// Attaches a loaded program to a cgroup, by a link with this `name`.
     pub(super) fn add(
         &mut self,
-        link: String,
-        what: Attachable<'_>,
+        name: &str,
+        program: Attachment,
+        fd: BorrowedFd<'_>,
         cgroup: &Path,
     ) -> Result<(), KernelError> {
-        let fail = |operation| {
-            move |source| KernelError::Link {
-                name: what.name,
-                operation,
-                source,
-            }
+        let link = attach(program, fd, cgroup)?;
+        let Some(pins) = &self.pins else {
+            self.links.insert(name.to_owned(), Some(link));
+            return Ok(());
         };
-        let file = File::open(cgroup).map_err(|source| KernelError::Cgroup {
-            path: cgroup.to_owned(),
-            source,
-        })?;
-        let open = bpf::create_link(what.program, file.as_fd(), what.attach_type)
-            .map_err(fail("attach"))?;
-        if let (Some(pins), None) = (&self.pins, &self.dir) {
-            self.dir = Some(pins.new_links()?);
-        }
-        let kept = match &self.dir {
-            Some(dir) => {
-                bpf::pin(&open, &dir.join(&link)).map_err(fail("pin"))?;
-                None
-            }
-            None => Some(open),
+
+        let dir = match &self.dir {
+            Some(dir) => dir,
+            None => self.dir.insert(pins.new_links()?),
         };
-        self.links.insert(link, kept);
+        bpf::pin(&link, &dir.join(name))
+            .map_err(|error| KernelError::link(program.name, "pin", error))?;
+        self.links.insert(name.to_owned(), None);
         Ok(())
     }
 

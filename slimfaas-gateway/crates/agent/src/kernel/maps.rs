@@ -9,11 +9,11 @@ use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray};
 use rustix::time::{ClockId, clock_gettime};
 use slimfaas_ebpf::contract::{
     Counter, DENIALS_MAX, DenialEntry, DenialKey, FORGERS_MAX, GuardEntry, Identity, IdentityEntry,
-    KernelSetting, PortFlags, PortKey, RuleFlags, RuleKey, TagKeys, map_names,
+    KernelSetting, PortFlags, PortKey, RuleFlags, RuleKey, SourceAddress, TagKeys, map_names,
 };
 use slimfaas_ebpf::policy::GuardOutcome;
 
-use super::KernelError;
+use super::error::KernelError;
 use crate::denials::KernelDenial;
 use crate::desired::{MapChange, MapContents};
 
@@ -24,8 +24,7 @@ pub(super) struct KernelMap<K: aya::Pod, V: aya::Pod> {
 
 impl<K: aya::Pod, V: aya::Pod> KernelMap<K, V> {
     pub(super) fn take(ebpf: &mut Ebpf, name: &'static str) -> Result<Self, KernelError> {
-        let map =
-            HashMap::try_from(take(ebpf, name)?).map_err(|error| KernelError::map(name, error))?;
+        let map = take(ebpf, name)?;
         Ok(Self { name, map })
     }
 
@@ -57,10 +56,11 @@ impl<K: aya::Pod, V: aya::Pod> KernelMap<K, V> {
 
     pub(super) fn read<A: Ord, B>(
         &self,
-        decode: fn(K, V) -> (A, B),
+        decode_key: fn(K) -> A,
+        decode_value: fn(V) -> B,
     ) -> Result<BTreeMap<A, B>, KernelError> {
         self.entries()
-            .map(|entry| entry.map(|(key, value)| decode(key, value)))
+            .map(|entry| entry.map(|(key, value)| (decode_key(key), decode_value(value))))
             .collect()
     }
 
@@ -76,14 +76,14 @@ impl<K: aya::Pod, V: aya::Pod> KernelMap<K, V> {
 
 pub(super) struct Maps {
     cgroups: KernelMap<u64, u32>,
-    known: KernelMap<u32, [u8; 68]>,
-    guards: KernelMap<u64, [u8; 24]>,
-    ports: KernelMap<[u8; 16], u32>,
-    rules: KernelMap<[u8; 24], u32>,
-    denials: KernelMap<[u8; 12], [u8; 32]>,
+    known: KernelMap<u32, [u8; size_of::<IdentityEntry>()]>,
+    guards: KernelMap<u64, [u8; size_of::<GuardEntry>()]>,
+    ports: KernelMap<[u8; size_of::<PortKey>()], u32>,
+    rules: KernelMap<[u8; size_of::<RuleKey>()], u32>,
+    denials: KernelMap<[u8; size_of::<DenialKey>()], [u8; size_of::<DenialEntry>()]>,
     settings: Array<MapData, u64>,
-    keys: KernelMap<u32, [u8; 56]>,
-    forgers: KernelMap<[u8; 16], u64>,
+    keys: KernelMap<u32, [u8; size_of::<TagKeys>()]>,
+    forgers: KernelMap<[u8; size_of::<SourceAddress>()], u64>,
     counters: PerCpuArray<MapData, u64>,
 }
 
@@ -107,45 +107,40 @@ pub struct Forger {
 
 impl Maps {
     pub(super) fn take(ebpf: &mut Ebpf) -> Result<Self, KernelError> {
-        let counters = PerCpuArray::try_from(take(ebpf, map_names::COUNTERS)?)
-            .map_err(|error| KernelError::map(map_names::COUNTERS, error))?;
         Ok(Self {
+            counters: take(ebpf, map_names::COUNTERS)?,
             cgroups: KernelMap::take(ebpf, map_names::CGROUPS)?,
             known: KernelMap::take(ebpf, map_names::KNOWN)?,
             guards: KernelMap::take(ebpf, map_names::GUARDS)?,
             ports: KernelMap::take(ebpf, map_names::PORTS)?,
             rules: KernelMap::take(ebpf, map_names::RULES)?,
             denials: KernelMap::take(ebpf, map_names::DENIALS)?,
-            settings: Array::try_from(take(ebpf, map_names::SETTINGS)?)
-                .map_err(|error| KernelError::map(map_names::SETTINGS, error))?,
+            settings: take(ebpf, map_names::SETTINGS)?,
             keys: KernelMap::take(ebpf, map_names::KEYS)?,
             forgers: KernelMap::take(ebpf, map_names::FORGERS)?,
-            counters,
         })
     }
 
     pub(super) fn read(&self) -> Result<MapContents, KernelError> {
+        let Self {
+            cgroups,
+            known,
+            guards,
+            ports,
+            rules,
+            keys,
+            ..
+        } = self;
+        // This map has a single entry, once an agent has written it.
+        let tag_keys = keys.read(|index| index, |value| TagKeys::from_bytes(&value))?;
+
         Ok(MapContents {
-            cgroups: self
-                .cgroups
-                .read(|cgroup, identity| (cgroup, Identity(identity)))?,
-            known: self
-                .known
-                .read(|identity, entry| (Identity(identity), IdentityEntry::from_bytes(&entry)))?,
-            guards: self
-                .guards
-                .read(|pod, guard| (pod, GuardEntry::from_bytes(&guard)))?,
-            ports: self
-                .ports
-                .read(|key, flags| (PortKey::from_bytes(&key), PortFlags(flags)))?,
-            rules: self
-                .rules
-                .read(|key, flags| (RuleKey::from_bytes(&key), RuleFlags(flags)))?,
-            keys: self
-                .keys
-                .read(|index, keys| (index, TagKeys::from_bytes(&keys)))?
-                .remove(&0)
-                .unwrap_or_default(),
+            cgroups: cgroups.read(|cgroup| cgroup, Identity)?,
+            known: known.read(Identity, |value| IdentityEntry::from_bytes(&value))?,
+            guards: guards.read(|pod| pod, |value| GuardEntry::from_bytes(&value))?,
+            ports: ports.read(|key| PortKey::from_bytes(&key), PortFlags)?,
+            rules: rules.read(|key| RuleKey::from_bytes(&key), RuleFlags)?,
+            keys: tag_keys.get(&0).copied().unwrap_or_default(),
         })
     }
 
@@ -168,67 +163,59 @@ impl Maps {
     }
 
     pub(super) fn counters(&self) -> Result<KernelCounters, KernelError> {
-        let count = |index: usize| {
-            let index = u32::try_from(index).expect("there are few counters");
-            let values = self
-                .counters
-                .get(&index, 0)
-                .map_err(|error| KernelError::map(map_names::COUNTERS, error))?;
-            Ok::<u64, KernelError>(values.iter().sum())
-        };
         let mut counters = KernelCounters::default();
         for outcome in GuardOutcome::ALL {
-            counters.outcomes.insert(outcome, count(outcome as usize)?);
+            let count = self.sum_over_cpus(outcome as u32)?;
+            counters.outcomes.insert(outcome, count);
         }
+
+        // In the map, the other counters follow the outcomes.
         for counter in Counter::ALL {
-            counters
-                .counted
-                .insert(counter, count(GuardOutcome::ALL.len() + counter as usize)?);
+            let count = self.sum_over_cpus(GuardOutcome::ALL.len() as u32 + counter as u32)?;
+            counters.counted.insert(counter, count);
         }
         Ok(counters)
     }
 
+    fn sum_over_cpus(&self, index: u32) -> Result<u64, KernelError> {
+        match self.counters.get(&index, 0) {
+            Ok(per_cpu) => Ok(per_cpu.iter().sum()),
+            Err(error) => Err(KernelError::map(map_names::COUNTERS, error)),
+        }
+    }
+
     pub(super) fn forgers(&self) -> Result<Vec<Forger>, KernelError> {
-        let forger = |(source, count)| Forger {
+        let counts = self.forgers.sample(FORGERS_MAX)?;
+        let forgers = counts.into_iter().map(|(source, count)| Forger {
             address: address(source),
             count,
-        };
-        Ok(self
-            .forgers
-            .sample(FORGERS_MAX)?
-            .into_iter()
-            .map(forger)
-            .collect())
+        });
+        Ok(forgers.collect())
     }
 
     pub(super) fn denials(&self) -> Result<Vec<KernelDenial>, KernelError> {
         let now = now();
-        let denial = |(key, entry)| {
-            let DenialKey {
-                function,
-                caller,
-                port,
+        let mut denials = Vec::new();
+
+        for (key, entry) in self.denials.sample(DENIALS_MAX)? {
+            let key = DenialKey::from_bytes(&key);
+            let entry = DenialEntry::from_bytes(&entry);
+            // The pinned map may have outcomes that only another version knows.
+            let Some(&outcome) = GuardOutcome::ALL.get(usize::from(key.outcome)) else {
+                continue;
+            };
+
+            denials.push(KernelDenial {
+                function: key.function,
+                caller: key.caller,
+                port: key.port,
                 outcome,
-            } = DenialKey::from_bytes(key);
-            let DenialEntry { count, at, source } = DenialEntry::from_bytes(entry);
-            let outcome = *GuardOutcome::ALL.get(usize::from(outcome))?;
-            let age = now.saturating_sub(Duration::from_nanos(at));
-            Some(KernelDenial {
-                function,
-                caller,
-                port,
-                outcome,
-                count,
-                source: address(source.to_bytes()),
-                age,
-            })
-        };
-        let mut denials: Vec<_> = self
-            .denials
-            .sample(DENIALS_MAX)?
-            .iter()
-            .filter_map(denial)
-            .collect();
+                count: entry.count,
+                source: address(entry.source.to_bytes()),
+                age: now.saturating_sub(Duration::from_nanos(entry.at)),
+            });
+        }
+
         denials.sort_unstable();
         Ok(denials)
     }
@@ -250,6 +237,11 @@ pub(crate) fn now() -> Duration {
         .expect("the monotonic clock is not negative")
 }
 
-pub(super) fn take(ebpf: &mut Ebpf, name: &'static str) -> Result<Map, KernelError> {
-    ebpf.take_map(name).ok_or(KernelError::Missing(name))
+/// Takes a map out of the loaded object, as the type `M`.
+pub(super) fn take<M>(ebpf: &mut Ebpf, name: &'static str) -> Result<M, KernelError>
+where
+    M: TryFrom<Map, Error = MapError>,
+{
+    let map = ebpf.take_map(name).ok_or(KernelError::Missing(name))?;
+    M::try_from(map).map_err(|error| KernelError::map(name, error))
 }

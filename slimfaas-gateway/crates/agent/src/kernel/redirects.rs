@@ -9,74 +9,92 @@ use aya::Ebpf;
 use aya::maps::{MapData, PerCpuArray};
 use slimfaas_ebpf::contract::{Destination, Identity, RedirectEntry, SourceAddress, map_names};
 
-use super::KernelError;
+use super::error::KernelError;
 use super::maps::{KernelMap, now, take};
 
 /// Lifetime of an entry: longer than a restart of the agent, and short if it does not come back.
 const TTL: Duration = Duration::from_secs(20);
 const RENEW_AFTER: Duration = Duration::from_secs(2);
 
-/// The gateway for a destination, and the function if the destination is one of its pods.
-pub(crate) type Redirect = (SocketAddr, Identity);
+/// The target of the connections to one destination.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct KernelRedirect {
+    pub(crate) gateway: SocketAddr,
+    /// The function if the destination is one of its pods, and `NONE` for a Service.
+    pub(crate) function: Identity,
+}
 
 pub(crate) struct Redirects {
-    map: KernelMap<[u8; 20], [u8; 32]>,
+    map: KernelMap<[u8; size_of::<Destination>()], [u8; size_of::<RedirectEntry>()]>,
     redirected: PerCpuArray<MapData, u64>,
     /// The map's entries, each with the time at which it was written.
-    held: BTreeMap<SocketAddr, (Redirect, Duration)>,
+    written: BTreeMap<SocketAddr, (KernelRedirect, Duration)>,
 }
 
 impl Redirects {
     pub(super) fn take(ebpf: &mut Ebpf) -> Result<Self, KernelError> {
-        let redirected = PerCpuArray::try_from(take(ebpf, map_names::REDIRECTED)?)
-            .map_err(|error| KernelError::map(map_names::REDIRECTED, error))?;
         Ok(Self {
+            redirected: take(ebpf, map_names::REDIRECTED)?,
             map: KernelMap::take(ebpf, map_names::REDIRECTS)?,
-            redirected,
-            held: BTreeMap::new(),
+            written: BTreeMap::new(),
         })
     }
 
     /// Makes the map contain exactly these redirects. Call it at least every few seconds.
     pub(crate) fn set(
         &mut self,
-        wanted: &BTreeMap<SocketAddr, Redirect>,
+        wanted: &BTreeMap<SocketAddr, KernelRedirect>,
     ) -> Result<(), KernelError> {
-        for (from, _) in self
-            .held
-            .extract_if(.., |from, _| !wanted.contains_key(from))
-        {
+        let obsolete = self
+            .written
+            .extract_if(.., |from, _| !wanted.contains_key(from));
+        for (from, _) in obsolete {
             self.map.remove(&destination(from).to_bytes())?;
         }
+
         let now = now();
-        for (from, redirect @ (to, function)) in wanted {
-            if self
-                .held
-                .get(from)
-                .is_none_or(|(held, at)| held != redirect || now >= *at + RENEW_AFTER)
-            {
-                let until = (now + TTL).as_nanos().try_into().unwrap_or(u64::MAX);
-                let entry = RedirectEntry {
-                    until,
-                    to: destination(*to),
-                    function: *function,
-                };
-                self.map
-                    .insert(&destination(*from).to_bytes(), &entry.to_bytes())?;
-                self.held.insert(*from, (*redirect, now));
+        for (&from, &redirect) in wanted {
+            if !self.is_fresh(from, redirect, now) {
+                self.write(from, redirect, now)?;
             }
         }
         Ok(())
     }
 
-    /// Returns the number of entries, and of the connections that were redirected so far.
-    pub(crate) fn counts(&self) -> (usize, u64) {
-        (
-            self.held.len(),
-            self.redirected
-                .get(&0, 0)
-                .map_or(0, |parts| parts.iter().sum()),
-        )
+    fn is_fresh(&self, from: SocketAddr, redirect: KernelRedirect, now: Duration) -> bool {
+        self.written
+            .get(&from)
+            .is_some_and(|&(written, at)| written == redirect && now < at + RENEW_AFTER)
+    }
+
+    fn write(
+        &mut self,
+        from: SocketAddr,
+        redirect: KernelRedirect,
+        now: Duration,
+    ) -> Result<(), KernelError> {
+        let entry = RedirectEntry {
+            until: (now + TTL).as_nanos().try_into().unwrap_or(u64::MAX),
+            to: destination(redirect.gateway),
+            function: redirect.function,
+        };
+
+        self.map
+            .insert(&destination(from).to_bytes(), &entry.to_bytes())?;
+        self.written.insert(from, (redirect, now));
+        Ok(())
+    }
+
+    /// Returns the number of redirected destinations.
+    pub(crate) fn destinations(&self) -> usize {
+        self.written.len()
+    }
+
+    /// Returns the number of connections that were redirected so far.
+    pub(crate) fn connections(&self) -> u64 {
+        self.redirected
+            .get(&0, 0)
+            .map_or(0, |per_cpu| per_cpu.iter().sum())
     }
 }
 

@@ -1,9 +1,11 @@
+//! Tests of the map contents that follow from a node's pods.
+
 use serde_json::{Value, json};
 use slimfaas_kubernetes::node::objects::{AgentSecret, AgentWatch, NodeChange};
 use slimfaas_platform::clock;
 
 use super::*;
-use crate::observed::{PODS_MAX, PodCgroup};
+use crate::observed::PODS_MAX;
 
 const SALT: Key = Key::from_secret([0x11; 16]);
 
@@ -13,6 +15,7 @@ fn node() -> ObservedState {
     let mut secret = AgentSecret::owned_by(None);
     secret.set("salt", Some("1".repeat(32)));
     secret.set("current", Some("2".repeat(32)));
+
     observed.apply(NodeChange::Secret("s".into(), secret));
     observed.apply(NodeChange::Installation(
         "i".into(),
@@ -38,20 +41,28 @@ fn add(
     annotations: Value,
 ) {
     let object = json!({
-        "metadata": {"uid": &*uid(id), "namespace": namespace, "name": name, "annotations": annotations},
+        "metadata": {
+            "uid": &*uid(id),
+            "namespace": namespace,
+            "name": name,
+            "annotations": annotations,
+        },
         "spec": {
-            "nodeName": node, "serviceAccountName": name,
+            "nodeName": node,
+            "serviceAccountName": name,
             "containers": [{"name": "c", "ports": [{"name": "peer", "containerPort": 3262}]}],
         },
     });
+
     let pod = NodePod::of(&serde_json::from_value(object).expect("a Pod"), "n1")
         .expect("it is scheduled");
     observed.apply(NodeChange::Pod(Box::new(NodePod {
         is_ready: true,
         ..pod
     })));
+
     if node == "n1" {
-        observed.found.pods.insert(
+        observed.cgroups.pods.insert(
             uid(id),
             PodCgroup {
                 id,
@@ -78,12 +89,14 @@ fn plan(observed: &mut ObservedState) -> NodePolicy {
 fn guard_lasts_as_long_as_the_cgroup() {
     let mut observed = node();
     add(&mut observed, 10, ["n1", "shop", "orders"], private());
+
     observed.apply(NodeChange::Gone(AgentWatch::Pods, uid(10)));
     assert_eq!(
         plan(&mut observed).maps.guards[&10].flags,
         GuardFlags::default()
     );
-    observed.set_found(Default::default());
+
+    observed.set_cgroups(Default::default());
     assert!(plan(&mut observed).maps.known.is_empty());
 }
 
@@ -92,7 +105,7 @@ fn static_pods_are_open_but_forged_mirror_pods_open_nothing() {
     let mut observed = node();
     add(&mut observed, 10, ["n1", "shop", "orders"], private());
     for (uid, id) in [(uid(11), 11), ("a".repeat(32).into(), 12), (uid(13), 13)] {
-        observed.found.pods.insert(
+        observed.cgroups.pods.insert(
             uid,
             PodCgroup {
                 id,
@@ -100,6 +113,7 @@ fn static_pods_are_open_but_forged_mirror_pods_open_nothing() {
             },
         );
     }
+
     add(
         &mut observed,
         20,
@@ -112,13 +126,12 @@ fn static_pods_are_open_but_forged_mirror_pods_open_nothing() {
         ["n1", "kube-system", "etcd"],
         json!({"kubernetes.io/config.mirror": &*uid(11)}),
     );
+
     let guards = plan(&mut observed).maps.guards;
-    let is_open = [10, 11, 12, 13].map(|id| {
-        guards
-            .get(&id)
-            .map(|guard| guard.flags.has(GuardFlags::OPEN))
-    });
-    assert_eq!(is_open, [Some(false), Some(true), Some(true), None]);
+    assert!(!guards[&10].flags.has(GuardFlags::OPEN), "forged mirror");
+    assert!(guards[&11].flags.has(GuardFlags::OPEN), "real mirror");
+    assert!(guards[&12].flags.has(GuardFlags::OPEN), "static pod");
+    assert!(!guards.contains_key(&13), "unknown pod");
 }
 
 #[test]
@@ -134,6 +147,7 @@ fn a_flood_of_pods_displaces_only_its_own_namespace() {
         );
     }
     add(&mut observed, 11, ["n2", "shop", "late"], json!({}));
+
     let workloads = plan(&mut observed).workloads;
     assert_eq!(workloads.len(), PODS_MAX);
     assert_eq!(
@@ -145,30 +159,32 @@ fn a_flood_of_pods_displaces_only_its_own_namespace() {
     );
 }
 
+/// Finds the names of two pods in `shop` that have the same identity.
+fn colliding_names() -> (String, String) {
+    let mut names = BTreeMap::new();
+    for number in 0..1_000_000 {
+        let name = format!("f{number}");
+        let identity = identity_of(SALT, "shop", "Pod", &name);
+        if let Some(earlier) = names.insert(identity, name.clone()) {
+            return (earlier, name);
+        }
+    }
+    panic!("a million identities of 32 bits must collide");
+}
+
 #[test]
 fn colliding_workloads_lose_their_identity_but_not_their_guards() {
-    let mut seen = BTreeMap::new();
-    let collides = |name: String| {
-        Some((
-            seen.insert(identity_of(SALT, "shop", "Pod", &name), name.clone())?,
-            name,
-        ))
-    };
-    let (one, other) = (0..1_000_000)
-        .map(|number| format!("f{number}"))
-        .find_map(collides)
-        .expect("32 bits collide");
+    let (one, other) = colliding_names();
     let mut observed = node();
     add(&mut observed, 10, ["n1", "shop", &one], private());
     add(&mut observed, 11, ["n2", "shop", &other], json!({}));
-    let NodePolicy {
-        maps, contested, ..
-    } = plan(&mut observed);
-    assert_eq!(
-        (contested.len(), maps.known.len(), maps.cgroups[&10]),
-        (2, 0, Identity::NONE)
-    );
-    assert_eq!(maps.guards[&10].flags, GuardFlags::default());
+
+    let policy = plan(&mut observed);
+
+    assert_eq!(policy.contested.len(), 2);
+    assert!(policy.maps.known.is_empty());
+    assert_eq!(policy.maps.cgroups[&10], Identity::NONE);
+    assert_eq!(policy.maps.guards[&10].flags, GuardFlags::default());
 }
 
 #[test]
@@ -179,6 +195,7 @@ fn peer_port_is_guarded_once_all_gateways_have_a_real_agent() {
     add(&mut observed, 12, ["n1", "system", AGENT_NAME], json!({}));
     add(&mut observed, 13, ["n2", "evil", AGENT_NAME], json!({}));
     assert!(plan(&mut observed).maps.ports.is_empty());
+
     add(&mut observed, 14, ["n2", "system", AGENT_NAME], json!({}));
     assert_eq!(
         plan(&mut observed).maps.ports,

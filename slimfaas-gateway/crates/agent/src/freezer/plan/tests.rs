@@ -1,3 +1,5 @@
+//! Tests of when a pod is frozen, thawed and paged out.
+
 use slimfaas_platform::clock;
 
 use super::*;
@@ -35,7 +37,12 @@ impl SimulatedPod {
     fn pass(&mut self, time: Duration) {
         let end = self.sample.at + time;
         while self.sample.at < end {
-            let step = self.plan.step(self.sample, self.may_freeze, TIMES);
+            let step = if self.may_freeze {
+                self.plan.step(self.sample, TIMES)
+            } else {
+                self.plan.keep_awake(self.sample.at)
+            };
+
             match step {
                 FreezeStep::Wait(time) => {
                     self.sample.at += time.min(end - self.sample.at).max(Duration::from_millis(1))
@@ -66,17 +73,21 @@ fn secs(secs: u64) -> Duration {
 fn quiet_pods_are_frozen_and_calls_thaw_them() {
     let mut pod = SimulatedPod::new();
     assert_eq!(pod.steps(secs(29)), []);
+
     // A response on an outbound connection of the pod.
     pod.sample.arrivals.data += 1;
     assert_eq!(pod.steps(secs(29)), []);
     assert_eq!(pod.steps(secs(2)), [FreezeStep::Freeze]);
     assert_eq!(pod.plan.state(), FreezeState::Frozen);
+
     assert_eq!(pod.steps(secs(700)), [FreezeStep::PageOut]);
     assert_eq!(pod.plan.state(), FreezeState::PagedOut);
+
     pod.sample.arrivals.calls += 1;
     assert_eq!(pod.steps(secs(1)), [FreezeStep::Thaw]);
     assert_eq!(pod.plan.state(), FreezeState::Awake);
     assert_eq!(pod.steps(secs(31)), [FreezeStep::Freeze]);
+
     pod.may_freeze = false;
     assert_eq!(pod.steps(secs(100)), [FreezeStep::Thaw]);
 }
@@ -89,12 +100,14 @@ fn visits_thaw_for_a_moment() {
         std::mem::take(&mut pod.steps),
         [FreezeStep::Freeze, FreezeStep::PageOut]
     );
+
     for _ in 0..5 {
         pod.sample.arrivals.visits += 2;
         // Its memory stays where it is.
         assert_eq!(pod.steps(secs(1)), [FreezeStep::Thaw, FreezeStep::Freeze]);
         assert_eq!(pod.plan.state(), FreezeState::PagedOut);
     }
+
     pod.sample.arrivals.visits += 1;
     pod.pass(Duration::from_millis(50));
     // A call during the visit.
@@ -108,10 +121,12 @@ fn endless_visit_counts_as_use() {
     let mut pod = SimulatedPod::new();
     pod.pass(secs(31));
     pod.steps.clear();
+
     for _ in 0..200 {
         pod.sample.arrivals.visits += 1;
         pod.pass(Duration::from_millis(100));
     }
+
     assert_eq!(pod.steps, [FreezeStep::Thaw]);
     assert_eq!(pod.plan.state(), FreezeState::Awake);
 }
@@ -123,8 +138,10 @@ fn busy_pods_become_unfit() {
         pod.sample.cpu_time += Duration::from_millis(20);
         pod.pass(secs(1));
     }
+
     assert_eq!(pod.steps, []);
     assert!(matches!(pod.plan.state(), FreezeState::Unfit(reason) if reason.contains("CPU")));
+
     // Much later it is tried again.
     assert_eq!(pod.steps(secs(3700)), [FreezeStep::Freeze]);
 }
@@ -136,20 +153,19 @@ fn arrival_during_a_freeze_restarts_the_quiet_period() {
         at: pod.sample.at + secs(40),
         ..pod.sample
     };
-    pod.plan.step(pod.sample, true, TIMES);
-    assert_eq!(pod.plan.step(sample, true, TIMES), FreezeStep::Freeze);
+    pod.plan.step(pod.sample, TIMES);
+    assert_eq!(pod.plan.step(sample, TIMES), FreezeStep::Freeze);
+
     sample.arrivals.calls += 1;
     assert_eq!(pod.plan.aborted(sample, TIMES, None), Duration::ZERO);
-    assert_eq!(
-        pod.plan.step(sample, true, TIMES),
-        FreezeStep::Wait(secs(1))
-    );
+    assert_eq!(pod.plan.step(sample, TIMES), FreezeStep::Wait(secs(1)));
     sample.at += secs(30);
-    assert_eq!(pod.plan.step(sample, true, TIMES), FreezeStep::Freeze);
+    assert_eq!(pod.plan.step(sample, TIMES), FreezeStep::Freeze);
+
     // A client that keeps a connection open without using it.
     for _ in 0..400 {
         pod.plan
-            .aborted(sample, TIMES, Some("clients keep connections to it open"));
+            .aborted(sample, TIMES, Some(FreezeBlocker::OpenConnections));
         sample.at += secs(1);
     }
     assert_eq!(
@@ -166,6 +182,7 @@ fn pods_with_continuous_traffic_become_unfit() {
         pod.sample.arrivals.calls += 1;
         pod.pass(secs(15));
     }
+
     assert_eq!(pod.steps, []);
     assert!(matches!(pod.plan.state(), FreezeState::Unfit(_)));
 }
@@ -177,6 +194,7 @@ fn commands_in_a_container_are_visits() {
     assert_eq!(pod.steps(secs(40)), [], "it would hang");
     pod.sample.has_command = false;
     assert_eq!(pod.steps(secs(2)), [FreezeStep::Freeze]);
+
     pod.sample.has_command = true;
     assert_eq!(pod.steps(secs(1)), [FreezeStep::Thaw]);
     assert_eq!(pod.plan.state(), FreezeState::Frozen);

@@ -1,0 +1,471 @@
+//! Executes the freeze plan of one pod.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use slimfaas_ebpf::contract::Connections;
+use slimfaas_kubernetes::node::objects::NodePod;
+use slimfaas_model::freeze::{FreezeState, PodReport};
+use slimfaas_model::plan::FreezeConflict;
+use slimfaas_platform::clock::{self, Instant};
+use tokio::task::JoinHandle;
+
+use super::clients::{ClientPresence, Clients};
+use super::containers::{self, Containers};
+use super::plan::{ActivitySample, FreezeBlocker, FreezePlan, FreezeStep, FreezeTimes};
+use crate::connections;
+use crate::kernel::{ArrivalCounters, KernelError};
+use crate::observed::PodCgroup;
+
+/// Poll interval of a pod that must stay awake.
+const AWAKE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Retry delay after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Time after which a persistent failure makes a pod unfit, so that its function scales to zero. A
+/// brief outage of the watchdog must not discard all frozen pods.
+pub(super) const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// Maximum number of processes in a pod that is frozen. Detecting exec commands reads one file per
+/// process.
+const PROCESSES_MAX: usize = 1000;
+/// Poll interval while another thread counts a pod's connections.
+const COUNT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// CPU time between two attempts to freeze above which a pod may still be answering a scrape.
+const SCRAPE_CPU_TIME: Duration = Duration::from_millis(4);
+
+/// A pod that asks to be frozen when it is idle.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct FreezeCandidate {
+    pub(crate) pod: NodePod,
+    pub(crate) cgroup: PodCgroup,
+}
+
+pub(super) struct FreezerSettings {
+    /// The node's procfs.
+    pub(super) proc: PathBuf,
+    pub(super) times: FreezeTimes,
+}
+
+/// Whether the gateways and the watchdog allow a pod to be frozen now.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FreezePermission {
+    Granted,
+    Withheld,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FreezeError {
+    #[error(transparent)]
+    Kernel(#[from] KernelError),
+    #[error("the agent cannot use its cgroup: {0}")]
+    Cgroup(#[from] io::Error),
+    #[error("the agent does not see its processes: it needs hostPID")]
+    ProcessesHidden,
+    #[error("it has more than {PROCESSES_MAX} processes")]
+    TooManyProcesses,
+    #[error("it is terminating")]
+    Terminating,
+    #[error("the agent's watchdog is not running")]
+    NoWatchdog,
+}
+
+/// A series of failed attempts.
+struct FreezeFailure {
+    last_error: FreezeError,
+    since: Instant,
+}
+
+/// A page-out on a thread of its own.
+struct PageOut {
+    cancel: Arc<AtomicBool>,
+    task: JoinHandle<io::Result<bool>>,
+}
+
+pub(super) struct ManagedPod {
+    pub(super) candidate: FreezeCandidate,
+    /// The pod got a stop signal while it was frozen, and is not frozen again.
+    is_terminating: bool,
+    failure: Option<FreezeFailure>,
+    /// The last attempt to thaw the pod failed.
+    is_stuck: bool,
+    containers: Option<Arc<Containers>>,
+    /// PIDs in the pod's containers at the last sample without an exec command.
+    regular_processes: Vec<u32>,
+    clients: Clients,
+    /// Cumulative CPU time at the last attempt to freeze with a collector connected.
+    cpu_time: Duration,
+    plan: FreezePlan,
+    due: Instant,
+    page_out: Option<PageOut>,
+    /// Working set in bytes at the last poll, if the pod was paged out.
+    working_set: Option<u64>,
+}
+
+impl ManagedPod {
+    pub(super) fn new(candidate: FreezeCandidate) -> Self {
+        Self {
+            candidate,
+            is_terminating: false,
+            failure: None,
+            is_stuck: false,
+            containers: None,
+            regular_processes: Vec::new(),
+            clients: Clients::default(),
+            cpu_time: Duration::ZERO,
+            plan: FreezePlan::default(),
+            due: clock::now(),
+            page_out: None,
+            working_set: None,
+        }
+    }
+
+    fn name(&self) -> &str {
+        &self.candidate.pod.name
+    }
+
+    /// Returns the reason why the pod's spec rules out freezing.
+    fn conflict(&self) -> Option<FreezeConflict> {
+        self.candidate.pod.freezable.as_ref()?.conflict
+    }
+
+    /// Returns the time of the next [`Self::step`], or `None` if the pod cannot be frozen.
+    pub(super) fn due(&self) -> Option<Instant> {
+        if self.is_terminating || self.conflict().is_some() {
+            return None;
+        }
+        Some(self.due)
+    }
+
+    pub(super) fn schedule_now(&mut self) {
+        self.due = clock::now();
+    }
+
+    /// Executes the plan until its next wait. A failure thaws the pod.
+    pub(super) fn step(
+        &mut self,
+        counters: &mut ArrivalCounters,
+        permission: FreezePermission,
+        settings: &FreezerSettings,
+    ) {
+        match self.try_step(counters, permission, settings) {
+            Ok(wait) => {
+                self.failure = None;
+                self.due = clock::now() + wait;
+            }
+            Err(error) => self.record_failure(error),
+        }
+    }
+
+    /// Returns the delay until the next step.
+    fn try_step(
+        &mut self,
+        counters: &mut ArrivalCounters,
+        permission: FreezePermission,
+        settings: &FreezerSettings,
+    ) -> Result<Duration, FreezeError> {
+        // Counting starts while the pod is in use, because a collector is recognized only by its
+        // SYN.
+        let containers = self.ensure_tracked(counters)?;
+        if self.plan.is_awake() && permission == FreezePermission::Withheld {
+            return Ok(AWAKE_POLL_INTERVAL);
+        }
+
+        loop {
+            let sample = self.sample(&containers, counters, &settings.proc)?;
+            let step = match permission {
+                FreezePermission::Granted => self.plan.step(sample, settings.times),
+                FreezePermission::Withheld => self.plan.keep_awake(sample.at),
+            };
+
+            match step {
+                FreezeStep::Wait(delay) => return Ok(delay),
+                FreezeStep::Freeze => {
+                    return self.freeze_if_unused(&containers, counters, sample, settings);
+                }
+                FreezeStep::Thaw => {
+                    containers.thaw()?;
+                    self.cancel_page_out();
+                }
+                FreezeStep::PageOut => self.begin_page_out(&containers, &settings.proc),
+            }
+        }
+    }
+
+    /// Returns the pod's containers. The first call starts counting arrivals.
+    fn ensure_tracked(
+        &mut self,
+        counters: &mut ArrivalCounters,
+    ) -> Result<Arc<Containers>, FreezeError> {
+        if let Some(containers) = &self.containers {
+            return Ok(Arc::clone(containers));
+        }
+
+        let FreezeCandidate { pod, cgroup } = &self.candidate;
+        let ids = match &pod.freezable {
+            Some(freezable) => freezable.containers.as_slice(),
+            None => &[],
+        };
+        let containers = Arc::new(Containers::find(&cgroup.path, ids)?);
+        if containers.first_processes().is_empty() {
+            return Err(FreezeError::ProcessesHidden);
+        }
+
+        counters.follow(cgroup.id, &cgroup.path)?;
+        self.containers = Some(Arc::clone(&containers));
+        Ok(containers)
+    }
+
+    fn record_failure(&mut self, error: FreezeError) {
+        let now = clock::now();
+        if self.failure.is_none() {
+            tracing::warn!(%error, pod = %self.name(), "failed to freeze the pod; will retry");
+        }
+        self.thaw();
+
+        let since = self.failure.as_ref().map_or(now, |failure| failure.since);
+        self.failure = Some(FreezeFailure {
+            last_error: error,
+            since,
+        });
+        self.due = now + RETRY_DELAY;
+    }
+
+    /// Freezes the pod unless a connection to it may be in use. Returns the delay until the next
+    /// sample.
+    fn freeze_if_unused(
+        &mut self,
+        containers: &Containers,
+        counters: &mut ArrivalCounters,
+        before: ActivitySample,
+        settings: &FreezerSettings,
+    ) -> Result<Duration, FreezeError> {
+        let Some(&process) = containers.first_processes().first() else {
+            return Err(FreezeError::ProcessesHidden);
+        };
+        let counts = counters.connections.read(self.candidate.cgroup.id)?;
+
+        match self.check_clients(&settings.proc, process, counts)? {
+            ClientPresence::Pending => return Ok(COUNT_POLL_INTERVAL),
+            ClientPresence::Connected => {
+                let blocker = Some(FreezeBlocker::OpenConnections);
+                return Ok(self.plan.aborted(before, settings.times, blocker));
+            }
+            ClientPresence::Absent => {}
+        }
+
+        // Collectors never disconnect, so only CPU usage shows that a scrape is being answered.
+        if connections::open(counts.scrapes) > 0 {
+            let earlier = self.cpu_time;
+            self.cpu_time = containers.cpu_time()?;
+            if self.cpu_time > earlier + SCRAPE_CPU_TIME {
+                return Ok(self.plan.aborted(before, settings.times, None));
+            }
+        }
+
+        self.freeze(containers, counters, before, settings)
+    }
+
+    fn check_clients(
+        &mut self,
+        proc: &Path,
+        process: u32,
+        counts: Connections,
+    ) -> io::Result<ClientPresence> {
+        let access = self.candidate.pod.access.as_ref();
+        self.clients.check(proc, process, counts, |port| {
+            access.is_some_and(|access| access.only_serves_metrics(port))
+        })
+    }
+
+    /// Freezes the pod, and thaws it again if a packet has arrived since `before`. Returns the
+    /// delay until the next sample.
+    fn freeze(
+        &mut self,
+        containers: &Containers,
+        counters: &mut ArrivalCounters,
+        before: ActivitySample,
+        settings: &FreezerSettings,
+    ) -> Result<Duration, FreezeError> {
+        // In this order, every packet either shows in the counters or causes a thaw report.
+        counters.report_next(self.candidate.cgroup.id)?;
+        let has_stopped = containers.freeze()?;
+        let arrivals = counters.read(self.candidate.cgroup.id)?;
+        if has_stopped && arrivals == before.arrivals {
+            self.plan.frozen(clock::now(), arrivals, settings.times);
+            return Ok(Duration::ZERO);
+        }
+
+        containers.thaw()?;
+        let sample = self.sample(containers, counters, &settings.proc)?;
+        if has_stopped {
+            return Ok(self.plan.aborted(sample, settings.times, None));
+        }
+
+        // Each attempt stalls the other processes, so this waits longer than the plan would.
+        let blocker = Some(FreezeBlocker::UnstoppableProcess);
+        self.plan.aborted(sample, settings.times, blocker);
+        Ok(RETRY_DELAY)
+    }
+
+    fn sample(
+        &mut self,
+        containers: &Containers,
+        counters: &ArrivalCounters,
+        proc: &Path,
+    ) -> Result<ActivitySample, FreezeError> {
+        let arrivals = counters.read(self.candidate.cgroup.id)?;
+        // The CPU time of a frozen pod is not needed, and reading it would delay a thaw.
+        let cpu_time = if self.plan.is_frozen() {
+            Duration::ZERO
+        } else {
+            containers.cpu_time()?
+        };
+
+        let processes = containers.processes();
+        if processes.len() > PROCESSES_MAX {
+            return Err(FreezeError::TooManyProcesses);
+        }
+
+        // The search reads a file for each process, so it is skipped while they stay the same.
+        let has_command =
+            processes != self.regular_processes && containers.has_command(proc, &processes);
+        if !has_command {
+            self.regular_processes = processes;
+        }
+
+        Ok(ActivitySample {
+            at: clock::now(),
+            arrivals,
+            cpu_time,
+            has_command,
+        })
+    }
+
+    /// Thaws the pod and resets its plan.
+    pub(super) fn thaw(&mut self) {
+        self.cancel_page_out();
+        self.plan = FreezePlan::default();
+        let Some(containers) = &self.containers else {
+            return;
+        };
+
+        let thawed = containers.thaw();
+        self.is_stuck = thawed.is_err();
+        if let Err(error) = thawed {
+            tracing::error!(%error, pod = %self.name(), "failed to thaw the pod; will retry");
+        }
+    }
+
+    /// Handles what no packet reports: a failed thaw, the memory usage, and stop signals.
+    pub(super) fn poll(&mut self, proc: &Path) {
+        if self.is_stuck {
+            self.thaw();
+        }
+
+        self.working_set = match (&self.containers, self.plan.state()) {
+            (Some(containers), FreezeState::PagedOut) => containers.working_set(),
+            _ => None,
+        };
+
+        if self.plan.is_frozen() && self.has_stop_signal(proc) {
+            tracing::info!(
+                pod = %self.name(),
+                "thawed the pod so that it can handle its stop signal"
+            );
+            self.thaw();
+            self.is_terminating = true;
+        }
+    }
+
+    fn has_stop_signal(&self, proc: &Path) -> bool {
+        let Some(containers) = &self.containers else {
+            return false;
+        };
+        containers
+            .first_processes()
+            .into_iter()
+            .any(|process| containers::has_pending_stop_signal(proc, process))
+    }
+
+    fn begin_page_out(&mut self, containers: &Arc<Containers>, proc: &Path) {
+        if self.page_out.is_some() {
+            return;
+        }
+
+        let cancel = Arc::new(AtomicBool::new(false));
+        let is_cancelled = Arc::clone(&cancel);
+        let containers = Arc::clone(containers);
+        let proc = proc.to_owned();
+        let task = tokio::task::spawn_blocking(move || containers.page_out(&proc, &is_cancelled));
+        self.page_out = Some(PageOut { cancel, task });
+    }
+
+    fn cancel_page_out(&self) {
+        if let Some(page_out) = &self.page_out {
+            page_out.cancel.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Records the result of a page-out that has ended.
+    pub(super) fn collect_page_out(&mut self) {
+        let Some(ended) = self.page_out.take_if(|running| running.task.is_finished()) else {
+            return;
+        };
+        let Some(Ok(result)) = ended.task.now_or_never() else {
+            return;
+        };
+
+        match result {
+            Ok(true) => self.plan.paged_out(),
+            // It was cancelled, or the node has no swap space left.
+            Ok(false) => {}
+            Err(error) => {
+                tracing::warn!(
+                    %error,
+                    pod = %self.name(),
+                    "failed to page out the memory of a frozen pod"
+                );
+            }
+        }
+    }
+
+    /// Describes the pod for the gateways. `node_error` prevents freezing any pod of this node.
+    pub(super) fn report(&self, node_error: Option<&FreezeError>) -> PodReport {
+        let state = match self.unfit_reason(node_error) {
+            Some(reason) => FreezeState::Unfit(reason),
+            None => self.plan.state(),
+        };
+        let working_set = match state {
+            FreezeState::PagedOut => self.working_set,
+            _ => None,
+        };
+
+        let owner = &self.candidate.pod.owner;
+        PodReport {
+            namespace: owner.namespace.to_string(),
+            function: owner.name.to_string(),
+            pod: self.name().to_owned(),
+            working_set,
+            state,
+        }
+    }
+
+    fn unfit_reason(&self, node_error: Option<&FreezeError>) -> Option<String> {
+        if let Some(conflict) = self.conflict() {
+            return Some(conflict.as_str().to_owned());
+        }
+        if self.is_terminating {
+            return Some(FreezeError::Terminating.to_string());
+        }
+        if let Some(error) = node_error {
+            return Some(error.to_string());
+        }
+
+        let failure = self.failure.as_ref()?;
+        let is_persistent = clock::now() > failure.since + FAILURE_GRACE_PERIOD;
+        is_persistent.then(|| failure.last_error.to_string())
+    }
+}

@@ -15,7 +15,8 @@ use super::StoreAdmin;
 use super::error::AdminError;
 use crate::backup::{BackupError, BackupHeader, BackupRecord, BackupWriter};
 use crate::bodies::{BodyHold, Missing};
-use crate::raft::{SnapshotSource, Spool};
+use crate::raft::files::StoreFiles;
+use crate::raft::{SnapshotSource, Spool, StateImage};
 use crate::state::ReplicatedState;
 use crate::state::entry::{Batch, decode_entry, encode_entry};
 use crate::state::queue::command::Command;
@@ -32,6 +33,14 @@ pub struct Backup {
     copy: StoreCopy,
     _hold: BodyHold,
     _permit: OwnedSemaphorePermit,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Consistency {
+    /// A leader has confirmed that the state includes every acknowledged request.
+    Linearizable,
+    /// The state is what this member has applied.
+    Local,
 }
 
 struct StoreCopy {
@@ -100,9 +109,12 @@ impl StoreAdmin {
 
         // Held before the state is read, so that none of its bodies is removed.
         let hold = BodyHold::all(&self.bodies);
-        let is_linearizable = self.catch_up();
-        let copy =
-            self.read_files(move |admin, source| Ok(admin.copy(source, is_linearizable)?))?;
+        let consistency = if self.catch_up() {
+            Consistency::Linearizable
+        } else {
+            Consistency::Local
+        };
+        let copy = self.read_files(move |admin, source| Ok(admin.copy(source, consistency)?))?;
         if copy.header.index == 0 && copy.entries == 0 {
             return Err(AdminError::NoLog);
         }
@@ -116,34 +128,39 @@ impl StoreAdmin {
         })
     }
 
-    fn copy(&self, source: &SnapshotSource, is_linearizable: bool) -> tables::Result<StoreCopy> {
-        let image = source.files.image()?;
-        let log = &source.files.log;
-        let state = ReplicatedState::load(&image, self.store.version_supported())?;
+    /// Describes a state, which no leader has confirmed yet.
+    fn header(&self, files: &StoreFiles, image: &StateImage) -> tables::Result<BackupHeader> {
+        let state = ReplicatedState::load(image, self.store.version_supported())?;
         let applied = image.progress()?.applied;
-
         let (requests, request_bytes) = state.queue.totals();
-        let header = BackupHeader {
+
+        Ok(BackupHeader {
             name: self.options().name.to_string(),
-            cluster: log.identity()?.cluster,
+            cluster: files.log.identity()?.cluster,
             created_ms: clock::unix_millis(),
             version: state.version(),
             term: applied.map_or(0, |applied| applied.leader_id.term),
             index: applied.map_or(0, |applied| applied.index),
-            is_linearizable,
+            is_linearizable: false,
             requests,
             request_bytes,
-        };
+        })
+    }
+
+    fn copy(&self, source: &SnapshotSource, consistency: Consistency) -> tables::Result<StoreCopy> {
+        let image = source.files.image()?;
+        let mut header = self.header(&source.files, &image)?;
+        header.is_linearizable = consistency == Consistency::Linearizable;
         let mut bodies = ReferencedBodies {
             files: plan::bodies(&image)?,
             ended: BTreeSet::new(),
         };
 
         // Without a leader's confirmation, any entry may have been acknowledged.
-        let unapplied = if is_linearizable {
-            None
-        } else {
-            Some(log.contents_after(applied)?)
+        let applied = image.progress()?.applied;
+        let unapplied = match consistency {
+            Consistency::Linearizable => None,
+            Consistency::Local => Some(source.files.log.contents_after(applied)?),
         };
 
         let mut spool = source.copy_rows(&image)?;

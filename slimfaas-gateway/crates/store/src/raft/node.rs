@@ -72,8 +72,19 @@ pub(super) struct OpenedFiles {
 }
 
 impl OpenedFiles {
-    /// Opens the store that the options name. Blocks.
-    fn open(options: &StoreOptions, shared: &Arc<StoreShared>) -> Result<Self, StoreProblem> {
+    /// Opens the store that the options name.
+    async fn open(options: &StoreOptions, shared: &Arc<StoreShared>) -> Result<Self, StoreProblem> {
+        let options = options.clone();
+        let published = Arc::clone(shared);
+        shared
+            .blocking(move || Self::open_blocking(&options, &published))
+            .await
+    }
+
+    fn open_blocking(
+        options: &StoreOptions,
+        shared: &Arc<StoreShared>,
+    ) -> Result<Self, StoreProblem> {
         match &options.storage {
             Storage::Volume(volume) => Self::open_volume(volume, options, shared),
             Storage::Backend(backend) => {
@@ -249,12 +260,7 @@ impl RunningNode {
         options: &StoreOptions,
         shared: &Arc<StoreShared>,
     ) -> Result<Self, StoreProblem> {
-        let opening = {
-            let options = options.clone();
-            let published = Arc::clone(shared);
-            shared.blocking(move || OpenedFiles::open(&options, &published))
-        };
-        let opened = opening.await?;
+        let opened = OpenedFiles::open(options, shared).await?;
 
         let cluster = opened.cluster(shared);
         let links = Arc::new(PeerLinks::new(options, opened.identity.node, cluster));

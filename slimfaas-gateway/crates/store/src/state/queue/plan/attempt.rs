@@ -174,6 +174,7 @@ impl Queue {
         };
         self.leave(txn, &mut queued)?;
 
+        // A completion report that has overtaken the 202 takes effect now.
         let (end, response) = match take_early_report(&mut queued) {
             Some(report) if end == AttemptEnd::Status(ACCEPTED) => (report, None),
             _ => (end, response),
@@ -203,6 +204,7 @@ impl Queue {
                 let phase = RequestPhase::Accepted { node, started_ms };
                 self.enter(txn, id, &mut queued, phase, Some(deadline_ms))?;
             }
+            // A cancelled call is neither retried nor dead-lettered.
             _ if queued.is_cancelled() => {
                 self.end(txn, id, &mut queued, CallOutcome::Cancelled, None)?;
             }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use futures::stream::{BoxStream, SelectAll};
 use k8s_openapi::api::batch::v1::{CronJob, Job, JobSpec as KubeJobSpec};
+use kube::runtime::watcher;
 use kube::{Api, Client, ResourceExt};
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
@@ -156,9 +157,7 @@ impl JobsState {
     fn apply(&mut self, event: JobEvent, permissions: &MissingPermissions) -> bool {
         match event {
             JobEvent::Definition(uid, definition) => {
-                for problem in &definition.job.problems {
-                    tracing::warn!(job = %definition.id, key = problem.key, "{}", problem.message);
-                }
+                log_problems(&definition);
                 self.definitions.insert(uid, *definition);
                 true
             }
@@ -172,13 +171,7 @@ impl JobsState {
             }
             JobEvent::Notice(watch, WatchNotice::Listed) => self.unlisted.remove(&watch),
             JobEvent::Notice(watch, WatchNotice::Failed(error)) => {
-                if !permissions.explain_watch(&error) {
-                    tracing::warn!(
-                        kind = <&str>::from(watch.resource),
-                        error = %format_args!("{error:#}"),
-                        "watch failed; will retry, and start no jobs meanwhile"
-                    );
-                }
+                watch.report_failure(&error, permissions);
                 false
             }
         }
@@ -196,6 +189,25 @@ impl JobsState {
             .map(|definition| (definition.id.clone(), definition.job.clone()))
             .collect();
         ClusterJobs { listed, jobs }
+    }
+}
+
+impl JobWatch {
+    fn report_failure(self, error: &watcher::Error, permissions: &MissingPermissions) {
+        let is_denied = permissions.explain_watch(error);
+        if !is_denied {
+            tracing::warn!(
+                kind = <&str>::from(self.resource),
+                error = %format_args!("{error:#}"),
+                "watch failed; will retry, and start no jobs meanwhile"
+            );
+        }
+    }
+}
+
+fn log_problems(definition: &JobDefinition) {
+    for problem in &definition.job.problems {
+        tracing::warn!(job = %definition.id, key = problem.key, "{}", problem.message);
     }
 }
 

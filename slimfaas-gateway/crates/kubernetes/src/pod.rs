@@ -71,6 +71,7 @@ impl PodFacts {
         let spec = object.spec.as_ref()?;
         let status = object.status.clone().unwrap_or_default();
         let container = serving::container(spec, object.annotations())?;
+
         let instance = container_statuses(&status)
             .map(|container| container.restart_count)
             .fold(0, i32::wrapping_add);

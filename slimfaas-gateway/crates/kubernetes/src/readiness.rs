@@ -138,6 +138,7 @@ async fn probe_pod(pod: ProbeTarget, results: ResultSender) {
     };
     pod.report(&results, listening);
 
+    // Without checks, only the kubelet can report the pod as ready.
     let Some(checks) = &pod.checks else { return };
     for check in checks {
         if let Some(delay) = check.initial_delay.checked_sub(began.elapsed()) {

@@ -185,12 +185,15 @@ impl Listing {
                 Vec::new()
             }
             Ok(Event::InitApply(object) | Event::Apply(object)) => {
-                let uid = object.uid().map(Uid::from);
-                if let (Some(uid), Some(change)) = (uid.clone(), read(object)) {
-                    self.insert(uid);
+                let Some(uid) = object.uid() else {
+                    return Vec::new();
+                };
+                if let Some(change) = read(object) {
+                    self.insert(uid.into());
                     return vec![change];
                 }
-                self.report_gone(uid.as_deref())
+                // The object still exists, but is no longer relevant.
+                self.report_gone(Some(&uid))
             }
             Ok(Event::Delete(object)) => self.report_gone(object.uid().as_deref()),
             Ok(Event::InitDone) => {

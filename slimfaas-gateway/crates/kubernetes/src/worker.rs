@@ -44,8 +44,7 @@ struct KubeWorker {
     awaited: Vec<(Arc<str>, WatchedKind)>,
     /// Keeps the gateway unready until all initial lists are complete.
     blocker: Option<ReadinessBlocker>,
-    /// Functions whose changes are not in the registry yet.
-    unpublished: BTreeSet<FunctionId>,
+    unpublished: Unpublished,
     /// Background tasks that run for as long as the worker does.
     tasks: JoinSet<()>,
     probes: RunningProbes,
@@ -53,6 +52,25 @@ struct KubeWorker {
     announced: BTreeMap<Uid, Vec<Problem>>,
     resizer: Resizer,
     end: drain::Watch,
+}
+
+/// The changes of the index that are not in the registry yet.
+#[derive(Default)]
+struct Unpublished {
+    functions: BTreeSet<FunctionId>,
+    /// The current batch has changed a workload, on which functions may depend.
+    workloads_changed: bool,
+}
+
+impl Unpublished {
+    fn add(&mut self, affected: Affected) {
+        if let Some(function) = affected.function {
+            self.functions.insert(function);
+        }
+        if affected.dependency {
+            self.workloads_changed = true;
+        }
+    }
 }
 
 impl KubeOrchestrator {
@@ -149,7 +167,7 @@ impl KubeWorker {
             kube,
             awaited,
             blocker: Some(listed),
-            unpublished: BTreeSet::new(),
+            unpublished: Unpublished::default(),
             tasks: JoinSet::new(),
             announced: BTreeMap::new(),
             probes,
@@ -185,21 +203,15 @@ impl KubeWorker {
     /// Applies a batch of changes to the index, and publishes them once all lists are complete.
     fn apply(&mut self, changes: Vec<(Arc<str>, Change)>) {
         let pods_changed = changes.iter().any(|(_, change)| concerns_pod(change));
-        let mut workloads_changed = false;
         for (namespace, change) in changes {
-            let affected = self.apply_one(&namespace, change);
-            if affected.dependency {
-                workloads_changed = true;
-            }
-            if let Some(function) = affected.function {
-                self.unpublished.insert(function);
-            }
+            self.apply_one(&namespace, change);
         }
+        let workloads_changed = std::mem::take(&mut self.unpublished.workloads_changed);
         if !self.awaited.is_empty() {
             return;
         }
 
-        let functions = std::mem::take(&mut self.unpublished);
+        let functions = std::mem::take(&mut self.unpublished.functions);
         self.publish(&functions);
 
         if let Some(blocker) = self.blocker.take() {
@@ -218,38 +230,46 @@ impl KubeWorker {
         }
     }
 
-    fn apply_one(&mut self, namespace: &str, change: Change) -> Affected {
+    fn apply_one(&mut self, namespace: &str, change: Change) {
         match change {
-            Change::Workload(workload) => return self.kube.index().put_workload(*workload),
-            Change::Pod(facts) => return self.kube.index().put_pod(*facts),
-            Change::Notice(kind, WatchNotice::Gone(uid)) => return self.remove(kind, &uid),
+            Change::Workload(workload) => {
+                let affected = self.kube.index().put_workload(*workload);
+                self.unpublished.add(affected);
+            }
+            Change::Pod(facts) => {
+                let affected = self.kube.index().put_pod(*facts);
+                self.unpublished.add(affected);
+            }
             Change::Autoscaler(facts) => {
-                let functions = self.kube.index().put_autoscaler(*facts);
-                self.unpublished.extend(functions);
+                let affected = self.kube.index().put_autoscaler(*facts);
+                self.unpublished.functions.extend(affected);
             }
             Change::Service(facts) => {
                 let uid = Uid::clone(&facts.uid);
-                let functions = self.kube.index().set_service(&uid, Some(*facts));
-                self.unpublished.extend(functions);
+                let affected = self.kube.index().set_service(&uid, Some(*facts));
+                self.unpublished.functions.extend(affected);
             }
-            Change::Notice(kind, WatchNotice::Listed) => self.list_completed(namespace, kind),
-            Change::Notice(kind, WatchNotice::Failed(error)) => {
-                self.watch_failed(namespace, kind, &error)
-            }
+            Change::Notice(kind, notice) => self.apply_notice(namespace, kind, notice),
         }
-        Affected::default()
     }
 
-    fn remove(&mut self, kind: WatchedKind, uid: &Uid) -> Affected {
+    fn apply_notice(&mut self, namespace: &str, kind: WatchedKind, notice: WatchNotice) {
+        match notice {
+            WatchNotice::Gone(uid) => self.remove(kind, &uid),
+            WatchNotice::Listed => self.list_completed(namespace, kind),
+            WatchNotice::Failed(error) => self.watch_failed(namespace, kind, &error),
+        }
+    }
+
+    fn remove(&mut self, kind: WatchedKind, uid: &Uid) {
         let mut index = self.kube.index();
+        let unpublished = &mut self.unpublished;
+
         match kind {
-            WatchedKind::Workloads(_) => index.remove_workload(uid),
-            WatchedKind::Pods => index.remove_pod(uid),
-            WatchedKind::Autoscalers => index.remove_autoscaler(uid),
-            WatchedKind::Services => {
-                self.unpublished.extend(index.set_service(uid, None));
-                Affected::default()
-            }
+            WatchedKind::Workloads(_) => unpublished.add(index.remove_workload(uid)),
+            WatchedKind::Pods => unpublished.add(index.remove_pod(uid)),
+            WatchedKind::Autoscalers => unpublished.add(index.remove_autoscaler(uid)),
+            WatchedKind::Services => unpublished.functions.extend(index.set_service(uid, None)),
         }
     }
 

@@ -46,10 +46,9 @@ use slimfaas_telemetry::{Telemetry, log};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot, watch};
 
-use crate::api::dead_letters::DeadLetterRetention;
 use crate::api::stream::StatusWorker;
 use crate::api::token::RoleTokens;
-use crate::api::{Api, BlockingWork};
+use crate::api::{Api, BlockingWork, DeadLetterRetention};
 use crate::app::asynchronous::{Asynchronous, QueueContext, channels};
 pub use crate::app::asynchronous::{AsynchronousError, open_offline_store};
 use crate::app::backlog::StoreBacklog;
@@ -376,7 +375,7 @@ impl Foundation {
             tokens: self.tokens.clone(),
             registry: Arc::clone(&source.registry),
             history: Arc::clone(&self.history),
-            cluster: Arc::clone(&source.cluster),
+            orchestrator: Arc::clone(&source.cluster),
             wake: Arc::new(self.wake.clone()),
             has_pages: config.dashboard.is_enabled,
             stream,

@@ -2,12 +2,11 @@
 
 use slimfaas_model::caller::{Access, Caller};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::visibility::Visibility;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::{ApiRequest, visibility};
-use slimfaas_registry::view::Function;
 
-use super::Api;
+use super::audience::Audience;
+use super::state::Api;
 
 /// Returns the role with which a request reads status and metrics. In local mode, the machine's
 /// user is a viewer.
@@ -24,43 +23,11 @@ pub(super) fn hides_private(api: &Api, request: &ApiRequest<'_>) -> bool {
     request.hides_private() && status_access(api, request) == Access::None
 }
 
-/// The reader of a status or wake route.
-pub(super) enum Audience {
-    /// Sees everything.
-    Unrestricted,
-    /// Sees the public functions and jobs, and those to which the caller is internal.
-    Restricted(Caller),
-}
-
-impl Audience {
-    pub(super) async fn of(api: &Api, request: &ApiRequest<'_>) -> Self {
-        if hides_private(api, request) {
-            Self::Restricted(request.caller().await)
-        } else {
-            Self::Unrestricted
-        }
-    }
-
-    pub(super) fn sees(&self, function: &Function) -> bool {
-        function.spec.default_visibility == Visibility::Public || self.sees_private(function)
-    }
-
-    /// Returns whether the reader sees the private parts of a function.
-    pub(super) fn sees_private(&self, function: &Function) -> bool {
-        match self {
-            Self::Unrestricted => true,
-            Self::Restricted(caller) => {
-                visibility::is_internal(caller, &function.id, &function.spec)
-            }
-        }
-    }
-
-    /// Returns whether the reader sees the private jobs of a namespace.
-    pub(super) fn sees_private_jobs(&self, namespace: &str) -> bool {
-        match self {
-            Self::Unrestricted => true,
-            Self::Restricted(caller) => visibility::is_inside(caller, namespace),
-        }
+pub(super) async fn audience(api: &Api, request: &ApiRequest<'_>) -> Audience {
+    if hides_private(api, request) {
+        Audience::Restricted(request.caller().await)
+    } else {
+        Audience::Unrestricted
     }
 }
 
@@ -76,16 +43,18 @@ pub(super) async fn internal_functions(
         return Err(Rejection::NotFound);
     }
     request.origin_policy().check_administration(request.head)?;
+
     let view = api.registry.view();
-    let internal = view
+    let functions: Vec<FunctionId> = view
         .iter()
-        .filter(|function| visibility::is_internal(&caller, &function.id, &function.spec));
-    let functions: Vec<FunctionId> = internal.map(|function| function.id.clone()).collect();
+        .filter(|function| visibility::is_internal(&caller, &function.id, &function.spec))
+        .map(|function| function.id.clone())
+        .collect();
+
     if functions.is_empty() {
-        Err(Rejection::NotFound)
-    } else {
-        Ok(functions)
+        return Err(Rejection::NotFound);
     }
+    Ok(functions)
 }
 
 /// Returns the functions that an operator sees.

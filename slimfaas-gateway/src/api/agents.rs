@@ -2,16 +2,18 @@
 //! frozen.
 
 use http::Response;
-use slimfaas_model::agent::{Denial, GuardReport, NodeReport, ReportReply};
+use slimfaas_model::agent::{Denial, GuardReport, NodeReport, PodConnections, ReportReply};
 use slimfaas_model::freeze::{MayFreeze, PodReport};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::status::DeniedCaller;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::{ApiFailure, ApiRequest};
-use slimfaas_registry::protection::DeniedCaller;
+use slimfaas_registry::view::View;
 
-use super::{Api, json};
+use super::message::json;
+use super::state::Api;
 
 /// Maximum size of a report in bytes: enough for a thousand pods with long names.
 const REPORT_BYTES_MAX: u64 = 1 << 20;
@@ -23,88 +25,103 @@ pub(super) async fn serve(
 ) -> Result<Response<Body>, ApiFailure> {
     let now = Tick::of(clock::now());
     if !request.is_from_agent() {
-        // Agents never connect through an ingress.
+        // A rejection warns of an unauthenticated agent, and no agent connects through an ingress.
         if !request.head.headers.contains_key("x-forwarded-for") {
             api.registry.agents.record_rejection(now);
         }
         return Err(Rejection::NotFound.into());
     }
+
     let body = request
         .read_body(FunctionId::default(), REPORT_BYTES_MAX)
         .await?;
-    let mut report: NodeReport = serde_json::from_slice(&body).map_err(|_invalid| {
+    let Ok(report) = serde_json::from_slice(&body) else {
         api.registry.agents.record_rejection(now);
-        Rejection::BadRequest(
-            "unreadable report; check that agents and gateways have compatible versions",
-        )
-    })?;
+        let reason = "unreadable report; check that agents and gateways have compatible versions";
+        return Err(Rejection::BadRequest(reason).into());
+    };
+
+    let reply = record_report(api, report, now);
+    Ok(json(&reply))
+}
+
+fn record_report(api: &Api, mut report: NodeReport, now: Tick) -> ReportReply {
     let view = api.registry.view();
-    // Before the confirmations, on which the leader may act at once.
-    for pod in std::mem::take(&mut report.connections) {
-        if let Some(function) = view.function(&FunctionId::new(&pod.namespace, &pod.function))
-            && let Some(at) = function.live.direct.report(pod, &function.pods, now)
-        {
-            api.wake.called(function, at);
-        }
+
+    // Connections come before the agent's confirmations, on which the leader may act at once.
+    for connections in report.connections.drain(..) {
+        record_connections(api, &view, connections, now);
     }
     api.registry.agents.record_report(&report, now);
-    for GuardReport {
-        namespace,
-        function,
-        pod,
-        problem,
-    } in report.guards
-    {
-        if let Some(function) = view.function(&FunctionId::new(&namespace, &function)) {
-            function.live.protection.report(&pod, problem, now);
-        }
+
+    for guard in report.guards {
+        record_guard(&view, guard, now);
     }
-    for Denial {
-        namespace,
-        function,
-        caller,
-        reason,
-        count,
-    } in report.denials
-    {
-        if let Some(function) = view.function(&FunctionId::new(&namespace, &function)) {
-            let reason = format!("direct connection dropped: {reason}");
-            function.live.protection.deny(DeniedCaller {
-                caller,
-                reason,
-                count,
-                at: clock::unix_millis(),
-            });
-        }
+    for denial in report.denials {
+        record_denial(&view, denial);
     }
-    let may_freeze = report
-        .freezable
-        .into_iter()
-        .map(|pod| record_freezable(api, pod, now))
-        .collect();
-    Ok(json(&ReportReply { may_freeze }))
+
+    let mut may_freeze = Vec::new();
+    for pod in report.freezable {
+        may_freeze.push(record_freezable(api, pod, now));
+    }
+    ReportReply { may_freeze }
+}
+
+fn record_connections(api: &Api, view: &View, connections: PodConnections, now: Tick) {
+    let id = FunctionId::new(&connections.namespace, &connections.function);
+    let Some(function) = view.function(&id) else {
+        return;
+    };
+
+    let last_use = function
+        .live
+        .direct
+        .report(connections, &function.pods, now);
+    if let Some(at) = last_use {
+        api.wake.called(function, at);
+    }
+}
+
+fn record_guard(view: &View, guard: GuardReport, now: Tick) {
+    let id = FunctionId::new(&guard.namespace, &guard.function);
+    if let Some(function) = view.function(&id) {
+        function
+            .live
+            .protection
+            .report(&guard.pod, guard.problem, now);
+    }
+}
+
+fn record_denial(view: &View, denial: Denial) {
+    let id = FunctionId::new(&denial.namespace, &denial.function);
+    if let Some(function) = view.function(&id) {
+        function.live.protection.deny(DeniedCaller {
+            caller: denial.caller,
+            reason: format!("direct connection dropped: {}", denial.reason),
+            count: denial.count,
+            at: clock::unix_millis(),
+        });
+    }
 }
 
 /// Records a pod's state. Returns whether it may be frozen or stay so, or `None` if this gateway
 /// does not serve it.
 fn record_freezable(api: &Api, report: PodReport, now: Tick) -> Option<bool> {
-    let PodReport {
-        namespace,
-        function,
-        pod,
-        state,
-        working_set,
-    } = report;
     let view = api.registry.view();
-    let function = view.function(&FunctionId::new(&namespace, &function))?;
-    if !function.pods.iter().any(|known| *known.name == *pod) {
+    let function = view.function(&FunctionId::new(&report.namespace, &report.function))?;
+    if !function.pods.iter().any(|pod| *pod.name == *report.pod) {
         return None;
     }
-    let is_frozen = state.is_frozen();
-    if function.live.freezing.report(&pod, state, now) {
+
+    let freezing = &function.live.freezing;
+    let is_frozen = report.state.is_frozen();
+    let has_changed = freezing.report(&report.pod, report.state, now);
+    if has_changed {
         api.scaler.notify(function);
     }
-    function.live.freezing.report_working_set(&pod, working_set);
+    freezing.report_working_set(&report.pod, report.working_set);
+
     Some(match function.live.decision().may_freeze {
         MayFreeze::No => false,
         MayFreeze::Keep => is_frozen,

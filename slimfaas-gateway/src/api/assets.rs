@@ -7,9 +7,14 @@ use bytes::Bytes;
 use http::{HeaderValue, Method, Response, StatusCode, header, request};
 use slimfaas_proxy::body::Body;
 
+use super::message::{empty, set_header};
+
 macro_rules! embedded {
     ($dir:literal: $($name:literal),* $(,)?) => {
-        &[$(($name, include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/", $dir, "/", $name)).as_slice())),*]
+        &[$((
+            $name,
+            include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/", $dir, "/", $name)).as_slice(),
+        )),*]
     };
 }
 
@@ -40,7 +45,11 @@ const EMBEDDED: &[(&str, &[u8])] = embedded!["dashboard":
 ];
 
 /// Swagger UI, which the browser decompresses: that saves 1.5 MB of the binary.
-const SWAGGER_UI: &[(&str, &[u8])] = embedded!["swagger-ui": "swagger-ui-bundle.js.gz", "swagger-ui.css.gz", "swagger-ui-licenses.txt"];
+const SWAGGER_UI: &[(&str, &[u8])] = embedded!["swagger-ui":
+    "swagger-ui-bundle.js.gz",
+    "swagger-ui.css.gz",
+    "swagger-ui-licenses.txt"
+];
 
 const MEDIA_TYPES: [(&str, &str); 6] = [
     (".html", "text/html; charset=utf-8"),
@@ -63,11 +72,13 @@ impl DashboardFile {
         if !matches!(*method, Method::GET | Method::HEAD) {
             return None;
         }
+
         let name = path.strip_prefix('/')?;
         let name = if name.is_empty() { "index.html" } else { name };
         let (_, media_type) = MEDIA_TYPES
             .iter()
             .find(|(ending, _)| name.ends_with(ending))?;
+
         Some(Self {
             media_type,
             content: read(name)?,
@@ -75,32 +86,25 @@ impl DashboardFile {
     }
 
     pub(super) fn respond(self, head: &request::Parts) -> Response<Body> {
+        let etag = self.etag();
+        let mut response = if head.headers.get(header::IF_NONE_MATCH) == Some(&etag) {
+            empty(StatusCode::NOT_MODIFIED)
+        } else {
+            Response::new(Body::full(self.content))
+        };
+
+        response.headers_mut().insert(header::ETAG, etag);
+        set_header(&mut response, header::CACHE_CONTROL, "no-cache");
+        set_header(&mut response, header::CONTENT_TYPE, self.media_type);
+        response
+    }
+
+    fn etag(&self) -> HeaderValue {
         let mut hasher = DefaultHasher::new();
         self.content.hash(&mut hasher);
-        let tag = format!("\"{:016x}\"", hasher.finish());
-        let is_known = head
-            .headers
-            .get(header::IF_NONE_MATCH)
-            .is_some_and(|known| known.as_bytes() == tag.as_bytes());
-        let mut response = Response::new(if is_known {
-            Body::empty()
-        } else {
-            Body::full(self.content)
-        });
-        if is_known {
-            *response.status_mut() = StatusCode::NOT_MODIFIED;
-        }
-        let headers = response.headers_mut();
-        headers.insert(
-            header::ETAG,
-            HeaderValue::try_from(tag).expect("quoted digits are a header's value"),
-        );
-        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-        headers.insert(
-            header::CONTENT_TYPE,
-            HeaderValue::from_static(self.media_type),
-        );
-        response
+
+        let quoted = format!("\"{:016x}\"", hasher.finish());
+        HeaderValue::try_from(quoted).expect("quoted digits are a header value")
     }
 }
 
@@ -110,10 +114,11 @@ fn read(name: &str) -> Option<Bytes> {
     {
         return Some(text);
     }
+
     let (_, content) = EMBEDDED
         .iter()
         .chain(SWAGGER_UI)
-        .find(|(known, _)| *known == name)?;
+        .find(|(embedded_name, _)| *embedded_name == name)?;
     Some(Bytes::from_static(content))
 }
 
@@ -140,29 +145,31 @@ mod tests {
     #[test]
     fn every_file_of_the_dir_is_embedded() {
         let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/dashboard");
-        let names = std::fs::read_dir(dir)
-            .expect("it is there")
-            .map(|entry| entry.expect("readable").file_name());
-        let names: BTreeSet<String> = names
-            .map(|name| name.into_string().expect("UTF-8"))
+        let names: BTreeSet<String> = std::fs::read_dir(dir)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();
         let embedded: BTreeSet<String> = EMBEDDED
             .iter()
             .map(|(name, _)| (*name).to_owned())
             .collect();
+
         assert_eq!(names, embedded, "list all files in {}", file!());
         let total: usize = EMBEDDED.iter().map(|(_, text)| text.len()).sum();
         assert!(total <= BYTES_MAX, "{total} bytes");
     }
 
+    fn media_type(method: Method, path: &str) -> Option<&'static str> {
+        DashboardFile::find(&method, path).map(|file| file.media_type)
+    }
+
     #[test]
     fn only_files_of_the_dir_are_found() {
-        let find = |method, path| DashboardFile::find(&method, path).map(|file| file.media_type);
-        assert_eq!(find(Method::GET, "/"), Some("text/html; charset=utf-8"));
-        assert_eq!(
-            find(Method::HEAD, "/index.html"),
-            Some("text/html; charset=utf-8")
-        );
+        let html = Some("text/html; charset=utf-8");
+        assert_eq!(media_type(Method::GET, "/"), html);
+        assert_eq!(media_type(Method::HEAD, "/index.html"), html);
+        assert_eq!(media_type(Method::POST, "/"), None);
+
         for path in [
             "/../src/lib.rs",
             "/../dashboard/index.html",
@@ -171,28 +178,21 @@ mod tests {
             "/openapi.json",
             "/absent.js",
         ] {
-            assert_eq!(find(Method::GET, path), None, "{path}");
+            assert_eq!(media_type(Method::GET, path), None, "{path}");
         }
-        assert_eq!(find(Method::POST, "/"), None);
     }
 
     #[test]
     fn an_unchanged_file_is_not_sent_again() {
-        let file = || DashboardFile::find(&Method::GET, "/").expect("it is there");
-        let head = |tag: Option<&HeaderValue>| {
-            let mut head = http::Request::new(()).into_parts().0;
-            head.headers
-                .extend(tag.map(|tag| (header::IF_NONE_MATCH, tag.clone())));
-            head
-        };
-        let first = file().respond(&head(None));
-        assert_eq!(
-            (first.status(), &first.headers()["cache-control"]),
-            (StatusCode::OK, &HeaderValue::from_static("no-cache"))
-        );
-        assert_eq!(
-            file().respond(&head(first.headers().get("etag"))).status(),
-            StatusCode::NOT_MODIFIED
-        );
+        let file = DashboardFile::find(&Method::GET, "/").unwrap();
+        let (mut head, ()) = http::Request::new(()).into_parts();
+
+        let first = file.clone().respond(&head);
+        assert_eq!(first.status(), StatusCode::OK);
+        assert_eq!(first.headers()["cache-control"], "no-cache");
+
+        let etag = first.headers()["etag"].clone();
+        head.headers.insert(header::IF_NONE_MATCH, etag);
+        assert_eq!(file.respond(&head).status(), StatusCode::NOT_MODIFIED);
     }
 }

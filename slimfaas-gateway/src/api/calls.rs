@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header};
-use serde::Serialize;
+use slimfaas_api::calls::{BodyDropped, CallStatus, ResultSummary};
+use slimfaas_api::queue::RequestState;
 use slimfaas_model::call::{self, CallSecret};
 use slimfaas_model::id::RequestId;
 use slimfaas_platform::clock::{self, Instant};
@@ -12,12 +13,16 @@ use slimfaas_proxy::ApiRequest;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::events::prefer::Preferences;
 use slimfaas_proxy::rejection::Rejection;
+use slimfaas_proxy::router::allow;
 use slimfaas_store::state::queue::call::{CallOutcome, CallResult, DropReason, ResponseContent};
 use slimfaas_store::state::queue::command::Command;
+use slimfaas_store::state::queue::request::QueuedRequest;
 use slimfaas_store::{CallRecord, Store};
 
-use super::queue::{not_before, outcome_name, phase_name, time};
-use super::{Api, json_with_status, open_body, within_timeout};
+use super::blocking::within_timeout;
+use super::message::{json, json_with_status};
+use super::queue::views::{attempt_outcome, not_before, request_state, rfc3339};
+use super::state::Api;
 use crate::queue::rejection::store_rejection;
 
 const CALL_STATE: HeaderName = HeaderName::from_static("slimfaas-call-state");
@@ -32,42 +37,49 @@ const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const REREAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum wait for a majority. Longer than an election.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A result may be a function's page, which must not be cached, run in the gateway's origin, or
+/// pass on its secret URL.
+const SECURITY_HEADERS: [(HeaderName, &str); 4] = [
+    (header::CACHE_CONTROL, "no-store"),
+    (header::CONTENT_SECURITY_POLICY, "sandbox"),
+    (header::REFERRER_POLICY, "no-referrer"),
+    (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+];
+
+const BODY_LOST: Rejection =
+    Rejection::NoResult("the body of the response is lost: no gateway has its file");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CallRoute<'a> {
     /// The path segment with the id and the secret.
-    pub(super) call: &'a str,
-    pub(super) is_result: bool,
+    call: &'a str,
+    action: CallAction,
 }
 
-#[derive(Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct CallView {
-    id: String,
-    state: &'static str,
-    enqueued_at: String,
-    tries: u32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    not_before: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    last_attempt: Option<&'static str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    ended_at: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expires_at: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    result: Option<ResultView>,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CallAction {
+    Status,
+    Result,
+    Cancel,
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ResultView {
-    status: u16,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    body_bytes: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    body_dropped: Option<&'static str>,
+/// Parses the path segments after `/async-calls/{call}`.
+pub(super) fn route<'a>(
+    method: &Method,
+    call: &'a str,
+    rest: &[&str],
+) -> Result<CallRoute<'a>, Rejection> {
+    let (allowed, action) = match rest {
+        [] if method == Method::DELETE => ("DELETE", CallAction::Cancel),
+        [] => ("GET, HEAD, DELETE", CallAction::Status),
+        ["result"] => ("GET, HEAD", CallAction::Result),
+        _ => return Err(Rejection::NotFound),
+    };
+
+    allow(method, allowed)?;
+    Ok(CallRoute { call, action })
 }
 
 pub(super) async fn answer(
@@ -77,45 +89,39 @@ pub(super) async fn answer(
 ) -> Result<Response<Body>, Rejection> {
     let (id, secret) = call::parse_segment(route.call).ok_or(Rejection::NotFound)?;
     let store = api.store.as_ref().ok_or(Rejection::NotFound)?;
-    let is_cancel = request.head.method == Method::DELETE;
-    let record = if is_cancel {
-        cancel(store, id, secret).await?
-    } else {
-        poll(store, id, secret, request).await?
+
+    let record = match route.action {
+        CallAction::Cancel => cancel(store, id, secret).await?,
+        CallAction::Status | CallAction::Result => poll(store, id, secret, request).await?,
     };
-    let view = view(id, &record);
-    let mut response = match record {
-        CallRecord::Ended(result) if route.is_result => respond(api, result)
+    let status = match &record {
+        CallRecord::Queued(queued) => queued_status(id, queued),
+        CallRecord::Ended(result) => ended_status(id, result),
+    };
+
+    let mut response = match (route.action, record) {
+        (CallAction::Result, CallRecord::Ended(result)) => stored_response(api, result)
             .await
             .unwrap_or_else(Rejection::into_response),
-        // No result has the status 202, with which a function announces its own callback.
-        CallRecord::Queued(_) if route.is_result => json_with_status(StatusCode::ACCEPTED, &view),
-        CallRecord::Ended(result) if is_cancel && result.outcome != CallOutcome::Cancelled => {
-            json_with_status(StatusCode::CONFLICT, &view)
+        // This is unambiguous: a function's own 202 is never stored as a result.
+        (CallAction::Result, CallRecord::Queued(_)) => {
+            json_with_status(StatusCode::ACCEPTED, &status)
         }
-        _ => json_with_status(StatusCode::OK, &view),
+        (CallAction::Cancel, _) if status.state != RequestState::Cancelled => {
+            json_with_status(StatusCode::CONFLICT, &status)
+        }
+        (CallAction::Cancel | CallAction::Status, _) => json(&status),
     };
-    response.headers_mut().extend([
-        (CALL_STATE, HeaderValue::from_static(view.state)),
-        (header::CACHE_CONTROL, HeaderValue::from_static("no-store")),
-        // A function's page must not run in the gateway's origin, or pass on its URL.
-        (
-            header::CONTENT_SECURITY_POLICY,
-            HeaderValue::from_static("sandbox"),
-        ),
-        (
-            header::REFERRER_POLICY,
-            HeaderValue::from_static("no-referrer"),
-        ),
-        (
-            header::X_CONTENT_TYPE_OPTIONS,
-            HeaderValue::from_static("nosniff"),
-        ),
-    ]);
+
+    let headers = response.headers_mut();
+    headers.append(CALL_STATE, HeaderValue::from_static(status.state.into()));
+    for (name, value) in SECURITY_HEADERS {
+        headers.append(name, HeaderValue::from_static(value));
+    }
     Ok(response)
 }
 
-/// Reads a call on this node. A wrong secret looks like an unknown call.
+/// Reads a call on this gateway. A wrong secret looks like an unknown call.
 async fn read(
     store: &Store,
     id: RequestId,
@@ -124,31 +130,35 @@ async fn read(
     within_timeout(store.opened())
         .await?
         .map_err(store_rejection)?;
-    let found = store
+
+    let record = store
         .read_async(move |store| store.call(id))
         .await
         .map_err(store_rejection)?;
-    Ok(found.filter(|found| match found {
-        CallRecord::Ended(result) => result.secret == secret,
-        CallRecord::Queued(queued) => queued
-            .extras
-            .as_ref()
-            .and_then(|extras| extras.options.result)
-            .is_some_and(|kept| kept.secret == secret),
-    }))
+    Ok(record.filter(|record| secret_of(record) == Some(secret)))
 }
 
-/// Reads the current state of a call. Only a node that has caught up with the leader says that
+/// Returns the secret of a call; `None` if its result is not kept.
+fn secret_of(record: &CallRecord) -> Option<CallSecret> {
+    match record {
+        CallRecord::Ended(result) => Some(result.secret),
+        CallRecord::Queued(queued) => Some(queued.extras.as_ref()?.options.result?.secret),
+    }
+}
+
+/// Reads the current state of a call. Only a gateway that has caught up with the leader says that
 /// there is none.
 async fn find(store: &Store, id: RequestId, secret: CallSecret) -> Result<CallRecord, Rejection> {
     if let Some(ended @ CallRecord::Ended(_)) = read(store, id, secret).await? {
         return Ok(ended);
     }
-    let missing = store
-        .catch_up(TIMEOUT)
-        .await
-        .map_or(Rejection::QueueUnavailable, |()| Rejection::NotFound);
-    read(store, id, secret).await?.ok_or(missing)
+
+    let has_caught_up = store.catch_up(QUORUM_TIMEOUT).await.is_ok();
+    match read(store, id, secret).await? {
+        Some(record) => Ok(record),
+        None if has_caught_up => Err(Rejection::NotFound),
+        None => Err(Rejection::QueueUnavailable),
+    }
 }
 
 /// Reads a call once it has ended, or once the time of `Prefer: wait` (RFC 7240) has passed.
@@ -158,36 +168,45 @@ async fn poll(
     secret: CallSecret,
     request: &ApiRequest<'_>,
 ) -> Result<CallRecord, Rejection> {
-    let deadline = clock::now()
-        + Preferences::of(&request.head.headers)
-            .wait
-            .unwrap_or_default()
-            .min(WAIT_MAX);
-    let is_over = |at: Instant| clock::now() >= at || request.is_leaving();
+    let wait = Preferences::of(&request.head.headers)
+        .wait
+        .unwrap_or_default();
+    let deadline = clock::now() + wait.min(WAIT_MAX);
+
     loop {
+        // The watch starts before the read, so that an end in between is not missed.
         let mut watch = store.watch_result(id);
         let record = find(store, id, secret).await?;
-        if matches!(record, CallRecord::Ended(_)) || is_over(deadline) {
+        if matches!(record, CallRecord::Ended(_)) || !may_wait(request, deadline) {
             return Ok(record);
         }
-        let until = deadline.min(clock::now() + REREAD_INTERVAL);
-        while !is_over(until) {
-            let next = until.min(clock::now() + SHUTDOWN_POLL_INTERVAL);
-            if tokio::time::timeout_at(next, watch.ended()).await.is_ok() {
+
+        let reread_at = deadline.min(clock::now() + REREAD_INTERVAL);
+        while may_wait(request, reread_at) {
+            let next_check = reread_at.min(clock::now() + SHUTDOWN_POLL_INTERVAL);
+            let ended = tokio::time::timeout_at(next_check, watch.ended()).await;
+            if ended.is_ok() {
                 break;
             }
         }
     }
 }
 
+/// Returns false once the deadline has passed or the gateway shuts down.
+fn may_wait(request: &ApiRequest<'_>, deadline: Instant) -> bool {
+    clock::now() < deadline && !request.is_leaving()
+}
+
 async fn cancel(store: &Store, id: RequestId, secret: CallSecret) -> Result<CallRecord, Rejection> {
     if let ended @ CallRecord::Ended(_) = find(store, id, secret).await? {
         return Ok(ended);
     }
+
     store
-        .propose(Command::Cancel(id), TIMEOUT)
+        .propose(Command::Cancel(id), QUORUM_TIMEOUT)
         .await
         .map_err(store_rejection)?;
+
     match find(store, id, secret).await? {
         CallRecord::Queued(_) => Err(Rejection::QueueUnavailable),
         ended @ CallRecord::Ended(_) => Ok(ended),
@@ -195,85 +214,100 @@ async fn cancel(store: &Store, id: RequestId, secret: CallSecret) -> Result<Call
 }
 
 /// Returns the function's response.
-async fn respond(api: &Api, result: CallResult) -> Result<Response<Body>, Rejection> {
-    let kept = result
-        .response
-        .ok_or(Rejection::NoResult("the call has ended without a response"))?;
-    let bytes = kept.body.bytes();
-    let mut response = Response::new(match kept.body {
-        ResponseContent::Inline(bytes) => Body::full(bytes),
-        ResponseContent::Files { ids, file } => {
-            let lost =
-                Rejection::NoResult("the body of the response is lost: no gateway has its file");
-            open_body(api, *ids.first().ok_or(lost.clone())?, file)
-                .await?
-                .ok_or(lost)?
-        }
-        ResponseContent::Dropped(reason) => {
-            return Err(Rejection::NoResult(match reason {
-                DropReason::TooLarge => "the body of the response was dropped: it exceeds 16 MiB",
-                DropReason::Quota => {
-                    "the body of the response was dropped: the function's results fill their quota"
-                }
-                DropReason::NotStored => {
-                    "the body of the response was dropped: the gateways could not store it"
-                }
-            }));
-        }
-    });
-    *response.status_mut() = StatusCode::from_u16(kept.status).unwrap_or(StatusCode::BAD_GATEWAY);
-    let header = |(name, value): (String, _)| {
-        Some((
-            HeaderName::try_from(name).ok()?,
-            HeaderValue::from_maybe_shared(value).ok()?,
-        ))
+async fn stored_response(api: &Api, result: CallResult) -> Result<Response<Body>, Rejection> {
+    let Some(stored) = result.response else {
+        return Err(Rejection::NoResult("the call has ended without a response"));
     };
-    response
-        .headers_mut()
-        .extend(kept.headers.into_iter().filter_map(header));
-    response
-        .headers_mut()
-        .extend((bytes > 0).then(|| (header::CONTENT_LENGTH, HeaderValue::from(bytes))));
+
+    let length = stored.body.bytes();
+    let mut response = Response::new(open_content(api, stored.body).await?);
+    *response.status_mut() = StatusCode::from_u16(stored.status).unwrap_or(StatusCode::BAD_GATEWAY);
+
+    let headers = response.headers_mut();
+    for (name, value) in stored.headers {
+        if let Ok(name) = HeaderName::try_from(name)
+            && let Ok(value) = HeaderValue::from_maybe_shared(value)
+        {
+            headers.append(name, value);
+        }
+    }
+    if length > 0 {
+        headers.append(header::CONTENT_LENGTH, HeaderValue::from(length));
+    }
+
     Ok(response)
 }
 
-fn view(id: RequestId, record: &CallRecord) -> CallView {
-    let id = id.to_string();
-    match record {
-        CallRecord::Queued(queued) => CallView {
-            id,
-            state: phase_name(queued.phase),
-            enqueued_at: time(queued.enqueued_ms),
-            tries: queued.tries,
-            not_before: not_before(queued),
-            last_attempt: queued
-                .history
-                .last()
-                .map(|attempt| outcome_name(&attempt.end)),
-            ..CallView::default()
-        },
-        CallRecord::Ended(result) => CallView {
-            id,
-            state: result.outcome.as_str(),
-            enqueued_at: time(result.enqueued_ms),
-            tries: result.tries,
-            not_before: None,
-            last_attempt: result.last_attempt.as_ref().map(outcome_name),
-            ended_at: Some(time(result.ended_ms)),
-            expires_at: Some(time(result.expires_ms)),
-            result: result.response.as_ref().map(|response| {
-                let dropped = if let ResponseContent::Dropped(reason) = response.body {
-                    Some(reason)
-                } else {
-                    None
-                };
-                let body_bytes = dropped.is_none().then(|| response.body.bytes());
-                ResultView {
-                    status: response.status,
-                    body_bytes,
-                    body_dropped: dropped.map(DropReason::as_str),
-                }
-            }),
-        },
+async fn open_content(api: &Api, content: ResponseContent) -> Result<Body, Rejection> {
+    match content {
+        ResponseContent::Inline(bytes) => Ok(Body::full(bytes)),
+        ResponseContent::Files { ids, file } => {
+            let id = *ids.first().ok_or(BODY_LOST)?;
+            api.open_body(id, file).await?.ok_or(BODY_LOST)
+        }
+        ResponseContent::Dropped(reason) => Err(Rejection::NoResult(drop_message(reason))),
     }
+}
+
+fn drop_message(reason: DropReason) -> &'static str {
+    match reason {
+        DropReason::TooLarge => "the body of the response was dropped: it exceeds 16 MiB",
+        DropReason::Quota => {
+            "the body of the response was dropped: the function's results fill their quota"
+        }
+        DropReason::NotStored => {
+            "the body of the response was dropped: the gateways could not store it"
+        }
+    }
+}
+
+fn queued_status(id: RequestId, queued: &QueuedRequest) -> CallStatus {
+    let last_attempt = queued.history.last();
+    CallStatus {
+        id: id.to_string(),
+        state: request_state(queued.phase),
+        enqueued_at: rfc3339(queued.enqueued_ms),
+        tries: queued.tries,
+        not_before: not_before(queued),
+        last_attempt: last_attempt.map(|attempt| attempt_outcome(&attempt.end)),
+        ended_at: None,
+        expires_at: None,
+        result: None,
+    }
+}
+
+fn ended_status(id: RequestId, result: &CallResult) -> CallStatus {
+    let state = match result.outcome {
+        CallOutcome::Succeeded => RequestState::Succeeded,
+        CallOutcome::Failed => RequestState::Failed,
+        CallOutcome::Cancelled => RequestState::Cancelled,
+    };
+
+    CallStatus {
+        id: id.to_string(),
+        state,
+        enqueued_at: rfc3339(result.enqueued_ms),
+        tries: result.tries,
+        not_before: None,
+        last_attempt: result.last_attempt.as_ref().map(attempt_outcome),
+        ended_at: Some(rfc3339(result.ended_ms)),
+        expires_at: Some(rfc3339(result.expires_ms)),
+        result: result_summary(result),
+    }
+}
+
+fn result_summary(result: &CallResult) -> Option<ResultSummary> {
+    let response = result.response.as_ref()?;
+    let body_dropped = match response.body {
+        ResponseContent::Inline(_) | ResponseContent::Files { .. } => None,
+        ResponseContent::Dropped(DropReason::TooLarge) => Some(BodyDropped::TooLarge),
+        ResponseContent::Dropped(DropReason::Quota) => Some(BodyDropped::Quota),
+        ResponseContent::Dropped(DropReason::NotStored) => Some(BodyDropped::NotStored),
+    };
+
+    Some(ResultSummary {
+        status: response.status,
+        body_bytes: body_dropped.is_none().then(|| response.body.bytes()),
+        body_dropped,
+    })
 }

@@ -49,15 +49,16 @@ const HARMLESS: [&str; 6] = [
     "user-agent",
 ];
 
-const DASHBOARD_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
-    connect-src 'self'; frame-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
-    require-trusted-types-for 'script'";
+const DASHBOARD_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+    img-src 'self'; connect-src 'self'; frame-src 'self'; base-uri 'none'; form-action 'none'; \
+    frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 /// Policy of Swagger UI's frame: an opaque origin without network access. The hash is that of its
 /// inline script.
-const VIEWER_POLICY: &str = "sandbox allow-scripts allow-forms allow-downloads; default-src 'none'; \
-    script-src 'sha256-kFgVEeuinwyFzvzFHnwmSccLdbdLAEhUMRzzQ5ejcv0=' blob:; style-src 'unsafe-inline'; \
-    img-src data: blob:; base-uri 'none'; form-action 'none'; frame-ancestors 'self'";
+const VIEWER_POLICY: &str = "sandbox allow-scripts allow-forms allow-downloads; \
+    default-src 'none'; script-src 'sha256-kFgVEeuinwyFzvzFHnwmSccLdbdLAEhUMRzzQ5ejcv0=' blob:; \
+    style-src 'unsafe-inline'; img-src data: blob:; base-uri 'none'; form-action 'none'; \
+    frame-ancestors 'self'";
 
 /// Policy of a function's response, which must never run as a page of this origin.
 const FUNCTION_POLICY: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
@@ -90,19 +91,20 @@ impl PortGuard for Dashboard {
             head.extensions.insert(file);
             return Ok(Route::GatewayApi);
         }
+
+        // Authentication comes first, so that only operators learn which routes exist.
         let access = self.authenticate(origin_policy, head)?;
         let route = route?;
         if !is_in_scope(&head.headers, &route) {
             return Err(Rejection::NotFound);
         }
-        let target = head
-            .uri
-            .path_and_query()
-            .cloned()
-            .unwrap_or_else(|| PathAndQuery::from_static("/"));
-        if access < Access::Administrator && needs_administrator(&route, &head.method, &target)? {
+
+        let root = PathAndQuery::from_static("/");
+        let target = head.uri.path_and_query().unwrap_or(&root);
+        if access < Access::Administrator && needs_administrator(&route, &head.method, target)? {
             return Err(Rejection::AdministratorRequired);
         }
+
         // The store's routes need the token itself, and so stay closed on this port.
         head.headers.remove(header::AUTHORIZATION);
         if route != Route::GatewayApi {
@@ -123,6 +125,7 @@ impl PortGuard for Dashboard {
             }
             _ => DASHBOARD_POLICY,
         };
+
         headers.insert(
             header::CONTENT_SECURITY_POLICY,
             HeaderValue::from_static(policy),
@@ -150,6 +153,7 @@ impl Dashboard {
                 }
             }
         }
+
         if head.headers.contains_key(&FROM_DASHBOARD) {
             Ok(access)
         } else {
@@ -172,35 +176,36 @@ fn needs_administrator(
 
 /// Returns false if the request is confined to a function, and is not a call of it.
 fn is_in_scope(headers: &HeaderMap, route: &Route<'_>) -> bool {
-    let mut scopes = headers
+    let called_function = match route {
+        Route::Function(call) => Some(call.name.as_bytes()),
+        _ => None,
+    };
+
+    headers
         .get_all(FROM_DASHBOARD)
         .iter()
-        .map(|scope| scope.as_bytes().strip_prefix(b"function="));
-    scopes.all(|name| {
-        name.is_none_or(
-            |name| matches!(route, Route::Function(call) if call.name.as_bytes() == name),
-        )
-    })
+        .filter_map(|scope| scope.as_bytes().strip_prefix(b"function="))
+        .all(|name| called_function == Some(name))
 }
 
 /// Returns the headers that need no prefix. This is an allowlist, since every proxy has headers of
 /// its own.
 fn plain_headers(headers: &HeaderMap) -> HeaderMap {
-    let is_plain = |name: &str| TRANSPORT.contains(&name) || HARMLESS.contains(&name);
-    let plain = headers.iter().filter(|(name, _)| is_plain(name.as_str()));
+    let mut plain = HeaderMap::new();
+    for (name, value) in headers {
+        if TRANSPORT.contains(&name.as_str()) || HARMLESS.contains(&name.as_str()) {
+            plain.append(name, value.clone());
+        }
+    }
     plain
-        .map(|(name, value)| (name.clone(), value.clone()))
-        .collect()
 }
 
 /// Returns the request headers that a function receives.
 fn unwrap_headers(headers: &HeaderMap) -> HeaderMap {
     let mut unwrapped = plain_headers(headers);
-    for (name, value) in headers {
-        if let Some(name) = name
-            .as_str()
-            .strip_prefix(WRAPPED)
-            .filter(|name| !TRANSPORT.contains(name))
+    for (wrapped_name, value) in headers {
+        if let Some(name) = wrapped_name.as_str().strip_prefix(WRAPPED)
+            && !TRANSPORT.contains(&name)
             && let Ok(name) = HeaderName::try_from(name)
         {
             unwrapped.insert(name, value.clone());
@@ -270,6 +275,7 @@ mod tests {
             let path = PathAndQuery::from_static(target);
             let method = Method::from_bytes(method.as_bytes()).expect("a method");
             let route = router::route(&method, None, &path).expect("a route");
+
             assert_eq!(
                 needs_administrator(&route, &method, &path),
                 Ok(for_administrators),
@@ -291,7 +297,9 @@ mod tests {
         for (name, value) in sent {
             headers.insert(name, HeaderValue::from_static(value));
         }
+
         let headers = unwrap_headers(&headers);
+
         let left: Vec<_> = headers
             .iter()
             .map(|(name, value)| (name.as_str(), value.as_bytes()))

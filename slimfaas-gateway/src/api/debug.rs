@@ -6,6 +6,7 @@ use std::sync::Arc;
 use http::{Response, StatusCode};
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use slimfaas_api::debug::{QueryFailure, SampleStoreStatus};
 use slimfaas_model::caller::Access;
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::{self, Tick};
@@ -13,9 +14,11 @@ use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::{ApiFailure, ApiRequest};
 use slimfaas_registry::Registry;
-use slimfaas_scaler::scraper::reader::SampleReader;
+use slimfaas_scaler::scraper::reader::{SampleQueryError, SampleReader};
 
-use super::{Api, access, json, json_with_status, text};
+use super::access;
+use super::message::{JSON, json, json_with_status, text};
+use super::state::Api;
 
 /// Maximum size of a request's body in bytes, which bounds the work of parsing its query.
 const BODY_BYTES_MAX: u64 = 2048;
@@ -30,16 +33,27 @@ struct DebugQuery {
     unix_secs: Option<u64>,
 }
 
+#[derive(Debug, thiserror::Error)]
+enum DebugQueryError {
+    #[error("expected a JSON object with a query: {0}")]
+    Malformed(#[from] serde_json::Error),
+    #[error("deployment names no function: see /status-functions")]
+    UnknownFunction,
+    #[error("source needs deployment, the name of its function")]
+    SourceWithoutFunction,
+    #[error(transparent)]
+    Evaluation(#[from] SampleQueryError),
+}
+
 impl DebugQuery {
     /// Parses a JSON object, ignoring the case of its keys as SlimFaas (.NET) does.
-    fn parse(body: &[u8]) -> serde_json::Result<Self> {
+    fn parse(body: &[u8]) -> Result<Self, DebugQueryError> {
         let fields: Map<String, Value> = serde_json::from_slice(body)?;
-        serde_json::from_value(
-            fields
-                .into_iter()
-                .map(|(key, value)| (key.to_ascii_lowercase(), value))
-                .collect(),
-        )
+        let lowercase = fields
+            .into_iter()
+            .map(|(key, value)| (key.to_ascii_lowercase(), value))
+            .collect();
+        Ok(serde_json::from_value(lowercase)?)
     }
 
     /// Evaluates the query over the samples of the `visible` functions, or of the one that it
@@ -48,26 +62,30 @@ impl DebugQuery {
         self,
         registry: &Registry,
         samples: &SampleReader,
-        mut visible: Vec<FunctionId>,
-    ) -> Result<f64, String> {
+        visible: Vec<FunctionId>,
+    ) -> Result<f64, DebugQueryError> {
+        let at = self.evaluation_time();
         let source = self.source.filter(|name| !name.is_empty());
-        if let Some(name) = self.function.filter(|name| !name.is_empty()) {
-            let named = registry
-                .view()
-                .route(&name)
-                .map(|function| function.id.clone())
-                .filter(|id| visible.contains(id));
-            visible = vec![named.ok_or("deployment names no function: see /status-functions")?];
-        } else if source.is_some() {
-            return Err("source needs deployment, the name of its function".to_owned());
-        }
-        let age_secs = self
-            .unix_secs
-            .map_or(0, |secs| (clock::unix_millis() / 1000).saturating_sub(secs));
-        let at = Tick(Tick::of(clock::now()).0.saturating_sub(age_secs * 1000));
-        samples
-            .evaluate(&self.query, &visible, source, at)
-            .map_err(|error| error.to_string())
+
+        let functions = match self.function.filter(|name| !name.is_empty()) {
+            Some(name) => match registry.view().route(&name) {
+                Some(function) if visible.contains(&function.id) => vec![function.id.clone()],
+                _ => return Err(DebugQueryError::UnknownFunction),
+            },
+            None if source.is_some() => return Err(DebugQueryError::SourceWithoutFunction),
+            None => visible,
+        };
+
+        Ok(samples.evaluate(&self.query, &functions, source, at)?)
+    }
+
+    /// Converts the requested Unix time to the monotonic clock of the samples.
+    fn evaluation_time(&self) -> Tick {
+        let now_secs = clock::unix_millis() / 1000;
+        let age_secs = now_secs.saturating_sub(self.unix_secs.unwrap_or(now_secs));
+
+        let Tick(now_ms) = Tick::of(clock::now());
+        Tick(now_ms.saturating_sub(age_secs * 1000))
     }
 }
 
@@ -88,26 +106,28 @@ pub(super) async fn evaluate(
     let body = request
         .read_body(FunctionId::default(), BODY_BYTES_MAX)
         .await?;
-    let query = DebugQuery::parse(&body)
-        .map_err(|error| format!("expected a JSON object with a query: {error}"));
-    let (registry, samples) = (Arc::clone(&api.registry), api.samples.clone());
+    let query = DebugQuery::parse(&body);
+
+    let registry = Arc::clone(&api.registry);
+    let samples = api.samples.clone();
     let result = api
         .queries
         .run(move || Ok(query.and_then(|query| query.evaluate(&registry, &samples, visible))))
         .await?;
-    Ok(match result {
+
+    Ok(query_response(result))
+}
+
+fn query_response(result: Result<f64, DebugQueryError>) -> Response<Body> {
+    match result {
         // Unlike serde_json, `Display` writes whole numbers without a fraction, as SlimFaas (.NET)
         // does.
-        Ok(value) => text(
-            StatusCode::OK,
-            "application/json; charset=utf-8",
-            format!(r#"{{"value":{value}}}"#),
-        ),
-        Err(error) => json_with_status(
-            StatusCode::BAD_REQUEST,
-            &serde_json::json!({ "error": error }),
-        ),
-    })
+        Ok(value) => text(StatusCode::OK, JSON, format!(r#"{{"value":{value}}}"#)),
+        Err(error) => {
+            let error = error.to_string();
+            json_with_status(StatusCode::BAD_REQUEST, &QueryFailure { error })
+        }
+    }
 }
 
 /// Serves `/debug/store`.
@@ -115,12 +135,14 @@ pub(super) async fn count_samples(
     api: &Api,
     request: ApiRequest<'_>,
 ) -> Result<Response<Body>, ApiFailure> {
-    let (visible, samples) = (authorize(api, &request).await?, api.samples.clone());
+    let visible = authorize(api, &request).await?;
+    let samples = api.samples.clone();
     let counts = api.queries.run(move || Ok(samples.count(&visible))).await?;
-    Ok(json(&serde_json::json!({
-        "requestedMetricNames": counts.metrics,
-        "timestampBuckets": counts.longest,
-        "seriesCount": counts.series,
-        "totalPoints": counts.samples,
-    })))
+
+    Ok(json(&SampleStoreStatus {
+        requested_metric_names: counts.metrics,
+        timestamp_buckets: counts.longest,
+        series_count: counts.series,
+        total_points: counts.samples,
+    }))
 }

@@ -7,13 +7,12 @@ use slimfaas_platform::readiness::Readiness;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 
-use super::{Api, text};
-
-const PLAIN: &str = "text/plain; charset=utf-8";
+use super::message::{PLAIN_TEXT, PROMETHEUS_TEXT, text};
+use super::state::Api;
 
 /// Liveness: this process answers.
 pub(super) fn alive() -> Response<Body> {
-    text(StatusCode::OK, PLAIN, "OK".to_owned())
+    text(StatusCode::OK, PLAIN_TEXT, "OK".to_owned())
 }
 
 /// Readiness, with what it waits for, impairments, and how callers are identified.
@@ -22,38 +21,31 @@ pub(super) fn ready(
     kernel_identifies_callers: Option<bool>,
 ) -> Response<Body> {
     let pending = readiness.pending();
-    let reasons: String = pending
-        .iter()
-        .map(|name| format!("\nwaiting for {name}"))
-        .collect();
-    let callers = match kernel_identifies_callers {
+    let (status, mut body) = if pending.is_empty() {
+        (StatusCode::OK, "READY".to_owned())
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, "NOT_READY".to_owned())
+    };
+
+    for name in &pending {
+        body += &format!("\nwaiting for {name}");
+    }
+    if let Some(impairment) = readiness.impairment() {
+        body += &format!("\n{impairment}");
+    }
+    body += match kernel_identifies_callers {
         Some(true) => "\ncallers are identified by the kernel",
         Some(false) => "\ncallers are identified by address: this node has no running node agent",
         None => "",
     };
-    let (status, verdict) = match pending.is_empty() {
-        true => (StatusCode::OK, "READY"),
-        false => (StatusCode::SERVICE_UNAVAILABLE, "NOT_READY"),
-    };
-    let impairment = readiness
-        .impairment()
-        .map(|what| format!("\n{what}"))
-        .unwrap_or_default();
-    text(
-        status,
-        PLAIN,
-        format!("{verdict}{reasons}{impairment}{callers}"),
-    )
+
+    text(status, PLAIN_TEXT, body)
 }
 
 pub(super) async fn metrics(api: &Api) -> Result<Response<Body>, Rejection> {
     let metrics = Arc::clone(&api.metrics);
     let rendered = api.scrapes.run(move || Ok(metrics.render())).await?;
-    Ok(text(
-        StatusCode::OK,
-        "text/plain; version=0.0.4; charset=utf-8",
-        rendered,
-    ))
+    Ok(text(StatusCode::OK, PROMETHEUS_TEXT, rendered))
 }
 
 #[cfg(test)]
@@ -62,55 +54,38 @@ mod tests {
 
     use super::*;
 
+    async fn check(response: Response<Body>, status: StatusCode, body: &str) {
+        assert_eq!(response.status(), status);
+        let collected = response.into_body().collect().await.unwrap();
+        assert_eq!(collected.to_bytes(), body);
+    }
+
     #[tokio::test]
     async fn an_impaired_gateway_is_ready_and_reports_what_is_unavailable() {
         let readiness = Readiness::default();
         readiness.impair(Some("nothing is stored".to_owned()));
+
         let response = ready(&readiness, None);
-        assert_eq!(response.status(), StatusCode::OK);
-        let body = response
-            .into_body()
-            .collect()
-            .await
-            .expect("a body in memory")
-            .to_bytes();
-        assert_eq!(body, "READY\nnothing is stored");
+
+        check(response, StatusCode::OK, "READY\nnothing is stored").await;
     }
 
     #[tokio::test]
     async fn readiness_reports_how_callers_are_identified() {
         let readiness = Readiness::default();
-        let ask = async |identified| {
-            let response = ready(&readiness, identified);
-            let status = response.status().as_u16();
-            let body = response
-                .into_body()
-                .collect()
-                .await
-                .expect("a body in memory")
-                .to_bytes();
-            (status, String::from_utf8(body.to_vec()).expect("text"))
-        };
         let by_address = "callers are identified by address: this node has no running node agent";
-        assert_eq!(ask(None).await, (200, "READY".to_owned()));
-        assert_eq!(
-            ask(Some(true)).await,
-            (
-                200,
-                "READY\ncallers are identified by the kernel".to_owned()
-            )
-        );
-        assert_eq!(
-            ask(Some(false)).await,
-            (200, format!("READY\n{by_address}"))
-        );
+
+        for (by_kernel, body) in [
+            (None, "READY"),
+            (Some(true), "READY\ncallers are identified by the kernel"),
+            (Some(false), &format!("READY\n{by_address}")),
+        ] {
+            check(ready(&readiness, by_kernel), StatusCode::OK, body).await;
+        }
+
         let _blocker = readiness.block("the cluster");
-        assert_eq!(
-            ask(Some(false)).await,
-            (
-                503,
-                format!("NOT_READY\nwaiting for the cluster\n{by_address}")
-            )
-        );
+        let response = ready(&readiness, Some(false));
+        let body = format!("NOT_READY\nwaiting for the cluster\n{by_address}");
+        check(response, StatusCode::SERVICE_UNAVAILABLE, &body).await;
     }
 }

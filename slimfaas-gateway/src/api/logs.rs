@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use http::{Response, StatusCode};
+use http::Response;
 use slimfaas_model::percent::has_flag;
 use slimfaas_orchestrator::logs::{LogError, ReplicaLog};
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 
-use super::{Api, parameter, text};
+use super::message::{PLAIN_TEXT, ok, parameter};
+use super::state::Api;
 
-/// Lines that are shown unless the reader asks for a number.
-const LINES: u32 = 1000;
+/// Number of past lines unless the reader asks for another.
+const TAIL_DEFAULT: u32 = 1000;
 
 /// Streams the logs of a function to a caller that is already authorized.
 pub(super) async fn answer(
@@ -19,25 +20,18 @@ pub(super) async fn answer(
     name: &str,
     query: Option<&str>,
 ) -> Result<Response<Body>, Rejection> {
-    let function = api
-        .registry
-        .view()
-        .route(name)
-        .ok_or(Rejection::NotFound)?
-        .id
-        .clone();
-    let wanted = parse(query)?;
-    let (cluster, id) = (Arc::clone(&api.cluster), function.clone());
-    match api
-        .logs
-        .read(async move { cluster.logs(&id, &wanted).await })
-        .await
-    {
-        Ok(chunks) => {
-            let mut response = text(StatusCode::OK, "text/plain; charset=utf-8", String::new());
-            *response.body_mut() = Body::chunks(chunks);
-            Ok(response)
-        }
+    let function = match api.registry.view().route(name) {
+        Some(function) => function.id.clone(),
+        None => return Err(Rejection::NotFound),
+    };
+    let options = parse(query)?;
+
+    let orchestrator = Arc::clone(&api.orchestrator);
+    let id = function.clone();
+    let open_log = async move { orchestrator.logs(&id, &options).await };
+
+    match api.logs.read(open_log).await {
+        Ok(chunks) => Ok(ok(PLAIN_TEXT, Body::chunks(chunks))),
         Err(LogError::Unknown) => Err(Rejection::NotFound),
         Err(LogError::Refused(reason)) => Err(Rejection::Invalid(reason)),
         Err(error @ LogError::Unavailable(_)) => {
@@ -49,15 +43,19 @@ pub(super) async fn answer(
 
 /// Parses `?pod=&container=&previous=&follow=&tail=`.
 fn parse(query: Option<&str>) -> Result<ReplicaLog, Rejection> {
-    let tail = parameter(query, "tail").map_or(Ok(LINES), |lines| lines.parse());
+    let tail = match parameter(query, "tail") {
+        Some(lines) => lines
+            .parse()
+            .map_err(|_error| Rejection::BadRequest("tail= must be a number of lines"))?,
+        None => TAIL_DEFAULT,
+    };
+
     Ok(ReplicaLog {
         pod: parameter(query, "pod").map(String::from),
         container: parameter(query, "container").map(String::from),
         previous: has_flag(query, "previous"),
         follow: has_flag(query, "follow"),
-        tail: Some(
-            tail.map_err(|_error| Rejection::BadRequest("tail= must be a number of lines"))?,
-        ),
+        tail: Some(tail),
     })
 }
 
@@ -67,12 +65,14 @@ mod tests {
 
     #[test]
     fn reads_the_query() {
-        let parse = |query| parse(Some(query));
-        let all = ReplicaLog {
-            tail: Some(LINES),
+        let defaults = ReplicaLog {
+            tail: Some(TAIL_DEFAULT),
             ..ReplicaLog::default()
         };
-        assert_eq!(parse(""), Ok(all.clone()));
+        assert_eq!(parse(Some("")), Ok(defaults.clone()));
+        assert_eq!(parse(Some("pod=&follow=false&other=1")), Ok(defaults));
+
+        let query = "pod=f-0&container=main&previous=true&follow&tail=5";
         let expected = ReplicaLog {
             pod: Some("f-0".to_owned()),
             container: Some("main".to_owned()),
@@ -80,11 +80,8 @@ mod tests {
             follow: true,
             tail: Some(5),
         };
-        assert_eq!(
-            parse("pod=f-0&container=main&previous=true&follow&tail=5"),
-            Ok(expected)
-        );
-        assert_eq!(parse("pod=&follow=false&other=1"), Ok(all));
-        assert!(parse("tail=many").is_err());
+        assert_eq!(parse(Some(query)), Ok(expected));
+
+        assert!(parse(Some("tail=many")).is_err());
     }
 }

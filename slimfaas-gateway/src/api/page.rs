@@ -3,24 +3,27 @@
 //!
 //! Pages of functions have the same origin, so it neither asks for a token nor needs a script.
 
-use std::fmt::Write as _;
-
-use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header};
+use http::{HeaderName, Method, Response, StatusCode, header};
+use slimfaas_model::status::FunctionState;
 use slimfaas_model::visibility::Visibility;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_registry::view::{Function, View};
 
-use super::{Api, text};
+use super::message::{set_header, text};
+use super::state::Api;
 
 /// Maximum number of functions on the page, which is rendered for each request.
 const ROWS_MAX: usize = 200;
 
-const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; form-action 'self'; \
+    base-uri 'none'; frame-ancestors 'none'";
 
 const HEAD: &str = include_str!("page.html");
 
 /// Seconds until the browser loads the page again, while a function starts.
+const REFRESH_SECS: &str = "2";
+
 const REFRESH: HeaderName = HeaderName::from_static("refresh");
 
 /// Shows the page, or wakes the public function that its form posts as `?wake={name}`.
@@ -32,52 +35,47 @@ pub(super) fn answer(
     if !api.has_pages {
         return Err(Rejection::NotFound);
     }
+
     let view = api.registry.view();
-    let wake = query
-        .filter(|_| method == Method::POST)
-        .and_then(|query| query.strip_prefix("wake="));
-    let Some(name) = wake else {
-        return Ok(show(&view));
-    };
-    api.wake_now(
-        view.route(name)
-            .filter(|function| is_public(function))
-            .ok_or(Rejection::NotFound)?,
-    );
-    Ok(reload())
+    match query.and_then(|query| query.strip_prefix("wake=")) {
+        Some(name) if method == Method::POST => {
+            let function = view.route(name).filter(|function| is_public(function));
+            api.wake_now(function.ok_or(Rejection::NotFound)?);
+            Ok(reload())
+        }
+        _ => Ok(show(&view)),
+    }
 }
 
 fn show(view: &View) -> Response<Body> {
-    let public = || {
-        view.functions()
-            .iter()
-            .filter(|function| is_public(function))
-    };
+    let public: Vec<_> = view
+        .functions()
+        .iter()
+        .filter(|function| is_public(function))
+        .collect();
+    let (listed, omitted) = public.split_at(public.len().min(ROWS_MAX));
+
     let mut html = HEAD.to_owned();
-    for function in public().take(ROWS_MAX) {
-        push_row(&mut html, &view.name_of(&function.id), function);
+    for function in listed {
+        html += &table_row(&view.name_of(&function.id), function);
     }
-    match public().count() {
-        0 => html.push_str("<tr><td colspan=4>There are no public functions.\n"),
-        total if total > ROWS_MAX => {
-            writeln!(html, "<tr><td colspan=4>And {} more.", total - ROWS_MAX)
-                .expect("writing to a String succeeds");
-        }
-        _ => {}
+    if listed.is_empty() {
+        html += "<tr><td colspan=4>There are no public functions.\n";
     }
-    html.push_str("</table>\n</main>\n");
+    if !omitted.is_empty() {
+        html += &format!("<tr><td colspan=4>And {} more.\n", omitted.len());
+    }
+    html += "</table>\n</main>\n";
+
     let mut response = text(StatusCode::OK, "text/html; charset=utf-8", html);
-    let headers = response.headers_mut();
-    headers.insert(
-        header::CONTENT_SECURITY_POLICY,
-        HeaderValue::from_static(POLICY),
-    );
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    if public()
-        .take(ROWS_MAX)
-        .any(|function| state(function) == STARTING)
-    {
-        headers.insert(REFRESH, HeaderValue::from_static("2"));
+    set_header(&mut response, header::CONTENT_SECURITY_POLICY, POLICY);
+    set_header(&mut response, header::CACHE_CONTROL, "no-store");
+
+    let is_any_starting = listed
+        .iter()
+        .any(|function| state(function) == FunctionState::Starting);
+    if is_any_starting {
+        set_header(&mut response, REFRESH, REFRESH_SECS);
     }
     response
 }
@@ -85,9 +83,7 @@ fn show(view: &View) -> Response<Body> {
 /// Redirects the browser back to the page.
 fn reload() -> Response<Body> {
     let mut response = text(StatusCode::SEE_OTHER, "text/plain", String::new());
-    response
-        .headers_mut()
-        .insert(header::LOCATION, HeaderValue::from_static("./"));
+    set_header(&mut response, header::LOCATION, "./");
     response
 }
 
@@ -95,38 +91,36 @@ fn is_public(function: &Function) -> bool {
     function.spec.default_visibility == Visibility::Public
 }
 
-const STARTING: &str = "Starting";
-
-fn state(function: &Function) -> &'static str {
+/// Returns the state by replica counts alone, since problems are not public.
+fn state(function: &Function) -> FunctionState {
     match (function.replicas_ready(), function.replicas_requested) {
-        (0, 0) => "Asleep",
-        (0, _) => STARTING,
-        _ => "Awake",
+        (0, 0) => FunctionState::Asleep,
+        (0, _) => FunctionState::Starting,
+        _ => FunctionState::Awake,
     }
 }
 
-fn push_row(html: &mut String, name: &str, function: &Function) {
-    let (state, ready, requested) = (
-        state(function),
-        function.replicas_ready(),
-        function.replicas_requested,
-    );
-    // Names in a fixed list may have any characters; those of Kubernetes need no encoding.
-    let is_plain = name
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'));
-    let wake = match state {
-        "Asleep" if is_plain => {
-            format!("<form method=post action=\"?wake={name}\"><button>Wake</button></form>")
-        }
-        _ => String::new(),
+fn table_row(name: &str, function: &Function) -> String {
+    let state = state(function);
+    let button = if state == FunctionState::Asleep && is_url_safe(name) {
+        format!("<form method=post action=\"?wake={name}\"><button>Wake</button></form>")
+    } else {
+        String::new()
     };
-    let (name, class) = (escaped(name), state.to_ascii_lowercase());
-    writeln!(
-        html,
-        "<tr><th scope=row>{name}<td class={class}>{state}<td>{ready} / {requested}<td>{wake}"
+
+    let label = escaped(name);
+    let class = state.as_str().to_ascii_lowercase();
+    let ready = function.replicas_ready();
+    let requested = function.replicas_requested;
+    format!(
+        "<tr><th scope=row>{label}<td class={class}>{state}<td>{ready} / {requested}<td>{button}\n"
     )
-    .expect("writing to a String succeeds");
+}
+
+/// Names in a fixed list may have any characters; those of Kubernetes need no encoding.
+fn is_url_safe(name: &str) -> bool {
+    name.bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'))
 }
 
 fn escaped(text: &str) -> String {
@@ -137,6 +131,7 @@ fn escaped(text: &str) -> String {
 mod tests {
     use std::sync::Arc;
 
+    use http::HeaderValue;
     use http_body_util::BodyExt;
     use slimfaas_model::function::{FunctionId, WorkloadKind};
     use slimfaas_model::spec::FunctionSpec;
@@ -176,36 +171,37 @@ mod tests {
     #[tokio::test]
     async fn shows_public_functions_only() {
         let registry = Registry::new("default");
+
         put(&registry, "secret", Visibility::Private, 1);
-        let (refresh, empty) = page(&registry).await;
-        assert!(
-            refresh.is_none() && empty.contains("no public functions") && !empty.contains("secret"),
-            "{empty}"
-        );
+        let (refresh, html) = page(&registry).await;
+        assert_eq!(refresh, None);
+        assert!(html.contains("no public functions"), "{html}");
+        assert!(!html.contains("secret"), "{html}");
+
         put(&registry, "catalog", Visibility::Public, 0);
         put(&registry, "<b>&", Visibility::Public, 0);
         let (refresh, html) = page(&registry).await;
-        assert!(
-            refresh.is_none()
-                && html.contains("action=\"?wake=catalog\"")
-                && !html.contains("secret"),
-            "{html}"
-        );
-        assert!(
-            html.contains("&lt;b>&amp;") && !html.contains("<b>"),
-            "{html}"
-        );
+        assert_eq!(refresh, None);
+        assert!(html.contains("action=\"?wake=catalog\""), "{html}");
+        assert!(!html.contains("secret"), "{html}");
+        assert!(html.contains("&lt;b>&amp;"), "{html}");
+        assert!(!html.contains("<b>"), "{html}");
+
         put(&registry, "catalog", Visibility::Public, 1);
         let (refresh, html) = page(&registry).await;
-        assert!(refresh.is_some() && html.contains("Starting"), "{html}");
+        assert!(refresh.is_some());
+        assert!(html.contains("Starting"), "{html}");
     }
 
     #[tokio::test]
     async fn has_a_limit() {
         let registry = Registry::new("default");
-        (0..ROWS_MAX + 5)
-            .for_each(|number| put(&registry, &format!("f{number}"), Visibility::Public, 0));
+        for number in 0..ROWS_MAX + 5 {
+            put(&registry, &format!("f{number}"), Visibility::Public, 0);
+        }
+
         let (_, html) = page(&registry).await;
+
         assert_eq!(html.matches("<th scope=row>").count(), ROWS_MAX);
         assert!(html.contains("And 5 more."), "{html}");
     }

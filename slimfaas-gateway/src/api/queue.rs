@@ -1,134 +1,33 @@
 //! `/async-functions/{name}/…`: shows and changes the queue of a function and its dead letters.
 
+pub(super) mod read;
+pub(super) mod views;
+
 use std::time::Duration;
 
 use http::{Method, Response};
-use serde::Serialize;
-use slimfaas_model::credentials::{redact_callback, redact_header, redact_query};
+use slimfaas_api::history::HistoryKind;
+use slimfaas_api::queue::ChangedCount;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::{self, RequestPayload};
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::router::allow;
 use slimfaas_proxy::{ApiRequest, visibility};
+use slimfaas_store::Store;
 use slimfaas_store::state::queue::command::{Command, Reply};
-use slimfaas_store::state::queue::request::{
-    AttemptEnd, AttemptRecord, QueuedRequest, RequestPhase,
-};
 use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
-use slimfaas_store::{RequestRecord, Store};
 
-use super::{Api, BlockingWork, json, no_content, parameter};
-use crate::history::{History, HistoryKind};
+use super::blocking::BlockingWork;
+use super::message::{json, no_content, parameter};
+use super::state::{Api, catch_up};
+use crate::history::History;
 use crate::queue::rejection::store_rejection;
 
-/// Dead letters per page.
-const PAGE: usize = 100;
+/// Maximum number of requests that one command changes, so that no log entry takes long to apply.
+const BATCH_SIZE: u32 = 1000;
 
-/// Requests that one command changes.
-const BATCH: u32 = 1000;
-
-const TIMEOUT: Duration = Duration::from_secs(10);
-
-const BODY_SHOWN: usize = 4096;
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Depths {
-    name: String,
-    namespace: String,
-    ready: u64,
-    running: u64,
-    accepted: u64,
-    waiting: u64,
-    delayed: u64,
-    blocked: u64,
-    dead: u64,
-    idempotency_keys: u64,
-    results: u64,
-    bytes: u64,
-    dead_bytes: u64,
-    slots: u32,
-    paused: bool,
-    oldest_ready_seconds: Option<u64>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct QueuedRequestView {
-    id: String,
-    state: &'static str,
-    enqueued_at: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    not_before: Option<String>,
-    bytes: u64,
-    tries: u32,
-    attempts: Vec<AttemptView>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    request: Option<RequestView>,
-}
-
-/// A request that was searched by its id alone.
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct FoundRequest {
-    function: String,
-    namespace: String,
-    #[serde(flatten)]
-    queued: QueuedRequestView,
-}
-
-impl FoundRequest {
-    fn of(found: &RequestRecord, queued: QueuedRequestView) -> Self {
-        let FunctionId { namespace, name } = &found.function;
-        Self {
-            function: name.to_string(),
-            namespace: namespace.to_string(),
-            queued,
-        }
-    }
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct AttemptView {
-    try_number: u32,
-    started_at: String,
-    ended_at: String,
-    outcome: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    status: Option<u16>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    retry_after_seconds: Option<u64>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct RequestView {
-    method: String,
-    path_and_query: String,
-    headers: Vec<(String, String)>,
-    body_bytes: u64,
-    /// The start of the body, if it is text.
-    body: Option<String>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Page {
-    dead_letters: Vec<QueuedRequestView>,
-    /// `?after=` of the next page.
-    next: Option<u64>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Changed {
-    changed: u64,
-}
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request for `/async-functions/{name}/…`, open to callers that may call the function's private
 /// paths.
@@ -136,19 +35,21 @@ struct Changed {
 pub(super) struct QueueRoute<'a> {
     pub(super) name: &'a str,
     pub(super) action: QueueAction<'a>,
-    pub(super) query: Option<&'a str>,
 }
 
+/// An operation on one queue. Unnamed values are request ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QueueAction<'a> {
-    Depths,
+    Status,
     /// Deletes the requests that wait for a slot, a start time or an ordering key.
     Purge,
     /// Lists the first requests that wait for a start time or an ordering key.
     Deferred,
     QueuedRequest(&'a str),
     Cancel(&'a str),
-    DeadLetters,
+    DeadLetters {
+        query: Option<&'a str>,
+    },
     DeadLetter(&'a str),
     Replay(&'a str),
     ReplayAll,
@@ -165,35 +66,28 @@ pub(super) fn route<'a>(
     rest: &[&'a str],
     query: Option<&'a str>,
 ) -> Result<QueueRoute<'a>, Rejection> {
-    let one = |allowed, action| allow(method, allowed).map(|()| action);
-    let read_or_delete = |read, delete| {
-        allow(method, "GET, HEAD, DELETE").map(|()| {
-            if method == Method::DELETE {
-                delete
-            } else {
-                read
-            }
-        })
+    const READ_OR_DELETE: &str = "GET, HEAD, DELETE";
+    let is_delete = method == Method::DELETE;
+
+    let (allowed, action) = match *rest {
+        ["queue"] if is_delete => (READ_OR_DELETE, QueueAction::Purge),
+        ["queue"] => (READ_OR_DELETE, QueueAction::Status),
+        ["deferred"] => ("GET, HEAD", QueueAction::Deferred),
+        ["elements", id] if is_delete => (READ_OR_DELETE, QueueAction::Cancel(id)),
+        ["elements", id] => (READ_OR_DELETE, QueueAction::QueuedRequest(id)),
+        ["dead-letters"] if is_delete => (READ_OR_DELETE, QueueAction::DeleteAll),
+        ["dead-letters"] => (READ_OR_DELETE, QueueAction::DeadLetters { query }),
+        ["dead-letters", "replay"] => ("POST", QueueAction::ReplayAll),
+        ["dead-letters", id] if is_delete => (READ_OR_DELETE, QueueAction::Delete(id)),
+        ["dead-letters", id] => (READ_OR_DELETE, QueueAction::DeadLetter(id)),
+        ["dead-letters", id, "replay"] => ("POST", QueueAction::Replay(id)),
+        ["pause"] => ("POST", QueueAction::Pause),
+        ["resume"] => ("POST", QueueAction::Resume),
+        _ => return Err(Rejection::NotFound),
     };
-    let action = match *rest {
-        ["queue"] => read_or_delete(QueueAction::Depths, QueueAction::Purge),
-        ["deferred"] => one("GET, HEAD", QueueAction::Deferred),
-        ["elements", id] => read_or_delete(QueueAction::QueuedRequest(id), QueueAction::Cancel(id)),
-        ["dead-letters"] => read_or_delete(QueueAction::DeadLetters, QueueAction::DeleteAll),
-        ["dead-letters", "replay"] => one("POST", QueueAction::ReplayAll),
-        ["dead-letters", id] => {
-            read_or_delete(QueueAction::DeadLetter(id), QueueAction::Delete(id))
-        }
-        ["dead-letters", id, "replay"] => one("POST", QueueAction::Replay(id)),
-        ["pause"] => one("POST", QueueAction::Pause),
-        ["resume"] => one("POST", QueueAction::Resume),
-        _ => Err(Rejection::NotFound),
-    }?;
-    Ok(QueueRoute {
-        name,
-        action,
-        query,
-    })
+
+    allow(method, allowed)?;
+    Ok(QueueRoute { name, action })
 }
 
 impl QueueAction<'_> {
@@ -201,7 +95,7 @@ impl QueueAction<'_> {
     pub(super) fn needs_administrator(self) -> bool {
         !matches!(
             self,
-            Self::Depths | Self::Deferred | Self::QueuedRequest(_) | Self::DeadLetters
+            Self::Status | Self::Deferred | Self::QueuedRequest(_) | Self::DeadLetters { .. }
         )
     }
 }
@@ -215,11 +109,12 @@ pub(super) async fn authorize(
 ) -> Result<FunctionId, Rejection> {
     let suffix = StoredPart::Callbacks.suffix();
     let function = authorize_function(api, request, &name.replacen(suffix, "", 1)).await?;
-    Ok(if name.contains(suffix) {
-        function.part(StoredPart::Callbacks)
+
+    if name.contains(suffix) {
+        Ok(function.part(StoredPart::Callbacks))
     } else {
-        function
-    })
+        Ok(function)
+    }
 }
 
 async fn authorize_function(
@@ -229,11 +124,12 @@ async fn authorize_function(
 ) -> Result<FunctionId, Rejection> {
     let function = api.registry.view().route(name).cloned();
     if api.tokens.is_authorized(request.head) {
-        let id = function
-            .map(|function| function.id.clone())
-            .or_else(|| find_queue(api, name));
-        return id.ok_or(Rejection::NotFound);
+        return match function {
+            Some(function) => Ok(function.id.clone()),
+            None => find_queue(api, name).ok_or(Rejection::NotFound),
+        };
     }
+
     let caller = request.caller().await;
     let function = visibility::authorize_private(&caller, function)?;
     request.origin_policy().check_administration(request.head)?;
@@ -244,32 +140,30 @@ async fn authorize_function(
 /// Finds a stored queue by the name of its function, which may no longer exist.
 fn find_queue(api: &Api, name: &str) -> Option<FunctionId> {
     let view = api.registry.view();
-    let is_named = |id: &FunctionId| {
-        view.name_of(id) == name || format!("{}.{}", id.name, id.namespace) == name
-    };
-    api.store
-        .as_ref()?
-        .queues()
+    let queues = api.store.as_ref()?.queues();
+    queues
         .into_iter()
         .map(|queue| queue.id.owner())
-        .find(is_named)
+        .find(|id| view.name_of(id) == name || format!("{}.{}", id.name, id.namespace) == name)
 }
 
 /// Answers a caller that is already authorized.
 pub(super) async fn answer(
     api: &Api,
     function: &FunctionId,
-    route: QueueRoute<'_>,
+    action: QueueAction<'_>,
 ) -> Result<Response<Body>, Rejection> {
-    let response = perform(
-        api.store.as_ref(),
-        &api.reads,
+    let store = api.store.as_ref().ok_or(Rejection::QueueUnavailable)?;
+    catch_up(store).await?;
+
+    let handler = QueueHandler {
+        store,
+        reads: &api.reads,
         function,
-        route.action,
-        route.query,
-    )
-    .await?;
-    record_action(&api.history, function, route.action);
+    };
+    let response = handler.perform(action).await?;
+
+    record_action(&api.history, function, action);
     Ok(response)
 }
 
@@ -284,223 +178,36 @@ fn record_action(history: &History, id: &FunctionId, action: QueueAction<'_>) {
         QueueAction::Purge => ("Queue emptied by an operator", None),
         QueueAction::Pause => ("Queue paused by an operator", None),
         QueueAction::Resume => ("Queue resumed by an operator", None),
-        QueueAction::Depths
+        QueueAction::Status
         | QueueAction::Deferred
         | QueueAction::QueuedRequest(_)
-        | QueueAction::DeadLetters
-        | QueueAction::DeadLetter(_) => {
-            return;
-        }
+        | QueueAction::DeadLetters { .. }
+        | QueueAction::DeadLetter(_) => return,
     };
+
     tracing::info!(function = %id, request, "{}", text.to_lowercase());
-    history.note(
-        id,
-        HistoryKind::Operator,
-        text.to_owned(),
-        request.map(str::to_owned),
-    );
+    history.note(id, HistoryKind::Operator, text, request.map(str::to_owned));
 }
 
-/// Reads or changes the queue in the store.
-async fn perform(
-    store: Option<&Store>,
-    reads: &BlockingWork,
-    function: &FunctionId,
-    action: QueueAction<'_>,
-    query: Option<&str>,
-) -> Result<Response<Body>, Rejection> {
-    let store = store.ok_or(Rejection::QueueUnavailable)?;
-    super::catch_up(store).await?;
-    let (reader, of) = (store.clone(), function.clone());
-    match action {
-        QueueAction::Depths => reads
-            .run(move || depths(&reader, &of))
-            .await
-            .map(|depths| json(&depths)),
-        QueueAction::Purge => all(store, || Command::Purge {
-            function: function.clone(),
-            max: BATCH,
-        })
-        .await
-        .map(|n| json(&n)),
-        QueueAction::QueuedRequest(id) => {
-            let id = parsed(id)?;
-            reads
-                .run(move || queued_request(&reader, &of, id))
-                .await
-                .map(|queued| json(&queued))
-        }
-        QueueAction::Deferred => {
-            let found = reads
-                .run(move || reader.deferred(&of, PAGE).map_err(store_rejection))
-                .await?;
-            Ok(json(&found.iter().map(view).collect::<Vec<_>>()))
-        }
-        QueueAction::Cancel(id) => {
-            let id = parsed(id)?;
-            let is_dead = reads.run(move || find(&reader, &of, id)).await?.is_dead();
-            let is_deleted = is_dead || store.version() < VERSION_DURABLE_CALLS;
-            change_one(
-                store,
-                if is_deleted {
-                    Command::Delete(id)
-                } else {
-                    Command::Cancel(id)
-                },
-            )
-            .await
-        }
-        QueueAction::DeadLetter(id) => {
-            let id = parsed(id)?;
-            reads
-                .run(move || dead_letter(&reader, &of, id))
-                .await
-                .map(|queued| json(&queued))
-        }
-        QueueAction::DeadLetters => {
-            let cursor = cursor(query)?;
-            reads
-                .run(move || dead_letters(&reader, &of, cursor))
-                .await
-                .map(|page| json(&page))
-        }
-        QueueAction::Replay(id) => {
-            let id = parsed(id)?;
-            reads.run(move || find_dead(&reader, &of, id)).await?;
-            change_one(store, Command::Replay(id)).await
-        }
-        QueueAction::Delete(id) => {
-            let id = parsed(id)?;
-            reads.run(move || find_dead(&reader, &of, id)).await?;
-            change_one(store, Command::Delete(id)).await
-        }
-        QueueAction::ReplayAll => all(store, || Command::ReplayAll {
-            function: function.clone(),
-            max: BATCH,
-        })
-        .await
-        .map(|n| json(&n)),
-        QueueAction::DeleteAll => all(store, || Command::DeleteDead {
-            function: function.clone(),
-            max: BATCH,
-        })
-        .await
-        .map(|n| json(&n)),
-        QueueAction::Pause => pause(store, function, true).await,
-        QueueAction::Resume => pause(store, function, false).await,
-    }
+/// Finds a queued request of any function by id, for a caller that is already authorized.
+pub(super) async fn find_anywhere(api: &Api, id: &str) -> Result<Response<Body>, Rejection> {
+    let store = api.store.clone().ok_or(Rejection::QueueUnavailable)?;
+    let id = parse_id(id)?;
+    catch_up(&store).await?;
+
+    let request = api
+        .reads
+        .run(move || read::find_anywhere(&store, id))
+        .await?;
+    Ok(json(&request))
 }
 
-/// Finds a queued request of any function by id, including recently completed ones.
-pub(super) async fn find_anywhere(
-    store: Option<&Store>,
-    reads: &BlockingWork,
-    id: &str,
-) -> Result<Response<Body>, Rejection> {
-    let store = store.ok_or(Rejection::QueueUnavailable)?;
-    let id = parsed(id)?;
-    super::catch_up(store).await?;
-    let reader = store.clone();
-    let find = move || match reader.queued_request(id).map_err(store_rejection)? {
-        Some(found) => Ok(FoundRequest::of(&found, view(&found))),
-        None => {
-            let ended = reader.ended(id).ok_or(Rejection::NotFound)?;
-            Ok(FoundRequest::of(
-                &ended,
-                QueuedRequestView {
-                    state: "Succeeded",
-                    ..view(&ended)
-                },
-            ))
-        }
-    };
-    reads.run(find).await.map(|found| json(&found))
-}
-
-fn depths(store: &Store, function: &FunctionId) -> Result<Depths, Rejection> {
-    let oldest = store.oldest_ready_ms(function).map_err(store_rejection)?;
-    let queue = store.queue(function).unwrap_or_default();
-    Ok(Depths {
-        name: function.name.to_string(),
-        namespace: function.namespace.to_string(),
-        ready: queue.ready,
-        running: queue.running,
-        accepted: queue.accepted,
-        waiting: queue.waiting,
-        delayed: queue.retained.delayed,
-        blocked: queue.retained.blocked,
-        dead: queue.dead,
-        idempotency_keys: queue.retained.keys,
-        results: queue.retained.results,
-        bytes: queue.bytes,
-        dead_bytes: queue.dead_bytes,
-        slots: queue.slots,
-        paused: queue.paused,
-        oldest_ready_seconds: oldest.map(|ms| store.time_ms().saturating_sub(ms) / 1000),
-    })
-}
-
-pub(super) fn parsed(id: &str) -> Result<RequestId, Rejection> {
+pub(super) fn parse_id(id: &str) -> Result<RequestId, Rejection> {
     RequestId::parse(id).ok_or(Rejection::NotFound)
 }
 
-fn find(store: &Store, function: &FunctionId, id: RequestId) -> Result<RequestRecord, Rejection> {
-    let found = store.queued_request(id).map_err(store_rejection)?;
-    found
-        .filter(|found| found.function == *function)
-        .ok_or(Rejection::NotFound)
-}
-
-pub(super) fn find_dead(
-    store: &Store,
-    function: &FunctionId,
-    id: RequestId,
-) -> Result<RequestRecord, Rejection> {
-    Some(find(store, function, id)?)
-        .filter(RequestRecord::is_dead)
-        .ok_or(Rejection::NotFound)
-}
-
-fn queued_request(
-    store: &Store,
-    function: &FunctionId,
-    id: RequestId,
-) -> Result<QueuedRequestView, Rejection> {
-    find(store, function, id).map(|found| view(&found))
-}
-
-fn dead_letter(
-    store: &Store,
-    function: &FunctionId,
-    id: RequestId,
-) -> Result<QueuedRequestView, Rejection> {
-    let found = find_dead(store, function, id)?;
-    let request =
-        payload(store, &found)?.map(|stored| request_view(stored, found.queued.is_callback()));
-    Ok(QueuedRequestView {
-        request,
-        ..view(&found)
-    })
-}
-
-/// Reads the HTTP message of a queued request; `None` if it is gone or unreadable.
-pub(super) fn payload(
-    store: &Store,
-    found: &RequestRecord,
-) -> Result<Option<RequestPayload>, Rejection> {
-    let mut stored = store
-        .request(found.id)
-        .map_err(store_rejection)?
-        .and_then(|it| RequestPayload::decode(it).ok());
-    if let Some(callback) = stored.as_mut().filter(|_| found.queued.is_callback()) {
-        callback.path_and_query = redact_callback(&callback.path_and_query);
-        callback.headers.retain(|(name, _)| name != "location");
-    }
-    Ok(stored)
-}
-
 /// Parses the pagination cursor `?after=`.
-pub(super) fn cursor(query: Option<&str>) -> Result<u64, Rejection> {
+pub(super) fn parse_cursor(query: Option<&str>) -> Result<u64, Rejection> {
     let Some(text) = parameter(query, "after") else {
         return Ok(0);
     };
@@ -508,167 +215,116 @@ pub(super) fn cursor(query: Option<&str>) -> Result<u64, Rejection> {
         .map_err(|_not_a_number| Rejection::BadRequest("after= must be a number that Next gave"))
 }
 
-fn dead_letters(store: &Store, function: &FunctionId, cursor: u64) -> Result<Page, Rejection> {
-    let (found, next) = store
-        .dead_letters(function, cursor, PAGE)
-        .map_err(store_rejection)?;
-    Ok(Page {
-        dead_letters: found.iter().map(view).collect(),
-        next,
-    })
+/// Reads and changes the queue of one function.
+struct QueueHandler<'a> {
+    store: &'a Store,
+    reads: &'a BlockingWork,
+    function: &'a FunctionId,
 }
 
-async fn command(store: &Store, command: Command) -> Result<Reply, Rejection> {
-    store
-        .propose(command, TIMEOUT)
-        .await
-        .map_err(store_rejection)
-}
+impl QueueHandler<'_> {
+    async fn perform(&self, action: QueueAction<'_>) -> Result<Response<Body>, Rejection> {
+        let function = self.function.clone();
+        let max = BATCH_SIZE;
 
-/// Changes one queued request, unless another request has just done so.
-async fn change_one(store: &Store, about: Command) -> Result<Response<Body>, Rejection> {
-    match command(store, about).await? {
-        Reply::Stale => Err(Rejection::NotFound),
-        _ => Ok(no_content()),
-    }
-}
-
-/// Repeats a command in batches, so that no log entry takes long to apply.
-async fn all(store: &Store, batch: impl Fn() -> Command) -> Result<Changed, Rejection> {
-    let mut changed = 0;
-    loop {
-        match command(store, batch()).await? {
-            Reply::Changed { count, more } => {
-                changed += u64::from(count);
-                if !more {
-                    return Ok(Changed { changed });
-                }
+        match action {
+            QueueAction::Status => Ok(json(&self.read(read::queue_status).await?)),
+            QueueAction::Deferred => Ok(json(&self.read(read::deferred).await?)),
+            QueueAction::DeadLetters { query } => self.list_dead_letters(query).await,
+            QueueAction::DeadLetter(id) => {
+                Ok(json(&self.read_request(id, read::dead_letter).await?))
             }
-            _ => return Ok(Changed { changed }),
+            QueueAction::QueuedRequest(id) => {
+                let record = self.read_request(id, read::find).await?;
+                Ok(json(&views::request_status(&record)))
+            }
+
+            QueueAction::Cancel(id) => self.cancel(id).await,
+            QueueAction::Replay(id) => {
+                let record = self.read_request(id, read::find_dead).await?;
+                self.change_one(Command::Replay(record.id)).await
+            }
+            QueueAction::Delete(id) => {
+                let record = self.read_request(id, read::find_dead).await?;
+                self.change_one(Command::Delete(record.id)).await
+            }
+
+            QueueAction::Purge => self.change_all(Command::Purge { function, max }).await,
+            QueueAction::ReplayAll => self.change_all(Command::ReplayAll { function, max }).await,
+            QueueAction::DeleteAll => self.change_all(Command::DeleteDead { function, max }).await,
+            QueueAction::Pause | QueueAction::Resume => {
+                let paused = action == QueueAction::Pause;
+                self.propose(Command::Pause { function, paused }).await?;
+                Ok(no_content())
+            }
         }
     }
-}
 
-async fn pause(
-    store: &Store,
-    function: &FunctionId,
-    paused: bool,
-) -> Result<Response<Body>, Rejection> {
-    command(
-        store,
-        Command::Pause {
-            function: function.clone(),
-            paused,
-        },
-    )
-    .await
-    .map(|_| no_content())
-}
-
-pub(super) fn phase_name(phase: RequestPhase) -> &'static str {
-    match phase {
-        RequestPhase::Delayed => "Delayed",
-        RequestPhase::Blocked => "Blocked",
-        RequestPhase::Ready => "Ready",
-        RequestPhase::Running { .. } => "Running",
-        RequestPhase::Accepted { .. } => "Accepted",
-        RequestPhase::Waiting => "Waiting",
-        RequestPhase::Dead { .. } => "Dead",
+    async fn list_dead_letters(&self, query: Option<&str>) -> Result<Response<Body>, Rejection> {
+        let cursor = parse_cursor(query)?;
+        let page = self
+            .read(move |store, function| read::dead_letters(store, function, cursor))
+            .await?;
+        Ok(json(&page))
     }
-}
 
-pub(super) fn outcome_name(end: &AttemptEnd) -> &'static str {
-    match end {
-        AttemptEnd::Status(_) | AttemptEnd::RetryAfter { .. } | AttemptEnd::Redirected { .. } => {
-            "Status"
+    async fn cancel(&self, id: &str) -> Result<Response<Body>, Rejection> {
+        let record = self.read_request(id, read::find).await?;
+
+        // A dead letter has already ended, and older cluster versions have no `Cancel`.
+        let command = if record.is_dead() || self.store.version() < VERSION_DURABLE_CALLS {
+            Command::Delete(record.id)
+        } else {
+            Command::Cancel(record.id)
+        };
+        self.change_one(command).await
+    }
+
+    /// Changes one queued request, unless another request has just done so.
+    async fn change_one(&self, command: Command) -> Result<Response<Body>, Rejection> {
+        match self.propose(command).await? {
+            Reply::Stale => Err(Rejection::NotFound),
+            _ => Ok(no_content()),
         }
-        AttemptEnd::TimedOut => "TimedOut",
-        AttemptEnd::Failed(_) => "Failed",
-        AttemptEnd::Returned => "Returned",
-        AttemptEnd::PeerLost => "GatewayLost",
-        AttemptEnd::ReportTimedOut => "NoCallback",
-        AttemptEnd::ReportedFailure => "CallbackFailed",
-        AttemptEnd::ReportedSuccess => "CalledBack",
     }
-}
 
-/// Returns the earliest time of the next attempt, if the request waits for one.
-pub(super) fn not_before(queued: &QueuedRequest) -> Option<String> {
-    let due_ms = match queued.phase {
-        RequestPhase::Delayed | RequestPhase::Waiting => queued.timer_ms,
-        RequestPhase::Blocked => Some(queued.due_ms()).filter(|due| *due > queued.enqueued_ms),
-        _ => None,
-    };
-    due_ms.map(time)
-}
-
-fn view(found: &RequestRecord) -> QueuedRequestView {
-    let queued = &found.queued;
-    QueuedRequestView {
-        id: found.id.to_string(),
-        state: phase_name(queued.phase),
-        enqueued_at: time(queued.enqueued_ms),
-        not_before: not_before(queued),
-        bytes: queued.bytes,
-        tries: queued.tries,
-        attempts: queued.history.iter().map(attempt_view).collect(),
-        request: None,
-    }
-}
-
-fn attempt_view(attempt: &AttemptRecord) -> AttemptView {
-    let error = match &attempt.end {
-        AttemptEnd::Redirected { error, .. } => Some(redact_query(error)),
-        AttemptEnd::Failed(error) => Some(error.clone()),
-        _ => None,
-    };
-    AttemptView {
-        try_number: attempt.try_number,
-        started_at: time(attempt.started_ms),
-        ended_at: time(attempt.ended_ms),
-        outcome: outcome_name(&attempt.end),
-        status: attempt.end.status(),
-        error,
-        retry_after_seconds: match attempt.end {
-            AttemptEnd::RetryAfter { delay_ms, .. } => Some(delay_ms.div_ceil(1000)),
-            _ => None,
-        },
-    }
-}
-
-/// The body of a callback is the result of a call, which only its caller may read.
-fn request_view(stored: RequestPayload, is_callback: bool) -> RequestView {
-    let (body_bytes, body) = match &stored.body {
-        request::QueuedBody::Inline(bytes) => {
-            let start = &bytes[..bytes.len().min(BODY_SHOWN)];
-            (
-                bytes.len() as u64,
-                std::str::from_utf8(start)
-                    .ok()
-                    .filter(|_| !is_callback)
-                    .map(str::to_owned),
-            )
+    /// Repeats the command for one batch until no request is left.
+    async fn change_all(&self, batch: Command) -> Result<Response<Body>, Rejection> {
+        let mut changed = 0;
+        while let Reply::Changed { count, more } = self.propose(batch.clone()).await? {
+            changed += u64::from(count);
+            if !more {
+                break;
+            }
         }
-        request::QueuedBody::File(file) => (file.bytes, None),
-    };
-    RequestView {
-        method: stored.method,
-        path_and_query: redact_query(&stored.path_and_query),
-        headers: stored
-            .headers
-            .iter()
-            .map(|(name, value)| (name.clone(), redact_header(name, value)))
-            .collect(),
-        body_bytes,
-        body,
+        Ok(json(&ChangedCount { changed }))
     }
-}
 
-/// Formats milliseconds since 1970 as in RFC 3339.
-pub(super) fn time(unix_ms: u64) -> String {
-    let time = i64::try_from(unix_ms)
-        .ok()
-        .and_then(chrono::DateTime::from_timestamp_millis);
-    time.map(|time| time.to_rfc3339_opts(chrono::SecondsFormat::Millis, true))
-        .unwrap_or_default()
+    async fn propose(&self, command: Command) -> Result<Reply, Rejection> {
+        self.store
+            .propose(command, COMMIT_TIMEOUT)
+            .await
+            .map_err(store_rejection)
+    }
+
+    /// Runs `read` on a blocking thread.
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Store, &FunctionId) -> Result<T, Rejection> + Send + 'static,
+    ) -> Result<T, Rejection> {
+        let store = self.store.clone();
+        let function = self.function.clone();
+        self.reads.run(move || read(&store, &function)).await
+    }
+
+    /// Parses a request id, and runs `read` for it on a blocking thread.
+    async fn read_request<T: Send + 'static>(
+        &self,
+        id: &str,
+        read: fn(&Store, &FunctionId, RequestId) -> Result<T, Rejection>,
+    ) -> Result<T, Rejection> {
+        let id = parse_id(id)?;
+        self.read(move |store, function| read(store, function, id))
+            .await
+    }
 }

@@ -1,4 +1,4 @@
-//! The registry of the gateway's own routes: their paths, required permissions and handlers.
+//! The table of the gateway's own routes: their paths, required permissions and handlers.
 
 use futures::future::LocalBoxFuture;
 use http::uri::PathAndQuery;
@@ -8,16 +8,22 @@ use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::router::allow;
 use slimfaas_proxy::{ApiFailure, ApiRequest, GatewayApi};
 
-use super::access::Audience;
 use super::assets::DashboardFile;
 use super::calls::CallRoute;
 use super::dead_letters::DeadLetterRoute;
 use super::jobs::JobRoute;
 use super::queue::QueueRoute;
+use super::state::Api;
+use super::stream::UpdateMode;
 use super::{
-    Api, access, agents, calls, dead_letters, debug, documents, health, history, jobs, logs, page,
+    access, agents, calls, dead_letters, debug, documents, health, history, jobs, logs, page,
     queue, status, store, wake,
 };
+
+/// One more than the segments of the longest route, so that a longer path is not split further.
+const SEGMENTS_MAX: usize = 7;
+
+const CONFIDENTIAL_PREFIXES: [&str; 4] = ["/async-functions/", "/data/", "/debug/", "/store/"];
 
 /// A route that the gateway answers itself. `name` is a function, as `name` or `name.namespace`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,8 +57,8 @@ impl<'a> ApiRoute<'a> {
     pub(super) fn parse(method: &Method, target: &'a PathAndQuery) -> Result<Self, Rejection> {
         const READ: &str = "GET, HEAD";
         let path = target.path().strip_prefix('/').ok_or(Rejection::NotFound)?;
-        // No route has more than six segments, so the rest of a longer path is not split.
-        let segments: Vec<&str> = path.splitn(7, '/').collect();
+        let segments: Vec<&str> = path.splitn(SEGMENTS_MAX, '/').collect();
+
         let (allowed, route) = match segments[..] {
             [""] => ("GET, HEAD, POST", Self::Page),
             ["health"] => (READ, Self::Health),
@@ -76,31 +82,18 @@ impl<'a> ApiRoute<'a> {
             ["status-function", name, "history"] => (READ, Self::History { name }),
             ["status-function", name, "logs"] => (READ, Self::Logs { name }),
             ["wake-function", name] => ("GET, POST", Self::Wake { name }),
-            ["async-calls", call] => (
-                "GET, HEAD, DELETE",
-                Self::Call(CallRoute {
-                    call,
-                    is_result: false,
-                }),
-            ),
-            ["async-calls", call, "result"] => (
-                READ,
-                Self::Call(CallRoute {
-                    call,
-                    is_result: true,
-                }),
-            ),
+            ["async-calls", call, ref rest @ ..] => {
+                return calls::route(method, call, rest).map(Self::Call);
+            }
             ["async-functions", "-", "elements", id] => (READ, Self::QueuedRequest { id }),
             ["async-functions", name, ref rest @ ..] => {
                 return queue::route(method, name, rest, target.query()).map(Self::Queue);
             }
-            _ => {
-                return jobs::route(method, target)
-                    .ok_or(Rejection::NotFound)?
-                    .map(Self::Job);
-            }
+            _ => return jobs::route(method, &segments, target.query()).map(Self::Job),
         };
-        allow(method, allowed).map(|()| route)
+
+        allow(method, allowed)?;
+        Ok(route)
     }
 
     /// Returns whether the dashboard's viewers are denied: the route changes something, or shows
@@ -125,7 +118,7 @@ impl<'a> ApiRoute<'a> {
             | Self::DeadLetters(_)
             | Self::Call(_) => true,
             Self::Queue(route) => route.action.needs_administrator(),
-            Self::Job(route) => route.action.needs_administrator(),
+            Self::Job(route) => route.needs_administrator(),
         }
     }
 }
@@ -138,6 +131,7 @@ impl GatewayApi for Api {
         Box::pin(async move {
             let revocation = self.tokens.revocation(request.head);
             let mut response = dispatch(self, request).await?;
+
             // Status streams and followed logs must not outlive their token.
             if let Some(revocation) = revocation {
                 response.body_mut().end_at(revocation);
@@ -155,71 +149,82 @@ impl GatewayApi for Api {
     }
 }
 
-/// Calls the handler of a request. Failed routing, admission and authorization return early and
-/// count as rejections in the metrics; an error of the handler itself is an ordinary response.
+/// Routes and admits a request, and calls its handler.
 async fn dispatch(api: &Api, request: ApiRequest<'_>) -> Result<Response<Body>, ApiFailure> {
-    let (head, query) = (request.head, request.target.query());
+    let head = request.head;
+
     // Only the dashboard's port sets this extension.
     if let Some(file) = head.extensions.get::<DashboardFile>() {
         request.admit()?;
         return Ok(file.clone().respond(head));
     }
+
     let route = ApiRoute::parse(&head.method, request.target)?;
-    if !matches!(route, ApiRoute::Health | ApiRoute::Ready) && !request.is_from_agent() {
+
+    // Probes and node agents are served even when all connections are in use.
+    let is_probe = matches!(route, ApiRoute::Health | ApiRoute::Ready);
+    if !is_probe && !request.is_from_agent() {
         request.admit()?;
     }
+
+    check_token(api, &request, route)?;
+    call_handler(api, request, route).await
+}
+
+/// Rejects a request without a token if its route is only for operators.
+fn check_token(api: &Api, request: &ApiRequest<'_>, route: ApiRoute<'_>) -> Result<(), Rejection> {
+    match route {
+        ApiRoute::Metrics if access::hides_private(api, request) => Err(api.tokens.required()),
+        ApiRoute::Logs { .. } | ApiRoute::QueuedRequest { .. }
+            if !api.tokens.is_authorized(request.head) =>
+        {
+            Err(Rejection::NotFound)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Calls the handler of a route. A failed authorization returns early, and counts as a rejection in
+/// the metrics; an error of the handler itself is an ordinary response.
+async fn call_handler(
+    api: &Api,
+    request: ApiRequest<'_>,
+    route: ApiRoute<'_>,
+) -> Result<Response<Body>, ApiFailure> {
+    let head = request.head;
+    let query = request.target.query();
+
     let answer = match route {
         ApiRoute::Health => Ok(health::alive()),
-        ApiRoute::Ready => Ok(health::ready(
-            &api.readiness,
-            api.registry.agents.kernel_identifies_callers(),
-        )),
-        ApiRoute::Metrics if access::hides_private(api, &request) => {
-            return Err(api.tokens.required().into());
+        ApiRoute::Ready => {
+            let by_kernel = api.registry.agents.kernel_identifies_callers();
+            Ok(health::ready(&api.readiness, by_kernel))
         }
         ApiRoute::Metrics => health::metrics(api).await,
         ApiRoute::Page => page::answer(api, &head.method, query),
         ApiRoute::Document => documents::answer(api, &request).await,
-        ApiRoute::StatusAll => Ok(status::all(
-            &api.registry,
-            &*api.cluster,
-            &Audience::of(api, &request).await,
-        )),
-        ApiRoute::Status { name } => status::one(
-            &api.registry,
-            &*api.cluster,
-            &Audience::of(api, &request).await,
-            name,
-        ),
+        ApiRoute::StatusAll => Ok(status::all(api, &request).await),
+        ApiRoute::Status { name } => status::one(api, &request, name).await,
         ApiRoute::StatusStream => {
-            let changes = slimfaas_model::percent::has_flag(query, "changes");
-            api.stream.open(
-                request.client(),
-                access::status_access(api, &request),
-                changes,
-            )
+            let access = access::status_access(api, &request);
+            let updates = UpdateMode::requested(query);
+            api.stream.open(request.client(), access, updates)
         }
         ApiRoute::StoreStatus => store::status(store::authorize(api, head)?).await,
         ApiRoute::StoreBackup => store::backup(store::authorize(api, head)?).await,
-        ApiRoute::WakeAll => Ok(wake::all(api, &Audience::of(api, &request).await)),
-        ApiRoute::Wake { name } => wake::one(api, &Audience::of(api, &request).await, name),
-        ApiRoute::Logs { .. } | ApiRoute::QueuedRequest { .. }
-            if !api.tokens.is_authorized(head) =>
-        {
-            return Err(Rejection::NotFound.into());
-        }
+        ApiRoute::WakeAll => Ok(wake::all(api, &request).await),
+        ApiRoute::Wake { name } => wake::one(api, &request, name).await,
         ApiRoute::Logs { name } => logs::answer(api, name, query).await,
-        ApiRoute::QueuedRequest { id } => {
-            queue::find_anywhere(api.store.as_ref(), &api.reads, id).await
-        }
+        ApiRoute::QueuedRequest { id } => queue::find_anywhere(api, id).await,
         ApiRoute::History { name } => {
             let function = queue::authorize(api, &request, name).await?;
-            history::answer(&api.registry, &api.history, &function)
+            history::answer(api, &function)
         }
         ApiRoute::Queue(route) => {
             let function = queue::authorize(api, &request, route.name).await?;
-            queue::answer(api, &function, route).await
+            queue::answer(api, &function, route.action).await
         }
+
         // Boxed to keep the future of other routes small.
         ApiRoute::Call(route) => Box::pin(calls::answer(api, &request, route)).await,
         ApiRoute::Job(route) => return Box::pin(jobs::serve(api, request, route)).await,
@@ -230,6 +235,7 @@ async fn dispatch(api: &Api, request: ApiRequest<'_>) -> Result<Response<Body>, 
         ApiRoute::DebugQuery => return Box::pin(debug::evaluate(api, request)).await,
         ApiRoute::DebugSamples => return Box::pin(debug::count_samples(api, request)).await,
     };
+
     Ok(answer.unwrap_or_else(Rejection::into_response))
 }
 
@@ -237,12 +243,13 @@ async fn dispatch(api: &Api, request: ApiRequest<'_>) -> Result<Response<Body>, 
 /// tokens and cookies of other callers, the history of a function names its callers, and its log
 /// may contain anything.
 fn is_confidential(path: &str) -> bool {
-    ["/async-functions/", "/data/", "/debug/", "/store/"]
-        .into_iter()
+    if let Some(rest) = path.strip_prefix("/status-function/") {
+        // The status is public; the history and the logs below it are not.
+        return rest.contains('/');
+    }
+    CONFIDENTIAL_PREFIXES
+        .iter()
         .any(|prefix| path.starts_with(prefix))
-        || path
-            .strip_prefix("/status-function/")
-            .is_some_and(|rest| rest.contains('/'))
 }
 
 #[cfg(test)]
@@ -258,20 +265,20 @@ mod tests {
         ] {
             assert!(is_confidential(path), "{path}");
         }
+
         for path in ["/function/f", "/async-function/f", "/status-function/f"] {
             assert!(!is_confidential(path), "{path}");
         }
     }
 
+    fn check(target: &'static str, expected: Rejection) {
+        let target = PathAndQuery::from_static(target);
+        let route = ApiRoute::parse(&Method::GET, &target);
+        assert_eq!(route, Err(expected), "{target}");
+    }
+
     #[test]
     fn rejects_unknown_paths_and_methods() {
-        let check = |target, expected| {
-            assert_eq!(
-                ApiRoute::parse(&Method::GET, &PathAndQuery::from_static(target)),
-                Err(expected),
-                "{target}"
-            );
-        };
         for target in [
             "/health/",
             "/status-function//logs",
@@ -280,6 +287,7 @@ mod tests {
         ] {
             check(target, Rejection::NotFound);
         }
+
         check(
             "/async-functions/f/dead-letters/1/replay",
             Rejection::MethodNotAllowed { allow: "POST" },

@@ -1,134 +1,102 @@
 //! Serves `/status-functions` and `/status-function/{name}`.
 
 use http::Response;
-use serde::Serialize;
+use slimfaas_api::status::FunctionStatus;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
-use slimfaas_model::resources::Resources;
-use slimfaas_model::service::ServiceStatus;
-use slimfaas_orchestrator::Orchestrator;
+use slimfaas_proxy::ApiRequest;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_registry::Registry;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::dependency_problems;
 
-use super::access::Audience;
-use super::json;
+use super::access;
+use super::audience::Audience;
+use super::message::json;
+use super::state::Api;
 
-/// The five fields of SlimFaas (.NET), in its order and casing. Additional fields follow if they
-/// are not empty.
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Status<'a> {
-    number_ready: u32,
-    number_requested: u32,
-    pod_type: &'static str,
-    visibility: &'static str,
-    name: &'a str,
-    /// Desired replicas, if the function scales by demand.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    wanted_replicas: Option<u32>,
-    /// Ready replicas that are frozen, if freezing is enabled for the function.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    number_frozen: Option<u32>,
-    /// CPU and memory requests that frozen pods have released.
-    #[serde(skip_serializing_if = "Resources::is_zero")]
-    released_requests: Resources,
-    /// The external autoscaler that sets the replicas.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    scaled_by: Option<String>,
-    /// The Services that can wake the function.
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    services: &'a [ServiceStatus],
-    /// Open connections that bypass the gateways, once the pods have had any.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    connections: Option<u32>,
-    /// The latest workloads that made such connections.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    callers: Vec<String>,
-    /// Invalid annotations and unmet dependencies.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    problems: Vec<&'a Problem>,
-}
+pub(super) async fn all(api: &Api, request: &ApiRequest<'_>) -> Response<Body> {
+    let audience = access::audience(api, request).await;
+    let view = api.registry.view();
+    let unmet = dependency_problems(view.functions(), &*api.orchestrator);
 
-impl<'a> Status<'a> {
-    /// Builds a function's status. `unmet` lists the dependency problems of all functions.
-    fn of(function: &'a Function, unmet: &'a [(FunctionId, Problem)]) -> Self {
-        let unmet = unmet
-            .iter()
-            .filter(|(id, _)| *id == function.id)
-            .map(|(_, problem)| problem);
-        let direct = function.direct_connections();
-        Self {
-            number_ready: function.replicas_ready(),
-            number_requested: function.replicas_requested,
-            pod_type: function.kind.as_str(),
-            visibility: function.spec.default_visibility.as_str(),
-            name: &function.id.name,
-            wanted_replicas: function
-                .spec
-                .scales_by_demand()
-                .map(|_| function.live.decision().demanded_replicas()),
-            number_frozen: function
-                .spec
-                .freeze_for
-                .map(|_| function.frozen_pods().frozen),
-            released_requests: function.resources.released,
-            scaled_by: function.autoscaler.as_ref().map(ToString::to_string),
-            services: &function.services.all,
-            connections: function.live.direct.last_use().map(|_| direct.open),
-            callers: direct.callers,
-            problems: function.problems.iter().chain(unmet).collect(),
-        }
-    }
-
-    /// Builds the status that `audience` sees. Problems, Services and callers are private, since
-    /// they name other workloads.
-    fn seen_by(
-        audience: &Audience,
-        function: &'a Function,
-        unmet: &'a [(FunctionId, Problem)],
-    ) -> Self {
-        let mut status = Self::of(function, unmet);
-        if !audience.sees_private(function) {
-            (status.problems, status.services, status.callers) = Default::default();
-        }
-        status
-    }
-}
-
-pub(super) fn all(
-    registry: &Registry,
-    cluster: &dyn Orchestrator,
-    audience: &Audience,
-) -> Response<Body> {
-    let view = registry.view();
-    let unmet = dependency_problems(view.functions(), cluster);
-    let visible = view
+    let statuses: Vec<FunctionStatus> = view
         .functions()
         .iter()
-        .filter(|function| audience.sees(function));
-    json(
-        &visible
-            .map(|function| Status::seen_by(audience, function, &unmet))
-            .collect::<Vec<_>>(),
-    )
+        .filter(|function| audience.sees(function))
+        .map(|function| visible_status(&audience, function, &unmet))
+        .collect();
+    json(&statuses)
 }
 
-pub(super) fn one(
-    registry: &Registry,
-    cluster: &dyn Orchestrator,
-    audience: &Audience,
+pub(super) async fn one(
+    api: &Api,
+    request: &ApiRequest<'_>,
     name: &str,
 ) -> Result<Response<Body>, Rejection> {
-    let view = registry.view();
+    let audience = access::audience(api, request).await;
+    let view = api.registry.view();
     let function = view
         .route(name)
         .filter(|function| audience.sees(function))
         .ok_or(Rejection::NotFound)?;
-    let unmet = dependency_problems(view.functions(), cluster);
-    Ok(json(&Status::seen_by(audience, function, &unmet)))
+
+    let unmet = dependency_problems(view.functions(), &*api.orchestrator);
+    Ok(json(&visible_status(&audience, function, &unmet)))
+}
+
+/// Builds the status that `audience` sees. Problems, Services and callers are private, since
+/// they name other workloads.
+fn visible_status(
+    audience: &Audience,
+    function: &Function,
+    unmet: &[(FunctionId, Problem)],
+) -> FunctionStatus {
+    let mut status = full_status(function, unmet);
+    if !audience.sees_private(function) {
+        status.problems.clear();
+        status.services.clear();
+        status.callers.clear();
+    }
+    status
+}
+
+/// Builds a function's status. `unmet` lists the dependency problems of all functions.
+fn full_status(function: &Function, unmet: &[(FunctionId, Problem)]) -> FunctionStatus {
+    let mut problems = function.problems.to_vec();
+    for (id, problem) in unmet {
+        if *id == function.id {
+            problems.push(problem.clone());
+        }
+    }
+
+    let direct = function.direct_connections();
+    let mut status = FunctionStatus {
+        number_ready: function.replicas_ready(),
+        number_requested: function.replicas_requested,
+        pod_type: function.kind.as_str().to_owned(),
+        visibility: function.spec.default_visibility,
+        name: function.id.name.to_string(),
+        wanted_replicas: None,
+        number_frozen: None,
+        released_requests: function.resources.released,
+        scaled_by: function.autoscaler.as_ref().map(ToString::to_string),
+        services: function.services.all.clone(),
+        connections: None,
+        callers: direct.callers,
+        problems,
+    };
+
+    if function.spec.scales_by_demand().is_some() {
+        status.wanted_replicas = Some(function.live.decision().demanded_replicas());
+    }
+    if function.spec.freeze_for.is_some() {
+        status.number_frozen = Some(function.frozen_pods().frozen);
+    }
+    if function.live.direct.last_use().is_some() {
+        status.connections = Some(direct.open);
+    }
+    status
 }
 
 #[cfg(test)]
@@ -136,7 +104,7 @@ mod tests {
     use std::sync::Arc;
 
     use slimfaas_model::function::WorkloadKind;
-    use slimfaas_registry::FunctionReport;
+    use slimfaas_registry::{FunctionReport, Registry};
 
     use super::*;
 
@@ -158,23 +126,21 @@ mod tests {
     fn fields_and_casing_match_slimfaas_dotnet() {
         let registry = Registry::new("default");
         registry.put(report("fibonacci", Vec::new()));
-        let view = registry.view();
-        let text = serde_json::to_string(&Status::of(view.route("fibonacci").expect("put"), &[]))
-            .expect("serializes");
-        assert_eq!(
-            text,
-            r#"{"NumberReady":0,"NumberRequested":2,"PodType":"Deployment","Visibility":"Public","Name":"fibonacci"}"#
+
+        let status = full_status(registry.view().route("fibonacci").unwrap(), &[]);
+
+        let expected = concat!(
+            r#"{"NumberReady":0,"NumberRequested":2,"PodType":"Deployment","#,
+            r#""Visibility":"Public","Name":"fibonacci"}"#
         );
+        assert_eq!(serde_json::to_string(&status).unwrap(), expected);
     }
 
     #[test]
-    fn problems_show() {
+    fn lists_invalid_annotations_and_unmet_dependencies() {
         let registry = Registry::new("default");
-        registry.put(report(
-            "f",
-            vec![Problem::new("SlimFaas/ReplicasMin", "not a number")],
-        ));
-        let view = registry.view();
+        let invalid = Problem::new("SlimFaas/ReplicasMin", "not a number");
+        registry.put(report("f", vec![invalid]));
         let unmet = [
             (
                 FunctionId::new("default", "f"),
@@ -185,12 +151,13 @@ mod tests {
                 Problem::new("SlimFaas/DependsOn", "of another function"),
             ),
         ];
-        let status = serde_json::to_value(Status::of(view.route("f").expect("put"), &unmet))
-            .expect("serializes");
+
+        let status = full_status(registry.view().route("f").unwrap(), &unmet);
+
         let expected = serde_json::json!([
             {"Key": "SlimFaas/ReplicasMin", "Message": "not a number"},
             {"Key": "SlimFaas/DependsOn", "Message": "no such workload"},
         ]);
-        assert_eq!(status["Problems"], expected);
+        assert_eq!(serde_json::to_value(status).unwrap()["Problems"], expected);
     }
 }

@@ -4,7 +4,8 @@
 use std::io::{self, Write};
 
 use bytes::Bytes;
-use http::{HeaderValue, Response, StatusCode, header, request};
+use http::{Response, StatusCode, header, request};
+use slimfaas_api::error::ProblemDetails;
 use slimfaas_model::caller::Access;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
@@ -12,7 +13,8 @@ use slimfaas_store::StoreAdmin;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use super::{Api, json, text};
+use super::message::{OCTET_STREAM, json, json_with_status, ok, set_header};
+use super::state::Api;
 use crate::store_admin::{IDLE_TIMEOUT, store_status};
 
 /// Accepts only the token itself, which the dashboard's port removes: a page must not be able to
@@ -21,11 +23,10 @@ pub(super) fn authorize<'a>(
     api: &'a Api,
     head: &request::Parts,
 ) -> Result<&'a StoreAdmin, Rejection> {
-    let is_administrator = api.tokens.access_by_token(&head.headers) == Access::Administrator;
-    api.store_admin
-        .as_ref()
-        .filter(|_| is_administrator)
-        .ok_or(Rejection::NotFound)
+    if api.tokens.access_by_token(&head.headers) != Access::Administrator {
+        return Err(Rejection::NotFound);
+    }
+    api.store_admin.as_ref().ok_or(Rejection::NotFound)
 }
 
 pub(super) async fn status(admin: &StoreAdmin) -> Result<Response<Body>, Rejection> {
@@ -37,33 +38,36 @@ pub(super) async fn status(admin: &StoreAdmin) -> Result<Response<Body>, Rejecti
 }
 
 pub(super) async fn backup(admin: &StoreAdmin) -> Result<Response<Body>, Rejection> {
-    let backup = match admin
-        .spawn(StoreAdmin::backup)
-        .await
-        .map_err(|_stopped| Rejection::QueueUnavailable)?
-    {
-        Ok(backup) => backup,
-        Err(error) => {
-            let problem = serde_json::json!({ "status": 503, "title": "Backup failed", "detail": error.to_string() });
-            return Ok(text(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "application/problem+json",
-                problem.to_string(),
-            ));
-        }
+    let backup = match admin.spawn(StoreAdmin::backup).await {
+        Ok(Ok(backup)) => backup,
+        Ok(Err(error)) => return Ok(backup_failure(error.to_string())),
+        Err(_stopped) => return Err(Rejection::QueueUnavailable),
     };
-    let (chunks, body) = mpsc::channel(1);
-    admin.spawn(move |_| backup.write_to(ChunkWriter(chunks)));
-    let mut response = Response::new(Body::chunks(body));
-    for (name, value) in [
-        (header::CONTENT_TYPE, "application/octet-stream"),
-        (header::CACHE_CONTROL, "no-store"),
-    ] {
-        response
-            .headers_mut()
-            .insert(name, HeaderValue::from_static(value));
-    }
+
+    let (sender, chunks) = mpsc::channel(1);
+    admin.spawn(move |_| backup.write_to(ChunkWriter(sender)));
+
+    let mut response = ok(OCTET_STREAM, Body::chunks(chunks));
+    set_header(&mut response, header::CACHE_CONTROL, "no-store");
     Ok(response)
+}
+
+fn backup_failure(detail: String) -> Response<Body> {
+    let status = StatusCode::SERVICE_UNAVAILABLE;
+    let problem = ProblemDetails {
+        detail,
+        status: status.as_u16(),
+        title: Some("Backup failed".to_owned()),
+        kind: None,
+    };
+
+    let mut response = json_with_status(status, &problem);
+    set_header(
+        &mut response,
+        header::CONTENT_TYPE,
+        "application/problem+json",
+    );
+    response
 }
 
 /// Writes a response body from a blocking thread.
@@ -71,11 +75,11 @@ struct ChunkWriter(mpsc::Sender<Bytes>);
 
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let sent = Handle::current().block_on(
-            self.0
-                .send_timeout(Bytes::copy_from_slice(bytes), IDLE_TIMEOUT),
-        );
-        sent.map(|()| bytes.len()).map_err(io::Error::other)
+        let chunk = Bytes::copy_from_slice(bytes);
+        Handle::current()
+            .block_on(self.0.send_timeout(chunk, IDLE_TIMEOUT))
+            .map_err(io::Error::other)?;
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

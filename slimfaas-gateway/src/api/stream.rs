@@ -1,12 +1,16 @@
 //! `/status-functions-stream`: the status of everything, as server-sent events.
 //!
 //! It is read and serialized once for all viewers, and only while there are any. `collect` reads
-//! it, `object` has its format, `diff` finds what has changed, and this file sends it.
+//! it, with `traffic`, `rates` and `summary`. `reading` turns it into events, with `settings` and
+//! `diff`. This file sends them.
 
 mod collect;
 mod diff;
-pub(super) mod object;
 mod rates;
+mod reading;
+mod settings;
+mod summary;
+mod traffic;
 
 use std::cell::OnceCell;
 use std::net::IpAddr;
@@ -14,12 +18,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue, Response, StatusCode, header};
+use http::{HeaderName, Response, header};
 use serde::Serialize;
 use slimfaas_config::DashboardOptions;
 use slimfaas_model::caller::Access;
+use slimfaas_model::percent;
 use slimfaas_model::stats::BudgetState;
-use slimfaas_model::visibility::Visibility;
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::drain;
 use slimfaas_platform::workers::unless_panicked;
@@ -29,20 +33,16 @@ use slimfaas_proxy::rejection::Rejection;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
+use self::collect::StatusCollector;
 pub(crate) use self::collect::StatusSources;
-use self::collect::{StatusCollector, StatusReading};
-use self::diff::{Diff, Entry};
-use self::object::{
-    ChangesObject, FunctionObject, FunctionRow, NodeObject, QueueLength, RemovedObject, StateObject,
-};
-use super::text;
+use self::reading::StatusReading;
+use super::message::{ok, set_header};
 
 /// Messages that wait for a slow viewer. It then gets the whole state instead of further ones.
 const MESSAGES: usize = 16;
 
-/// Channel capacity in chunks. A message has two: a prefix per access level, and a rest that all
-/// viewers share.
-const CHUNKS: usize = 2 * MESSAGES;
+/// A message is a prefix for the viewer's role, and a rest that all viewers share.
+const CHUNKS_PER_MESSAGE: usize = 2;
 
 /// A comment at this interval keeps proxies from closing a quiet stream.
 const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
@@ -55,7 +55,8 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(10);
 const GREETING: &[u8] = b"retry: 1000\n\n";
 const COMMENT: &[u8] = b":\n\n";
 
-const NO_PAGES: &str = "the dashboard is switched off: SlimFaas__EnableFront is false";
+/// Keeps nginx from buffering the events.
+const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 type ViewerGrant = Grant<(), Revocation>;
 
@@ -65,7 +66,7 @@ pub(crate) struct StatusStream {
     joining: mpsc::UnboundedSender<Viewer>,
     /// Budget for viewers without a token, separate so that they cannot displace those with one.
     anonymous: Arc<Budget<(), Revocation>>,
-    known: Arc<Budget<(), Revocation>>,
+    authenticated: Arc<Budget<(), Revocation>>,
 }
 
 /// Reads the status and sends it.
@@ -75,14 +76,32 @@ pub(crate) struct StatusWorker {
     broadcast: Box<Broadcast>,
 }
 
+/// The events that a viewer with a token gets after the first state.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum UpdateMode {
+    /// The whole state again, as in SlimFaas (.NET).
+    States,
+    /// Only the differences.
+    Changes,
+}
+
+impl UpdateMode {
+    pub(super) fn requested(query: Option<&str>) -> Self {
+        if percent::has_flag(query, "changes") {
+            Self::Changes
+        } else {
+            Self::States
+        }
+    }
+}
+
 struct Viewer {
     chunks: mpsc::Sender<Bytes>,
     access: Access,
-    /// Wants the event `changes` after the first state.
-    wants_changes: bool,
+    updates: UpdateMode,
     /// The next message has to be a whole state.
     is_behind: bool,
-    sent: Instant,
+    last_sent: Instant,
     grant: ViewerGrant,
 }
 
@@ -91,116 +110,118 @@ pub(crate) fn channel(
     options: &DashboardOptions,
 ) -> (StatusStream, StatusWorker) {
     let (sender, joining) = mpsc::unbounded_channel();
-    let viewers = || Budget::new(options.viewers as u64);
+    let stream = StatusStream {
+        joining: sender,
+        anonymous: Budget::new(options.viewers as u64),
+        authenticated: Budget::new(options.viewers as u64),
+    };
+
     let broadcast = Box::new(Broadcast {
         collector: StatusCollector::new(sources),
         viewers: Vec::new(),
         last: None,
     });
-    let stream = StatusStream {
-        joining: sender,
-        anonymous: viewers(),
-        known: viewers(),
+    let worker = StatusWorker {
+        joining,
+        interval: options.interval,
+        broadcast,
     };
-    (
-        stream,
-        StatusWorker {
-            joining,
-            interval: options.interval,
-            broadcast,
-        },
-    )
+    (stream, worker)
 }
 
 impl StatusStream {
     /// Viewers without a token, and those with one.
     pub(crate) fn viewers(&self) -> [BudgetState; 2] {
-        [self.anonymous.state(), self.known.state()]
+        [self.anonymous.state(), self.authenticated.state()]
     }
 
     pub(super) fn open(
         &self,
         client: IpAddr,
         access: Access,
-        changes: bool,
+        updates: UpdateMode,
     ) -> Result<Response<Body>, Rejection> {
-        let budget = if access == Access::None {
-            &self.anonymous
-        } else {
-            &self.known
-        };
-        let limit = budget.limit();
-        let grant = budget
-            .take(client, (), 1, Arc::default())
-            .map_err(|_full| Rejection::TooManyViewers { limit })?;
-        let (chunks, receiver) = mpsc::channel(CHUNKS);
+        let grant = self.admit(client, access)?;
+
+        let (chunks, receiver) = mpsc::channel(CHUNKS_PER_MESSAGE * MESSAGES);
         chunks
             .try_send(Bytes::from_static(GREETING))
             .expect("the channel is empty");
-        let wants_changes = changes && access != Access::None;
-        let viewer = Viewer {
+
+        // The budget bounds this channel. Sending fails at shutdown, which ends the stream.
+        let _ = self.joining.send(Viewer {
             chunks,
             access,
-            wants_changes,
+            updates,
             is_behind: true,
-            sent: clock::now(),
+            last_sent: clock::now(),
             grant,
-        };
-        // Bounded by the budget. While the process ends, the stream is empty.
-        let _is_ending = self.joining.send(viewer).is_err();
-        let mut response = text(StatusCode::OK, "text/event-stream", String::new());
-        *response.body_mut() = Body::chunks(receiver);
-        let headers = response.headers_mut();
-        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-        // nginx would buffer the events.
-        headers.insert(
-            HeaderName::from_static("x-accel-buffering"),
-            HeaderValue::from_static("no"),
-        );
+        });
+
+        let mut response = ok("text/event-stream", Body::chunks(receiver));
+        set_header(&mut response, header::CACHE_CONTROL, "no-cache");
+        set_header(&mut response, X_ACCEL_BUFFERING, "no");
         Ok(response)
     }
+
+    fn admit(&self, client: IpAddr, access: Access) -> Result<ViewerGrant, Rejection> {
+        let budget = match access {
+            Access::None => &self.anonymous,
+            Access::Viewer | Access::Administrator => &self.authenticated,
+        };
+
+        let limit = budget.limit();
+        budget
+            .take(client, (), 1, Arc::default())
+            .map_err(|_full| Rejection::TooManyViewers { limit })
+    }
+}
+
+/// The reason why the worker runs a step.
+#[derive(Clone, Copy)]
+enum StepCause {
+    /// A new reading is due.
+    Interval,
+    /// A new viewer needs the last reading.
+    NewViewer,
 }
 
 impl StatusWorker {
     /// Sends until the drain starts, which ends all streams.
-    pub(crate) async fn run(self, mut end: drain::Watch) {
-        let Self {
-            mut joining,
-            interval,
-            mut broadcast,
-        } = self;
-        let mut next = clock::now();
+    pub(crate) async fn run(mut self, mut end: drain::Watch) {
+        let mut broadcast = self.broadcast;
+        let mut next_reading = clock::now();
+
         loop {
-            let joined = tokio::select! {
-                biased; // the end first
+            let cause = tokio::select! {
+                biased;
                 () = end.signaled() => return,
-                Some(viewer) = joining.recv() => Some(viewer),
-                () = tokio::time::sleep_until(next) => None,
+                Some(viewer) = self.joining.recv() => {
+                    broadcast.viewers.push(viewer);
+                    StepCause::NewViewer
+                }
+                () = tokio::time::sleep_until(next_reading) => StepCause::Interval,
             };
-            let is_due = joined.is_none();
-            broadcast.viewers.extend(joined);
-            while let Ok(viewer) = joining.try_recv() {
+            while let Ok(viewer) = self.joining.try_recv() {
                 broadcast.viewers.push(viewer);
             }
-            // Reads the store's files.
+
+            // A step reads the store's files, so the state moves to a blocking thread and back.
             let step = tokio::task::spawn_blocking(move || {
-                broadcast.step(is_due);
+                broadcast.step(cause);
                 broadcast
             });
-            let Some(back) = unless_panicked(step.await) else {
-                return;
+            broadcast = match unless_panicked(step.await) {
+                Some(broadcast) => broadcast,
+                None => return,
             };
-            broadcast = back;
-            if is_due {
-                next = clock::now()
-                    + if broadcast.viewers.is_empty() {
-                        COUNT_INTERVAL
-                    } else {
-                        interval
-                    };
-            } else {
-                next = next.min(clock::now() + interval);
-            }
+
+            let now = clock::now();
+            next_reading = match cause {
+                StepCause::Interval if broadcast.viewers.is_empty() => now + COUNT_INTERVAL,
+                StepCause::Interval => now + self.interval,
+                StepCause::NewViewer => next_reading.min(now + self.interval),
+            };
         }
     }
 }
@@ -219,82 +240,99 @@ struct LastReading {
     public: OnceCell<Bytes>,
 }
 
+/// The difference between two readings.
+#[derive(Default)]
+struct StatusUpdate {
+    /// The event `changes`; `None` if the readings are equal.
+    changes: Option<Bytes>,
+    is_public_changed: bool,
+}
+
 impl Broadcast {
-    /// Sends updates to viewers. It takes a new reading if `is_due`; otherwise new viewers get the
-    /// last one.
-    fn step(&mut self, is_due: bool) {
-        self.viewers
-            .retain(|viewer| !viewer.chunks.is_closed() && !viewer.grant.holding().is_revoked());
+    /// Takes a reading if one is needed, and sends each viewer what it lacks. Blocks.
+    fn step(&mut self, cause: StepCause) {
+        self.viewers.retain(Viewer::is_connected);
         if self.viewers.is_empty() {
             self.last = None;
-            self.collector.follow_requests();
+            self.collector.sample_traffic();
             return;
         }
+
         let now = clock::now();
-        let before = if is_due { self.last.take() } else { None };
-        let last = self
+        let previous = match cause {
+            StepCause::Interval => self.last.take(),
+            StepCause::NewViewer => None,
+        };
+        let current = self
             .last
             .get_or_insert_with(|| LastReading::new(self.collector.read()));
-        let has_pages = self.collector.has_pages();
-        let changes = before
-            .as_ref()
-            .and_then(|before| last.reading.changes_since(&before.reading));
-        let has_anonymous = self
-            .viewers
-            .iter()
-            .any(|viewer| viewer.access == Access::None);
-        let is_public_changed = has_anonymous
-            && before.is_some_and(|before| before.public(has_pages) != last.public(has_pages));
+        let update = match previous {
+            Some(previous) => current.update_since(&previous, &self.viewers),
+            None => StatusUpdate::default(),
+        };
+
         for viewer in &mut self.viewers {
-            match (viewer.access, &changes) {
-                (Access::None, _) if viewer.is_behind || is_public_changed => {
-                    viewer.send("state", last.public(has_pages), now);
-                }
-                (Access::None, _) => {}
-                (_, Some(changes)) if viewer.wants_changes && !viewer.is_behind => {
-                    viewer.send("changes", changes, now)
-                }
-                (_, changes) if viewer.is_behind || changes.is_some() => {
-                    viewer.send("state", last.state(has_pages), now)
-                }
-                _ => {}
-            }
+            viewer.send_update(current, &update, now);
             viewer.keep_alive(now);
         }
     }
 }
 
 impl Viewer {
+    fn is_connected(&self) -> bool {
+        !self.chunks.is_closed() && !self.grant.holding().is_revoked()
+    }
+
+    fn send_update(&mut self, current: &LastReading, update: &StatusUpdate, now: Instant) {
+        if self.access == Access::None {
+            if self.is_behind || update.is_public_changed {
+                self.send("state", current.public_state(), now);
+            }
+            return;
+        }
+
+        if self.is_behind {
+            self.send("state", current.state(), now);
+        } else if let Some(changes) = &update.changes {
+            match self.updates {
+                UpdateMode::States => self.send("state", current.state(), now),
+                UpdateMode::Changes => self.send("changes", changes, now),
+            }
+        }
+    }
+
     /// Sends a message, or notes that the viewer is too slow for it.
     fn send(&mut self, event: &str, shared: &Bytes, now: Instant) {
-        let Ok(free) = self.chunks.try_reserve_many(2) else {
+        let Ok(permits) = self.chunks.try_reserve_many(CHUNKS_PER_MESSAGE) else {
             self.is_behind = true;
             return;
         };
-        let begin = format!(
-            "event: {event}\ndata: {{\"Access\":\"{}\",",
-            self.access.as_str()
-        );
-        for (chunk, permit) in [Bytes::from(begin), shared.clone()].into_iter().zip(free) {
+
+        // Together, the chunks are a `StreamMessage`.
+        let access = self.access.as_str();
+        let prefix = format!("event: {event}\ndata: {{\"Access\":\"{access}\",");
+        for (permit, chunk) in permits.zip([Bytes::from(prefix), shared.clone()]) {
             permit.send(chunk);
         }
-        (self.is_behind, self.sent) = (false, now);
+
+        self.is_behind = false;
+        self.last_sent = now;
     }
 
     fn keep_alive(&mut self, now: Instant) {
-        if now.saturating_duration_since(self.sent) >= COMMENT_INTERVAL {
-            match self.chunks.try_send(Bytes::from_static(COMMENT)) {
-                Ok(()) | Err(TrySendError::Closed(_)) => self.sent = now,
-                Err(TrySendError::Full(_)) => {}
-            }
+        if now.saturating_duration_since(self.last_sent) < COMMENT_INTERVAL {
+            return;
+        }
+        match self.chunks.try_send(Bytes::from_static(COMMENT)) {
+            Ok(()) | Err(TrySendError::Closed(_)) => self.last_sent = now,
+            Err(TrySendError::Full(_)) => {}
         }
     }
 }
 
-/// The shared part of a message: the object without its first brace.
-fn shared(object: &impl Serialize) -> Bytes {
-    let mut json =
-        serde_json::to_vec(object).expect("our own types have string keys and finite numbers");
+/// Serializes the part of a message that all viewers share: the event without its first brace.
+fn shared_part(event: &impl Serialize) -> Bytes {
+    let mut json = serde_json::to_vec(event).expect("the models have string keys");
     json.extend_from_slice(b"\n\n");
     Bytes::from(json).slice(1..)
 }
@@ -308,105 +346,25 @@ impl LastReading {
         }
     }
 
-    fn state(&self, has_pages: bool) -> &Bytes {
+    fn state(&self) -> &Bytes {
         self.state
-            .get_or_init(|| shared(&self.reading.state(has_pages)))
+            .get_or_init(|| shared_part(&self.reading.state()))
     }
 
-    fn public(&self, has_pages: bool) -> &Bytes {
+    fn public_state(&self) -> &Bytes {
         self.public
-            .get_or_init(|| shared(&self.reading.public_state(has_pages)))
-    }
-}
-
-impl StatusReading {
-    fn state(&self, has_pages: bool) -> StateObject<'_> {
-        let queues = self.functions.iter().map(|row| QueueLength {
-            name: &row.function.id.name,
-            length: row
-                .queue
-                .as_ref()
-                .map_or(0, |queue| queue.ready + queue.running + queue.waiting),
-        });
-        StateObject {
-            functions: self.functions.iter().map(FunctionObject::full).collect(),
-            queues: queues.collect(),
-            jobs: &self.jobs,
-            recent_activity: [],
-            slim_faas_replicas: self.gateways.len(),
-            slim_faas_nodes: self.gateways.iter().map(NodeObject::of).collect(),
-            front_enabled: has_pages,
-            front_message: if has_pages { "" } else { NO_PAGES },
-            edges: &self.edges,
-            gateways: &self.gateways,
-            summary: Some(&self.summary),
-            version: env!("CARGO_PKG_VERSION"),
-        }
+            .get_or_init(|| shared_part(&self.reading.public_state()))
     }
 
-    /// Returns the part of the state that needs no token.
-    fn public_state(&self, has_pages: bool) -> StateObject<'_> {
-        let is_public =
-            |row: &&FunctionRow| row.function.spec.default_visibility == Visibility::Public;
-        StateObject {
-            functions: self
-                .functions
-                .iter()
-                .filter(is_public)
-                .map(FunctionObject::public)
-                .collect(),
-            queues: Vec::new(),
-            jobs: &[],
-            recent_activity: [],
-            slim_faas_replicas: 0,
-            slim_faas_nodes: Vec::new(),
-            front_enabled: has_pages,
-            front_message: if has_pages { "" } else { NO_PAGES },
-            edges: &[],
-            gateways: &[],
-            summary: None,
-            version: "",
-        }
-    }
+    fn update_since(&self, previous: &Self, viewers: &[Viewer]) -> StatusUpdate {
+        let changes = self.reading.changes_since(&previous.reading);
 
-    /// The message for viewers that have `before`. `None`: nothing has changed.
-    fn changes_since(&self, before: &Self) -> Option<Bytes> {
-        let functions = Diff::between(&before.functions, &self.functions);
-        let (jobs, edges) = (
-            Diff::between(&before.jobs, &self.jobs),
-            Diff::between(&before.edges, &self.edges),
-        );
-        let gateways = Diff::between(&before.gateways, &self.gateways);
-        let is_same =
-            functions.is_empty() && jobs.is_empty() && edges.is_empty() && gateways.is_empty();
-        if is_same && before.summary == self.summary {
-            return None;
+        // The public state is serialized only if a viewer needs it.
+        let has_anonymous = viewers.iter().any(|viewer| viewer.access == Access::None);
+        StatusUpdate {
+            changes: changes.as_ref().map(shared_part),
+            is_public_changed: has_anonymous && self.public_state() != previous.public_state(),
         }
-        Some(shared(&ChangesObject {
-            functions: functions
-                .changed
-                .into_iter()
-                .map(FunctionObject::full)
-                .collect(),
-            jobs: jobs.changed,
-            edges: edges.changed,
-            gateways: gateways.changed,
-            summary: &self.summary,
-            removed: RemovedObject {
-                functions: functions
-                    .removed
-                    .iter()
-                    .map(|row| row.function.id.to_string())
-                    .collect(),
-                jobs: jobs.removed.into_iter().map(|job| job.key()).collect(),
-                edges: edges.removed.into_iter().map(|edge| edge.key()).collect(),
-                gateways: gateways
-                    .removed
-                    .into_iter()
-                    .map(|gateway| gateway.key())
-                    .collect(),
-            },
-        }))
     }
 }
 

@@ -39,13 +39,11 @@ pub(crate) struct RoleTokens {
 
 impl RoleTokens {
     pub(crate) fn load(config: &Config) -> Self {
-        let load = |role, file: &Option<PathBuf>| {
-            file.clone()
-                .map(|file| Arc::new(RoleToken::in_file(role, file)))
-        };
+        let admin_file = config.admin_token_file.clone();
+        let viewer_file = config.viewer_token_file.clone();
         Self {
-            admin: load("administrator", &config.admin_token_file),
-            viewer: load("viewer", &config.viewer_token_file),
+            admin: admin_file.map(|file| Arc::new(RoleToken::in_file("administrator", file))),
+            viewer: viewer_file.map(|file| Arc::new(RoleToken::in_file("viewer", file))),
         }
     }
 
@@ -77,15 +75,17 @@ impl RoleTokens {
         head: &request::Parts,
     ) -> Option<impl Future<Output = ()> + use<>> {
         // Subscribed before the token is checked, so that no change is missed.
-        let [admin, viewer] =
-            [&self.admin, &self.viewer].map(|token| Some(token.as_ref()?.changes.subscribe()));
+        let admin = self.admin.as_ref().map(|token| token.changes.subscribe());
+        let viewer = self.viewer.as_ref().map(|token| token.changes.subscribe());
+
         let mut changes = match self.access(head) {
             Access::Administrator => admin?,
             Access::Viewer => viewer?,
             Access::None => return None,
         };
         Some(async move {
-            let _is_ending = changes.changed().await.is_err();
+            // An error means that the gateway shuts down, which ends the response too.
+            let _ = changes.changed().await;
         })
     }
 
@@ -98,18 +98,17 @@ impl RoleTokens {
     }
 
     pub(super) fn access_by_token(&self, headers: &HeaderMap) -> Access {
-        let has = |token: &Option<Arc<RoleToken>>| {
-            token
-                .as_ref()
-                .is_some_and(|token| token.authorizes(headers))
-        };
-        if has(&self.admin) {
-            Access::Administrator
-        } else if has(&self.viewer) {
-            Access::Viewer
-        } else {
-            Access::None
+        if let Some(token) = &self.admin
+            && token.authorizes(headers)
+        {
+            return Access::Administrator;
         }
+        if let Some(token) = &self.viewer
+            && token.authorizes(headers)
+        {
+            return Access::Viewer;
+        }
+        Access::None
     }
 
     /// Returns whether the request may use every queue and job. That includes viewers on the
@@ -144,14 +143,19 @@ impl RoleToken {
 
     /// Reloads the file until `end`, so that a changed Secret applies without a restart.
     pub(crate) async fn follow(self: Arc<Self>, mut end: drain::Watch) {
-        while tokio::time::timeout(READ_EVERY, end.signaled())
-            .await
-            .is_err()
-        {
+        loop {
+            tokio::select! {
+                biased;
+                () = end.signaled() => return,
+                () = tokio::time::sleep(READ_EVERY) => {}
+            }
+
+            // A disk that hangs must not delay the shutdown.
             let token = Arc::clone(&self);
+            let refresh = tokio::task::spawn_blocking(move || token.refresh());
             tokio::select! {
                 () = end.signaled() => return,
-                read = tokio::task::spawn_blocking(move || token.refresh()) => workers::unless_panicked(read),
+                joined = refresh => workers::unless_panicked(joined),
             };
         }
     }
@@ -163,16 +167,22 @@ impl RoleToken {
         if **self.token.load() == token {
             return;
         }
-        let (role, file) = (self.role, self.file.display());
+
+        let role = self.role;
+        let file = self.file.display();
         match &read {
-            Err(error) => {
-                tracing::warn!(%error, %file, "failed to read the {role} token; no request is authorized by it")
-            }
-            Ok(token) if token.len() < CHARACTERS_MIN => {
-                tracing::warn!(%file, "ignoring the {role} token: it needs {CHARACTERS_MIN} characters");
-            }
+            Err(error) => tracing::warn!(
+                %error,
+                %file,
+                "failed to read the {role} token; no request is authorized by it"
+            ),
+            Ok(token) if token.len() < CHARACTERS_MIN => tracing::warn!(
+                %file,
+                "ignoring the {role} token: it needs {CHARACTERS_MIN} characters"
+            ),
             Ok(_) => tracing::info!(%file, "loaded a new {role} token"),
         }
+
         self.token.store(Arc::new(token.to_owned()));
         self.changes.send_replace(());
     }
@@ -201,12 +211,13 @@ pub(crate) fn create_file(file: &Path) -> io::Result<()> {
     let mut random = [0; RANDOM_BYTES];
     rand::rngs::OsRng.fill_bytes(&mut random);
     let token: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
-    match OpenOptions::new()
+
+    let opened = OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(0o600)
-        .open(file)
-    {
+        .open(file);
+    match opened {
         Ok(mut created) => writeln!(created, "{token}"),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         Err(error) => Err(error),
@@ -214,11 +225,8 @@ pub(crate) fn create_file(file: &Path) -> io::Result<()> {
 }
 
 fn bearer(headers: &HeaderMap) -> Option<&str> {
-    let (scheme, token) = headers
-        .get(header::AUTHORIZATION)?
-        .to_str()
-        .ok()?
-        .split_once(' ')?;
+    let authorization = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
+    let (scheme, token) = authorization.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
@@ -251,53 +259,49 @@ mod tests {
         }
     }
 
+    fn authorizes(token: &RoleToken, authorization: &str) -> bool {
+        let mut headers = HeaderMap::new();
+        headers.insert(header::AUTHORIZATION, authorization.parse().unwrap());
+        token.authorizes(&headers)
+    }
+
     #[test]
     fn accepts_the_bearer_token_and_reloads_its_file() {
-        let file = std::env::temp_dir().join(format!("slimfaas-admin-{}", std::process::id()));
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("token");
         let token = RoleToken::in_file("administrator", file.clone());
-        let authorizes = |value: &str| {
-            let headers = HeaderMap::from_iter([(
-                header::AUTHORIZATION,
-                value.parse().expect("a header's value"),
-            )]);
-            token.authorizes(&headers)
-        };
-        assert!(
-            !authorizes(&format!("Bearer {TOKEN}")),
-            "there is no file yet"
-        );
-        std::fs::write(&file, format!("{TOKEN}\n")).expect("it can be written");
-        assert!(
-            !authorizes(&format!("Bearer {TOKEN}")),
-            "requests do not read the file"
-        );
+        let valid = format!("Bearer {TOKEN}");
+        assert!(!authorizes(&token, &valid), "there is no file yet");
+
+        std::fs::write(&file, format!("{TOKEN}\n")).unwrap();
+        assert!(!authorizes(&token, &valid), "requests do not read the file");
+
         token.refresh();
-        for (value, expected) in [
-            (format!("Bearer {TOKEN}"), true),
-            (format!("bearer  {TOKEN}"), true),
-            (format!("Basic {TOKEN}"), false),
-            (TOKEN.to_owned(), false),
-            ("Bearer".to_owned(), false),
-        ] {
-            assert_eq!(authorizes(&value), expected, "{value}");
-        }
+        assert!(authorizes(&token, &valid));
+        assert!(authorizes(&token, &format!("bearer  {TOKEN}")));
+        assert!(!authorizes(&token, &format!("Basic {TOKEN}")));
+        assert!(!authorizes(&token, TOKEN));
+        assert!(!authorizes(&token, "Bearer"));
         assert!(!token.authorizes(&HeaderMap::new()));
-        std::fs::write(&file, "").expect("it can be written");
+
+        std::fs::write(&file, "").unwrap();
         token.refresh();
-        assert!(!authorizes(&format!("Bearer {TOKEN}")) && !authorizes("Bearer "));
-        std::fs::remove_file(&file).expect("it is there");
+        assert!(!authorizes(&token, &valid));
+        assert!(!authorizes(&token, "Bearer "));
     }
 
     #[test]
     fn creates_a_valid_token_once() {
-        let dir = tempfile::tempdir().expect("it can be created");
+        let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("token");
-        let mut seen = Vec::new();
-        for _ in 0..2 {
-            create_file(&file).expect("it can be written");
-            seen.extend(RoleToken::in_file("administrator", file.clone()).current());
-        }
-        assert_eq!((seen.len(), seen[0].len()), (2, 2 * RANDOM_BYTES));
-        assert_eq!(seen[0], seen[1], "an existing file is kept");
+
+        create_file(&file).unwrap();
+        let token = RoleToken::in_file("administrator", file.clone());
+        let created = token.current().unwrap();
+        assert_eq!(created.len(), 2 * RANDOM_BYTES);
+
+        create_file(&file).unwrap();
+        token.refresh();
+        assert_eq!(token.current(), Some(created), "an existing file is kept");
     }
 }

@@ -85,7 +85,7 @@ pub(super) fn status(
     let sources = StatusSources {
         registry: Arc::clone(&source.registry),
         history: Arc::clone(history),
-        cluster: Arc::clone(&source.cluster),
+        orchestrator: Arc::clone(&source.cluster),
         store: asynchronous.map(|asynchronous| asynchronous.store.clone()),
         jobs: jobs.cloned(),
         name: config.pod_name.as_str().into(),

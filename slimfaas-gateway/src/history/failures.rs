@@ -5,27 +5,28 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_platform::clock;
+use slimfaas_registry::decision::{Blocker, BlockerKind};
 use slimfaas_registry::view::Function;
-use slimfaas_scaler::BlockerKind;
 use slimfaas_scaler::decide::Reason;
 
 use super::History;
-use super::record::Seen;
+use super::record::ScalerObservation;
 
 impl History {
     /// Updates the function's failure, and whether its calls are rejected.
-    pub(super) fn diagnose(&self, function: &Function, cluster: &dyn Orchestrator) {
+    pub(super) fn diagnose(&self, function: &Function, orchestrator: &dyn Orchestrator) {
         let causes = [
-            self.scaling_failure(function, cluster),
-            cluster.start_failure(&function.id),
+            self.scaling_failure(function, orchestrator),
+            orchestrator.start_failure(&function.id),
         ];
         let cause = causes
             .into_iter()
             .flatten()
             .max_by_key(|cause| cause.severity);
+
         let now = clock::unix_millis();
         self.records.lock().change(&function.id, |record| {
-            record.follow_failure(cause, now);
+            record.observe_failure(cause, now);
             function.live.set_broken(record.is_broken(now));
         });
     }
@@ -35,50 +36,63 @@ impl History {
     fn scaling_failure(
         &self,
         function: &Function,
-        cluster: &dyn Orchestrator,
+        orchestrator: &dyn Orchestrator,
     ) -> Option<StartFailure> {
-        let seen = self
-            .last_seen(&function.id)
-            .filter(|_| !function.is_serving)?;
-        let Reason::BlockedByDependency(blocker) = &seen.decision.reason else {
-            let denial = seen
-                .refused
-                .as_ref()
-                .filter(|_| seen.is_denied && function.replicas_requested == 0)?;
-            return Some(StartFailure::new(
-                FailureSeverity::Broken,
-                "ScaleDenied",
-                denial,
-            ));
-        };
+        if function.is_serving {
+            return None;
+        }
+
+        let observation = self.last_observation(&function.id)?;
+        if let Reason::BlockedByDependency(blocker) = &observation.decision.reason {
+            return self.dependency_failure(function, blocker, orchestrator);
+        }
+
+        // A denial matters only while it keeps the function from starting at all.
+        let refusal = observation.refusal?;
+        if !refusal.is_denied || function.replicas_requested > 0 {
+            return None;
+        }
+        Some(broken("ScaleDenied", &refusal.message))
+    }
+
+    fn dependency_failure(
+        &self,
+        function: &Function,
+        blocker: &Blocker,
+        orchestrator: &dyn Orchestrator,
+    ) -> Option<StartFailure> {
         if function.replicas_ready() < function.replicas_requested {
             // A replica is starting in spite of the dependency.
             return None;
         }
         if blocker.kind == BlockerKind::Unknown {
-            return Some(StartFailure::new(
-                FailureSeverity::Broken,
-                "DependencyNotFound",
-                &blocker.to_string(),
-            ));
+            return Some(broken("DependencyNotFound", &blocker.to_string()));
         }
+
         let (Dependency::Workload(name) | Dependency::Process(name)) = &blocker.dependency;
         let dependency = FunctionId::new(&function.id.namespace, name);
-        let cause = match blocker.kind {
-            BlockerKind::Function => self.last_seen(&dependency)?.failure?.cause,
-            _ if matches!(blocker.dependency, Dependency::Process(_)) => {
-                cluster.process_failure(name)?
-            }
-            _ => cluster.start_failure(&dependency)?,
+        let cause = if blocker.kind == BlockerKind::Function {
+            self.last_observation(&dependency)?.failure?.cause
+        } else if matches!(blocker.dependency, Dependency::Process(_)) {
+            orchestrator.process_failure(name)?
+        } else {
+            orchestrator.start_failure(&dependency)?
         };
+
+        let message = format!("{name}: {cause}");
         Some(StartFailure::new(
             cause.severity,
             "DependencyNotReady",
-            &format!("{name}: {cause}"),
+            &message,
         ))
     }
 
-    fn last_seen(&self, id: &FunctionId) -> Option<Seen> {
-        self.records.lock().functions.get(id)?.seen().cloned()
+    fn last_observation(&self, id: &FunctionId) -> Option<ScalerObservation> {
+        let records = self.records.lock();
+        records.functions.get(id)?.observation().cloned()
     }
+}
+
+fn broken(reason: &str, message: &str) -> StartFailure {
+    StartFailure::new(FailureSeverity::Broken, reason, message)
 }

@@ -34,70 +34,65 @@ pub(super) fn read(path: &Path) -> io::Result<Option<Vec<(FunctionId, FunctionRe
     let Some(file) = filesystem::if_exists(File::open(path))? else {
         return Ok(None);
     };
-    let read: HistoryFile = serde_json::from_reader(BufReader::new(file.take(FILE_BYTES_MAX)))?;
-    if read.version != VERSION {
-        return Err(io::Error::other(format!(
-            "unsupported version {}, expected {VERSION}",
-            read.version
-        )));
+
+    let reader = BufReader::new(file.take(FILE_BYTES_MAX));
+    let HistoryFile { version, functions } = serde_json::from_reader(reader)?;
+    if version != VERSION {
+        let message = format!("unsupported version {version}, expected {VERSION}");
+        return Err(io::Error::other(message));
     }
-    let functions = read.functions.into_iter();
-    Ok(Some(
-        functions
-            .map(|stored| {
-                (
-                    FunctionId::new(&stored.namespace, &stored.name),
-                    stored.record,
-                )
-            })
-            .collect(),
-    ))
+
+    let mut records = Vec::new();
+    for function in functions {
+        let id = FunctionId::new(&function.namespace, &function.name);
+        records.push((id, function.record));
+    }
+    Ok(Some(records))
 }
 
 /// Replaces the file via a temporary one, so that a full disk leaves the previous version intact.
 pub(super) fn write(path: &Path, functions: Vec<(FunctionId, FunctionRecord)>) -> io::Result<()> {
-    let stored = |(id, record): (FunctionId, FunctionRecord)| StoredFunction {
+    let stored = functions.into_iter().map(|(id, record)| StoredFunction {
         namespace: id.namespace.to_string(),
         name: id.name.to_string(),
         record,
-    };
+    });
     let file = HistoryFile {
         version: VERSION,
-        functions: functions.into_iter().map(stored).collect(),
+        functions: stored.collect(),
     };
-    let new = path.with_extension("new");
-    let mut writer = BufWriter::new(File::create(&new)?);
+
+    let temporary = path.with_extension("new");
+    let mut writer = BufWriter::new(File::create(&temporary)?);
     serde_json::to_writer(&mut writer, &file)?;
     writer.flush()?;
-    std::fs::rename(new, path)
+    std::fs::rename(temporary, path)
 }
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_api::history::HistoryKind;
+
     use super::*;
-    use crate::history::HistoryKind;
 
     #[test]
     fn history_survives_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history");
         assert!(read(&path).unwrap().is_none());
+
+        let id = FunctionId::new("shop", "catalog");
         let mut record = FunctionRecord::default();
-        record.add(
-            1000,
-            HistoryKind::Errors,
-            "Answered with 5xx".to_owned(),
-            None,
-            3,
-        );
-        let functions = vec![(FunctionId::new("shop", "catalog"), record)];
-        write(&path, functions.clone()).unwrap();
-        let restored = read(&path).unwrap().unwrap();
-        assert_eq!(restored[0].0, functions[0].0);
-        assert_eq!(restored[0].1.entries(), functions[0].1.entries());
+        record.add_repeated(1000, HistoryKind::Errors, "Answered with 5xx", 3);
+        write(&path, vec![(id.clone(), record.clone())]).unwrap();
+
+        let (restored_id, restored) = read(&path).unwrap().unwrap().remove(0);
+        assert_eq!(restored_id, id);
+        assert_eq!(restored.entries(), record.entries());
+
         let mut continued = FunctionRecord::default();
-        continued.continue_from(restored[0].1.clone());
-        assert_eq!(continued.bytes(), functions[0].1.bytes());
+        continued.continue_from(restored);
+        assert_eq!(continued.bytes(), record.bytes());
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use slimfaas_api::history::{HistoryEntry, HistoryKind};
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_orchestrator::ScaleError;
@@ -13,7 +14,7 @@ use slimfaas_registry::pod::PodState;
 use slimfaas_registry::start::StartReceipt;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::decide::{Decision, Reason};
-use slimfaas_scaler::explain::{self, Concern, Failure, QueueSummary};
+use slimfaas_scaler::explain::{self, Concern, ExplainInput, Failure, QueueSummary};
 use slimfaas_store::state::queue::function::FunctionQueue;
 
 const ENTRIES_MAX: usize = 64;
@@ -29,32 +30,6 @@ const TEXT_MAX: usize = 300;
 /// Tolerated skew between the timers of two gateways.
 const TIMER_SKEW: Duration = Duration::from_secs(2);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum HistoryKind {
-    Scaled,
-    Replica,
-    Template,
-    Queue,
-    Job,
-    Start,
-    Errors,
-    Operator,
-}
-
-/// An event, with the number of its consecutive occurrences.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct HistoryEntry {
-    /// Time of the last occurrence, in Unix milliseconds.
-    pub at: u64,
-    /// Time of the first occurrence, in Unix milliseconds.
-    pub first: u64,
-    pub count: u32,
-    pub kind: HistoryKind,
-    pub text: String,
-    pub details: Option<String>,
-}
-
 /// Replica counts of a function, valid until the next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "(u32, u16, u16, bool)", into = "(u32, u16, u16, bool)")]
@@ -65,6 +40,32 @@ pub struct ReplicaStep {
     pub ready: u16,
     /// Whether a replica is failing to start.
     pub failing: bool,
+}
+
+impl ReplicaStep {
+    pub(crate) fn is_asleep(self) -> bool {
+        self.requested == 0 && self.ready == 0
+    }
+
+    fn is_starting(self) -> bool {
+        self.ready < self.requested
+    }
+
+    /// Returns whether both steps are asleep, both starting, or both up.
+    fn has_same_state(self, other: Self) -> bool {
+        self.is_asleep() == other.is_asleep() && self.is_starting() == other.is_starting()
+    }
+
+    /// Compares two steps, ignoring their timestamps.
+    fn repeats(self, other: Self) -> bool {
+        self.requested == other.requested
+            && self.ready == other.ready
+            && self.failing == other.failing
+    }
+
+    fn unix_ms(self) -> u64 {
+        u64::from(self.at) * 1000
+    }
 }
 
 impl From<(u32, u16, u16, bool)> for ReplicaStep {
@@ -84,13 +85,17 @@ impl From<ReplicaStep> for (u32, u16, u16, bool) {
     }
 }
 
-/// One instant on both the monotonic clock and the wall clock.
+/// The circumstances of one pass of the scaler.
 #[derive(Clone, Copy)]
-pub(super) struct HistoryTime {
+pub(super) struct ScalerPass {
     pub(super) at: Instant,
-    pub(super) millis: u64,
+    /// The same instant on the wall clock.
+    pub(super) unix_ms: u64,
+    /// Whether this gateway is the scaling leader.
+    pub(super) is_leader: bool,
 }
 
+/// The history of one function. Unless stated otherwise, times are Unix milliseconds.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct FunctionRecord {
     /// Replica changes, oldest first like the entries.
@@ -101,9 +106,9 @@ pub(super) struct FunctionRecord {
     text_bytes: usize,
     cold_start: Option<StartReceipt>,
     #[serde(skip)]
-    seen: Option<Seen>,
+    observation: Option<ScalerObservation>,
     #[serde(skip)]
-    queue: Option<SeenQueue>,
+    queue: Option<QueueObservation>,
     /// Number of 5xx responses already recorded.
     #[serde(skip)]
     errors: u64,
@@ -112,39 +117,45 @@ pub(super) struct FunctionRecord {
     reported: Option<Concern>,
     /// The current reason why pods cannot be frozen, which is already recorded.
     #[serde(skip)]
-    freeze_obstacle: Option<String>,
+    freeze_blocker: Option<String>,
 }
 
 /// Last observed state of the queue.
 #[derive(Clone, Copy, Default)]
-struct SeenQueue {
+struct QueueObservation {
     summary: QueueSummary,
     /// Total number of requests that became dead letters.
-    died: u64,
+    dead_letters_total: u64,
 }
 
 /// State observed and decision made in the last pass of this gateway's scaler.
 #[derive(Clone)]
-pub(super) struct Seen {
+pub(super) struct ScalerObservation {
     requested: u32,
     ready: u32,
     image: Option<Arc<str>>,
     spec: Arc<FunctionSpec>,
     pub(super) decision: Decision,
-    pub(super) decided: Instant,
-    pub(super) scaled_by_others: bool,
-    pub(super) refused: Option<String>,
-    /// Whether retrying the refused scale request is futile.
-    pub(super) is_denied: bool,
+    decided_at: Instant,
+    scaled_by_others: bool,
+    pub(super) refusal: Option<ScaleRefusal>,
     /// Whether a requested replica is missing, or a pod is not ready.
-    is_short: bool,
+    lacks_replicas: bool,
     is_serving: bool,
-    pub(super) failure: Option<SeenFailure>,
+    pub(super) failure: Option<ObservedFailure>,
+}
+
+/// A scale request that the orchestrator has rejected.
+#[derive(Clone)]
+pub(super) struct ScaleRefusal {
+    pub(super) message: String,
+    /// Whether a retry is futile.
+    pub(super) is_denied: bool,
 }
 
 /// A start failure observed since the function was last ready.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct SeenFailure {
+pub(super) struct ObservedFailure {
     pub(super) cause: StartFailure,
     /// Start of the failure, in Unix milliseconds.
     since: u64,
@@ -153,8 +164,22 @@ pub(super) struct SeenFailure {
     broken_since: Option<u64>,
 }
 
-impl SeenFailure {
-    pub(super) fn at(&self, now: u64) -> Failure<'_> {
+impl ObservedFailure {
+    /// Starts a failure, or continues `previous` with a new cause.
+    fn new(cause: StartFailure, previous: Option<&Self>, now: u64) -> Self {
+        let mut broken_since = previous.and_then(|previous| previous.broken_since);
+        if broken_since.is_none() && cause.is_broken() {
+            broken_since = Some(now);
+        }
+
+        Self {
+            cause,
+            since: previous.map_or(now, |previous| previous.since),
+            broken_since,
+        }
+    }
+
+    fn at(&self, now: u64) -> Failure<'_> {
         let lasts = Duration::from_millis(now.saturating_sub(self.since));
         Failure {
             cause: &self.cause,
@@ -164,8 +189,8 @@ impl SeenFailure {
 }
 
 impl FunctionRecord {
-    pub(super) fn seen(&self) -> Option<&Seen> {
-        self.seen.as_ref()
+    pub(super) fn observation(&self) -> Option<&ScalerObservation> {
+        self.observation.as_ref()
     }
 
     pub(super) fn steps(&self) -> Vec<ReplicaStep> {
@@ -182,101 +207,115 @@ impl FunctionRecord {
 
     /// Returns when the function entered its state (asleep, starting or up); `None` if before the
     /// first step.
-    pub(super) fn unchanged_since(&self) -> Option<u64> {
-        let condition = |step: &ReplicaStep| {
-            (
-                step.requested == 0 && step.ready == 0,
-                step.ready >= step.requested,
-            )
+    fn unchanged_since(&self) -> Option<u64> {
+        let current = *self.steps.back()?;
+        let last_different = self
+            .steps
+            .iter()
+            .rposition(|step| !step.has_same_state(current))?;
+        Some(self.steps.get(last_different + 1)?.unix_ms())
+    }
+
+    /// Adds what the history knows to the input of an explanation.
+    pub(super) fn add_facts<'a>(&'a self, input: &mut ExplainInput<'a>, now: Instant) {
+        input.queue = self.queue();
+        if let Some(since) = self.unchanged_since() {
+            input.unchanged_for = Some(Duration::from_millis(input.now.saturating_sub(since)));
+        }
+
+        let Some(last) = &self.observation else {
+            return;
         };
-        let now = condition(self.steps.back()?);
-        let before = self.steps.iter().rposition(|step| condition(step) != now)?;
-        Some(u64::from(self.steps.get(before + 1)?.at) * 1000)
+        let age = now.saturating_duration_since(last.decided_at);
+        input.decision = Some((&last.decision, age));
+        input.scaled_by_others = last.scaled_by_others;
+        input.refused = last.refusal.as_ref().map(|refusal| &*refusal.message);
+        input.failure = last.failure.as_ref().map(|failure| failure.at(input.now));
     }
 
     /// Records the changes since the previous observation.
-    pub(super) fn observe(
-        &mut self,
-        function: &Function,
-        decision: &Decision,
-        leads: bool,
-        now: HistoryTime,
-    ) {
-        let before = self.seen.take();
-        let (requested, ready) = (function.replicas_requested, function.replicas_ready());
-        let same_start = before
-            .as_ref()
-            .filter(|before| before.ready == ready && (before.requested > 0) == (requested > 0));
-        // A new image may be the repair.
-        let same_start = same_start.filter(|before| before.image == function.image);
-        let failure = same_start.and_then(|before| before.failure.clone());
-        let is_starting = function
-            .pods
-            .iter()
-            .any(|pod| !matches!(pod.state, PodState::Ready | PodState::Terminating));
-        let mut seen = Seen {
-            requested,
-            ready,
-            image: function.image.clone(),
-            spec: Arc::clone(&function.spec),
-            decision: decision.clone(),
-            decided: now.at,
-            scaled_by_others: before
-                .as_ref()
-                .is_some_and(|before| before.scaled_by_others),
-            refused: None,
-            is_denied: false,
-            is_serving: function.is_serving,
-            is_short: ready < requested || is_starting,
-            failure,
-        };
-        if let Some(before) = before {
-            self.follow_template(&before, function, now.millis);
-            if requested != before.requested {
-                let reason = before.reason_for(requested, decision, now.at);
-                seen.scaled_by_others = reason.is_none() && leads;
-                let details = match reason {
-                    Some(reason) => Some(explain::because(&reason, &function.spec)),
-                    None => leads.then(|| "by another client".to_owned()),
-                };
-                let text = format!("Scaled from {} to {requested}", before.requested);
-                self.add(now.millis, HistoryKind::Scaled, text, details, 1);
-            } else if decision.replicas != requested {
-                // The scale request has not taken effect yet.
-                (seen.refused, seen.is_denied) = (before.refused, before.is_denied);
+    pub(super) fn observe(&mut self, function: &Function, decision: &Decision, pass: ScalerPass) {
+        let now = pass.unix_ms;
+        let mut current = ScalerObservation::new(function, decision, pass.at);
+
+        if let Some(before) = self.observation.take() {
+            current.inherit(&before);
+            self.record_template_change(&before, function, now);
+            if current.requested != before.requested {
+                self.record_scaling(&before, &mut current, pass);
             }
-            if ready > before.ready {
-                self.add(
-                    now.millis,
-                    HistoryKind::Replica,
-                    "Replica ready".to_owned(),
-                    None,
-                    1,
-                );
-            } else if ready < before.ready && ready < requested {
-                let is_replaced = function
-                    .pods
-                    .iter()
-                    .any(|pod| pod.state == PodState::Terminating);
-                let text = if is_replaced {
-                    "Replica terminating"
-                } else {
-                    "Replica lost"
-                };
-                self.add(now.millis, HistoryKind::Replica, text.to_owned(), None, 1);
+            if let Some(text) = readiness_change(before.ready, function) {
+                self.add(now, HistoryKind::Replica, text, None);
             }
         }
-        self.step(now.millis, requested, ready, seen.is_failing());
-        self.seen = Some(seen);
-        self.follow_freezing(function, now.millis);
+
+        self.push_step(current.step(now));
+        self.observation = Some(current);
+        self.record_freeze_blocker(function, now);
         self.import_cold_start(function);
     }
 
-    /// Records that the cluster rejected a scale request.
+    /// Records a change of the requested replicas, and who caused it.
+    fn record_scaling(
+        &mut self,
+        before: &ScalerObservation,
+        current: &mut ScalerObservation,
+        pass: ScalerPass,
+    ) {
+        let reason = before.reason_for(current.requested, &current.decision, pass.at);
+        // For a follower, an unexplained change may still be the leader's.
+        current.scaled_by_others = reason.is_none() && pass.is_leader;
+
+        let details = match reason {
+            Some(reason) => Some(explain::because(&reason, &current.spec)),
+            None if current.scaled_by_others => Some("by another client".to_owned()),
+            None => None,
+        };
+        let text = format!("Scaled from {} to {}", before.requested, current.requested);
+        self.add(pass.unix_ms, HistoryKind::Scaled, &text, details);
+    }
+
+    fn record_template_change(
+        &mut self,
+        before: &ScalerObservation,
+        function: &Function,
+        now: u64,
+    ) {
+        if let (Some(from), Some(to)) = (&before.image, &function.image)
+            && from != to
+        {
+            let details = format!("from {from} to {to}");
+            self.add(now, HistoryKind::Template, "Image changed", Some(details));
+        }
+
+        // Comparing the pointers first saves the deep comparison in most passes.
+        if !Arc::ptr_eq(&before.spec, &function.spec) && before.spec != function.spec {
+            let details = describe_changes(&before.spec, &function.spec);
+            self.add(now, HistoryKind::Template, "Annotations changed", details);
+        }
+    }
+
+    /// Records why pods cannot be frozen, since the agent's report ends with the pod.
+    fn record_freeze_blocker(&mut self, function: &Function, now: u64) {
+        let blocker = if function.spec.freeze_for.is_some() {
+            function.frozen_pods().why_not().map(str::to_owned)
+        } else {
+            None
+        };
+
+        if blocker.is_some() && blocker != self.freeze_blocker {
+            self.add(now, HistoryKind::Replica, "Not frozen", blocker.clone());
+        }
+        self.freeze_blocker = blocker;
+    }
+
+    /// Records that the orchestrator rejected a scale request.
     pub(super) fn refused(&mut self, error: &ScaleError) {
-        if let Some(seen) = &mut self.seen {
-            seen.refused = Some(truncated(error.to_string()));
-            seen.is_denied = matches!(error, ScaleError::Denied(_));
+        if let Some(observation) = &mut self.observation {
+            observation.refusal = Some(ScaleRefusal {
+                message: truncated(&error.to_string()),
+                is_denied: matches!(error, ScaleError::Denied(_)),
+            });
         }
     }
 
@@ -285,51 +324,37 @@ impl FunctionRecord {
     pub(super) fn count_errors(&mut self, function: &Function, now: u64) {
         let [.., errors] = function.live.stats.statuses.read();
         // A function that was removed and came back counts from zero.
-        let new = errors
-            .checked_sub(std::mem::replace(&mut self.errors, errors))
-            .unwrap_or(errors);
-        if new > 0 {
-            let count = u32::try_from(new).unwrap_or(u32::MAX);
-            self.add(
-                now,
-                HistoryKind::Errors,
-                "Answered with 5xx".to_owned(),
-                None,
-                count,
-            );
+        let new_errors = errors.checked_sub(self.errors).unwrap_or(errors);
+        self.errors = errors;
+
+        if new_errors > 0 {
+            self.add_repeated(now, HistoryKind::Errors, "Answered with 5xx", new_errors);
         }
     }
 
     /// Records changes of the function's queue; `queue` is `None` if it has none.
-    pub(super) fn follow_queue(&mut self, queue: Option<&FunctionQueue>, now: u64) {
-        let read = queue.map_or_else(SeenQueue::default, |queue| SeenQueue {
-            summary: QueueSummary {
-                pending: queue.pending(),
-                dead: queue.dead,
-                paused: queue.paused,
-            },
-            died: queue.totals.died,
-        });
-        let Some(before) = self.queue.replace(read) else {
-            return;
-        };
-        if let Some(died) = read.died.checked_sub(before.died).filter(|died| *died > 0) {
-            let count = u32::try_from(died).unwrap_or(u32::MAX);
-            self.add(
+    pub(super) fn observe_queue(&mut self, queue: Option<&FunctionQueue>, now: u64) {
+        let current = queue.map(QueueObservation::of).unwrap_or_default();
+        let before = self.queue.unwrap_or(current);
+        self.queue = Some(current);
+
+        if current.dead_letters_total > before.dead_letters_total {
+            let text = "Queued request became a dead letter";
+            self.add_repeated(
                 now,
                 HistoryKind::Queue,
-                "Queued request became a dead letter".to_owned(),
-                None,
-                count,
+                text,
+                current.dead_letters_total - before.dead_letters_total,
             );
         }
-        if read.summary.paused != before.summary.paused {
-            let text = if read.summary.paused {
+
+        if current.summary.paused != before.summary.paused {
+            let text = if current.summary.paused {
                 "Queue paused"
             } else {
                 "Queue resumed"
             };
-            self.add(now, HistoryKind::Queue, text.to_owned(), None, 1);
+            self.add(now, HistoryKind::Queue, text, None);
         }
     }
 
@@ -338,53 +363,32 @@ impl FunctionRecord {
         self.queue = None;
     }
 
-    pub(super) fn queue(&self) -> QueueSummary {
+    fn queue(&self) -> QueueSummary {
         self.queue.map(|queue| queue.summary).unwrap_or_default()
     }
 
     /// Prepends the history saved by a previous process.
     pub(super) fn continue_from(&mut self, previous: Self) {
-        let Self {
-            steps,
-            entries,
-            cold_start,
-            ..
-        } = previous;
-        for (index, step) in steps.into_iter().enumerate() {
-            self.steps.insert(index, step);
+        // `push_step` drops the first step of this process if it repeats the last saved one.
+        let newer_steps = std::mem::take(&mut self.steps);
+        for step in previous.steps.into_iter().chain(newer_steps) {
+            self.push_step(step);
         }
-        for (index, entry) in entries.into_iter().enumerate() {
-            self.text_bytes += cost(&entry) - size_of::<HistoryEntry>();
-            self.entries.insert(index, entry);
+
+        for entry in previous.entries.into_iter().rev() {
+            self.text_bytes += text_bytes(&entry);
+            self.entries.push_front(entry);
         }
-        self.cold_start = self.cold_start.or(cold_start);
-        // The first step of this process may duplicate the last saved one.
-        self.steps =
-            std::mem::take(&mut self.steps)
-                .into_iter()
-                .fold(VecDeque::new(), |mut steps, step| {
-                    if steps
-                        .back()
-                        .is_none_or(|last: &ReplicaStep| !last.equals(step))
-                    {
-                        steps.push_back(step);
-                    }
-                    steps
-                });
+        self.cold_start = self.cold_start.or(previous.cold_start);
         self.enforce_limits();
     }
 
     /// Returns whether the function may need attention, as a cheap pre-check.
     pub(super) fn may_need_attention(&self) -> bool {
-        let is_blocked =
-            |seen: &Seen| matches!(seen.decision.reason, Reason::BlockedByDependency(_));
-        let is_stuck = |seen: &Seen| {
-            seen.is_short || seen.failure.is_some() || seen.refused.is_some() || is_blocked(seen)
-        };
-        self.seen
-            .as_ref()
-            .is_some_and(|seen| is_stuck(seen) || seen.decision.conflict.is_some())
-            || self.queue().dead > 0
+        let is_stuck = self
+            .observation()
+            .is_some_and(ScalerObservation::may_be_stuck);
+        is_stuck || self.queue().dead > 0
     }
 
     pub(super) fn is_reported(&self) -> bool {
@@ -393,7 +397,9 @@ impl FunctionRecord {
 
     /// Sets the problem to report, and returns whether it is a new one.
     pub(super) fn set_reported(&mut self, concern: Option<Concern>) -> bool {
-        std::mem::replace(&mut self.reported, concern) != concern && concern.is_some()
+        let is_new = concern.is_some() && concern != self.reported;
+        self.reported = concern;
+        is_new
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -408,54 +414,56 @@ impl FunctionRecord {
         if self.cold_start == Some(receipt) {
             return;
         }
-        let text = format!("Cold start of {}", seconds(receipt.waited.total()));
-        let details = receipt.waited.parts().max_by_key(|(_, time)| *time);
-        let details = details.map(|(part, time)| format!("{} until {part}", seconds(time)));
-        self.add(receipt.at, HistoryKind::Start, text, details, 1);
+
+        let text = format!("Cold start of {}", format_duration(receipt.waited.total()));
+        let longest = receipt.waited.parts().max_by_key(|(_, time)| *time);
+        let details =
+            longest.map(|(phase, time)| format!("{} until {phase}", format_duration(time)));
+        self.add(receipt.at, HistoryKind::Start, &text, details);
         self.cold_start = Some(receipt);
     }
 
-    /// Adds an entry, merging consecutive equal ones.
-    pub(super) fn add(
-        &mut self,
-        at: u64,
-        kind: HistoryKind,
-        text: String,
-        details: Option<String>,
-        count: u32,
-    ) {
-        let (text, details) = (truncated(text), details.map(truncated));
+    /// Adds an event that has occurred once.
+    pub(super) fn add(&mut self, at: u64, kind: HistoryKind, text: &str, details: Option<String>) {
+        self.insert(HistoryEntry {
+            at,
+            first: at,
+            count: 1,
+            kind,
+            text: truncated(text),
+            details: details.as_deref().map(truncated),
+        });
+    }
+
+    /// Adds an event that has occurred `count` times.
+    pub(super) fn add_repeated(&mut self, at: u64, kind: HistoryKind, text: &str, count: u64) {
+        self.insert(HistoryEntry {
+            at,
+            first: at,
+            count: u32::try_from(count).unwrap_or(u32::MAX),
+            kind,
+            text: truncated(text),
+            details: None,
+        });
+    }
+
+    /// Inserts an entry by its time, or merges it into an equal predecessor.
+    fn insert(&mut self, entry: HistoryEntry) {
         // Entries may arrive out of order.
-        let index = self
-            .entries
-            .iter()
-            .rposition(|entry| entry.at <= at)
-            .map_or(0, |before| before + 1);
-        let is_same =
-            |last: &HistoryEntry| last.kind == kind && last.text == text && last.details == details;
-        let is_recent = |last: &HistoryEntry| at.saturating_sub(last.at) <= MERGED_WITHIN_MS;
-        let same = |last: &&mut HistoryEntry| is_same(last) && is_recent(last);
-        if let Some(last) = index
-            .checked_sub(1)
-            .and_then(|last| self.entries.get_mut(last))
-            .filter(same)
+        let predecessor = self.entries.iter().rposition(|other| other.at <= entry.at);
+
+        if let Some(index) = predecessor
+            && is_repetition(&self.entries[index], &entry)
         {
-            last.count = last.count.saturating_add(count);
-            last.at = at;
+            let merged = &mut self.entries[index];
+            merged.count = merged.count.saturating_add(entry.count);
+            merged.at = entry.at;
             return;
         }
-        self.text_bytes += text.len() + details.as_ref().map_or(0, String::len);
-        self.entries.insert(
-            index,
-            HistoryEntry {
-                at,
-                first: at,
-                count,
-                kind,
-                text,
-                details,
-            },
-        );
+
+        self.text_bytes += text_bytes(&entry);
+        let position = predecessor.map_or(0, |index| index + 1);
+        self.entries.insert(position, entry);
         self.enforce_limits();
     }
 
@@ -467,110 +475,64 @@ impl FunctionRecord {
         self.steps.drain(..surplus);
     }
 
-    fn step(&mut self, at: u64, requested: u32, ready: u32, failing: bool) {
-        let count = |replicas: u32| u16::try_from(replicas).unwrap_or(u16::MAX);
-        let at = u32::try_from(at / 1000).unwrap_or(u32::MAX);
-        let step = ReplicaStep {
-            at,
-            requested: count(requested),
-            ready: count(ready),
-            failing,
-        };
-        if self.steps.back().is_none_or(|last| !last.equals(step)) {
+    /// Appends a step, unless it repeats the last one.
+    fn push_step(&mut self, step: ReplicaStep) {
+        if self.steps.back().is_none_or(|last| !step.repeats(*last)) {
             self.steps.push_back(step);
             self.enforce_limits();
         }
     }
 
-    /// Records the current reason why replicas do not start, at `now` in Unix milliseconds.
-    pub(super) fn follow_failure(&mut self, cause: Option<StartFailure>, now: u64) {
-        let Some(seen) = &mut self.seen else { return };
-        let is_slow = |cause: &StartFailure| cause.severity == FailureSeverity::Slow;
-        let previous = seen.failure.take();
-        let mut entry = None;
+    /// Records the current reason why replicas do not start.
+    pub(super) fn observe_failure(&mut self, cause: Option<StartFailure>, now: u64) {
+        let Some(mut observation) = self.observation.take() else {
+            return;
+        };
+
+        let previous = observation.failure.take();
         if let Some(cause) = cause {
-            let previous = previous
-                .as_ref()
-                .filter(|previous| is_slow(&previous.cause) == is_slow(&cause));
-            // Messages change with every attempt, and most starts are slow for a moment.
-            let has_changed = previous.is_none_or(|previous| previous.cause.reason != cause.reason);
-            let is_new = has_changed && !is_slow(&cause);
-            self.reported
-                .take_if(|concern| has_changed && *concern == Concern::StartFailure);
-            let since = previous.map_or(now, |previous| previous.since);
-            let broken_since = previous
-                .and_then(|previous| previous.broken_since)
-                .or(cause.is_broken().then_some(now));
-            let failure = seen.failure.insert(SeenFailure {
-                cause,
-                since,
-                broken_since,
-            });
-            entry = is_new.then(|| explain::capitalized(&failure.at(now).describe()));
+            observation.failure = Some(self.record_failure(cause, previous, now));
         }
-        let (requested, ready, is_failing) = (seen.requested, seen.ready, seen.is_failing());
-        self.step(now, requested, ready, is_failing);
-        if let Some(text) = entry {
-            self.add(now, HistoryKind::Replica, text, None, 1);
-        }
+
+        self.push_step(observation.step(now));
+        self.observation = Some(observation);
     }
 
-    /// Returns whether calls should fail instead of waiting, at `now` in Unix milliseconds.
+    /// Returns the failure that follows `previous`, and adds an entry if its reason is new.
+    fn record_failure(
+        &mut self,
+        cause: StartFailure,
+        previous: Option<ObservedFailure>,
+        now: u64,
+    ) -> ObservedFailure {
+        // A slow start and a failing one are timed separately.
+        let previous = previous.filter(|previous| is_slow(&previous.cause) == is_slow(&cause));
+        let failure = ObservedFailure::new(cause, previous.as_ref(), now);
+
+        // Messages change with every attempt, so only reasons are compared.
+        if previous.is_some_and(|previous| previous.cause.reason == failure.cause.reason) {
+            return failure;
+        }
+
+        // The new reason has not been reported yet.
+        if self.reported == Some(Concern::StartFailure) {
+            self.reported = None;
+        }
+
+        // Most starts are slow for a moment.
+        if !is_slow(&failure.cause) {
+            let text = explain::capitalized(&failure.at(now).describe());
+            self.add(now, HistoryKind::Replica, &text, None);
+        }
+        failure
+    }
+
+    /// Returns whether calls should fail instead of waiting.
     pub(super) fn is_broken(&self, now: u64) -> bool {
-        let failure = self
-            .seen
-            .as_ref()
-            .filter(|seen| !seen.is_serving)
-            .and_then(|seen| seen.failure.as_ref());
-        let since = failure
-            .filter(|failure| failure.cause.is_broken())
-            .and_then(|failure| failure.broken_since);
-        since.is_some_and(|since| {
-            Duration::from_millis(now.saturating_sub(since)) >= explain::ATTENTION_AFTER
-        })
-    }
-
-    /// Records why pods cannot be frozen, since the agent's report ends with the pod.
-    fn follow_freezing(&mut self, function: &Function, now: u64) {
-        let obstacle = function
-            .spec
-            .freeze_for
-            .and_then(|_| function.frozen_pods().why_not().map(str::to_owned));
-        if obstacle.is_some() && obstacle != self.freeze_obstacle {
-            self.add(
-                now,
-                HistoryKind::Replica,
-                "Not frozen".to_owned(),
-                obstacle.clone(),
-                1,
-            );
-        }
-        self.freeze_obstacle = obstacle;
-    }
-
-    fn follow_template(&mut self, before: &Seen, function: &Function, now: u64) {
-        if let (Some(from), Some(to)) = (&before.image, &function.image)
-            && from != to
-        {
-            self.add(
-                now,
-                HistoryKind::Template,
-                "Image changed".to_owned(),
-                Some(format!("from {from} to {to}")),
-                1,
-            );
-        }
-        if !Arc::ptr_eq(&before.spec, &function.spec) && before.spec != function.spec {
-            let details = changes(&before.spec, &function.spec);
-            let details = (!details.is_empty()).then(|| details.join(", "));
-            self.add(
-                now,
-                HistoryKind::Template,
-                "Annotations changed".to_owned(),
-                details,
-                1,
-            );
-        }
+        let Some(since) = self.observation().and_then(ScalerObservation::broken_since) else {
+            return false;
+        };
+        Duration::from_millis(now.saturating_sub(since)) >= explain::ATTENTION_AFTER
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -581,11 +543,14 @@ impl FunctionRecord {
 
     /// Returns the timestamp in Unix milliseconds and the size in bytes of each entry and step.
     pub(super) fn costs(&self) -> impl Iterator<Item = (u64, usize)> {
-        let entries = self.entries.iter().map(|entry| (entry.at, cost(entry)));
+        let entries = self
+            .entries
+            .iter()
+            .map(|entry| (entry.at, size_of::<HistoryEntry>() + text_bytes(entry)));
         let steps = self
             .steps
             .iter()
-            .map(|step| (u64::from(step.at) * 1000, size_of::<ReplicaStep>()));
+            .map(|step| (step.unix_ms(), size_of::<ReplicaStep>()));
         entries.chain(steps)
     }
 
@@ -594,34 +559,99 @@ impl FunctionRecord {
         while self.entries.front().is_some_and(|entry| entry.at <= at) {
             self.drop_first_entry();
         }
-        while self.steps.len() > 1
-            && self
-                .steps
-                .front()
-                .is_some_and(|step| u64::from(step.at) * 1000 <= at)
-        {
+        while self.steps.len() > 1 && self.steps[0].unix_ms() <= at {
             self.steps.pop_front();
         }
     }
 
     fn drop_first_entry(&mut self) {
         if let Some(entry) = self.entries.pop_front() {
-            self.text_bytes -= cost(&entry) - size_of::<HistoryEntry>();
+            self.text_bytes -= text_bytes(&entry);
         }
     }
 }
 
-impl ReplicaStep {
-    /// Compares two steps, ignoring their timestamps.
-    fn equals(self, other: Self) -> bool {
+impl QueueObservation {
+    fn of(queue: &FunctionQueue) -> Self {
         Self {
-            at: other.at,
-            ..self
-        } == other
+            summary: QueueSummary {
+                pending: queue.pending(),
+                dead: queue.dead,
+                paused: queue.paused,
+            },
+            dead_letters_total: queue.totals.died,
+        }
     }
 }
 
-impl Seen {
+impl ScalerObservation {
+    fn new(function: &Function, decision: &Decision, decided_at: Instant) -> Self {
+        let requested = function.replicas_requested;
+        let ready = function.replicas_ready();
+        let is_starting = function
+            .pods
+            .iter()
+            .any(|pod| !matches!(pod.state, PodState::Ready | PodState::Terminating));
+
+        Self {
+            requested,
+            ready,
+            image: function.image.clone(),
+            spec: Arc::clone(&function.spec),
+            decision: decision.clone(),
+            decided_at,
+            scaled_by_others: false,
+            refusal: None,
+            is_serving: function.is_serving,
+            lacks_replicas: ready < requested || is_starting,
+            failure: None,
+        }
+    }
+
+    /// Takes over the findings of the previous observation that still apply.
+    fn inherit(&mut self, before: &Self) {
+        self.scaled_by_others = before.scaled_by_others;
+
+        // A failure belongs to one start, and a new image may be the repair.
+        let woke_or_stopped = (before.requested > 0) != (self.requested > 0);
+        let is_same_start = !woke_or_stopped && before.ready == self.ready;
+        if is_same_start && before.image == self.image {
+            self.failure = before.failure.clone();
+        }
+
+        let is_scaling_pending =
+            self.requested == before.requested && self.requested != self.decision.replicas;
+        if is_scaling_pending {
+            self.refusal = before.refusal.clone();
+        }
+    }
+
+    fn step(&self, now: u64) -> ReplicaStep {
+        ReplicaStep {
+            at: u32::try_from(now / 1000).unwrap_or(u32::MAX),
+            requested: u16::try_from(self.requested).unwrap_or(u16::MAX),
+            ready: u16::try_from(self.ready).unwrap_or(u16::MAX),
+            failing: self.is_failing(),
+        }
+    }
+
+    fn may_be_stuck(&self) -> bool {
+        self.lacks_replicas
+            || self.failure.is_some()
+            || self.refusal.is_some()
+            || self.decision.conflict.is_some()
+            || matches!(self.decision.reason, Reason::BlockedByDependency(_))
+    }
+
+    /// Returns since when the function neither serves nor can start.
+    fn broken_since(&self) -> Option<u64> {
+        let failure = self.failure.as_ref()?;
+        if self.is_serving || !failure.cause.is_broken() {
+            return None;
+        }
+        failure.broken_since
+    }
+
     fn is_failing(&self) -> bool {
         self.failure
             .as_ref()
@@ -633,67 +663,103 @@ impl Seen {
         if self.decision.replicas == to {
             return Some(self.decision.reason.clone());
         }
-        // Another gateway may have decided a moment before this one.
-        let is_awaited =
-            next.replicas == to && next.needed_for.is_some() && next.reason != Reason::RecentStart;
-        if self.requested == 0 && is_awaited {
+
+        // Another gateway may have woken the function a moment before this one decided to.
+        let is_in_demand = next.needed_for.is_some() && next.reason != Reason::RecentStart;
+        if self.requested == 0 && next.replicas == to && is_in_demand {
             return Some(next.reason.clone());
         }
-        let age = now.saturating_duration_since(self.decided);
-        let is_over = self
+
+        // Likewise, the leader's idle timer may have expired a moment earlier.
+        let age = now.saturating_duration_since(self.decided_at);
+        let has_expired = self.decision.needed_for? <= age + TIMER_SKEW;
+        let idle_replicas = self
             .decision
-            .needed_for
-            .is_some_and(|left| left <= age + TIMER_SKEW);
-        (is_over
-            && to
-                == self
-                    .decision
-                    .scheduled_min
-                    .unwrap_or(self.spec.replicas_min))
-        .then_some(Reason::Idle)
+            .scheduled_min
+            .unwrap_or(self.spec.replicas_min);
+        if has_expired && to == idle_replicas {
+            return Some(Reason::Idle);
+        }
+
+        None
+    }
+}
+
+fn is_slow(cause: &StartFailure) -> bool {
+    cause.severity == FailureSeverity::Slow
+}
+
+/// Describes a change of the ready replicas, unless a scale-down explains it.
+fn readiness_change(ready_before: u32, function: &Function) -> Option<&'static str> {
+    let ready = function.replicas_ready();
+    if ready > ready_before {
+        return Some("Replica ready");
+    }
+    if ready == ready_before || ready >= function.replicas_requested {
+        return None;
+    }
+
+    let is_replaced = function
+        .pods
+        .iter()
+        .any(|pod| pod.state == PodState::Terminating);
+    if is_replaced {
+        Some("Replica terminating")
+    } else {
+        Some("Replica lost")
     }
 }
 
 /// Describes changes to the most commonly edited annotations.
-fn changes(from: &FunctionSpec, to: &FunctionSpec) -> Vec<String> {
-    let secs = |time: Duration| time.as_secs().to_string();
-    let read = |spec: &FunctionSpec| {
-        [
-            ("ReplicasMin", spec.replicas_min.to_string()),
-            ("ReplicasAtStart", spec.replicas_at_start.to_string()),
-            ("TimeoutSecondBeforeSetReplicasMin", secs(spec.idle_timeout)),
-            (
-                "DefaultVisibility",
-                spec.default_visibility.as_str().to_owned(),
-            ),
-        ]
-    };
-    let pairs = read(from)
-        .into_iter()
-        .zip(read(to))
-        .filter(|(from, to)| from != to);
-    pairs
-        .map(|((name, from), (_, to))| format!("{name} from {from} to {to}"))
-        .collect()
+fn describe_changes(from: &FunctionSpec, to: &FunctionSpec) -> Option<String> {
+    let mut changes = Vec::new();
+    for ((name, old), (_, new)) in std::iter::zip(common_annotations(from), common_annotations(to))
+    {
+        if old != new {
+            changes.push(format!("{name} from {old} to {new}"));
+        }
+    }
+
+    if changes.is_empty() {
+        return None;
+    }
+    Some(changes.join(", "))
 }
 
-fn cost(entry: &HistoryEntry) -> usize {
-    size_of::<HistoryEntry>() + entry.text.len() + entry.details.as_ref().map_or(0, String::len)
+fn common_annotations(spec: &FunctionSpec) -> [(&'static str, String); 4] {
+    let idle_secs = spec.idle_timeout.as_secs();
+    let visibility = spec.default_visibility.as_str();
+    [
+        ("ReplicasMin", spec.replicas_min.to_string()),
+        ("ReplicasAtStart", spec.replicas_at_start.to_string()),
+        ("TimeoutSecondBeforeSetReplicasMin", idle_secs.to_string()),
+        ("DefaultVisibility", visibility.to_owned()),
+    ]
 }
 
-fn seconds(time: Duration) -> String {
+fn is_repetition(earlier: &HistoryEntry, later: &HistoryEntry) -> bool {
+    let is_same_event = earlier.kind == later.kind
+        && earlier.text == later.text
+        && earlier.details == later.details;
+    is_same_event && later.at.saturating_sub(earlier.at) <= MERGED_WITHIN_MS
+}
+
+fn text_bytes(entry: &HistoryEntry) -> usize {
+    entry.text.len() + entry.details.as_ref().map_or(0, String::len)
+}
+
+fn format_duration(time: Duration) -> String {
     match time.as_secs_f64() {
         secs if secs < 1.0 => format!("{:.0} ms", secs * 1000.0),
         secs => format!("{secs:.1} s"),
     }
 }
 
-fn truncated(mut text: String) -> String {
-    if text.len() > TEXT_MAX {
-        text.truncate(text.floor_char_boundary(TEXT_MAX));
-        text.push('…');
+fn truncated(text: &str) -> String {
+    if text.len() <= TEXT_MAX {
+        return text.to_owned();
     }
-    text
+    format!("{}…", &text[..text.floor_char_boundary(TEXT_MAX)])
 }
 
 #[cfg(test)]

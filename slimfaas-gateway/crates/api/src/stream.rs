@@ -230,7 +230,7 @@ pub struct CallEdge {
 }
 
 /// A gateway. Some fields are known only for the gateway that sends the stream.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct GatewayOverview {
     /// Name of the gateway.
@@ -258,13 +258,14 @@ pub struct GatewayOverview {
 }
 
 /// The role of a gateway in the store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Display, Serialize, Deserialize)]
 pub enum GatewayRole {
     /// The leader.
     Leader,
     /// Another gateway is the leader.
     Follower,
     /// There is no leader, or no store.
+    #[default]
     Unknown,
 }
 

@@ -3,7 +3,6 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use slimfaas_proxy::rejection::Rejection;
 
 pub(super) struct JobRequest<T> {
     pub(super) request: T,
@@ -11,62 +10,69 @@ pub(super) struct JobRequest<T> {
     pub(super) ignored: Vec<String>,
 }
 
-/// Unknown fields that are reported.
+/// Maximum number of unknown fields that are reported.
 const IGNORED_MAX: usize = 20;
 
-const EXAMPLE: &str = r#"a JSON object such as {"Args": ["42"]}"#;
+const EXPECTATION: &str = r#"the body must be a JSON object such as {"Args": ["42"]}"#;
 
-pub(super) fn read<T: DeserializeOwned + Serialize>(
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidJobRequest {
+    #[error("{EXPECTATION}: it is empty; {{}} is enough")]
+    Empty,
+    #[error("{EXPECTATION}: it is not an object")]
+    NotAnObject,
+    #[error("{EXPECTATION}: {0}")]
+    Malformed(#[from] serde_json::Error),
+}
+
+pub(super) fn parse<T: DeserializeOwned + Serialize>(
     body: &[u8],
-) -> Result<JobRequest<T>, Rejection> {
-    let refused = |error: &dyn std::fmt::Display| {
-        Rejection::Invalid(format!("the body must be {EXAMPLE}: {error}"))
-    };
+) -> Result<JobRequest<T>, InvalidJobRequest> {
     if body.trim_ascii().is_empty() {
-        return Err(refused(&"it is empty; {} is enough"));
+        return Err(InvalidJobRequest::Empty);
     }
-    let written: Value = serde_json::from_slice(body).map_err(|error| refused(&error))?;
-    if !written.is_object() {
-        return Err(refused(&"it is not an object"));
+    let sent: Value = serde_json::from_slice(body)?;
+    if !sent.is_object() {
+        return Err(InvalidJobRequest::NotAnObject);
     }
-    let request: T = serde_json::from_slice(body).map_err(|error| refused(&error))?;
-    let parsed =
-        serde_json::to_value(&request).expect("our own types have string keys and finite numbers");
+
+    // Parsed from the text again, so that an error has its line and column.
+    let request: T = serde_json::from_slice(body)?;
+
+    let parsed = serde_json::to_value(&request).expect("the models have string keys");
     let mut ignored = Vec::new();
-    compare("", &written, &parsed, &mut ignored);
+    find_ignored("", &sent, &parsed, &mut ignored);
     Ok(JobRequest { request, ignored })
 }
 
-/// Finds the fields of `written` that are lost when the parsed request is serialized again.
-fn compare(path: &str, written: &Value, parsed: &Value, ignored: &mut Vec<String>) {
-    let below = |key: &str| {
-        if path.is_empty() {
-            key.to_owned()
-        } else {
-            format!("{path}.{key}")
-        }
-    };
-    match (written, parsed) {
-        (Value::Object(written), Value::Object(parsed)) => {
-            for (key, value) in written {
-                let is_empty = match value {
-                    Value::Null => true,
-                    Value::Object(fields) => fields.is_empty(),
-                    _ => false,
-                };
-                match parsed.get(key) {
-                    Some(known) => compare(&below(key), value, known, ignored),
-                    None if is_empty || ignored.len() >= IGNORED_MAX => {}
-                    None => ignored.push(below(key)),
+/// Finds the fields of `sent` that are lost when the parsed request is serialized again. `prefix`
+/// is the path of both values, with a final dot.
+fn find_ignored(prefix: &str, sent: &Value, parsed: &Value, ignored: &mut Vec<String>) {
+    match (sent, parsed) {
+        (Value::Object(sent_fields), Value::Object(parsed_fields)) => {
+            for (key, value) in sent_fields {
+                if let Some(parsed_value) = parsed_fields.get(key) {
+                    find_ignored(&format!("{prefix}{key}."), value, parsed_value, ignored);
+                } else if !is_empty(value) && ignored.len() < IGNORED_MAX {
+                    ignored.push(format!("{prefix}{key}"));
                 }
             }
         }
-        (Value::Array(written), Value::Array(parsed)) => {
-            for (at, (written, parsed)) in written.iter().zip(parsed).enumerate() {
-                compare(&below(&at.to_string()), written, parsed, ignored);
+        (Value::Array(sent_items), Value::Array(parsed_items)) => {
+            for (index, (item, parsed_item)) in sent_items.iter().zip(parsed_items).enumerate() {
+                find_ignored(&format!("{prefix}{index}."), item, parsed_item, ignored);
             }
         }
         _ => {}
+    }
+}
+
+/// Returns whether serialization would omit the value even if its field is valid.
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Object(fields) => fields.is_empty(),
+        _ => false,
     }
 }
 
@@ -79,30 +85,32 @@ mod tests {
     #[test]
     fn reports_unknown_fields() {
         let body = br#"{"Args": ["1"], "args": [], "Image": null, "BackoffLimit": 3,
-            "Environments": [{"Name": "A", "Value": "", "SecretRef": null}, {"Name": "B", "Valeu": "x"}],
+            "Environments": [
+                {"Name": "A", "Value": "", "SecretRef": null}, {"Name": "B", "Valeu": "x"}
+            ],
             "Resources": {"Requests": {"cpu": "1"}, "Limits": {}, "Extra": 1}}"#;
-        let asked = read::<RunRequest>(body).unwrap();
+        let run = parse::<RunRequest>(body).unwrap();
         assert_eq!(
-            asked.ignored,
+            run.ignored,
             ["Environments.1.Valeu", "Resources.Extra", "args"]
         );
-        assert_eq!(asked.request.args, Some(vec!["1".to_owned()]));
-        let asked =
-            read::<ScheduleRequest>(br#"{"Schedule": "* * * * *", "Args": ["x"], "Cron": 1}"#)
-                .unwrap();
-        assert_eq!(
-            (asked.ignored, asked.request.run.args),
-            (vec!["Cron".to_owned()], Some(vec!["x".to_owned()]))
-        );
+        assert_eq!(run.request.args.unwrap(), ["1"]);
+
+        let body = br#"{"Schedule": "* * * * *", "Args": ["x"], "Cron": 1}"#;
+        let schedule = parse::<ScheduleRequest>(body).unwrap();
+        assert_eq!(schedule.ignored, ["Cron"]);
+        assert_eq!(schedule.request.run.args.unwrap(), ["x"]);
+    }
+
+    fn check(body: &str, expected: &str) {
+        let Err(error) = parse::<RunRequest>(body.as_bytes()) else {
+            panic!("{body} was accepted");
+        };
+        assert!(error.to_string().contains(expected), "{body}: {error}");
     }
 
     #[test]
     fn rejects_invalid_requests() {
-        let check = |body: &str, part: &str| match read::<RunRequest>(body.as_bytes()) {
-            Err(Rejection::Invalid(reason)) => assert!(reason.contains(part), "{body}: {reason}"),
-            Err(other) => panic!("{body}: {other:?}"),
-            Ok(_) => panic!("{body} was read"),
-        };
         check("", "it is empty");
         check("{", "EOF");
         check("null", "it is not an object");

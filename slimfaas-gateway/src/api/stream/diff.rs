@@ -1,9 +1,7 @@
 //! Computes the difference between two readings of a sorted list. Pure.
 
-use std::cmp::Ordering;
-
 /// An entry of a list that is sorted by its key.
-pub(super) trait Entry: PartialEq {
+pub(super) trait Keyed: PartialEq {
     type Key<'a>: Ord
     where
         Self: 'a;
@@ -11,36 +9,39 @@ pub(super) trait Entry: PartialEq {
     fn key(&self) -> Self::Key<'_>;
 }
 
-pub(super) struct Diff<'a, T: Entry> {
+pub(super) struct Diff<'a, T: Keyed> {
     /// New entries, and those that differ.
-    pub(super) changed: Vec<&'a T>,
+    changed: Vec<&'a T>,
     /// Entries that are gone.
-    pub(super) removed: Vec<&'a T>,
+    removed: Vec<&'a T>,
 }
 
-impl<'a, T: Entry> Diff<'a, T> {
-    pub(super) fn between(before: &'a [T], now: &'a [T]) -> Self {
-        let mut diff = Self {
-            changed: Vec::new(),
-            removed: Vec::new(),
-        };
-        let (mut before, mut now) = (before.iter().peekable(), now.iter().peekable());
-        loop {
-            let order = match (before.peek(), now.peek()) {
-                (None, None) => return diff,
-                (Some(_), None) => Ordering::Less,
-                (None, Some(_)) => Ordering::Greater,
-                (Some(old), Some(new)) => old.key().cmp(&new.key()),
-            };
-            match order {
-                Ordering::Less => diff.removed.extend(before.next()),
-                Ordering::Greater => diff.changed.extend(now.next()),
-                Ordering::Equal => {
-                    let (old, new) = (before.next(), now.next());
-                    diff.changed.extend(new.filter(|new| old != Some(*new)));
-                }
+impl<'a, T: Keyed> Diff<'a, T> {
+    pub(super) fn between(before: &'a [T], after: &'a [T]) -> Self {
+        let mut changed = Vec::new();
+        let mut removed = Vec::new();
+        let mut old_entries = before.iter().peekable();
+
+        for new in after {
+            while let Some(old) = old_entries.next_if(|old| old.key() < new.key()) {
+                removed.push(old);
+            }
+            let old = old_entries.next_if(|old| old.key() == new.key());
+            if old != Some(new) {
+                changed.push(new);
             }
         }
+        removed.extend(old_entries);
+
+        Self { changed, removed }
+    }
+
+    pub(super) fn map_changed<U>(&self, convert: impl Fn(&'a T) -> U) -> Vec<U> {
+        self.changed.iter().copied().map(convert).collect()
+    }
+
+    pub(super) fn map_removed<U>(&self, convert: impl Fn(&'a T) -> U) -> Vec<U> {
+        self.removed.iter().copied().map(convert).collect()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -50,13 +51,11 @@ impl<'a, T: Entry> Diff<'a, T> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use proptest::prelude::*;
 
     use super::*;
 
-    impl Entry for (u8, u8) {
+    impl Keyed for (u8, u8) {
         type Key<'a> = u8;
 
         fn key(&self) -> u8 {
@@ -70,14 +69,20 @@ mod tests {
             before in proptest::collection::btree_map(0..20_u8, 0..3_u8, 0..20),
             now in proptest::collection::btree_map(0..20_u8, 0..3_u8, 0..20),
         ) {
-            let list = |map: &BTreeMap<u8, u8>| map.iter().map(|(key, value)| (*key, *value)).collect::<Vec<_>>();
-            let (old, new) = (list(&before), list(&now));
+            let old = Vec::from_iter(before.clone());
+            let new = Vec::from_iter(now.clone());
+
             let diff = Diff::between(&old, &new);
+
             prop_assert_eq!(diff.is_empty(), before == now);
-            prop_assert!(diff.changed.iter().all(|(key, value)| before.get(key) != Some(value)), "only what differs");
             let mut applied = before.clone();
-            applied.retain(|key, _| !diff.removed.iter().any(|(removed, _)| removed == key));
-            applied.extend(diff.changed.iter().map(|entry| **entry));
+            for (key, _) in diff.removed {
+                applied.remove(key);
+            }
+            for (key, value) in diff.changed {
+                prop_assert_ne!(before.get(key), Some(value), "only what differs");
+                applied.insert(*key, *value);
+            }
             prop_assert_eq!(applied, now);
         }
     }

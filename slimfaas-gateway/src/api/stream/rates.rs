@@ -10,18 +10,21 @@ const MEMORY: Duration = Duration::from_secs(30);
 /// Counters of durations: the last one has no upper bound.
 const BUCKETS: usize = BUCKETS_MICROS.len() + 1;
 
+/// Requests per second below which a function counts as quiet: one in about three minutes.
+const QUIET_RATE: f64 = 0.005;
+
 /// The time that recent counts cover. All counters are read together.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Covered {
+pub(super) struct RateWindow {
     seconds: f64,
     /// The part of earlier counts that remains.
-    kept: f64,
+    decay: f64,
 }
 
-impl Covered {
+impl RateWindow {
     pub(super) fn advance(&mut self, elapsed: Duration) {
-        self.kept = (-elapsed.as_secs_f64() / MEMORY.as_secs_f64()).exp();
-        self.seconds = self.seconds * self.kept + elapsed.as_secs_f64();
+        self.decay = (-elapsed.as_secs_f64() / MEMORY.as_secs_f64()).exp();
+        self.seconds = self.seconds * self.decay + elapsed.as_secs_f64();
     }
 
     fn per_second(self, recent: f64) -> f64 {
@@ -42,13 +45,11 @@ struct RecentCount {
 
 impl RecentCount {
     /// Updates the counter to `total`, and returns the increase.
-    fn follow(&mut self, total: u64, covered: Covered) -> u64 {
+    fn update(&mut self, total: u64, window: RateWindow) -> u64 {
         // A counter starts again if its function was deleted and created.
         let new = total.checked_sub(self.total).unwrap_or(total);
-        *self = Self {
-            total,
-            recent: self.recent * covered.kept + new as f64,
-        };
+        self.total = total;
+        self.recent = self.recent * window.decay + new as f64;
         new
     }
 }
@@ -73,18 +74,21 @@ pub(super) struct RequestRates {
 
 impl RecentRequests {
     /// Returns the number of new requests.
-    pub(super) fn follow(&mut self, durations: &[u64], errors: u64, covered: Covered) -> u64 {
-        self.errors.follow(errors, covered);
-        self.durations
-            .iter_mut()
-            .zip(durations)
-            .map(|(recent, total)| recent.follow(*total, covered))
-            .sum()
+    pub(super) fn update(&mut self, durations: &[u64], errors: u64, window: RateWindow) -> u64 {
+        self.errors.update(errors, window);
+
+        let mut new_requests = 0;
+        for (bucket, total) in self.durations.iter_mut().zip(durations) {
+            new_requests += bucket.update(*total, window);
+        }
+        new_requests
     }
 
     /// Returns the number of new cold starts.
-    pub(super) fn follow_starts(&mut self, total: u64) -> u64 {
-        total.saturating_sub(std::mem::replace(&mut self.cold_starts, total))
+    pub(super) fn update_cold_starts(&mut self, total: u64) -> u64 {
+        let new = total.saturating_sub(self.cold_starts);
+        self.cold_starts = total;
+        new
     }
 
     /// Adds the recent requests of another function.
@@ -95,14 +99,14 @@ impl RecentRequests {
         self.errors.recent += other.errors.recent;
     }
 
-    pub(super) fn rates(&self, covered: Covered) -> RequestRates {
+    pub(super) fn rates(&self, window: RateWindow) -> RequestRates {
         let requests: f64 = self.durations.iter().map(|count| count.recent).sum();
-        // Less than one request in three minutes.
-        if covered.per_second(requests) < 0.005 {
+        if window.per_second(requests) < QUIET_RATE {
             return RequestRates::default();
         }
+
         RequestRates {
-            per_second: rounded(covered.per_second(requests), 2),
+            per_second: rounded(window.per_second(requests), 2),
             error_ratio: rounded((self.errors.recent / requests).min(1.0), 3),
             p95_ms: Some(self.quantile(0.95 * requests)),
         }
@@ -110,16 +114,22 @@ impl RecentRequests {
 
     /// The duration, in milliseconds, that `rank` requests did not exceed.
     fn quantile(&self, rank: f64) -> u64 {
-        let (mut below, mut lower) = (0.0, 0);
-        for (count, upper) in self.durations.iter().zip(BUCKETS_MICROS) {
-            if below + count.recent >= rank {
-                let part = (rank - below) / count.recent;
-                return ((lower as f64 + part * (upper - lower) as f64) / 1000.0).round() as u64;
+        let mut faster_requests = 0.0;
+        let mut lower_micros = 0;
+
+        for (bucket, upper_micros) in self.durations.iter().zip(BUCKETS_MICROS) {
+            if faster_requests + bucket.recent >= rank {
+                // Linear interpolation within the bucket, as in Prometheus.
+                let fraction = (rank - faster_requests) / bucket.recent;
+                let micros = lower_micros as f64 + fraction * (upper_micros - lower_micros) as f64;
+                return (micros / 1000.0).round() as u64;
             }
-            below += count.recent;
-            lower = upper;
+            faster_requests += bucket.recent;
+            lower_micros = upper_micros;
         }
-        lower / 1000
+
+        // The last bucket has no upper bound.
+        lower_micros / 1000
     }
 }
 
@@ -131,20 +141,21 @@ pub(super) struct RecentCalls {
 }
 
 impl RecentCalls {
-    pub(super) fn follow(&mut self, calls: u64, errors: u64, covered: Covered) {
-        self.calls.follow(calls, covered);
-        self.errors.follow(errors, covered);
+    pub(super) fn update(&mut self, calls: u64, errors: u64, window: RateWindow) {
+        self.calls.update(calls, window);
+        self.errors.update(errors, window);
     }
 
-    /// Returns the calls per second, and the fraction that failed.
-    pub(super) fn rates(&self, covered: Covered) -> (f64, f64) {
-        let per_second = rounded(covered.per_second(self.calls.recent), 2);
-        let ratio = if per_second > 0.0 {
-            self.errors.recent / self.calls.recent
-        } else {
-            0.0
-        };
-        (per_second, rounded(ratio.min(1.0), 3))
+    pub(super) fn per_second(&self, window: RateWindow) -> f64 {
+        rounded(window.per_second(self.calls.recent), 2)
+    }
+
+    /// Returns the fraction of calls that failed; 0 once the rate has decayed to nothing.
+    pub(super) fn error_ratio(&self, window: RateWindow) -> f64 {
+        if self.per_second(window) == 0.0 {
+            return 0.0;
+        }
+        rounded((self.errors.recent / self.calls.recent).min(1.0), 3)
     }
 }
 
@@ -164,49 +175,54 @@ mod tests {
         seconds: u64,
         per_second: u64,
         requests: &mut RecentRequests,
-        covered: &mut Covered,
+        window: &mut RateWindow,
     ) -> RequestRates {
         for _ in 0..seconds {
-            covered.advance(Duration::from_secs(1));
+            window.advance(Duration::from_secs(1));
             let mut totals = requests.durations.map(|count| count.total);
             totals[4] += per_second;
             let errors = requests.errors.total + per_second / 10;
-            requests.follow(&totals, errors, *covered);
+            requests.update(&totals, errors, *window);
         }
-        requests.rates(*covered)
+        requests.rates(*window)
     }
 
     #[test]
     fn follows_the_rate_and_forgets_it() {
-        let (mut requests, mut covered) = (RecentRequests::default(), Covered::default());
-        assert_eq!(requests.rates(covered), RequestRates::default());
+        let mut requests = RecentRequests::default();
+        let mut window = RateWindow::default();
+        assert_eq!(requests.rates(window), RequestRates::default());
+
         let expected = RequestRates {
             per_second: 100.0,
             error_ratio: 0.1,
             p95_ms: Some(8),
         };
         assert_eq!(
-            after(1, 100, &mut requests, &mut covered),
+            after(1, 100, &mut requests, &mut window),
             expected,
             "also after the first second"
         );
-        assert_eq!(after(200, 100, &mut requests, &mut covered), expected);
-        let later = after(30, 0, &mut requests, &mut covered);
+        assert_eq!(after(200, 100, &mut requests, &mut window), expected);
+
+        let later = after(30, 0, &mut requests, &mut window);
         assert!((30.0..40.0).contains(&later.per_second), "{later:?}");
+
         assert_eq!(
-            after(300, 0, &mut requests, &mut covered),
+            after(300, 0, &mut requests, &mut window),
             RequestRates::default()
         );
     }
 
     #[test]
     fn a_counter_may_start_again() {
-        let mut covered = Covered::default();
-        covered.advance(Duration::from_secs(1));
+        let mut window = RateWindow::default();
+        window.advance(Duration::from_secs(1));
         let mut calls = RecentCalls::default();
-        calls.follow(1_000_000, 0, covered);
-        calls.follow(10, 5, covered);
-        assert!(calls.rates(covered).0 > 0.0);
+        calls.update(1_000_000, 0, window);
+        calls.update(10, 5, window);
+
+        assert!(calls.per_second(window) > 0.0);
     }
 
     #[test]
@@ -216,13 +232,16 @@ mod tests {
 
     #[test]
     fn sums_functions() {
-        let mut covered = Covered::default();
-        let (mut one, mut all) = (RecentRequests::default(), RecentRequests::default());
-        after(10, 50, &mut one, &mut covered);
+        let mut window = RateWindow::default();
+        let mut one = RecentRequests::default();
+        let mut all = RecentRequests::default();
+        after(10, 50, &mut one, &mut window);
+
         all.add(&one);
         all.add(&one);
+
         assert_eq!(
-            all.rates(covered),
+            all.rates(window),
             RequestRates {
                 per_second: 100.0,
                 error_ratio: 0.1,

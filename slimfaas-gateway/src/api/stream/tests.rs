@@ -1,22 +1,25 @@
 use std::net::Ipv4Addr;
 
-use crate::fixed::FixedOrchestrator;
 use http_body_util::BodyExt;
-use serde_json::Value;
+use slimfaas_api::stream::{
+    Age, CallEdge, ChangesEvent, GatewayOverview, GatewayRole, QueueOverview, StateEvent,
+    StatusSummary, StreamMessage,
+};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::path::PathPrefix;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::{Dependency, FunctionSpec};
-use slimfaas_model::visibility::{EventSubscription, PathRule};
+use slimfaas_model::visibility::{EventSubscription, PathRule, Visibility};
 use slimfaas_registry::pod::{Pod, PodState};
 use slimfaas_registry::view::{Address, BaseUrl};
 use slimfaas_registry::{FunctionReport, Registry};
 use slimfaas_scaler::explain::{Explanation, FunctionState};
 use tokio::task::unconstrained;
 
-use super::object::{Age, EdgeRow, GatewayRow, QueueRow, Summary};
 use super::rates::RequestRates;
+use super::reading::{FunctionRow, GatewayRow};
 use super::*;
+use crate::fixed::FixedOrchestrator;
 use crate::history::{History, ReplicaStep};
 
 /// 2026-01-01, in milliseconds.
@@ -52,6 +55,7 @@ fn report(
         }],
         ..FunctionSpec::default()
     };
+
     FunctionReport {
         id: FunctionId::new("shop", name),
         kind: WorkloadKind::Deployment,
@@ -65,26 +69,15 @@ fn report(
     }
 }
 
-/// A public function that is up, and a private one that cannot start.
-fn reading() -> StatusReading {
+fn function_row(report: FunctionReport, state: FunctionState, text: &str) -> FunctionRow {
     let registry = Registry::new("shop");
-    registry.put(report(
-        "catalog",
-        Visibility::Public,
-        1,
-        vec![pod("catalog-7c9d", PodState::Ready, None)],
-    ));
-    let failed = PodState::Failed("ImagePullBackOff".to_owned());
-    registry.put(report(
-        "reports",
-        Visibility::Private,
-        1,
-        vec![pod("reports-5f6b", failed, Some("not found"))],
-    ));
-    let row = |name: &str, state, text: &str| FunctionRow {
-        function: registry.view().route(name).cloned().expect("it was put"),
-        now: NOW,
-        verdict: Explanation {
+    registry.put(report);
+    let function = Arc::clone(&registry.view().functions()[0]);
+
+    FunctionRow {
+        function,
+        now_ms: NOW,
+        explanation: Explanation {
             state,
             concern: None,
             text: text.to_owned(),
@@ -107,77 +100,100 @@ fn reading() -> StatusReading {
             ready: 1,
             failing: false,
         }],
-        queue: Some(QueueRow {
-            ready: 3,
-            running: 1,
-            waiting: 0,
-            dead: 2,
-            oldest_seconds: Some(Age {
-                at: NOW - 42_000,
-                now: NOW,
-            }),
-            bytes: 4096,
-            delayed: 4,
-            ..QueueRow::default()
-        }),
+        queue: Some(queue()),
+    }
+}
+
+fn queue() -> QueueOverview {
+    QueueOverview {
+        ready: 3,
+        running: 1,
+        waiting: 0,
+        dead: 2,
+        oldest_seconds: Some(Age::new(NOW - 42_000, NOW)),
+        bytes: 4096,
+        delayed: 4,
+        ..QueueOverview::default()
+    }
+}
+
+fn busy_public_function() -> FunctionRow {
+    let pods = vec![pod("catalog-7c9d", PodState::Ready, None)];
+    let report = report("catalog", Visibility::Public, 1, pods);
+    function_row(report, FunctionState::Awake, "Busy: 5 requests in flight.")
+}
+
+fn failing_private_function() -> FunctionRow {
+    let failed = PodState::Failed("ImagePullBackOff".to_owned());
+    let pods = vec![pod("reports-5f6b", failed, Some("not found"))];
+    let report = report("reports", Visibility::Private, 1, pods);
+    let reason = "Cannot start for 1 min: image example/reports:2.4 not found.";
+    function_row(report, FunctionState::Attention, reason)
+}
+
+fn leader() -> GatewayRow {
+    let overview = GatewayOverview {
+        name: "slimfaas-0".into(),
+        role: GatewayRole::Leader,
+        is_self: true,
+        log: Some(48_201),
+        behind: Some(0),
+        disk_used: Some(0.21),
+        callers: Some("kernel".to_owned()),
+        port: None,
+        silent_seconds: Some(0),
+        store_problems: vec!["disk_full".to_owned()],
     };
+    GatewayRow {
+        overview,
+        is_ready: true,
+    }
+}
+
+fn reading() -> StatusReading {
+    let edge = CallEdge {
+        source: "shop/web".to_owned(),
+        target: "shop/catalog".to_owned(),
+        requests_per_second: 96.0,
+        error_ratio: 0.0,
+        last_seconds: Age::new(NOW - 1000, NOW),
+    };
+    let summary = StatusSummary {
+        functions: 2,
+        ready: 1,
+        attention: 1,
+        requests: vec![118.2],
+        ..StatusSummary::default()
+    };
+
     StatusReading {
-        functions: vec![
-            row(
-                "catalog",
-                FunctionState::Awake,
-                "Busy: 5 requests in flight.",
-            ),
-            row(
-                "reports",
-                FunctionState::Attention,
-                "Cannot start for 1 min: image example/reports:2.4 not found.",
-            ),
-        ],
-        edges: vec![EdgeRow {
-            source: "shop/web".to_owned(),
-            target: "shop/catalog".to_owned(),
-            requests_per_second: 96.0,
-            error_ratio: 0.0,
-            last_seconds: Age {
-                at: NOW - 1000,
-                now: NOW,
-            },
-        }],
-        gateways: vec![GatewayRow {
-            name: "slimfaas-0".into(),
-            role: "Leader",
-            is_self: true,
-            log: Some(48_201),
-            behind: Some(0),
-            disk_used: Some(0.21),
-            callers: Some("kernel"),
-            port: None,
-            silent_seconds: Some(0),
-            store_problems: vec!["disk_full"],
-            is_ready: true,
-        }],
+        functions: vec![busy_public_function(), failing_private_function()],
+        edges: vec![edge],
+        gateways: vec![leader()],
         jobs: Arc::from([]),
-        summary: Summary {
-            functions: 2,
-            ready: 1,
-            attention: 1,
-            requests: vec![118.2],
-            ..Summary::default()
-        },
+        summary,
+        has_pages: true,
     }
 }
 
 #[test]
 fn state_has_dotnet_and_dashboard_fields() {
-    insta::assert_snapshot!(
-        serde_json::to_string_pretty(&reading().state(true)).expect("it serializes")
-    );
+    insta::assert_snapshot!(serde_json::to_string_pretty(&reading().state()).unwrap());
+}
+
+#[test]
+fn clients_can_parse_every_field_of_the_state() {
+    let sent = serde_json::to_string(&reading().state()).unwrap();
+
+    let parsed: StateEvent = serde_json::from_str(&sent).unwrap();
+
+    assert_eq!(serde_json::to_string(&parsed).unwrap(), sent);
 }
 
 #[test]
 fn anonymous_state_has_public_functions_and_nothing_of_the_cluster() {
-    let text = serde_json::to_string_pretty(&reading().public_state(true)).expect("it serializes");
+    let text = serde_json::to_string_pretty(&reading().public_state()).unwrap();
+
     for hidden in [
         "reports",
         "10.1.2.3",
@@ -206,16 +222,13 @@ impl Scene {
     fn new(functions: usize) -> Self {
         let registry = Registry::new("shop");
         for number in 0..functions {
-            registry.put(report(
-                &format!("f{number:04}"),
-                Visibility::Public,
-                0,
-                Vec::new(),
-            ));
+            let name = format!("f{number:04}");
+            registry.put(report(&name, Visibility::Public, 0, Vec::new()));
         }
+
         let sources = StatusSources {
             history: History::new(&registry, usize::MAX),
-            cluster: Arc::new(FixedOrchestrator::new(Vec::new(), "shop", &registry)),
+            orchestrator: Arc::new(FixedOrchestrator::new(Vec::new(), "shop", &registry)),
             registry: Arc::clone(&registry),
             store: None,
             jobs: None,
@@ -227,31 +240,25 @@ impl Scene {
             volume_bytes: None,
             has_pages: true,
         };
+
         let options = DashboardOptions {
             viewers: 100,
             interval: Duration::from_secs(1),
             ..DashboardOptions::default()
         };
-        let (
-            stream,
-            StatusWorker {
-                joining, broadcast, ..
-            },
-        ) = channel(sources, &options);
+        let (stream, worker) = channel(sources, &options);
+
         Self {
             registry,
             stream,
-            joining,
-            broadcast,
+            joining: worker.joining,
+            broadcast: worker.broadcast,
         }
     }
 
-    fn open(&mut self, access: Access, changes: bool) -> Body {
+    fn open(&mut self, access: Access, updates: UpdateMode) -> Body {
         let client = Ipv4Addr::new(192, 0, 2, 1).into();
-        let response = self
-            .stream
-            .open(client, access, changes)
-            .expect("there is room");
+        let response = self.stream.open(client, access, updates).unwrap();
         self.join();
         response.into_body()
     }
@@ -265,7 +272,11 @@ impl Scene {
     fn change(&mut self, name: &str, replicas: u32) {
         self.registry
             .put(report(name, Visibility::Public, replicas, Vec::new()));
-        self.broadcast.step(true);
+        self.tick();
+    }
+
+    fn tick(&mut self) {
+        self.broadcast.step(StepCause::Interval);
     }
 }
 
@@ -275,131 +286,162 @@ async fn unread(body: &mut Body) -> Vec<Bytes> {
     while let Ok(Some(frame)) =
         tokio::time::timeout(Duration::ZERO, unconstrained(body.frame())).await
     {
-        chunks.extend(frame.expect("it does not fail").into_data());
+        chunks.push(frame.unwrap().into_data().unwrap());
     }
     chunks
 }
 
-/// The events with their data.
-fn events(chunks: &[Bytes]) -> Vec<(String, Value)> {
-    let text = String::from_utf8(chunks.concat()).expect("UTF-8");
-    let event = |block: &str| {
-        let (event, data) = block.strip_prefix("event: ")?.split_once("\ndata: ")?;
-        Some((
-            event.to_owned(),
-            serde_json::from_str(data).expect("one line of JSON"),
-        ))
-    };
-    text.split("\n\n").filter_map(event).collect()
+struct SentEvent {
+    kind: String,
+    data: String,
 }
 
-fn kinds(events: &[(String, Value)]) -> Vec<&str> {
-    events.iter().map(|(event, _)| event.as_str()).collect()
+impl SentEvent {
+    fn parse(block: &str) -> Option<Self> {
+        let (kind, data) = block.strip_prefix("event: ")?.split_once("\ndata: ")?;
+        Some(Self {
+            kind: kind.to_owned(),
+            data: data.to_owned(),
+        })
+    }
+
+    fn state(&self) -> StreamMessage<StateEvent> {
+        serde_json::from_str(&self.data).unwrap()
+    }
+
+    fn changes(&self) -> StreamMessage<ChangesEvent> {
+        serde_json::from_str(&self.data).unwrap()
+    }
+}
+
+fn events(chunks: &[Bytes]) -> Vec<SentEvent> {
+    let text = String::from_utf8(chunks.concat()).expect("UTF-8");
+    text.split("\n\n").filter_map(SentEvent::parse).collect()
+}
+
+fn kinds(events: &[SentEvent]) -> Vec<&str> {
+    events.iter().map(|event| event.kind.as_str()).collect()
 }
 
 #[tokio::test]
 async fn all_viewers_get_the_same_bytes() {
     let mut scene = Scene::new(1000);
-    let mut viewers: Vec<Body> = (0..100).map(|_| scene.open(Access::Viewer, true)).collect();
-    scene.broadcast.step(true);
+    let mut viewers: Vec<Body> = (0..100)
+        .map(|_| scene.open(Access::Viewer, UpdateMode::Changes))
+        .collect();
+
+    scene.tick();
     scene.change("f0001", 1);
-    let mut first: Option<Vec<*const u8>> = None;
-    for viewer in &mut viewers {
+
+    let first = unread(&mut viewers[0]).await;
+    let events = events(&first);
+    assert_eq!(kinds(&events), ["state", "changes"]);
+    assert_eq!(events[0].state().event.functions.len(), 1000);
+    assert_eq!(events[1].changes().event.functions.len(), 1);
+
+    for viewer in &mut viewers[1..] {
         let chunks = unread(viewer).await;
-        let events = events(&chunks);
-        assert_eq!(kinds(&events), ["state", "changes"]);
-        assert_eq!(
-            events[0].1["Functions"].as_array().map(Vec::len),
-            Some(1000)
-        );
-        assert_eq!(events[1].1["Functions"].as_array().map(Vec::len), Some(1));
+        assert_eq!(chunks, first);
         // Greeting, then the beginning and the shared rest of each event.
-        let shared = vec![chunks[2].as_ptr(), chunks[4].as_ptr()];
-        assert_eq!(*first.get_or_insert_with(|| shared.clone()), shared);
+        assert_eq!(chunks[2].as_ptr(), first[2].as_ptr());
+        assert_eq!(chunks[4].as_ptr(), first[4].as_ptr());
     }
 }
 
 #[tokio::test]
 async fn viewers_get_what_they_may_see() {
     let mut scene = Scene::new(1);
-    let mut anonymous = scene.open(Access::None, true);
-    let mut compatible = scene.open(Access::Administrator, false);
-    scene.broadcast.step(true);
-    scene.broadcast.step(true);
+    let mut anonymous = scene.open(Access::None, UpdateMode::Changes);
+    let mut compatible = scene.open(Access::Administrator, UpdateMode::States);
+
+    scene.tick();
+    scene.tick();
     scene.change("f0000", 1);
+
     let public = events(&unread(&mut anonymous).await);
     assert_eq!(
         kinds(&public),
         ["state", "state"],
         "nothing is sent without a change"
     );
-    assert_eq!(
-        (
-            &public[1].1["Access"],
-            &public[1].1["Functions"][0]["Image"]
-        ),
-        (&"None".into(), &Value::Null)
-    );
+    let message = public[1].state();
+    assert_eq!(message.access, Access::None);
+    assert_eq!(message.event.functions[0].image, None);
+
     let full = events(&unread(&mut compatible).await);
     assert_eq!(kinds(&full), ["state", "state"]);
-    assert_eq!(full[1].1["Functions"][0]["Image"], "example/f0000:2.4");
-    assert_eq!(full[1].1["Access"], "Administrator");
+    let message = full[1].state();
+    assert_eq!(message.access, Access::Administrator);
+    assert_eq!(
+        message.event.functions[0].image.as_deref(),
+        Some("example/f0000:2.4")
+    );
 }
 
 #[tokio::test]
 async fn slow_viewer_gets_the_whole_state_once_it_reads_again() {
     let mut scene = Scene::new(2);
-    let mut viewer = scene.open(Access::Viewer, true);
+    let mut viewer = scene.open(Access::Viewer, UpdateMode::Changes);
     for replicas in 1..=50 {
         scene.change("f0000", replicas);
     }
     let missed = events(&unread(&mut viewer).await);
     assert_eq!(missed.len(), MESSAGES - 1, "the greeting uses capacity too");
+
     scene.change("f0001", 7);
     scene.change("f0001", 8);
+
     let events = events(&unread(&mut viewer).await);
     assert_eq!(kinds(&events), ["state", "changes"]);
-    let requested = |name: usize| &events[0].1["Functions"][name]["NumberRequested"];
-    assert_eq!((requested(0), requested(1)), (&50.into(), &7.into()));
-    assert_eq!(events[1].1["Functions"][0]["NumberRequested"], 8);
+    let state = events[0].state().event;
+    assert_eq!(state.functions[0].number_requested, 50);
+    assert_eq!(state.functions[1].number_requested, 7);
+    assert_eq!(events[1].changes().event.functions[0].number_requested, 8);
 }
 
 #[tokio::test]
 async fn viewers_without_a_token_do_not_displace_others() {
     let mut scene = Scene::new(1);
     let client = Ipv4Addr::new(192, 0, 2, 9).into();
-    let crowd: Vec<_> = (0..100)
-        .map(|_| {
-            scene
-                .stream
-                .open(client, Access::None, false)
-                .expect("room")
-        })
-        .collect();
-    let refused = scene.stream.open(client, Access::None, false).err();
-    assert_eq!(refused, Some(Rejection::TooManyViewers { limit: 100 }));
-    let mut viewer = scene.open(Access::Viewer, false);
-    // Another client evicts one of them.
-    let mut other = scene.open(Access::None, false);
-    scene.broadcast.step(true);
+    let mut crowd = Vec::new();
+    for _ in 0..100 {
+        let opened = scene.stream.open(client, Access::None, UpdateMode::States);
+        crowd.push(opened.unwrap());
+    }
+
+    let refused = scene.stream.open(client, Access::None, UpdateMode::States);
+    assert_eq!(
+        refused.err(),
+        Some(Rejection::TooManyViewers { limit: 100 })
+    );
+
+    // A viewer with a token has another budget, and another anonymous client evicts one stream.
+    let mut viewer = scene.open(Access::Viewer, UpdateMode::States);
+    let mut other = scene.open(Access::None, UpdateMode::States);
+    scene.tick();
     assert_eq!(events(&unread(&mut viewer).await).len(), 1);
     assert_eq!(events(&unread(&mut other).await).len(), 1);
-    assert_eq!(
-        scene
-            .stream
-            .viewers()
-            .map(|state| (state.used, state.refused, state.revoked)),
-        [(100, 1, 1), (1, 0, 0)]
-    );
+
+    let [anonymous, authenticated] = scene.stream.viewers();
+    assert_eq!(anonymous.used, 100);
+    assert_eq!(anonymous.refused, 1);
+    assert_eq!(anonymous.revoked, 1);
+    assert_eq!(authenticated.used, 1);
+    assert_eq!(authenticated.refused, 0);
+    assert_eq!(authenticated.revoked, 0);
+
     drop(crowd);
-    scene.broadcast.step(true);
+    scene.tick();
     assert_eq!(scene.stream.viewers().map(|state| state.used), [1, 1]);
 }
 
 #[tokio::test]
 async fn nothing_is_serialized_without_viewers() {
     let mut scene = Scene::new(10);
-    drop(scene.open(Access::Viewer, true));
-    scene.broadcast.step(true);
-    assert!(scene.broadcast.last.is_none() && scene.broadcast.viewers.is_empty());
+    drop(scene.open(Access::Viewer, UpdateMode::Changes));
+
+    scene.tick();
+
+    assert!(scene.broadcast.last.is_none());
+    assert!(scene.broadcast.viewers.is_empty());
 }

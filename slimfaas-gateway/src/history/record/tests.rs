@@ -13,8 +13,7 @@ struct Fixture {
     registry: Arc<Registry>,
     report: FunctionReport,
     record: FunctionRecord,
-    now: HistoryTime,
-    leads: bool,
+    now: ScalerPass,
 }
 
 impl Fixture {
@@ -30,52 +29,60 @@ impl Fixture {
             autoscaler: None,
             pods: Vec::new(),
         };
-        let now = HistoryTime {
+        let now = ScalerPass {
             at: clock::now(),
-            millis: 1_000_000_000,
+            unix_ms: 1_000_000_000,
+            is_leader: true,
         };
+
         Self {
             registry: Registry::new("shop"),
             report,
             record: FunctionRecord::default(),
             now,
-            leads: true,
         }
     }
 
     /// Advances the clock by one second, then records a scaler pass with these pods.
     fn pass(&mut self, requested: u32, pods: &[PodState], decision: Decision) {
-        self.now = HistoryTime {
-            at: self.now.at + Duration::from_secs(1),
-            millis: self.now.millis + 1000,
-        };
+        self.now.at += Duration::from_secs(1);
+        self.now.unix_ms += 1000;
+
         self.report.replicas_requested = requested;
-        let pod = |(number, state): (usize, &PodState)| Pod {
-            name: format!("catalog-{number}").into(),
-            url: Some(BaseUrl::http(Address::Socket(([127, 0, 0, 1], 1).into()))),
-            direct_url: None,
-            state: state.clone(),
-            message: None,
-        };
-        self.report.pods = pods.iter().enumerate().map(pod).collect();
+        self.report.pods = pods
+            .iter()
+            .enumerate()
+            .map(|(index, state)| pod(index, state))
+            .collect();
         self.registry.put(self.report.clone());
-        let function = self
-            .registry
-            .view()
-            .function(&self.report.id)
-            .cloned()
-            .unwrap();
-        self.record
-            .observe(&function, &decision, self.leads, self.now);
+
+        self.record.observe(&self.function(), &decision, self.now);
+    }
+
+    fn function(&self) -> Arc<Function> {
+        Arc::clone(self.registry.view().function(&self.report.id).unwrap())
     }
 
     /// Returns the recorded texts, oldest first.
     fn texts(&self) -> Vec<String> {
-        let text = |entry: &HistoryEntry| match &entry.details {
-            Some(details) => format!("{} ({details})", entry.text),
-            None => entry.text.clone(),
-        };
-        self.record.entries.iter().map(text).collect()
+        self.record.entries.iter().map(full_text).collect()
+    }
+}
+
+fn full_text(entry: &HistoryEntry) -> String {
+    match &entry.details {
+        Some(details) => format!("{} ({details})", entry.text),
+        None => entry.text.clone(),
+    }
+}
+
+fn pod(number: usize, state: &PodState) -> Pod {
+    Pod {
+        name: format!("catalog-{number}").into(),
+        url: Some(BaseUrl::http(Address::Socket(([127, 0, 0, 1], 1).into()))),
+        direct_url: None,
+        state: state.clone(),
+        message: None,
     }
 }
 
@@ -92,18 +99,21 @@ fn wants(replicas: u32, reason: Reason) -> Decision {
 #[test]
 fn names_the_decision_that_scaled() {
     let mut fixture = Fixture::new();
+
     fixture.pass(0, &[], wants(0, Reason::Idle));
     fixture.pass(0, &[], wants(1, Reason::WaitingRequests));
     fixture.pass(1, &[PodState::Starting], wants(1, Reason::WaitingRequests));
     fixture.pass(1, &[PodState::Ready], wants(1, Reason::Call));
     fixture.pass(1, &[PodState::Ready], wants(0, Reason::Idle));
     fixture.pass(0, &[], wants(0, Reason::Idle));
+
     let expected = [
         "Scaled from 0 to 1 (a request waits for it)",
         "Replica ready",
         "Scaled from 1 to 0 (it is not in use)",
     ];
     assert_eq!(fixture.texts(), expected);
+
     let steps: Vec<_> = fixture
         .record
         .steps()
@@ -111,32 +121,34 @@ fn names_the_decision_that_scaled() {
         .map(|step| (step.requested, step.ready))
         .collect();
     assert_eq!(steps, [(0, 0), (1, 0), (1, 1), (0, 0)]);
-    assert_eq!(fixture.record.unchanged_since(), Some(fixture.now.millis));
+    assert_eq!(fixture.record.unchanged_since(), Some(fixture.now.unix_ms));
 }
 
 #[test]
 fn only_the_leader_attributes_scaling_to_other_clients() {
-    for (leads, expected) in [
+    for (is_leader, expected) in [
         (true, "Scaled from 0 to 3 (by another client)"),
         (false, "Scaled from 0 to 3"),
     ] {
-        let mut fixture = Fixture {
-            leads,
-            ..Fixture::new()
-        };
+        let mut fixture = Fixture::new();
+        fixture.now.is_leader = is_leader;
+
         fixture.pass(0, &[], wants(0, Reason::Idle));
         fixture.pass(3, &[], wants(0, Reason::Idle));
+
         assert_eq!(fixture.texts(), [expected]);
-        assert_eq!(fixture.record.seen().unwrap().scaled_by_others, leads);
+        assert_eq!(
+            fixture.record.observation().unwrap().scaled_by_others,
+            is_leader
+        );
     }
 }
 
 #[test]
 fn follower_knows_why_the_leader_scaled() {
-    let mut fixture = Fixture {
-        leads: false,
-        ..Fixture::new()
-    };
+    let mut fixture = Fixture::new();
+    fixture.now.is_leader = false;
+
     fixture.pass(0, &[], wants(0, Reason::Idle));
     // The registry shows the replicas before this gateway knows of the request.
     fixture.pass(1, &[], wants(1, Reason::WaitingRequests));
@@ -146,6 +158,7 @@ fn follower_knows_why_the_leader_scaled() {
     };
     fixture.pass(1, &[PodState::Ready], ends.clone());
     fixture.pass(0, &[], ends);
+
     let texts = fixture.texts();
     assert_eq!(
         texts.first().unwrap(),
@@ -162,6 +175,7 @@ fn only_lasting_failures_reject_calls() {
     use FailureSeverity::{Broken, Delayed, Slow};
     let mut fixture = Fixture::new();
     fixture.pass(1, &[PodState::Starting], wants(1, Reason::Call));
+
     for (seconds, severity, is_broken) in [
         (0, Some(Slow), false),
         (100, Some(Delayed), false),
@@ -175,30 +189,34 @@ fn only_lasting_failures_reject_calls() {
         (1, Some(Broken), false),
         (5, Some(Broken), true),
     ] {
-        fixture.now.millis += seconds * 1000;
+        fixture.now.unix_ms += seconds * 1000;
         let cause = severity.map(|severity| StartFailure::new(severity, "Error", "exit code 1"));
-        fixture.record.follow_failure(cause, fixture.now.millis);
+        fixture.record.observe_failure(cause, fixture.now.unix_ms);
+
         assert_eq!(
-            fixture.record.is_broken(fixture.now.millis),
+            fixture.record.is_broken(fixture.now.unix_ms),
             is_broken,
             "{severity:?} after {seconds} s"
         );
     }
     assert_eq!(fixture.texts(), ["Error: exit code 1."]);
+
     fixture.pass(0, &[], wants(0, Reason::Idle));
-    assert!(!fixture.record.is_broken(fixture.now.millis));
+    assert!(!fixture.record.is_broken(fixture.now.unix_ms));
 }
 
 #[test]
 fn shows_what_changed_in_the_template() {
     let mut fixture = Fixture::new();
     fixture.pass(0, &[], wants(0, Reason::Idle));
+
     fixture.report.image = Some("catalog:2".into());
     fixture.report.spec = Arc::new(FunctionSpec {
         replicas_min: 1,
         ..FunctionSpec::default()
     });
     fixture.pass(0, &[], wants(0, Reason::Idle));
+
     let expected = [
         "Image changed (from catalog:1 to catalog:2)",
         "Annotations changed (ReplicasMin from 0 to 1)",
@@ -209,18 +227,23 @@ fn shows_what_changed_in_the_template() {
 #[test]
 fn merges_equal_entries() {
     let mut record = FunctionRecord::default();
-    let mut add = |at, text: &str| record.add(at, HistoryKind::Errors, text.to_owned(), None, 2);
-    add(1000, "a");
-    add(2000, "a");
-    add(3000, "b");
-    // This entry arrives out of order.
-    add(2500, "a");
-    add(3000 + MERGED_WITHIN_MS + 1, "b");
+    let later = 3000 + MERGED_WITHIN_MS + 1;
+
+    // The entry at 2500 arrives out of order.
+    for (at, text) in [
+        (1000, "a"),
+        (2000, "a"),
+        (3000, "b"),
+        (2500, "a"),
+        (later, "b"),
+    ] {
+        record.add_repeated(at, HistoryKind::Errors, text, 2);
+    }
+
     let entries = record
         .entries
         .iter()
         .map(|entry| (entry.first, entry.at, entry.count, &*entry.text));
-    let later = 3000 + MERGED_WITHIN_MS + 1;
     let expected = [
         (1000, 2500, 6, "a"),
         (3000, 3000, 2, "b"),
@@ -232,30 +255,29 @@ fn merges_equal_entries() {
 #[test]
 fn enforces_its_limits() {
     let mut record = FunctionRecord::default();
-    for at in 0..1000 {
-        record.add(
-            at * 1000,
-            HistoryKind::Job,
-            format!("{at}{}", "é".repeat(TEXT_MAX)),
-            None,
-            1,
-        );
-        record.step(at * 1000, u32::try_from(at).unwrap(), 0, false);
+    for second in 0..1000_u16 {
+        let text = format!("{second}{}", "é".repeat(TEXT_MAX));
+        record.add(u64::from(second) * 1000, HistoryKind::Job, &text, None);
+        record.push_step(ReplicaStep {
+            at: second.into(),
+            requested: second,
+            ready: 0,
+            failing: false,
+        });
     }
-    assert_eq!(
-        (record.entries.len(), record.steps.len()),
-        (ENTRIES_MAX, STEPS_MAX)
-    );
-    assert!(
-        record
-            .entries
-            .iter()
-            .all(|entry| entry.text.len() <= TEXT_MAX + '…'.len_utf8())
-    );
+
+    assert_eq!(record.entries.len(), ENTRIES_MAX);
+    assert_eq!(record.steps.len(), STEPS_MAX);
+    for entry in &record.entries {
+        assert!(entry.text.len() <= TEXT_MAX + '…'.len_utf8());
+    }
+
     let costs: usize = record.costs().map(|(_, bytes)| bytes).sum();
     assert_eq!(record.bytes(), costs);
+
     record.forget_until(u64::MAX);
-    assert_eq!((record.entries.len(), record.steps.len()), (0, 1));
+    assert_eq!(record.entries.len(), 0);
+    assert_eq!(record.steps.len(), 1);
     assert_eq!(record.bytes(), size_of::<ReplicaStep>());
 }
 
@@ -267,12 +289,8 @@ fn keeps_why_a_pod_was_not_frozen() {
         ..FunctionSpec::default()
     });
     fixture.pass(1, &[PodState::Ready], wants(1, Reason::Frozen));
-    let function = fixture
-        .registry
-        .view()
-        .function(&fixture.report.id)
-        .cloned()
-        .unwrap();
+
+    let function = fixture.function();
     let unfit = FreezeState::Unfit("it uses devices".to_owned());
     function
         .live
@@ -280,6 +298,7 @@ fn keeps_why_a_pod_was_not_frozen() {
         .report("catalog-0", unfit, clock::Tick::of(clock::now()));
     fixture.pass(1, &[PodState::Ready], wants(0, Reason::Idle));
     fixture.pass(0, &[], wants(0, Reason::Idle));
+
     assert_eq!(
         fixture.texts(),
         [

@@ -1,0 +1,305 @@
+//! Converts jobs, runs and schedules into the API's models, for their routes and the status stream.
+
+use std::collections::BTreeMap;
+
+use slimfaas_api::jobs::{JobStatus, RunRow, RunStatus, RunningJob, ScheduleRow, ScheduleStatus};
+use slimfaas_model::cron::Cron;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::{RunId, ScheduleId};
+use slimfaas_model::job::{self, RunSpec, RunState, ScheduleRequest};
+use slimfaas_model::visibility::Visibility;
+use slimfaas_orchestrator::jobs::RunName;
+use slimfaas_orchestrator::seen_runs::{SeenRun, SeenRuns};
+use slimfaas_platform::clock;
+use slimfaas_proxy::rejection::Rejection;
+use slimfaas_store::state::jobs::command::RunEnd;
+use slimfaas_store::state::jobs::plan::{JobRun, JobSchedule, JobsView, RunPhase};
+
+use super::audience::Audience;
+use crate::jobs::actions::in_order;
+use crate::jobs::definitions::Definition;
+use crate::jobs::handle::Jobs;
+use crate::jobs::reasons::dependency_failure;
+use crate::queue::rejection::store_rejection;
+
+/// Number of queued runs per list whose dependencies are explained. Each costs a read of its spec.
+const EXPLAINED_QUEUED_MAX: i64 = 32;
+
+/// The start time of a run that has not started, as in SlimFaas (.NET).
+const NOT_STARTED: i64 = -1;
+
+/// The level of detail in a list of runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RunDetail {
+    StatusOnly,
+    /// Only for callers that may use the job, since reasons can name Secrets and other objects.
+    WithReasons,
+}
+
+/// Lists the runs of one job: the created ones, newest first, and then its queue. Blocks.
+pub(super) fn runs(
+    jobs: &Jobs,
+    job: &FunctionId,
+    detail: RunDetail,
+) -> Result<Vec<RunRow>, Rejection> {
+    let view = jobs.store.jobs().map_err(store_rejection)?;
+    let seen = jobs.runner.runs().borrow().clone().unwrap_or_default();
+
+    let mut runs = in_order(&view);
+    runs.retain(|(_, run)| run.job == *job);
+    if runs.is_empty() && jobs.definitions.find(job).is_none() {
+        return Err(Rejection::NotFound);
+    }
+
+    // Created runs count down from position -1, and queued runs count up from 0.
+    let created = runs.iter().rev().filter(|(_, run)| is_created(run));
+    let queued = runs.iter().filter(|(_, run)| run.phase == RunPhase::Queued);
+    let negative_positions = (1..).map(|position: i64| -position);
+    let positioned = created.zip(negative_positions).chain(queued.zip(0..));
+
+    let mut rows = Vec::new();
+    for (&(id, run), position) in positioned {
+        let mut row = run_row(id, run, &seen, position);
+        if detail == RunDetail::WithReasons && position < EXPLAINED_QUEUED_MAX {
+            row.reason = reason(jobs, id, run, &seen);
+        }
+        rows.push(row);
+    }
+    Ok(rows)
+}
+
+/// Returns whether the run has left the queue and is not being deleted.
+fn is_created(run: &JobRun) -> bool {
+    !matches!(run.phase, RunPhase::Deleting { .. } | RunPhase::Queued)
+}
+
+fn run_row(id: RunId, run: &JobRun, seen: &SeenRuns, position_in_queue: i64) -> RunRow {
+    RunRow {
+        name: run_name(id, run),
+        status: run_status(run, seen.get(&id)),
+        id: id.to_string(),
+        position_in_queue,
+        in_queue_timestamp: ticks(run.queued_ms),
+        start_timestamp: run.started_ms().map_or(NOT_STARTED, ticks),
+        reason: None,
+    }
+}
+
+fn running_job(id: RunId, run: &JobRun, seen: &SeenRuns) -> RunningJob {
+    RunningJob {
+        name: run_name(id, run),
+        status: run_status(run, seen.get(&id)),
+        element_id: id.to_string(),
+        in_queue_timestamp: ticks(run.queued_ms),
+        start_timestamp: run.started_ms().map_or(NOT_STARTED, ticks),
+    }
+}
+
+fn run_name(id: RunId, run: &JobRun) -> String {
+    if run.phase == RunPhase::Queued {
+        return run.job.name.to_string();
+    }
+    let job = run.job.clone();
+    RunName { id, job }.text()
+}
+
+/// Returns the status from the log or, between start and end, from the orchestrator.
+fn run_status(run: &JobRun, seen: Option<&SeenRun>) -> RunStatus {
+    match &run.phase {
+        RunPhase::Queued => RunStatus::Queued,
+        RunPhase::Finished { end, .. } => match end {
+            RunEnd::Succeeded => RunStatus::Succeeded,
+            RunEnd::Failed(_) => RunStatus::Failed,
+        },
+        RunPhase::Started { .. } | RunPhase::Deleting { .. } => {
+            match seen.map(|seen| &seen.state) {
+                None | Some(RunState::Pending) => RunStatus::Pending,
+                Some(RunState::Running) => RunStatus::Running,
+                Some(RunState::ImagePullBackOff) => RunStatus::ImagePullBackOff,
+                Some(RunState::Succeeded) => RunStatus::Succeeded,
+                Some(RunState::Failed(_)) => RunStatus::Failed,
+            }
+        }
+    }
+}
+
+/// Returns why a run has failed or does not start.
+fn reason(jobs: &Jobs, id: RunId, run: &JobRun, seen: &SeenRuns) -> Option<String> {
+    let observed = seen.get(&id).and_then(SeenRun::reason);
+    match &run.phase {
+        RunPhase::Queued => {
+            let encoded = jobs.store.job_spec(id).ok().flatten()?;
+            let spec: RunSpec = serde_json::from_slice(&encoded).ok()?;
+            dependency_failure(jobs, &run.job, &spec.depends_on)
+        }
+        RunPhase::Started {
+            is_created: false, ..
+        } => jobs.runner.creation_failure(id),
+        RunPhase::Started { .. } | RunPhase::Deleting { .. } => observed,
+        RunPhase::Finished { end, .. } => match end {
+            // The stored reason may be truncated.
+            RunEnd::Failed(stored) => observed.or_else(|| Some(stored.clone())),
+            RunEnd::Succeeded => None,
+        },
+    }
+}
+
+fn ticks(unix_ms: u64) -> i64 {
+    i64::try_from(job::ticks(unix_ms)).unwrap_or(i64::MAX)
+}
+
+/// Lists the jobs that `audience` sees, by name.
+pub(super) fn status(jobs: &Jobs, view: &JobsView, audience: &Audience) -> Vec<JobStatus> {
+    let seen = jobs.runner.runs().borrow().clone().unwrap_or_default();
+    let mut runs_by_job: BTreeMap<&FunctionId, Vec<(RunId, &JobRun)>> = BTreeMap::new();
+    for (id, run) in in_order(view) {
+        runs_by_job.entry(&run.job).or_default().push((id, run));
+    }
+
+    let mut statuses = Vec::new();
+    for (id, definition) in jobs.definitions.all() {
+        let runs = runs_by_job.remove(&id).unwrap_or_default();
+        let status = job_status(jobs, &id, &definition, view, &runs, &seen);
+
+        if audience.sees_private_jobs(&id.namespace) {
+            statuses.push(status);
+        } else if status.visibility == Visibility::Public {
+            statuses.push(without_private_names(status));
+        }
+    }
+    statuses
+}
+
+/// Removes the fields in which a public job may name private functions.
+fn without_private_names(mut status: JobStatus) -> JobStatus {
+    status.depends_on.clear();
+    status.problems.clear();
+    for schedule in &mut status.schedules {
+        schedule.depends_on.clear();
+    }
+    status
+}
+
+fn job_status(
+    jobs: &Jobs,
+    id: &FunctionId,
+    definition: &Definition,
+    view: &JobsView,
+    runs: &[(RunId, &JobRun)],
+    seen: &SeenRuns,
+) -> JobStatus {
+    let running_jobs = runs
+        .iter()
+        .filter(|(_, run)| is_created(run))
+        .map(|(run_id, run)| running_job(*run_id, run, seen))
+        .collect();
+    let queue_length = runs
+        .iter()
+        .filter(|(_, run)| run.phase == RunPhase::Queued)
+        .count();
+
+    let spec = &definition.spec;
+    JobStatus {
+        name: jobs.definitions.shown(id),
+        visibility: spec.visibility,
+        image: spec.image.clone(),
+        images_whitelist: spec.images_whitelist.clone(),
+        number_parallel_job: spec.concurrency,
+        resources: spec.resources.clone(),
+        depends_on: spec.depends_on.clone(),
+        schedules: all_schedules(id, definition, view),
+        running_jobs,
+        queue_length,
+        problems: definition.problems.clone(),
+    }
+}
+
+/// Lists the schedules of a job's definition, and then those that were created over HTTP.
+fn all_schedules(
+    job: &FunctionId,
+    definition: &Definition,
+    view: &JobsView,
+) -> Vec<ScheduleStatus> {
+    let defined = definition
+        .spec
+        .schedules
+        .iter()
+        .map(|schedule| (ScheduleId(schedule.id), schedule.request.clone()));
+
+    defined
+        .chain(http_schedules(view, job))
+        .map(|(id, request)| schedule_status(id, request, definition))
+        .collect()
+}
+
+fn schedule_status(
+    id: ScheduleId,
+    request: ScheduleRequest,
+    definition: &Definition,
+) -> ScheduleStatus {
+    let cron = Cron::parse(&request.schedule, request.time_zone.as_deref()).ok();
+    let next_execution = cron.and_then(|cron| cron.next(clock::utc()));
+
+    let spec = &definition.spec;
+    let run = request.run;
+    let image = match run.image {
+        Some(image) if !image.is_empty() => image,
+        _ => spec.image.clone(),
+    };
+
+    ScheduleStatus {
+        id: id.to_string(),
+        next_execution_timestamp: next_execution.map(|time| time.timestamp()),
+        schedule: request.schedule,
+        time_zone: request.time_zone,
+        image,
+        resources: run.resources.unwrap_or_else(|| spec.resources.clone()),
+        depends_on: run.depends_on.unwrap_or_else(|| spec.depends_on.clone()),
+    }
+}
+
+/// Returns whether a schedule of `job` was created over HTTP. The store has no spec for the
+/// schedules of a definition.
+pub(super) fn is_http_schedule_of(job: &FunctionId, schedule: &JobSchedule) -> bool {
+    schedule.job == *job && !schedule.spec.is_empty()
+}
+
+fn http_schedules(
+    view: &JobsView,
+    job: &FunctionId,
+) -> impl Iterator<Item = (ScheduleId, ScheduleRequest)> {
+    view.schedules
+        .iter()
+        .filter(|(_, schedule)| is_http_schedule_of(job, schedule))
+        .map(|(id, schedule)| {
+            let request = serde_json::from_slice(&schedule.spec).unwrap_or_default();
+            (*id, request)
+        })
+}
+
+/// The schedules of one job that were created over HTTP. Retries and retention come from the
+/// definition.
+pub(super) fn schedules(
+    jobs: &Jobs,
+    job: &FunctionId,
+    definition: &Definition,
+) -> Result<Vec<ScheduleRow>, Rejection> {
+    let view = jobs.store.jobs().map_err(store_rejection)?;
+    let spec = &definition.spec;
+
+    let rows = http_schedules(&view, job).map(|(id, request)| ScheduleRow {
+        id: id.to_string(),
+        schedule: request.schedule,
+        time_zone: request.time_zone,
+        concurrency_policy: request.concurrency_policy,
+        args: request.run.args,
+        image: request.run.image.unwrap_or_default(),
+        backoff_limit: spec.backoff_limit,
+        ttl_seconds_after_finished: spec.ttl_seconds,
+        restart_policy: spec.restart_policy,
+        resources: request.run.resources,
+        environments: request.run.environments,
+        depends_on: request.run.depends_on,
+    });
+    Ok(rows.collect())
+}

@@ -1,0 +1,135 @@
+//! Converts queued requests from the store into the API's models.
+
+use chrono::{DateTime, SecondsFormat};
+use slimfaas_api::queue::{
+    AttemptOutcome, AttemptStatus, QueuedRequestStatus, RequestContent, RequestState,
+};
+use slimfaas_model::credentials::{redact_header, redact_query};
+use slimfaas_model::request::{QueuedBody, RequestPayload};
+use slimfaas_store::RequestRecord;
+use slimfaas_store::state::queue::request::{
+    AttemptEnd, AttemptRecord, QueuedRequest, RequestPhase,
+};
+
+/// Maximum size in bytes of the preview of a body.
+const PREVIEW_BYTES_MAX: usize = 4096;
+
+pub(super) fn request_status(record: &RequestRecord) -> QueuedRequestStatus {
+    let queued = &record.queued;
+    QueuedRequestStatus {
+        id: record.id.to_string(),
+        state: request_state(queued.phase),
+        enqueued_at: rfc3339(queued.enqueued_ms),
+        not_before: not_before(queued),
+        bytes: queued.bytes,
+        tries: queued.tries,
+        attempts: queued.history.iter().map(attempt_status).collect(),
+        request: None,
+    }
+}
+
+pub(in crate::api) fn request_state(phase: RequestPhase) -> RequestState {
+    match phase {
+        RequestPhase::Delayed => RequestState::Delayed,
+        RequestPhase::Blocked => RequestState::Blocked,
+        RequestPhase::Ready => RequestState::Ready,
+        RequestPhase::Running { .. } => RequestState::Running,
+        RequestPhase::Accepted { .. } => RequestState::Accepted,
+        RequestPhase::Waiting => RequestState::Waiting,
+        RequestPhase::Dead { .. } => RequestState::Dead,
+    }
+}
+
+/// Returns the earliest time of the next attempt, if the request waits for one.
+pub(in crate::api) fn not_before(queued: &QueuedRequest) -> Option<String> {
+    let due_ms = match queued.phase {
+        RequestPhase::Delayed | RequestPhase::Waiting => queued.timer_ms?,
+        RequestPhase::Blocked if queued.due_ms() > queued.enqueued_ms => queued.due_ms(),
+        _ => return None,
+    };
+    Some(rfc3339(due_ms))
+}
+
+fn attempt_status(attempt: &AttemptRecord) -> AttemptStatus {
+    let error = match &attempt.end {
+        AttemptEnd::Redirected { error, .. } => Some(redact_query(error)),
+        AttemptEnd::Failed(error) => Some(error.clone()),
+        _ => None,
+    };
+    let retry_after_seconds = match attempt.end {
+        AttemptEnd::RetryAfter { delay_ms, .. } => Some(delay_ms.div_ceil(1000)),
+        _ => None,
+    };
+
+    AttemptStatus {
+        try_number: attempt.try_number,
+        started_at: rfc3339(attempt.started_ms),
+        ended_at: rfc3339(attempt.ended_ms),
+        outcome: attempt_outcome(&attempt.end),
+        status: attempt.end.status(),
+        error,
+        retry_after_seconds,
+    }
+}
+
+pub(in crate::api) fn attempt_outcome(end: &AttemptEnd) -> AttemptOutcome {
+    match end {
+        AttemptEnd::Status(_) | AttemptEnd::RetryAfter { .. } | AttemptEnd::Redirected { .. } => {
+            AttemptOutcome::Status
+        }
+        AttemptEnd::TimedOut => AttemptOutcome::TimedOut,
+        AttemptEnd::Failed(_) => AttemptOutcome::Failed,
+        AttemptEnd::Returned => AttemptOutcome::Returned,
+        AttemptEnd::PeerLost => AttemptOutcome::GatewayLost,
+        AttemptEnd::ReportTimedOut => AttemptOutcome::NoCallback,
+        AttemptEnd::ReportedFailure => AttemptOutcome::CallbackFailed,
+        AttemptEnd::ReportedSuccess => AttemptOutcome::CalledBack,
+    }
+}
+
+pub(super) fn request_content(queued: &QueuedRequest, payload: RequestPayload) -> RequestContent {
+    // The body of a callback is the result of a call, which only its caller may read.
+    let body = if queued.is_callback() {
+        None
+    } else {
+        text_preview(&payload.body)
+    };
+    let headers = payload
+        .headers
+        .iter()
+        .map(|(name, value)| (name.clone(), redact_header(name, value)))
+        .collect();
+
+    RequestContent {
+        method: payload.method,
+        path_and_query: redact_query(&payload.path_and_query),
+        headers,
+        body_bytes: body_length(&payload.body),
+        body,
+    }
+}
+
+/// Returns the start of a body, unless it is binary or stored as a file.
+fn text_preview(body: &QueuedBody) -> Option<String> {
+    let QueuedBody::Inline(bytes) = body else {
+        return None;
+    };
+    let start = &bytes[..bytes.len().min(PREVIEW_BYTES_MAX)];
+    String::from_utf8(start.to_vec()).ok()
+}
+
+pub(in crate::api) fn body_length(body: &QueuedBody) -> u64 {
+    match body {
+        QueuedBody::Inline(bytes) => bytes.len() as u64,
+        QueuedBody::File(file) => file.bytes,
+    }
+}
+
+/// Formats a time; empty if it is out of range.
+pub(in crate::api) fn rfc3339(unix_ms: u64) -> String {
+    let unix_ms = i64::try_from(unix_ms).unwrap_or(i64::MAX);
+    match DateTime::from_timestamp_millis(unix_ms) {
+        Some(time) => time.to_rfc3339_opts(SecondsFormat::Millis, true),
+        None => String::new(),
+    }
+}

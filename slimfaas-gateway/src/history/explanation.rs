@@ -1,0 +1,128 @@
+//! Gathers the facts that explain the state of a function.
+
+use std::time::Duration;
+
+use slimfaas_model::service::DirectConnections;
+use slimfaas_model::status::FunctionState;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_registry::start::StartPhase;
+use slimfaas_registry::view::Function;
+use slimfaas_scaler::explain::{self, ExplainInput, Explanation, LastCall};
+
+use super::History;
+
+/// Maximum difference between the times that two gateways assign to one direct connection. Each
+/// dates it by the agent's report, and tells its peers.
+const REPORT_SKEW: Duration = Duration::from_secs(1);
+
+impl History {
+    /// Returns the state of a function and the reason for it.
+    pub(crate) fn explain(&self, function: &Function) -> Explanation {
+        let mut explanation = self.explain_scaling(function);
+
+        let is_stopped =
+            explanation.state == FunctionState::Asleep && function.replicas_requested == 0;
+        if is_stopped && let Some(warning) = service_warning(function) {
+            explanation.text += &format!(" {warning}");
+        }
+
+        if function.live.protection.is_unprotected() {
+            let warning = "The guard of its pods is missing or unconfirmed.";
+            explanation.state = FunctionState::Attention;
+            explanation.text = format!("{warning} {}", explanation.text);
+        }
+        explanation
+    }
+
+    fn explain_scaling(&self, function: &Function) -> Explanation {
+        let now = clock::now();
+        let calls = function.live.calls.total();
+        let direct = function.direct_connections();
+        let last_caller = caller_at(calls.last_call, function, &direct);
+        let stop_blocker = function
+            .services
+            .stop_blocker
+            .as_ref()
+            .map(ToString::to_string);
+
+        let mut input = ExplainInput {
+            now: clock::unix_millis(),
+            spec: &function.spec,
+            problems: &function.problems,
+            replicas_requested: function.replicas_requested,
+            replicas_ready: function.replicas_ready(),
+            start_step: function.live.start.reached().and_then(next_step),
+            last_call: last_call(calls.last_call, last_caller.as_deref(), Tick::of(now)),
+            frozen: function.spec.freeze_for.map(|_| function.frozen_pods()),
+            in_flight: calls.in_flight,
+            waiting: calls.waiting,
+            direct,
+            service_obstacle: stop_blocker.as_deref(),
+            // The record supplies the remaining facts.
+            decision: None,
+            unchanged_for: None,
+            scaled_by_others: false,
+            refused: None,
+            failure: None,
+            queue: Default::default(),
+        };
+
+        let records = self.records.lock();
+        if let Some(record) = records.functions.get(&function.id) {
+            record.add_facts(&mut input, now);
+        }
+        if records.is_fixed {
+            // A decision that has no effect explains nothing.
+            input.decision = None;
+        }
+        explain::explain(&input)
+    }
+}
+
+fn last_call(at: Tick, caller: Option<&str>, now: Tick) -> Option<LastCall<'_>> {
+    if at == Tick::NEVER {
+        return None;
+    }
+    Some(LastCall {
+        age: at.until(now),
+        by: caller,
+    })
+}
+
+/// Returns who made the call at the time `at`, if this gateway knows it.
+fn caller_at(at: Tick, function: &Function, direct: &DirectConnections) -> Option<String> {
+    if let Some(caller) = function.live.stats.callers.caller_at(at) {
+        return Some(caller.to_string());
+    }
+
+    let last_connection = function.live.direct.last_use()?;
+    if last_connection.until(at) >= REPORT_SKEW {
+        return None;
+    }
+    let caller = direct.callers.first()?;
+    Some(format!("{caller}, on a direct connection"))
+}
+
+/// Returns why the callers of a function's Services cannot wake it.
+fn service_warning(function: &Function) -> Option<String> {
+    let services = &function.services.all;
+    let has_direct_callers = function.live.direct.last_use().is_some();
+    if services.is_empty() && has_direct_callers {
+        let warning = "Callers of its own Services are refused; see SlimFaas/WakeOnService.";
+        return Some(warning.to_owned());
+    }
+
+    let service = services.iter().find(|service| !service.reason.is_empty())?;
+    Some(format!("Service {}: {}.", service.name, service.reason))
+}
+
+/// Describes what a start waits for after the phase `reached`.
+fn next_step(reached: StartPhase) -> Option<&'static str> {
+    match reached {
+        StartPhase::Requested => Some("the cluster has not answered yet"),
+        StartPhase::Accepted => Some("no node has been chosen yet"),
+        StartPhase::Scheduled => Some("its process does not run yet"),
+        StartPhase::Started => Some("its process does not answer yet"),
+        StartPhase::Listening => None,
+    }
+}

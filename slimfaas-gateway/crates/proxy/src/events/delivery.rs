@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::request;
+use slimfaas_api::events::DeliveryOutcome;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::delivery::{
     CompleteResponse, RETRY_AFTER_IN_MEMORY_MAX, ResponseClass, classify,
@@ -21,9 +22,8 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::backlog::PendingEvent;
 use super::limits::{Events, Publishing};
-use super::report::DeliveryReport;
+use super::report::DeliveryRecord;
 use super::spool::Payload;
-use super::stats::DeliveryOutcome;
 use super::subscribers::DeliveryTarget;
 use crate::authorize::call::AuthorizedCall;
 use crate::authorize::delivery::AuthorizedDelivery;
@@ -72,7 +72,7 @@ impl PublishedEvent {
 pub(super) struct DeliveryTask {
     pub(super) core: Rc<Core>,
     pub(super) event: Rc<PublishedEvent>,
-    pub(super) reports: mpsc::UnboundedSender<DeliveryReport>,
+    pub(super) reports: mpsc::UnboundedSender<DeliveryRecord>,
     pub(super) drain: drain::Watch,
 }
 
@@ -89,7 +89,7 @@ impl DeliveryTask {
 
     async fn run(self, target: DeliveryTarget, pending: Option<Rc<PendingEvent>>) {
         let stats = &self.event.events.stats;
-        let mut report = DeliveryReport::begin(&target);
+        let mut report = DeliveryRecord::begin(&target);
         let mut drain = self.drain.clone();
 
         let delivering = InProgress::count(&stats.delivering);
@@ -117,7 +117,7 @@ impl DeliveryTask {
         &self,
         target: DeliveryTarget,
         pending: Option<Rc<PendingEvent>>,
-        report: &mut DeliveryReport,
+        report: &mut DeliveryRecord,
     ) -> Option<DeliveryOutcome> {
         let (authorized, endpoint) = match &target {
             DeliveryTarget::Replica(subscriber, endpoint) => (
@@ -218,7 +218,7 @@ impl EventAttempt {
     fn span_result(&self) -> AttemptResult {
         match self {
             Self::Response(response) => AttemptResult::Status(response.status),
-            Self::Failed(outcome) | Self::Final(outcome) => AttemptResult::Failed(outcome.as_str()),
+            Self::Failed(outcome) | Self::Final(outcome) => AttemptResult::Failed(outcome.into()),
         }
     }
 }
@@ -233,7 +233,7 @@ struct EndpointDelivery<'a> {
 }
 
 impl EndpointDelivery<'_> {
-    async fn send_with_retries(&self, report: &mut DeliveryReport) -> DeliveryOutcome {
+    async fn send_with_retries(&self, report: &mut DeliveryRecord) -> DeliveryOutcome {
         let mut delays = self.policy.retry_delays.iter();
         loop {
             let mut retry_after = Duration::ZERO;
@@ -283,7 +283,7 @@ impl EndpointDelivery<'_> {
     }
 
     /// Makes one attempt, and counts it in `report` from its start, since a shutdown may abort it.
-    async fn counted_attempt(&self, report: &mut DeliveryReport) -> EventAttempt {
+    async fn counted_attempt(&self, report: &mut DeliveryRecord) -> EventAttempt {
         loop {
             report.attempts += 1;
             let attempt = self.attempt(report.attempts).await;

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use super::delivery::{DeliveryTask, PublishedEvent};
 use super::limits::{Events, Publishing};
 use super::prefer::Preferences;
-use super::report::{self, DeliveryReport};
+use super::report::{self, DeliveryRecord};
 use super::spool::Payload;
 use super::subscribers::{DeliveryTarget, Subscribers};
 use super::{cloud_event, receive};
@@ -154,7 +154,7 @@ fn fan_out(
     connection: &Connection,
     event: PublishedEvent,
     subscribers: Subscribers,
-) -> mpsc::UnboundedReceiver<DeliveryReport> {
+) -> mpsc::UnboundedReceiver<DeliveryRecord> {
     let kib = event.memory.num_permits();
     let (sender, reports) = mpsc::unbounded_channel();
     let task = DeliveryTask {

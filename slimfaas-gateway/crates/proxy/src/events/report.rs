@@ -4,13 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
-use serde::{Serialize, Serializer};
+use slimfaas_api::events::{DeliveryOutcome, DeliveryReport, PublishReport};
 use slimfaas_model::caller::Caller;
 use slimfaas_model::delivery::CompleteResponse;
 use tokio::sync::mpsc;
 
 use super::prefer::Preferences;
-use super::stats::DeliveryOutcome;
 use super::subscribers::DeliveryTarget;
 use crate::authorize::visibility::is_inside;
 use crate::context::gateway::Gateway;
@@ -18,27 +17,22 @@ use crate::response::body::Body;
 
 const PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct DeliveryReport {
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "text")]
+/// The progress of one delivery. It shares the names, since few publishers ask for a report.
+#[derive(Debug)]
+pub(super) struct DeliveryRecord {
     function: Option<Arc<str>>,
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "text")]
     namespace: Option<Arc<str>>,
     /// A replica's name, or an external address without its path.
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "text")]
     target: Option<Arc<str>>,
-    outcome: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    outcome: DeliveryOutcome,
     status: Option<u16>,
     /// The reason why a redirect was not followed, with its `Location`.
-    #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
     pub(super) attempts: u32,
     milliseconds: f64,
 }
 
-impl DeliveryReport {
+impl DeliveryRecord {
     pub(super) fn begin(target: &DeliveryTarget) -> Self {
         let (function, endpoint) = match target {
             DeliveryTarget::Replica(call, endpoint) => (Some(call.function()), Some(endpoint)),
@@ -52,7 +46,7 @@ impl DeliveryReport {
             function: function.map(|function| Arc::clone(&function.id.name)),
             namespace: function.map(|function| Arc::clone(&function.id.namespace)),
             target: endpoint.map(|endpoint| Arc::clone(&endpoint.pod)),
-            outcome: "",
+            outcome: DeliveryOutcome::Aborted,
             status: None,
             error: None,
             attempts: 0,
@@ -94,23 +88,23 @@ impl DeliveryReport {
     }
 
     pub(super) fn end(&mut self, outcome: DeliveryOutcome, took: Duration) {
-        self.outcome = outcome.as_str();
+        self.outcome = outcome;
         // In microseconds, so that the number is readable.
         self.milliseconds = (took.as_secs_f64() * 1_000_000.0).round() / 1000.0;
     }
-}
 
-fn text<S: Serializer>(text: &Option<Arc<str>>, serializer: S) -> Result<S::Ok, S::Error> {
-    text.as_deref().serialize(serializer)
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Reports<'a> {
-    event: &'a str,
-    /// False: some deliveries were still running when the publisher's wait ended.
-    complete: bool,
-    deliveries: Vec<DeliveryReport>,
+    fn into_report(self) -> DeliveryReport {
+        DeliveryReport {
+            function: self.function.as_deref().map(str::to_owned),
+            namespace: self.namespace.as_deref().map(str::to_owned),
+            target: self.target.as_deref().map(str::to_owned),
+            outcome: self.outcome,
+            status: self.status,
+            error: self.error,
+            attempts: self.attempts,
+            milliseconds: self.milliseconds,
+        }
+    }
 }
 
 /// Waits for deliveries as long as the publisher asks for, and reports them on request.
@@ -119,7 +113,7 @@ pub(super) async fn answer(
     event: &str,
     publisher: &Caller,
     preferences: Preferences,
-    mut reports: mpsc::UnboundedReceiver<DeliveryReport>,
+    mut reports: mpsc::UnboundedReceiver<DeliveryRecord>,
 ) -> Response<Body> {
     let mut deliveries = Vec::new();
     let complete = collect(&mut deliveries, &mut reports, preferences.wait).await;
@@ -140,17 +134,19 @@ pub(super) async fn answer(
     for delivery in &mut deliveries {
         delivery.redact(gateway, publisher);
     }
-    let summary = Reports {
-        event,
+
+    let redacted = deliveries.into_iter().map(DeliveryRecord::into_report);
+    let summary = PublishReport {
+        event: event.to_owned(),
         complete,
-        deliveries,
+        deliveries: redacted.collect(),
     };
     set_representation(&mut response, &summary);
     response
 }
 
-fn set_representation(response: &mut Response<Body>, reports: &Reports<'_>) {
-    let text = serde_json::to_string(reports).expect("reports have string keys and finite numbers");
+fn set_representation(response: &mut Response<Body>, report: &PublishReport) {
+    let text = serde_json::to_string(report).expect("reports have string keys and finite numbers");
     *response.body_mut() = Body::full(text);
 
     let headers = response.headers_mut();
@@ -166,8 +162,8 @@ fn set_representation(response: &mut Response<Body>, reports: &Reports<'_>) {
 
 /// Collects reports, and returns whether all deliveries ended within `wait`.
 async fn collect(
-    deliveries: &mut Vec<DeliveryReport>,
-    reports: &mut mpsc::UnboundedReceiver<DeliveryReport>,
+    deliveries: &mut Vec<DeliveryRecord>,
+    reports: &mut mpsc::UnboundedReceiver<DeliveryRecord>,
     wait: Option<Duration>,
 ) -> bool {
     let all = async {

@@ -5,41 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use parking_lot::Mutex;
+use slimfaas_api::events::DeliveryOutcome;
 use slimfaas_platform::metrics::{Counter, Histogram, Instruments, KeyValue};
-
-/// The outcome of an event at one of its targets.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
-#[strum(serialize_all = "kebab-case")]
-pub(super) enum DeliveryOutcome {
-    /// The replica sent a complete response with a status of success.
-    Delivered,
-    /// The replica responded with another status, on the last attempt if that status is retried.
-    Refused,
-    /// The delivery timed out.
-    TimedOut,
-    /// The connection attempt failed.
-    Unreachable,
-    /// The connection was closed before the end of the response.
-    Failed,
-    /// The function had no replica, and is not woken by events.
-    Asleep,
-    /// The function was woken but did not become ready in time.
-    NotWoken,
-    /// The limit of waiting deliveries was reached.
-    Overloaded,
-    /// The function or the replica was removed meanwhile.
-    Gone,
-    /// The gateway shut down.
-    #[strum(serialize = "cut")]
-    Aborted,
-}
-
-impl DeliveryOutcome {
-    /// Returns the name that metric labels and delivery reports use.
-    pub(super) fn as_str(self) -> &'static str {
-        self.into()
-    }
-}
 
 /// Maximum number of event names with their own series, which bounds the cardinality. Only events
 /// with a subscriber are counted, so publishers cannot create series.
@@ -126,7 +93,10 @@ impl EventStats {
     pub(super) fn delivered(&self, event: &KeyValue, outcome: DeliveryOutcome) {
         self.outcomes.add(
             1,
-            &[event.clone(), KeyValue::new("outcome", outcome.as_str())],
+            &[
+                event.clone(),
+                KeyValue::new("outcome", <&str>::from(outcome)),
+            ],
         );
     }
 }

@@ -302,7 +302,10 @@ fn decide_gateways(local_name: &Arc<str>, peers: &[Peer], routes: &PeerRoutes) -
     let wins_tie =
         reached.len() == unreached.len() && reached.iter().min() < unreached.iter().min();
     let has_majority = reached.len() > unreached.len() || wins_tie;
-    has_majority.then(|| Gateways::new(local_name, sharing))
+    if !has_majority {
+        return None;
+    }
+    Some(Gateways::new(local_name, sharing))
 }
 
 #[cfg(test)]

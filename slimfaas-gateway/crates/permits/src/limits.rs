@@ -242,8 +242,10 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
             let spare = self.spare(LimitId::Endpoint(pod.id()), pod.permits(), mode);
             (pod.id(), spare)
         });
-        let (endpoint, spare) = candidates.max_by_key(|(_, spare)| *spare)?;
-        (spare > 0).then_some(endpoint)
+        let (endpoint, _) = candidates
+            .filter(|(_, spare)| *spare > 0)
+            .max_by_key(|(_, spare)| *spare)?;
+        Some(endpoint)
     }
 
     /// Counts the permits that may be transferred. Borrowed ones are never passed on.

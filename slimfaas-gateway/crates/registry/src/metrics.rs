@@ -182,8 +182,10 @@ fn register_released_requests(instruments: &Instruments, registry: &Arc<Registry
 }
 
 fn cold_starts(function: &Function) -> Option<u64> {
-    let count = function.live.stats.cold_starts();
-    (count > 0).then_some(count)
+    match function.live.stats.cold_starts() {
+        0 => None,
+        count => Some(count),
+    }
 }
 
 fn problem_count(function: &Function) -> Option<usize> {

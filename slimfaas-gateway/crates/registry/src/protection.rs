@@ -169,7 +169,7 @@ impl ProtectionRecord {
         };
 
         self.settled = Some(status.state);
-        is_news.then(|| status.clone())
+        if is_news { Some(status.clone()) } else { None }
     }
 }
 

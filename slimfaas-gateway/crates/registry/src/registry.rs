@@ -290,7 +290,10 @@ impl Registry {
     /// set that shares limits.
     pub fn while_shared_by<T>(&self, gateways: &Gateways, act: impl FnOnce() -> T) -> Option<T> {
         let entries = self.entries.lock();
-        (entries.allocation.gateways() == gateways).then(act)
+        if entries.allocation.gateways() != gateways {
+            return None;
+        }
+        Some(act())
     }
 
     /// Records that all of `gateways` agree on the set that shares limits.

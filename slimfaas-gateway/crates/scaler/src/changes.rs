@@ -314,5 +314,8 @@ fn is_autoscaled(function: &Function, from: u32) -> bool {
 }
 
 fn time_left(until: Tick, now: Tick) -> Option<Duration> {
-    (now < until).then(|| now.until(until))
+    if until <= now {
+        return None;
+    }
+    Some(now.until(until))
 }

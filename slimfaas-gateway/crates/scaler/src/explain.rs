@@ -466,7 +466,7 @@ impl ExplainInput<'_> {
     /// Explains why the pods will not be frozen although freezing is enabled.
     fn not_frozen(&self) -> String {
         match self.frozen.as_ref().and_then(FrozenPods::why_not) {
-            Some(obstacle) => format!(" Its pods are not frozen when idle: {}", sentence(obstacle)),
+            Some(cause) => format!(" Its pods are not frozen when idle: {}", sentence(cause)),
             None => String::new(),
         }
     }

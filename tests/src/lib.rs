@@ -3,7 +3,8 @@
 //! [`gateway`], [`backend`] and [`http1`].
 #![expect(
     clippy::disallowed_methods,
-    reason = "the suites stand outside of the gateway: they own their environment, clock and sockets"
+    reason = "the suites stand outside of the gateway: they own their environment, \
+              clock and sockets"
 )]
 
 pub mod api_server;

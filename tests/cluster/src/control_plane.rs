@@ -22,7 +22,8 @@ const AUDIT_POLICY: &str = "apiVersion: audit.k8s.io/v1
 kind: Policy
 omitStages: [RequestReceived]
 rules:
-- { level: RequestResponse, verbs: [patch, update], resources: [{ group: apps, resources: ['deployments/scale'] }] }
+- { level: RequestResponse, verbs: [patch, update], \
+    resources: [{ group: apps, resources: ['deployments/scale'] }] }
 - { level: None, userGroups: ['system:serviceaccounts:kube-system'] }
 - { level: Metadata, userGroups: ['system:serviceaccounts'] }
 - { level: None }

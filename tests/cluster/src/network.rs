@@ -80,7 +80,8 @@ nft -f - <<END
 table ip {NAME} {{
     chain postrouting {{
         type nat hook postrouting priority srcnat;
-        ip saddr {POD_NETWORK} ip daddr != {{ {POD_NETWORK}, {NODE_NETWORK}, {SERVICE_NETWORK} }} masquerade
+        ip saddr {POD_NETWORK} \
+            ip daddr != {{ {POD_NETWORK}, {NODE_NETWORK}, {SERVICE_NETWORK} }} masquerade
     }}
 }}
 END"
@@ -112,7 +113,8 @@ pub(crate) fn remove() -> Result<()> {
     // be deletable.
     let mut script = "for bridge in sfpods sfnodes; do
     [ -d /sys/class/net/$bridge ] || continue
-    for port in /sys/class/net/$bridge/brif/*; do ip link delete ${port##*/} 2>/dev/null || true; done
+    for port in /sys/class/net/$bridge/brif/*; do \
+        ip link delete ${port##*/} 2>/dev/null || true; done
     ip link delete $bridge
 done\n"
         .to_owned();

@@ -2,7 +2,8 @@
 //! line from stdin, and prints one line for each: the result, or `error` and the reason.
 #![expect(
     clippy::disallowed_methods,
-    reason = "the suites stand outside of the gateway: they own their environment, clock and sockets"
+    reason = "the suites stand outside of the gateway: they own their environment, \
+              clock and sockets"
 )]
 
 use std::io::{self, BufRead, Read, Write};

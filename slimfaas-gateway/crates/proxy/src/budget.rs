@@ -4,11 +4,10 @@
 //! client that holds most are revoked for clients that hold less. Within one client, such as an
 //! ingress, this applies to functions.
 
+mod accounts;
 pub mod body;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,43 +17,12 @@ use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock;
 use tokio::sync::Notify;
 
-/// Grants of one function that are compared to find one to revoke. Bounds the work if an attacker
-/// holds thousands.
-const COMPARED: usize = 32;
-
-/// Clients that are searched for an unused grant, in order of what they hold.
-const CLIENTS_COMPARED: usize = 8;
+use self::accounts::{Accounts, GrantKey};
 
 /// Retry interval while waiting: grants may have become unused.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The owner of a grant, which the budget can revoke.
-pub trait Holding: Send + Sync {
-    /// Returns the revocation priority of a grant of `amount`. Runs with the budget locked, so it
-    /// must be cheap.
-    fn priority(&self, amount: u64) -> Priority;
-
-    /// Releases the resource at once: the budget already counts it as free.
-    fn revoke(&self);
-}
-
-/// Revocation order of grants: the greatest is revoked first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Priority {
-    /// The grant is never revoked: it cannot be released early, and will be released soon.
-    Pinned,
-    /// The grant is in use, and is revoked only for clients that hold less.
-    InUse(u64),
-    /// The grant is unused, such as an idle connection. It is revoked before grants in use, even
-    /// for the same client.
-    Unused(u64),
-}
-
-impl Priority {
-    fn is_unused(self) -> bool {
-        matches!(self, Self::Unused(_))
-    }
-}
+pub use self::accounts::{Holding, Priority};
 
 /// The budget is exhausted, and no other client holds more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -80,22 +48,14 @@ pub struct Budget<F, H> {
 impl<F: Clone + Ord, H: Holding> Budget<F, H> {
     /// Creates a budget of `limit` units of a resource.
     pub fn new(limit: u64) -> Arc<Self> {
-        let accounts = Mutex::new(Accounts {
-            used: 0,
-            clients: BTreeMap::new(),
-            by_held: BTreeSet::new(),
-            next: 0,
-        });
-        let zero = || AtomicU64::new(0);
-        let (limit, released) = (AtomicU64::new(limit), Notify::new());
         Arc::new(Self {
-            limit,
-            accounts,
-            released,
-            growing: zero(),
-            used: zero(),
-            refused: zero(),
-            revoked: zero(),
+            limit: AtomicU64::new(limit),
+            accounts: Mutex::new(Accounts::new()),
+            released: Notify::new(),
+            growing: AtomicU64::new(0),
+            used: AtomicU64::new(0),
+            refused: AtomicU64::new(0),
+            revoked: AtomicU64::new(0),
         })
     }
 
@@ -137,25 +97,20 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
         amount: u64,
         holding: &Arc<H>,
     ) -> Result<Grant<F, H>, Exhausted> {
-        let account = account_of(client);
-        let id = {
-            let mut accounts = self.accounts.lock();
-            self.make_room(&mut accounts, account, function, amount)?;
-            let id = accounts.next;
-            accounts.next += 1;
-            accounts.open(account, function.clone(), id, Arc::clone(holding));
-            accounts.add(account, function, id, amount);
-            self.used.store(accounts.used, Ordering::Relaxed);
-            id
-        };
-        let (budget, function, holding) = (Arc::clone(self), function.clone(), Arc::clone(holding));
+        let client = account_of(client);
+
+        let mut accounts = self.accounts.lock();
+        self.make_room(&mut accounts, client, function, amount)?;
+        let key = accounts.open(client, function, Arc::clone(holding));
+        accounts.add(&key, amount);
+        self.used.store(accounts.used(), Ordering::Relaxed);
+        drop(accounts);
+
         Ok(Grant {
-            budget,
-            client: account,
-            function,
-            id,
+            budget: Arc::clone(self),
+            key,
             amount,
-            holding,
+            holding: Arc::clone(holding),
         })
     }
 
@@ -168,13 +123,13 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
         if let Ok(taken) = attempt() {
             return Ok(taken);
         }
+
         let deadline = clock::now() + timeout;
         loop {
             let next = deadline.min(clock::now() + ATTEMPT_INTERVAL);
-            let is_over = tokio::time::timeout_at(next, self.released.notified())
-                .await
-                .is_err()
-                && next == deadline;
+            let released = tokio::time::timeout_at(next, self.released.notified()).await;
+            let is_over = released.is_err() && next == deadline;
+
             match attempt() {
                 Ok(taken) => {
                     // One release may be enough for several waiting requests.
@@ -197,21 +152,12 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
 
     /// The amount that a client holds.
     pub(crate) fn held_by(&self, client: IpAddr) -> u64 {
-        self.accounts
-            .lock()
-            .clients
-            .get(&account_of(client))
-            .map_or(0, |client| client.held)
+        self.accounts.lock().held_by(account_of(client))
     }
 
     /// Returns whether a client holds more than half as much as the one that holds most.
     pub(crate) fn is_among_largest(&self, client: IpAddr) -> bool {
-        let most = self
-            .accounts
-            .lock()
-            .by_held
-            .last()
-            .map_or(0, |(held, _)| *held);
+        let most = self.accounts.lock().most_held();
         self.held_by(client) > most / 2
     }
 
@@ -221,13 +167,11 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
 
     /// Returns the usage and counters for metrics.
     pub fn state(&self) -> BudgetState {
-        let [refused, revoked] =
-            [&self.refused, &self.revoked].map(|count| count.load(Ordering::Relaxed));
         BudgetState {
             used: self.used(),
             limit: self.limit(),
-            refused,
-            revoked,
+            refused: self.refused.load(Ordering::Relaxed),
+            revoked: self.revoked.load(Ordering::Relaxed),
         }
     }
 
@@ -241,6 +185,7 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
         self.used.load(Ordering::Relaxed)
     }
 
+    /// Revokes grants until `amount` fits.
     fn make_room(
         &self,
         accounts: &mut Accounts<F, H>,
@@ -249,16 +194,15 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
         amount: u64,
     ) -> Result<(), Exhausted> {
         let limit = self.limit();
-        while accounts.used.saturating_add(amount) > limit {
-            let victim = if amount > limit {
-                None
-            } else {
-                accounts.victim(client, function, amount, limit)
-            };
-            let Some((client, function, id)) = victim else {
+        if amount > limit {
+            return Err(Exhausted { limit });
+        }
+
+        while accounts.used().saturating_add(amount) > limit {
+            let Some(victim) = accounts.victim(client, function, amount, limit) else {
                 return Err(Exhausted { limit });
             };
-            if let Some(holding) = accounts.close(client, &function, id) {
+            if let Some(holding) = accounts.close(&victim) {
                 self.revoked.fetch_add(1, Ordering::Relaxed);
                 holding.revoke();
             }
@@ -278,9 +222,7 @@ fn account_of(client: IpAddr) -> IpAddr {
 /// An amount of a budget, released when dropped.
 pub struct Grant<F: Clone + Ord, H: Holding> {
     budget: Arc<Budget<F, H>>,
-    client: IpAddr,
-    function: F,
-    id: u64,
+    key: GrantKey<F>,
     amount: u64,
     holding: Arc<H>,
 }
@@ -306,7 +248,11 @@ impl<F: Clone + Ord, H: Holding> Grant<F, H> {
     ) -> Result<(), Exhausted> {
         let budget = Arc::clone(&self.budget);
         let others = budget.growing.fetch_add(self.amount, Ordering::Relaxed);
-        let _growing = Growing(&budget.growing, self.amount);
+        let _growing = Growing {
+            total: &budget.growing,
+            amount: self.amount,
+        };
+
         if others >= budget.limit() / 2 {
             return self.grow(by);
         }
@@ -318,29 +264,31 @@ impl<F: Clone + Ord, H: Holding> Grant<F, H> {
         let revoked = Exhausted {
             limit: budget.limit(),
         };
+
         let mut accounts = budget.accounts.lock();
-        if !accounts.is_open(self.client, &self.function, self.id) {
+        if !accounts.is_open(&self.key) {
             return Err(revoked);
         }
-        budget.make_room(&mut accounts, self.client, &self.function, by)?;
+        budget.make_room(&mut accounts, self.key.client, &self.key.function, by)?;
         // Making room may have revoked this grant.
-        if !accounts.is_open(self.client, &self.function, self.id) {
+        if !accounts.is_open(&self.key) {
             return Err(revoked);
         }
-        accounts.add(self.client, &self.function, self.id, by);
-        budget.used.store(accounts.used, Ordering::Relaxed);
+
+        accounts.add(&self.key, by);
+        budget.used.store(accounts.used(), Ordering::Relaxed);
         self.amount += by;
         Ok(())
     }
 
     /// The account: an IPv4 address or an IPv6 network.
     pub fn client(&self) -> IpAddr {
-        self.client
+        self.key.client
     }
 
     /// Returns the key of the account within the client.
     pub fn function(&self) -> &F {
-        &self.function
+        &self.key.function
     }
 
     /// Returns the granted amount.
@@ -357,19 +305,22 @@ impl<F: Clone + Ord, H: Holding> Grant<F, H> {
 impl<F: Clone + Ord, H: Holding> Drop for Grant<F, H> {
     fn drop(&mut self) {
         let mut accounts = self.budget.accounts.lock();
-        accounts.close(self.client, &self.function, self.id);
-        self.budget.used.store(accounts.used, Ordering::Relaxed);
+        accounts.close(&self.key);
+        self.budget.used.store(accounts.used(), Ordering::Relaxed);
         drop(accounts);
         self.budget.released.notify_one();
     }
 }
 
 /// Subtracts an amount from [`Budget::growing`] when dropped.
-struct Growing<'a>(&'a AtomicU64, u64);
+struct Growing<'a> {
+    total: &'a AtomicU64,
+    amount: u64,
+}
 
 impl Drop for Growing<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(self.1, Ordering::Relaxed);
+        self.total.fetch_sub(self.amount, Ordering::Relaxed);
     }
 }
 
@@ -408,205 +359,6 @@ impl Holding for Revocation {
     }
 }
 
-struct Accounts<F, H> {
-    used: u64,
-    clients: BTreeMap<IpAddr, ClientAccount<F, H>>,
-    /// Clients in order of what they hold.
-    by_held: BTreeSet<(u64, IpAddr)>,
-    /// The id of the next grant.
-    next: u64,
-}
-
-struct ClientAccount<F, H> {
-    held: u64,
-    functions: BTreeMap<F, FunctionAccount<H>>,
-}
-
-struct FunctionAccount<H> {
-    held: u64,
-    grants: BTreeMap<u64, (u64, Arc<H>)>,
-    /// Id of the grant at which the last comparison ended.
-    compared_to: u64,
-    /// Grants that the last full scan found unused, with the highest priority last.
-    unused: Vec<(Priority, u64)>,
-    /// Searches to skip before the next full scan, so that one costs [`COMPARED`] comparisons on
-    /// average.
-    scan_delay: usize,
-}
-
-impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
-    fn open(&mut self, client: IpAddr, function: F, id: u64, holding: Arc<H>) {
-        let client = self.clients.entry(client).or_insert_with(|| ClientAccount {
-            held: 0,
-            functions: BTreeMap::new(),
-        });
-        let function = client
-            .functions
-            .entry(function)
-            .or_insert_with(|| FunctionAccount {
-                held: 0,
-                grants: BTreeMap::new(),
-                compared_to: 0,
-                unused: Vec::new(),
-                scan_delay: 0,
-            });
-        function.grants.insert(id, (0, holding));
-    }
-
-    fn is_open(&self, client: IpAddr, function: &F, id: u64) -> bool {
-        self.function(client, function)
-            .is_some_and(|function| function.grants.contains_key(&id))
-    }
-
-    fn function(&self, client: IpAddr, function: &F) -> Option<&FunctionAccount<H>> {
-        self.clients.get(&client)?.functions.get(function)
-    }
-
-    fn add(&mut self, address: IpAddr, function: &F, id: u64, amount: u64) {
-        let Some(client) = self.clients.get_mut(&address) else {
-            return;
-        };
-        let Some(function) = client.functions.get_mut(function) else {
-            return;
-        };
-        let Some((held, _)) = function.grants.get_mut(&id) else {
-            return;
-        };
-        *held += amount;
-        function.held += amount;
-        self.by_held.remove(&(client.held, address));
-        client.held += amount;
-        self.by_held.insert((client.held, address));
-        self.used += amount;
-    }
-
-    /// Removes a grant and returns its owner, or `None` if it was already removed.
-    fn close(&mut self, address: IpAddr, name: &F, id: u64) -> Option<Arc<H>> {
-        let client = self.clients.get_mut(&address)?;
-        let function = client.functions.get_mut(name)?;
-        let (amount, holding) = function.grants.remove(&id)?;
-        function.held -= amount;
-        self.by_held.remove(&(client.held, address));
-        client.held -= amount;
-        self.used -= amount;
-        if function.grants.is_empty() {
-            client.functions.remove(name);
-        }
-        if client.functions.is_empty() {
-            self.clients.remove(&address);
-        } else {
-            self.by_held.insert((client.held, address));
-        }
-        Some(holding)
-    }
-
-    /// Chooses a grant to revoke for one of `amount`: an unused one of clients that hold more; else
-    /// an unused one of the same client if it exceeds an equal share of `limit`; else one in use of
-    /// the client that holds most.
-    fn victim(
-        &mut self,
-        client: IpAddr,
-        function: &F,
-        amount: u64,
-        limit: u64,
-    ) -> Option<(IpAddr, F, u64)> {
-        let own = self.clients.get(&client).map_or(0, |client| client.held) + amount;
-        let own_function = self
-            .function(client, function)
-            .map_or(0, |function| function.held)
-            + amount;
-        // Clients with equal shares are not revoked for each other.
-        let heavier = self
-            .by_held
-            .iter()
-            .rev()
-            .take_while(|(held, _)| *held > own)
-            .take(CLIENTS_COMPARED);
-        let compared: Vec<IpAddr> = heavier
-            .map(|(_, address)| *address)
-            .chain([client])
-            .collect();
-        let is_over_share = own > limit / self.clients.len().max(1) as u64;
-        let mut in_use = None;
-        for address in compared {
-            let functions = self
-                .clients
-                .get_mut(&address)
-                .map(|client| client.functions.iter_mut());
-            let Some((name, largest)) =
-                functions.and_then(|all| all.max_by_key(|(_, function)| function.held))
-            else {
-                continue;
-            };
-            match largest.candidate() {
-                Some((id, Priority::Unused(_)))
-                    if address != client || is_over_share || in_use.is_none() =>
-                {
-                    return Some((address, name.clone(), id));
-                }
-                Some((id, Priority::InUse(_)))
-                    if address != client || largest.held > own_function =>
-                {
-                    in_use.get_or_insert_with(|| (address, name.clone(), id));
-                }
-                _ => {}
-            }
-        }
-        in_use
-    }
-}
-
-impl<H: Holding> FunctionAccount<H> {
-    /// The grant with the highest priority among the next few or, if these are all in use, an
-    /// unused one.
-    fn candidate(&mut self) -> Option<(u64, Priority)> {
-        let after = (Bound::Excluded(self.compared_to), Bound::Unbounded);
-        let compared = self
-            .grants
-            .range(after)
-            .chain(&self.grants)
-            .take(COMPARED.min(self.grants.len()));
-        let mut first = None;
-        for (&id, (amount, holding)) in compared {
-            self.compared_to = id;
-            let priority = holding.priority(*amount);
-            if first.is_none_or(|(_, highest)| priority > highest) {
-                first = Some((id, priority));
-            }
-        }
-        first
-            .filter(|(_, priority)| priority.is_unused())
-            .or_else(|| self.find_unused())
-            .or(first)
-    }
-
-    /// Searches all grants for an unused one, which may follow thousands of calls that hang.
-    fn find_unused(&mut self) -> Option<(u64, Priority)> {
-        while let Some(&(_, id)) = self.unused.last() {
-            match self
-                .grants
-                .get(&id)
-                .map(|(amount, holding)| holding.priority(*amount))
-            {
-                Some(priority) if priority.is_unused() => return Some((id, priority)),
-                _ => self.unused.pop(),
-            };
-        }
-        if self.scan_delay > 0 {
-            self.scan_delay -= 1;
-            return None;
-        }
-        let all = self
-            .grants
-            .iter()
-            .map(|(id, (amount, holding))| (holding.priority(*amount), *id));
-        self.unused = all.filter(|(priority, _)| priority.is_unused()).collect();
-        self.unused.sort_unstable();
-        self.scan_delay = (self.grants.len() / COMPARED).saturating_sub(self.unused.len());
-        self.unused.last().map(|&(priority, id)| (id, priority))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
@@ -636,15 +388,18 @@ mod tests {
     fn grants_until_exhausted_and_again_after_release() {
         let budget = Buffers::new(10);
         let first = take(&budget, 1, "f", 10).unwrap();
+
         assert_eq!(
             take(&budget, 1, "f", 1).err(),
             Some(Exhausted { limit: 10 })
         );
         assert!(take(&budget, 2, "f", 11).is_err());
+
         drop(first);
         assert_eq!(budget.used(), 0);
         assert!(take(&budget, 1, "f", 10).is_ok());
-        assert_eq!((budget.state().refused, budget.state().revoked), (2, 0));
+        assert_eq!(budget.state().refused, 2);
+        assert_eq!(budget.state().revoked, 0);
     }
 
     #[test]
@@ -655,13 +410,17 @@ mod tests {
             take(&budget, 1, "g", 5).unwrap(),
         ];
         let light = take(&budget, 2, "f", 2).unwrap();
+
         let newcomer = take(&budget, 3, "f", 2).unwrap();
+
         assert_eq!(
             heavy.each_ref().map(|grant| grant.holding().is_revoked()),
             [false, true]
         );
-        assert!(!light.holding().is_revoked() && !newcomer.holding().is_revoked());
+        assert!(!light.holding().is_revoked());
+        assert!(!newcomer.holding().is_revoked());
         assert_eq!(budget.used(), 7);
+
         // A revoked grant was already released.
         drop(heavy);
         assert_eq!(budget.used(), 4);
@@ -674,7 +433,9 @@ mod tests {
             take(&budget, 1, "flooded", 4).unwrap(),
             take(&budget, 1, "flooded", 4).unwrap(),
         ];
+
         let other = take(&budget, 1, "other", 3).unwrap();
+
         assert_eq!(
             flooded
                 .iter()
@@ -694,109 +455,109 @@ mod tests {
         let budget = Buffers::new(10);
         let mut heavy = take(&budget, 1, "f", 5).unwrap();
         let mut light = take(&budget, 2, "f", 3).unwrap();
+
         heavy.grow(2).unwrap();
         assert!(heavy.grow(1).is_err());
+
         light.grow(1).unwrap();
-        assert!(heavy.holding().is_revoked() && heavy.grow(1).is_err());
-        assert_eq!((light.amount(), budget.used()), (4, 4));
+        assert!(heavy.holding().is_revoked());
+        assert!(heavy.grow(1).is_err());
+        assert_eq!(light.amount(), 4);
+        assert_eq!(budget.used(), 4);
     }
 
     #[test]
     fn revokes_unused_grants_first() {
         let budget = Budget::<(), Connected>::new(4);
-        let connect = |priority| {
-            let holding = Arc::new(Connected(priority, Revocation::default()));
-            budget.take(Ipv4Addr::LOCALHOST.into(), (), 1, holding)
-        };
         let priorities = [
             Priority::InUse(9),
             Priority::Unused(1),
             Priority::Unused(2),
             Priority::InUse(1),
         ];
-        let open = priorities.map(|priority| connect(priority).unwrap());
-        let later = [
-            connect(Priority::InUse(0)).unwrap(),
-            connect(Priority::InUse(0)).unwrap(),
-        ];
-        let revoked = open.each_ref().map(|grant| grant.holding().1.is_revoked());
+        let open = priorities.map(|priority| connect(&budget, 1, priority).unwrap());
+
+        let _later = connect_many(&budget, 1, Priority::InUse(0), 2);
+
+        let revoked = open.each_ref().map(is_revoked);
         assert_eq!(revoked, [false, true, true, false]);
         assert!(
-            connect(Priority::InUse(0)).is_err(),
+            connect(&budget, 1, Priority::InUse(0)).is_err(),
             "all are in use by the same client"
         );
-        drop(later);
     }
 
-    struct Connected(Priority, Revocation);
+    const BUSY: Priority = Priority::InUse(1);
+    const IDLE: Priority = Priority::Unused(1);
+
+    type Connections = Arc<Budget<(), Connected>>;
+    type Open = Grant<(), Connected>;
+
+    struct Connected {
+        priority: Priority,
+        revocation: Revocation,
+    }
 
     impl Holding for Connected {
         fn priority(&self, _amount: u64) -> Priority {
-            self.0
+            self.priority
         }
 
         fn revoke(&self) {
-            self.1.revoke();
+            self.revocation.revoke();
         }
     }
 
-    fn connect(
-        budget: &Arc<Budget<(), Connected>>,
-        client: u8,
-        is_unused: bool,
-    ) -> Grant<(), Connected> {
-        let priority = if is_unused {
-            Priority::Unused(1)
-        } else {
-            Priority::InUse(1)
-        };
-        let holding = Arc::new(Connected(priority, Revocation::default()));
-        budget
-            .take(Ipv4Addr::new(10, 0, 0, client).into(), (), 1, holding)
-            .unwrap()
+    fn connect(budget: &Connections, client: u8, priority: Priority) -> Result<Open, Exhausted> {
+        let holding = Arc::new(Connected {
+            priority,
+            revocation: Revocation::default(),
+        });
+        budget.take(Ipv4Addr::new(10, 0, 0, client).into(), (), 1, holding)
+    }
+
+    fn connect_many(budget: &Connections, client: u8, priority: Priority, count: u8) -> Vec<Open> {
+        (0..count)
+            .map(|_| connect(budget, client, priority).unwrap())
+            .collect()
+    }
+
+    fn is_revoked(grant: &Open) -> bool {
+        grant.holding().revocation.is_revoked()
+    }
+
+    fn count_revoked(grants: &[Open]) -> usize {
+        grants.iter().filter(|grant| is_revoked(grant)).count()
     }
 
     #[test]
     fn revokes_unused_grants_of_any_client_first() {
         let budget = Budget::new(9);
-        let connect = |client, is_unused| connect(&budget, client, is_unused);
-        let revoked = |grants: &[Grant<(), Connected>]| {
-            grants
-                .iter()
-                .filter(|grant| grant.holding().1.is_revoked())
-                .count()
-        };
-        let busy: Vec<_> = (0..5).map(|_| connect(1, false)).collect();
-        let idle: Vec<_> = (0..4).map(|_| connect(2, true)).collect();
-        let newcomer = connect(3, false);
-        assert_eq!(
-            (revoked(&busy), revoked(&idle)),
-            (0, 1),
-            "the idle client gives way, though it holds less"
-        );
-        let more = connect(2, true);
-        assert_eq!(
-            (revoked(&busy), revoked(&idle)),
-            (0, 2),
-            "over its share, the idle client gives way to itself"
-        );
-        drop((newcomer, more));
+        let busy = connect_many(&budget, 1, BUSY, 5);
+        let idle = connect_many(&budget, 2, IDLE, 4);
+
+        // The idle client gives way, though it holds less.
+        let _newcomer = connect(&budget, 3, BUSY).unwrap();
+        assert_eq!(count_revoked(&busy), 0);
+        assert_eq!(count_revoked(&idle), 1);
+
+        // Over its share, the idle client gives way to itself.
+        let _more = connect(&budget, 2, IDLE).unwrap();
+        assert_eq!(count_revoked(&busy), 0);
+        assert_eq!(count_revoked(&idle), 2);
     }
 
     #[test]
     fn keeps_unused_grants_within_an_equal_share() {
         let budget = Budget::new(9);
-        let connect = |client, is_unused| connect(&budget, client, is_unused);
-        let kept = connect(2, true);
-        let busy: Vec<_> = (0..8).map(|_| connect(1, false)).collect();
-        let further = connect(2, false);
-        assert!(!kept.holding().1.is_revoked() && !further.holding().1.is_revoked());
-        assert_eq!(
-            busy.iter()
-                .filter(|grant| grant.holding().1.is_revoked())
-                .count(),
-            1
-        );
+        let kept = connect(&budget, 2, IDLE).unwrap();
+        let busy = connect_many(&budget, 1, BUSY, 8);
+
+        let further = connect(&budget, 2, BUSY).unwrap();
+
+        assert!(!is_revoked(&kept));
+        assert!(!is_revoked(&further));
+        assert_eq!(count_revoked(&busy), 1);
     }
 
     #[test]
@@ -810,6 +571,7 @@ mod tests {
                 panic!("it was revoked");
             }
         }
+
         let budget = Budget::<(), Pinned>::new(4);
         let from = |client, amount| {
             budget.take(
@@ -820,6 +582,7 @@ mod tests {
             )
         };
         let _held = from(1, 3).unwrap();
+
         assert!(from(2, 2).is_err());
         assert!(from(2, 1).is_ok());
     }
@@ -828,8 +591,10 @@ mod tests {
     fn a_lower_limit_applies_to_the_next_request() {
         let budget = Buffers::new(10);
         let heavy = take(&budget, 1, "f", 8).unwrap();
+
         budget.set_limit(4);
         assert!(!heavy.holding().is_revoked());
+
         assert!(take(&budget, 2, "f", 2).is_ok());
         assert!(heavy.holding().is_revoked());
     }
@@ -848,20 +613,22 @@ mod tests {
             )
         };
         let first = take(&budget, 1, "f", 10).unwrap();
+
         let began = clock::now();
         assert!(take_within(1).await.is_err());
-        assert_eq!((began.elapsed(), budget.state().refused), (timeout, 1));
+        assert_eq!(began.elapsed(), timeout);
+        assert_eq!(budget.state().refused, 1);
+
         let release = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
             drop(first);
         };
         // One release is enough for both.
         let (one, other, ()) = tokio::join!(take_within(5), take_within(5), release);
-        assert!(one.is_ok() && other.is_ok());
-        assert_eq!(
-            (began.elapsed(), budget.state().refused),
-            (Duration::from_secs(3), 1)
-        );
+        assert!(one.is_ok());
+        assert!(other.is_ok());
+        assert_eq!(began.elapsed(), Duration::from_secs(3));
+        assert_eq!(budget.state().refused, 1);
     }
 
     #[test]
@@ -874,6 +641,7 @@ mod tests {
             from("2001:db8::1", 5).unwrap(),
             from("2001:db8::2", 5).unwrap(),
         ];
+
         assert!(from("2001:db8::3", 1).is_err());
         assert!(from("2001:db8:0:1::1", 1).is_ok());
         drop(held);
@@ -887,6 +655,13 @@ mod tests {
         revocation.revoked().await;
     }
 
+    fn share(held: &[(u8, Held)], client: u8) -> u64 {
+        held.iter()
+            .filter(|(owner, _)| *owner == client)
+            .map(|(_, grant)| grant.amount())
+            .sum()
+    }
+
     proptest! {
         /// A client is only rejected if no other client holds more, and the sum never exceeds the
         /// limit.
@@ -897,21 +672,24 @@ mod tests {
             const FUNCTIONS: [&str; 3] = ["f", "g", "h"];
             let budget = Buffers::new(100);
             let mut held: Vec<(u8, Held)> = Vec::new();
+
             for (client, function, amount, releases) in steps {
                 held.retain(|(_, grant)| !grant.holding().is_revoked());
                 if releases && !held.is_empty() {
                     held.swap_remove(usize::from(client) % held.len());
                     continue;
                 }
+
                 let taken = take(&budget, client, FUNCTIONS[usize::from(function)], amount);
                 held.retain(|(_, grant)| !grant.holding().is_revoked());
-                let share = |of: u8| {
-                    let own = held.iter().filter(|(owner, _)| *owner == of);
-                    own.map(|(_, grant)| grant.amount()).sum::<u64>()
-                };
-                let heaviest = (0..6).filter(|other| *other != client).map(share).max().unwrap_or(0);
-                prop_assert!(taken.is_ok() || share(client) + amount >= heaviest, "refused beside {heaviest}");
-                held.extend(taken.ok().map(|grant| (client, grant)));
+
+                let others = (0..6).filter(|other| *other != client);
+                let heaviest = others.map(|other| share(&held, other)).max().unwrap_or(0);
+                match taken {
+                    Ok(grant) => held.push((client, grant)),
+                    Err(_) => prop_assert!(share(&held, client) + amount >= heaviest),
+                }
+
                 let sum: u64 = held.iter().map(|(_, grant)| grant.amount()).sum();
                 prop_assert_eq!(sum, budget.used());
                 prop_assert!(sum <= 100);

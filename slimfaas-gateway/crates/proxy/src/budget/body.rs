@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
+use slimfaas_model::duration;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock::{self, Tick};
@@ -54,15 +55,10 @@ impl BodyMemory {
     ///
     /// Fails if no memory becomes free within a few seconds.
     pub async fn buffer(&self, client: IpAddr, purpose: Purpose) -> Result<Buffer, Exhausted> {
+        let arrival = Arc::new(Arrival::begin());
         let grant = self
             .0
-            .take_within(
-                client,
-                purpose,
-                FIRST_BYTES,
-                Arc::new(Arrival::begin()),
-                MEMORY_TIMEOUT,
-            )
+            .take_within(client, purpose, FIRST_BYTES, arrival, MEMORY_TIMEOUT)
             .await?;
         Ok(Buffer(grant))
     }
@@ -127,6 +123,7 @@ pub struct Arrival {
     revocation: Revocation,
 }
 
+/// The values of [`Arrival::phase`].
 const ARRIVING: u8 = 0;
 const KEPT: u8 = 1;
 const HANDED_ON: u8 = 2;
@@ -184,12 +181,12 @@ impl Holding for Arrival {
     fn priority(&self, amount: u64) -> Priority {
         match self.phase.load(Ordering::Relaxed) {
             ARRIVING => {
-                let waited =
-                    Tick(self.progressed.load(Ordering::Relaxed)).until(Tick::of(clock::now()));
+                let progressed = Tick(self.progressed.load(Ordering::Relaxed));
+                let waited = progressed.until(Tick::of(clock::now()));
                 if waited < STALLED_AFTER {
                     return Priority::InUse(amount);
                 }
-                Priority::Unused(u64::try_from(waited.as_millis()).unwrap_or(u64::MAX))
+                Priority::Unused(duration::millis(waited))
             }
             KEPT => Priority::InUse(amount),
             _handed_on => Priority::Pinned,
@@ -217,9 +214,11 @@ mod tests {
     async fn revokes_a_stalled_body_for_the_same_client_and_function() {
         let memory = BodyMemory::new(FIRST_BYTES);
         let stalled = memory.buffer(CLIENT, call()).await.unwrap();
+
         let began = clock::now();
         assert!(memory.buffer(CLIENT, call()).await.is_ok());
         assert_eq!(began.elapsed(), STALLED_AFTER);
+
         assert_eq!(
             stalled
                 .arrival()
@@ -238,11 +237,14 @@ mod tests {
             arrival.received(usize::try_from(PROGRESS_BYTES).unwrap());
             assert_eq!(arrival.priority(7), Priority::InUse(7));
         }
+
         tokio::time::sleep(STALLED_AFTER).await;
         arrival.received(300);
         assert_eq!(arrival.priority(7), Priority::Unused(2000));
+
         arrival.keep();
         assert_eq!(arrival.priority(7), Priority::InUse(7));
+
         arrival.hand_on();
         assert_eq!(arrival.priority(7), Priority::Pinned);
     }
@@ -254,6 +256,7 @@ mod tests {
         let second = memory.buffer(CLIENT, call()).await.unwrap();
         let grow =
             |mut buffer: Buffer| async move { buffer.reserve(2 * FIRST_BYTES).await.is_ok() };
+
         let began = clock::now();
         assert_eq!(
             futures::future::join(grow(first), grow(second)).await,
@@ -266,6 +269,7 @@ mod tests {
     async fn a_buffer_accounts_for_what_has_arrived() {
         let memory = BodyMemory::new(10 * FIRST_BYTES);
         let mut buffer = memory.buffer(CLIENT, call()).await.unwrap();
+
         for (bytes, used) in [
             (1, 1),
             (FIRST_BYTES, 1),

@@ -1,0 +1,330 @@
+//! The grants of one budget by client and function, and the choice of the one to revoke.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// Grants of one function that are compared to find one to revoke. Bounds the work if an attacker
+/// holds thousands.
+const COMPARED: usize = 32;
+
+/// Clients that are searched for an unused grant, in order of what they hold.
+const CLIENTS_COMPARED: usize = 8;
+
+/// The owner of a grant, which the budget can revoke.
+pub trait Holding: Send + Sync {
+    /// Returns the revocation priority of a grant of `amount`. Runs with the budget locked, so it
+    /// must be cheap.
+    fn priority(&self, amount: u64) -> Priority;
+
+    /// Releases the resource at once: the budget already counts it as free.
+    fn revoke(&self);
+}
+
+/// Revocation order of grants: the greatest is revoked first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Priority {
+    /// The grant is never revoked: it cannot be released early, and will be released soon.
+    Pinned,
+    /// The grant is in use, and is revoked only for clients that hold less.
+    InUse(u64),
+    /// The grant is unused, such as an idle connection. It is revoked before grants in use, even
+    /// for the same client.
+    Unused(u64),
+}
+
+impl Priority {
+    fn is_unused(self) -> bool {
+        matches!(self, Self::Unused(_))
+    }
+}
+
+/// The position of a grant in the accounts.
+pub(super) struct GrantKey<F> {
+    pub(super) client: IpAddr,
+    pub(super) function: F,
+    id: u64,
+}
+
+pub(super) struct Accounts<F, H> {
+    used: u64,
+    clients: BTreeMap<IpAddr, ClientAccount<F, H>>,
+    /// Clients in order of what they hold.
+    by_held: BTreeSet<(u64, IpAddr)>,
+    /// The id of the next grant.
+    next: u64,
+}
+
+struct ClientAccount<F, H> {
+    held: u64,
+    functions: BTreeMap<F, FunctionAccount<H>>,
+}
+
+struct FunctionAccount<H> {
+    held: u64,
+    grants: BTreeMap<u64, GrantEntry<H>>,
+    /// Id of the grant at which the last comparison ended.
+    compared_to: u64,
+    /// Grants that the last full scan found unused, with the highest priority last.
+    unused: Vec<RankedGrant>,
+    /// Searches to skip before the next full scan, so that one costs [`COMPARED`] comparisons on
+    /// average.
+    scan_delay: usize,
+}
+
+struct GrantEntry<H> {
+    amount: u64,
+    holding: Arc<H>,
+}
+
+impl<H: Holding> GrantEntry<H> {
+    fn rank(&self, id: u64) -> RankedGrant {
+        RankedGrant {
+            priority: self.holding.priority(self.amount),
+            id,
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RankedGrant {
+    priority: Priority,
+    id: u64,
+}
+
+/// The grant that a client would lose first.
+struct Revocable<F> {
+    key: GrantKey<F>,
+    priority: Priority,
+    /// The amount that the client holds for the grant's function.
+    function_held: u64,
+}
+
+impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
+    pub(super) fn new() -> Self {
+        Self {
+            used: 0,
+            clients: BTreeMap::new(),
+            by_held: BTreeSet::new(),
+            next: 0,
+        }
+    }
+
+    pub(super) fn used(&self) -> u64 {
+        self.used
+    }
+
+    pub(super) fn held_by(&self, client: IpAddr) -> u64 {
+        self.clients.get(&client).map_or(0, |client| client.held)
+    }
+
+    /// Returns the amount of the client that holds most.
+    pub(super) fn most_held(&self) -> u64 {
+        self.by_held.last().map_or(0, |(held, _)| *held)
+    }
+
+    /// Creates an empty grant.
+    pub(super) fn open(&mut self, client: IpAddr, function: &F, holding: Arc<H>) -> GrantKey<F> {
+        let id = self.next;
+        self.next += 1;
+
+        let of_client = self.clients.entry(client).or_insert_with(|| ClientAccount {
+            held: 0,
+            functions: BTreeMap::new(),
+        });
+        let of_function = of_client
+            .functions
+            .entry(function.clone())
+            .or_insert_with(FunctionAccount::new);
+        of_function
+            .grants
+            .insert(id, GrantEntry { amount: 0, holding });
+
+        GrantKey {
+            client,
+            function: function.clone(),
+            id,
+        }
+    }
+
+    pub(super) fn is_open(&self, key: &GrantKey<F>) -> bool {
+        self.function(key.client, &key.function)
+            .is_some_and(|function| function.grants.contains_key(&key.id))
+    }
+
+    fn function(&self, client: IpAddr, function: &F) -> Option<&FunctionAccount<H>> {
+        self.clients.get(&client)?.functions.get(function)
+    }
+
+    /// Increases a grant, unless it was removed.
+    pub(super) fn add(&mut self, key: &GrantKey<F>, amount: u64) {
+        let Some(client) = self.clients.get_mut(&key.client) else {
+            return;
+        };
+        let Some(function) = client.functions.get_mut(&key.function) else {
+            return;
+        };
+        let Some(grant) = function.grants.get_mut(&key.id) else {
+            return;
+        };
+
+        self.by_held.remove(&(client.held, key.client));
+        grant.amount += amount;
+        function.held += amount;
+        client.held += amount;
+        self.used += amount;
+        self.by_held.insert((client.held, key.client));
+    }
+
+    /// Removes a grant and returns its owner, or `None` if it was already removed.
+    pub(super) fn close(&mut self, key: &GrantKey<F>) -> Option<Arc<H>> {
+        let client = self.clients.get_mut(&key.client)?;
+        let function = client.functions.get_mut(&key.function)?;
+        let GrantEntry { amount, holding } = function.grants.remove(&key.id)?;
+
+        self.by_held.remove(&(client.held, key.client));
+        function.held -= amount;
+        client.held -= amount;
+        self.used -= amount;
+
+        if function.grants.is_empty() {
+            client.functions.remove(&key.function);
+        }
+        if client.functions.is_empty() {
+            self.clients.remove(&key.client);
+        } else {
+            self.by_held.insert((client.held, key.client));
+        }
+        Some(holding)
+    }
+
+    /// Chooses a grant to revoke for one of `amount`: an unused one of clients that hold more; else
+    /// an unused one of the same client if it exceeds an equal share of `limit`; else one in use of
+    /// the client that holds most.
+    pub(super) fn victim(
+        &mut self,
+        client: IpAddr,
+        function: &F,
+        amount: u64,
+        limit: u64,
+    ) -> Option<GrantKey<F>> {
+        let client_total = self.held_by(client) + amount;
+        let function_account = self.function(client, function);
+        let function_total = function_account.map_or(0, |account| account.held) + amount;
+        let equal_share = limit / self.clients.len().max(1) as u64;
+
+        let mut in_use = None;
+        for heavier in self.holding_more_than(client_total) {
+            let Some(grant) = self.revocable(heavier) else {
+                continue;
+            };
+            match grant.priority {
+                Priority::Unused(_) => return Some(grant.key),
+                Priority::InUse(_) if in_use.is_none() => in_use = Some(grant.key),
+                Priority::InUse(_) | Priority::Pinned => {}
+            }
+        }
+
+        let Some(grant) = self.revocable(client) else {
+            return in_use;
+        };
+        match grant.priority {
+            Priority::Unused(_) if client_total > equal_share => Some(grant.key),
+            _ if in_use.is_some() => in_use,
+            Priority::Unused(_) => Some(grant.key),
+            // Within one client, the function that holds most gives way.
+            Priority::InUse(_) if grant.function_held > function_total => Some(grant.key),
+            Priority::InUse(_) | Priority::Pinned => None,
+        }
+    }
+
+    /// Returns the largest clients first. Clients with equal shares are not revoked for each other.
+    fn holding_more_than(&self, amount: u64) -> Vec<IpAddr> {
+        self.by_held
+            .iter()
+            .rev()
+            .take_while(|(held, _)| *held > amount)
+            .take(CLIENTS_COMPARED)
+            .map(|(_, client)| *client)
+            .collect()
+    }
+
+    /// Chooses among the grants of the function for which a client holds most.
+    fn revocable(&mut self, client: IpAddr) -> Option<Revocable<F>> {
+        let functions = self.clients.get_mut(&client)?.functions.iter_mut();
+        let (function, account) = functions.max_by_key(|(_, account)| account.held)?;
+        let RankedGrant { priority, id } = account.candidate()?;
+
+        Some(Revocable {
+            key: GrantKey {
+                client,
+                function: function.clone(),
+                id,
+            },
+            priority,
+            function_held: account.held,
+        })
+    }
+}
+
+impl<H: Holding> FunctionAccount<H> {
+    fn new() -> Self {
+        Self {
+            held: 0,
+            grants: BTreeMap::new(),
+            compared_to: 0,
+            unused: Vec::new(),
+            scan_delay: 0,
+        }
+    }
+
+    /// The grant with the highest priority among the next few or, if these are all in use, an
+    /// unused one.
+    fn candidate(&mut self) -> Option<RankedGrant> {
+        // Each search continues where the last one ended, and wraps around.
+        let after = (Bound::Excluded(self.compared_to), Bound::Unbounded);
+        let compared = self
+            .grants
+            .range(after)
+            .chain(&self.grants)
+            .take(COMPARED.min(self.grants.len()));
+
+        let mut highest: Option<RankedGrant> = None;
+        for (&id, grant) in compared {
+            self.compared_to = id;
+            let ranked = grant.rank(id);
+            if highest.is_none_or(|highest| ranked.priority > highest.priority) {
+                highest = Some(ranked);
+            }
+        }
+
+        if highest.is_some_and(|highest| highest.priority.is_unused()) {
+            return highest;
+        }
+        self.find_unused().or(highest)
+    }
+
+    /// Searches all grants for an unused one, which may follow thousands of calls that hang.
+    fn find_unused(&mut self) -> Option<RankedGrant> {
+        // Since the last scan, its grants may have been released or used again.
+        while let Some(&RankedGrant { id, .. }) = self.unused.last() {
+            let current = self.grants.get(&id).map(|grant| grant.rank(id));
+            if current.is_some_and(|current| current.priority.is_unused()) {
+                return current;
+            }
+            self.unused.pop();
+        }
+
+        if self.scan_delay > 0 {
+            self.scan_delay -= 1;
+            return None;
+        }
+
+        let all = self.grants.iter().map(|(id, grant)| grant.rank(*id));
+        self.unused = all.filter(|grant| grant.priority.is_unused()).collect();
+        self.unused.sort_unstable();
+        self.scan_delay = (self.grants.len() / COMPARED).saturating_sub(self.unused.len());
+        self.unused.last().copied()
+    }
+}

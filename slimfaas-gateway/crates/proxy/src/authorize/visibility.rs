@@ -372,7 +372,10 @@ mod tests {
         }
 
         #[test]
-        fn the_rest_of_a_plain_path_is_plain(path in odd_path(), at in any::<prop::sample::Index>()) {
+        fn the_rest_of_a_plain_path_is_plain(
+            path in odd_path(),
+            at in any::<prop::sample::Index>(),
+        ) {
             if slimfaas_model::path::is_plain(&path) {
                 let slashes: Vec<usize> = path.match_indices('/').map(|(index, _)| index).collect();
                 let rest = &path[*at.get(&slashes)..];

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use http::request;
+use http::uri::PathAndQuery;
 use parking_lot::Mutex;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock::{self, Tick};
@@ -28,6 +29,9 @@ const RESERVE: u64 = 64;
 
 /// Number of concurrent calls that a function may have as long as any connection is free.
 const CALLS_MIN: u64 = 8;
+
+/// One part in this many of the budget is kept for functions with few calls.
+const HEADROOM_DIVISOR: u64 = 8;
 
 /// Size in bytes of the largest head that the budget of its connection covers.
 pub(crate) const SMALL_HEAD_BYTES: usize = 16 << 10;
@@ -47,18 +51,24 @@ pub struct Admission {
 }
 
 /// Adds an amount to a gauge until it is dropped.
-pub(crate) struct GaugeGuard(Arc<AtomicU64>, u64);
+pub(crate) struct GaugeGuard {
+    gauge: Arc<AtomicU64>,
+    amount: u64,
+}
 
 impl GaugeGuard {
     fn add(gauge: &Arc<AtomicU64>, amount: u64) -> Self {
         gauge.fetch_add(amount, Ordering::Relaxed);
-        Self(Arc::clone(gauge), amount)
+        Self {
+            gauge: Arc::clone(gauge),
+            amount,
+        }
     }
 }
 
 impl Drop for GaugeGuard {
     fn drop(&mut self) {
-        self.0.fetch_sub(self.1, Ordering::Relaxed);
+        self.gauge.fetch_sub(self.amount, Ordering::Relaxed);
     }
 }
 
@@ -66,10 +76,9 @@ impl Admission {
     /// Creates a budget of `connections`. Each request beyond the first on a connection counts as
     /// one.
     pub fn new(connections: u64) -> Self {
-        let (open, reserve) = (Budget::new(connections), Budget::new(RESERVE));
         Self {
-            open,
-            reserve,
+            open: Budget::new(connections),
+            reserve: Budget::new(RESERVE),
             large_heads: Arc::default(),
             upstreams: Arc::default(),
         }
@@ -91,24 +100,13 @@ impl Admission {
         client: IpAddr,
         activity: &Arc<ConnectionActivity>,
     ) -> Result<Admitted, Exhausted> {
-        let holder = |kind| {
-            Arc::new(BudgetHolder {
-                kind,
-                task: Mutex::new(HolderTask::Starting),
-            })
-        };
-        self.open
-            .take(
-                client,
-                (),
-                1,
-                holder(HolderKind::Connection(Arc::clone(activity))),
-            )
-            .or_else(|_exhausted| {
-                let accepted = Tick::of(clock::now());
-                self.reserve
-                    .take(client, (), 1, holder(HolderKind::Reserve(accepted)))
-            })
+        let holder = BudgetHolder::starting(HolderKind::Connection(Arc::clone(activity)));
+        if let Ok(admitted) = self.open.take(client, (), 1, holder) {
+            return Ok(admitted);
+        }
+
+        let holder = BudgetHolder::starting(HolderKind::Reserve(Tick::of(clock::now())));
+        self.reserve.take(client, (), 1, holder)
     }
 
     /// Admits a request's head. A large one counts as further connections: it is in memory as
@@ -122,6 +120,7 @@ impl Admission {
         if bytes <= SMALL_HEAD_BYTES {
             return Ok(None);
         }
+
         let amount = (2 * bytes as u64).div_ceil(CONNECTION_BYTES);
         let admitted = self.open.take(
             connection.client(),
@@ -135,7 +134,11 @@ impl Admission {
     /// Returns whether the last eighth of the budget is in use. Connections that are accepted
     /// before then need no [`Self::admits_call`], which keeps it off the fast path.
     pub(crate) fn is_nearly_full(&self) -> bool {
-        self.open.used() + self.open.limit() / 8 > self.open.limit()
+        self.open.used() + self.headroom() > self.open.limit()
+    }
+
+    fn headroom(&self) -> u64 {
+        self.open.limit() / HEADROOM_DIVISOR
     }
 
     /// Returns whether a function gets another synchronous call while `requests` are in progress.
@@ -150,14 +153,14 @@ impl Admission {
         events: impl FnOnce() -> usize,
     ) -> bool {
         // Idle connections count as free, since they can be evicted.
-        let free = self
-            .open
-            .limit()
-            .saturating_sub(requests + self.large_heads.load(Ordering::Relaxed));
-        let calls = function.calls.local_requests();
-        free >= self.open.limit() / 8
-            || u64::from(calls) + (events() as u64) < free.max(CALLS_MIN)
-            || !self.open.is_among_largest(client)
+        let in_use = requests + self.large_heads.load(Ordering::Relaxed);
+        let free = self.open.limit().saturating_sub(in_use);
+        if free >= self.headroom() {
+            return true;
+        }
+
+        let calls = u64::from(function.calls.local_requests()) + events() as u64;
+        calls < free.max(CALLS_MIN) || !self.open.is_among_largest(client)
     }
 
     /// Counts an HTTP/1.1 connection to a function.
@@ -188,11 +191,8 @@ pub(crate) fn head_bytes(head: &request::Parts) -> usize {
         .iter()
         .map(|(name, value)| name.as_str().len() + value.len())
         .sum();
-    headers
-        + head
-            .uri
-            .path_and_query()
-            .map_or(0, |target| target.as_str().len())
+    let target = head.uri.path_and_query().map_or("", PathAndQuery::as_str);
+    headers + target.len()
 }
 
 /// A connection or request that holds budget. Revoking it aborts its task, which closes the
@@ -216,6 +216,13 @@ enum HolderTask {
 }
 
 impl BudgetHolder {
+    fn starting(kind: HolderKind) -> Arc<Self> {
+        Arc::new(Self {
+            kind,
+            task: Mutex::new(HolderTask::Starting),
+        })
+    }
+
     /// Sets the task to abort on revocation. An upgraded connection gets a new task.
     pub(crate) fn served_by(&self, task: AbortHandle) {
         let mut current = self.task.lock();
@@ -238,24 +245,28 @@ impl BudgetHolder {
 
 impl Holding for BudgetHolder {
     fn priority(&self, amount: u64) -> Priority {
-        // Older is greater.
-        let unused = |since: Tick| Priority::Unused(u64::MAX - since.0);
         match &self.kind {
             // Its requests hold budget of their own, and are revoked before it.
             HolderKind::Connection(activity) if activity.is_shared() => Priority::InUse(0),
-            HolderKind::Connection(activity) => activity
-                .unused_since()
-                .map_or(Priority::InUse(amount), unused),
-            HolderKind::Reserve(since) => unused(*since),
+            HolderKind::Connection(activity) => match activity.unused_since() {
+                Some(since) => unused_priority(since),
+                None => Priority::InUse(amount),
+            },
+            HolderKind::Reserve(since) => unused_priority(*since),
             HolderKind::Request => Priority::InUse(amount),
         }
     }
 
     fn revoke(&self) {
-        if let HolderTask::Running(task) =
-            std::mem::replace(&mut *self.task.lock(), HolderTask::Revoked)
-        {
+        let mut state = self.task.lock();
+        if let HolderTask::Running(task) = &*state {
             task.abort();
         }
+        *state = HolderTask::Revoked;
     }
+}
+
+/// Returns a priority by which the connection that was unused for longest is revoked first.
+fn unused_priority(since: Tick) -> Priority {
+    Priority::Unused(u64::MAX - since.0)
 }

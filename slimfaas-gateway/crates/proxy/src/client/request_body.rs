@@ -228,7 +228,7 @@ impl BodyLimits {
 pub(crate) enum Buffered {
     Whole(Bytes),
     /// The body exceeds the limit. It still starts with what was buffered.
-    Larger(RequestBody),
+    Larger(Box<RequestBody>),
 }
 
 /// A request body as it is sent to the function.
@@ -314,7 +314,7 @@ impl RequestBody {
         if is_whole {
             Ok(Buffered::Whole(self.ahead))
         } else {
-            Ok(Buffered::Larger(self))
+            Ok(Buffered::Larger(Box::new(self)))
         }
     }
 

@@ -29,9 +29,11 @@ impl Stream {
     }
 
     pub(crate) fn hold(&self, admitted: Admitted) {
-        let _is_first = self.admitted.set(admitted).is_ok();
+        // A request is admitted only once.
+        let _ = self.admitted.set(admitted);
     }
 
+    /// Records that `bytes` of the response are waiting for the client.
     pub(crate) fn offer(&self, bytes: u64) {
         self.offered.set(bytes);
         self.offered_since.set(None);
@@ -43,6 +45,7 @@ impl Stream {
         if offered == 0 {
             return false;
         }
+
         match self.offered_since.get() {
             Some(since) => rate.is_too_slow(offered, since.until(now)),
             None => {
@@ -60,6 +63,7 @@ pub(crate) struct Streams(RefCell<Vec<Weak<Stream>>>);
 impl Streams {
     pub(crate) fn add(&self, stream: &Rc<Stream>) {
         let mut all = self.0.borrow_mut();
+        // Forget ended requests before the list would grow.
         if all.len() == all.capacity() {
             all.retain(|stream| stream.strong_count() > 0);
         }
@@ -68,15 +72,16 @@ impl Streams {
 
     /// Aborts requests whose responses are read too slowly, and returns their number.
     pub(crate) fn end_too_slow(&self, now: Tick, rate: ResponseRate) -> u64 {
-        let all = self.0.borrow();
-        let too_slow = all
-            .iter()
-            .filter_map(Weak::upgrade)
-            .filter(|stream| stream.is_too_slow(now, rate));
-        too_slow
-            .filter_map(|stream| stream.task())
-            .map(|task| task.abort())
-            .count() as u64
+        let mut aborted = 0;
+        for stream in self.0.borrow().iter().filter_map(Weak::upgrade) {
+            if stream.is_too_slow(now, rate)
+                && let Some(task) = stream.task()
+            {
+                task.abort();
+                aborted += 1;
+            }
+        }
+        aborted
     }
 }
 
@@ -102,7 +107,7 @@ impl<F: Future + 'static> hyper::rt::Executor<F> for StreamExecutor {
     fn execute(&self, future: F) {
         let task = tokio::task::spawn_local(future);
         if let Some(stream) = self.next.take() {
-            let _is_first = stream.task.set(task.abort_handle()).is_ok();
+            let _ = stream.task.set(task.abort_handle());
         }
     }
 }

@@ -458,7 +458,7 @@ fn kernel_identity(core: &Core, reply: &CallerReply, peer: IpAddr) -> Option<Nam
     Some(authenticated(reply).map_or(NameDigest::NONE, |entry| entry.workload))
 }
 
-/// Queries the kernel for the caller if the cluster can have agents, with one system call per
+/// Queries the kernel for the caller if the orchestrator can have agents, with one system call per
 /// connection.
 fn ask_kernel(core: &Core, stream: &TcpStream) -> Option<CallerReply> {
     core.gateway.identities.as_ref()?;

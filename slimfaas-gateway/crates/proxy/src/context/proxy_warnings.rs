@@ -23,9 +23,9 @@ const INTERVAL: Duration = Duration::from_secs(3600);
 /// Maximum number of callers per function or job that are reported in one interval.
 const CALLERS_MAX: usize = 8;
 
-/// Logs rate-limited warnings, and reports them to the cluster.
+/// Logs rate-limited warnings, and reports them to the orchestrator.
 pub struct ProxyWarnings {
-    cluster: Arc<dyn Orchestrator>,
+    orchestrator: Arc<dyn Orchestrator>,
     /// The current intervals, by the function or job that was called.
     reported: Mutex<BTreeMap<FunctionId, ReportedCallers>>,
 }
@@ -36,10 +36,10 @@ struct ReportedCallers {
 }
 
 impl ProxyWarnings {
-    /// Creates the warnings for the functions of `cluster`.
-    pub fn new(cluster: Arc<dyn Orchestrator>) -> Self {
+    /// Creates the warnings for the functions of `orchestrator`.
+    pub fn new(orchestrator: Arc<dyn Orchestrator>) -> Self {
         Self {
-            cluster,
+            orchestrator,
             reported: Mutex::default(),
         }
     }
@@ -50,33 +50,43 @@ impl ProxyWarnings {
         let (Caller::Pod { workload, .. } | Caller::Job { job: workload }) = caller else {
             return;
         };
-        if is_forwarded(headers) && self.is_new(workload, target) {
+        if !is_forwarded(headers) {
+            return;
+        }
+
+        let is_new = self.record(workload, target);
+        if is_new {
             let text = format!(
-                "accepted a private request that {workload} forwarded for another client; if that workload is a proxy, \
-                 annotate its pods with SlimFaas/DefaultTrust: Untrusted"
+                "accepted a private request that {workload} forwarded for another client; if that \
+                 workload is a proxy, annotate its pods with SlimFaas/DefaultTrust: Untrusted"
             );
             tracing::warn!(function = %target, "{text}");
-            self.cluster.report_attention(target, &text);
+            self.orchestrator.report_attention(target, &text);
         }
     }
 
-    fn is_new(&self, caller: &FunctionId, target: &FunctionId) -> bool {
-        let (now, mut reported) = (clock::now(), self.reported.lock());
-        if reported
+    /// Records a caller in the current interval of `target`, and returns whether it is to be
+    /// reported.
+    fn record(&self, caller: &FunctionId, target: &FunctionId) -> bool {
+        let now = clock::now();
+        let mut reported = self.reported.lock();
+
+        // All expired intervals are removed whenever a new one starts.
+        let is_current = reported
             .get(target)
-            .is_none_or(|interval| interval.until <= now)
-        {
+            .is_some_and(|interval| now < interval.until);
+        if !is_current {
             reported.retain(|_, interval| now < interval.until);
         }
-        let start = || ReportedCallers {
+
+        let interval = reported.entry(target.clone()).or_insert(ReportedCallers {
             until: now + INTERVAL,
             callers: Vec::new(),
-        };
-        let callers = &mut reported.entry(target.clone()).or_insert_with(start).callers;
-        let is_new = callers.len() < CALLERS_MAX && !callers.contains(caller);
-        if is_new {
-            callers.push(caller.clone());
+        });
+        if interval.callers.len() >= CALLERS_MAX || interval.callers.contains(caller) {
+            return false;
         }
-        is_new
+        interval.callers.push(caller.clone());
+        true
     }
 }

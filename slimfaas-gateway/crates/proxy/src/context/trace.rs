@@ -57,9 +57,11 @@ fn has_internal_caller(connection: &Connection) -> bool {
 
 /// Records that a replica is ready, and the cold start if the request waited for one.
 pub(crate) fn ready(gateway: &Gateway, trace: &mut Trace, cold_start: Option<&ColdStart>) {
-    let (Some(tracer), Some(trace)) = (&gateway.tracer, trace) else {
+    let Some(trace) = trace else { return };
+    let Some(tracer) = &gateway.tracer else {
         return;
     };
+
     if let Some(receipt) = cold_start {
         tracer.started_cold(trace, receipt.parts());
     }
@@ -155,7 +157,10 @@ pub(crate) fn begin_event(
 
 /// Ends the span of an attempt. Without a `result` nothing was sent, and the span is discarded.
 pub(crate) fn end_delivery(gateway: &Gateway, trace: AttemptTrace, result: Option<AttemptResult>) {
-    if let (Some(tracer), Some(trace), Some(result)) = (&gateway.tracer, trace, result) {
+    if let Some(trace) = trace
+        && let Some(result) = result
+        && let Some(tracer) = &gateway.tracer
+    {
         tracer.end_delivery(&trace, result);
     }
 }

@@ -418,7 +418,10 @@ fn is_uri_reference(text: &str) -> bool {
 }
 
 fn starts_with_hex_byte(text: &str) -> bool {
-    matches!(text.as_bytes(), [high, low, ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit())
+    match text.as_bytes() {
+        [high, low, ..] => high.is_ascii_hexdigit() && low.is_ascii_hexdigit(),
+        _ => false,
+    }
 }
 
 fn is_uri(text: &str) -> bool {

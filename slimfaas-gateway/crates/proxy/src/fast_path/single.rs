@@ -33,10 +33,11 @@ pub(super) fn length(input: &[u8], header_bytes: usize) -> Option<u64> {
     let mut parsed = httparse::Request::new(&mut []);
     let parsing =
         ParserConfig::default().parse_request_with_uninit_headers(&mut parsed, input, &mut headers);
-    let (Ok(Status::Complete(head)), Some(1)) = (parsing, parsed.version) else {
+    let Ok(Status::Complete(head)) = parsing else {
         return None;
     };
-    if head > header_bytes || parsed.method == Some("CONNECT") {
+    let is_http11 = parsed.version == Some(1);
+    if !is_http11 || head > header_bytes || parsed.method == Some("CONNECT") {
         return None;
     }
 

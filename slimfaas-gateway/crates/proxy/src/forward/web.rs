@@ -17,29 +17,37 @@ use http::{Method, header, request};
 /// Returns whether a browser loads a page with this request. Without TLS, browsers send no fetch
 /// metadata.
 pub(crate) fn is_navigation(head: &request::Parts) -> bool {
-    let value = |name: &str| head.headers.get(name).map(|value| value.as_bytes());
-    head.method == Method::GET
-        && value(header::ACCEPT.as_str()).is_some_and(accepts_html)
-        && value("sec-fetch-mode").is_none_or(|mode| mode == b"navigate")
-        // `HttpURLConnection` accepts HTML by default.
-        && !value(header::USER_AGENT.as_str()).is_some_and(|agent| agent.starts_with(b"Java/"))
+    let headers = &head.headers;
+    if head.method != Method::GET {
+        return false;
+    }
+    let Some(accept) = headers.get(header::ACCEPT) else {
+        return false;
+    };
+
+    let may_navigate = headers
+        .get("sec-fetch-mode")
+        .is_none_or(|mode| mode == "navigate");
+    // `HttpURLConnection` accepts HTML by default.
+    let is_java = headers
+        .get(header::USER_AGENT)
+        .is_some_and(|agent| agent.as_bytes().starts_with(b"Java/"));
+    accepts_html(accept.as_bytes()) && may_navigate && !is_java
 }
 
 /// Returns whether a value of `Accept` names HTML. The wildcards of API clients do not count.
 pub(crate) fn accepts_html(accept: &[u8]) -> bool {
-    let is_refusal = |parameter: &str| {
-        parameter
-            .strip_prefix("q=")
-            .is_some_and(|weight| weight.parse() == Ok(0.0))
-    };
-    std::str::from_utf8(accept)
-        .unwrap_or_default()
-        .split(',')
-        .any(|range| {
-            let mut parts = range.split(';').map(str::trim);
-            parts
-                .next()
-                .is_some_and(|kind| kind.eq_ignore_ascii_case("text/html"))
-                && !parts.any(is_refusal)
-        })
+    let accept = std::str::from_utf8(accept).unwrap_or_default();
+    accept.split(',').any(|range| {
+        let mut parts = range.split(';').map(str::trim);
+        let media_type = parts.next().unwrap_or_default();
+        media_type.eq_ignore_ascii_case("text/html") && !parts.any(is_zero_weight)
+    })
+}
+
+/// Returns whether a parameter marks its media range as not acceptable (RFC 9110 §12.4.2).
+fn is_zero_weight(parameter: &str) -> bool {
+    parameter
+        .strip_prefix("q=")
+        .is_some_and(|weight| weight.parse() == Ok(0.0))
 }

@@ -392,7 +392,7 @@ impl PreparedCall<'_> {
         let storing = async {
             // A body that is declared large is not read before the upload has been accepted.
             let buffered = if needs_file(self.length) {
-                Buffered::Larger(body)
+                Buffered::Larger(Box::new(body))
             } else {
                 body.whole_within(LOGGED_BODY_BYTES_MAX, &mut buffer)
                     .await?
@@ -413,7 +413,7 @@ impl PreparedCall<'_> {
     /// Stores a request with its body in a file.
     async fn upload(
         self,
-        mut body: RequestBody,
+        mut body: Box<RequestBody>,
         buffer: Buffer,
     ) -> Result<Receipt, ForwardFailure> {
         let function = self.request.function.id.clone();

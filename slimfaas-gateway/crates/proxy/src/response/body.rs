@@ -20,6 +20,9 @@ use crate::upstream::response::FunctionBody;
 use crate::upstream::slot::Slot;
 use crate::wire::headers::prepare_response;
 
+/// Bytes that a head or trailers count as while they wait for an HTTP/2 client.
+const HEADER_FRAME_BYTES: u64 = 1;
+
 /// A response body: the gateway's own bytes, or a function's stream.
 pub struct Body {
     kind: BodyKind,
@@ -75,11 +78,9 @@ impl Body {
     /// Creates a body of the first `bytes` of a file, which holds no thread while the client is
     /// slow. A read error ends it early, so the response must have a `Content-Length`.
     pub fn file(file: std::fs::File, bytes: u64) -> Self {
-        let data = RequestBody::stored(file, bytes).into_data_stream();
-        Self::streamed(
-            data.scan((), |(), data| std::future::ready(data.ok()))
-                .boxed_local(),
-        )
+        let chunks = RequestBody::stored(file, bytes).into_data_stream();
+        let until_error = chunks.scan((), |(), chunk| std::future::ready(chunk.ok()));
+        Self::streamed(until_error.boxed_local())
     }
 
     fn streamed(source: LocalBoxStream<'static, Bytes>) -> Self {
@@ -118,7 +119,7 @@ impl Body {
 
     /// Starts measuring how fast the client reads it.
     pub(crate) fn offer_on(&mut self, stream: Rc<Stream>) {
-        stream.offer(1);
+        stream.offer(HEADER_FRAME_BYTES);
         self.stream = Some(stream);
     }
 }
@@ -141,14 +142,14 @@ impl HttpBody for Body {
                 .poll_next(cx)
                 .map(|chunk| chunk.map(Frame::data).map(Ok)),
         };
+
         if let Some(stream) = &this.stream {
             // hyper polls again once the client has room for more.
-            stream.offer(match &frame {
-                Poll::Ready(Some(Ok(frame))) => {
-                    frame.data_ref().map_or(1, |data| data.len() as u64)
-                }
+            let offered = match &frame {
+                Poll::Ready(Some(Ok(frame))) => frame_bytes(frame),
                 _ => 0,
-            });
+            };
+            stream.offer(offered);
         }
         frame
     }
@@ -167,6 +168,13 @@ impl HttpBody for Body {
             BodyKind::Function(body) => body.size_hint(),
             BodyKind::Chunks(_) => SizeHint::default(),
         }
+    }
+}
+
+fn frame_bytes(frame: &Frame<Bytes>) -> u64 {
+    match frame.data_ref() {
+        Some(data) => data.len() as u64,
+        None => HEADER_FRAME_BYTES,
     }
 }
 
@@ -201,6 +209,7 @@ impl ResponseBody {
         let Some(incoming) = &mut self.incoming else {
             return Poll::Ready(None);
         };
+
         let mut frame = incoming.poll_frame(cx);
         match &mut frame {
             Poll::Ready(Some(Err(fault))) => match self.outcome.take() {
@@ -221,17 +230,23 @@ impl ResponseBody {
     }
 
     fn complete(&mut self) {
-        let (Some(slot), Some(outcome)) = (self.slot.take(), self.outcome.take()) else {
+        let Some(slot) = self.slot.take() else {
+            return;
+        };
+        let Some(outcome) = self.outcome.take() else {
             return;
         };
         let Some(mut incoming) = self.incoming.take() else {
             return;
         };
+
         if incoming.expects_upload(outcome.status) {
             return early_response::spawn_upload(incoming, slot, outcome);
         }
+
         drop(slot);
-        incoming.release(outcome.complete());
+        let now = outcome.complete();
+        incoming.release(now);
     }
 
     fn is_end_stream(&self) -> bool {
@@ -251,7 +266,8 @@ impl Drop for ResponseBody {
     /// hyper drops a body of known length after its last byte, without polling its end, which
     /// HTTP/2 may send later.
     fn drop(&mut self) {
-        if self.outcome.is_some() && (self.is_end_stream() || self.size_hint().exact() == Some(0)) {
+        let is_sent = self.is_end_stream() || self.size_hint().exact() == Some(0);
+        if is_sent && self.outcome.is_some() {
             self.complete();
         }
     }

@@ -19,17 +19,27 @@ pub(crate) async fn finish_upload(body: FunctionBody, slot: Slot, outcome: Reque
         .function
         .as_ref()
         .expect("a forwarded call has a function");
-    let (function, timeout) = (&function.id, function.spec.sync_calls.http_timeout);
+    let timeout = function.spec.sync_calls.http_timeout;
+
     match tokio::time::timeout(timeout, body.finish_upload()).await {
         Ok(Ok(())) => {}
         // Many clients stop sending once they have a response.
         Ok(Err(error)) => {
-            tracing::debug!(%function, %error, "upload ended after an early response")
+            tracing::debug!(
+                function = %function.id,
+                %error,
+                "upload ended after an early response"
+            );
         }
         Err(_elapsed) => {
-            tracing::warn!(%function, ?timeout, "upload timed out after an early response; the body is truncated");
+            tracing::warn!(
+                function = %function.id,
+                ?timeout,
+                "upload timed out after an early response; the body is truncated"
+            );
         }
     }
+
     drop(slot);
     outcome.complete();
 }
@@ -38,16 +48,22 @@ pub(crate) async fn finish_upload(body: FunctionBody, slot: Slot, outcome: Reque
 /// may begin further requests meanwhile, so the task is admitted like an HTTP/2 request.
 #[cold]
 pub(crate) fn spawn_upload(body: FunctionBody, slot: Slot, outcome: RequestOutcome) {
-    let (connection, stream) = (Rc::clone(&outcome.connection), Rc::<Stream>::default());
+    let connection = Rc::clone(&outcome.connection);
+    let stream = Rc::<Stream>::default();
     let executor = connection.core.streams.clone();
+
     executor.expect(&stream);
     executor.execute(async move {
         if connection.admit(Some(&*stream)).is_ok() {
             finish_upload(body, slot, outcome).await;
         } else {
-            tracing::warn!(peer = %connection.peer, "connection limit reached; truncated the body of an answered call");
+            tracing::warn!(
+                peer = %connection.peer,
+                "connection limit reached; truncated the body of an answered call"
+            );
             outcome.complete();
         }
+
         if let Some(waker) = connection.upload_waker.take() {
             waker.wake();
         }

@@ -80,20 +80,28 @@ fn open_tunnel(
 ) -> Response<Body> {
     head.headers
         .insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-    head.headers.insert(header::UPGRADE, tunnel.protocol);
-    let (client, function, ahead) = (tunnel.client, tunnel.function, tunnel.ahead);
+    head.headers
+        .insert(header::UPGRADE, tunnel.protocol.clone());
+
+    // From now on, evicting the connection must abort the tunnel's task.
     let holder = outcome.holder();
-    let relaying = tokio::task::spawn_local(async move {
-        let _slot = slot;
-        let Ok(client) = client.await else { return };
-        let mut drain = outcome.drain();
-        let ended = tokio::select! {
-            biased; // received data is forwarded first
-            ended = upgrade::relay(client, function, &ahead) => ended,
-            () = drain.forced() => Ok(()),
-        };
-        outcome.tunnel_ended(ended);
-    });
+    let relaying = tokio::task::spawn_local(run_tunnel(tunnel, slot, outcome));
     holder.served_by(relaying.abort_handle());
+
     Response::from_parts(head, Body::empty())
+}
+
+/// Relays until either side closes or the drain times out, and holds the slot meanwhile.
+async fn run_tunnel(tunnel: Tunnel, _slot: Slot, outcome: RequestOutcome) {
+    let Ok(client) = tunnel.client.await else {
+        return;
+    };
+
+    let mut drain = outcome.drain();
+    let ended = tokio::select! {
+        biased; // received data is forwarded first
+        ended = upgrade::relay(client, tunnel.function, &tunnel.ahead) => ended,
+        () = drain.forced() => Ok(()),
+    };
+    outcome.tunnel_ended(ended);
 }

@@ -47,20 +47,21 @@ impl RedirectScope<'_> {
     /// Resolves `location` against the path that was requested (RFC 3986 §5.2), and returns the
     /// next request target. Both include the base path.
     pub(crate) fn resolve(&self, requested: &str, location: &str) -> Result<Uri, RedirectError> {
-        let location = location
-            .split('#')
-            .next()
-            .filter(|rest| !rest.is_empty())
-            .ok_or(RedirectError::Invalid)?;
+        let (location, _fragment) = split_before(location, '#');
+        if location.is_empty() {
+            return Err(RedirectError::Invalid);
+        }
         let (reference, query) = split_before(location, '?');
         let path = remove_dot_segments(&self.absolute_path(requested, reference)?);
-        let inner = self
-            .inner_path(&path)
-            .filter(|inner| !path::climbs_above(0, inner));
-        let inner = inner.ok_or(RedirectError::LeavesFunction)?;
+
+        let inner = match self.inner_path(&path) {
+            Some(inner) if !path::climbs_above(0, inner) => inner,
+            _ => return Err(RedirectError::LeavesFunction),
+        };
         if !(self.may_call)(&RequestPath::new(or_root(inner))) {
             return Err(RedirectError::Private);
         }
+
         let path = format!("{}{inner}", self.base_path);
         Uri::try_from(format!("{}{query}", or_root(&path)))
             .map_err(|_invalid| RedirectError::Invalid)
@@ -69,30 +70,30 @@ impl RedirectScope<'_> {
     /// Returns the path of a URI reference without a query, unless it names another host.
     fn absolute_path(&self, requested: &str, reference: &str) -> Result<String, RedirectError> {
         // Behind an ingress, frameworks take `https` from `X-Forwarded-Proto`.
-        if let Some(rest) = ["http://", "https://", "//"]
-            .iter()
-            .find_map(|start| reference.strip_prefix(*start))
-        {
+        let mut schemes = ["http://", "https://", "//"].into_iter();
+        if let Some(rest) = schemes.find_map(|scheme| reference.strip_prefix(scheme)) {
             let (host, path) = split_before(rest, '/');
-            let is_same = |own: &str| {
-                without_default_port(own).eq_ignore_ascii_case(without_default_port(host))
-            };
-            let is_own = self.hosts.into_iter().flatten().any(is_same);
-            return if is_own {
-                Ok(or_root(path).to_owned())
-            } else {
-                Err(RedirectError::LeavesFunction)
-            };
+            if !self.has_host(host) {
+                return Err(RedirectError::LeavesFunction);
+            }
+            return Ok(or_root(path).to_owned());
         }
+
         match split_before(reference, '/') {
             ("", "") => Ok(requested.to_owned()),
             ("", path) => Ok(path.to_owned()),
             (scheme, _) if scheme.contains(':') => Err(RedirectError::LeavesFunction),
-            _ => Ok(format!(
-                "{}/{reference}",
-                requested.rsplit_once('/').unwrap_or_default().0
-            )),
+            _ => {
+                let (directory, _file) = requested.rsplit_once('/').unwrap_or_default();
+                Ok(format!("{directory}/{reference}"))
+            }
         }
+    }
+
+    fn has_host(&self, host: &str) -> bool {
+        let host = without_default_port(host);
+        let mut allowed = self.hosts.into_iter().flatten().map(without_default_port);
+        allowed.any(|allowed| allowed.eq_ignore_ascii_case(host))
     }
 
     /// Removes the base path, or the function's prefix on the gateway. `None`: the path is outside
@@ -107,10 +108,11 @@ impl RedirectScope<'_> {
         let (Some(routed), Some(function)) = (routed, self.function) else {
             return below_base;
         };
+
         let (name, inner) = split_before(routed, '/');
-        let is_own = name == &*function.name
+        let is_same_function = name == &*function.name
             || name.rsplit_once('.') == Some((&*function.name, &*function.namespace));
-        is_own.then_some(inner)
+        is_same_function.then_some(inner)
     }
 }
 
@@ -153,14 +155,14 @@ mod tests {
     #[track_caller]
     fn check(base_path: &str, location: &str, expected: Result<&str, RedirectError>) {
         let function = FunctionId::new("shop", "app");
-        let may_call = |path: &RequestPath<'_>| !path.may_be_below(&PathPrefix::new("/admin"));
         let hosts = [Some("10.0.0.7:80"), Some("api.example.com")];
         let scope = RedirectScope {
             function: Some(&function),
             hosts,
             base_path,
-            may_call: &may_call,
+            may_call: &|path| !path.may_be_below(&PathPrefix::new("/admin")),
         };
+
         let target = scope.resolve(&format!("{base_path}/v1/items"), location);
         assert_eq!(
             target.map(|target| target.to_string()),

@@ -91,10 +91,9 @@ pub fn read_response<T>(
     let Status::Complete(length) = parsing.map_err(|_invalid| Malformed)? else {
         return Ok(None);
     };
-    let (Some(code), Some(reason), Some(version)) = (parsed.code, parsed.reason, parsed.version)
-    else {
-        return Err(Malformed);
-    };
+    let code = parsed.code.ok_or(Malformed)?;
+    let reason = parsed.reason.ok_or(Malformed)?;
+    let version = parsed.version.ok_or(Malformed)?;
     let status = StatusCode::from_u16(code).map_err(|_invalid| Malformed)?;
 
     let scan = ConnectionScan::of(parsed.headers, version)?;

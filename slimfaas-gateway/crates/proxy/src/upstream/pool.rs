@@ -17,7 +17,7 @@ use slimfaas_registry::view::Endpoint;
 
 use crate::client::admission::{Admission, GaugeGuard, SMALL_HEAD_BYTES};
 use crate::client::request_body::RequestBody;
-use crate::wire::io::ReadBuffers;
+use crate::wire::io::{READ_BYTES, ReadBuffers, SMALL_READ_BYTES};
 
 /// Limits of a pool and of its connections.
 #[derive(Clone, Copy, Debug)]
@@ -167,7 +167,12 @@ impl Pool {
 
     /// Adapts the size of read buffers to the number of open connections.
     fn fit_buffers(&self) {
-        self.buffers.set_small(self.admission.needs_small_buffers());
+        let bytes = if self.admission.needs_small_buffers() {
+            SMALL_READ_BYTES
+        } else {
+            READ_BYTES
+        };
+        self.buffers.set_size(bytes);
     }
 
     /// Returns the size in bytes beyond which an incomplete response head is rejected.

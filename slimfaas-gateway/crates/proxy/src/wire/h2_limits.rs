@@ -79,20 +79,20 @@ impl<S: AsyncRead + Unpin> AsyncRead for LimitedHttp2<S> {
         if self.frames.is_http1 {
             return Pin::new(&mut self.stream).poll_read(cx, buf);
         }
+
         if self.bytes_since_yield >= YIELD_AFTER_BYTES {
             self.bytes_since_yield = 0;
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         let start = buf.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         let received = &buf.filled()[start..];
         self.bytes_since_yield += received.len();
-        Poll::Ready(
-            self.frames
-                .scan(received, is_under_memory_pressure)
-                .map_err(io::Error::other),
-        )
+
+        let scanned = self.frames.scan(received, is_under_memory_pressure);
+        Poll::Ready(scanned.map_err(io::Error::other))
     }
 }
 
@@ -152,12 +152,15 @@ impl FrameScanner {
             return Ok(());
         };
         self.preface = preface;
+
+        // Payloads are skipped. A frame header may span reads, so it is collected byte by byte.
         loop {
             let skipped = self.payload_left.min(input.len());
             self.payload_left -= skipped;
             let Some((&byte, rest)) = input[skipped..].split_first() else {
                 return Ok(());
             };
+
             input = rest;
             self.header[self.header_filled] = byte;
             self.header_filled = (self.header_filled + 1) % FRAME_HEADER_BYTES;
@@ -172,28 +175,40 @@ impl FrameScanner {
         self.payload_left = u32::from_be_bytes([0, high, middle, low]) as usize;
         // The highest bit is reserved.
         let stream = u32::from_be_bytes(stream) & (u32::MAX >> 1);
+
         let is_contiguous = self.previous_stream == Some(stream);
-        self.previous_stream = matches!(kind, DATA | HEADERS).then_some(stream);
-        if kind == HEADERS {
-            // Requests have odd ids.
-            self.requests = self.requests.max(stream.div_ceil(2));
-            self.heads += 1;
-            if self.heads > u64::from(self.requests) * u64::from(HEADS_MAX) {
-                return Err(LimitExceeded::Heads);
-            }
-        } else if kind == DATA
-            && flags & END_STREAM == 0
-            && self.payload_left <= FRAGMENT_BYTES
-            && !is_contiguous
-        {
-            self.fragments = if has_pressure() {
-                self.fragments.saturating_add(1)
-            } else {
-                0
-            };
-            if self.fragments > FRAGMENTS_MAX {
-                return Err(LimitExceeded::Fragments);
-            }
+        self.previous_stream = match kind {
+            DATA | HEADERS => Some(stream),
+            _ => None,
+        };
+
+        let is_last = flags & END_STREAM != 0;
+        let is_small = self.payload_left <= FRAGMENT_BYTES;
+        match kind {
+            HEADERS => self.count_head(stream),
+            DATA if is_small && !is_last && !is_contiguous => self.count_fragment(has_pressure),
+            _ => Ok(()),
+        }
+    }
+
+    fn count_head(&mut self, stream: u32) -> Result<(), LimitExceeded> {
+        // Requests have odd ids.
+        self.requests = self.requests.max(stream.div_ceil(2));
+        self.heads += 1;
+        if self.heads > u64::from(self.requests) * u64::from(HEADS_MAX) {
+            return Err(LimitExceeded::Heads);
+        }
+        Ok(())
+    }
+
+    fn count_fragment(&mut self, has_pressure: fn() -> bool) -> Result<(), LimitExceeded> {
+        self.fragments = if has_pressure() {
+            self.fragments.saturating_add(1)
+        } else {
+            0
+        };
+        if self.fragments > FRAGMENTS_MAX {
+            return Err(LimitExceeded::Fragments);
         }
         Ok(())
     }
@@ -214,19 +229,16 @@ mod tests {
 
     fn check(frames: &[u8], has_pressure: fn() -> bool, expected: Result<(), LimitExceeded>) {
         for (preface, piece) in [(&[][..], 1), (PREFACE, 7), (PREFACE, usize::MAX)] {
-            let (mut scanner, input) = (
-                FrameScanner {
-                    preface,
-                    ..FrameScanner::default()
-                },
-                [preface, frames].concat(),
-            );
-            assert_eq!(
-                input
-                    .chunks(piece)
-                    .try_for_each(|piece| scanner.scan(piece, has_pressure)),
-                expected
-            );
+            let mut scanner = FrameScanner {
+                preface,
+                ..FrameScanner::default()
+            };
+            let input = [preface, frames].concat();
+
+            let scanned = input
+                .chunks(piece)
+                .try_for_each(|piece| scanner.scan(piece, has_pressure));
+            assert_eq!(scanned, expected);
         }
     }
 

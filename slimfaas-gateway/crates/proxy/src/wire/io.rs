@@ -13,14 +13,15 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 
 /// Size of a read buffer in bytes: a body of 64 KiB with its head.
-const READ_BYTES: usize = 72 * 1024;
+pub(crate) const READ_BYTES: usize = 72 * 1024;
 /// Size of a read buffer in bytes while memory is scarce.
-const SMALL_READ_BYTES: usize = 16 * 1024;
+pub(crate) const SMALL_READ_BYTES: usize = 16 * 1024;
 /// Minimum free bytes in a buffer that are worth a system call.
 const READ_BYTES_MIN: usize = 4 * 1024;
 /// Maximum number of unused buffers per core.
 const KEPT_MAX: usize = 16;
 
+/// The unused read buffers of one core.
 pub(crate) struct ReadBuffers {
     kept: RefCell<Vec<BytesMut>>,
     /// Size of new buffers in bytes.
@@ -37,13 +38,9 @@ impl Default for ReadBuffers {
 }
 
 impl ReadBuffers {
-    /// Selects the size of new buffers.
-    pub(crate) fn set_small(&self, is_small: bool) {
-        self.size.set(if is_small {
-            SMALL_READ_BYTES
-        } else {
-            READ_BYTES
-        });
+    /// Sets the size of new buffers.
+    pub(crate) fn set_size(&self, bytes: usize) {
+        self.size.set(bytes);
     }
 
     fn take(&self) -> BytesMut {
@@ -101,6 +98,7 @@ impl ReadBuffers {
         } else if input.capacity() - input.len() < READ_BYTES_MIN {
             self.grow(input);
         }
+
         let read = poll_read_buf(Pin::new(stream), cx, &mut input.limit(limit));
         self.release(input);
         read
@@ -112,6 +110,7 @@ impl ReadBuffers {
         if length >= READ_BYTES / 2 {
             return input.split_to(length).freeze();
         }
+
         let bytes = Bytes::copy_from_slice(&input[..length]);
         input.advance(length);
         bytes
@@ -133,6 +132,7 @@ pub(crate) fn poll_write_all(
 ) -> Poll<io::Result<()>> {
     while pieces.has_remaining() {
         let mut stream = Pin::new(&mut stream);
+        // A single piece needs no vectored write.
         let written = if pieces.chunk().len() == pieces.remaining() {
             let written = ready!(stream.as_mut().poll_write(cx, pieces.chunk()))?;
             pieces.advance(written);

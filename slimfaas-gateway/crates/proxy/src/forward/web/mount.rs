@@ -10,6 +10,7 @@ use slimfaas_model::host::Host;
 
 use crate::response::body::Body;
 use crate::route::router::{ASYNC_PREFIX, FUNCTION_PREFIX};
+use crate::wire::headers;
 
 pub(crate) const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 
@@ -32,27 +33,24 @@ impl Mount {
             .authority()
             .and_then(|authority| HeaderValue::from_str(authority.as_str()).ok());
         let host = authority.or_else(|| head.headers.get(header::HOST).cloned());
-        let own = &head.uri.path()[..path_offset];
-        let outer = head
-            .headers
-            .get(X_FORWARDED_PREFIX)
-            .and_then(|outer| outer.to_str().ok());
-        match outer.filter(|outer| path_offset > 0 && is_outer_prefix(outer)) {
-            Some(outer) => Self::new(
-                &format!("{}{own}", outer.trim_end_matches('/')),
-                host,
-                preserves_host,
-            ),
-            None => Self::new(own, host, preserves_host),
+
+        let route = &head.uri.path()[..path_offset];
+        match headers::text(&head.headers, X_FORWARDED_PREFIX) {
+            Some(outer) if !route.is_empty() && is_outer_prefix(outer) => {
+                let prefix = format!("{}{route}", outer.trim_end_matches('/'));
+                Self::new(&prefix, host, preserves_host)
+            }
+            _ => Self::new(route, host, preserves_host),
         }
     }
 
     /// Creates a mount at `prefix`, which is empty with host routing.
     pub(crate) fn new(prefix: &str, host: Option<HeaderValue>, preserves_host: bool) -> Self {
         let preserves_host = preserves_host || prefix.is_empty();
-        let prefix = (!prefix.is_empty())
-            .then(|| HeaderValue::from_str(prefix).ok())
-            .flatten();
+        let prefix = match prefix {
+            "" => None,
+            prefix => HeaderValue::from_str(prefix).ok(),
+        };
         Self {
             prefix,
             host,
@@ -92,10 +90,10 @@ impl Mount {
             let Some(value) = headers.get_mut(name) else {
                 continue;
             };
-            let public = std::str::from_utf8(value.as_bytes())
-                .ok()
-                .and_then(|url| self.public_url(url, replica));
-            if let Some(public) = public.and_then(|public| HeaderValue::try_from(public).ok()) {
+            if let Ok(url) = std::str::from_utf8(value.as_bytes())
+                && let Some(public) = self.public_url(url, replica)
+                && let Ok(public) = HeaderValue::try_from(public)
+            {
                 *value = public;
             }
         }
@@ -103,64 +101,101 @@ impl Mount {
 
     /// Returns the URL for the client, or `None` if `url` is not one of the function's own.
     fn public_url(&self, url: &str, replica: &BaseUrl) -> Option<String> {
+        let url = AbsoluteUrl::parse(url)?;
+        let client = self.client_host();
+        let prefix = self.prefix_text();
+
+        if url.names_replica(&replica.address, client.as_ref()) {
+            let path = with_prefix(prefix, replica, url.target)?;
+            return Some(disambiguate(path));
+        }
+
+        // A function that gets the client's `Host` builds its URLs from that, without the prefix.
+        let is_built_from_host = self.preserves_host && client == Some(url.host);
+        let is_gateway_route =
+            url.target.starts_with(FUNCTION_PREFIX) || url.target.starts_with(ASYNC_PREFIX);
+        if !is_built_from_host || is_gateway_route || prefix.is_empty() {
+            return None;
+        }
+        let path = with_prefix(prefix, replica, url.target)?;
+        Some(format!("{}{path}", url.origin))
+    }
+
+    fn client_host(&self) -> Option<Host<'_>> {
+        Host::parse(self.host.as_ref()?.to_str().ok()?)
+    }
+
+    fn prefix_text(&self) -> &str {
+        match &self.prefix {
+            Some(prefix) => prefix.to_str().unwrap_or_default(),
+            None => "",
+        }
+    }
+}
+
+/// An HTTP URL with a host. Its scheme may be missing.
+struct AbsoluteUrl<'a> {
+    /// Scheme and authority, as they are written.
+    origin: &'a str,
+    host: Host<'a>,
+    /// The explicit port, or that of the scheme.
+    port: u16,
+    /// Path, query and fragment.
+    target: &'a str,
+}
+
+impl<'a> AbsoluteUrl<'a> {
+    fn parse(url: &'a str) -> Option<Self> {
         let (scheme, rest) = url.split_once("//")?;
         let default_port = match &*scheme.to_ascii_lowercase() {
             "https:" => 443,
             "http:" | "" => 80,
             _ => return None,
         };
+
         let (authority, target) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
-        let named = Host::parse(authority)?;
-        let client = self
-            .host
-            .as_ref()
-            .and_then(|host| Host::parse(host.to_str().ok()?));
-        // Some servers name the address on which they listen. A pod's `localhost` could mean the
-        // client's machine.
-        let (ip, is_localhost) = (named.address(), named.name == "localhost");
-        let is_loopback = is_localhost || ip.is_some_and(|ip| ip.is_loopback());
-        let (is_replica_host, replica_port) = match &replica.address {
-            Address::Socket(own) => (
-                ip == Some(own.ip()) || is_loopback && own.ip().is_loopback(),
-                own.port(),
-            ),
-            Address::Host(name, port) => (name.eq_ignore_ascii_case(&named.name), *port),
-        };
-        let is_replica_host = is_replica_host || ip.is_some_and(|ip| ip.is_unspecified());
-        // nginx and Apache combine the name in `Host` with the port on which they listen.
-        let is_client_name = client
-            .as_ref()
-            .is_some_and(|client| client.name == named.name && *client != named);
-        let prefix = self
-            .prefix
-            .as_ref()
-            .and_then(|prefix| prefix.to_str().ok())
-            .unwrap_or_default();
-        if named.port.unwrap_or(default_port) == replica_port && (is_replica_host || is_client_name)
-        {
-            let public = with_prefix(prefix, replica, target)?;
-            // Browsers would take what follows two slashes for a host.
-            let is_ambiguous = public[1..]
-                .trim_start_matches('\t')
-                .starts_with(['/', '\\']);
-            return Some(if is_ambiguous {
-                format!("/.{public}")
-            } else {
-                public
-            });
+        let host = Host::parse(authority)?;
+        Some(Self {
+            origin: &url[..url.len() - target.len()],
+            port: host.port.unwrap_or(default_port),
+            host,
+            target,
+        })
+    }
+
+    /// Returns whether the URL means the replica itself, which the client cannot reach.
+    fn names_replica(&self, replica: &Address, client: Option<&Host<'_>>) -> bool {
+        if self.port != replica.port() {
+            return false;
         }
-        // With the client's `Host`, the function builds its own URLs from that.
-        let is_gateway_route = [FUNCTION_PREFIX, ASYNC_PREFIX]
-            .iter()
-            .any(|route| target.starts_with(route));
-        let is_own =
-            self.preserves_host && !prefix.is_empty() && client == Some(named) && !is_gateway_route;
-        is_own.then(|| {
-            Some(format!(
-                "{scheme}//{authority}{}",
-                with_prefix(prefix, replica, target)?
-            ))
-        })?
+        // nginx and Apache combine the name in `Host` with the port on which they listen.
+        if client.is_some_and(|client| client.name == self.host.name && *client != self.host) {
+            return true;
+        }
+        // Some servers name the address on which they listen.
+        let ip = self.host.address();
+        if ip.is_some_and(|ip| ip.is_unspecified()) {
+            return true;
+        }
+
+        match replica {
+            // From a pod, `localhost` could mean the client's machine instead.
+            Address::Socket(socket) if socket.ip().is_loopback() => {
+                self.host.name == "localhost" || ip.is_some_and(|ip| ip.is_loopback())
+            }
+            Address::Socket(socket) => ip == Some(socket.ip()),
+            Address::Host(name, _) => name.eq_ignore_ascii_case(&self.host.name),
+        }
+    }
+}
+
+/// Keeps browsers from taking what follows two leading slashes for a host.
+fn disambiguate(path: String) -> String {
+    let after_slash = path[1..].trim_start_matches('\t');
+    if after_slash.starts_with(['/', '\\']) {
+        format!("/.{path}")
+    } else {
+        path
     }
 }
 
@@ -168,26 +203,32 @@ impl Mount {
 /// target is outside the replica's base path.
 fn with_prefix(prefix: &str, replica: &BaseUrl, target: &str) -> Option<String> {
     // A function that is configured with its prefix does not know that of an outer proxy.
-    let own = &prefix[prefix.rfind(FUNCTION_PREFIX).unwrap_or(0)..];
-    let known = [prefix, own].into_iter().filter(|start| !start.is_empty());
-    let mut starts = known.chain([replica.path.as_deref().unwrap_or_default()]);
-    let is_boundary = |rest: &&str| rest.is_empty() || rest.starts_with(['/', '?', '#']);
-    let rest = starts.find_map(|start| target.strip_prefix(start).filter(is_boundary))?;
-    Some(format!(
-        "{prefix}{}{rest}",
-        if rest.starts_with('/') { "" } else { "/" }
-    ))
+    let route = &prefix[prefix.rfind(FUNCTION_PREFIX).unwrap_or(0)..];
+    let base_path = replica.path.as_deref().unwrap_or_default();
+    let rest = [prefix, route]
+        .into_iter()
+        .filter(|start| !start.is_empty())
+        .chain([base_path])
+        .find_map(|start| strip_segments(target, start))?;
+
+    let slash = if rest.starts_with('/') { "" } else { "/" };
+    Some(format!("{prefix}{slash}{rest}"))
+}
+
+/// Removes `start` from a target, if it ends at the boundary of a segment.
+fn strip_segments<'t>(target: &'t str, start: &str) -> Option<&'t str> {
+    target
+        .strip_prefix(start)
+        .filter(|rest| rest.is_empty() || rest.starts_with(['/', '?', '#']))
 }
 
 /// Returns whether the `X-Forwarded-Prefix` of an outer proxy is a plain path, which can start a
 /// URL of the same host.
 fn is_outer_prefix(text: &str) -> bool {
-    let is_plain =
-        |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'/' | b'-' | b'_' | b'.' | b'~');
-    text.starts_with('/')
-        && text.bytes().all(is_plain)
-        && !text.contains("//")
-        && !text.contains("/.")
+    let is_plain = text
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"/-_.~".contains(&byte));
+    is_plain && text.starts_with('/') && !text.contains("//") && !text.contains("/.")
 }
 
 #[cfg(test)]
@@ -214,6 +255,7 @@ mod tests {
             Some(HeaderValue::from_static("shop.example:30021")),
             preserves_host,
         );
+
         for (url, expected) in cases {
             assert_eq!(
                 mount.public_url(url, replica).as_deref(),
@@ -255,6 +297,7 @@ mod tests {
             &replica("10.0.0.7:8080", None),
             &cases,
         );
+
         let outer = [(
             "http://[fd00::7]/function/app/a",
             Some("/api/function/app/a"),
@@ -265,6 +308,7 @@ mod tests {
             &replica("[fd00::7]:80", None),
             &outer,
         );
+
         let based = [
             ("http://10.0.0.7/v1/a", Some("/function/app/a")),
             ("http://10.0.0.7/v2/a", None),
@@ -312,6 +356,7 @@ mod tests {
             ),
         ];
         check("", false, &replica("10.0.0.7:8080", None), &cases);
+
         let local = [
             ("http://localhost:5000/a", Some("/a")),
             ("http://[::1]:5000/a", Some("/a")),
@@ -331,6 +376,7 @@ mod tests {
         ] {
             let request = http::Request::get("/function/app/x").header(X_FORWARDED_PREFIX, outer);
             let head = request.body(()).expect("a request").into_parts().0;
+
             assert_eq!(
                 Mount::of(&head, "/function/app".len(), false)
                     .prefix

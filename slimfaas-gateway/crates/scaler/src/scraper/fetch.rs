@@ -5,7 +5,7 @@
 //! gateway's location is a credential.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,9 @@ use http::uri::{Authority, PathAndQuery};
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::Full;
 use slimfaas_model::address::Address;
+use slimfaas_model::network::is_metadata_address;
 use slimfaas_model::spec::UpstreamProtocol;
+use slimfaas_platform::net::egress::{self, AddressVerdict, EgressError};
 use slimfaas_platform::net::upstream::{UpstreamConnector, UpstreamStream};
 use slimfaas_platform::net::{self, TcpStream, client};
 use tokio::sync::Notify;
@@ -31,16 +33,6 @@ const BUFFER_BYTES: u16 = 16 << 10;
 /// Work of a connection, and of a chunk of its body, in the units of `eval`.
 const CONNECTION_WORK: usize = 32 << 10;
 const CHUNK_WORK: usize = 1 << 10;
-
-/// Metadata and credential services outside the link-local ranges: Alibaba Cloud, Azure, AWS (two),
-/// Google Cloud.
-const METADATA_SERVICES: [IpAddr; 5] = [
-    IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
-    IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
-    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
-    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23)),
-    IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
-];
 
 /// Opens one connection for each scrape, so that no memory is held between scrapes.
 pub(super) struct MetricsClient {
@@ -68,6 +60,16 @@ pub(super) enum MetricsFetchError {
     Timeout(Duration),
 }
 
+impl From<EgressError> for MetricsFetchError {
+    fn from(error: EgressError) -> Self {
+        match error {
+            EgressError::NoAddress => Self::Connect(io::ErrorKind::NotFound.into()),
+            EgressError::Denied(address) => Self::Forbidden(address),
+            EgressError::Io(error) => Self::Connect(error),
+        }
+    }
+}
+
 impl MetricsClient {
     pub(super) fn new(allows_loopback: bool) -> Self {
         Self {
@@ -86,19 +88,23 @@ impl MetricsClient {
     ) -> Result<Vec<MetricValue>, MetricsFetchError> {
         budget.throttle(CONNECTION_WORK).await;
         let mut request = request(url, is_source)?;
+
         // hyper would skip any number of interim responses, without throttling.
         let interim = Arc::new(Notify::new());
         let notify = Arc::clone(&interim);
         hyper::ext::on_informational(&mut request, move |_| notify.notify_one());
+
         let stream = Box::pin(self.connect(url, is_source)).await?;
+        let sending = client::open(stream, UpstreamProtocol::Http1, BUFFER_BYTES, request);
         let mut response = tokio::select! {
             biased;
             () = interim.notified() => return Err(MetricsFetchError::Status(StatusCode::CONTINUE)),
-            response = client::open(stream, UpstreamProtocol::Http1, BUFFER_BYTES, request) => response?,
+            response = sending => response?,
         };
         if response.status != StatusCode::OK {
             return Err(MetricsFetchError::Status(response.status));
         }
+
         while let Some(chunk) = response.chunk().await? {
             let before = parser.work();
             parser = parser.push(&chunk)?;
@@ -112,12 +118,11 @@ impl MetricsClient {
         url: &Uri,
         is_source: bool,
     ) -> Result<UpstreamStream, MetricsFetchError> {
-        let (host, is_https) = (
-            url.host().unwrap_or_default(),
-            url.scheme_str() == Some("https"),
-        );
+        let host = url.host().unwrap_or_default();
+        let is_https = url.scheme_str() == Some("https");
         let port = url.port_u16().unwrap_or(if is_https { 443 } else { 80 });
         let address = Address::Host(host.trim_matches(['[', ']']).into(), port);
+
         let stream = if is_source {
             self.connect_to_source(&format!("{host}:{port}")).await?
         } else {
@@ -126,25 +131,27 @@ impl MetricsClient {
         if !is_https {
             return Ok(UpstreamStream::Plain(stream));
         }
+
         self.tls
             .handshake(stream, &address, false)
             .await
             .map_err(|error| MetricsFetchError::Tls(error.to_string()))
     }
 
-    /// Connects to the very addresses that were checked, so that DNS cannot change them in between.
-    async fn connect_to_source(&self, host_and_port: &str) -> Result<TcpStream, MetricsFetchError> {
-        let mut failure = MetricsFetchError::Connect(io::ErrorKind::NotFound.into());
-        for address in net::resolve(host_and_port).await? {
-            if is_forbidden(address.ip(), self.allows_loopback) {
-                return Err(MetricsFetchError::Forbidden(address.ip()));
-            }
-            match net::connect_anonymously(address).await {
-                Ok(stream) => return Ok(stream),
-                Err(error) => failure = error.into(),
-            }
+    async fn connect_to_source(&self, host_and_port: &str) -> Result<TcpStream, EgressError> {
+        // Only the timeout of the whole scrape applies.
+        egress::connect(host_and_port, Duration::MAX, |address| {
+            std::future::ready(self.check_address(address))
+        })
+        .await
+    }
+
+    fn check_address(&self, address: SocketAddr) -> AddressVerdict {
+        if is_forbidden(address.ip(), self.allows_loopback) {
+            AddressVerdict::Deny
+        } else {
+            AddressVerdict::Allow
         }
-        Err(failure)
     }
 }
 
@@ -154,6 +161,7 @@ fn request(url: &Uri, is_source: bool) -> http::Result<Request<Full<Bytes>>> {
         .header(header::ACCEPT, "text/plain;version=0.0.4")
         .header(header::USER_AGENT, "slimfaas-scaler")
         .header(header::CONNECTION, "close");
+
     // Without agents, gateways know this one by its address. An opaque origin (RFC 6454) makes the
     // request external.
     let request = if is_source {
@@ -166,13 +174,10 @@ fn request(url: &Uri, is_source: bool) -> http::Result<Request<Full<Bytes>>> {
 
 fn is_forbidden(ip: IpAddr, allows_loopback: bool) -> bool {
     let ip = ip.to_canonical();
-    let is_link_local = match ip {
-        IpAddr::V4(ip) => ip.is_link_local(),
-        IpAddr::V6(ip) => ip.is_unicast_link_local(),
-    };
-    is_link_local
-        || METADATA_SERVICES.contains(&ip)
-        || (!allows_loopback && (ip.is_loopback() || ip.is_unspecified()))
+    if ip.is_loopback() || ip.is_unspecified() {
+        return !allows_loopback;
+    }
+    is_metadata_address(ip)
 }
 
 #[cfg(test)]
@@ -191,11 +196,8 @@ mod tests {
             ("10.96.0.7 fd00::7 192.0.2.1", false, false),
         ] {
             for ip in addresses.split(' ').map(|ip| ip.parse::<IpAddr>().unwrap()) {
-                assert_eq!(
-                    (is_forbidden(ip, false), is_forbidden(ip, true)),
-                    (on_kubernetes, elsewhere),
-                    "{ip}"
-                );
+                assert_eq!(is_forbidden(ip, false), on_kubernetes, "{ip}");
+                assert_eq!(is_forbidden(ip, true), elsewhere, "{ip}");
             }
         }
     }

@@ -100,7 +100,7 @@ impl ReplicatedState {
         Ok(Reply::Done)
     }
 
-    /// Applies the log entry with this index and content.
+    /// Applies the log entry with this index and content, and returns a reply for each batch.
     pub(crate) fn apply<T: Tables>(
         &mut self,
         index: u64,
@@ -114,6 +114,7 @@ impl ReplicatedState {
 
         let mut replies = Vec::with_capacity(batches.len());
         for mut batch in batches {
+            // Payloads stay in the log, and their entry's index was unknown when they were encoded.
             for enqueue in batch.commands.iter_mut().filter_map(Command::enqueued) {
                 enqueue.position.entry = index;
             }
@@ -166,6 +167,8 @@ impl ReplicatedState {
         let node = batch.from.node;
         let number = batch.number;
         let settled = batch.settled;
+        // The sender has declared batches below `session.settled` finished, and their replies are
+        // deleted. Such a batch is a late duplicate, and must not be applied again.
         self.begin_session(tables, &batch)?;
         if let Some(session) = self.sessions.get(&node)
             && number < session.settled
@@ -181,7 +184,7 @@ impl ReplicatedState {
 
         let replies = self.apply_commands(batch, tables, effects)?;
         tables.put(StateTable::Replies, &key, &replies.to_row())?;
-        self.settle(tables, node, settled)?;
+        self.drop_settled_replies(tables, node, settled)?;
         Ok(BatchReply::Applied(replies))
     }
 
@@ -211,6 +214,7 @@ impl ReplicatedState {
             Command::Version(version) => self.raise_version(version, tables),
             Command::Job(command) => self.jobs.apply(command, now_ms, tables),
             Command::Document(command) => documents::apply(command, tables),
+            // A correction of the time concerns both the schedules and the queue.
             Command::Clock {
                 now_ms: corrected_ms,
                 since_ms,
@@ -273,6 +277,7 @@ impl ReplicatedState {
             return Ok(Reply::Stale);
         };
 
+        // An exclusive schedule skips an instant while its previous work is unfinished.
         if tick.is_exclusive
             && let Some(last_id) = schedule.last_work
             && self.is_unfinished(&tick.work, last_id, tables)?
@@ -337,7 +342,12 @@ impl ReplicatedState {
     }
 
     /// Deletes replies that the process has received.
-    fn settle(&mut self, tables: &mut impl Tables, node: u64, settled: u64) -> Result<()> {
+    fn drop_settled_replies(
+        &mut self,
+        tables: &mut impl Tables,
+        node: u64,
+        settled: u64,
+    ) -> Result<()> {
         let Some(session) = self.sessions.get_mut(&node) else {
             return Ok(());
         };

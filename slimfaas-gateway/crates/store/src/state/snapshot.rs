@@ -64,15 +64,16 @@ fn write_rows(
     table: StateTable,
     from: &[u8],
 ) -> Result<Option<SnapshotPosition>> {
-    // The receiver does not have the log, so it needs a row for the payload of every request.
+    // `Requests` has only the payloads whose log entries were purged. The receiver has no log, so a
+    // row is made for every queued request instead.
     let is_payloads = table == StateTable::Requests;
-    let scanned = if is_payloads {
+    let source_table = if is_payloads {
         StateTable::QueuedRequests
     } else {
         table
     };
 
-    for row in tables.scan(scanned, from) {
+    for row in tables.scan(source_table, from) {
         let (mut key, mut value) = row?;
         if is_payloads {
             value = payload_of(tables, &key, value)?;

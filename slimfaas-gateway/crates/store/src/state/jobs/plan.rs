@@ -198,12 +198,13 @@ impl JobRegistry {
         let generation_before = self.generation;
 
         let reply = match command {
-            JobCommand::Run(run) => self.run(run, now_ms, tables)?,
+            JobCommand::Run(run) => self.queue_run(run, now_ms, tables)?,
             JobCommand::Start { id, concurrency } => self.start(id, concurrency, now_ms, tables)?,
-            JobCommand::Created { id } => self.created(id, tables)?,
+            JobCommand::Created { id } => self.mark_created(id, tables)?,
             JobCommand::Finish { id, end } => self.finish(id, end, now_ms, tables)?,
             JobCommand::Delete { id } => self.delete(id, now_ms, tables)?,
             JobCommand::Forget { id } => self.forget(id, tables)?,
+            // Adopting records a run that exists in the orchestrator, but not in the store.
             JobCommand::Adopt { id, .. } if self.runs.contains_key(&id) => Reply::Stale,
             JobCommand::Adopt {
                 id,
@@ -236,6 +237,7 @@ impl JobRegistry {
                 let schedule = JobSchedule::new(job, spec, now_ms);
                 self.schedule(id, schedule, job_max, total_max, tables)?
             }
+            // `See` registers a schedule from a definition. Only requested ones store a spec.
             JobCommand::See { id, .. } if self.schedules.contains_key(&id) => Reply::Stale,
             JobCommand::See { id, job } => {
                 let schedule = JobSchedule::new(job, Bytes::new(), now_ms);
@@ -249,6 +251,7 @@ impl JobRegistry {
             } => self.fire(schedule, planned_ms, run, now_ms, tables)?,
         };
 
+        // Every change raises the generation, so a command without effect writes nothing.
         if self.generation != generation_before {
             self.save(tables)?;
         }
@@ -289,7 +292,7 @@ impl JobRegistry {
         self.save(tables)
     }
 
-    fn run(&mut self, run: NewRun, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
+    fn queue_run(&mut self, run: NewRun, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
         if self.runs.contains_key(&run.id) {
             return Ok(Reply::Done);
         }
@@ -335,7 +338,7 @@ impl JobRegistry {
         self.put(id, run, tables)
     }
 
-    fn created(&mut self, id: RunId, tables: &mut impl Tables) -> Result<Reply> {
+    fn mark_created(&mut self, id: RunId, tables: &mut impl Tables) -> Result<Reply> {
         let Some(mut run) = self.runs.get(&id).cloned() else {
             return Ok(Reply::Stale);
         };
@@ -473,7 +476,7 @@ impl JobRegistry {
         };
 
         if let Some(run) = run {
-            let reply = self.run(run, now_ms, tables)?;
+            let reply = self.queue_run(run, now_ms, tables)?;
             if reply != Reply::Done {
                 return Ok(reply);
             }

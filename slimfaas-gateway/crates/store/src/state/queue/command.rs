@@ -315,7 +315,7 @@ impl Command {
         }
     }
 
-    /// The approximate size of its encoded form.
+    /// Returns the approximate size of the encoded command, by which batches are limited.
     pub(crate) fn size_hint(&self) -> usize {
         // Estimates for the fields beside the payload.
         const PLAIN_BYTES: usize = 96;

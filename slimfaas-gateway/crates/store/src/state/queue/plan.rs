@@ -3,8 +3,8 @@
 //!
 //! Each command costs O(log n) at any queue depth: requests are found through ordered tables, and
 //! memory holds a few numbers for each function and peer. A request is in exactly one phase and has
-//! the index rows of that phase; only `enter` and `leave` change them. Between the two the request
-//! is *detached*.
+//! the index rows of that phase; only `enter_phase` and `leave_phase` change them. Between the two
+//! the request is *detached*.
 
 mod attempt;
 mod dead;
@@ -98,6 +98,7 @@ impl<T: Tables> Txn<'_, T> {
 }
 
 impl Queue {
+    /// Loads the part of the queue that is kept in memory: its totals, functions and peers.
     pub(crate) fn load(tables: &impl TableReader) -> Result<Self> {
         let meta = tables
             .decoded(StateTable::Meta, META_KEY)?
@@ -137,6 +138,7 @@ impl Queue {
         self.meta.clock_ms
     }
 
+    /// Applies a command of the queue, and appends what the gateways must do to `effects`.
     pub(crate) fn apply<T: Tables>(
         &mut self,
         command: Command,
@@ -153,18 +155,19 @@ impl Queue {
                 attempt,
                 end,
                 response,
-            } => self.finish(txn, id, attempt, end, &response),
+            } => self.complete_with_response(txn, id, attempt, end, &response),
             Command::Cancel(id) => self.cancel(txn, id),
             Command::CompletionReport { id, succeeded } => {
                 self.apply_report(txn, id, attempt::reported_end(succeeded))
             }
 
-            Command::Due => self.due(txn),
+            Command::Due => self.run_due_timers(txn),
             Command::PeerUp(peer) => self.peer_up(txn, peer),
             Command::PeerDraining(peer) => Ok(self.peer_draining(peer)),
             Command::PeerDown(peer) => self.peer_down(txn, peer),
 
-            // A function without a queue has no slots and is not paused, so these need no queue.
+            // A function without a queue already has no slots and is not paused, so no queue is
+            // created to record that.
             Command::Budget { function, slots: 0 }
             | Command::Pause {
                 function,
@@ -179,15 +182,15 @@ impl Queue {
 
             Command::Replay(id) => self.replay(txn, id),
             Command::ReplayAll { function, max } => {
-                self.for_first(txn, &function, max, StateTable::Dead, Self::requeue)
+                self.apply_to_oldest(txn, &function, max, StateTable::Dead, Self::requeue)
             }
             Command::Delete(id) => self.delete(txn, id),
             Command::DeleteDead { function, max } => {
-                self.for_first(txn, &function, max, StateTable::Dead, Self::remove)
+                self.apply_to_oldest(txn, &function, max, StateTable::Dead, Self::remove)
             }
             Command::Purge { function, max } => self.purge(txn, &function, max),
             Command::Expire { function, max } => {
-                self.for_first(txn, &function, max, StateTable::Ready, Self::expire)
+                self.apply_to_oldest(txn, &function, max, StateTable::Ready, Self::expire)
             }
 
             Command::Limits(limits) => {
@@ -338,9 +341,9 @@ impl Queue {
         let queue = self.functions.get(&queued.function);
         let can_start = queue.is_some_and(|queue| queue.ready == 0 && queue.has_free_slot());
         if can_start && let Some(peer) = self.peer_for_next() {
-            return self.start(txn, id, queued, peer);
+            return self.start_attempt(txn, id, queued, peer);
         }
-        self.enter(txn, id, queued, RequestPhase::Ready, None)
+        self.enter_phase(txn, id, queued, RequestPhase::Ready, None)
     }
 
     /// Returns the first limit that a new request of `bytes` would exceed.
@@ -363,8 +366,9 @@ impl Queue {
         }
     }
 
-    /// Runs the timers that are due, the oldest first.
-    fn due(&mut self, txn: &mut Txn<'_, impl Tables>) -> Result<Reply> {
+    /// Runs up to [`DUE_MAX`] timers that are due, the oldest first. The reply tells whether more
+    /// may be due.
+    fn run_due_timers(&mut self, txn: &mut Txn<'_, impl Tables>) -> Result<Reply> {
         for count in 0..DUE_MAX {
             let Some((key, value)) = txn.tables.first(StateTable::Timers, &[])? else {
                 return Ok(Reply::Changed { count, more: false });
@@ -379,6 +383,7 @@ impl Queue {
                 let expiry = decode(StateTable::Timers, &key, value)?;
                 self.run_expiry(txn, expiry)?;
             } else {
+                // A request's timer is removed when the request leaves its phase.
                 let id = index::id_in(StateTable::Timers, &key, &value)?;
                 self.run_request_timer(txn, id, &key)?;
             }
@@ -401,10 +406,11 @@ impl Queue {
 
         match queued.phase {
             RequestPhase::Waiting | RequestPhase::Delayed => {
-                self.leave(txn, &mut queued)?;
-                self.enter(txn, id, &mut queued, RequestPhase::Ready, None)?;
+                self.leave_phase(txn, &mut queued)?;
+                self.enter_phase(txn, id, &mut queued, RequestPhase::Ready, None)?;
                 self.dispatch(txn, queued.function)
             }
+            // The peer has not reported the end of its attempt within the lease.
             RequestPhase::Running { .. } => {
                 txn.revoke_attempt(id, &queued);
                 self.end_attempt(txn, id, queued, AttemptEnd::TimedOut, None)
@@ -412,6 +418,7 @@ impl Queue {
             RequestPhase::Accepted { .. } => {
                 self.end_attempt(txn, id, queued, AttemptEnd::ReportTimedOut, None)
             }
+            // The dead letter has reached its maximum age.
             RequestPhase::Dead { .. } => self.remove(txn, id, queued),
             RequestPhase::Ready | RequestPhase::Blocked => Err(TableError::corrupt(
                 StateTable::Timers,
@@ -467,6 +474,8 @@ impl Queue {
         Ok(())
     }
 
+    /// Adapts one request of a restored backup: an unfinished attempt is repeated, and a dead
+    /// letter keeps the lifetime that it had left.
     fn resume_request(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -476,6 +485,7 @@ impl Queue {
         let Some(mut queued) = queued_request(txn.tables, id)? else {
             return Ok(());
         };
+        // A cancelled call was only kept until its attempt ended.
         if queued.is_cancelled() {
             return self.remove(txn, id, queued);
         }
@@ -484,13 +494,13 @@ impl Queue {
             RequestPhase::Running { .. } | RequestPhase::Accepted { .. } => {
                 // The outcome of the attempt is lost, so it does not use up a retry.
                 queued.tries -= 1;
-                self.leave(txn, &mut queued)?;
-                self.enter(txn, id, &mut queued, RequestPhase::Ready, None)
+                self.leave_phase(txn, &mut queued)?;
+                self.enter_phase(txn, id, &mut queued, RequestPhase::Ready, None)
             }
             phase @ RequestPhase::Dead { .. } => {
                 let expiry_ms = queued.timer_ms.map(|due| due.saturating_add(backup_age_ms));
-                self.leave(txn, &mut queued)?;
-                self.enter(txn, id, &mut queued, phase, expiry_ms)
+                self.leave_phase(txn, &mut queued)?;
+                self.enter_phase(txn, id, &mut queued, phase, expiry_ms)
             }
             RequestPhase::Ready
             | RequestPhase::Waiting

@@ -29,8 +29,8 @@ impl Queue {
             else {
                 return Ok(());
             };
-            self.leave(txn, &mut queued)?;
-            self.start(txn, id, &mut queued, peer)?;
+            self.leave_phase(txn, &mut queued)?;
+            self.start_attempt(txn, id, &mut queued, peer)?;
         }
         Ok(())
     }
@@ -41,14 +41,16 @@ impl Queue {
             .is_some_and(|queue| queue.ready > 0 && queue.has_free_slot())
     }
 
-    /// Assigns a detached request to a peer.
-    pub(super) fn start(
+    /// Assigns a request that is in no phase to the peer `by`, with a lease for the attempt.
+    pub(super) fn start_attempt(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
         queued: &mut QueuedRequest,
         by: PeerRun,
     ) -> Result<()> {
+        // `attempts` identifies the attempt and only grows; `tries` counts against the retry
+        // policy.
         queued.attempts += 1;
         queued.tries += 1;
 
@@ -56,7 +58,7 @@ impl Queue {
         let deadline_ms = started_ms.saturating_add(queued.policy.timeout_ms);
         let lease_end_ms = deadline_ms.saturating_add(LEASE_GRACE_MS);
         let phase = RequestPhase::Running { by, started_ms };
-        self.enter(txn, id, queued, phase, Some(lease_end_ms))?;
+        self.enter_phase(txn, id, queued, phase, Some(lease_end_ms))?;
 
         let function = self.function_mut(queued.function)?.id.clone();
         txn.effects.push(StateEffect::Assigned(Assignment {
@@ -109,12 +111,13 @@ impl Queue {
         let succeeded = report == AttemptEnd::ReportedSuccess;
 
         match (queued.phase, &mut queued.extras) {
-            // For a durable call it counts only once the function has answered 202, so that the id
-            // alone cannot end the calls of other functions.
+            // A durable call, which has extras, keeps the report until the function has answered
+            // 202. Otherwise, knowing a call's id would be enough to end it.
             (RequestPhase::Running { .. }, Some(extras)) => {
                 extras.early_report = Some(succeeded);
                 txn.put_request(id, &queued)?;
             }
+            // A plain call's attempt ends at once, without waiting for the response.
             (RequestPhase::Running { .. }, None) => {
                 cov_mark::hit!(callback_overtakes_its_attempt);
                 txn.revoke_attempt(id, &queued);
@@ -138,7 +141,8 @@ impl Queue {
         id: RequestId,
         mut queued: QueuedRequest,
     ) -> Result<Reply> {
-        // As during an attempt, a durable call takes a report only after a 202.
+        // A durable call takes a report only after a 202. Between attempts, the evidence of a 202
+        // is an attempt that timed out waiting for its report.
         let is_durable = queued.extras.is_some();
         let was_accepted = queued
             .history
@@ -152,8 +156,8 @@ impl Queue {
         self.function_mut(queued.function)?.totals.succeeded += 1;
         self.ended.push((id, queued.clone()));
 
-        self.leave(txn, &mut queued)?;
-        self.end(txn, id, &mut queued, CallOutcome::Succeeded, None)?;
+        self.leave_phase(txn, &mut queued)?;
+        self.end_request(txn, id, &mut queued, CallOutcome::Succeeded, None)?;
         self.dispatch(txn, queued.function)?;
         Ok(Reply::Done)
     }
@@ -172,14 +176,14 @@ impl Queue {
             RequestPhase::Accepted { node, started_ms } => (node, started_ms),
             _ => return Ok(()),
         };
-        self.leave(txn, &mut queued)?;
+        self.leave_phase(txn, &mut queued)?;
 
         // A completion report that has overtaken the 202 takes effect now.
         let (end, response) = match take_early_report(&mut queued) {
             Some(report) if end == AttemptEnd::Status(ACCEPTED) => (report, None),
             _ => (end, response),
         };
-        let next = self.count_attempt(&mut queued, &end)?;
+        let next = self.decide_next_action(&mut queued, &end)?;
 
         // An accepted attempt has not ended yet, and a returned one was never sent.
         if next != NextAction::AwaitReport && end != AttemptEnd::Returned {
@@ -195,21 +199,22 @@ impl Queue {
         let function = queued.function;
         match next {
             NextAction::Done => {
-                self.end(txn, id, &mut queued, CallOutcome::Succeeded, response)?;
+                self.end_request(txn, id, &mut queued, CallOutcome::Succeeded, response)?;
                 self.ended.push((id, queued));
             }
             NextAction::AwaitReport => {
                 // The timeout starts again, because the attempt may have waited for a slot.
                 let deadline_ms = self.meta.clock_ms.saturating_add(queued.policy.timeout_ms);
                 let phase = RequestPhase::Accepted { node, started_ms };
-                self.enter(txn, id, &mut queued, phase, Some(deadline_ms))?;
+                self.enter_phase(txn, id, &mut queued, phase, Some(deadline_ms))?;
             }
             // A cancelled call is neither retried nor dead-lettered.
             _ if queued.is_cancelled() => {
-                self.end(txn, id, &mut queued, CallOutcome::Cancelled, None)?;
+                self.end_request(txn, id, &mut queued, CallOutcome::Cancelled, None)?;
             }
             NextAction::Retry(delay_ms) => self.enter_later(txn, id, &mut queued, delay_ms)?,
             NextAction::Repeat(delay_ms) => {
+                // Unlike a retry, a repetition does not count against the retry policy.
                 queued.tries -= 1;
                 self.enter_later(txn, id, &mut queued, delay_ms)?;
             }
@@ -219,9 +224,9 @@ impl Queue {
         self.dispatch(txn, function)
     }
 
-    /// Updates the counters of a request and its function after an attempt, and returns what
-    /// follows.
-    fn count_attempt(
+    /// Decides by the retry policy what follows an attempt, and counts the attempt's outcome for
+    /// the request and its function.
+    fn decide_next_action(
         &mut self,
         queued: &mut QueuedRequest,
         end: &AttemptEnd,
@@ -233,7 +238,7 @@ impl Queue {
 
         let queue = self.function_mut(queued.function)?;
         let next = match retry::decide(&queued.policy, queued.tries, queued.losses, end) {
-            // Other servers answer 202 without sending a completion report.
+            // The target of a callback sends no completion report, so its 202 is final.
             NextAction::AwaitReport if queue.id.is_part(StoredPart::Callbacks) => NextAction::Done,
             next => next,
         };
@@ -242,6 +247,7 @@ impl Queue {
             NextAction::Done => queue.totals.succeeded += 1,
             NextAction::Retry(_) | NextAction::Dead => queue.totals.failed_attempts += 1,
             NextAction::Repeat(_) if is_lost => queue.totals.failed_attempts += 1,
+            // An attempt that was returned unsent, or still awaits its report, has not failed.
             NextAction::Repeat(_) | NextAction::AwaitReport => {}
         }
         Ok(next)
@@ -255,10 +261,10 @@ impl Queue {
         delay_ms: u64,
     ) -> Result<()> {
         if delay_ms == 0 {
-            return self.enter(txn, id, queued, RequestPhase::Ready, None);
+            return self.enter_phase(txn, id, queued, RequestPhase::Ready, None);
         }
         let due = self.meta.clock_ms.saturating_add(delay_ms);
-        self.enter(txn, id, queued, RequestPhase::Waiting, Some(due))
+        self.enter_phase(txn, id, queued, RequestPhase::Waiting, Some(due))
     }
 }
 

@@ -19,7 +19,7 @@ impl Queue {
         queued: &mut QueuedRequest,
         response: Option<&CallResponse>,
     ) -> Result<()> {
-        self.conclude(txn, id, queued, CallOutcome::Failed, response)?;
+        self.record_outcome(txn, id, queued, CallOutcome::Failed, response)?;
         self.release_ordering(txn, queued)?;
 
         let now_ms = self.meta.clock_ms;
@@ -29,10 +29,11 @@ impl Queue {
             order,
         };
         let expiry_ms = match self.meta.limits.dead_age_ms {
+            // A limit of zero means that dead letters do not expire.
             0 => None,
             age_ms => Some(now_ms.saturating_add(age_ms)),
         };
-        self.enter(txn, id, queued, phase, expiry_ms)?;
+        self.enter_phase(txn, id, queued, phase, expiry_ms)?;
         self.function_mut(queued.function)?.totals.died += 1;
 
         self.evict_dead_letters(txn, queued.function)
@@ -40,7 +41,7 @@ impl Queue {
 
     /// Deletes the oldest dead letters above the limits, after the function `added_to` got one.
     fn evict_dead_letters(&mut self, txn: &mut Txn<'_, impl Tables>, added_to: u64) -> Result<()> {
-        while let Some(function) = self.with_too_many_dead(added_to) {
+        while let Some(function) = self.function_over_dead_limit(added_to) {
             let Some((oldest, dead)) = index::first_under(txn.tables, StateTable::Dead, function)?
             else {
                 break;
@@ -59,13 +60,13 @@ impl Queue {
         id: RequestId,
         mut queued: QueuedRequest,
     ) -> Result<()> {
-        self.leave(txn, &mut queued)?;
+        self.leave_phase(txn, &mut queued)?;
         self.dead_letter(txn, id, &mut queued, None)
     }
 
     /// Returns the function that must drop a dead letter after `function` got one. The dead letters
     /// of all functions may fill half of the queue, so that they never block it.
-    fn with_too_many_dead(&self, function: u64) -> Option<u64> {
+    fn function_over_dead_limit(&self, function: u64) -> Option<u64> {
         let limits = &self.meta.limits;
         if let Some(queue) = self.functions.get(&function) {
             // A single dead letter above the limit of bytes is kept until there is another one.
@@ -75,18 +76,20 @@ impl Queue {
             }
         }
 
-        // The total of all phases is an upper bound, which saves the scan of all functions.
+        // Dead letters are a part of all queued bytes. While those are within the limit, there is
+        // no need to add up the dead letters of all functions.
         let shared_limit = limits.total_bytes / 2;
         if self.meta.bytes <= shared_limit {
             return None;
         }
 
-        let dead: u64 = self.functions().map(|queue| queue.dead).sum();
+        let dead_count: u64 = self.functions().map(|queue| queue.dead).sum();
         let dead_bytes: u64 = self.functions().map(|queue| queue.dead_bytes).sum();
-        if dead <= 1 || dead_bytes <= shared_limit {
+        if dead_count <= 1 || dead_bytes <= shared_limit {
             return None;
         }
 
+        // The function whose dead letters take the most space gives one up.
         let (largest, _) = self
             .functions
             .iter()
@@ -116,7 +119,7 @@ impl Queue {
         id: RequestId,
         mut queued: QueuedRequest,
     ) -> Result<()> {
-        self.leave(txn, &mut queued)?;
+        self.leave_phase(txn, &mut queued)?;
         queued.tries = 0;
         queued.losses = 0;
         if queued.ordering().is_some() {
@@ -125,7 +128,7 @@ impl Queue {
 
         let is_deferred = self.defer(txn, id, &mut queued)?;
         if !is_deferred {
-            self.enter(txn, id, &mut queued, RequestPhase::Ready, None)?;
+            self.enter_phase(txn, id, &mut queued, RequestPhase::Ready, None)?;
         }
         self.dispatch(txn, queued.function)
     }
@@ -161,35 +164,30 @@ impl Queue {
         };
 
         let mut count = 0;
-        let more = loop {
-            let next = match index::first_under(txn.tables, StateTable::Ready, number)? {
-                None => index::first_under(txn.tables, StateTable::Deferred, number)?,
-                ready => ready,
-            };
-            let Some((id, queued)) = next else {
-                break false;
-            };
-            if count == max {
-                break true;
-            }
+        let mut next = next_to_purge(txn.tables, number)?;
+        while count < max
+            && let Some((id, queued)) = next
+        {
             self.remove(txn, id, queued)?;
             count += 1;
-        };
+            next = next_to_purge(txn.tables, number)?;
+        }
+        let more = next.is_some();
 
         // The last deleted request may have unblocked its successor.
         self.dispatch(txn, number)?;
         Ok(Reply::Changed { count, more })
     }
 
-    /// Calls `act`, which removes a request from the index, for the first `max` requests of a
-    /// function in `table`.
-    pub(super) fn for_first<T: Tables>(
+    /// Applies `action` to the oldest `max` requests of a function in the index `table`. The action
+    /// must remove the request from that index, since each round takes the first row.
+    pub(super) fn apply_to_oldest<T: Tables>(
         &mut self,
         txn: &mut Txn<'_, T>,
         function: &FunctionId,
         max: u32,
         table: StateTable,
-        act: impl Fn(&mut Self, &mut Txn<'_, T>, RequestId, QueuedRequest) -> Result<()>,
+        action: impl Fn(&mut Self, &mut Txn<'_, T>, RequestId, QueuedRequest) -> Result<()>,
     ) -> Result<Reply> {
         let Some(number) = self.number_of(function) else {
             return Ok(Reply::Changed {
@@ -200,12 +198,23 @@ impl Queue {
 
         for count in 0..max {
             match index::first_under(txn.tables, table, number)? {
-                Some((id, queued)) => act(self, txn, id, queued)?,
+                Some((id, queued)) => action(self, txn, id, queued)?,
                 None => return Ok(Reply::Changed { count, more: false }),
             }
         }
 
         let more = index::first_under(txn.tables, table, number)?.is_some();
         Ok(Reply::Changed { count: max, more })
+    }
+}
+
+/// Returns a function's oldest ready request or, if it has none, its oldest deferred one.
+fn next_to_purge(
+    tables: &impl Tables,
+    function: u64,
+) -> Result<Option<(RequestId, QueuedRequest)>> {
+    match index::first_under(tables, StateTable::Ready, function)? {
+        None => index::first_under(tables, StateTable::Deferred, function),
+        ready => Ok(ready),
     }
 }

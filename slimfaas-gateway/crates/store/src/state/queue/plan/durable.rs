@@ -1,7 +1,7 @@
 //! Durable calls: idempotency keys, start times, ordering keys, results and callbacks.
 //!
-//! Every call ends through [`Queue::conclude`], which acts once. It writes the result, queues the
-//! callback and starts the retention of the key, all in the entry that decides the outcome.
+//! Every call ends through [`Queue::record_outcome`], which acts once. It writes the result, queues
+//! the callback and starts the retention of the key, all in the entry that decides the outcome.
 
 use bytes::Bytes;
 use slimfaas_model::codec::Codec;
@@ -50,14 +50,16 @@ impl Queue {
         {
             return Ok(reply);
         }
+        // A proposer that got no reply may submit the same call again.
         let id = enqueue.id;
         if txn.tables.contains(StateTable::QueuedRequests, &id.0)? {
             return Ok(Reply::Done);
         }
 
         let bytes = stored_bytes(&enqueue).saturating_add(options.to_row().len() as u64);
-        let reached = self.durable_limit_reached(txn.tables, &enqueue.function, &options, bytes)?;
-        if let Some(limit) = reached {
+        let reached_limit =
+            self.durable_limit_reached(txn.tables, &enqueue.function, &options, bytes)?;
+        if let Some(limit) = reached_limit {
             return self.refuse(&enqueue.function, limit);
         }
 
@@ -90,11 +92,12 @@ impl Queue {
         bytes: u64,
     ) -> Result<Option<Limit>> {
         let is_deferred = would_defer(tables, options)?;
-        let deferred = self.function(function).map_or(0, FunctionQueue::deferred);
-        if is_deferred && deferred >= self.meta.limits.function_requests {
+        let deferred_count = self.function(function).map_or(0, FunctionQueue::deferred);
+        if is_deferred && deferred_count >= self.meta.limits.function_requests {
             return Ok(Some(Limit::FunctionDeferred));
         }
 
+        // Keys, results and deferred requests stay for long, so they share a separate quota.
         let key_bytes = if options.key.is_some() { KEY_BYTES } else { 0 };
         let mut retained_bytes = key_bytes;
         if options.result.is_some() {
@@ -301,7 +304,7 @@ impl Queue {
             txn.tables
                 .put(StateTable::Ordered, &line_key(key, queued.order), &id.0)?;
             if is_blocked {
-                self.enter(txn, id, queued, RequestPhase::Blocked, None)?;
+                self.enter_phase(txn, id, queued, RequestPhase::Blocked, None)?;
                 return Ok(true);
             }
         }
@@ -320,12 +323,12 @@ impl Queue {
             return Ok(false);
         }
 
-        self.enter(txn, id, queued, RequestPhase::Delayed, Some(due))?;
+        self.enter_phase(txn, id, queued, RequestPhase::Delayed, Some(due))?;
         Ok(true)
     }
 
-    /// Removes a request from the line of its ordering key, if it is in it, and unblocks the first
-    /// one of that line. The caller dispatches.
+    /// Removes a request from those that share its ordering key, and unblocks the oldest remaining
+    /// one. The caller must dispatch the function's ready requests afterwards.
     pub(super) fn release_ordering(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -341,14 +344,15 @@ impl Queue {
             return Ok(());
         };
         let mut next = index::queued_request(txn.tables, id, StateTable::Ordered, &key)?;
+        // If the removed request was not the oldest, the oldest is under way already.
         if next.phase != RequestPhase::Blocked {
             return Ok(());
         }
 
-        self.leave(txn, &mut next)?;
+        self.leave_phase(txn, &mut next)?;
         let is_delayed = self.delay(txn, id, &mut next)?;
         if !is_delayed {
-            self.enter(txn, id, &mut next, RequestPhase::Ready, None)?;
+            self.enter_phase(txn, id, &mut next, RequestPhase::Ready, None)?;
         }
         Ok(())
     }
@@ -356,7 +360,7 @@ impl Queue {
 
 /// The end of a call.
 impl Queue {
-    pub(super) fn finish(
+    pub(super) fn complete_with_response(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
@@ -391,7 +395,7 @@ impl Queue {
             // concurrency limit.
             RequestPhase::Running { .. } | RequestPhase::Accepted { .. } => {
                 queued.extras.get_or_insert_default().is_cancelled = true;
-                self.conclude(txn, id, &mut queued, CallOutcome::Cancelled, None)?;
+                self.record_outcome(txn, id, &mut queued, CallOutcome::Cancelled, None)?;
                 txn.put_request(id, &queued)?;
                 Ok(Reply::Done)
             }
@@ -399,9 +403,10 @@ impl Queue {
         }
     }
 
-    /// Records the outcome of a call, unless it has one. The caller writes or deletes the row of
+    /// Records the outcome of a durable call, once: starts the expiry of its idempotency key,
+    /// stores its result, and queues its callback. The caller writes or deletes the row of
     /// `queued`.
-    pub(super) fn conclude(
+    pub(super) fn record_outcome(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
@@ -413,7 +418,7 @@ impl Queue {
             return Ok(());
         };
 
-        // Without these options, a second call of this function does nothing.
+        // The options are taken out, so that a later outcome of the same call records nothing.
         let key = extras.options.key.take();
         let retention = extras.options.result.take();
         let callback = extras.options.callback.take();
@@ -450,7 +455,8 @@ impl Queue {
     ) -> Result<()> {
         let queued = end.queued;
         let room = self.retained_room(function, Retention::Bulk);
-        let response = self.keep_response(end, RESULT_RECEIVER, room)?;
+        let response = self.response_for_receiver(end, RESULT_RECEIVER, room)?;
+        // A row in `Bodies` keeps the response's file from being removed.
         if let Some(response) = &response {
             for (id, file) in response.body.files() {
                 txn.tables.put(StateTable::Bodies, &id.0, &file.to_row())?;
@@ -479,7 +485,8 @@ impl Queue {
         Ok(())
     }
 
-    /// Queues the request that sends the outcome of a call to its callback target.
+    /// Queues the request that sends the outcome of a call to its callback target. `receiver` is
+    /// the index of the callback's copy among the response's body files.
     fn enqueue_callback(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -488,10 +495,12 @@ impl Queue {
         callback: CallbackTarget,
         receiver: usize,
     ) -> Result<()> {
+        // Queued callbacks hold responses too, so their bytes reduce the room for this one.
         let queue = self.function(&callback.queue);
-        let used = queue.map_or(0, |queue| queue.bytes);
+        let queued_bytes = queue.map_or(0, |queue| queue.bytes);
         let room = self.retained_room(&callback.queue, Retention::Bulk);
-        let response = self.keep_response(end, receiver, room.saturating_sub(used))?;
+        let response =
+            self.response_for_receiver(end, receiver, room.saturating_sub(queued_bytes))?;
 
         // No log entry contains this request, so it needs a row.
         let enqueue = callback_request(callback, function, end, response.as_ref());
@@ -507,9 +516,10 @@ impl Queue {
         Ok(())
     }
 
-    /// Returns the response for the receiver with this index, without its body if that exceeds
-    /// `room` bytes.
-    fn keep_response(
+    /// Returns the copy of a call's response for one receiver: its result or its callback. Each has
+    /// its own body file, at the index `receiver`. A body above `room` bytes is dropped, and
+    /// counted.
+    fn response_for_receiver(
         &mut self,
         end: CallEnd<'_>,
         receiver: usize,
@@ -601,17 +611,18 @@ fn would_defer(tables: &impl TableReader, options: &CallOptions) -> Result<bool>
     }
 }
 
-/// Builds the POST that reports the end of a call. `kept` is the callback's copy of the response.
+/// Builds the POST that reports the end of a call. `response` is the callback's own copy, whose
+/// body may have been dropped.
 fn callback_request(
     callback: CallbackTarget,
     function: &FunctionId,
     end: CallEnd<'_>,
-    kept: Option<&CallResponse>,
+    response: Option<&CallResponse>,
 ) -> Enqueue {
     let mut id = callback.id;
     let mut body = QueuedBody::Inline(Bytes::new());
     let mut body_file = None;
-    match kept.map(|response| &response.body) {
+    match response.map(|response| &response.body) {
         Some(ResponseContent::Inline(bytes)) => body = QueuedBody::Inline(bytes.clone()),
         Some(ResponseContent::Files { ids, file }) => {
             // A body file is named after its request, so the request takes the file's id.
@@ -622,7 +633,7 @@ fn callback_request(
         Some(ResponseContent::Dropped(_)) | None => {}
     }
 
-    let headers = callback_headers(&callback, function, end, kept);
+    let headers = callback_headers(&callback, function, end, response);
     let headers: Vec<_> = headers
         .iter()
         .map(|(name, value)| (name.as_str(), &value[..]))
@@ -650,9 +661,9 @@ fn callback_headers(
     callback: &CallbackTarget,
     function: &FunctionId,
     end: CallEnd<'_>,
-    kept: Option<&CallResponse>,
+    response: Option<&CallResponse>,
 ) -> Vec<(String, Bytes)> {
-    let content_length = kept.map_or(0, |response| response.body.bytes());
+    let content_length = response.map_or(0, |response| response.body.bytes());
     let mut headers = vec![
         header("x-call-id", end.id),
         header("x-function-name", &function.name),
@@ -663,7 +674,7 @@ fn callback_headers(
         headers.push(("traceparent".to_owned(), traceparent.clone()));
     }
 
-    let Some(response) = kept else {
+    let Some(response) = response else {
         return headers;
     };
     headers.push(header("x-function-status", response.status));

@@ -8,9 +8,9 @@ use crate::state::queue::request::{QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, pair, unpair};
 
 impl Queue {
-    /// Detaches the request from its phase. Its own row is unchanged: the caller must `enter`
-    /// another phase or `end` it.
-    pub(super) fn leave(
+    /// Detaches the request from its phase. Its own row is unchanged: the caller must call
+    /// `enter_phase` or `end_request` next.
+    pub(super) fn leave_phase(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         queued: &mut QueuedRequest,
@@ -30,8 +30,9 @@ impl Queue {
         Ok(())
     }
 
-    /// Puts a detached request into a phase, and writes it.
-    pub(super) fn enter(
+    /// Puts a request that is in no phase into `phase`: updates the counters, and writes its index
+    /// row, its timer if the phase ends at `timer_ms`, and its own row.
+    pub(super) fn enter_phase(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
@@ -65,12 +66,12 @@ impl Queue {
         id: RequestId,
         mut queued: QueuedRequest,
     ) -> Result<()> {
-        self.leave(txn, &mut queued)?;
-        self.end(txn, id, &mut queued, CallOutcome::Cancelled, None)
+        self.leave_phase(txn, &mut queued)?;
+        self.end_request(txn, id, &mut queued, CallOutcome::Cancelled, None)
     }
 
     /// Deletes a detached request, and records the outcome of its call unless it has one.
-    pub(super) fn end(
+    pub(super) fn end_request(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
@@ -91,7 +92,7 @@ impl Queue {
             txn.release_body(id, file)?;
         }
 
-        self.conclude(txn, id, queued, outcome, response)?;
+        self.record_outcome(txn, id, queued, outcome, response)?;
         self.release_ordering(txn, queued)
     }
 }

@@ -65,7 +65,8 @@ struct Cluster {
     tasks: JoinSet<()>,
 }
 
-async fn cluster(dir: &Path, count: u16) -> Result<Cluster> {
+/// Starts `count` nodes in this process, and waits until all of them vote and know a leader.
+async fn start_cluster(dir: &Path, count: u16) -> Result<Cluster> {
     let net = Arc::new(Net::default());
     let peers: Arc<[Peer]> = (1..=count)
         .map(|port| Peer {
@@ -74,7 +75,7 @@ async fn cluster(dir: &Path, count: u16) -> Result<Cluster> {
             ready: true,
         })
         .collect();
-    let listed = watch::Sender::new(Arc::clone(&peers));
+    let peer_list = watch::Sender::new(Arc::clone(&peers));
 
     let mut cluster = Cluster {
         stores: Vec::new(),
@@ -86,7 +87,7 @@ async fn cluster(dir: &Path, count: u16) -> Result<Cluster> {
         std::fs::create_dir_all(&dir)?;
         let options = StoreOptions {
             transport: Arc::<Net>::clone(&net),
-            peers: listed.subscribe(),
+            peers: peer_list.subscribe(),
             ..StoreOptions::alone(&peer.name, Storage::Volume(Volume::at(dir)))
         };
         let (store, worker, effects) = Store::new(options)?;
@@ -263,7 +264,9 @@ async fn lift_request_limit(store: &Store) -> Result<()> {
     Ok(())
 }
 
-async fn table(dir: &Path) -> Result<()> {
+/// Prints a Markdown table of enqueue rates and latencies, by cluster size and concurrency. The
+/// bare disk is measured before and after, to show whether its speed has changed.
+async fn print_latency_table(dir: &Path) -> Result<()> {
     let mut out = io::stdout().lock();
     writeln!(
         out,
@@ -273,16 +276,17 @@ async fn table(dir: &Path) -> Result<()> {
 
     let selection = Selection::from_arguments();
     for nodes in selection.nodes {
-        let cluster = cluster(&dir.join(format!("of-{nodes}")), nodes).await?;
+        let cluster = start_cluster(&dir.join(format!("of-{nodes}")), nodes).await?;
         lift_request_limit(&cluster.stores[0]).await?;
 
-        let next = Arc::new(AtomicU64::new(0));
+        let next_id = Arc::new(AtomicU64::new(0));
         for &callers in &selection.callers {
             let cpu_before = cpu_seconds()?;
-            let (rate, times) = load(&cluster.stores, callers, selection.duration, &next).await?;
-            let micros = (cpu_seconds()? - cpu_before) * 1e6 / times.len() as f64;
+            let (rate, latencies) =
+                load(&cluster.stores, callers, selection.duration, &next_id).await?;
+            let micros = (cpu_seconds()? - cpu_before) * 1e6 / latencies.len() as f64;
             let label = format!("{nodes} node(s), {callers} callers ({micros:.0} µs of CPU each)");
-            line(&mut out, &label, Some(rate), &times)?;
+            line(&mut out, &label, Some(rate), &latencies)?;
         }
 
         for store in &cluster.stores {
@@ -338,7 +342,7 @@ fn cpu_seconds() -> Result<f64> {
 
 async fn million(dir: &Path) -> Result<()> {
     let mut out = io::stdout().lock();
-    let mut cluster = cluster(&dir.join("million"), 1).await?;
+    let mut cluster = start_cluster(&dir.join("million"), 1).await?;
     lift_request_limit(&cluster.stores[0]).await?;
     fill(&mut out, &cluster.stores).await?;
 
@@ -399,6 +403,7 @@ async fn drain(out: &mut impl Write, store: &Store, effects: &mut Effects) -> Re
         };
         let store = store.clone();
         tasks.spawn(async move { store.propose(complete, TIMEOUT).await });
+        // Reaps finished tasks, so that they do not count as resident memory.
         while tasks.try_join_next().is_some() {}
 
         if done % REPORT_EVERY == 0 {
@@ -424,7 +429,7 @@ fn main() -> Result<()> {
         if is_million {
             million(dir.path()).await
         } else {
-            table(dir.path()).await
+            print_latency_table(dir.path()).await
         }
     })
 }

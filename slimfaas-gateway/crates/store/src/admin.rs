@@ -121,16 +121,19 @@ impl StoreAdmin {
         let _permit = self.begin()?;
         let mut reader = BackupReader::new(input)?;
 
-        // The check also runs before the transfer, which may be long.
+        // The check runs before the transfer, to fail early, and again after it, because requests
+        // may have arrived meanwhile.
         self.approve(checks::restore, force)?;
         let staged = import::stage(&mut reader, &self.volume, self.options())?;
         let approval = self.approve(checks::restore, force)?;
 
-        let mut replaced = self.known_clusters(&approval.survey);
-        replaced.insert(reader.summary.header.cluster);
-        bootstrap_successor(&staged.files, &self.options().name, replaced)?;
+        // Members of the replaced clusters, which include the backup's, will join the new one.
+        let mut replaced_clusters = self.known_clusters(&approval.survey);
+        replaced_clusters.insert(reader.summary.header.cluster);
+        bootstrap_successor(&staged.files, &self.options().name, replaced_clusters)?;
         staged.files.close();
 
+        // The hold keeps the sweep from removing the backup's bodies before its state is in place.
         let hold = BodyHold::all(&self.bodies);
         self.change(approval, move |admin| {
             hold.replace(staged.dir.path(), &staged.bodies, || {
@@ -239,7 +242,7 @@ impl StoreAdmin {
 
     /// Collects what the checks need, from the peers and from the open or closed files.
     fn survey(&self) -> StoreSurvey {
-        // A confirmation is not worth the wait if no leader is known.
+        // Catching up confirms the leader. If none is known, it would only wait for its timeout.
         let has_leader = self.store.status().leader.is_some() && self.catch_up();
         let mut survey = StoreSurvey {
             has_leader,
@@ -247,15 +250,19 @@ impl StoreAdmin {
             ..StoreSurvey::default()
         };
 
+        // An offline store has no monitor that would report its problems and its free space.
         if self.offline.is_some() {
             let advice = "no gateway runs in this directory: start it";
             survey.status.me.problems = vec![StoreProblem::new(ProblemKind::NoLeader, advice)];
             survey.status.me.free_bytes = self.volume.free().ok();
         }
 
-        let partial = survey.clone();
-        match self.read_files(move |admin, source| Ok(admin.describe(&source.files, partial)?)) {
-            Ok(complete) => complete,
+        // Unreadable files are a finding of the survey, since `--force` may still replace them.
+        let partial_survey = survey.clone();
+        match self.read_files(move |admin, source| {
+            Ok(admin.complete_survey(&source.files, partial_survey)?)
+        }) {
+            Ok(full_survey) => full_survey,
             Err(error) => {
                 if let AdminError::Files(error) = &error {
                     survey.status.me.problems.push(error.into());
@@ -266,8 +273,13 @@ impl StoreAdmin {
         }
     }
 
-    /// Completes a survey from the files.
-    fn describe(&self, files: &StoreFiles, mut survey: StoreSurvey) -> tables::Result<StoreSurvey> {
+    /// Adds what only the files tell to a survey: the voters, whether the store holds work and, if
+    /// the store is closed, this member's progress.
+    fn complete_survey(
+        &self,
+        files: &StoreFiles,
+        mut survey: StoreSurvey,
+    ) -> tables::Result<StoreSurvey> {
         let image = files.image()?;
         let progress = image.progress()?;
         let state = ReplicatedState::load(&image, self.store.version_supported())?;

@@ -262,11 +262,12 @@ impl Bodies {
 }
 
 impl BodiesWorker {
-    /// Runs until `stop`.
+    /// Runs uploads, removals and maintenance until `stop`. Uploads in progress then get a limited
+    /// time to finish.
     pub async fn run(self, stop: impl Future<Output = ()>) {
         let Self {
             shared,
-            uploads: mut begun,
+            uploads: mut new_uploads,
             releases,
         } = self;
         let mut background = JoinSet::new();
@@ -277,12 +278,14 @@ impl BodiesWorker {
         let work = async {
             loop {
                 tokio::select! {
-                    task = begun.recv() => {
+                    task = new_uploads.recv() => {
                         let Some(task) = task else { return };
                         uploads.spawn(upload::run(Arc::clone(&shared), task));
                     }
+                    // An upload reports its outcome to its client, so it is only reaped here.
                     Some(_ended) = uploads.join_next(), if !uploads.is_empty() => {}
                     Some(ended) = background.join_next() => {
+                        // Propagates the panic of a background task.
                         workers::unless_panicked(ended);
                     }
                 }
@@ -294,10 +297,11 @@ impl BodiesWorker {
             () = work => {}
         }
 
-        // Uploads that outlast the timeout are aborted when their set is dropped.
         background.shutdown().await;
-        let ended = async { while uploads.join_next().await.is_some() {} };
-        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await;
+
+        // Uploads that outlast the timeout are aborted when their set is dropped.
+        let join_uploads = async { while uploads.join_next().await.is_some() {} };
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, join_uploads).await;
     }
 }
 

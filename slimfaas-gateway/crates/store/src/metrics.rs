@@ -20,6 +20,7 @@ pub fn register(instruments: &Instruments, store: &Store, bodies: &Bodies) {
     bodies.register(instruments);
 }
 
+/// Declares the metrics of this node's role and progress in Raft.
 fn register_raft(instruments: &Instruments, store: &Store) {
     instruments
         .observe(store.clone())
@@ -82,6 +83,8 @@ fn register_disk(instruments: &Instruments, store: &Store) {
         );
 }
 
+/// Declares the metrics of this member's status. Those that need the files have no value while the
+/// store is closed.
 fn register_status(instruments: &Instruments, store: &Store) {
     instruments
         .observe(store.clone())
@@ -131,53 +134,54 @@ fn open_status(store: &Store) -> Option<MemberStatus> {
     if is_open { Some(store.status()) } else { None }
 }
 
+/// Declares the metrics that have a series for each function's queue.
 fn register_queues(instruments: &Instruments, store: &Store) {
     instruments
         .observe(store.clone())
         .amount(
             "slimfaas_function_queue_ready_items",
             "Queued requests that wait for a slot of their function.",
-            each(|queue| queue.ready),
+            per_queue(|queue| queue.ready),
         )
         .amount(
             "slimfaas_function_queue_in_flight_items",
             "Queued requests that are being delivered, or wait for their callback.",
-            each(|queue| queue.running + queue.accepted),
+            per_queue(|queue| queue.running + queue.accepted),
         )
         .amount(
             "slimfaas_function_queue_retry_pending_items",
             "Queued requests between two attempts.",
-            each(|queue| queue.waiting),
+            per_queue(|queue| queue.waiting),
         )
         .amount(
             "slimfaas_function_dead_letters",
             "Queued requests whose last attempt failed.",
-            each(|queue| queue.dead),
+            per_queue(|queue| queue.dead),
         )
         .counter(
             "slimfaas_async_enqueued_total",
             "Requests enqueued.",
-            each(|queue| queue.totals.enqueued),
+            per_queue(|queue| queue.totals.enqueued),
         )
         .counter(
             "slimfaas_async_refused_total",
             "Requests not enqueued because of a limit.",
-            each(|queue| queue.totals.refused),
+            per_queue(|queue| queue.totals.refused),
         )
         .counter(
             "slimfaas_async_succeeded_total",
             "Requests delivered.",
-            each(|queue| queue.totals.succeeded),
+            per_queue(|queue| queue.totals.succeeded),
         )
         .counter(
             "slimfaas_async_failed_attempts_total",
             "Attempts that failed, timed out or were lost.",
-            each(|queue| queue.totals.failed_attempts),
+            per_queue(|queue| queue.totals.failed_attempts),
         )
         .counter(
             "slimfaas_async_dead_letters_evicted_total",
             "Dead letters deleted because of a limit on their number or size.",
-            each(|queue| queue.totals.dead_dropped),
+            per_queue(|queue| queue.totals.dead_dropped),
         )
         .gauge(
             "slimfaas_function_queue_oldest_ready_seconds",
@@ -199,49 +203,50 @@ fn observe_oldest_ready(store: &Store, series: &Series<'_>) {
     }
 }
 
+/// Declares each function's metrics of durable calls: delays, ordering, keys and results.
 fn register_durable(instruments: &Instruments, store: &Store) {
     instruments
         .observe(store.clone())
         .amount(
             "slimfaas_function_queue_delayed_items",
             "Queued requests that wait for their start time.",
-            durable(|retained| retained.delayed),
+            per_durable_queue(|retained| retained.delayed),
         )
         .amount(
             "slimfaas_function_queue_blocked_items",
             "Queued requests that wait for an earlier one with their ordering key.",
-            durable(|retained| retained.blocked),
+            per_durable_queue(|retained| retained.blocked),
         )
         .amount(
             "slimfaas_function_idempotency_keys",
             "Idempotency keys that are remembered.",
-            durable(|retained| retained.keys),
+            per_durable_queue(|retained| retained.keys),
         )
         .amount(
             "slimfaas_function_results",
             "Results of asynchronous calls that are kept.",
-            durable(|retained| retained.results),
+            per_durable_queue(|retained| retained.results),
         )
         .amount(
             "slimfaas_function_retained_bytes",
             "Size of delayed and blocked requests, idempotency keys and results.",
-            durable(|retained| retained.bytes),
+            per_durable_queue(|retained| retained.bytes),
         )
         .counter(
             "slimfaas_async_duplicates_total",
             "Requests that were answered from an idempotency key.",
-            durable(|retained| retained.duplicates),
+            per_durable_queue(|retained| retained.duplicates),
         )
         .counter(
             "slimfaas_async_dropped_responses_total",
             "Response bodies that were not kept for a result or a callback.",
-            durable(|retained| retained.dropped_bodies),
+            per_durable_queue(|retained| retained.dropped_bodies),
         );
 }
 
 /// Reports a series for each queue that was used. Every function with replicas has one; most never
 /// store a request.
-fn each(read: fn(&FunctionQueue) -> u64) -> impl Reader<Store> {
+fn per_queue(read: fn(&FunctionQueue) -> u64) -> impl Reader<Store> {
     move |store: &Store, series: &Series<'_>| {
         for queue in store.queues() {
             if queue.totals.enqueued > 0 || queue.totals.refused > 0 {
@@ -253,7 +258,7 @@ fn each(read: fn(&FunctionQueue) -> u64) -> impl Reader<Store> {
 
 /// Reports a series for each queue that has durable calls, or has had a duplicate or a dropped
 /// body.
-fn durable(read: fn(&Retained) -> u64) -> impl Reader<Store> {
+fn per_durable_queue(read: fn(&Retained) -> u64) -> impl Reader<Store> {
     move |store: &Store, series: &Series<'_>| {
         for queue in store.queues() {
             if queue.retained != Retained::default() {

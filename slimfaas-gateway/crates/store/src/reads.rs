@@ -259,7 +259,8 @@ impl Store {
         Ok(rows.first().map(|row| row.record.queued.due_ms()))
     }
 
-    /// Lists requests of one function in the order of an index, with their sequence numbers.
+    /// Lists up to `max` requests of one function in the order of the index `table`, starting at
+    /// the sequence number `from`.
     fn scan_index(
         &self,
         image: &impl TableReader,
@@ -278,8 +279,10 @@ impl Store {
             let (key, value) = row?;
             let order = match unpair(&key) {
                 Some((owner, order)) if owner == function => order,
+                // Keys begin with the function's number, so its rows end here.
                 _ => break,
             };
+            // A malformed row ends the list. The state machine reports it when it reads the row.
             let Ok(id) = <[u8; 16]>::try_from(&*value).map(RequestId) else {
                 break;
             };

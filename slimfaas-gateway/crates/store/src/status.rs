@@ -215,7 +215,8 @@ impl MemberStatus {
     }
 }
 
-/// Reports a peer of another cluster, unless one of the two clusters was replaced by the other.
+/// Reports that a peer has replaced this member's cluster, or that a peer belongs to an unrelated
+/// cluster (split brain).
 pub(crate) fn other_cluster(me: &MemberStatus, peers: &[MemberStatus]) -> Option<StoreProblem> {
     if me.cluster == UNSET {
         return None;
@@ -231,9 +232,9 @@ pub(crate) fn other_cluster(me: &MemberStatus, peers: &[MemberStatus]) -> Option
     }
 
     // Members of a replaced cluster report that themselves, so they are no rivals.
-    let mut expected = BTreeSet::from([UNSET, me.cluster]);
-    expected.extend(peers.iter().chain([me]).flat_map(|member| &member.replaces));
-    let rivals = names_where(peers, |peer| !expected.contains(&peer.cluster))?;
+    let mut related_clusters = BTreeSet::from([UNSET, me.cluster]);
+    related_clusters.extend(peers.iter().chain([me]).flat_map(|member| &member.replaces));
+    let rivals = names_where(peers, |peer| !related_clusters.contains(&peer.cluster))?;
     let message = format!(
         "another store is in use by {rivals}. Both deliver what they hold, and reject new \
          requests. Compare them with `slimfaas store status`, and run `slimfaas store reset` on \
@@ -242,25 +243,26 @@ pub(crate) fn other_cluster(me: &MemberStatus, peers: &[MemberStatus]) -> Option
     Some(StoreProblem::new(ProblemKind::SplitBrain, message))
 }
 
-/// Reports the gateways that a restored or recovered cluster still lacks. The member that created
-/// it decides, from the number of `voters` and the names of the gateways that are `missing` among
-/// them; the others repeat its rejection.
+/// Reports the gateways that have yet to join a restored or recovered cluster. `missing` names the
+/// gateways that should vote but do not.
 pub(crate) fn missing_peers(
     me: &MemberStatus,
     peers: &[MemberStatus],
-    voters: usize,
+    voter_count: usize,
     missing: &[String],
 ) -> Option<StoreProblem> {
+    // Only the member that created the cluster decides. The others repeat its problem, so that they
+    // reject requests too.
     if me.replaces.is_empty() {
         let mut creators = peers.iter().filter(|peer| !peer.replaces.is_empty());
         let creator = creators.find(|peer| me.cluster == UNSET || me.cluster == peer.cluster)?;
         return creator.problem(ProblemKind::AwaitingPeers).cloned();
     }
 
-    // Peers with the former store are always awaited; others while the voters do not outnumber
-    // them.
-    let running = peers.iter().filter(|peer| missing.contains(&peer.name));
-    let is_minority = voters <= running.count();
+    // Requests are rejected while a peer still has the former store, or while the voters do not
+    // outnumber the missing peers that are running.
+    let running_missing_peers = peers.iter().filter(|peer| missing.contains(&peer.name));
+    let is_minority = voter_count <= running_missing_peers.count();
     let awaited = names_where(peers, |peer| {
         let is_needed_for_majority = is_minority && missing.contains(&peer.name);
         is_needed_for_majority || me.replaces.contains(&peer.cluster)
@@ -275,6 +277,7 @@ pub(crate) fn missing_peers(
         return Some(StoreProblem::new(ProblemKind::AwaitingPeers, message));
     }
 
+    // The other missing gateways only reduce the number of copies.
     let absent = names(missing.iter())?;
     let message = format!(
         "the restored or recovered store accepts requests without a copy on {absent}: start or \
@@ -316,7 +319,7 @@ pub(crate) fn no_leader(
     peers: &[MemberStatus],
     voters: &BTreeMap<u64, String>,
 ) -> StoreProblem {
-    let mut lost = Vec::new();
+    let mut lost_voters = Vec::new();
     for (id, name) in voters {
         // A voter whose name has another id now has lost its volume.
         let mut namesakes = peers
@@ -324,16 +327,16 @@ pub(crate) fn no_leader(
             .chain([me])
             .filter(|member| member.name == *name);
         if namesakes.any(|member| member.node != UNSET && member.node != *id) {
-            lost.push(name);
+            lost_voters.push(name);
         }
     }
-    let is_quorum_lost = lost.len() * 2 >= voters.len();
+    let is_quorum_lost = lost_voters.len() * 2 >= voters.len();
 
     let cause = if me.successor_among(peers).is_some() {
         NoLeaderCause::Replaced
     } else if let Some(copies) = names_where(peers, |peer| peer.node == me.node) {
         NoLeaderCause::CopiedFiles(copies)
-    } else if is_quorum_lost && let Some(lost) = names(lost.into_iter()) {
+    } else if is_quorum_lost && let Some(lost) = names(lost_voters.into_iter()) {
         NoLeaderCause::LostVolumes(lost)
     } else if let Some(voters) = names(voters.values()) {
         NoLeaderCause::NoMajority(voters)

@@ -143,6 +143,7 @@ pub(super) fn restore(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
     }
 }
 
+/// Checks that a recovery is needed, and that this member has the best copy to recover from.
 pub(super) fn recover(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
     let ClusterStatus { me, peers, .. } = &survey.status;
     if let StoreContent::Unreadable(reason) = &survey.content {
@@ -159,6 +160,7 @@ pub(super) fn recover(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
         return Err(UnsafeOperation::HasLeader);
     }
 
+    // The peers' copies are discarded afterwards, so none may have more entries or bodies.
     if let Some(longest) = survey.replicas().max_by_key(|peer| log_rank(peer))
         && log_rank(longest) > log_rank(me)
     {

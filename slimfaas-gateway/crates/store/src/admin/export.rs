@@ -114,7 +114,8 @@ impl StoreAdmin {
         } else {
             Consistency::Local
         };
-        let copy = self.read_files(move |admin, source| Ok(admin.copy(source, consistency)?))?;
+        let copy =
+            self.read_files(move |admin, source| Ok(admin.spool_store(source, consistency)?))?;
         if copy.header.index == 0 && copy.entries == 0 {
             return Err(AdminError::NoLog);
         }
@@ -147,7 +148,12 @@ impl StoreAdmin {
         })
     }
 
-    fn copy(&self, source: &SnapshotSource, consistency: Consistency) -> tables::Result<StoreCopy> {
+    /// Copies the state to a temporary file, and lists the body files that the backup needs.
+    fn spool_store(
+        &self,
+        source: &SnapshotSource,
+        consistency: Consistency,
+    ) -> tables::Result<StoreCopy> {
         let image = source.files.image()?;
         let mut header = self.header(&source.files, &image)?;
         header.is_linearizable = consistency == Consistency::Linearizable;
@@ -156,16 +162,17 @@ impl StoreAdmin {
             ended: BTreeSet::new(),
         };
 
-        // Without a leader's confirmation, any entry may have been acknowledged.
+        // Without a leader's confirmation, entries that this member has not applied may have been
+        // acknowledged to clients, so they are copied too.
         let applied = image.progress()?.applied;
-        let unapplied = match consistency {
+        let unapplied_entries = match consistency {
             Consistency::Linearizable => None,
             Consistency::Local => Some(source.files.log.contents_after(applied)?),
         };
 
         let mut spool = source.copy_rows(&image)?;
         let mut entries = 0;
-        for entry in unapplied.into_iter().flatten() {
+        for entry in unapplied_entries.into_iter().flatten() {
             let (index, content) = entry?;
             bodies.add_entry(index, content.clone())?;
             spool.push(&content)?;

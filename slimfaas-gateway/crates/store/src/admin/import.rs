@@ -32,6 +32,8 @@ pub(super) struct StagedStore {
     pub(super) dir: TempDir,
 }
 
+/// Builds a store from a backup in the staging directory, without changing the current store. Fails
+/// as soon as the import would use the volume's reserve of free space.
 pub(super) fn stage(
     reader: &mut BackupReader<impl Read>,
     volume: &Volume,
@@ -60,12 +62,12 @@ pub(super) fn stage(
         if reader.summary.bytes >= synced_bytes + options.budget.checkpoint() {
             synced_bytes = reader.summary.bytes;
             builder.sync()?;
-            room.require(0)?;
+            room.require_reserve()?;
         }
     }
 
     let files = builder.finish(clock::unix_millis())?;
-    room.require(0)?;
+    room.require_reserve()?;
     let bodies = plan::bodies(&files.image()?)?.into_keys().collect();
     Ok(StagedStore { files, bodies, dir })
 }
@@ -112,6 +114,10 @@ struct RoomCheck<'a> {
 }
 
 impl RoomCheck<'_> {
+    fn require_reserve(&self) -> Result<(), AdminError> {
+        self.require(0)
+    }
+
     fn require(&self, more_bytes: u64) -> Result<(), AdminError> {
         if self.volume.free()? >= more_bytes.saturating_add(self.reserve) {
             return Ok(());

@@ -194,13 +194,13 @@ impl Directory {
     }
 
     pub(super) fn has(&self, id: RequestId, file: BodyFile) -> io::Result<bool> {
-        let metadata = filesystem::if_exists(std::fs::metadata(self.whole(id)))?;
+        let metadata = filesystem::if_exists(std::fs::metadata(self.body_path(id)))?;
         Ok(metadata.is_some_and(|metadata| metadata.len() == file.bytes))
     }
 
     /// Reads the whole file and compares its digest.
     pub(super) fn verify(&self, id: RequestId, expected: BodyFile) -> io::Result<FileCheck> {
-        let Some(mut file) = filesystem::if_exists(File::open(self.whole(id)))? else {
+        let Some(mut file) = filesystem::if_exists(File::open(self.body_path(id)))? else {
             return Ok(FileCheck::Absent);
         };
 
@@ -220,7 +220,10 @@ impl Directory {
     pub(super) fn set_aside(&self, id: RequestId) -> io::Result<()> {
         let _names = self.lock_clean()?;
         // Another task may have done it already.
-        filesystem::if_exists(std::fs::rename(self.whole(id), self.named(id, CORRUPT)))?;
+        filesystem::if_exists(std::fs::rename(
+            self.body_path(id),
+            self.path_with_suffix(id, CORRUPT),
+        ))?;
         self.recount().map(drop)
     }
 
@@ -231,7 +234,7 @@ impl Directory {
         offset: u64,
         max: usize,
     ) -> io::Result<Option<Vec<u8>>> {
-        let Some(file) = filesystem::if_exists(File::open(self.whole(id)))? else {
+        let Some(file) = filesystem::if_exists(File::open(self.body_path(id)))? else {
             return Ok(None);
         };
 
@@ -245,9 +248,9 @@ impl Directory {
     /// Removes a body, if it is there.
     pub(super) fn remove(&self, id: RequestId) -> io::Result<()> {
         let _names = self.lock_clean()?;
-        filesystem::if_exists(std::fs::remove_file(self.named(id, CORRUPT)))?;
+        filesystem::if_exists(std::fs::remove_file(self.path_with_suffix(id, CORRUPT)))?;
 
-        let path = self.whole(id);
+        let path = self.body_path(id);
         let removed = std::fs::metadata(&path).and_then(|metadata| {
             std::fs::remove_file(&path)?;
             Ok(metadata.len())
@@ -267,7 +270,7 @@ impl Directory {
     ) -> io::Result<()> {
         let _names = self.lock_clean()?;
         let moved = ids.try_for_each(|id| {
-            let renamed = std::fs::rename(from.join(id.to_string()), self.whole(id));
+            let renamed = std::fs::rename(from.join(id.to_string()), self.body_path(id));
             filesystem::if_exists(renamed).map(drop)
         });
 
@@ -277,11 +280,11 @@ impl Directory {
         filesystem::sync_dir(&self.path)
     }
 
-    fn whole(&self, id: RequestId) -> PathBuf {
+    fn body_path(&self, id: RequestId) -> PathBuf {
         self.path.join(id.to_string())
     }
 
-    fn named(&self, id: RequestId, suffix: &str) -> PathBuf {
+    fn path_with_suffix(&self, id: RequestId, suffix: &str) -> PathBuf {
         self.path.join(format!("{id}.{suffix}"))
     }
 
@@ -289,8 +292,8 @@ impl Directory {
     fn complete(&self, id: RequestId, partial: &Path, bytes: u64) -> io::Result<()> {
         let _names = self.names.lock();
         // The body may have arrived another way meanwhile.
-        let former = std::fs::metadata(self.whole(id));
-        std::fs::rename(partial, self.whole(id))?;
+        let former = std::fs::metadata(self.body_path(id));
+        std::fs::rename(partial, self.body_path(id))?;
         if let Ok(former) = former {
             self.discount(former.len());
         }
@@ -358,6 +361,7 @@ pub(super) struct PartialBody {
 }
 
 impl PartialBody {
+    /// Creates the temporary file of a body, which only the gateway's user can read.
     pub(super) fn create(
         dir: &Arc<Directory>,
         id: RequestId,
@@ -366,11 +370,12 @@ impl PartialBody {
         // An abandoned file of an earlier transfer may still have the name.
         dir.clean()?;
 
+        // The suffixes differ, so that a fetch can run beside a stalled push of the same body.
         let suffix = match transfer {
             Transfer::Pushed => PART,
             Transfer::Fetched => FETCH,
         };
-        let path = dir.named(id, suffix);
+        let path = dir.path_with_suffix(id, suffix);
         let file = OpenOptions::new()
             .write(true)
             .create_new(true)

@@ -133,13 +133,14 @@ impl Drop for Claim<'_> {
     }
 }
 
-/// Tries one peer after the other.
+/// Fetches a body from the first peer that has an intact copy.
 async fn fetch(shared: &Arc<BodiesShared>, id: RequestId, file: BodyFile) -> Result<(), Missing> {
     shared.check_room(file.bytes)?;
 
     // The nodes that are known to have no intact copy.
     let mut without_copy = BTreeSet::from([Arc::clone(&shared.name)]);
     for peer in in_fetch_order(shared.others(), id) {
+        // A node without a peer port cannot call anyone.
         let Some(client) = &shared.client else { break };
         match fetch_from(shared, client, &peer, id, file).await? {
             FetchOutcome::Fetched => {
@@ -151,16 +152,20 @@ async fn fetch(shared: &Arc<BodiesShared>, id: RequestId, file: BodyFile) -> Res
                 );
                 return Ok(());
             }
-            FetchOutcome::Unreachable => continue,
-            FetchOutcome::Absent => {}
+            FetchOutcome::Absent => {
+                without_copy.insert(peer.name);
+            }
             FetchOutcome::Corrupt => {
                 add(&shared.stats.corrupt);
                 report_corruption(client, &peer, id, file).await;
+                without_copy.insert(peer.name);
             }
+            // The peer may still have a copy.
+            FetchOutcome::Unreachable => {}
         }
-        without_copy.insert(peer.name);
     }
 
+    // The body counts as lost only if every voter is known to lack it.
     let voters = shared.store.voters();
     if voters.values().all(|name| without_copy.contains(&**name)) {
         Err(Missing::Nowhere)
@@ -190,7 +195,8 @@ async fn report_corruption(client: &PeerClient, peer: &Peer, id: RequestId, file
     call(client, peer, ReadCall::Suspect { id, file }).await;
 }
 
-/// Fetches a body from one peer. An error is one of this node's disk.
+/// Fetches a body from one peer, part by part, and keeps it if its digest matches. The peer's
+/// failures are outcomes; an error means that this node's disk has failed.
 async fn fetch_from(
     shared: &Arc<BodiesShared>,
     client: &PeerClient,
@@ -198,33 +204,35 @@ async fn fetch_from(
     id: RequestId,
     file: BodyFile,
 ) -> io::Result<FetchOutcome> {
-    let mut part = shared
+    let mut partial_body = shared
         .on_disk(move |dir| PartialBody::create(dir, id, Transfer::Fetched))
         .await?;
 
-    while part.written() < file.bytes {
-        let offset = part.written();
-        let wanted = (file.bytes - offset).min(PART_BYTES as u64);
-        let max = u32::try_from(wanted).expect("a part is smaller than 4 GiB");
+    while partial_body.written() < file.bytes {
+        let offset = partial_body.written();
+        let requested_bytes = (file.bytes - offset).min(PART_BYTES as u64);
+        let max = u32::try_from(requested_bytes).expect("a part is smaller than 4 GiB");
 
         let data = match call(client, peer, ReadCall::Part { id, offset, max }).await {
             Some(ReadReply::Part(data)) => data,
             Some(ReadReply::Absent) => return Ok(FetchOutcome::Absent),
+            // `Missing` answers another kind of call, so it counts as no answer.
             Some(ReadReply::Missing(_)) | None => return Ok(FetchOutcome::Unreachable),
         };
-        if data.is_empty() || data.len() as u64 > wanted {
+        // An empty part means that the peer's file is shorter than the body.
+        if data.is_empty() || data.len() as u64 > requested_bytes {
             return Ok(FetchOutcome::Corrupt);
         }
 
-        part = shared
-            .on_disk(move |_| part.append(&data).map(|()| part))
+        partial_body = shared
+            .on_disk(move |_| partial_body.append(&data).map(|()| partial_body))
             .await?;
     }
 
-    if part.content() != file {
+    if partial_body.content() != file {
         return Ok(FetchOutcome::Corrupt);
     }
-    shared.on_disk(move |_| part.finish()).await?;
+    shared.on_disk(move |_| partial_body.finish()).await?;
     Ok(FetchOutcome::Fetched)
 }
 

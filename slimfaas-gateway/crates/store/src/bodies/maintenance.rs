@@ -65,15 +65,17 @@ async fn clean(shared: &BodiesShared) {
     }
 }
 
+/// Keeps the directory in line with the state: periodically removes files without a request, and
+/// fetches the bodies that are missing.
 async fn reconcile(shared: &Arc<BodiesShared>) {
     let mut orphans = Orphans::default();
-    // After a restart the state may not name the newest bodies yet. Without a leader it cannot
-    // catch up.
+    // After a restart, the state may not name the newest bodies yet. Catching up fails without a
+    // leader; the loop then starts with the state that this node has.
     let _ = shared.store.catch_up(CATCH_UP_TIMEOUT).await;
 
     loop {
-        shared.drop_silent();
-        let pause = match compare(shared, &mut orphans).await {
+        shared.drop_stalled_transfers();
+        let pause = match sweep_and_list_missing(shared, &mut orphans).await {
             Ok(missing) => {
                 let failures = repair(shared, missing).await;
                 if failures.is_empty() {
@@ -90,6 +92,7 @@ async fn reconcile(shared: &Arc<BodiesShared>) {
 
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
+            // A repair was requested. The delay lets further requests share the next run.
             () = shared.incomplete.notified() => tokio::time::sleep(REPORT_DELAY).await,
         }
     }
@@ -131,7 +134,7 @@ struct Differences {
 }
 
 /// Removes old orphans, and returns the missing bodies.
-async fn compare(
+async fn sweep_and_list_missing(
     shared: &Arc<BodiesShared>,
     orphans: &mut Orphans,
 ) -> io::Result<Vec<(RequestId, BodyFile)>> {
@@ -208,25 +211,30 @@ pub(super) async fn sweep(shared: &Arc<BodiesShared>, old: Vec<RequestId>) {
 async fn catch_up(shared: &Arc<BodiesShared>) {
     loop {
         let run = shared.store.until_bodies_needed().await;
-        match differences(shared).await {
-            Ok(Differences { missing, .. }) => {
-                let failures = repair(shared, missing).await;
-                if failures.iter().all(|failure| *failure == Missing::Nowhere) {
-                    shared.store.fetched_bodies(run);
-                    continue;
-                }
-            }
-            Err(error) => {
-                tracing::warn!(
-                    %error,
-                    "failed to compare request bodies with queued requests; will retry"
-                );
-            }
-        }
+        let has_all_bodies = fetch_available_bodies(shared).await;
 
-        // If the process has a new incarnation, its state is compared at once.
-        if shared.store.me() == run {
+        if has_all_bodies {
+            shared.store.fetched_bodies(run);
+        } else if shared.store.me() == run {
+            // Only a retry is delayed. A new incarnation of the process starts at once.
             tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+/// Fetches the missing bodies. Returns whether this node now has all that any voter has.
+async fn fetch_available_bodies(shared: &Arc<BodiesShared>) -> bool {
+    match differences(shared).await {
+        Ok(Differences { missing, .. }) => {
+            let failures = repair(shared, missing).await;
+            failures.iter().all(|failure| *failure == Missing::Nowhere)
+        }
+        Err(error) => {
+            tracing::warn!(
+                %error,
+                "failed to compare request bodies with queued requests; will retry"
+            );
+            false
         }
     }
 }

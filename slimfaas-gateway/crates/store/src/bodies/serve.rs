@@ -42,10 +42,10 @@ pub(super) struct BodyReads(pub(super) Arc<BodiesShared>);
 impl PeerService for BodyWrites {
     fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
         Box::pin(async move {
-            let write = WriteCall::decode(request)
+            let call = WriteCall::decode(request)
                 .map_err(|error| ServiceError(format!("the call {}", error.0)))?;
 
-            let written = match write {
+            let result = match call {
                 WriteCall::Part {
                     id,
                     offset,
@@ -56,8 +56,9 @@ impl PeerService for BodyWrites {
                 WriteCall::Discard { id } => self.0.discard(id).await,
             };
 
-            match written {
-                Ok(written) => Ok(written.encode()),
+            // A lack of space is a regular reply, so that the sender can tell its client why.
+            match result {
+                Ok(reply) => Ok(reply.encode()),
                 Err(error) if is_full(&error) => Ok(WriteReply::Full.encode()),
                 Err(error) if is_over_quota(&error) => Ok(WriteReply::OverQuota.encode()),
                 Err(error) => {
@@ -87,40 +88,41 @@ impl PeerService for BodyReads {
 }
 
 impl IncomingBody {
-    /// Appends a part if it continues the file.
+    /// Appends a part if it continues the file, and answers [`WriteReply::Unknown`] if earlier
+    /// parts are missing. `declared_bytes` is the length of the whole body, as far as it is known.
     fn write_part(
         &self,
         shared: &BodiesShared,
         id: RequestId,
         offset: u64,
-        expected: u64,
+        declared_bytes: u64,
         data: &[u8],
     ) -> io::Result<WriteReply> {
-        shared.check_room(expected.saturating_sub(offset))?;
+        shared.check_room(declared_bytes.saturating_sub(offset))?;
 
-        let mut partial = self.part.lock();
-        if partial.is_none() && offset == 0 {
-            *partial = Some(PartialBody::create(&shared.dir, id, Transfer::Pushed)?);
+        let mut slot = self.part.lock();
+        if slot.is_none() && offset == 0 {
+            *slot = Some(PartialBody::create(&shared.dir, id, Transfer::Pushed)?);
         }
-        let Some(part) = &mut *partial else {
+        let Some(body) = &mut *slot else {
             return Ok(WriteReply::Unknown);
         };
 
-        let done = shared.done();
         let end = offset.saturating_add(data.len() as u64);
-        if end <= part.written() {
+        if end <= body.written() {
             // A repeated call, whose first answer was lost.
-            return Ok(done);
+            return Ok(shared.done());
         }
-        if offset != part.written() {
+        if offset != body.written() {
             return Ok(WriteReply::Unknown);
         }
 
-        if let Err(error) = part.append(data) {
-            *partial = None;
+        if let Err(error) = body.append(data) {
+            // Some of the data may have been written, so the file cannot be continued.
+            *slot = None;
             return Err(error);
         }
-        Ok(done)
+        Ok(shared.done())
     }
 
     fn finish(&self, shared: &BodiesShared, file: BodyFile) -> io::Result<WriteReply> {
@@ -259,7 +261,7 @@ impl BodiesShared {
     }
 
     /// Removes incoming bodies whose peers are silent.
-    pub(super) fn drop_silent(&self) {
+    pub(super) fn drop_stalled_transfers(&self) {
         self.incoming
             .lock()
             .retain(|_, incoming| incoming.silence() < SILENCE_MAX);

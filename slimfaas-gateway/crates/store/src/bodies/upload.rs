@@ -166,29 +166,32 @@ pub(super) async fn begin(
     begun
 }
 
+/// Admits an upload, creates its local file, and hands it to the worker. `expected` is the declared
+/// length of the body in bytes, or zero if the client has declared none.
 async fn try_begin(
     shared: &Arc<BodiesShared>,
     id: RequestId,
     expected: u64,
 ) -> Result<Upload, UploadError> {
-    let permit = tokio::time::timeout(PERMIT_TIMEOUT, Arc::clone(&shared.permits).acquire_owned());
-    let permit = permit
+    let acquire_permit = Arc::clone(&shared.permits).acquire_owned();
+    let permit = tokio::time::timeout(PERMIT_TIMEOUT, acquire_permit)
         .await
         .map_err(|_elapsed| UploadError::Busy)?
         .map_err(|_closed| UploadError::Failed)?;
 
-    // After a timeout there are no voters, and so no majority.
+    // A node that has just started does not know the voters yet. If this wait times out, the check
+    // for a majority fails.
     let mut role = shared.store.role();
     let _ = tokio::time::timeout(VOTERS_TIMEOUT, role.wait_for(|role| role.voters > 0)).await;
     if !is_majority_possible(shared) {
         return Err(UploadError::NoMajority);
     }
 
-    shared.check_room(expected).map_err(failed)?;
+    shared.check_room(expected).map_err(disk_error)?;
     let part = shared
         .on_disk(move |dir| PartialBody::create(dir, id, Transfer::Pushed))
         .await
-        .map_err(failed)?;
+        .map_err(disk_error)?;
 
     let (pieces, pieces_out) = mpsc::channel(1);
     let (done, done_out) = oneshot::channel();
@@ -244,6 +247,7 @@ pub(super) async fn run(shared: Arc<BodiesShared>, task: UploadTask) {
     match outcome {
         Ok(()) => {
             add(&shared.stats.stored);
+            // A majority has the body. Slower peers get some more time to store their copies.
             copies.finish_laggards().await;
         }
         Err(failure) => {
@@ -340,12 +344,12 @@ impl UploadWriter<'_> {
         let payload = std::mem::take(&mut self.buffer).freeze();
         let data = payload.slice(PART_HEAD_BYTES..);
         let shared = Arc::clone(&self.copies.shared);
-        shared.check_room(0).map_err(failed)?;
+        shared.check_room(0).map_err(disk_error)?;
 
         let local = shared.on_disk(move |_| part.append(&data).map(|()| part));
         let (written, ()) = tokio::join!(local, self.copies.send(&payload));
-        let part = written.map_err(failed)?;
-        if self.copies.majority(None) == Majority::Impossible {
+        let part = written.map_err(disk_error)?;
+        if self.copies.majority() == Majority::Impossible {
             return Err(self.copies.failure);
         }
 
@@ -360,7 +364,7 @@ impl UploadWriter<'_> {
 
         let local = shared.on_disk(move |_| part.finish());
         let (finished, ()) = tokio::join!(local, self.copies.send(&end));
-        finished.map_err(failed)?;
+        finished.map_err(disk_error)?;
 
         if self.copies.reach_majority().await {
             Ok(file)
@@ -371,7 +375,7 @@ impl UploadWriter<'_> {
 }
 
 /// Classifies an error of this node's disk, and logs an unexpected one.
-fn failed(error: io::Error) -> UploadError {
+fn disk_error(error: io::Error) -> UploadError {
     if is_over_quota(&error) {
         return UploadError::OverQuota;
     }
@@ -452,7 +456,7 @@ struct BodyCopy {
     name: Arc<str>,
     parts: mpsc::Sender<Bytes>,
     /// True if the peer answered the last call.
-    answers: Arc<AtomicBool>,
+    is_answering: Arc<AtomicBool>,
     task: AbortHandle,
 }
 
@@ -479,54 +483,57 @@ impl BodyCopies {
     fn add(&mut self, client: PeerClient, peer: Peer) {
         let to = peer.address;
         let (parts, queued_parts) = mpsc::channel(QUEUED_PARTS);
-        let answers = Arc::new(AtomicBool::new(false));
+        let is_answering = Arc::new(AtomicBool::new(false));
 
-        let task_answers = Arc::clone(&answers);
+        let task_is_answering = Arc::clone(&is_answering);
         let task = self.tasks.spawn(async move {
-            let reply = push(&client, to, queued_parts, &task_answers).await;
+            let reply = push(&client, to, queued_parts, &task_is_answering).await;
             (to, reply)
         });
 
         let copy = BodyCopy {
             name: peer.name,
             parts,
-            answers,
+            is_answering,
             task,
         };
         self.open.insert(to, copy);
         self.addresses.push(to);
     }
 
-    /// Gives a part, or the end, to each peer, and drops peers that lag too much.
+    /// Queues an encoded call for each peer. A peer whose queue stays full is dropped from the
+    /// upload.
     async fn send(&mut self, payload: &Bytes) {
-        self.collect_ended();
+        self.collect_replies();
 
         let addresses: Vec<_> = self.open.keys().copied().collect();
-        for to in addresses {
-            let Some(copy) = self.open.get(&to) else {
+        for address in addresses {
+            let Some(copy) = self.open.get(&address) else {
                 continue;
             };
-            let is_needed = self.majority(Some(to)) == Majority::Impossible;
-            let timeout = if is_needed {
+            // A peer that the majority depends on is waited for longest, and one that has not
+            // answered its last call shortest.
+            let is_needed_for_majority = self.majority_without(address) == Majority::Impossible;
+            let timeout = if is_needed_for_majority {
                 STALL_MAX
-            } else if copy.answers.load(Ordering::Relaxed) {
+            } else if copy.is_answering.load(Ordering::Relaxed) {
                 LAG_MAX
             } else {
                 SILENT_LAG_MAX
             };
 
-            let queued = tokio::time::timeout(timeout, copy.parts.send(payload.clone())).await;
-            if !matches!(queued, Ok(Ok(()))) {
+            let send_result = tokio::time::timeout(timeout, copy.parts.send(payload.clone())).await;
+            if !matches!(send_result, Ok(Ok(()))) {
                 tracing::debug!(
                     peer = %copy.name,
                     "peer is too slow for an upload; it will fetch the body later"
                 );
                 copy.task.abort();
-                self.open.remove(&to);
+                self.open.remove(&address);
             }
         }
 
-        self.collect_ended();
+        self.collect_replies();
     }
 
     /// Waits until a majority has the body, or can no longer get it. This node must have stored it.
@@ -534,8 +541,8 @@ impl BodyCopies {
         self.stored.insert(self.shared.node());
         // Each task has a timeout.
         loop {
-            self.collect_ended();
-            match self.majority(None) {
+            self.collect_replies();
+            match self.majority() {
                 Majority::Reached => return true,
                 Majority::Impossible => return false,
                 Majority::Possible => {}
@@ -551,7 +558,7 @@ impl BodyCopies {
     /// Waits a limited time for peers that still answer.
     async fn finish_laggards(&mut self) {
         for copy in self.open.values() {
-            if !copy.answers.load(Ordering::Relaxed) {
+            if !copy.is_answering.load(Ordering::Relaxed) {
                 copy.task.abort();
             }
         }
@@ -577,11 +584,20 @@ impl BodyCopies {
         futures::future::join_all(calls).await;
     }
 
-    /// Evaluates the majority, assuming that the peer `without` does not get the body.
-    fn majority(&self, without: Option<SocketAddr>) -> Majority {
-        let open = self.open.iter().filter(|(to, _)| Some(**to) != without);
+    /// Returns whether a majority has stored the body, or still can.
+    fn majority(&self) -> Majority {
+        self.majority_with(self.open.values())
+    }
+
+    /// Evaluates the majority, assuming that the peer at `address` does not get the body.
+    fn majority_without(&self, address: SocketAddr) -> Majority {
+        let others = self.open.iter().filter(|(to, _)| **to != address);
+        self.majority_with(others.map(|(_, copy)| copy))
+    }
+
+    fn majority_with<'a>(&self, copies: impl Iterator<Item = &'a BodyCopy>) -> Majority {
         let mut candidates: BTreeSet<Arc<str>> =
-            open.map(|(_, copy)| Arc::clone(&copy.name)).collect();
+            copies.map(|copy| Arc::clone(&copy.name)).collect();
         let voters = self.shared.store.voters();
         // The voter with this node's name may be its former disk.
         if voters.contains_key(&self.shared.node()) {
@@ -590,7 +606,7 @@ impl BodyCopies {
         majority(&voters, &self.stored, &candidates)
     }
 
-    fn collect_ended(&mut self) {
+    fn collect_replies(&mut self) {
         while let Some(ended) = self.tasks.try_join_next() {
             if let Ok((from, reply)) = ended {
                 self.record_reply(from, reply);
@@ -616,15 +632,15 @@ async fn push(
     client: &PeerClient,
     to: SocketAddr,
     mut parts: mpsc::Receiver<Bytes>,
-    answers: &AtomicBool,
+    is_answering: &AtomicBool,
 ) -> Option<WriteReply> {
     while let Some(part) = parts.recv().await {
         if wire::is_finish(&part) {
-            let finished = push_part(client, to, part, FINISH_TIMEOUT, answers);
+            let finished = push_part(client, to, part, FINISH_TIMEOUT, is_answering);
             return tokio::time::timeout(FINISH_TIMEOUT, finished).await.ok()?;
         }
 
-        let pushed = push_part(client, to, part, CALL_TIMEOUT, answers);
+        let pushed = push_part(client, to, part, CALL_TIMEOUT, is_answering);
         let reply = tokio::time::timeout(STALL_MAX, pushed).await.ok()?;
         if !matches!(reply, Some(WriteReply::Done { .. })) {
             return reply;
@@ -639,14 +655,14 @@ async fn push_part(
     to: SocketAddr,
     part: Bytes,
     timeout: Duration,
-    answers: &AtomicBool,
+    is_answering: &AtomicBool,
 ) -> Option<WriteReply> {
     loop {
         let deadline = clock::now() + timeout;
         let called = client
             .call(to, CallKind::BodyWrite, part.clone(), deadline)
             .await;
-        answers.store(called.is_ok(), Ordering::Relaxed);
+        is_answering.store(called.is_ok(), Ordering::Relaxed);
 
         match called {
             Ok(answer) => return WriteReply::decode(answer).ok(),

@@ -81,6 +81,7 @@ impl WriteCall {
         BytesMut::from(Bytes::from(writer.0))
     }
 
+    /// Encodes a call as its tag, the request's id, and its other fields.
     pub(super) fn encode(&self) -> Bytes {
         let mut writer = Writer::with_capacity(SHORT_CALL_BYTES);
         match self {
@@ -90,6 +91,7 @@ impl WriteCall {
                 expected,
                 data,
             } => {
+                // Uploads build parts in place, so a part has its own encoder and buffer.
                 let mut part = Self::part(*id, *offset, *expected);
                 part.extend_from_slice(data);
                 return part.freeze();
@@ -110,7 +112,7 @@ impl WriteCall {
     /// Decodes a call. The data of a part shares the memory of `bytes`.
     pub(super) fn decode(bytes: Bytes) -> Result<Self> {
         let mut reader = Reader::new(bytes.clone());
-        let write = match reader.byte()? {
+        let call = match reader.byte()? {
             Self::PART => {
                 // The data is the rest of the call, without a length.
                 return Ok(Self::Part {
@@ -131,7 +133,7 @@ impl WriteCall {
         };
 
         reader.end()?;
-        Ok(write)
+        Ok(call)
     }
 }
 

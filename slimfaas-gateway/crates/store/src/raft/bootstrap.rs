@@ -68,7 +68,8 @@ enum BootstrapWait {
     Peers { names: String },
 }
 
-/// The peers that keep this node from bootstrapping a cluster.
+/// Returns the peers that keep the node `name` from bootstrapping a cluster: those that may have a
+/// store already, and those whose turn it is to create one.
 fn blocked_by<'a>(
     name: &str,
     peers: &'a BTreeMap<String, BootstrapPeer>,
@@ -76,10 +77,12 @@ fn blocked_by<'a>(
 ) -> Vec<&'a str> {
     let mut blocking = Vec::new();
     for (peer, state) in peers {
+        // Among nodes without a log, only the one with the lowest name bootstraps.
         let goes_first = peer.as_str() < name;
         let blocks = match state {
             BootstrapPeer::HasLog | BootstrapPeer::Silent => true,
             BootstrapPeer::HasNone => goes_first,
+            // A former voter that does not run may still have the store on its volume.
             BootstrapPeer::Absent => {
                 goes_first || desired.recorded_voters().any(|voter| voter == peer)
             }
@@ -131,7 +134,8 @@ pub(super) struct BootstrapOptions {
     pub(super) corrupt_files: Vec<PathBuf>,
 }
 
-/// Returns when the node has a log.
+/// Polls the peers until this node has a log: a leader has added it, or it has bootstrapped a
+/// cluster because no peer can have one. Meanwhile it publishes why it waits.
 pub(super) async fn run(context: StoreContext, options: BootstrapOptions) {
     let links = &context.links;
     let started = clock::now();
@@ -145,26 +149,28 @@ pub(super) async fn run(context: StoreContext, options: BootstrapOptions) {
         }
 
         let waited = clock::now().saturating_duration_since(started);
-        let listed = links.peers.borrow().clone();
-        let mut peers = query_peers(links, &listed, waited).await;
+        let listed_peers = links.peers.borrow().clone();
+        let mut peers = query_peers(links, &listed_peers, waited).await;
         let is_list_pending = peers.is_empty() && waited < options.after;
         add_recent_callers(links, &mut peers);
 
         let reason = reason_to_wait(&name, &peers, &links.desired.borrow());
         let problem = match reason {
+            // A short wait is part of every start, and is not reported.
             Some(_) if waited < REPORT_AFTER => None,
             Some(reason) => Some(StoreProblem::new(ProblemKind::NoLeader, reason.to_string())),
             None if is_list_pending => None,
+            // An empty store must not silently replace the content of corrupt files.
             None if !options.corrupt_files.is_empty() => Some(content_lost(&options.corrupt_files)),
             None => {
-                // Peers must learn of the decision with their next call, so no await may precede
-                // this.
+                // No await may come between the decision and this flag: a peer that calls meanwhile
+                // would be told that there is no log, and might bootstrap too.
                 links.is_bootstrapping.store(true, Ordering::Release);
                 return bootstrap(&context, name).await;
             }
         };
 
-        *context.shared.lost.lock() = problem;
+        *context.shared.bootstrap_problem.lock() = problem;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -217,9 +223,10 @@ async fn query_peers(
     peers
 }
 
+/// Creates a cluster with this node as its only voter.
 async fn bootstrap(context: &StoreContext, name: String) {
-    let recorded = context.links.desired.borrow().store.clone();
-    if let RecordedStore::Found(former) = recorded {
+    let recorded_store = context.links.desired.borrow().store.clone();
+    if let RecordedStore::Found(former) = recorded_store {
         tracing::error!(
             cluster = format!("{:016x}", former.cluster),
             voters = ?former.voters,
@@ -228,6 +235,7 @@ async fn bootstrap(context: &StoreContext, name: String) {
         );
     }
 
+    // Saving the cluster's id fails only if the writer has stopped, which closes the store.
     if context.join(Entropy::cluster_id()).await.is_err() {
         return;
     }

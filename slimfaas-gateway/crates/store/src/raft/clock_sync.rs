@@ -129,6 +129,7 @@ impl ClockSync {
 
     /// Proposes to move the log time from `log_ms` to `now_ms`.
     async fn correct(&mut self, now_ms: u64, log_ms: u64, off_secs: i64) {
+        // A backward correction repeats while the difference lasts, so only the first is logged.
         let is_backwards = now_ms < log_ms;
         if !is_backwards {
             tracing::info!(off_secs, "advancing the log time to the gateways' clocks");
@@ -142,14 +143,15 @@ impl ClockSync {
 
         let since_ms = self.context.shared.agreed_ms();
         let command = Command::Clock { now_ms, since_ms };
-        let proposed = self.context.command(command, PROPOSE_TIMEOUT).await;
-        if proposed.is_err() {
+        let result = self.context.command(command, PROPOSE_TIMEOUT).await;
+        if result.is_err() {
+            // The next check proposes the correction again.
             return;
         }
 
         self.mark_settled();
-        // The log time never goes back, so the difference remains, and only schedules were
-        // corrected.
+        // The log time never goes back: a backward correction only resets schedules. The next check
+        // would find the same difference, so it is delayed.
         if is_backwards {
             tokio::time::sleep(CORRECT_INTERVAL).await;
         }

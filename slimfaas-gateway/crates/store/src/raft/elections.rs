@@ -174,21 +174,23 @@ pub(super) async fn run(
     state: Arc<ElectionState>,
     shared: Arc<StoreShared>,
 ) {
-    let mut server = raft.server_metrics();
+    let mut server_metrics = raft.server_metrics();
     let mut timer = ElectionTimer::new(state, shared);
 
     loop {
-        let not_leading = server.wait_for(|now| now.current_leader != Some(node));
+        // A leader needs no election timer.
+        let not_leading = server_metrics.wait_for(|metrics| metrics.current_leader != Some(node));
         if not_leading.await.is_err() {
             return;
         }
 
         let wakeup = timer.wait().await;
 
-        let membership = Arc::clone(&server.borrow().membership_config);
+        // The role may have changed during the wait.
+        let membership = Arc::clone(&server_metrics.borrow().membership_config);
         let is_voter = membership.voter_ids().any(|voter| voter == node);
-        let leads = raft.metrics().borrow().current_leader == Some(node);
-        let eligibility = if is_voter && !leads {
+        let is_leader = raft.metrics().borrow().current_leader == Some(node);
+        let eligibility = if is_voter && !is_leader {
             Eligibility::Eligible
         } else {
             Eligibility::Ineligible
@@ -274,17 +276,20 @@ impl ElectionTimer {
     fn restart(&mut self, wakeup: Wakeup, eligibility: Eligibility) -> TimerAction {
         let now = clock::now();
         let was_suspended = now > wakeup.deadline + SUSPENDED_AFTER;
-        // The competing candidate was rejected before there was a leader.
-        let is_outdated = wakeup.is_ahead && !self.state.is_lease_over();
+        // A competing candidate with an older log is no reason for an election if this node has
+        // heard from a leader since.
+        let is_wakeup_outdated = wakeup.is_ahead && !self.state.is_lease_over();
 
-        if let Some(seen) = self.state.leader_since(self.since) {
-            return self.follow_from(seen);
+        if let Some(leader_seen_at) = self.state.leader_since(self.since) {
+            return self.restart_as_follower(leader_seen_at);
         }
-        if was_suspended || is_outdated || eligibility == Eligibility::Ineligible {
-            return self.follow_from(now);
+        // A suspended process could not receive heartbeats, so their absence proves nothing.
+        if was_suspended || is_wakeup_outdated || eligibility == Eligibility::Ineligible {
+            return self.restart_as_follower(now);
         }
 
-        // Time that Raft has spent waiting for the disk does not count.
+        // Raft handles no heartbeats while it waits for the disk, so a slow write restarts the
+        // timeout. That does not apply to a wakeup by a competing candidate.
         if !wakeup.is_ahead
             && let Some(busy_until) = self.shared.disk.busy_until()
             && busy_until > self.since + SLOW_WRITE
@@ -299,7 +304,7 @@ impl ElectionTimer {
         TimerAction::Elect
     }
 
-    fn follow_from(&mut self, since: Instant) -> TimerAction {
+    fn restart_as_follower(&mut self, since: Instant) -> TimerAction {
         self.since = since;
         self.phase = ElectionPhase::Following;
         TimerAction::Wait

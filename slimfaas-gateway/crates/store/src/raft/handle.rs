@@ -96,31 +96,32 @@ impl StoreInner {
         }
     }
 
-    /// Adds what is known while the files are open.
-    fn open_status(&self, node: &StoreNode, closed: MemberStatus) -> MemberStatus {
+    /// Extends the status of a closed store by the node's ids, its role and its progress.
+    fn open_status(&self, node: &StoreNode, base: MemberStatus) -> MemberStatus {
         let shared = &self.shared;
         let links = &node.context.links;
         let role = shared.role.borrow().clone();
-        let last = *shared.durable.borrow();
+        let last_entry = *shared.durable.borrow();
         let (requests, request_bytes) = shared.totals();
         let applied = shared.applied.lock();
-        let (index, digest) = applied.digests.back().copied().unwrap_or_default();
+        let (applied_index, digest) = applied.digests.back().copied().unwrap_or_default();
 
         MemberStatus {
             node: links.node,
             cluster: links.cluster(),
             replaces: node.replaces.clone(),
+            // A node that is about to bootstrap claims a log, so that its peers wait for it.
             has_log: links.cluster() != UNSET || links.is_bootstrapping.load(Ordering::Acquire),
             version: applied.version,
             leader: role.leader.map(|leader| leader.to_string()),
             votes: role.votes,
-            last_term: last.map_or(0, |last| last.leader_id.term),
-            last_log: last.map_or(0, |last| last.index),
-            applied: index,
+            last_term: last_entry.map_or(0, |id| id.leader_id.term),
+            last_log: last_entry.map_or(0, |id| id.index),
+            applied: applied_index,
             digest,
             requests,
             request_bytes,
-            ..closed
+            ..base
         }
     }
 }

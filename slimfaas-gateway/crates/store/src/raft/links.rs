@@ -262,6 +262,7 @@ impl PeerLinks {
         writer.raw(body);
         let payload = Bytes::from(writer.0);
 
+        // Snapshots have their own lane, so that their chunks do not delay heartbeats.
         let lane = if kind == kind::SNAPSHOT {
             Lane::Snapshot
         } else {
@@ -269,6 +270,7 @@ impl PeerLinks {
         };
         let answer = self.transport.call(address, lane, payload, timeout).await?;
 
+        // The first byte tells whether the peer has served the call, or why not.
         match answer.first() {
             Some(&SERVED) => Ok(answer.slice(1..)),
             Some(&code) => Err(RaftCallError::from_refusal(code, address)),

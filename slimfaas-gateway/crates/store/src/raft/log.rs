@@ -70,19 +70,20 @@ impl RaftLog {
         }
     }
 
-    /// Reads consecutive entries up to about `bytes_max`, from the first that openraft has not
-    /// purged. If the writer has purged that one, only cached entries are returned.
+    /// Reads consecutive entries of `from..below`, up to about `bytes_max`, skipping those that
+    /// openraft has purged. If the writer has already deleted the start of the range from the disk,
+    /// only the cached entries are returned.
     async fn read(
         &self,
         from: u64,
         below: u64,
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, StorageError> {
-        // Memory first: entries are evicted only after they were written.
+        // The cache is consulted first: an entry that it has evicted is certain to be on the disk.
         let (on_disk, cached) = self.memory.lock().lookup(from..below);
         let mut entries = self.read_disk(on_disk.clone(), bytes_max).await?;
 
-        // The cached entries do not follow a read that ended early.
+        // If the read from the disk ended early, adding the cached entries would leave a gap.
         if let Some(last) = entries.last()
             && last.log_id.index + 1 < on_disk.end
         {
@@ -248,6 +249,8 @@ impl RaftLogStorage<Types> for RaftLog {
         Ok(vote)
     }
 
+    /// Caches entries, and queues them for the writer. `callback` tells openraft that they count as
+    /// written: at once for the leader's own entries, and otherwise after their sync.
     async fn append<I>(
         &mut self,
         entries: I,
@@ -265,7 +268,7 @@ impl RaftLogStorage<Types> for RaftLog {
         let reports_early = entries
             .iter()
             .all(|entry| may_report_early(self.me, vote, entry));
-        let (at_once, after_sync) = if reports_early {
+        let (early_callback, sync_callback) = if reports_early {
             (Some(callback), None)
         } else {
             (None, Some(callback))
@@ -273,13 +276,13 @@ impl RaftLogStorage<Types> for RaftLog {
 
         let append = LogChange::Append {
             entries,
-            flushed: after_sync,
+            flushed: sync_callback,
         };
         self.disk
             .submit(Job::Log(append))
             .map_err(|error| StorageIOError::write_logs(AnyError::new(&error)))?;
 
-        if let Some(callback) = at_once {
+        if let Some(callback) = early_callback {
             callback.log_io_completed(Ok(()));
         }
         Ok(())

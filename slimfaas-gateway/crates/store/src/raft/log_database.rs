@@ -234,12 +234,12 @@ impl LogDatabase {
     }
 }
 
-/// Checks that the entries from `first` on have no gap, and passes the index and size of each part
-/// to `count`. Returns the index after the last entry.
+/// Checks that the entries from `first` on have no gap, and returns the index after the last one. A
+/// large entry has several rows; `on_row` gets the entry's index and the size of each row.
 fn scan_entries(
     table: &impl ReadTable,
     first: u64,
-    mut count: impl FnMut(u64, usize),
+    mut on_row: impl FnMut(u64, usize),
 ) -> Result<u64> {
     let start = first.to_be_bytes();
     let mut next = first;
@@ -257,7 +257,7 @@ fn scan_entries(
         }
 
         next = index + 1;
-        count(index, part.value().len());
+        on_row(index, part.value().len());
     }
     Ok(next)
 }

@@ -37,30 +37,32 @@ const NEXT_DUE_TIMEOUT: Duration = Duration::from_millis(5);
 /// Registers this process in the state, at its start and whenever it was declared dead.
 pub(super) async fn register_process(context: StoreContext) {
     let mut peers = context.shared.peers.subscribe();
-    let mut me = context.shared.me.subscribe();
+    let mut own_run = context.shared.me.subscribe();
 
     loop {
-        let run = *me.borrow_and_update();
+        let run = *own_run.borrow_and_update();
         if peers.borrow_and_update().contains(&run) {
+            // Registered: there is nothing to do until the process gets a new incarnation or is
+            // removed. A closed channel means that the store is gone.
             tokio::select! {
                 biased;
-                changed = me.changed() => if changed.is_err() { return },
+                changed = own_run.changed() => if changed.is_err() { return },
                 changed = peers.changed() => if changed.is_err() { return },
             }
             continue;
         }
 
-        let proposed = context.command(Command::PeerUp(run), PROPOSE_TIMEOUT).await;
-        if proposed.is_err() {
+        let result = context.command(Command::PeerUp(run), PROPOSE_TIMEOUT).await;
+        if result.is_err() {
             tokio::time::sleep(RETRY_INTERVAL).await;
             continue;
         }
 
-        // The registration is committed, and this node normally applies it a moment later. If it
-        // lags, it catches up first: it would not learn of the deliveries that another registration
-        // brings.
-        let applied = peers.wait_for(|peers| peers.contains(&run));
-        let is_lagging = tokio::time::timeout(PROPOSE_TIMEOUT, applied)
+        // The registration is committed, and this node normally applies it a moment later. A node
+        // that lags catches up before it registers again: otherwise it would be assigned deliveries
+        // that it does not learn of.
+        let registration_applied = peers.wait_for(|peers| peers.contains(&run));
+        let is_lagging = tokio::time::timeout(PROPOSE_TIMEOUT, registration_applied)
             .await
             .is_err();
         if is_lagging {
@@ -71,21 +73,22 @@ pub(super) async fn register_process(context: StoreContext) {
 
 /// Proposes an entry when a timer of the queue is due, if this node leads.
 pub(super) async fn run_timers(context: StoreContext) {
-    let mut due = context.shared.next_due.subscribe();
+    let mut next_due = context.shared.next_due.subscribe();
     let mut metrics = context.raft.server_metrics();
 
     loop {
-        let next = *due.borrow_and_update();
-        let wait = match next {
+        let awaited_due_ms = *next_due.borrow_and_update();
+        let wait = match awaited_due_ms {
             Some(due_ms) if context.leads() => {
                 Duration::from_millis(due_ms.saturating_sub(context.shared.time_ms()))
             }
             _ => IDLE_WAIT,
         };
         if !wait.is_zero() {
+            // A new due time or a new leader changes the wait, so it is computed again.
             tokio::select! {
                 biased;
-                changed = due.changed() => if changed.is_err() { return },
+                changed = next_due.changed() => if changed.is_err() { return },
                 changed = metrics.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep(wait) => {}
             }
@@ -94,9 +97,10 @@ pub(super) async fn run_timers(context: StoreContext) {
 
         match context.command(Command::Due, PROPOSE_TIMEOUT).await {
             Ok(Reply::Changed { .. }) => {
-                // If the clock was just set back, nothing was due, and this loop would spin.
-                let moved = due.wait_for(|due| *due != next);
-                let _ = tokio::time::timeout(NEXT_DUE_TIMEOUT, moved).await;
+                // Waits for the next due time to be published. If the clock was just set back, no
+                // timer has fired, and the loop would spin without this pause.
+                let due_time_changed = next_due.wait_for(|due_ms| *due_ms != awaited_due_ms);
+                let _ = tokio::time::timeout(NEXT_DUE_TIMEOUT, due_time_changed).await;
             }
             Ok(_) | Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
         }

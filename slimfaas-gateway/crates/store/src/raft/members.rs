@@ -69,7 +69,7 @@ struct MembershipView {
     voters: BTreeSet<u64>,
     /// The future voters of a change that a former leader did not complete. Until it is completed,
     /// two majorities are needed.
-    begun: Option<BTreeSet<u64>>,
+    pending_voters: Option<BTreeSet<u64>>,
     /// All members by name, voters or not.
     members: BTreeMap<u64, String>,
     /// Members that have almost all of the log.
@@ -140,7 +140,7 @@ fn plan(view: &MembershipView) -> Option<MembershipChange> {
     {
         return Some(MembershipChange::Rename(view.me, name.clone()));
     }
-    if let Some(voters) = &view.begun {
+    if let Some(voters) = &view.pending_voters {
         return Some(MembershipChange::Vote(voters.clone()));
     }
 
@@ -174,29 +174,29 @@ fn plan_learner(view: &MembershipView) -> Option<MembershipChange> {
 
 /// Gives the vote to learners that have caught up, and takes it from the nodes that they replace.
 fn plan_promotion(view: &MembershipView) -> Option<MembershipChange> {
-    let mut wanted = view.voters.clone();
-    wanted.retain(|node| !view.is_replaced(*node));
-    let replaces_a_voter = wanted.len() < view.voters.len();
+    let mut next_voters = view.voters.clone();
+    next_voters.retain(|node| !view.is_replaced(*node));
+    let replaces_a_voter = next_voters.len() < view.voters.len();
 
     for &node in view.present.values() {
         if view.caught_up.contains(&node) && !view.leaves(node) {
-            wanted.insert(node);
+            next_voters.insert(node);
         }
     }
 
     let should_wait = if replaces_a_voter {
         // Only a scale-down shrinks the voters, so the successor must catch up first.
-        wanted.len() < view.voters.len()
+        next_voters.len() < view.voters.len()
     } else {
         // Two voters are worse than one, as the failure of either stops both. An even number is
         // skipped if more nodes are listed.
         let listed_with_leader = view.listed.len() + 1;
-        wanted.len().is_multiple_of(2) && listed_with_leader > wanted.len()
+        next_voters.len().is_multiple_of(2) && listed_with_leader > next_voters.len()
     };
-    if should_wait || wanted == view.voters {
+    if should_wait || next_voters == view.voters {
         return None;
     }
-    Some(MembershipChange::Vote(wanted))
+    Some(MembershipChange::Vote(next_voters))
 }
 
 /// Removes a learner that will not return.
@@ -223,17 +223,27 @@ pub(super) async fn run(context: StoreContext, departures: Departures) {
             () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
         }
 
-        // Members that leave a replaced cluster are to join its successor.
+        // A replaced cluster keeps its membership, so that it does not take back the members that
+        // have left to join its successor.
         if !context.leads() || context.shared.has(ProblemKind::Replaced) {
+            // `reconcile` may have turned off Raft's ticks while this node was the only member.
             raft.runtime_config().tick(true);
             continue;
         }
 
         let metrics = raft.metrics().borrow().clone();
-        let listed = peers.borrow_and_update().clone();
+        let listed_peers = peers.borrow_and_update().clone();
         let desired = desired.borrow_and_update().clone();
-        let mut view = observe(links, &metrics, &listed, &desired, departures.current()).await;
-        // Requests are rejected meanwhile, so a peer that cannot join is not waited for.
+        let mut view = observe(
+            links,
+            &metrics,
+            &listed_peers,
+            &desired,
+            departures.current(),
+        )
+        .await;
+        // While the store awaits peers it rejects requests. Treating only the peers that answer as
+        // listed keeps their promotion from waiting for one that cannot join.
         if context.shared.has(ProblemKind::AwaitingPeers) {
             view.listed = view.present.keys().cloned().collect();
         }
@@ -258,11 +268,12 @@ async fn reconcile(raft: &Raft<Types>, view: &MembershipView) {
     }
 }
 
-/// Asks the listed peers for their ids, and compares them with the members.
+/// Builds the leader's view from Raft's membership, the desired nodes, and the ids with which the
+/// listed peers answer.
 async fn observe(
     links: &PeerLinks,
     metrics: &RaftMetrics<u64, RaftMember>,
-    listed: &[Peer],
+    listed_peers: &[Peer],
     desired: &DesiredNodes,
     leaving: BTreeSet<u64>,
 ) -> MembershipView {
@@ -276,7 +287,7 @@ async fn observe(
     };
     // More than one set of voters means that a change is incomplete.
     if let [_, .., future_voters] = membership.get_joint_config().as_slice() {
-        view.begun = Some(future_voters.clone());
+        view.pending_voters = Some(future_voters.clone());
     }
 
     for (&node, RaftMember { name }) in membership.nodes() {
@@ -284,6 +295,7 @@ async fn observe(
         if desired.exclude(name) {
             view.surplus.insert(node);
         }
+        // The names differ if the leader's files were moved or restored from another gateway.
         if node == links.node && **name != *links.name {
             view.new_name = Some(links.name.to_string());
         }
@@ -291,7 +303,7 @@ async fn observe(
 
     // This node leads, so it has a log.
     let has_log = true;
-    for peer in listed.iter().filter(|peer| peer.name != links.name) {
+    for peer in listed_peers.iter().filter(|peer| peer.name != links.name) {
         view.listed.insert(peer.name.to_string());
         if let Some(status) = links.hello(peer, has_log).await
             && may_join(links, &status)
@@ -434,7 +446,7 @@ mod tests {
     fn completes_a_change_of_a_former_leader() {
         let mut now = view("ABCI", &[("b", 2), ("c", 9)]);
         now.members.insert(9, "c".to_owned());
-        now.begun = Some([1, 2, 9].into());
+        now.pending_voters = Some([1, 2, 9].into());
         check(&now, vote(&[1, 2, 9]));
         now.leaving = [2].into();
         check(&now, vote(&[1, 2, 9]));

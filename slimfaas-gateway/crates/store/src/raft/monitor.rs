@@ -61,15 +61,17 @@ pub(super) async fn run(inner: &StoreInner) {
     );
 }
 
+/// Polls the status of the listed peers, and publishes the answers.
 async fn poll_peers(inner: &StoreInner) {
+    // A hello needs no node or cluster id, so polling also works while the files are closed.
     let links = PeerLinks::new(&inner.options, UNSET, UNSET);
     let mut peers = links.peers.clone();
     let mut node = inner.node.subscribe();
 
     loop {
-        let listed = peers.borrow_and_update().clone();
+        let listed_peers = peers.borrow_and_update().clone();
         let has_log = inner.status().has_log;
-        let others = listed.iter().filter(|peer| peer.name != links.name);
+        let others = listed_peers.iter().filter(|peer| peer.name != links.name);
         let answers = join_all(others.map(|peer| links.hello(peer, has_log))).await;
 
         let is_alone = answers.is_empty();
@@ -81,6 +83,7 @@ async fn poll_peers(inner: &StoreInner) {
         } else {
             POLL_INTERVAL
         };
+        // A change of the peers or of this node's state is followed by a poll at once.
         tokio::select! {
             biased;
             () = changed_or_pending(&mut peers) => {}
@@ -90,25 +93,28 @@ async fn poll_peers(inner: &StoreInner) {
     }
 }
 
+/// Assesses, logs and publishes this member's problems whenever its state or the peers' reports
+/// change.
 async fn report_problems(inner: &StoreInner) {
     let shared = &inner.shared;
     let mut reports = shared.reports.subscribe();
-    let mut node = inner.node.subscribe();
+    let mut node_state = inner.node.subscribe();
     let mut me = shared.me.subscribe();
     let mut digests = DigestComparison::default();
     let mut opening_since = clock::now();
-    let mut logged = Vec::new();
+    let mut logged_problems = Vec::new();
 
     loop {
         let peers = reports.borrow_and_update().clone();
-        if !matches!(*node.borrow(), NodeState::Opening) {
+        // `opening_since` follows the clock until the node starts to open its files.
+        if !matches!(*node_state.borrow(), NodeState::Opening) {
             opening_since = clock::now();
         }
 
-        let state = node.borrow_and_update().clone();
+        let state = node_state.borrow_and_update().clone();
         let mut problems = match (state, peers) {
-            (NodeState::Open(open), Some(peers)) => {
-                problems_of(&open, &inner.status(), &peers, &mut digests)
+            (NodeState::Open(node), Some(peers)) => {
+                problems_of(&node, &inner.status(), &peers, &mut digests)
             }
             (NodeState::Closed(problem), _) => vec![problem],
             // The store counts as opening until the peers were asked: one may have another store.
@@ -116,16 +122,16 @@ async fn report_problems(inner: &StoreInner) {
         };
         problems.sort_by_key(|problem| problem.kind);
 
-        // Whether a problem has ended is known only after opening.
+        // While the store opens, its other problems are unknown, and must not be logged as ended.
         if !ProblemKind::Opening.is_among(&problems) {
-            log_changes(&logged, &problems);
-            logged.clone_from(&problems);
+            log_changes(&logged_problems, &problems);
+            logged_problems.clone_from(&problems);
         }
         send_if_changed(&shared.problems, problems);
 
         tokio::select! {
             biased;
-            () = changed_or_pending(&mut node) => {}
+            () = changed_or_pending(&mut node_state) => {}
             () = changed_or_pending(&mut me) => {}
             () = changed_or_pending(&mut reports) => {}
         }
@@ -195,7 +201,7 @@ fn no_leader(node: &StoreNode, me: &MemberStatus, peers: &[MemberStatus]) -> Opt
     let context = &node.context;
     // For a node without a log, the bootstrap knows the reason.
     if !me.has_log
-        && let Some(reason) = context.shared.lost.lock().clone()
+        && let Some(reason) = context.shared.bootstrap_problem.lock().clone()
     {
         return Some(reason);
     }
@@ -268,6 +274,8 @@ struct DigestComparison {
 }
 
 impl DigestComparison {
+    /// Records the peers whose state differs from this node's. `digest_at` returns this node's
+    /// digest at a log index, if it has one.
     fn compare(
         &mut self,
         me: &MemberStatus,
@@ -282,13 +290,15 @@ impl DigestComparison {
             };
         }
 
+        // The previous reports are compared again: this node may have reached their index since.
         let previous = std::mem::replace(&mut self.previous, peers.to_vec());
         for peer in previous.iter().chain(peers) {
+            // A peer whose files are closed reports no id and no digest.
             if peer.node == UNSET {
                 continue;
             }
 
-            // Likewise, a peer with a new id was reset.
+            // A peer that has a new id was reset, so its earlier difference is forgotten.
             if self.differing.get(&peer.name) != Some(&peer.node) {
                 self.differing.remove(&peer.name);
             }
@@ -313,13 +323,13 @@ async fn watch_volume(inner: &StoreInner) {
         }
 
         let began = clock::now();
-        let measured = volume.clone();
-        let free = shared.blocking(move || measured.free()).await.ok();
-        let took = clock::now().saturating_duration_since(began);
-        *shared.free.lock() = free;
+        let free_bytes = measure_free_bytes(shared, volume).await;
+        let measuring_time = clock::now().saturating_duration_since(began);
+        *shared.free.lock() = free_bytes;
         shared.reassess_problems();
 
-        let can_compact = free.is_some_and(|free| free >= RECLAIM_FREE_BYTES);
+        // Compaction needs some free space for its own commits.
+        let can_compact = free_bytes.is_some_and(|free| free >= RECLAIM_FREE_BYTES);
         if shared.is_below_reserve()
             && can_compact
             && let Ok(node) = inner.node()
@@ -328,14 +338,23 @@ async fn watch_volume(inner: &StoreInner) {
             let _ = node.context.disk.change(StateChange::Reclaim).await;
         }
 
-        let ample = shared.budget.reserve.saturating_add(AMPLE_FREE_BYTES);
-        let interval = match free {
-            Some(free) if free > ample => IDLE_INTERVAL,
-            _ => POLL_INTERVAL,
-        };
-        let pause = (MEASURE_PAUSE_FACTOR * took).clamp(interval, STALLED_AFTER);
+        let pause = measuring_pause(free_bytes, shared.budget.reserve, measuring_time);
         tokio::time::sleep(pause).await;
     }
+}
+
+async fn measure_free_bytes(shared: &StoreShared, volume: &Volume) -> Option<u64> {
+    let volume = volume.clone();
+    shared.blocking(move || volume.free()).await.ok()
+}
+
+/// Returns the time until the next measurement: longer if space is ample, or measuring is slow.
+fn measuring_pause(free_bytes: Option<u64>, reserve: u64, measuring_time: Duration) -> Duration {
+    let interval = match free_bytes {
+        Some(free) if free > reserve.saturating_add(AMPLE_FREE_BYTES) => IDLE_INTERVAL,
+        _ => POLL_INTERVAL,
+    };
+    (MEASURE_PAUSE_FACTOR * measuring_time).clamp(interval, STALLED_AFTER)
 }
 
 /// Deletes the files that were set aside, if this node votes and so has the log again. Its body
@@ -365,23 +384,25 @@ async fn agree(inner: &StoreInner) {
         if let Ok(node) = inner.node()
             && node.context.leads()
         {
-            propose_agreement(&node.context, &inner.status()).await;
+            propose_limits_and_version(&node.context, &inner.status()).await;
         }
     }
 }
 
-/// Proposes what the members' reports call for. A failure is retried with the next reports.
-async fn propose_agreement(context: &StoreContext, me: &MemberStatus) {
+/// Proposes the queue limits and the cluster version that all members support, where they differ
+/// from the current ones. A failure is retried with the next reports.
+async fn propose_limits_and_version(context: &StoreContext, me: &MemberStatus) {
     let peers = context.shared.peer_reports();
     let membership = Arc::clone(&context.raft.metrics().borrow().membership_config);
+    // One element per member, which is `None` if that member has not reported.
     let reports: Vec<_> = membership
         .nodes()
         .map(|(id, _)| peers.iter().chain([me]).find(|member| member.node == *id))
         .collect();
 
-    let current = context.shared.applied.lock().quota;
-    if let Some(configured) = me.quota
-        && let Some(quota) = status::next_quota(current, configured, &reports)
+    let current_quota = context.shared.applied.lock().quota;
+    if let Some(configured_quota) = me.quota
+        && let Some(quota) = status::next_quota(current_quota, configured_quota, &reports)
     {
         let command = Command::Limits(quota);
         let _ = context.command(command, PROPOSE_TIMEOUT).await;

@@ -195,12 +195,14 @@ impl PeerConnection {
 }
 
 impl RaftNetwork<Types> for PeerConnection {
+    /// Sends entries or a heartbeat to the peer, and records how much of the log it has.
     async fn append_entries(
         &mut self,
         mut rpc: AppendEntriesRequest<Types>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RaftRpcError> {
         let shared = &self.network.shared;
+        // Withholding the heartbeats makes the peers elect a leader with a working disk.
         if self.network.is_too_slow_to_lead() {
             let error = std::io::Error::other("this node's disk is too slow to lead");
             return Err(Unreachable::new(&error).into());
@@ -309,6 +311,7 @@ impl PeerConnection {
             return Err(SendSnapshotError::NotInstalled);
         };
 
+        // Copying the state is expensive, so it waits until the peer can receive the copy.
         while !self.network.is_responsive(self.node) {
             tokio::time::sleep(UNREACHABLE_BACKOFF).await;
         }
@@ -323,17 +326,18 @@ impl PeerConnection {
         self.record_progress(resume_after);
 
         // The copying thread holds the permit, because it goes on if this future is dropped.
-        let (spooled, _permit) = shared.blocking(move || (source.spool(), permit)).await;
-        if let Err(error) = &spooled {
+        let (spool_result, _permit) = shared.blocking(move || (source.spool(), permit)).await;
+        if let Err(error) = &spool_result {
             tracing::warn!(
                 peer = self.name,
                 %error,
                 "failed to copy the state for a peer; will retry"
             );
             shared.read_failed(error);
+            // The error is returned late, because openraft would soon ask for another copy.
             tokio::time::sleep(SPOOL_BACKOFF).await;
         }
-        let spooled = spooled?;
+        let spooled = spool_result?;
 
         // This node may have lost its leadership meanwhile, and applied the entries of its
         // successor.
@@ -352,7 +356,7 @@ impl PeerConnection {
     ) -> Result<Vote, SendSnapshotError> {
         let RaftPeers { links, shared, .. } = &self.network;
         let SpooledSnapshot { meta, mut chunks } = snapshot;
-        let mut number = 0;
+        let mut chunk_number = 0;
 
         loop {
             // The file moves to the blocking thread and back.
@@ -364,10 +368,11 @@ impl PeerConnection {
             let mut writer = Writer::with_capacity(rows.len() + CHUNK_HEADER_BYTES);
             wire::write_vote(&mut writer, &vote);
             wire::write_snapshot_meta(&mut writer, &meta);
-            writer.number(number);
+            writer.number(chunk_number);
             writer.flag(is_last);
             writer.bytes(&rows);
 
+            // The peer installs the snapshot before it answers the last chunk.
             let timeout = if is_last {
                 INSTALL_TIMEOUT
             } else {
@@ -382,7 +387,7 @@ impl PeerConnection {
             if is_last || peer_vote > vote {
                 return Ok(peer_vote);
             }
-            number += 1;
+            chunk_number += 1;
         }
     }
 }

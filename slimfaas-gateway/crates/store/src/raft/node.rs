@@ -68,7 +68,7 @@ pub(super) struct OpenedFiles {
     pub(super) closed: oneshot::Receiver<()>,
     pub(super) identity: NodeIdentity,
     /// Corrupt files with this node's former content.
-    aside: Vec<PathBuf>,
+    corrupt_files: Vec<PathBuf>,
 }
 
 impl OpenedFiles {
@@ -125,7 +125,7 @@ impl OpenedFiles {
         Ok(Self::load(files, Some(volume.clone()), shared)?)
     }
 
-    /// Publishes the content of the files, and starts their writer. Blocks.
+    /// Checks the log against the state, publishes both in `shared`, and starts the writer. Blocks.
     pub(super) fn load(
         files: StoreFiles,
         volume: Option<Volume>,
@@ -135,31 +135,31 @@ impl OpenedFiles {
         let progress = files.image()?.progress()?;
         let purged_index = progress.purged.map_or(0, |purged| purged.index);
         let mut retention = LogRetention::new(shared.budget, purged_index);
-        let saved = files.log.load(progress.purged, |index, bytes| {
+        let saved_log = files.log.load(progress.purged, |index, bytes| {
             retention.wrote(index, bytes)
         })?;
 
         // The log is synced before the state, so a state that is ahead means lost entries.
-        if saved.last < progress.applied {
+        if saved_log.last < progress.applied {
             return Err(TableError::CorruptLog {
-                index: saved.last.next_index(),
+                index: saved_log.last.next_index(),
                 problem: "is missing",
             });
         }
-        let aside = match &volume {
+        let corrupt_files = match &volume {
             Some(volume) => files::aside_in(&volume.dir)?,
             None => Vec::new(),
         };
 
-        shared.opened(&saved, retention);
+        shared.opened(&saved_log, retention);
         let (writer, closed) = StoreWriter::new(Arc::clone(&files), Arc::clone(shared))?;
         let disk = Arc::new(WriterHandle::start(writer, shared.writer.clone())?);
         Ok(Self {
             source: SnapshotSource { files, volume },
             disk,
             closed,
-            identity: saved.identity,
-            aside,
+            identity: saved_log.identity,
+            corrupt_files,
         })
     }
 
@@ -256,22 +256,23 @@ pub(super) struct RunningNode {
 }
 
 impl RunningNode {
+    /// Opens the files, and starts Raft and the node's workers.
     pub(super) async fn start(
         options: &StoreOptions,
         shared: &Arc<StoreShared>,
     ) -> Result<Self, StoreProblem> {
-        let opened = OpenedFiles::open(options, shared).await?;
+        let files = OpenedFiles::open(options, shared).await?;
 
-        let cluster = opened.cluster(shared);
-        let links = Arc::new(PeerLinks::new(options, opened.identity.node, cluster));
-        let raft = opened.start_raft(&links, shared).await?;
+        let cluster = files.cluster(shared);
+        let links = Arc::new(PeerLinks::new(options, files.identity.node, cluster));
+        let raft = files.start_raft(&links, shared).await?;
 
         let (sequencer, submissions) = mpsc::channel(proposer::SUBMISSIONS_MAX);
         let context = StoreContext {
             raft,
             links,
             shared: Arc::clone(shared),
-            disk: opened.disk,
+            disk: files.disk,
             sequencer,
         };
         let server = StoreServer::new(context.clone());
@@ -279,17 +280,25 @@ impl RunningNode {
         let mut workers = Workers::default();
         let proposals = spawn_proposers(&mut workers, &context, submissions);
         spawn_maintenance(&mut workers, &context, options);
-        spawn_membership(&mut workers, &context, options, &server, opened.aside);
+        spawn_membership(
+            &mut workers,
+            &context,
+            options,
+            &server,
+            files.corrupt_files,
+        );
 
         let opened_at = clock::now();
-        let replaces = opened.identity.replaces;
-        // Waits for any answer of Raft: only then do its metrics have the voters.
+        let replaces = files.identity.replaces;
+        // A node that has replaced a cluster is recovering until its peers vote. The monitor reads
+        // the voters from Raft's metrics, which have them only once Raft has answered a call, so
+        // the value of this answer does not matter.
         let is_recovering = !replaces.is_empty() && context.raft.is_initialized().await.is_ok();
         let node = Arc::new(StoreNode {
             context,
             server,
             proposals,
-            source: opened.source,
+            source: files.source,
             replaces,
             is_recovering: AtomicBool::new(is_recovering),
             opened_at,
@@ -297,7 +306,7 @@ impl RunningNode {
         Ok(Self {
             node,
             workers,
-            closed: opened.closed,
+            closed: files.closed,
         })
     }
 

@@ -217,32 +217,42 @@ impl StoreContext {
         Some(committed.map_or(0, |committed| committed.index))
     }
 
-    /// Retries a batch until it is applied, or reports what is known of it at the deadline.
-    async fn settle(&self, batch: &Bytes, deadline: Instant) -> Result<BatchReply, StoreError> {
-        // True once an attempt went unanswered, which may have been applied.
-        let mut was_sent = false;
+    /// Sends a batch to the current leader until it is answered or `deadline` passes. Fails with
+    /// [`StoreError::Unknown`] if an attempt may have been applied, and otherwise with
+    /// [`StoreError::NotAccepted`].
+    async fn send_until_answered(
+        &self,
+        batch: &Bytes,
+        deadline: Instant,
+    ) -> Result<BatchReply, StoreError> {
+        // True once an attempt has gone unanswered.
+        let mut may_be_applied = false;
         let mut timeout = ATTEMPT_TIMEOUT;
 
         loop {
             let until_deadline = deadline.saturating_duration_since(clock::now());
-            let left = until_deadline.min(timeout);
+            let attempt_timeout = until_deadline.min(timeout);
             let attempt = tokio::select! {
                 biased;
-                attempt = self.attempt(batch, left) => attempt,
+                attempt = self.attempt(batch, attempt_timeout) => attempt,
+                // A former leader may never answer.
                 () = self.leader_changed() => ProposeAttempt::Unknown,
             };
 
             match attempt {
                 // An earlier attempt without an answer may have been applied before this process
                 // was declared dead.
-                ProposeAttempt::Answered(BatchReply::NotUp) if was_sent => {
+                ProposeAttempt::Answered(BatchReply::NotUp) if may_be_applied => {
                     return Err(StoreError::Unknown);
                 }
                 ProposeAttempt::Answered(reply) => return Ok(reply),
+                // The leader's release cannot decode the batch, so a retry would not help.
                 ProposeAttempt::Unsupported => break,
+                // Nothing was stored, so the batch is simply sent again.
                 ProposeAttempt::NotAccepted => {}
                 ProposeAttempt::Unknown => {
-                    was_sent = true;
+                    may_be_applied = true;
+                    // The disks may be slow, so the next attempt gets more time.
                     timeout = (2 * timeout).min(ATTEMPT_TIMEOUT_MAX);
                 }
             }
@@ -254,7 +264,7 @@ impl StoreContext {
             let _ = tokio::time::timeout(RETRY_INTERVAL, self.leader_changed()).await;
         }
 
-        if was_sent {
+        if may_be_applied {
             Err(StoreError::Unknown)
         } else {
             Err(StoreError::NotAccepted)
@@ -321,7 +331,10 @@ impl StoreContext {
             commands: vec![command],
         };
 
-        match self.settle(&batch.encode(), clock::now() + timeout).await? {
+        match self
+            .send_until_answered(&batch.encode(), clock::now() + timeout)
+            .await?
+        {
             BatchReply::Applied(replies) => replies.first().copied().ok_or(StoreError::Unknown),
             BatchReply::NotUp | BatchReply::Settled => Err(StoreError::NotAccepted),
         }
@@ -349,30 +362,33 @@ pub(super) async fn run(context: StoreContext, mut waiting: mpsc::Receiver<Propo
 
     loop {
         while batches.len() >= BATCHES_IN_FLIGHT {
-            session.end(batches.join_next().await);
+            session.complete_batch(batches.join_next().await);
         }
 
-        // Completed batches first: the next one reports them as settled.
+        // Completed batches are recorded first, so that the next batch tells the state machine to
+        // drop their stored replies.
         let first = tokio::select! {
             biased;
-            Some(ended) = batches.join_next() => {
-                session.end(Some(ended));
+            Some(batch_result) = batches.join_next() => {
+                session.complete_batch(Some(batch_result));
                 continue;
             }
             first = waiting.recv() => first,
         };
         let Some(first) = first else { return };
 
-        if !wait_until_up(&context, &mut peers, first.deadline).await {
+        // The state machine rejects the batches of a process that is not registered.
+        if !wait_until_registered(&context, &mut peers, first.deadline).await {
             let _ = first.done.send(Err(StoreError::NotAccepted));
             continue;
         }
 
         let proposals = gather(first, &mut waiting, context.shared.budget.entry);
         if proposals.is_empty() {
+            // All of them were abandoned by their proposers.
             continue;
         }
-        let (batch, waiters) = session.begin(*context.shared.me.borrow(), proposals);
+        let (batch, waiters) = session.begin_batch(*context.shared.me.borrow(), proposals);
         batches.spawn(send(context.clone(), batch, waiters));
     }
 }
@@ -386,7 +402,9 @@ impl ProposerSession {
         }
     }
 
-    fn begin(&mut self, me: PeerRun, proposals: Vec<Proposal>) -> (Batch, Vec<Waiter>) {
+    /// Numbers a new batch, and returns it with the proposers that wait for its replies.
+    fn begin_batch(&mut self, me: PeerRun, proposals: Vec<Proposal>) -> (Batch, Vec<Waiter>) {
+        // A new incarnation of the process counts its batches from 1 again.
         if self.from != me {
             *self = Self::new(me);
         }
@@ -394,6 +412,8 @@ impl ProposerSession {
         let number = self.next;
         self.next += 1;
         self.in_flight.insert(number);
+        // Batches below the oldest one in flight are never sent again, so the state machine can
+        // drop the replies that it keeps for their deduplication.
         let settled = self.in_flight.first().copied().unwrap_or(number);
 
         let mut batch = Batch {
@@ -413,7 +433,7 @@ impl ProposerSession {
         (batch, waiters)
     }
 
-    fn end(&mut self, ended: Option<Result<BatchId, tokio::task::JoinError>>) {
+    fn complete_batch(&mut self, ended: Option<Result<BatchId, tokio::task::JoinError>>) {
         if let Some(BatchId { from, number }) = ended.and_then(workers::unless_panicked)
             && from == self.from
         {
@@ -448,7 +468,7 @@ fn gather(first: Proposal, waiting: &mut mpsc::Receiver<Proposal>, bytes: usize)
 }
 
 /// The state machine accepts batches only from processes that are registered in it.
-async fn wait_until_up(
+async fn wait_until_registered(
     context: &StoreContext,
     peers: &mut watch::Receiver<Arc<[PeerRun]>>,
     deadline: Instant,
@@ -464,7 +484,7 @@ async fn wait_until_up(
 async fn send(context: StoreContext, batch: Batch, waiters: Vec<Waiter>) -> BatchId {
     let latest = waiters.iter().map(|waiter| waiter.deadline).max();
     let deadline = latest.unwrap_or_else(clock::now);
-    let result = match context.settle(&batch.encode(), deadline).await {
+    let result = match context.send_until_answered(&batch.encode(), deadline).await {
         Ok(BatchReply::Applied(replies)) => Ok(replies),
         Ok(BatchReply::NotUp) => Err(StoreError::NotAccepted),
         Ok(BatchReply::Settled) => Err(StoreError::Unknown),
@@ -493,7 +513,8 @@ pub(super) struct Submission {
     done: oneshot::Sender<BatchReply>,
 }
 
-/// Gives batches to Raft. Runs on every node; only the leader gets any.
+/// Combines the submitted batches into log entries, and gives those to Raft. Runs on every node,
+/// but only the leader receives submissions. Returns when Raft or the channel has ended.
 pub(super) async fn run_sequencer(
     raft: Raft<Types>,
     shared: Arc<StoreShared>,
@@ -509,25 +530,27 @@ pub(super) async fn run_sequencer(
         }
 
         // The proposers that were just answered probably submit again within the delay.
-        let concurrent = last_entry_batches + waiting.len();
+        let expected_batches = last_entry_batches + waiting.len();
         let deadline = clock::now() + COMMIT_DELAY;
         let Some(first) = waiting.recv().await else {
             return;
         };
         wait_for_slow_followers(&shared).await;
 
-        let bytes = shared.budget.entry;
+        let bytes_max = shared.budget.entry;
         let submissions =
-            gather_submissions(first, &mut waiting, bytes, concurrent, deadline).await;
+            gather_submissions(first, &mut waiting, bytes_max, expected_batches, deadline).await;
         last_entry_batches = submissions.len();
         if submissions.is_empty() {
+            // All proposers have stopped waiting.
             continue;
         }
 
-        let Some(answering) = append_entry(&raft, shared.time_ms(), submissions).await else {
+        let Some(answer_proposers) = append_entry(&raft, shared.time_ms(), submissions).await
+        else {
             return;
         };
-        entries.spawn(answering);
+        entries.spawn(answer_proposers);
     }
 }
 
@@ -551,18 +574,20 @@ async fn append_entry(
         .map(|submission| (submission.batch, submission.done))
         .unzip();
     let content = EntryContent(encode_entry(now_ms, &batches));
-    let written = raft.client_write_ff(content).await.ok()?;
+    let write_receiver = raft.client_write_ff(content).await.ok()?;
     let leadership_ended = leadership_end(raft.clone());
 
     Some(async move {
-        let written = tokio::select! {
+        let write_result = tokio::select! {
             biased;
-            written = written => written,
+            result = write_receiver => result,
             // openraft may never answer for an entry of a former leadership.
             () = leadership_ended => return,
         };
         // Dropping the channels tells the proposers that the outcome is unknown.
-        let Ok(Ok(response)) = written else { return };
+        let Ok(Ok(response)) = write_result else {
+            return;
+        };
 
         let EntryReplies(replies) = response.data;
         for (proposer, reply) in proposers.into_iter().zip(replies) {
@@ -571,13 +596,13 @@ async fn append_entry(
     })
 }
 
-/// Takes batches up to about `bytes`. Until `deadline`, it waits for as many as were `concurrent`
-/// at the last entry.
+/// Takes waiting batches up to about `bytes_max`. If fewer than `expected_batches` are there, it
+/// may wait until `deadline` for more, so that they share one sync.
 async fn gather_submissions(
     first: Submission,
     waiting: &mut mpsc::Receiver<Submission>,
-    bytes: usize,
-    concurrent: usize,
+    bytes_max: usize,
+    expected_batches: usize,
     deadline: Instant,
 ) -> Vec<Submission> {
     let mut size = 0;
@@ -590,15 +615,19 @@ async fn gather_submissions(
             submissions.push(submission);
         }
 
-        if size >= bytes {
+        if size >= bytes_max {
             break;
         }
 
         next = waiting.try_recv().ok();
-        let expects_more = concurrent >= COMMIT_SIBLINGS && submissions.len() < concurrent;
+        // With few concurrent proposers, waiting would add latency and save little.
+        let expects_more =
+            expected_batches >= COMMIT_SIBLINGS && submissions.len() < expected_batches;
         if next.is_none() && expects_more {
-            let arrived = tokio::time::timeout_at(deadline, waiting.recv()).await;
-            next = arrived.unwrap_or(None);
+            // A timeout, like a closed channel, completes the entry.
+            next = tokio::time::timeout_at(deadline, waiting.recv())
+                .await
+                .unwrap_or(None);
         }
     }
     submissions

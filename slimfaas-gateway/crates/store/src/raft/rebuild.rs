@@ -16,36 +16,40 @@ use crate::state::version::VERSION_MAX;
 use crate::state::{ReplicatedState, settle_requests};
 use crate::status::UNSET;
 
-/// Makes closed files those of the only voter of a new cluster, in one transaction. Its membership
-/// follows the whole log, and so commits it: a survivor may not know which of its entries were
-/// acknowledged.
+/// Turns closed files into those of the only voter of a new cluster, in one transaction. The new
+/// membership is appended after the whole log, so that all entries get committed: a survivor may
+/// not know which of them were acknowledged.
 pub(crate) fn bootstrap_successor(
     files: &StoreFiles,
     name: &str,
-    replaced: BTreeSet<u64>,
+    replaced_clusters: BTreeSet<u64>,
 ) -> tables::Result<()> {
     let purged = files.image()?.progress()?.purged;
-    let saved = files.log.load(purged, |_, _| {})?;
+    let saved_log = files.log.load(purged, |_, _| {})?;
 
     let identity = NodeIdentity {
         cluster: Entropy::cluster_id(),
-        replaces: Vec::from_iter(replaced),
+        replaces: Vec::from_iter(replaced_clusters),
         ..NodeIdentity::new(name)
     };
     let node = identity.node;
 
-    let voted_term = saved.vote.map_or(0, |vote| vote.leader_id.term);
-    let logged_term = saved.last.map_or(0, |last| last.leader_id.term);
+    // The new term must exceed every term that this node has seen.
+    let voted_term = saved_log.vote.map_or(0, |vote| vote.leader_id.term);
+    let logged_term = saved_log.last.map_or(0, |last| last.leader_id.term);
     let term = voted_term.max(logged_term) + 1;
     let entry = LogEntry {
-        log_id: LogId::new(CommittedLeaderId::new(term, node), saved.last.next_index()),
+        log_id: LogId::new(
+            CommittedLeaderId::new(term, node),
+            saved_log.last.next_index(),
+        ),
         payload: EntryPayload::Membership(single_voter(node, name)),
     };
 
     let log = files.log.begin()?;
     log.save_identity(&identity)?;
     log.save_vote(&Vote::new(term, node))?;
-    log.append(&[entry], saved.committed)?;
+    log.append(&[entry], saved_log.committed)?;
     log.commit()
 }
 

@@ -84,14 +84,17 @@ impl StoreServer {
         None
     }
 
-    /// Records the call of a leader whose log has these entries. Returns false, and closes the
-    /// store, if following it would drop a committed entry.
+    /// Checks a leader's call before it is passed to Raft, and records the contact. `entries` are
+    /// known to be in the leader's log. If they show that it lacks an entry that this node has
+    /// committed, the store is closed and false is returned.
     fn may_follow(&self, leader: Vote, mut entries: impl Iterator<Item = LogId>) -> bool {
         let StoreContext { links, shared, .. } = &self.context;
-        // Read before the vote, so that it cannot be an entry of a later leader.
+        // The committed entry is read before the vote, so it cannot stem from a later leader than
+        // that vote names.
         let committed = shared.committed();
 
-        // A former leader may not know yet that its term is over. Raft rejects its call.
+        // A former leader may rightly lack committed entries. Its call is passed on, since Raft
+        // rejects it and so tells it that its term is over.
         if Some(leader) < *shared.vote.lock() {
             return true;
         }
@@ -238,8 +241,8 @@ impl StoreServer {
             rows: chunk.rows,
             fresh: is_first,
         };
-        let stored = disk.change(receive).await;
-        stored.map_err(|_stopped| CallRefusal::Failed)?;
+        let write_result = disk.change(receive).await;
+        write_result.map_err(|_stopped| CallRefusal::Failed)?;
         if !chunk.is_last {
             return Ok(chunk.vote);
         }

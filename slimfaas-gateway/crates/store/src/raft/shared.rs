@@ -77,7 +77,7 @@ pub(crate) struct StoreShared {
     /// The first failure since the files were opened, which closes them.
     pub(super) failure: watch::Sender<Option<StoreProblem>>,
     /// The reason why a node without a log does not bootstrap a cluster.
-    pub(super) lost: Mutex<Option<StoreProblem>>,
+    pub(super) bootstrap_problem: Mutex<Option<StoreProblem>>,
     pub(super) problems: watch::Sender<Vec<StoreProblem>>,
     /// Reports of the peers that answered the last poll; `None` before the first one.
     pub(super) reports: watch::Sender<Option<Arc<[MemberStatus]>>>,
@@ -274,6 +274,7 @@ pub(super) fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T)
 }
 
 impl StoreShared {
+    /// Creates the shared state of a store whose files are not open yet.
     pub(super) fn new(
         budget: StoreBudget,
         writer: DiskWriter,
@@ -283,7 +284,8 @@ impl StoreShared {
         Self {
             budget,
             writer,
-            // Holding the version back does not take away rules that this release has.
+            // A lower `version_max` only keeps this node from agreeing to an upgrade. It can still
+            // apply the entries of every version that this release knows.
             version_supported: version_max.max(VERSION_MAX),
             purged: watch::Sender::new(None),
             durable: watch::Sender::new(None),
@@ -291,7 +293,7 @@ impl StoreShared {
             visible: watch::Sender::new(None),
             next_due: watch::Sender::new(None),
             failure: watch::Sender::new(None),
-            lost: Mutex::default(),
+            bootstrap_problem: Mutex::default(),
             problems: watch::Sender::new(vec![StoreProblem::opening()]),
             reports: watch::Sender::new(None),
             free: Mutex::default(),
@@ -445,7 +447,7 @@ impl StoreShared {
         self.disk.end();
 
         *self.vote.lock() = log.vote;
-        *self.lost.lock() = None;
+        *self.bootstrap_problem.lock() = None;
         *self.retention.lock() = retention;
         *self.time.lock() = LogTime::new(clock::now());
         *self.applied.lock() = AppliedState {

@@ -231,9 +231,11 @@ impl Store {
             .map_err(|_elapsed| StoreError::NotAccepted)??;
         let node = self.inner.node()?;
 
+        // Members with an older release could not apply a command above the cluster version.
         if command.since_version() > self.version() {
             return Err(StoreError::Unavailable(ProblemKind::OtherVersion));
         }
+        // Only new work is rejected during a problem, so that the queue can still drain.
         if command.is_client_request() {
             self.check_accepting()?;
         }
@@ -246,7 +248,7 @@ impl Store {
         command: Command,
         deadline: clock::Instant,
     ) -> Result<Reply, StoreError> {
-        let (done, reply) = oneshot::channel();
+        let (done, reply_receiver) = oneshot::channel();
         let state = Arc::new(ProposalState::default());
         let proposal = Proposal {
             command,
@@ -261,7 +263,7 @@ impl Store {
             Err(_elapsed) => return Err(StoreError::Busy),
         }
 
-        if let Ok(Ok(reply)) = tokio::time::timeout_at(deadline, reply).await {
+        if let Ok(Ok(reply)) = tokio::time::timeout_at(deadline, reply_receiver).await {
             return reply;
         }
 
@@ -351,9 +353,9 @@ impl Store {
             .unwrap_or(Err(StoreError::NotAccepted))
     }
 
-    /// Waits until this node has caught up with the log, but may lack body files. From the first
-    /// call on, it reports [`ProblemKind::CatchingUp`] until the result is passed to
-    /// [`Store::fetched_bodies`].
+    /// Waits until this node has caught up with the log but may lack body files, and returns the
+    /// current incarnation of the process. From the first call on, the store reports
+    /// [`ProblemKind::CatchingUp`] until that incarnation is passed to [`Store::fetched_bodies`].
     pub(crate) async fn until_bodies_needed(&self) -> PeerRun {
         let shared = self.shared();
         // No process has this id, so the node counts as catching up.
@@ -373,7 +375,8 @@ impl Store {
             } else {
                 None
             };
-            let caught_up = OptionFuture::from(node.as_ref().map(|node| node.context.catch_up()));
+            // Without a node, this future yields `None`, which disables its arm below.
+            let catch_up = OptionFuture::from(node.as_ref().map(|node| node.context.catch_up()));
 
             // Any change starts over, because it may have closed the node or outdated `run`.
             tokio::select! {
@@ -381,7 +384,7 @@ impl Store {
                 () = changed_or_pending(&mut me) => {}
                 () = changed_or_pending(&mut state) => {}
                 () = changed_or_pending(&mut problems) => {}
-                Some(()) = caught_up => return run,
+                Some(()) = catch_up => return run,
             }
         }
     }

@@ -64,7 +64,8 @@ impl StoreWorker {
         inner.node.send_replace(NodeState::Stopped);
     }
 
-    /// Opens the files again whenever they were closed, until `stop`.
+    /// Opens the files again whenever they were closed, until `stop`: at once after an
+    /// administrative task, and with exponential backoff after a problem.
     async fn keep_open(&mut self, stop: impl Future<Output = ()>) {
         let mut stop = pin!(stop);
         let mut delay = REOPEN_MIN;
@@ -79,7 +80,7 @@ impl StoreWorker {
                 delay = REOPEN_MIN;
             }
 
-            let (condition, problem) = match reason {
+            let (reopen_when, problem) = match reason {
                 CloseReason::Stop => return,
                 CloseReason::Task(task) => {
                     run_task(&self.inner, task).await;
@@ -87,7 +88,7 @@ impl StoreWorker {
                 }
                 CloseReason::Failed(problem) => (ReopenWhen::after_failure(problem.kind), problem),
                 CloseReason::NotOpened(problem) => {
-                    (ReopenWhen::after_refusal(problem.kind), problem)
+                    (ReopenWhen::after_failed_open(problem.kind), problem)
                 }
             };
             self.inner.node.send_replace(NodeState::Closed(problem));
@@ -95,14 +96,16 @@ impl StoreWorker {
             tokio::select! {
                 biased;
                 () = &mut stop => return,
+                // An administrator's task may repair the files, so it ends the wait.
                 Some(task) = self.tasks.recv() => run_task(&self.inner, task).await,
-                () = condition.wait(&self.inner, delay) => {}
+                () = reopen_when.wait(&self.inner, delay) => {}
             }
             delay = REOPEN_MAX.min(2 * delay);
         }
     }
 
-    /// Opens the files, runs the node, and closes it.
+    /// Opens the files, and runs the node until `stop`, a failure, or a task that needs the files
+    /// closed. The node is closed when this returns.
     async fn open_and_serve(&mut self, stop: impl Future<Output = ()>) -> CloseReason {
         let inner = &self.inner;
         let mut running = match RunningNode::start(&inner.options, &inner.shared).await {
@@ -115,6 +118,7 @@ impl StoreWorker {
         let node = Arc::clone(&running.node);
         inner.node.send_replace(NodeState::Open(node));
 
+        // Each arm publishes the new state before the files are closed, which may hang.
         let reason = tokio::select! {
             biased;
             () = stop => {
@@ -173,7 +177,7 @@ impl ReopenWhen {
     }
 
     /// Returns the condition after the files could not be opened.
-    fn after_refusal(problem: ProblemKind) -> Self {
+    fn after_failed_open(problem: ProblemKind) -> Self {
         match problem {
             // Opening sets corrupt files aside only if there are peers.
             ProblemKind::Corrupt => Self::PeerIsListed,

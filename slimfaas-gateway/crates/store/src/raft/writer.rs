@@ -108,7 +108,7 @@ pub(super) struct StoreWriter {
     /// The most bytes that were queued since the state was compacted.
     queued_peak: u64,
     /// True if entries were purged since the log was compacted.
-    has_purged: bool,
+    log_needs_compaction: bool,
     /// Dropped after the files are closed.
     _closed: oneshot::Sender<()>,
 }
@@ -135,12 +135,13 @@ impl StoreWriter {
             unfinished: None,
             began: clock::now(),
             unsynced: 0,
+            // The files may have free pages already, so the first reclaim compacts both.
             queued_peak: u64::MAX,
-            has_purged: true,
+            log_needs_compaction: true,
             _closed,
         };
 
-        // Also removes the rest of an interrupted snapshot.
+        // Publishes the state, and deletes the rows of a snapshot whose transfer was interrupted.
         writer.change(Self::adopt_current)?;
         writer.checkpoint()?;
         Ok((writer, closed))
@@ -180,6 +181,7 @@ impl StoreWriter {
             let group = match first {
                 Ok(Some(first)) => self.group(first, || jobs.try_recv().ok()),
                 Ok(None) => return,
+                // An empty group makes `write` do the commit or the checkpoint that is due.
                 Err(_elapsed) => Vec::new(),
             };
 
@@ -247,30 +249,32 @@ impl StoreWriter {
         }
     }
 
+    /// Executes a group of jobs in order, with as few syncs of the log as possible.
     fn write_jobs(&mut self, jobs: Vec<Job>) -> Result<()> {
         // Changes of the log are collected until a job depends on them, so that they share a sync.
-        let mut pending = Vec::new();
+        let mut log_changes = Vec::new();
         for job in jobs {
             match job {
-                Job::Log(change) => pending.push(change),
+                Job::Log(change) => log_changes.push(change),
                 Job::Apply { entries, done } => {
-                    // Replies to durable entries need not wait for the sync of later ones.
+                    // An entry must be durable before it is applied. Entries that already are do
+                    // not wait for the sync of later ones.
                     let last = entries.last().map(|entry| entry.log_id);
                     if last > *self.shared.durable.borrow() {
-                        self.flush_log(&mut pending)?;
+                        self.flush_log(&mut log_changes)?;
                     }
                     let replies = self.change(|writer, state| writer.apply(state, entries))?;
                     let _ = done.send(replies);
                 }
                 Job::State(change, done) => {
-                    self.flush_log(&mut pending)?;
+                    self.flush_log(&mut log_changes)?;
                     self.write_state(change, done)?;
                 }
                 Job::Close => self.checkpoint()?,
             }
         }
 
-        self.flush_log(&mut pending)?;
+        self.flush_log(&mut log_changes)?;
         self.purge_and_commit()
     }
 
@@ -429,7 +433,7 @@ impl StoreWriter {
 
             self.change(|writer, state| writer.copy_requests(state, &entries))?;
             self.current.progress.purged = Some(last.log_id);
-            self.has_purged = true;
+            self.log_needs_compaction = true;
         }
 
         self.shared.retention.lock().purged(upto);
@@ -453,16 +457,21 @@ impl StoreWriter {
     /// Shrinks the files once the queue has drained to half of its peak. Before that there is
     /// little to gain, and purging would copy most of the log.
     fn reclaim(&mut self) -> Result<()> {
-        let (_, queued) = self.state.queue.totals();
-        if queued >= self.queued_peak / 2 {
+        /// Purging copies the queued requests, so it needs this many times their size in free
+        /// space.
+        const PURGE_ROOM_FACTOR: u64 = 4;
+
+        let (_, queued_bytes) = self.state.queue.totals();
+        if queued_bytes >= self.queued_peak / 2 {
             return Ok(());
         }
 
-        // Purging copies the queued requests, which needs ample free space.
-        let has_room = queued < self.shared.free_bytes().unwrap_or(0) / 4;
+        let has_room = queued_bytes < self.shared.free_bytes().unwrap_or(0) / PURGE_ROOM_FACTOR;
         if has_room && let Some(applied) = self.current.progress.applied {
-            let slowest = self.shared.retention.lock().slowest(clock::now());
-            self.purge(applied.index.min(slowest.unwrap_or(u64::MAX)))?;
+            // Entries that a follower still needs are kept.
+            let slowest_follower = self.shared.retention.lock().slowest(clock::now());
+            let upto = slowest_follower.map_or(applied.index, |index| index.min(applied.index));
+            self.purge(upto)?;
         }
 
         // The checkpoint releases the purged entries, and the next commit of the log deletes them.
@@ -470,13 +479,13 @@ impl StoreWriter {
         self.files.log.begin()?.commit()?;
 
         // A reader can prevent a compaction. Then the peak stays, and the next call tries again.
-        if self.has_purged {
+        if self.log_needs_compaction {
             let is_log_compacted = self.files.log.database.compact()?;
-            self.has_purged = !is_log_compacted;
+            self.log_needs_compaction = !is_log_compacted;
         }
         let is_state_compacted = self.files.state.compact()?;
-        if is_state_compacted && !self.has_purged {
-            self.queued_peak = queued;
+        if is_state_compacted && !self.log_needs_compaction {
+            self.queued_peak = queued_bytes;
         }
         Ok(())
     }

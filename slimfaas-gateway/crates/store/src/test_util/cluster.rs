@@ -133,6 +133,7 @@ impl StoreCluster {
         self.start_with(name, |_| ()).await;
     }
 
+    /// Starts or restarts a node with adjusted options, and waits until it has opened its files.
     pub async fn start_with(&mut self, name: &str, configure: impl FnOnce(&mut StoreOptions)) {
         // Like a pod, it returns with another address.
         let at = SocketAddr::from((Ipv4Addr::LOCALHOST, self.next_port));

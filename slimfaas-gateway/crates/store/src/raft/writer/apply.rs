@@ -34,6 +34,7 @@ impl StoreWriter {
             .collect()
     }
 
+    /// Applies one committed entry, publishes the new state, and returns the entry's replies.
     fn apply_entry(
         &mut self,
         transaction: &WriteTransaction,
@@ -42,6 +43,8 @@ impl StoreWriter {
         self.unsynced += wire::entry_size(&entry) as u64;
         let LogEntry { log_id, payload } = entry;
 
+        // The first entry of each leader is recorded, so that the receiver of a snapshot can detect
+        // a conflict with its own log.
         let previous = self.current.progress.applied.replace(log_id);
         let is_first_of_leader = previous.is_none_or(|id| id.leader_id != log_id.leader_id);
         if is_first_of_leader {
@@ -118,7 +121,8 @@ impl StoreWriter {
 
     /// Replaces the state by the received snapshot, and syncs it.
     pub(super) fn install(&mut self, meta: SnapshotMeta) -> Result<()> {
-        // This process does not know what it was assigned in the skipped entries.
+        // This process does not know which deliveries the skipped entries assigned to it. A new
+        // incarnation has the cluster assign them again.
         self.shared.change_incarnation();
 
         let last = meta.last_log_id;
@@ -136,8 +140,9 @@ impl StoreWriter {
 
         // Both databases have free pages now, so the next reclaim compacts them.
         self.queued_peak = u64::MAX;
-        self.has_purged = true;
+        self.log_needs_compaction = true;
 
+        // The snapshot stands for the log up to its last entry, which is now purged and durable.
         let last_index = last.map_or(0, |last| last.index);
         self.shared.retention.lock().purged(last_index);
         self.shared

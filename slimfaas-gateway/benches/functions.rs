@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_gateway::queue::stats::AsyncStats;
-use slimfaas_gateway::queue::worker::QueueWorker;
+use slimfaas_gateway::queue::worker::{QueueWorker, QueueWorkerOptions};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
@@ -120,15 +120,15 @@ async fn spawn_queue_worker(dir: &Path, registry: &Arc<Registry>) -> Result<()> 
     let (bodies, _) = Bodies::new(options);
 
     let stats = Arc::new(AsyncStats::new(&Instruments::default()));
-    let worker = QueueWorker::new(
+    let worker = QueueWorker::new(QueueWorkerOptions {
         store,
         bodies,
-        Arc::new(slimfaas_proxy::budget::body::BodyMemory::new(0)),
-        Arc::clone(registry),
-        Arc::new(Noop),
-        Vec::new(),
+        memory: Arc::new(slimfaas_proxy::budget::body::BodyMemory::new(0)),
+        registry: Arc::clone(registry),
+        wake: Arc::new(Noop),
+        cores: Vec::new(),
         stats,
-    );
+    });
 
     tokio::spawn(async move {
         // The triggers must live as long as the worker.

@@ -18,7 +18,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::thread;
 
-use futures::FutureExt;
 use slimfaas_config::{Config, Limits, OrchestratorConfig};
 use slimfaas_model::callback::CallbackNetworks;
 use slimfaas_orchestrator::logs::{self, LogStreamer};
@@ -32,7 +31,7 @@ use slimfaas_platform::resources::{ProcessResources, fit_allocator};
 use slimfaas_platform::workers::Workers;
 use slimfaas_proxy::budget::body::BodyMemory;
 use slimfaas_proxy::events::{Events, EventsError};
-use slimfaas_proxy::queued::{Deliveries, Intake};
+use slimfaas_proxy::queued::{Deliveries, Delivery, Intake};
 use slimfaas_proxy::{
     Admission, Gateway, Handlers, OriginPolicy, ProxyWarnings, ServicePorts, ShutdownFlag,
     TrafficStats, run_core,
@@ -44,16 +43,16 @@ use slimfaas_store::Store;
 use slimfaas_telemetry::otlp::TargetError;
 use slimfaas_telemetry::{Telemetry, log};
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use crate::api::stream::StatusWorker;
 use crate::api::token::RoleTokens;
 use crate::api::{Api, BlockingWork, DeadLetterRetention};
-use crate::app::asynchronous::{Asynchronous, QueueContext, channels};
 pub use crate::app::asynchronous::{AsynchronousError, open_offline_store};
+use crate::app::asynchronous::{QueueContext, QueueStorage, delivery_channels};
 use crate::app::backlog::StoreBacklog;
 use crate::app::budgets::Budgets;
-use crate::app::peers::Channel;
+use crate::app::peers::PeerServices;
 use crate::app::shutdown::{DrainSignals, Shutdown, Tasks};
 use crate::app::source::FunctionSource;
 use crate::history::History;
@@ -80,8 +79,8 @@ struct Foundation {
     wake: WakeHandle,
     tokens: RoleTokens,
     history: Arc<History>,
-    channel: Option<Channel>,
-    asynchronous: Option<Asynchronous>,
+    peer_services: Option<PeerServices>,
+    storage: Option<QueueStorage>,
 }
 
 /// The workers behind the handles of [`Api`].
@@ -196,67 +195,27 @@ impl App {
     /// Starts all workers, and then the traffic threads. Takes `signals` by value, since a drain
     /// lasts until its last watch is dropped.
     fn spawn(self, tasks: &mut Tasks, signals: DrainSignals) -> io::Result<Shutdown> {
-        let foundation = self.foundation;
-        let backlog = foundation.backlog();
-        let store = foundation.store();
+        let address = self.foundation.config.listen.address;
+        // The queue's worker sends its deliveries to the traffic threads, which make the calls.
+        let (cores, deliveries) = delivery_channels(self.listeners.by_core.len());
 
-        foundation.spawn_observers(tasks, &signals);
+        let shutdown = self.foundation.spawn(&self.gateway, cores, tasks, &signals);
         self.api_workers.spawn(tasks, &signals);
-        spawn_source(
-            foundation.source,
-            store,
-            &foundation.readiness,
-            tasks,
-            &signals,
-        );
 
-        if let Some(channel) = foundation.channel {
-            let peers = channel.run(signals.peers);
-            tasks.peers.spawn_on(&tasks.raft_thread, "peers", peers);
-        }
-
-        let (cores, deliveries) = channels(self.listeners.by_core.len());
-        if let Some(asynchronous) = foundation.asynchronous {
-            let queue = asynchronous.run(QueueContext {
-                gateway: Arc::clone(&self.gateway),
-                wake: Arc::new(foundation.wake),
-                cores,
-                readiness: foundation.readiness.clone(),
-                blocker: foundation.readiness.block(readiness::BLOCKER),
-                leaving: signals.traffic.named("queue"),
-                end: signals.control.named("queue"),
-            });
-            tasks
-                .control
-                .spawn_on(&tasks.raft_thread, "queue", queue.map(Ok));
-        }
-
-        let scaler = self.scaler.run(signaled(signals.control.named("scaler")));
-        tasks.spawn("scaler", scaler);
-        let triggers = self
-            .scraper
-            .run(signaled(signals.control.named("triggers")));
-        tasks
-            .control
-            .spawn_on(&tasks.trigger_thread, "triggers", triggers.map(Ok));
+        let scaler_stop = signaled(signals.control.named("scaler"));
+        tasks.spawn("scaler", self.scaler.run(scaler_stop));
+        let scraper_stop = signaled(signals.control.named("triggers"));
+        tasks.spawn_on_trigger_thread("triggers", self.scraper.run(scraper_stop));
 
         tasks.traffic = spawn_cores(
             self.listeners.by_core,
-            foundation.config.listen.address,
+            address,
             deliveries,
             &self.gateway,
             &self.handlers,
             &signals.traffic,
         )?;
-
-        Ok(Shutdown {
-            gateway: self.gateway,
-            readiness: foundation.readiness,
-            telemetry: foundation.telemetry,
-            backlog,
-            delay: foundation.config.drain_delay,
-            timeout: foundation.config.drain_timeout,
-        })
+        Ok(shutdown)
     }
 }
 
@@ -268,16 +227,17 @@ impl Foundation {
         let instruments = telemetry.metrics.instruments();
 
         let wake = WakeHandle::default();
-        let channel = source
+        // The peer port is bound first, since the store replicates through it.
+        let peer_services = source
             .peers
             .as_ref()
-            .map(|peers| Channel::bind(&config, peers, registry, &instruments, wake.clone()))
+            .map(|peers| PeerServices::bind(&config, peers, registry, &instruments, wake.clone()))
             .transpose()?;
-        let asynchronous = open_store(&config, registry, channel.as_ref(), &instruments).await?;
+        let storage = open_store(&config, registry, peer_services.as_ref(), &instruments).await?;
 
         // With a store, the budgets also depend on the size of its volume.
-        let budgets = match &asynchronous {
-            Some(asynchronous) => asynchronous.budgets,
+        let budgets = match &storage {
+            Some(storage) => storage.budgets,
             None => Budgets::new(&config, None),
         };
         budgets.log();
@@ -300,13 +260,13 @@ impl Foundation {
             budgets,
             wake,
             history,
-            channel,
-            asynchronous,
+            peer_services,
+            storage,
         })
     }
 
     fn store(&self) -> Option<Store> {
-        Some(self.asynchronous.as_ref()?.store.clone())
+        Some(self.storage.as_ref()?.store.clone())
     }
 
     fn backlog(&self) -> Option<StoreBacklog> {
@@ -319,9 +279,9 @@ impl Foundation {
     }
 
     fn authority(&self) -> Authority {
-        self.channel
+        self.peer_services
             .as_ref()
-            .map_or_else(Authority::sole, Channel::authority)
+            .map_or_else(Authority::sole, PeerServices::authority)
     }
 
     fn scaler(&self) -> Scaler {
@@ -332,7 +292,7 @@ impl Foundation {
 
         Scaler::new(
             Arc::clone(&self.source.registry),
-            Arc::clone(&self.source.cluster),
+            Arc::clone(&self.source.orchestrator),
             Arc::new(observer),
             self.authority(),
             self.wake.clone(),
@@ -353,29 +313,24 @@ impl Foundation {
         Scraper::new(registry, self.authority(), self.wake.clone(), options)
     }
 
-    /// Creates the routes that the gateway answers itself.
+    /// Creates the state of the routes that the gateway answers itself, and the workers behind
+    /// them.
     fn api(&self, scraper: &Scraper) -> (Api, ApiWorkers) {
         let Self { config, source, .. } = self;
-        let asynchronous = self.asynchronous.as_ref();
+        let storage = self.storage.as_ref();
         let tracer = self.telemetry.tracer.as_ref();
 
-        let jobs = jobs::open(config, source, asynchronous, &self.instruments, tracer);
+        let jobs = jobs::open(config, source, storage, &self.instruments, tracer);
         let (logs, log_streamer) = logs::channel();
-        let (stream, status) = dashboard::status(
-            config,
-            source,
-            self.channel.as_ref(),
-            &self.history,
-            asynchronous,
-            jobs.as_ref(),
-            &self.instruments,
-        );
+        let (stream, status) = dashboard::status(self, jobs.as_ref());
 
+        // Each kind of blocking work has its own thread limit, so that one cannot starve the
+        // others.
         let api = Api {
             tokens: self.tokens.clone(),
             registry: Arc::clone(&source.registry),
             history: Arc::clone(&self.history),
-            orchestrator: Arc::clone(&source.cluster),
+            orchestrator: Arc::clone(&source.orchestrator),
             wake: Arc::new(self.wake.clone()),
             has_pages: config.dashboard.is_enabled,
             stream,
@@ -385,14 +340,14 @@ impl Foundation {
             reads: BlockingWork::new(Handle::current(), READS_MAX),
             scaler: self.wake.clone(),
             store: self.store(),
-            store_admin: asynchronous.map(|asynchronous| asynchronous.admin.clone()),
+            store_admin: storage.map(|storage| storage.admin.clone()),
             jobs: jobs.clone(),
-            documents: asynchronous.map(|asynchronous| Arc::clone(&asynchronous.documents)),
+            documents: storage.map(|storage| Arc::clone(&storage.documents)),
             merges: BlockingWork::new(Handle::current(), 1),
             samples: scraper.reader(),
             queries: BlockingWork::new(Handle::current(), 1),
             retention: DeadLetterRetention::of(config),
-            bodies: asynchronous.map(|asynchronous| asynchronous.bodies.clone()),
+            bodies: storage.map(|storage| storage.bodies.clone()),
             logs,
         };
 
@@ -419,7 +374,7 @@ impl Foundation {
         } = self;
 
         let (admission, limits) = admission(config, budgets.process.connections, instruments);
-        let buffers = BodyBuffers::open(config, budgets, self.asynchronous.as_ref(), instruments)?;
+        let buffers = BodyBuffers::open(config, budgets, self.storage.as_ref(), instruments)?;
         let guarded_port =
             dashboard.map(|address| (address.port(), dashboard::guard(config, &self.tokens)));
         let callback_networks = match &config.callback_networks {
@@ -443,7 +398,7 @@ impl Foundation {
             limits,
             h2_windows: Arc::new(Semaphore::new(budgets.process.wide_windows)),
             trusted_proxies: config.trusted_proxies.clone(),
-            proxy_warnings: ProxyWarnings::new(Arc::clone(&source.cluster)),
+            proxy_warnings: ProxyWarnings::new(Arc::clone(&source.orchestrator)),
             hides_private: config.hides_private,
             stats: TrafficStats::register(instruments),
             tracer: self.telemetry.tracer.clone(),
@@ -457,7 +412,51 @@ impl Foundation {
         Ok((gateway, handlers))
     }
 
-    /// Spawns the workers that follow dependencies, token files and the history of functions.
+    /// Starts the workers of the orchestrator, the peers and the queue. Returns the parts that the
+    /// shutdown needs.
+    fn spawn(
+        self,
+        gateway: &Arc<Gateway>,
+        cores: Vec<mpsc::UnboundedSender<Delivery>>,
+        tasks: &mut Tasks,
+        signals: &DrainSignals,
+    ) -> Shutdown {
+        let backlog = self.backlog();
+        let store = self.store();
+
+        self.spawn_observers(tasks, signals);
+        spawn_source(self.source, store, &self.readiness, tasks, signals);
+
+        // Raft's messages use the peer port, so the port is served on Raft's thread.
+        if let Some(peer_services) = self.peer_services {
+            let worker = peer_services.run(signals.peers.clone());
+            tasks.peers.spawn_on(&tasks.raft_thread, "peers", worker);
+        }
+
+        if let Some(storage) = self.storage {
+            let context = QueueContext {
+                gateway: Arc::clone(gateway),
+                wake: Arc::new(self.wake),
+                cores,
+                readiness: self.readiness.clone(),
+                blocker: self.readiness.block(readiness::BLOCKER),
+                traffic_drain: signals.traffic.named("queue"),
+                shutdown: signals.control.named("queue"),
+            };
+            tasks.spawn_on_raft_thread("queue", storage.run(context));
+        }
+
+        Shutdown {
+            gateway: Arc::clone(gateway),
+            readiness: self.readiness,
+            telemetry: self.telemetry,
+            backlog,
+            delay: self.config.drain_delay,
+            timeout: self.config.drain_timeout,
+        }
+    }
+
+    /// Spawns the workers that watch dependencies, token files and the history of functions.
     fn spawn_observers(&self, tasks: &mut Tasks, signals: &DrainSignals) {
         if let Some(changes) = self.source.dependency_changes.clone() {
             let end = signals.control.named("dependencies");
@@ -473,7 +472,7 @@ impl Foundation {
         }
 
         let history = Arc::clone(&self.history).run(
-            Arc::clone(&self.source.cluster),
+            Arc::clone(&self.source.orchestrator),
             self.store(),
             self.config.store_directory.clone(),
             signals.control.named("history"),
@@ -505,9 +504,9 @@ fn spawn_source(
     let end = signals.control.named("cluster");
     tasks.spawn("cluster", (source.worker)(readiness.clone(), end));
 
-    if let (Some(store), Some(led)) = (store, source.led_store) {
+    if let (Some(store), Some(record)) = (store, source.store_record) {
         let end = signals.control.named("store-record");
-        tasks.spawn("store-record", store_record::run(store, led, end));
+        tasks.spawn("store-record", store_record::run(store, record, end));
     }
 }
 
@@ -543,16 +542,16 @@ pub fn start_log(config: &Config) -> Result<(), log::LogError> {
 async fn open_store(
     config: &Config,
     registry: &Arc<Registry>,
-    channel: Option<&Channel>,
+    peer_services: Option<&PeerServices>,
     instruments: &Instruments,
-) -> Result<Option<Asynchronous>, BuildError> {
+) -> Result<Option<QueueStorage>, BuildError> {
     let Some(dir) = config.store_directory.clone() else {
         return Ok(None);
     };
-    let asynchronous = Asynchronous::open(config, dir, registry, channel, instruments).await?;
-    let documents = Arc::clone(&asynchronous.documents);
+    let storage = QueueStorage::open(config, dir, registry, peer_services, instruments).await?;
+    let documents = Arc::clone(&storage.documents);
     instruments.budget("api_documents", move || documents.budget());
-    Ok(Some(asynchronous))
+    Ok(Some(storage))
 }
 
 async fn signaled(mut end: drain::Watch) {
@@ -589,33 +588,12 @@ impl BodyBuffers {
     fn open(
         config: &Config,
         budgets: &Budgets,
-        asynchronous: Option<&Asynchronous>,
+        storage: Option<&QueueStorage>,
         instruments: &Instruments,
     ) -> Result<Self, BuildError> {
-        let memory = Arc::new(BodyMemory::new(budgets.process.body_memory));
-        let observed = Arc::clone(&memory);
-        instruments.budget("body_memory", move || observed.state());
-
-        let events = Arc::new(Events::open(
-            config,
-            &budgets.process,
-            budgets.store.reserve,
-            instruments,
-        )?);
-        instruments.observe(Arc::clone(&events)).value(
-            "slimfaas_event_body_file_bytes",
-            "Bodies of events in files.",
-            |events| events.files().used,
-        );
-        let observed = Arc::clone(&events);
-        instruments.budget("event_files", move || observed.files());
-
-        let mut intake: Option<Arc<dyn Intake>> = None;
-        if let Some(asynchronous) = asynchronous {
-            let queue = asynchronous.intake(memory.limit());
-            intake = Some(Arc::new(queue.clone()));
-            instruments.budget("uploads", move || queue.uploading());
-        }
+        let memory = body_memory(budgets, instruments);
+        let events = open_events(config, budgets, instruments)?;
+        let intake = storage.map(|storage| queue_intake(storage, &memory, instruments));
 
         Ok(Self {
             memory,
@@ -628,10 +606,10 @@ impl BodyBuffers {
 /// Creates the budget of `connections`, and the limits that depend on it.
 fn admission(config: &Config, connections: u64, instruments: &Instruments) -> (Admission, Limits) {
     let admission = Admission::new(connections);
-    let observed = admission.clone();
-    instruments.budget("connections", move || observed.state());
-    let observed = admission.clone();
-    instruments.budget("reserved_connections", move || observed.reserve_state());
+    let for_metrics = admission.clone();
+    instruments.budget("connections", move || for_metrics.state());
+    let for_metrics = admission.clone();
+    instruments.budget("reserved_connections", move || for_metrics.reserve_state());
 
     // A function that does not start must not use up all connections.
     let waiting_max = u32::try_from(connections / 2).unwrap_or(u32::MAX);
@@ -639,6 +617,44 @@ fn admission(config: &Config, connections: u64, instruments: &Instruments) -> (A
     limits.waiting_per_function = limits.waiting_per_function.min(waiting_max);
 
     (admission, limits)
+}
+
+fn body_memory(budgets: &Budgets, instruments: &Instruments) -> Arc<BodyMemory> {
+    let memory = Arc::new(BodyMemory::new(budgets.process.body_memory));
+
+    let for_metrics = Arc::clone(&memory);
+    instruments.budget("body_memory", move || for_metrics.state());
+    memory
+}
+
+fn open_events(
+    config: &Config,
+    budgets: &Budgets,
+    instruments: &Instruments,
+) -> Result<Arc<Events>, EventsError> {
+    let events = Events::open(config, &budgets.process, budgets.store.reserve, instruments)?;
+    let events = Arc::new(events);
+
+    instruments.observe(Arc::clone(&events)).value(
+        "slimfaas_event_body_file_bytes",
+        "Bodies of events in files.",
+        |events| events.files().used,
+    );
+    let for_metrics = Arc::clone(&events);
+    instruments.budget("event_files", move || for_metrics.files());
+    Ok(events)
+}
+
+fn queue_intake(
+    storage: &QueueStorage,
+    memory: &BodyMemory,
+    instruments: &Instruments,
+) -> Arc<dyn Intake> {
+    let intake = storage.intake(memory.limit());
+
+    let for_metrics = intake.clone();
+    instruments.budget("uploads", move || for_metrics.uploading());
+    Arc::new(intake)
 }
 
 /// Threads that read the store for the gateway's own routes.
@@ -694,8 +710,8 @@ fn listen(config: &Config, address: SocketAddr) -> Result<std::net::TcpListener,
     .map_err(|source| BuildError::Listen { address, source })
 }
 
-/// Starts a traffic thread for each list of listeners. Each worker of the result ends with its
-/// thread.
+/// Starts a traffic thread for each list of listeners. Returns one supervised task per thread,
+/// which ends with the thread's result.
 fn spawn_cores(
     listeners: Vec<Vec<std::net::TcpListener>>,
     address: IpAddr,
@@ -719,16 +735,17 @@ fn spawn_cores(
             cores,
         };
 
-        let (sender, ended) = oneshot::channel();
+        // Joining a thread would block the runtime, so its result is awaited through a channel.
+        let (result_sender, result_receiver) = oneshot::channel();
         thread::Builder::new().name(name.clone()).spawn(move || {
             let result = run_core(
                 listeners, ports, gateway, handlers, idle_max, deliveries, drain,
             );
-            let _ = sender.send(result);
+            let _ = result_sender.send(result);
         })?;
 
         workers.spawn(name, async move {
-            match ended.await {
+            match result_receiver.await {
                 Ok(result) => result,
                 Err(_dropped) => Err(io::Error::other("the thread panicked")),
             }

@@ -75,6 +75,7 @@ pub async fn work(words: &[String], pause: Duration, mut out: impl io::Write) ->
     Ok(())
 }
 
+/// Serves the example function on `listener` until `stop`, and then drains its connections.
 async fn serve(
     listener: TcpListener,
     name: &str,
@@ -96,9 +97,11 @@ async fn serve(
             biased;
             () = &mut stop => break,
             accepted = listener.accept() => accepted,
+            // Frees the tasks of closed connections.
             Some(_) = connections.join_next() => continue,
         };
         let Ok((stream, _peer)) = accepted else {
+            // The usual cause is a lack of file descriptors, so an immediate retry would spin.
             sleep(ACCEPT_BACKOFF).await;
             continue;
         };

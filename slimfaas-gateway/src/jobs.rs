@@ -3,8 +3,8 @@
 //!
 //! The log decides which run starts ([`slimfaas_store::state::jobs`]), so that no run starts twice
 //! and no schedule fires twice. The node that leads the store compares the log's state with the
-//! cluster (`actions`, pure) and executes what follows (`worker`, `executor`). `reasons` explains
-//! why runs do not start.
+//! orchestrator (`actions`, pure) and executes what follows (`worker`, `executor`). `reasons`
+//! explains why runs do not start.
 
 pub(crate) mod actions;
 pub mod definitions;

@@ -53,9 +53,9 @@ pub(crate) struct ApiDocuments {
     limits: ProcessBudget,
     connector: Arc<UpstreamConnector>,
     /// Number of refreshes requested so far.
-    wanted: watch::Sender<u64>,
+    requested_refreshes: watch::Sender<u64>,
     /// Number of refreshes that `collect` has completed.
-    handled: watch::Sender<u64>,
+    completed_refreshes: watch::Sender<u64>,
     /// Reason for each function that has no document.
     failures: Mutex<BTreeMap<FunctionId, Arc<str>>>,
     /// Merged documents, most recently used first.
@@ -96,10 +96,10 @@ struct Selection {
     node: u64,
     /// Generation of the stored documents.
     generation: u64,
-    functions: Vec<Selected>,
+    functions: Vec<SelectedFunction>,
 }
 
-struct Selected {
+struct SelectedFunction {
     /// Name of the function as it appears in paths.
     name: String,
     id: FunctionId,
@@ -110,14 +110,14 @@ struct Selected {
     problem: Arc<str>,
 }
 
-impl Selected {
+impl SelectedFunction {
     fn may_call(&self, path: &str) -> bool {
         self.is_internal
             || visibility::of_path(&self.spec, &RequestPath::new(path)) == Visibility::Public
     }
 }
 
-impl PartialEq for Selected {
+impl PartialEq for SelectedFunction {
     fn eq(&self, other: &Self) -> bool {
         self.id == other.id
             && self.name == other.name
@@ -140,8 +140,8 @@ impl ApiDocuments {
             store,
             limits,
             connector: Arc::new(UpstreamConnector::new(config.skips_tls_verification)),
-            wanted: watch::Sender::new(0),
-            handled: watch::Sender::new(0),
+            requested_refreshes: watch::Sender::new(0),
+            completed_refreshes: watch::Sender::new(0),
             failures: Mutex::default(),
             cache: Mutex::default(),
             memory: Arc::new(Semaphore::new(limits.merged_documents >> 10)),
@@ -199,12 +199,13 @@ impl ApiDocuments {
             if let Ok(permit) = Arc::clone(&self.memory).try_acquire_many_owned(size_kib) {
                 break permit;
             }
+            // Evicting a document releases its permits, unless a client is still downloading it.
             if cache.pop_back().is_none() {
                 return Err(DocumentsError::NoMemory);
             }
         };
 
-        let text = Bytes::from_owner(Accounted {
+        let text = Bytes::from_owner(AccountedText {
             text,
             _permit: permit,
         });
@@ -216,39 +217,55 @@ impl ApiDocuments {
         Ok(document)
     }
 
-    /// Selects the functions with documents that are visible to the caller. Fails if one of `names`
-    /// is not visible.
+    /// Selects the functions in `names`. Fails if one does not exist or is hidden from the caller.
+    fn select_named(
+        &self,
+        names: &BTreeSet<&str>,
+        is_internal: impl Fn(&Function) -> bool,
+    ) -> Result<Vec<SelectedFunction>, DocumentsError> {
+        let view = self.registry.view();
+
+        let mut functions = Vec::new();
+        for name in names {
+            let function = view.route(name).ok_or(DocumentsError::NoFunction)?;
+            let visible = self.select_if_visible(name, function, &is_internal);
+            functions.push(visible.ok_or(DocumentsError::NoFunction)?);
+        }
+        Ok(functions)
+    }
+
+    /// Selects all functions that are visible to the caller.
+    fn select_all(&self, is_internal: impl Fn(&Function) -> bool) -> Vec<SelectedFunction> {
+        let view = self.registry.view();
+
+        let mut functions = Vec::new();
+        for function in view.functions() {
+            let name = view.name_of(&function.id);
+            // The name may route to another function, which the paths would then lead to.
+            let owns_name = view
+                .route(&name)
+                .is_some_and(|routed| routed.id == function.id);
+            if owns_name
+                && let Some(visible) = self.select_if_visible(&name, function, &is_internal)
+            {
+                functions.push(visible);
+            }
+        }
+        functions
+    }
+
+    /// Selects the functions with documents that are visible to the caller, among `names` if given.
     fn select(
         &self,
         names: Option<&BTreeSet<&str>>,
         is_internal: impl Fn(&Function) -> bool,
-    ) -> Result<Vec<Selected>, DocumentsError> {
-        let view = self.registry.view();
-        let mut selected = Vec::new();
-
-        if let Some(names) = names {
-            for name in names {
-                let function = view.route(name).ok_or(DocumentsError::NoFunction)?;
-                let visible = self.select_if_visible(name, function, &is_internal);
-                selected.push(visible.ok_or(DocumentsError::NoFunction)?);
-            }
-        } else {
-            for function in view.functions() {
-                let name = view.name_of(&function.id);
-                // Another function may have that name.
-                let owns_name = view
-                    .route(&name)
-                    .is_some_and(|routed| routed.id == function.id);
-                if owns_name
-                    && let Some(visible) = self.select_if_visible(&name, function, &is_internal)
-                {
-                    selected.push(visible);
-                }
-            }
-        }
-
-        selected.retain(|function| function.spec.has_api_document());
-        Ok(selected)
+    ) -> Result<Vec<SelectedFunction>, DocumentsError> {
+        let mut functions = match names {
+            Some(names) => self.select_named(names, is_internal)?,
+            None => self.select_all(is_internal),
+        };
+        functions.retain(|function| function.spec.has_api_document());
+        Ok(functions)
     }
 
     fn select_if_visible(
@@ -256,14 +273,14 @@ impl ApiDocuments {
         name: &str,
         function: &Function,
         is_internal: impl Fn(&Function) -> bool,
-    ) -> Option<Selected> {
+    ) -> Option<SelectedFunction> {
         let is_internal = is_internal(function);
         if !is_internal && !has_public_path(&function.spec) {
             return None;
         }
 
         let failure = self.failures.lock().get(&function.id).cloned();
-        Some(Selected {
+        Some(SelectedFunction {
             name: name.to_owned(),
             id: function.id.clone(),
             spec: Arc::clone(&function.spec),
@@ -272,7 +289,7 @@ impl ApiDocuments {
         })
     }
 
-    fn merge(&self, functions: &[Selected]) -> Result<String, StoreError> {
+    fn merge(&self, functions: &[SelectedFunction]) -> Result<String, StoreError> {
         let names: Vec<&str> = functions.iter().map(|function| &*function.name).collect();
         // A quarter remains for the lists of functions, and for downloads of other documents.
         let bytes_max = MERGED_BYTES_MAX.min(self.limits.merged_documents / 4 * 3);
@@ -282,7 +299,7 @@ impl ApiDocuments {
     }
 
     /// Reads a function's stored document, restricted to the paths that the caller may use.
-    fn read(&self, function: &Selected) -> Result<MergeInput, StoreError> {
+    fn read(&self, function: &SelectedFunction) -> Result<MergeInput, StoreError> {
         let Some(text) = self.store.document(&function.id)? else {
             return Ok(MergeInput::Missing(function.problem.to_string()));
         };
@@ -312,12 +329,12 @@ fn digest(text: &[u8]) -> u64 {
 }
 
 /// Text that holds its memory permits until the last client has read it.
-struct Accounted {
+struct AccountedText {
     text: String,
     _permit: OwnedSemaphorePermit,
 }
 
-impl AsRef<[u8]> for Accounted {
+impl AsRef<[u8]> for AccountedText {
     fn as_ref(&self) -> &[u8] {
         self.text.as_bytes()
     }

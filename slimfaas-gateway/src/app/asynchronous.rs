@@ -25,13 +25,13 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::app::budgets::Budgets;
-use crate::app::peers::Channel;
+use crate::app::peers::PeerServices;
 use crate::app::readiness::ReadinessWorker;
 use crate::app::source::always;
 use crate::openapi::ApiDocuments;
 use crate::queue::intake::QueueIntake;
 use crate::queue::stats::AsyncStats;
-use crate::queue::worker::QueueWorker;
+use crate::queue::worker::{QueueWorker, QueueWorkerOptions};
 use crate::queue::{cron, evictions, removed};
 use crate::store_admin;
 
@@ -44,6 +44,9 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum wait at startup to restrict the permissions of the store's directory, as the disk may
 /// hang.
 const RESTRICT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Limit of complete and incomplete body files, as a multiple of the queue's bytes.
+const BODY_QUOTA_FACTOR: u64 = 2;
 
 /// Subdirectory of the store's directory for body files.
 const BODIES_DIR: &str = "bodies";
@@ -80,7 +83,7 @@ impl AsynchronousError {
 }
 
 /// The store and the bodies, before they run.
-pub(super) struct Asynchronous {
+pub(super) struct QueueStorage {
     pub(super) store: Store,
     pub(super) admin: StoreAdmin,
     stats: Arc<AsyncStats>,
@@ -94,12 +97,12 @@ pub(super) struct Asynchronous {
     effects: Effects,
     pub(super) budgets: Budgets,
     /// True if the peers are known. `None`: there are none.
-    listed: Option<watch::Receiver<bool>>,
+    is_membership_known: Option<watch::Receiver<bool>>,
     /// Names of peers that are running but unreachable.
-    unreached: Option<watch::Receiver<Arc<[Arc<str>]>>>,
+    unreachable_peers: Option<watch::Receiver<Arc<[Arc<str>]>>>,
     readiness_worker: ReadinessWorker,
     /// The control runtime, which reads the functions' documents in place of Raft's thread.
-    control: Handle,
+    control_runtime: Handle,
 }
 
 /// The parts of the gateway that the running queue uses.
@@ -112,27 +115,29 @@ pub(super) struct QueueContext {
     /// Keeps the gateway unready until the store's readiness is first decided.
     pub(super) blocker: ReadinessBlocker,
     /// The end of the traffic, after which peers get the new deliveries.
-    pub(super) leaving: drain::Watch,
-    pub(super) end: drain::Watch,
+    pub(super) traffic_drain: drain::Watch,
+    pub(super) shutdown: drain::Watch,
 }
 
-impl Asynchronous {
+impl QueueStorage {
     pub(super) async fn open(
         config: &Config,
         dir: PathBuf,
         registry: &Arc<Registry>,
-        channel: Option<&Channel>,
+        peer_services: Option<&PeerServices>,
         instruments: &Instruments,
     ) -> Result<Self, AsynchronousError> {
-        let opened = Self::open_directory(config, &dir, registry, channel, instruments).await;
+        let opened = Self::open_directory(config, &dir, registry, peer_services, instruments).await;
         opened.map_err(|source| AsynchronousError::of(&dir, source))
     }
 
+    /// Locks the store's directory, sizes the budgets by its volume, and connects the store and the
+    /// body files to the peers. Nothing is replicated or delivered before [`Self::run`].
     async fn open_directory(
         config: &Config,
         dir: &Path,
         registry: &Arc<Registry>,
-        channel: Option<&Channel>,
+        peer_services: Option<&PeerServices>,
         instruments: &Instruments,
     ) -> io::Result<Self> {
         prepare_directory(dir).await?;
@@ -143,17 +148,17 @@ impl Asynchronous {
         let volume_bytes = volume.size()?;
         let budgets = Budgets::new(config, Some(volume_bytes));
 
-        let options = store_options(config, volume, &budgets, channel);
+        let options = store_options(config, volume, &budgets, peer_services);
         let peers = options.peers.clone();
         let (store, store_worker, effects) = Store::new(options)?;
-        let unreached = channel.and_then(Channel::unreached);
-        let store = store.with_unreached(unreached.clone());
+        let unreachable_peers = peer_services.and_then(PeerServices::unreached);
+        let store = store.with_unreached(unreachable_peers.clone());
 
-        let network = channel.map(Channel::node);
+        let network = peer_services.map(PeerServices::network);
         let (bodies, bodies_worker) = Bodies::new(BodiesOptions {
             name: config.pod_name.as_str().into(),
             dir: dir.join(BODIES_DIR),
-            quota: 2 * budgets.queue.total_bytes,
+            quota: BODY_QUOTA_FACTOR * budgets.queue.total_bytes,
             store: store.clone(),
             client: network.map(PeerNetwork::client),
             peers,
@@ -168,7 +173,7 @@ impl Asynchronous {
         Ok(Self {
             admin: StoreAdmin::new(store.clone(), bodies.clone())?,
             documents: ApiDocuments::new(config, registry, store.clone(), budgets.process),
-            readiness_worker: ReadinessWorker::new(store.clone(), channel),
+            readiness_worker: ReadinessWorker::new(store.clone(), peer_services),
             stats: Arc::new(AsyncStats::new(instruments)),
             store,
             bodies,
@@ -178,9 +183,9 @@ impl Asynchronous {
             body_bytes: config.queue.body_bytes,
             effects,
             budgets,
-            listed: channel.map(Channel::is_listed),
-            unreached,
-            control: Handle::current(),
+            is_membership_known: peer_services.map(PeerServices::is_membership_known),
+            unreachable_peers,
+            control_runtime: Handle::current(),
         })
     }
 
@@ -196,70 +201,77 @@ impl Asynchronous {
         )
     }
 
-    /// Stores and delivers until the end of `context`.
+    /// Runs the store and delivers queued requests until the shutdown. The store stops last, since
+    /// all other tasks use it.
     pub(super) async fn run(self, context: QueueContext) {
         let Self { store, bodies, .. } = self;
         let registry = &context.gateway.registry;
         let (stop, stopped) = watch::channel(false);
 
-        // 1. Start the storage, and what only depends on it.
+        // 1. Start the store and the body files, and then the background tasks that use them.
         let mut tasks = JoinSet::new();
         tasks.spawn(self.bodies_worker.run(wait_for_stop(stopped.clone())));
-        tasks.spawn(run_store(self.store_worker, self.listed, stopped));
+        tasks.spawn(run_store_once_peers_are_known(
+            self.store_worker,
+            self.is_membership_known,
+            stopped,
+        ));
 
         let cron = cron::run(store.clone(), Arc::clone(registry), Arc::clone(&self.stats));
         let readiness = self
             .readiness_worker
             .run(context.readiness, context.blocker);
-        let dependents = [
+        let background_tasks = [
             tasks.spawn(store_admin::run(self.admin)),
-            tasks.spawn_on(self.documents.collect(), &self.control),
+            tasks.spawn_on(self.documents.collect(), &self.control_runtime),
             tasks.spawn(evictions::run(store.clone())),
             tasks.spawn(removed::run(store.clone(), Arc::clone(registry))),
-            tasks.spawn_on(cron, &self.control),
-            tasks.spawn(log_unreached(self.unreached)),
+            tasks.spawn_on(cron, &self.control_runtime),
+            tasks.spawn(log_unreached(self.unreachable_peers)),
             tasks.spawn(readiness),
         ];
 
         // 2. Deliver until the process ends, and store the results of the last deliveries.
-        let worker = QueueWorker::new(
+        let worker = QueueWorker::new(QueueWorkerOptions {
             store,
-            bodies.clone(),
-            Arc::clone(&context.gateway.body_memory),
-            Arc::clone(registry),
-            context.wake,
-            context.cores,
-            self.stats,
-        );
-        let delivering = worker.run(self.effects, context.leaving, context.end);
-        while_running(&mut tasks, delivering).await;
+            bodies: bodies.clone(),
+            memory: Arc::clone(&context.gateway.body_memory),
+            registry: Arc::clone(registry),
+            wake: context.wake,
+            cores: context.cores,
+            stats: self.stats,
+        });
+        let delivering = worker.run(self.effects, context.traffic_drain, context.shutdown);
+        supervise_during(&mut tasks, delivering).await;
 
         // 3. Hand over the bodies that the remaining nodes lack.
-        while_running(&mut tasks, bodies.hand_over(HAND_OVER_TIMEOUT)).await;
+        supervise_during(&mut tasks, bodies.hand_over(HAND_OVER_TIMEOUT)).await;
 
-        // 4. Stop the storage.
+        // 4. Stop the store gracefully. The background tasks never end by themselves.
         stop.send_replace(true);
-        for dependent in dependents {
-            dependent.abort();
+        for task in background_tasks {
+            task.abort();
         }
-        while let Some(ended) = tasks.join_next().await {
-            workers::unless_panicked(ended);
+        while let Some(result) = tasks.join_next().await {
+            workers::unless_panicked(result);
         }
     }
 }
 
+/// Returns the options of a store on `volume`. Without peers, the store is a Raft cluster of one.
 fn store_options(
     config: &Config,
     volume: Volume,
     budgets: &Budgets,
-    channel: Option<&Channel>,
+    peer_services: Option<&PeerServices>,
 ) -> StoreOptions {
     let version_max = config.store_version_max.unwrap_or(VERSION_MAX);
     let mut options = StoreOptions {
-        peers: channel.map_or_else(|| always(Arc::from([])), Channel::membership),
-        desired: channel.map_or_else(|| always(DesiredNodes::default()), Channel::desired),
-        // A laptop's gateway is stopped for the night, and its clock is right long before it
-        // starts.
+        peers: peer_services.map_or_else(|| always(Arc::from([])), PeerServices::membership),
+        desired: peer_services
+            .map_or_else(|| always(DesiredNodes::default()), PeerServices::desired),
+        // In local mode a long downtime is normal, and the clock is synchronized long before the
+        // gateway starts.
         trusts_clock_at_start: config.orchestrator == OrchestratorConfig::Local,
         budget: budgets.store,
         quota: Some(budgets.queue),
@@ -267,8 +279,8 @@ fn store_options(
         ..StoreOptions::alone(&config.pod_name, Storage::Volume(volume))
     };
 
-    if let Some(channel) = channel {
-        options.transport = Arc::new(channel.node().client());
+    if let Some(peer_services) = peer_services {
+        options.transport = Arc::new(peer_services.network().client());
         options.bootstrap_after = ALONE_AFTER;
     }
     options
@@ -291,7 +303,7 @@ pub async fn open_offline_store(
     config: &Config,
     dir: PathBuf,
 ) -> Result<StoreAdmin, AsynchronousError> {
-    let opened = Asynchronous::open(
+    let opened = QueueStorage::open(
         config,
         dir,
         &Registry::new(&config.namespace),
@@ -320,14 +332,14 @@ async fn prepare_directory(dir: &Path) -> io::Result<()> {
 }
 
 /// Logs each gateway that becomes unreachable while it runs.
-async fn log_unreached(unreached: Option<watch::Receiver<Arc<[Arc<str>]>>>) {
-    let Some(mut unreached) = unreached else {
+async fn log_unreached(unreachable_peers: Option<watch::Receiver<Arc<[Arc<str>]>>>) {
+    let Some(mut unreachable_peers) = unreachable_peers else {
         return;
     };
 
     let mut before: Arc<[Arc<str>]> = Arc::from([]);
     loop {
-        let now = unreached.borrow_and_update().clone();
+        let now = unreachable_peers.borrow_and_update().clone();
         for peer in now.iter().filter(|peer| !before.contains(peer)) {
             tracing::error!(
                 %peer,
@@ -338,18 +350,18 @@ async fn log_unreached(unreached: Option<watch::Receiver<Arc<[Arc<str>]>>>) {
         }
 
         before = now;
-        workers::changed_or_pending(&mut unreached).await;
+        workers::changed_or_pending(&mut unreachable_peers).await;
     }
 }
 
 /// Does `work`, and panics at once if one of the `tasks` does.
-async fn while_running(tasks: &mut JoinSet<()>, work: impl Future<Output = ()>) {
+async fn supervise_during(tasks: &mut JoinSet<()>, work: impl Future<Output = ()>) {
     let mut work = pin!(work);
     loop {
         tokio::select! {
             biased;
             () = &mut work => return,
-            Some(ended) = tasks.join_next() => drop(workers::unless_panicked(ended)),
+            Some(result) = tasks.join_next() => drop(workers::unless_panicked(result)),
         }
     }
 }
@@ -360,23 +372,25 @@ async fn wait_for_stop(mut stopped: watch::Receiver<bool>) {
 }
 
 /// Runs the store once the peers are known: before that, it would bootstrap a cluster of its own.
-async fn run_store(
+async fn run_store_once_peers_are_known(
     worker: StoreWorker,
-    listed: Option<watch::Receiver<bool>>,
+    is_membership_known: Option<watch::Receiver<bool>>,
     stopped: watch::Receiver<bool>,
 ) {
-    if let Some(mut listed) = listed {
+    if let Some(mut is_membership_known) = is_membership_known {
         tokio::select! {
             biased;
             () = wait_for_stop(stopped.clone()) => {}
-            _known_or_gone = listed.wait_for(|listed| *listed) => {}
+            _known_or_gone = is_membership_known.wait_for(|is_known| *is_known) => {}
         }
     }
     worker.run(wait_for_stop(stopped)).await;
 }
 
 /// A channel of deliveries for each core.
-pub(super) fn channels(cores: usize) -> (Vec<mpsc::UnboundedSender<Delivery>>, Vec<Deliveries>) {
+pub(super) fn delivery_channels(
+    cores: usize,
+) -> (Vec<mpsc::UnboundedSender<Delivery>>, Vec<Deliveries>) {
     (0..cores).map(|_| mpsc::unbounded_channel()).unzip()
 }
 

@@ -151,6 +151,7 @@ impl StoreBacklog {
         }
     }
 
+    /// Counts, for each function and job, the work that exists only in the store.
     async fn remaining_work(&self) -> BTreeMap<FunctionId, RemainingWork> {
         let JobsView { runs, schedules } = self.jobs().await;
         let mut remaining: BTreeMap<FunctionId, RemainingWork> = BTreeMap::new();
@@ -169,7 +170,8 @@ impl StoreBacklog {
         }
 
         for schedule in schedules.into_values() {
-            // The schedules of definitions have no stored spec, and are created again.
+            // A schedule without a spec comes from a job's definition, from which a new store
+            // recreates it.
             if !schedule.spec.is_empty() {
                 remaining.entry(schedule.job).or_default().schedules += 1;
             }
@@ -185,8 +187,8 @@ impl StoreBacklog {
     }
 }
 
-/// Returns whether a run does not exist in the cluster yet. The others continue, and a new store
-/// adopts them.
+/// Returns whether a run does not exist in the orchestrator yet. The others continue, and a new
+/// store adopts them.
 fn is_only_stored(run: &JobRun) -> bool {
     matches!(
         run.phase,

@@ -11,11 +11,8 @@ use slimfaas_proxy::PortGuard;
 use crate::api::dashboard::Dashboard;
 use crate::api::stream::{self, StatusSources, StatusStream, StatusWorker};
 use crate::api::token::{RoleToken, RoleTokens};
-use crate::app::asynchronous::Asynchronous;
-use crate::app::peers::Channel;
-use crate::app::source::FunctionSource;
-use crate::app::{BuildError, listen};
-use crate::history::History;
+use crate::app::peers::PeerServices;
+use crate::app::{BuildError, Foundation, listen};
 use crate::jobs::handle::Jobs;
 
 const PORT: u16 = 5001;
@@ -66,16 +63,12 @@ pub(super) fn guard(config: &Config, tokens: &RoleTokens) -> Box<dyn PortGuard> 
     })
 }
 
-/// The status stream, and the worker that feeds it.
-pub(super) fn status(
-    config: &Config,
-    source: &FunctionSource,
-    channel: Option<&Channel>,
-    history: &Arc<History>,
-    asynchronous: Option<&Asynchronous>,
-    jobs: Option<&Jobs>,
-    instruments: &Instruments,
-) -> (StatusStream, StatusWorker) {
+/// Creates the status stream, and the worker that feeds it.
+pub(super) fn status(foundation: &Foundation, jobs: Option<&Jobs>) -> (StatusStream, StatusWorker) {
+    let Foundation { config, source, .. } = foundation;
+    let peer_services = foundation.peer_services.as_ref();
+    let storage = foundation.storage.as_ref();
+
     // On Kubernetes, a browser does not reach the gateway on the port that it listens on.
     let port = match config.orchestrator {
         OrchestratorConfig::Kubernetes => None,
@@ -84,27 +77,38 @@ pub(super) fn status(
 
     let sources = StatusSources {
         registry: Arc::clone(&source.registry),
-        history: Arc::clone(history),
-        orchestrator: Arc::clone(&source.cluster),
-        store: asynchronous.map(|asynchronous| asynchronous.store.clone()),
+        history: Arc::clone(&foundation.history),
+        orchestrator: Arc::clone(&source.orchestrator),
+        store: foundation.store(),
         jobs: jobs.cloned(),
         name: config.pod_name.as_str().into(),
-        peers: channel.map(Channel::membership),
-        silence: channel.and_then(Channel::silence),
-        callers: match &config.orchestrator {
-            OrchestratorConfig::Local => "process",
-            OrchestratorConfig::Fixed(_) => "none",
-            OrchestratorConfig::Kubernetes => "address",
-        },
+        peers: peer_services.map(PeerServices::membership),
+        silence: peer_services.and_then(PeerServices::silence),
+        callers: caller_identification(&config.orchestrator),
         port,
-        volume_bytes: asynchronous.map(|asynchronous| asynchronous.volume_bytes),
+        volume_bytes: storage.map(|storage| storage.volume_bytes),
         has_pages: config.dashboard.is_enabled,
     };
+
     let (stream, worker) = stream::channel(sources, &config.dashboard);
-    let (anonymous, known) = (stream.clone(), stream.clone());
-    instruments.budget("anonymous_viewers", move || anonymous.viewers()[0]);
-    instruments.budget("viewers", move || known.viewers()[1]);
+    register_viewer_budgets(&foundation.instruments, &stream);
     (stream, worker)
+}
+
+/// Returns the status stream's name for the way in which an orchestrator identifies callers.
+fn caller_identification(orchestrator: &OrchestratorConfig) -> &'static str {
+    match orchestrator {
+        OrchestratorConfig::Local => "process",
+        OrchestratorConfig::Fixed(_) => "none",
+        OrchestratorConfig::Kubernetes => "address",
+    }
+}
+
+fn register_viewer_budgets(instruments: &Instruments, stream: &StatusStream) {
+    let for_metrics = stream.clone();
+    instruments.budget("anonymous_viewers", move || for_metrics.viewers()[0]);
+    let for_metrics = stream.clone();
+    instruments.budget("viewers", move || for_metrics.viewers()[1]);
 }
 
 /// A link that opens the dashboard on this machine.

@@ -28,7 +28,7 @@ impl ScaleObserver for ScaleLog {
         self.history.refused(function, error);
     }
 
-    fn explained(&self, decisions: &[(Arc<Function>, Decision)], leads: bool) {
-        self.history.decided(decisions, leads);
+    fn explained(&self, decisions: &[(Arc<Function>, Decision)], is_scaling_leader: bool) {
+        self.history.decided(decisions, is_scaling_leader);
     }
 }

@@ -1,4 +1,4 @@
-//! Creates the parts for jobs, if the cluster can run them and there is a store.
+//! Creates the parts for jobs, if the orchestrator can run them and there is a store.
 
 use std::sync::Arc;
 
@@ -6,23 +6,25 @@ use slimfaas_config::Config;
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_telemetry::tracer::Tracer;
 
-use crate::app::asynchronous::Asynchronous;
+use crate::app::asynchronous::QueueStorage;
 use crate::app::source::FunctionSource;
 use crate::jobs::definitions::Definitions;
 use crate::jobs::handle::Jobs;
 use crate::jobs::stats::{self, JobStats};
 pub(super) use crate::jobs::worker::JobsWorker;
 
+/// Creates the handle for jobs. Returns `None` if the orchestrator cannot run jobs, or if there is
+/// no store for their runs.
 pub(super) fn open(
     config: &Config,
     source: &FunctionSource,
-    asynchronous: Option<&Asynchronous>,
+    storage: Option<&QueueStorage>,
     instruments: &Instruments,
     tracer: Option<&Arc<Tracer>>,
 ) -> Option<Jobs> {
-    let configured = config.jobs_configuration.clone();
-    let (Some(runner), Some(asynchronous)) = (&source.jobs, asynchronous) else {
-        if !configured.jobs.is_empty() {
+    let configuration = config.jobs_configuration.clone();
+    let (Some(runner), Some(storage)) = (&source.jobs, storage) else {
+        if !configuration.jobs.is_empty() {
             tracing::warn!(
                 "jobs are not supported by this cluster type or need a store; ignoring their \
                  configuration"
@@ -32,13 +34,13 @@ pub(super) fn open(
     };
 
     let jobs = Jobs {
-        store: asynchronous.store.clone(),
-        definitions: Definitions::new(configured, runner.jobs(), &config.namespace),
+        store: storage.store.clone(),
+        definitions: Definitions::new(configuration, runner.jobs(), &config.namespace),
         runner: Arc::clone(runner),
         registry: Arc::clone(&source.registry),
-        cluster: Arc::clone(&source.cluster),
+        cluster: Arc::clone(&source.orchestrator),
         limits: config.jobs,
-        spec_bytes: asynchronous.budgets.process.job_specs,
+        spec_bytes: storage.budgets.process.job_specs,
         stats: Arc::new(JobStats::new(instruments)),
         tracer: tracer.cloned(),
     };

@@ -14,50 +14,53 @@ use slimfaas_registry::Registry;
 use slimfaas_scaler::{Authority, WakeHandle};
 use tokio::sync::watch;
 
-use crate::app::source::Peers;
+use crate::app::source::PeerDiscovery;
 use crate::concurrency_limit::{ConcurrencyLimiter, PeerPermitTransport};
 
-pub(super) struct Channel {
-    peers: Peers,
-    node: PeerNetwork,
+/// The peer port, and the protocols besides Raft that gateways speak through it.
+pub(super) struct PeerServices {
+    peers: PeerDiscovery,
+    network: PeerNetwork,
     /// Exchanges call activity with peers; `None` if all gateways are in this process and share
     /// their registry.
     activity: Option<Activity>,
     concurrency_limit: Option<ConcurrencyLimiter>,
 }
 
-impl Channel {
-    /// Binds the peer port. Calls on other nodes wake functions by `wake`.
+impl PeerServices {
+    /// Binds the peer port. `wake` is notified when a peer reports a call of a function.
     pub(super) fn bind(
         config: &Config,
-        peers: &Peers,
+        peers: &PeerDiscovery,
         registry: &Arc<Registry>,
         instruments: &Instruments,
         wake: WakeHandle,
     ) -> Result<Self, BindError> {
-        let node = PeerNetwork::bind(PeerNetworkOptions {
+        let network = PeerNetwork::bind(PeerNetworkOptions {
             listen: SocketAddr::new(config.listen.address, config.peer.port),
             name: config.pod_name.as_str().into(),
             keys: peers.keys.clone(),
         })?;
-        node.stats().register(instruments);
+        network.stats().register(instruments);
 
-        let mut channel = Self {
+        let mut peer_services = Self {
             peers: peers.clone(),
-            node,
+            network,
             activity: None,
             concurrency_limit: None,
         };
-        if !peers.share_registry {
-            channel.share_activity(registry, wake);
-            channel.share_limits(registry, &config.pod_name);
+
+        // Gateways that share a registry already see each other's calls and permits.
+        if !peers.shares_registry {
+            peer_services.share_activity(registry, wake);
+            peer_services.share_limits(registry, &config.pod_name);
         }
-        Ok(channel)
+        Ok(peer_services)
     }
 
     fn share_activity(&mut self, registry: &Arc<Registry>, wake: WakeHandle) {
         self.activity = Some(Activity::new(
-            &self.node,
+            &self.network,
             Arc::clone(registry),
             self.membership(),
             move |function| wake.notify(function),
@@ -66,29 +69,29 @@ impl Channel {
 
     fn share_limits(&mut self, registry: &Arc<Registry>, name: &str) {
         let transport = PeerPermitTransport {
-            client: self.node.client(),
+            client: self.network.client(),
             membership: self.membership(),
         };
         let limiter = ConcurrencyLimiter::new(Arc::clone(registry), &name.into(), transport);
 
-        self.node.register(CallKind::Permits, limiter.service());
+        self.network.register(CallKind::Permits, limiter.service());
         self.concurrency_limit = Some(limiter);
     }
 
     /// Returns this gateway's authority to scale functions.
     pub(super) fn authority(&self) -> Authority {
-        let knows_all = self
+        let sees_all_calls = self
             .activity
             .as_ref()
-            .map_or_else(|| self.peers.knows_all.clone(), Activity::is_complete);
-        Authority::new(self.peers.leads.clone(), knows_all)
+            .map_or_else(|| self.peers.sees_all_calls.clone(), Activity::is_complete);
+        Authority::new(self.peers.is_scaling_leader.clone(), sees_all_calls)
     }
 
-    pub(super) fn node(&self) -> &PeerNetwork {
-        &self.node
+    pub(super) fn network(&self) -> &PeerNetwork {
+        &self.network
     }
 
-    /// Running gateways that cannot be reached, if the cluster knows which ones run.
+    /// Running gateways that cannot be reached, if the orchestrator knows which ones run.
     pub(super) fn unreached(&self) -> Option<watch::Receiver<Arc<[Arc<str>]>>> {
         if !self.peers.lists_only_running {
             return None;
@@ -107,12 +110,12 @@ impl Channel {
     }
 
     pub(super) fn desired(&self) -> watch::Receiver<DesiredNodes> {
-        self.peers.desired.clone()
+        self.peers.desired_nodes.clone()
     }
 
     /// Returns whether `membership` is known.
-    pub(super) fn is_listed(&self) -> watch::Receiver<bool> {
-        self.peers.listed.clone()
+    pub(super) fn is_membership_known(&self) -> watch::Receiver<bool> {
+        self.peers.is_membership_known.clone()
     }
 
     /// Serves the peer port, and exchanges activity and permits with the peers until `end`.
@@ -126,16 +129,18 @@ impl Channel {
         };
 
         let membership = self.peers.membership.clone();
-        let listed = self.peers.listed;
+        let is_membership_known = self.peers.is_membership_known;
         let limiter_end = end.clone();
         let transfer_permits = async move {
             if let Some(concurrency_limit) = self.concurrency_limit {
-                concurrency_limit.run(membership, listed, limiter_end).await;
+                concurrency_limit
+                    .run(membership, is_membership_known, limiter_end)
+                    .await;
             }
             Ok(())
         };
 
-        let serve = self.node.run(self.peers.membership, end);
+        let serve = self.network.run(self.peers.membership, end);
         tokio::try_join!(serve, share_activity, transfer_permits)?;
         Ok(())
     }

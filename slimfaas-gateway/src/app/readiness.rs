@@ -15,7 +15,7 @@ use slimfaas_store::status::MemberStatus;
 use slimfaas_store::status::ProblemKind::{CatchingUp, NoLeader, Opening, SplitBrain};
 use tokio::sync::watch;
 
-use crate::app::peers::Channel;
+use crate::app::peers::PeerServices;
 use crate::app::source::always;
 
 /// Name under which `/ready` reports that it waits for the store.
@@ -122,28 +122,30 @@ pub(super) struct ReadinessWorker {
     store: Store,
     peers: watch::Receiver<Arc<[Peer]>>,
     /// True if `peers` is known.
-    listed: watch::Receiver<bool>,
+    is_membership_known: watch::Receiver<bool>,
     /// False for a fixed list of peers, which calls all of them ready, running or not.
     are_peers_probed: bool,
 }
 
 impl ReadinessWorker {
-    pub(super) fn new(store: Store, channel: Option<&Channel>) -> Self {
+    pub(super) fn new(store: Store, peer_services: Option<&PeerServices>) -> Self {
         Self {
             store,
-            peers: channel.map_or_else(|| always(Arc::from([])), Channel::membership),
-            listed: channel.map_or_else(|| always(true), Channel::is_listed),
-            are_peers_probed: channel.and_then(Channel::unreached).is_some(),
+            peers: peer_services.map_or_else(|| always(Arc::from([])), PeerServices::membership),
+            is_membership_known: peer_services
+                .map_or_else(|| always(true), PeerServices::is_membership_known),
+            are_peers_probed: peer_services.and_then(PeerServices::unreached).is_some(),
         }
     }
 
-    /// Runs until it is aborted. `blocker` keeps the gateway unready until the first decision.
+    /// Keeps `/ready` in line with the state of the store, until the task is aborted. The gateway
+    /// is unready for as long as a blocker is held, starting with `blocker`.
     pub(super) async fn run(mut self, readiness: Readiness, blocker: ReadinessBlocker) {
-        wait_or_pending(&mut self.listed, |listed| *listed).await;
+        wait_or_pending(&mut self.is_membership_known, |is_known| *is_known).await;
 
         let mut blocker = Some(blocker);
         let mut problems = self.store.problems();
-        let mut member = pin!(wait_until_member(&self.store));
+        let mut membership_wait = pin!(wait_until_member(&self.store));
         let mut progress = JoinProgress {
             node: self.store.me().node,
             step: JoinStep::Outside,
@@ -160,7 +162,7 @@ impl ReadinessWorker {
             if node != progress.node {
                 progress.node = node;
                 progress.step = JoinStep::Outside;
-                member.set(wait_until_member(&self.store));
+                membership_wait.set(wait_until_member(&self.store));
             }
 
             let input = self.observe(&status, &mut progress);
@@ -176,28 +178,31 @@ impl ReadinessWorker {
             }
 
             tokio::select! {
-                () = &mut member, if progress.step == JoinStep::Outside => {
+                () = &mut membership_wait, if progress.step == JoinStep::Outside => {
                     progress.step = JoinStep::Member;
                 }
                 () = changed_or_pending(&mut problems) => {}
+                // Timeouts expire and the peers' reports change without a notification.
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
         }
     }
 
-    /// Advances `progress` by the status of this gateway and of its peers, and returns the inputs
-    /// of the rule.
+    /// Updates `progress` from the status of this gateway and of its peers, and returns the inputs
+    /// of [`is_ready`].
     fn observe(&self, status: &MemberStatus, progress: &mut JoinProgress) -> ReadinessInput {
         let now = clock::now();
         let peers = self.peers.borrow().clone();
         let reports = self.store.peer_statuses();
 
+        // After a change of the node id, the status may still describe the former node.
         let has_copy =
             status.node == progress.node && !status.has(Opening) && !status.has(CatchingUp);
         if progress.step == JoinStep::Member && has_copy {
             progress.step = JoinStep::Joined;
         }
 
+        // A gateway that cannot store is only behind if a peer would serve its callers better.
         let is_behind = !status.can_store() && storing_peers(&peers, &reports).next().is_some();
         if is_behind {
             progress.behind_since.get_or_insert(now);
@@ -205,6 +210,7 @@ impl ReadinessWorker {
             progress.behind_since = None;
         }
 
+        // These three problems are part of every normal start.
         let has_fault = status
             .problems
             .iter()
@@ -337,7 +343,7 @@ mod tests {
             ),
             ("all start with full disks", faulty(first(5)), true),
             (
-                "corrupt, beside a listed peer that stores",
+                "corrupt, beside a is_membership_known peer that stores",
                 behind(0, faulty(first(3600))),
                 false,
             ),

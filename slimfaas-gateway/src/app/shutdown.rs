@@ -34,12 +34,12 @@ pub(super) struct DrainSignals {
 /// The supervised tasks, and the threads that some of them run on.
 pub(super) struct Tasks {
     pub(super) traffic: Workers,
-    pub(super) control: Workers,
+    control: Workers,
     pub(super) peers: Workers,
     /// Raft must meet its timeouts, so it shares no thread with work whose cost functions can
     /// choose.
     pub(super) raft_thread: RuntimeThread,
-    pub(super) trigger_thread: RuntimeThread,
+    trigger_thread: RuntimeThread,
     traffic_drain: drain::Trigger,
     control_drain: drain::Trigger,
     peers_drain: drain::Trigger,
@@ -77,6 +77,24 @@ impl Tasks {
         worker: impl Future<Output = ()> + Send + 'static,
     ) {
         self.control.spawn(name, worker.map(Ok));
+    }
+
+    pub(super) fn spawn_on_raft_thread(
+        &mut self,
+        name: &'static str,
+        worker: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.control
+            .spawn_on(&self.raft_thread, name, worker.map(Ok));
+    }
+
+    pub(super) fn spawn_on_trigger_thread(
+        &mut self,
+        name: &'static str,
+        worker: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.control
+            .spawn_on(&self.trigger_thread, name, worker.map(Ok));
     }
 
     /// Waits until a task ends or panics.

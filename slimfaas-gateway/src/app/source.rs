@@ -1,10 +1,10 @@
-//! Creates the cluster that provides functions, from the command line and the configuration.
+//! Creates the orchestrator that provides functions, from the command line and the configuration.
 
 use std::fs::DirBuilder;
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,49 +34,55 @@ use crate::fixed::{FixedOrchestrator, FixedPeers};
 /// restarts.
 const DASHBOARD_TOKEN: &str = "dashboard-token";
 
-/// A cluster with everything that depends on its type.
+/// An orchestrator with everything that depends on its type.
 pub struct FunctionSource {
     pub(crate) registry: Arc<Registry>,
-    pub(crate) cluster: Arc<dyn Orchestrator>,
-    /// Runs jobs; `None` if the cluster cannot.
+    pub(crate) orchestrator: Arc<dyn Orchestrator>,
+    /// Runs jobs; `None` if the orchestrator cannot.
     pub(crate) jobs: Option<Arc<dyn JobRunner>>,
     pub(crate) callers: Arc<dyn CallerIndex>,
-    /// Workload identities; `None` if the cluster cannot have node agents.
+    /// Workload identities; `None` if the orchestrator cannot have node agents.
     pub(crate) identities: Option<Arc<dyn IdentityIndex>>,
     /// Changes when the result of `Orchestrator::dependency_ready` may have changed.
     pub(crate) dependency_changes: Option<watch::Receiver<u64>>,
     /// The other gateways; `None` if this one runs alone.
-    pub(crate) peers: Option<Peers>,
-    /// Takes the store that this gateway leads; `None` if the cluster keeps no record of it.
-    pub(crate) led_store: Option<watch::Sender<Option<StoreRecord>>>,
+    pub(crate) peers: Option<PeerDiscovery>,
+    /// Takes the store that this gateway leads; `None` if the orchestrator keeps no record of it.
+    pub(crate) store_record: Option<watch::Sender<Option<StoreRecord>>>,
     /// Time from SIGTERM to SIGKILL, if known.
     pub(crate) grace_period: Option<Duration>,
-    /// Runs until the signal, then stops what the cluster started. The process is not ready until
-    /// the functions are known.
-    pub worker: Box<dyn FnOnce(Readiness, drain::Watch) -> OrchestratorFuture<'static, ()> + Send>,
+    /// Runs until the signal, then stops what the orchestrator started. The process is not ready
+    /// until the functions are known.
+    pub worker: OrchestratorWorker,
 }
+
+/// Creates the future that runs an orchestrator.
+pub type OrchestratorWorker =
+    Box<dyn FnOnce(Readiness, drain::Watch) -> OrchestratorFuture<'static, ()> + Send>;
 
 /// The other gateways, and this one's role.
 #[derive(Clone)]
-pub(crate) struct Peers {
+pub(crate) struct PeerDiscovery {
     pub(crate) keys: KeySource,
     /// True if this gateway is the one that scales.
-    pub(crate) leads: watch::Receiver<bool>,
+    pub(crate) is_scaling_leader: watch::Receiver<bool>,
     pub(crate) membership: watch::Receiver<Arc<[Peer]>>,
     /// Gateways that should exist, running or not.
-    pub(crate) desired: watch::Receiver<DesiredNodes>,
+    pub(crate) desired_nodes: watch::Receiver<DesiredNodes>,
     /// True if `membership` is known yet.
-    pub(crate) listed: watch::Receiver<bool>,
+    pub(crate) is_membership_known: watch::Receiver<bool>,
     /// True if this gateway sees all calls itself.
-    pub(crate) knows_all: watch::Receiver<bool>,
+    pub(crate) sees_all_calls: watch::Receiver<bool>,
     /// True if only running gateways have an address in `membership`.
     pub(crate) lists_only_running: bool,
     /// All gateways are in this process and share the registry.
-    pub(crate) share_registry: bool,
+    pub(crate) shares_registry: bool,
 }
 
-/// Runs functions as child processes. Returns the configuration and the cluster of each gateway in
+/// Runs functions as child processes. Returns the configuration and the source of each gateway in
 /// the manifest; the first one leads.
+///
+/// With `clean`, the state directory is emptied first.
 ///
 /// # Errors
 ///
@@ -88,44 +94,59 @@ pub fn local(
     config: &Config,
 ) -> Result<Vec<(Config, FunctionSource)>, StateError> {
     let state = StateDirectory::open(&manifest, clean)?;
-    let config = with_local_state(config, &manifest, &state)?;
-    let mut configs: Vec<Config> = (0..manifest.nodes)
-        .map(|node| local_node(node, &manifest, &config))
+    let common_config = with_local_state(config, &manifest, &state)?;
+    let mut node_configs: Vec<Config> = (0..manifest.nodes)
+        .map(|node| local_node(node, &manifest, &common_config))
         .collect();
-    let registry = Registry::with_hosts(&config.namespace, configs[0].host_rules());
 
-    // Ends child processes with this one; optional.
-    let wrapper: Option<PathBuf> = std::env::current_exe().ok();
-    let options = LocalOptions {
-        output: Output::to_stdout(config.log.no_color),
-        wrapper,
-        reload,
-    };
-    let cluster = LocalOrchestrator::new(
+    // All gateways have the same host rules, and share one registry and one orchestrator.
+    let registry = Registry::with_hosts(&common_config.namespace, node_configs[0].host_rules());
+
+    let options = local_options(&common_config, reload);
+    let orchestrator = LocalOrchestrator::new(
         manifest,
         state,
         Arc::clone(&registry),
-        &config.namespace,
+        &common_config.namespace,
         options,
     );
 
-    for node in &mut configs {
-        if let CorsOrigins::Listed(listed) = &mut node.cors {
-            listed.extend(cluster.process_origins());
+    // Web pages that the manifest's processes serve, such as a front end, may call functions.
+    for node_config in &mut node_configs {
+        if let CorsOrigins::Listed(origins) = &mut node_config.cors {
+            origins.extend(orchestrator.process_origins());
         }
     }
 
+    Ok(local_gateways(&node_configs, &orchestrator, &registry))
+}
+
+fn local_options(config: &Config, reload: Option<ManifestReload>) -> LocalOptions {
+    LocalOptions {
+        output: Output::to_stdout(config.log.no_color),
+        // Without the wrapper, processes still start, but can outlive a killed gateway.
+        wrapper: std::env::current_exe().ok(),
+        reload,
+    }
+}
+
+/// Pairs each gateway's configuration with its source, which names the others as peers.
+fn local_gateways(
+    configs: &[Config],
+    orchestrator: &Arc<LocalOrchestrator>,
+    registry: &Arc<Registry>,
+) -> Vec<(Config, FunctionSource)> {
     let keys = KeySource::Fixed(Keys::random());
+
     let mut gateways = Vec::new();
     for (node, config) in configs.iter().enumerate() {
-        let mut source = local_source(node, &cluster, &registry);
+        let mut source = local_source(node, orchestrator, registry);
         if configs.len() > 1 {
-            source.peers = Some(local_peers(node, &configs, &keys));
+            source.peers = Some(local_peers(node, configs, &keys));
         }
         gateways.push((config.clone(), source));
     }
-
-    Ok(gateways)
+    gateways
 }
 
 /// Completes `config` with the defaults that the state directory provides.
@@ -153,38 +174,39 @@ fn with_local_state(
 
 fn local_source(
     node: usize,
-    cluster: &Arc<LocalOrchestrator>,
+    orchestrator: &Arc<LocalOrchestrator>,
     registry: &Arc<Registry>,
 ) -> FunctionSource {
-    let running = Arc::clone(cluster);
+    let running = Arc::clone(orchestrator);
 
     FunctionSource {
         registry: Arc::clone(registry),
-        callers: cluster.callers(),
-        jobs: Some(Arc::<LocalOrchestrator>::clone(cluster)),
+        callers: orchestrator.callers(),
+        jobs: Some(Arc::<LocalOrchestrator>::clone(orchestrator)),
         identities: None,
-        dependency_changes: Some(cluster.dependency_changes()),
+        dependency_changes: Some(orchestrator.dependency_changes()),
         peers: None,
-        led_store: None,
+        store_record: None,
         grace_period: None,
         worker: Box::new(move |_readiness, end| Box::pin(run_local(node, running, end))),
-        cluster: Arc::<LocalOrchestrator>::clone(cluster),
+        orchestrator: Arc::<LocalOrchestrator>::clone(orchestrator),
     }
 }
 
 /// Runs the processes on the first gateway. The others share them, and only wait.
-async fn run_local(node: usize, cluster: Arc<LocalOrchestrator>, mut end: drain::Watch) {
+async fn run_local(node: usize, orchestrator: Arc<LocalOrchestrator>, mut end: drain::Watch) {
     if node == 0 {
-        cluster.run(end.signaled()).await;
+        orchestrator.run(end.signaled()).await;
     } else {
         end.signaled().await;
     }
 }
 
-/// The configuration of one node, counted from 0.
+/// Returns the configuration of the local gateway with the index `node`, counted from 0.
 pub fn local_node(node: u16, manifest: &Manifest, config: &Config) -> Config {
     let mut config = config.clone();
 
+    // Only the first gateway serves the dashboard and the entry point, which may be its own port.
     config.listen.ports = vec![manifest.node_http_port + node];
     if node == 0 {
         config.listen.ports.insert(0, manifest.entrypoint_port);
@@ -193,18 +215,9 @@ pub fn local_node(node: u16, manifest: &Manifest, config: &Config) -> Config {
         config.dashboard.is_enabled = false;
     }
 
-    config
-        .allowed_hosts
-        .extend(manifest.allowed_hosts.iter().cloned());
-    // In addition to origins from the environment.
-    match (&mut config.cors, &manifest.allowed_origins) {
-        (CorsOrigins::Listed(listed), Some(CorsOrigins::Listed(more))) => {
-            listed.extend(more.iter().cloned())
-        }
-        (cors, Some(CorsOrigins::Any)) => *cors = CorsOrigins::Any,
-        _ => {}
-    }
+    allow_manifest_clients(&mut config, manifest);
 
+    // Several gateways each need their own name, peer port and store directory.
     let store = config
         .store_directory
         .unwrap_or_else(|| manifest.state.directory.join("store"));
@@ -218,8 +231,23 @@ pub fn local_node(node: u16, manifest: &Manifest, config: &Config) -> Config {
     config
 }
 
+/// Adds the manifest's allowed hosts and origins to those from the environment.
+fn allow_manifest_clients(config: &mut Config, manifest: &Manifest) {
+    config
+        .allowed_hosts
+        .extend_from_slice(&manifest.allowed_hosts);
+
+    match (&mut config.cors, &manifest.allowed_origins) {
+        (CorsOrigins::Listed(origins), Some(CorsOrigins::Listed(additional))) => {
+            origins.extend_from_slice(additional);
+        }
+        (cors, Some(CorsOrigins::Any)) => *cors = CorsOrigins::Any,
+        _ => {}
+    }
+}
+
 /// The peers of one of several nodes in this process.
-fn local_peers(node: usize, configs: &[Config], keys: &KeySource) -> Peers {
+fn local_peers(node: usize, configs: &[Config], keys: &KeySource) -> PeerDiscovery {
     let others = configs
         .iter()
         .enumerate()
@@ -230,15 +258,15 @@ fn local_peers(node: usize, configs: &[Config], keys: &KeySource) -> Peers {
             ready: true,
         });
 
-    Peers {
+    PeerDiscovery {
         keys: keys.clone(),
-        leads: always(node == 0),
+        is_scaling_leader: always(node == 0),
         membership: always(others.collect()),
-        desired: always(DesiredNodes::default()),
-        listed: always(true),
-        knows_all: always(true),
+        desired_nodes: always(DesiredNodes::default()),
+        is_membership_known: always(true),
+        sees_all_calls: always(true),
         lists_only_running: false,
-        share_registry: true,
+        shares_registry: true,
     }
 }
 
@@ -256,29 +284,30 @@ pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem
     let functions = fixed_functions::parse(text, &templates, &config.namespace)?;
 
     let nodes = FixedPeers::new(&config.peer.nodes, &config.pod_name);
-    let cluster = FixedOrchestrator::new(functions.functions, &config.namespace, &registry);
+    let orchestrator = FixedOrchestrator::new(functions.functions, &config.namespace, &registry);
 
     let source = FunctionSource {
         registry,
-        cluster: Arc::new(cluster),
+        orchestrator: Arc::new(orchestrator),
         callers: Arc::new(NoCallers),
         jobs: None,
         identities: None,
         dependency_changes: None,
         peers: fixed_peers(config, &nodes),
-        led_store: None,
+        store_record: None,
         grace_period: None,
         worker: Box::new(|_readiness, end| Box::pin(resolve_peers(nodes, end))),
     };
     Ok((source, functions.warnings))
 }
 
-fn fixed_peers(config: &Config, nodes: &FixedPeers) -> Option<Peers> {
+/// Returns the peers in `SlimFaas__Peer__Nodes`, or `None` if this gateway runs alone.
+fn fixed_peers(config: &Config, nodes: &FixedPeers) -> Option<PeerDiscovery> {
     if config.peer.nodes.is_empty() {
         return None;
     }
 
-    // The configuration requires a key for nodes.
+    // Loading the configuration has already rejected a list of nodes without a key file.
     let key_file = config.peer.key_file.clone()?;
     let names = config
         .peer
@@ -286,16 +315,16 @@ fn fixed_peers(config: &Config, nodes: &FixedPeers) -> Option<Peers> {
         .iter()
         .map(|node| node.name.as_str().into());
 
-    Some(Peers {
+    Some(PeerDiscovery {
         keys: KeySource::File(key_file),
-        // A fixed list is not scaled.
-        leads: always(true),
+        // Fixed functions are never scaled, so it is harmless that every gateway leads.
+        is_scaling_leader: always(true),
         membership: nodes.peers(),
-        desired: always(DesiredNodes::named(names)),
-        listed: always(true),
-        knows_all: always(false),
+        desired_nodes: always(DesiredNodes::named(names)),
+        is_membership_known: always(true),
+        sees_all_calls: always(false),
         lists_only_running: false,
-        share_registry: false,
+        shares_registry: false,
     })
 }
 
@@ -362,7 +391,26 @@ pub fn create_private_directory(dir: &Path) -> io::Result<()> {
 /// Fails if the URL template is invalid, or no API client can be created.
 pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, KubernetesError> {
     let registry = Registry::with_hosts(&config.namespace, config.host_rules());
-    let options = KubeOptions {
+    let options = kube_options(config)?;
+    let orchestrator = KubeOrchestrator::connect(options, Arc::clone(&registry)).await?;
+    let grace_period = apply_pod_spec(&orchestrator, config).await;
+
+    Ok(FunctionSource {
+        registry,
+        callers: Arc::<KubeOrchestrator>::clone(&orchestrator),
+        jobs: Some(Arc::<KubeOrchestrator>::clone(&orchestrator)),
+        identities: Some(Arc::<KubeOrchestrator>::clone(&orchestrator)),
+        dependency_changes: Some(orchestrator.dependency_changes()),
+        peers: Some(kubernetes_peers(&orchestrator, config)),
+        store_record: Some(orchestrator.led_store()),
+        grace_period,
+        worker: kubernetes_worker(Arc::clone(&orchestrator)),
+        orchestrator,
+    })
+}
+
+fn kube_options(config: &Config) -> Result<KubeOptions, UrlError> {
+    Ok(KubeOptions {
         namespace: config.namespace.clone(),
         other_namespaces: config.other_namespaces.clone(),
         templates: config.url_templates()?,
@@ -370,50 +418,47 @@ pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, Kubernete
         peer_port: config.peer.port,
         service_ports: config.service_ports.clone(),
         release_percent: config.release_percent,
-    };
-    let cluster = KubeOrchestrator::connect(options, Arc::clone(&registry)).await?;
+    })
+}
 
-    let pod = match &config.store_directory {
-        Some(dir) => cluster.read_own_pod(dir).await,
-        None => None,
-    };
-    if let Some(pod) = pod {
-        let limits = [config.store_volume_bytes, pod.volume_bytes];
-        config.store_volume_bytes = limits.into_iter().flatten().min();
-        if pod.is_ephemeral {
-            config.store_is_ephemeral = true;
-        }
+/// Applies the size and the lifetime of the store's volume in this gateway's pod to `config`.
+/// Returns the pod's termination grace period. Without a store, the pod is not read.
+async fn apply_pod_spec(orchestrator: &KubeOrchestrator, config: &mut Config) -> Option<Duration> {
+    let dir = config.store_directory.as_ref()?;
+    let pod = orchestrator.read_own_pod(dir).await?;
+
+    let limits = [config.store_volume_bytes, pod.volume_bytes];
+    config.store_volume_bytes = limits.into_iter().flatten().min();
+    if pod.is_ephemeral {
+        config.store_is_ephemeral = true;
     }
 
-    let running = Arc::clone(&cluster);
-    Ok(FunctionSource {
-        registry,
-        callers: Arc::<KubeOrchestrator>::clone(&cluster),
-        jobs: Some(Arc::<KubeOrchestrator>::clone(&cluster)),
-        identities: Some(Arc::<KubeOrchestrator>::clone(&cluster)),
-        dependency_changes: Some(cluster.dependency_changes()),
-        peers: Some(Peers {
-            keys: match config.peer.key_file.clone() {
-                Some(file) => KeySource::File(file),
-                None => KeySource::Shared(cluster.share_peer_keys(key::generate(), Keys::parse)),
-            },
-            leads: cluster.leads(),
-            membership: cluster.peers(),
-            desired: cluster.desired(),
-            listed: cluster.is_listed(),
-            knows_all: cluster.is_alone(),
-            lists_only_running: true,
-            share_registry: false,
-        }),
-        led_store: Some(cluster.led_store()),
-        grace_period: pod.and_then(|pod| pod.grace_period),
-        worker: Box::new(move |readiness, end| {
-            // Before the first poll, so that the process is never ready too early.
-            let listed =
-                readiness.block("the first list of functions and pods from the API server");
-            Box::pin(running.run(listed, end))
-        }),
-        cluster,
+    pod.grace_period
+}
+
+fn kubernetes_peers(orchestrator: &KubeOrchestrator, config: &Config) -> PeerDiscovery {
+    let keys = match &config.peer.key_file {
+        Some(file) => KeySource::File(file.clone()),
+        None => KeySource::Shared(orchestrator.share_peer_keys(key::generate(), Keys::parse)),
+    };
+
+    PeerDiscovery {
+        keys,
+        is_scaling_leader: orchestrator.leads(),
+        membership: orchestrator.peers(),
+        desired_nodes: orchestrator.desired(),
+        is_membership_known: orchestrator.is_listed(),
+        sees_all_calls: orchestrator.is_alone(),
+        lists_only_running: true,
+        shares_registry: false,
+    }
+}
+
+fn kubernetes_worker(orchestrator: Arc<KubeOrchestrator>) -> OrchestratorWorker {
+    Box::new(move |readiness, end| {
+        // Readiness is blocked before the future is first polled, so that it never passes early.
+        let blocker = readiness.block("the first list of functions and pods from the API server");
+        Box::pin(orchestrator.run(blocker, end))
     })
 }
 
@@ -433,7 +478,7 @@ pub enum KubernetesError {
     Template(#[from] UrlError),
 }
 
-/// Treats all callers as external, for clusters that do not know their pods.
+/// Treats all callers as external, for orchestrators that do not know their pods.
 struct NoCallers;
 
 impl CallerIndex for NoCallers {

@@ -1,4 +1,4 @@
-//! Reports the store that this gateway leads to the cluster, which records it.
+//! Reports the store that this gateway leads to the orchestrator, which records it.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(
     store: Store,
-    led: watch::Sender<Option<StoreRecord>>,
+    recorded_store: watch::Sender<Option<StoreRecord>>,
     mut end: drain::Watch,
 ) {
     loop {
@@ -24,9 +24,9 @@ pub(super) async fn run(
         }
 
         let record = led_by(&store);
-        let has_changed = *led.borrow() != record;
+        let has_changed = *recorded_store.borrow() != record;
         if has_changed {
-            led.send_replace(record);
+            recorded_store.send_replace(record);
         }
     }
 }

@@ -82,6 +82,7 @@ impl ExampleFunction {
     }
 }
 
+/// Answers one of the routes that [`USAGE`] lists. `name` is the function's name in greetings.
 async fn route(request: Request<Incoming>, name: &str) -> ExampleResponse {
     let path = request.uri().path();
     if let Some(guest) = path.strip_prefix("/hello/") {
@@ -394,6 +395,8 @@ fn target(url: &str) -> Option<(Address, http::Uri)> {
     ))
 }
 
+/// Sends a request without a body to `uri`, and relays the status, content type and body of its
+/// response.
 async fn send(
     method: Method,
     address: &Address,
@@ -409,7 +412,7 @@ async fn send(
         .header(header::HOST, host)
         .body(Full::default())?;
 
-    let mut called = client::open(
+    let mut upstream = client::open(
         stream,
         UpstreamProtocol::Http1,
         client::BUFFER_BYTES,
@@ -417,9 +420,11 @@ async fn send(
     )
     .await?;
 
-    let mut response = text(called.status, called.bytes(CALL_BYTES_MAX).await?);
-    if let Some(kind) = called.headers.remove(header::CONTENT_TYPE) {
-        response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    let mut response = text(upstream.status, upstream.bytes(CALL_BYTES_MAX).await?);
+    if let Some(content_type) = upstream.headers.remove(header::CONTENT_TYPE) {
+        response
+            .headers_mut()
+            .insert(header::CONTENT_TYPE, content_type);
     }
     Ok(response)
 }

@@ -58,14 +58,14 @@ pub(crate) fn for_runs(input: &RunsInput<'_>) -> RunActions {
 
     for (id, run) in &input.view.runs {
         if !input.busy.contains(id) {
-            actions.add_for_logged(*id, run, input);
+            actions.reconcile_stored_run(*id, run, input);
         }
     }
 
     for (id, seen) in input.seen {
         let is_active = !seen.is_leaving && !seen.state.is_over();
         if is_active && !input.view.runs.contains_key(id) && !input.busy.contains(id) {
-            actions.add_for_unlogged(*id, seen);
+            actions.reconcile_unknown_run(*id, seen);
         }
     }
 
@@ -73,33 +73,38 @@ pub(crate) fn for_runs(input: &RunsInput<'_>) -> RunActions {
 }
 
 impl RunActions {
-    fn add_for_logged(&mut self, id: RunId, run: &JobRun, input: &RunsInput<'_>) {
-        let seen = input.seen.get(&id);
+    /// Adds the action, if any, that brings a run of the log and its state in the orchestrator into
+    /// agreement.
+    fn reconcile_stored_run(&mut self, id: RunId, run: &JobRun, input: &RunsInput<'_>) {
+        let observed_run = input.seen.get(&id);
 
         match run.phase {
             RunPhase::Queued if input.unsatisfiable.contains(&id) => {
                 self.commands.push(JobCommand::Delete { id });
             }
+            // `starts` decides which queued runs get a slot.
             RunPhase::Queued => {}
-            RunPhase::Started { is_created, .. } => match seen {
-                Some(seen) => self.add_for_started(id, run, seen),
+            RunPhase::Started { is_created, .. } => match observed_run {
+                Some(observed_run) => self.reconcile_started_run(id, run, observed_run),
                 None if !is_created => self.requests.push((id, RunAction::Create)),
                 None if input.missing.contains(&id) => self.requests.push((id, RunAction::Check)),
+                // The run was just created, and the orchestrator's watch may not show it yet.
                 None => {}
             },
+            // A finished run is kept for its time to live.
             RunPhase::Finished { at_ms, .. } => {
                 let expiry_ms = at_ms.saturating_add(run.ttl_ms);
                 if expiry_ms <= input.now_ms {
-                    self.add_removal(id, seen);
+                    self.add_removal(id, observed_run);
                 } else if self.next_expiry_ms.is_none_or(|next| expiry_ms < next) {
                     self.next_expiry_ms = Some(expiry_ms);
                 }
             }
-            RunPhase::Deleting { .. } => self.add_removal(id, seen),
+            RunPhase::Deleting { .. } => self.add_removal(id, observed_run),
         }
     }
 
-    fn add_for_started(&mut self, id: RunId, run: &JobRun, seen: &SeenRun) {
+    fn reconcile_started_run(&mut self, id: RunId, run: &JobRun, seen: &SeenRun) {
         let end = match &seen.state {
             RunState::Succeeded => Some(RunEnd::Succeeded),
             RunState::Failed(_) => Some(RunEnd::failed(&seen.reason().unwrap_or_default())),
@@ -126,7 +131,7 @@ impl RunActions {
     }
 
     /// Handles a run that the orchestrator has, but the log does not.
-    fn add_for_unlogged(&mut self, id: RunId, seen: &SeenRun) {
+    fn reconcile_unknown_run(&mut self, id: RunId, seen: &SeenRun) {
         if seen.held.is_some() {
             // A late request created it: the log has already forgotten the run.
             self.requests.push((id, RunAction::Remove));
@@ -231,7 +236,8 @@ pub(crate) enum Listing {
     Complete,
 }
 
-/// Decides which schedules fire; only the last of several missed instants does.
+/// Reconciles the stored schedules with those in the definitions of `jobs`, and finds the ones that
+/// are due. Of several missed instants, only the last one fires.
 pub(crate) fn for_schedules(
     view: &JobsView,
     jobs: &BTreeMap<FunctionId, Arc<JobSpec>>,
@@ -241,6 +247,7 @@ pub(crate) fn for_schedules(
     let configured = configured(jobs);
     let mut actions = ScheduleActions::default();
 
+    // `See` stores a new schedule, which then fires only for later instants.
     for (&id, &(job, _)) in &configured {
         if !view.schedules.contains_key(&id) {
             let job = job.clone();
@@ -248,18 +255,20 @@ pub(crate) fn for_schedules(
         }
     }
 
-    for (&id, stored) in &view.schedules {
+    for (&id, schedule) in &view.schedules {
         // The queue fires the schedules of functions.
-        if stored.job.is_part(StoredPart::Schedules) {
+        if schedule.job.is_part(StoredPart::Schedules) {
             continue;
         }
 
         if let Some(&(_, request)) = configured.get(&id) {
-            actions.add_instants(id, stored, request.clone(), now);
-        } else if !is_configured(stored) {
-            let request = serde_json::from_slice(&stored.spec).unwrap_or_default();
-            actions.add_instants(id, stored, request, now);
+            actions.evaluate_schedule(id, schedule, request.clone(), now);
+        } else if !is_configured(schedule) {
+            // The schedule was created over HTTP. An unreadable spec never fires.
+            let request = serde_json::from_slice(&schedule.spec).unwrap_or_default();
+            actions.evaluate_schedule(id, schedule, request, now);
         } else if listing == Listing::Complete {
+            // Only a complete list of definitions proves that the schedule was removed.
             actions.commands.push(JobCommand::Unschedule { id });
         }
     }
@@ -274,15 +283,17 @@ fn is_configured(stored: &JobSchedule) -> bool {
 }
 
 impl ScheduleActions {
-    fn add_instants(
+    /// Records a schedule as due if an instant has passed since it last fired, and keeps the
+    /// earliest upcoming instant of all schedules.
+    fn evaluate_schedule(
         &mut self,
         id: ScheduleId,
-        stored: &JobSchedule,
+        schedule: &JobSchedule,
         request: ScheduleRequest,
         now: DateTime<Utc>,
     ) {
         let zone = request.time_zone.as_deref();
-        let instants = instants(&request.schedule, zone, stored.last_ms, now);
+        let instants = instants(&request.schedule, zone, schedule.last_ms, now);
 
         if let Some(next) = instants.next
             && self.next.is_none_or(|earliest| next < earliest)
@@ -293,10 +304,10 @@ impl ScheduleActions {
         if let Some(planned_ms) = instants.due_ms {
             self.due.push(DueSchedule {
                 schedule: id,
-                job: stored.job.clone(),
+                job: schedule.job.clone(),
                 planned_ms,
                 request,
-                is_configured: is_configured(stored),
+                is_configured: is_configured(schedule),
             });
         }
     }

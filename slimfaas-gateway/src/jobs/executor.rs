@@ -37,20 +37,21 @@ impl From<StoreError> for RetryLater {
     }
 }
 
-/// Proposes a command, and logs and counts its outcome.
+/// Proposes a command to the log, and counts and logs its outcome.
 pub(super) async fn propose(jobs: &Jobs, command: Command) -> Result<(), RetryLater> {
-    let ending = EndingRun::of(jobs, &command).await;
+    // Applying the end of a run removes its spec, which holds its trace context.
+    let run_trace = RunTrace::read(jobs, &command).await;
 
     match jobs.store.propose(command.clone(), PROPOSE_TIMEOUT).await? {
         Reply::Done => {
-            record(jobs, &command);
-            if let Some(run) = ending {
-                run.record(jobs);
+            record_applied(jobs, &command);
+            if let Some(run_trace) = run_trace {
+                run_trace.export(jobs);
             }
             Ok(())
         }
         Reply::Skipped => {
-            jobs.stats.skipped.add(1, &[]);
+            jobs.stats.skipped_instants.add(1, &[]);
             if let Some(run) = scheduled_run(&command) {
                 tracing::info!(job = %run.job, "skipped a scheduled run: the last one is unfinished");
             }
@@ -63,7 +64,8 @@ pub(super) async fn propose(jobs: &Jobs, command: Command) -> Result<(), RetryLa
             );
             Err(RetryLater)
         }
-        // The log has changed since this was decided.
+        // The command is stale: the log has changed since the decision, which the next pass makes
+        // again.
         _ => Ok(()),
     }
 }
@@ -81,9 +83,9 @@ fn scheduled_run(command: &Command) -> Option<&NewRun> {
 }
 
 /// Logs and counts a change that was applied.
-fn record(jobs: &Jobs, command: &Command) {
+fn record_applied(jobs: &Jobs, command: &Command) {
     if let Some(run) = scheduled_run(command) {
-        jobs.stats.fired.add(1, &[]);
+        jobs.stats.fired_schedules.add(1, &[]);
         tracing::info!(job = %run.job, run = %run.id, "schedule fired; queued a run");
     }
 
@@ -106,11 +108,11 @@ fn record(jobs: &Jobs, command: &Command) {
 fn record_end(jobs: &Jobs, id: RunId, end: &RunEnd) {
     match end {
         RunEnd::Succeeded => {
-            jobs.stats.ended.add(1, &[outcome("succeeded")]);
+            jobs.stats.finished_runs.add(1, &[outcome("succeeded")]);
             tracing::info!(run = %id, "run succeeded");
         }
         RunEnd::Failed(reason) => {
-            jobs.stats.ended.add(1, &[outcome("failed")]);
+            jobs.stats.finished_runs.add(1, &[outcome("failed")]);
             tracing::info!(run = %id, reason, "run failed");
         }
     }
@@ -140,31 +142,39 @@ pub(super) struct DecidedAction {
     pub(super) seen: Option<SeenRun>,
 }
 
-pub(super) async fn execute(jobs: &Jobs, decided: DecidedAction) -> Result<(), RetryLater> {
-    let DecidedAction {
-        action,
-        name,
-        phase,
-        seen,
-    } = decided;
+/// Sends the request for an action to the orchestrator.
+pub(super) async fn execute(jobs: &Jobs, request: DecidedAction) -> Result<(), RetryLater> {
+    match request.action {
+        RunAction::Create => create(jobs, request.name).await,
+        RunAction::Check => check(jobs, &request.name, request.phase).await,
+        RunAction::Unsuspend => unsuspend(jobs, &request.name, request.seen).await,
+        RunAction::Remove => remove(jobs, &request.name).await,
+    }
+}
 
-    let result = match action {
-        RunAction::Create => return create(jobs, name).await,
-        RunAction::Check => return check(jobs, &name, phase).await,
-        RunAction::Unsuspend => {
-            let instance = seen.and_then(|seen| seen.held).unwrap_or_default();
-            jobs.runner.unsuspend(&name, &instance).await
-        }
-        RunAction::Remove => {
-            // The orchestrator may have reported the run before this node's state had it.
-            let view = current_view(&jobs.store).await?;
-            if view.runs.get(&name.id).is_some_and(is_unfinished) {
-                return Ok(());
-            }
-            jobs.runner.delete(&name).await
-        }
-    };
+async fn unsuspend(jobs: &Jobs, name: &RunName, seen: Option<SeenRun>) -> Result<(), RetryLater> {
+    let instance = seen.and_then(|seen| seen.held).unwrap_or_default();
+    let result = jobs.runner.unsuspend(name, &instance).await;
+    retry_on_error(result, name, RunAction::Unsuspend)
+}
 
+async fn remove(jobs: &Jobs, name: &RunName) -> Result<(), RetryLater> {
+    // The orchestrator may have reported the run before this node's state had it.
+    let view = current_view(&jobs.store).await?;
+    if view.runs.get(&name.id).is_some_and(is_unfinished) {
+        return Ok(());
+    }
+
+    let result = jobs.runner.delete(name).await;
+    retry_on_error(result, name, RunAction::Remove)
+}
+
+/// Logs a failed request, and asks for its retry. A run that no longer exists needs none.
+fn retry_on_error(
+    result: Result<(), JobError>,
+    name: &RunName,
+    action: RunAction,
+) -> Result<(), RetryLater> {
     match result {
         Ok(()) | Err(JobError::Unknown) => Ok(()),
         Err(error) => {
@@ -186,34 +196,13 @@ pub(super) fn is_unfinished(run: &JobRun) -> bool {
 
 /// Creates a run in the orchestrator if the majority still wants it.
 async fn create(jobs: &Jobs, name: RunName) -> Result<(), RetryLater> {
-    let view = current_view(&jobs.store).await?;
-    let Some(run) = view.runs.get(&name.id) else {
+    let Some(run) = run_to_create(jobs, name).await? else {
         return Ok(());
     };
-    let RunPhase::Started {
-        at_ms,
-        is_created: false,
-    } = run.phase
-    else {
-        return Ok(());
-    };
+    let id = run.name.id;
+    let job = &run.name.job;
 
-    let Some(mut spec) = spec_of(jobs, name.id).await? else {
-        return Ok(());
-    };
-    if jobs.tracer.is_some() {
-        trace::hand_over(name.id, &mut spec);
-    }
-
-    let id = name.id;
-    let job = name.job.clone();
-    let start = RunToStart {
-        name,
-        spec,
-        queued_ms: run.queued_ms,
-        started_ms: at_ms,
-    };
-    match jobs.runner.create(&start).await {
+    match jobs.runner.create(&run).await {
         Ok(()) => propose(jobs, Command::Job(JobCommand::Created { id })).await,
         Err(JobError::Refused(reason)) => {
             tracing::warn!(%job, run = %id, reason, "the cluster rejected a run; it has failed");
@@ -225,6 +214,33 @@ async fn create(jobs: &Jobs, name: RunName) -> Result<(), RetryLater> {
             Err(RetryLater)
         }
     }
+}
+
+/// Reads the parameters of a run from the current state of the log. Returns `None` if the run was
+/// deleted or created since the decision to create it.
+async fn run_to_create(jobs: &Jobs, name: RunName) -> Result<Option<RunToStart>, StoreError> {
+    let view = current_view(&jobs.store).await?;
+    let Some(run) = view.runs.get(&name.id) else {
+        return Ok(None);
+    };
+    let started_ms = match run.phase {
+        RunPhase::Started { at_ms, is_created } if !is_created => at_ms,
+        _ => return Ok(None),
+    };
+
+    let Some(mut spec) = spec_of(jobs, name.id).await? else {
+        return Ok(None);
+    };
+    if jobs.tracer.is_some() {
+        trace::set_run_as_parent(name.id, &mut spec);
+    }
+
+    Ok(Some(RunToStart {
+        name,
+        spec,
+        queued_ms: run.queued_ms,
+        started_ms,
+    }))
 }
 
 /// A run that is gone from the orchestrator has failed, or can be forgotten.
@@ -247,8 +263,8 @@ async fn check(jobs: &Jobs, name: &RunName, phase: Option<RunPhase>) -> Result<(
     propose(jobs, Command::Job(JobCommand::Finish { id, end })).await
 }
 
-/// A run whose end is about to be stored, which removes its spec.
-struct EndingRun {
+/// The data for the span of a run that is about to finish.
+struct RunTrace {
     context: TraceContext,
     message: Message,
     span: SpanId,
@@ -256,10 +272,10 @@ struct EndingRun {
     has_failed: bool,
 }
 
-impl EndingRun {
-    /// Captures the run that `command` ends. Returns `None` for other commands, and for runs
-    /// without a trace.
-    async fn of(jobs: &Jobs, command: &Command) -> Option<Self> {
+impl RunTrace {
+    /// Reads the trace of the run that `command` finishes. Returns `None` for other commands and
+    /// for runs without a trace. Tracing is best effort, so a failed read is `None` too.
+    async fn read(jobs: &Jobs, command: &Command) -> Option<Self> {
         let Command::Job(JobCommand::Finish { id, end }) = command else {
             return None;
         };
@@ -287,7 +303,8 @@ impl EndingRun {
         })
     }
 
-    fn record(self, jobs: &Jobs) {
+    /// Exports the span that covers the run from its start until now.
+    fn export(self, jobs: &Jobs) {
         let Some(tracer) = &jobs.tracer else { return };
         let Self {
             context,
@@ -297,7 +314,8 @@ impl EndingRun {
             has_failed,
         } = self;
 
-        // A scheduled run has stored its own span, and has no sender.
+        // The stored context names the span that requested the run. A scheduled run has no
+        // requester, and stores its own span instead.
         let sender = if context.span == span {
             None
         } else {

@@ -110,9 +110,9 @@ impl Jobs {
         let stored = self.store_once(JobCommand::Run(run), key).await;
 
         let counter = if stored.is_ok() {
-            &self.stats.asked
+            &self.stats.enqueued_runs
         } else {
-            &self.stats.refused
+            &self.stats.rejected_runs
         };
         counter.add(1, &[]);
 

@@ -70,44 +70,62 @@ fn failure_of(jobs: &Jobs, job: &FunctionId, name: &str) -> Option<String> {
 pub(super) struct ReportedCauses(BTreeSet<(FunctionId, String)>);
 
 impl ReportedCauses {
-    /// Logs each new cause once per job, and reports it to the orchestrator. `depends` has the
-    /// dependencies of the runs.
+    /// Logs each new cause once per job, and reports it to the orchestrator. A cause that has ended
+    /// is forgotten, so that it is reported again if it recurs.
     pub(super) fn report(
         &mut self,
         jobs: &Jobs,
         view: &JobsView,
         seen: &SeenRuns,
-        depends: &BTreeMap<RunId, Vec<String>>,
+        dependencies: &BTreeMap<RunId, Vec<String>>,
     ) {
-        let former = std::mem::take(&mut self.0);
-        // The queued runs of a job mostly have the same dependencies, which are checked once.
-        let mut checked = BTreeSet::new();
+        let mut current_causes = BTreeSet::new();
 
-        for (id, run) in &view.runs {
-            let reason = match (&run.phase, depends.get(id)) {
-                (RunPhase::Queued, Some(names)) if !checked.contains(&(&run.job, names)) => {
-                    checked.insert((&run.job, names));
-                    dependency_failure(jobs, &run.job, names)
-                }
-                (RunPhase::Started { .. }, _) => seen.get(id).and_then(SeenRun::reason),
-                _ => None,
-            };
-            let Some(reason) = reason else { continue };
-
+        for (run, reason) in run_failures(jobs, view, seen, dependencies) {
             let cause = (run.job.clone(), cause_of(&reason));
-            let is_reported = former.contains(&cause) || self.0.contains(&cause);
-            self.0.insert(cause);
-
-            if !is_reported {
-                tracing::warn!(job = %run.job, run = %id, reason, "run cannot start or has failed");
-                let name = RunName {
-                    id: *id,
-                    job: run.job.clone(),
-                };
-                jobs.runner.report_failure(&name, &reason);
+            if !self.0.contains(&cause) && !current_causes.contains(&cause) {
+                let RunName { job, id } = &run;
+                tracing::warn!(%job, run = %id, reason, "run cannot start or has failed");
+                jobs.runner.report_failure(&run, &reason);
             }
+            current_causes.insert(cause);
+        }
+
+        self.0 = current_causes;
+    }
+}
+
+/// Lists the runs that cannot start or have failed, each with the reason. Of the queued runs that
+/// have the same job and dependencies, only the first is checked, since all share its reason.
+fn run_failures(
+    jobs: &Jobs,
+    view: &JobsView,
+    observed_runs: &SeenRuns,
+    dependencies: &BTreeMap<RunId, Vec<String>>,
+) -> Vec<(RunName, String)> {
+    let mut failures = Vec::new();
+    let mut checked_dependencies = BTreeSet::new();
+
+    for (&id, run) in &view.runs {
+        let reason = match (&run.phase, dependencies.get(&id)) {
+            (RunPhase::Queued, Some(names)) => {
+                let is_first = checked_dependencies.insert((&run.job, names));
+                if !is_first {
+                    continue;
+                }
+                dependency_failure(jobs, &run.job, names)
+            }
+            (RunPhase::Started { .. }, _) => observed_runs.get(&id).and_then(SeenRun::reason),
+            _ => None,
+        };
+
+        if let Some(reason) = reason {
+            let job = run.job.clone();
+            failures.push((RunName { id, job }, reason));
         }
     }
+
+    failures
 }
 
 /// Removes what differs between runs and attempts with the same cause: the names of Jobs and pods,

@@ -67,20 +67,15 @@ pub(crate) fn resolve(
     request: &RunRequest,
     requester: Requester,
 ) -> Result<RunSpec, RunRefusal> {
-    let image = request.image.as_deref().map_or("", str::trim);
-    let image = match image {
-        "" => job.image.clone(),
-        image if may_run(job, image) => image.to_owned(),
-        image => return Err(RunRefusal::Image(truncated(image, QUOTED_IMAGE_CHARS))),
-    };
+    let image = choose_image(job, request)?;
 
-    let requested = request.environments.as_deref().unwrap_or_default();
-    check_variables(job, requested, requester)?;
+    let variables = request.environments.as_deref().unwrap_or_default();
+    check_variables(job, variables, requester)?;
 
     let depends_on = request.depends_on.as_ref().unwrap_or(&job.depends_on);
     let counts = [
         request.args.as_ref().map_or(0, Vec::len),
-        requested.len(),
+        variables.len(),
         depends_on.len(),
     ];
     if counts.into_iter().any(|count| count > ENTRIES_MAX) {
@@ -90,8 +85,8 @@ pub(crate) fn resolve(
     let run = RunSpec {
         image,
         args: request.args.clone(),
-        environments: merged(&job.environments, requested),
-        resources: capped(&job.resources, request.resources.as_ref())?,
+        environments: merge_variables(&job.environments, variables),
+        resources: cap_resources(&job.resources, request.resources.as_ref())?,
         depends_on: depends_on.clone(),
         // These come from the definition, whatever the request contains, as in SlimFaas (.NET).
         backoff_limit: job.backoff_limit,
@@ -101,7 +96,17 @@ pub(crate) fn resolve(
 
     match requester {
         Requester::Inside => Ok(run),
+        // External callers may set arguments and variables, but must not choose what runs.
         Requester::Outside => check_unchanged(job, run),
+    }
+}
+
+/// Returns the requested image if the job allows it, or the job's own if the request names none.
+fn choose_image(job: &JobSpec, request: &RunRequest) -> Result<String, RunRefusal> {
+    match request.image.as_deref().map(str::trim) {
+        None | Some("") => Ok(job.image.clone()),
+        Some(image) if may_run(job, image) => Ok(image.to_owned()),
+        Some(image) => Err(RunRefusal::Image(truncated(image, QUOTED_IMAGE_CHARS))),
     }
 }
 
@@ -203,7 +208,7 @@ fn check_variables(
 }
 
 /// Merges variables by name; the request takes precedence.
-fn merged(defined: &[EnvVar], requested: &[EnvVar]) -> Vec<EnvVar> {
+fn merge_variables(defined: &[EnvVar], requested: &[EnvVar]) -> Vec<EnvVar> {
     let kept = defined.iter().filter(|defined| {
         !requested
             .iter()
@@ -213,7 +218,10 @@ fn merged(defined: &[EnvVar], requested: &[EnvVar]) -> Vec<EnvVar> {
 }
 
 /// The requested quantities, capped at those of the job.
-fn capped(defined: &Resources, requested: Option<&Resources>) -> Result<Resources, RunRefusal> {
+fn cap_resources(
+    defined: &Resources,
+    requested: Option<&Resources>,
+) -> Result<Resources, RunRefusal> {
     let Some(requested) = requested else {
         return Ok(defined.clone());
     };
@@ -229,7 +237,7 @@ fn cap(
 ) -> Result<BTreeMap<String, String>, RunRefusal> {
     let mut all = defined.clone();
     for (name, quantity) in requested {
-        let wanted = quantity::parse(quantity).ok_or_else(|| RunRefusal::Quantity {
+        let amount = quantity::parse(quantity).ok_or_else(|| RunRefusal::Quantity {
             name: truncated(name, QUOTED_CHARS),
             quantity: truncated(quantity, QUOTED_CHARS),
         })?;
@@ -238,7 +246,7 @@ fn cap(
         let allowed = defined
             .get(name)
             .and_then(|defined| quantity::parse(defined));
-        if allowed.is_some_and(|allowed| wanted <= allowed) {
+        if allowed.is_some_and(|allowed| amount <= allowed) {
             all.insert(name.clone(), quantity.clone());
         }
     }

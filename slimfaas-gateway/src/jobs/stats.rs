@@ -10,41 +10,41 @@ use slimfaas_store::state::jobs::plan::RunPhase;
 
 /// Job counters of this process.
 pub struct JobStats {
-    pub(super) asked: Counter<u64>,
-    pub(super) refused: Counter<u64>,
-    pub(super) ended: Counter<u64>,
-    pub(super) fired: Counter<u64>,
-    pub(super) skipped: Counter<u64>,
-    pub(super) not_taken: Counter<u64>,
+    pub(super) enqueued_runs: Counter<u64>,
+    pub(super) rejected_runs: Counter<u64>,
+    pub(super) finished_runs: Counter<u64>,
+    pub(super) fired_schedules: Counter<u64>,
+    pub(super) skipped_instants: Counter<u64>,
+    pub(super) failed_requests: Counter<u64>,
 }
 
 impl JobStats {
     /// Declares the counters.
     pub fn new(instruments: &Instruments) -> Self {
         Self {
-            asked: instruments.counter(
+            enqueued_runs: instruments.counter(
                 "slimfaas_job_runs_asked_total",
                 "Runs that this gateway enqueued for callers.",
             ),
-            refused: instruments.counter(
+            rejected_runs: instruments.counter(
                 "slimfaas_job_runs_refused_total",
                 "Runs that this gateway rejected because of a limit or a lost quorum.",
             ),
-            ended: instruments.labelled_counter(
+            finished_runs: instruments.labelled_counter(
                 "slimfaas_job_runs_ended_total",
                 "Runs whose end this gateway recorded as the leader.",
                 ["succeeded", "failed"].map(outcome),
             ),
-            fired: instruments.counter(
+            fired_schedules: instruments.counter(
                 "slimfaas_job_schedules_fired_total",
                 "Runs that schedules created while this gateway was the leader.",
             ),
-            skipped: instruments.counter(
+            skipped_instants: instruments.counter(
                 "slimfaas_job_schedules_skipped_total",
-                "Instants that schedules skipped because of their concurrency policy, while this \
+                "Instants that schedules skipped_instants because of their concurrency policy, while this \
                  gateway was the leader.",
             ),
-            not_taken: instruments.counter(
+            failed_requests: instruments.counter(
                 "slimfaas_job_runs_not_taken_total",
                 "Requests of this gateway, as the leader, to start or remove a run that failed in \
                  the cluster.",
@@ -60,27 +60,30 @@ pub(super) fn outcome(name: &'static str) -> KeyValue {
 /// Declares the number of runs in each state, for each job that has runs.
 pub fn register_runs(instruments: &Instruments, store: &Store) {
     let help = "Runs of jobs, by state; `started` ones count against the limit.";
-    instruments
-        .per_workload()
-        .observe(store.clone())
-        .amount("slimfaas_job_runs", help, runs);
+    instruments.per_workload().observe(store.clone()).amount(
+        "slimfaas_job_runs",
+        help,
+        observe_runs,
+    );
 }
 
-fn runs(store: &Store, series: &Series<'_>) {
+/// Reports the number of runs in each state, for each job that has runs.
+fn observe_runs(store: &Store, series: &Series<'_>) {
     // Failures of the store are reported elsewhere.
     let view = store.try_read(Store::jobs).unwrap_or_default();
 
-    let mut of_jobs: BTreeMap<FunctionId, [u64; 3]> = BTreeMap::new();
+    let mut counts_by_job: BTreeMap<FunctionId, [u64; 3]> = BTreeMap::new();
     for run in view.runs.into_values() {
-        let [queued, started, finished] = of_jobs.entry(run.job).or_default();
+        let [queued, started, finished] = counts_by_job.entry(run.job).or_default();
         match run.phase {
             RunPhase::Queued => *queued += 1,
+            // A run that is being deleted still counts against the concurrency limit.
             RunPhase::Started { .. } | RunPhase::Deleting { .. } => *started += 1,
             RunPhase::Finished { .. } => *finished += 1,
         }
     }
 
-    for (job, counts) in of_jobs {
+    for (job, counts) in counts_by_job {
         for (state, count) in ["queued", "started", "finished"].into_iter().zip(counts) {
             let labels = [
                 KeyValue::new("job", Arc::clone(&job.name)),

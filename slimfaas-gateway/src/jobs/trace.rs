@@ -38,7 +38,7 @@ pub(super) fn store(spec: &mut RunSpec, context: &TraceContext) {
 }
 
 /// Spans of the run's process become children of the run's own span.
-pub(super) fn hand_over(run: RunId, spec: &mut RunSpec) {
+pub(super) fn set_run_as_parent(run: RunId, spec: &mut RunSpec) {
     let Some(mut context) = read(spec).filter(|context| context.is_sampled) else {
         return;
     };

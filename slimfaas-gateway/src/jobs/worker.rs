@@ -46,7 +46,7 @@ const PASS_SPACING: Duration = Duration::from_millis(20);
 /// are seconds.
 const KEEP_AWAKE_EVERY: Duration = Duration::from_secs(1);
 
-/// The cluster is asked about a created run that is missing for this long. Longer than a watch
+/// The orchestrator is asked about a created run that is missing for this long. Longer than a watch
 /// lags.
 const MISSING_AFTER: Duration = Duration::from_secs(5);
 
@@ -77,15 +77,15 @@ pub struct JobsWorker {
     wake: Arc<dyn Wake>,
     causes: ReportedCauses,
     /// Dependencies of queued and started runs.
-    depends: BTreeMap<RunId, Vec<String>>,
-    failed: BTreeMap<RunId, FailedAction>,
-    done: BTreeMap<RunId, RecentAction>,
+    dependencies: BTreeMap<RunId, Vec<String>>,
+    failed_actions: BTreeMap<RunId, FailedAction>,
+    recent_actions: BTreeMap<RunId, RecentAction>,
     /// Created runs that the orchestrator does not show.
     missing: GracePeriods<RunId>,
     /// Queued runs whose job or dependency does not exist.
     unsatisfiable: GracePeriods<RunId>,
     /// Requests in progress, by their task in `requests`.
-    busy: BTreeMap<task::Id, (RunId, RunAction)>,
+    pending_actions: BTreeMap<task::Id, (RunId, RunAction)>,
     requests: JoinSet<Result<(), RetryLater>>,
 }
 
@@ -137,12 +137,12 @@ impl JobsWorker {
             jobs,
             wake,
             causes: ReportedCauses::default(),
-            depends: BTreeMap::new(),
-            failed: BTreeMap::new(),
-            done: BTreeMap::new(),
+            dependencies: BTreeMap::new(),
+            failed_actions: BTreeMap::new(),
+            recent_actions: BTreeMap::new(),
             missing: GracePeriods::new(MISSING_AFTER),
             unsatisfiable: GracePeriods::new(UNSATISFIABLE_AFTER),
-            busy: BTreeMap::new(),
+            pending_actions: BTreeMap::new(),
             requests: JoinSet::new(),
         }
     }
@@ -172,7 +172,7 @@ impl JobsWorker {
                 RETRY_DELAY
             });
 
-            changes.follows_functions = !self.depends.is_empty();
+            changes.follows_functions = !self.dependencies.is_empty();
             tokio::select! {
                 // One pass serves all changes within a moment.
                 () = changes.any() => tokio::time::sleep(PASS_SPACING).await,
@@ -230,18 +230,21 @@ impl JobsWorker {
         }
     }
 
+    /// Compares the runs of the log with those of the orchestrator. Sends the resulting requests,
+    /// and adds the resulting commands and deadlines to `pass`.
     fn reconcile_runs(&mut self, view: &JobsView, pass: &mut Pass) {
         // Nothing can be decided before the orchestrator has listed its runs.
-        let Some(seen) = self.jobs.runner.runs().borrow().clone() else {
+        let Some(observed_runs) = self.jobs.runner.runs().borrow().clone() else {
             return;
         };
-        self.causes.report(&self.jobs, view, &seen, &self.depends);
+        self.causes
+            .report(&self.jobs, view, &observed_runs, &self.dependencies);
 
-        let actions = self.decide_runs(view, &seen);
+        let actions = self.decide_runs(view, &observed_runs);
         pass.commands
             .extend(actions.commands.into_iter().map(Command::Job));
         for (id, action) in actions.requests {
-            self.request(id, action, view, &seen);
+            self.spawn_request(id, action, view, &observed_runs);
         }
 
         if let Some(expiry_ms) = actions.next_expiry_ms {
@@ -251,30 +254,36 @@ impl JobsWorker {
         if let Some(time) = self.time_to_next_deadline() {
             pass.repeat_within(time);
         }
-        if self.depends.values().any(|names| !names.is_empty()) {
+        // Each pass marks the dependencies of runs as called, which keeps them from scaling down.
+        if self.dependencies.values().any(|names| !names.is_empty()) {
             pass.repeat_within(KEEP_AWAKE_EVERY);
         }
     }
 
-    fn decide_runs(&mut self, view: &JobsView, seen: &SeenRuns) -> RunActions {
+    /// Advances the timers of all runs, and decides the actions that are due.
+    fn decide_runs(&mut self, view: &JobsView, observed_runs: &SeenRuns) -> RunActions {
         let now = clock::now();
-        self.failed
-            .retain(|id, _| view.runs.contains_key(id) || seen.contains_key(id));
-        self.done.retain(|_, done| done.repeat_at > now);
+        // Forget the backoff of runs that are gone, and let requests without effect be repeated.
+        self.failed_actions
+            .retain(|id, _| view.runs.contains_key(id) || observed_runs.contains_key(id));
+        self.recent_actions
+            .retain(|_, recent| recent.repeat_at > now);
 
-        let unseen = view
+        // Watches lag, so a created run only counts as missing after a grace period.
+        let unobserved_runs = view
             .runs
             .iter()
-            .filter(|(id, run)| actions::is_created(run) && !seen.contains_key(id))
+            .filter(|(id, run)| actions::is_created(run) && !observed_runs.contains_key(id))
             .map(|(id, _)| *id);
-        let missing = self.missing.update(unseen.collect(), now);
+        let missing = self.missing.update(unobserved_runs.collect(), now);
 
-        let waiting = self.waiting_runs(view);
+        // A missing job or dependency may still be deployed, so it has a grace period too.
+        let waiting = self.wake_dependencies(view);
         let unsatisfiable = self.unsatisfiable.update(waiting.unsatisfiable, now);
 
         actions::for_runs(&RunsInput {
             view,
-            seen,
+            seen: observed_runs,
             now_ms: self.jobs.store.time_ms(),
             concurrency: &self.concurrency_limits(view),
             blocked: &waiting.blocked,
@@ -286,9 +295,9 @@ impl JobsWorker {
 
     /// Returns the runs with a request in progress, or in backoff.
     fn busy_runs(&self, now: Instant) -> BTreeSet<RunId> {
-        let in_progress = self.busy.values().map(|(id, _)| *id);
+        let in_progress = self.pending_actions.values().map(|(id, _)| *id);
         let in_backoff = self
-            .failed
+            .failed_actions
             .iter()
             .filter(|(_, failed)| failed.retry_at > now)
             .map(|(id, _)| *id);
@@ -307,8 +316,8 @@ impl JobsWorker {
 
     /// Returns the time until a missing run is checked, or a request is repeated.
     fn time_to_next_deadline(&self) -> Option<Duration> {
-        let retries = self.failed.values().map(|failed| failed.retry_at);
-        let repeats = self.done.values().map(|done| done.repeat_at);
+        let retries = self.failed_actions.values().map(|failed| failed.retry_at);
+        let repeats = self.recent_actions.values().map(|recent| recent.repeat_at);
         let deadlines = self.missing.deadlines().chain(retries).chain(repeats);
 
         let now = clock::now();
@@ -318,25 +327,25 @@ impl JobsWorker {
 
     /// Reads the dependencies of new runs, and forgets those of finished ones.
     async fn read_dependencies(&mut self, view: &JobsView) -> Result<(), StoreError> {
-        self.depends
+        self.dependencies
             .retain(|id, _| view.runs.get(id).is_some_and(is_unfinished));
 
         for (id, run) in &view.runs {
-            if is_unfinished(run) && !self.depends.contains_key(id) {
+            if is_unfinished(run) && !self.dependencies.contains_key(id) {
                 let spec = spec_of(&self.jobs, *id).await?.unwrap_or_default();
-                self.depends.insert(*id, spec.depends_on);
+                self.dependencies.insert(*id, spec.depends_on);
             }
         }
         Ok(())
     }
 
-    /// Finds the runs that cannot start, and wakes the dependencies of all unfinished runs.
-    fn waiting_runs(&self, view: &JobsView) -> WaitingRuns {
+    /// Wakes the dependencies of all unfinished runs, and returns the runs that cannot start yet.
+    fn wake_dependencies(&self, view: &JobsView) -> WaitingRuns {
         let definitions = &self.jobs.definitions;
-        let is_listed = definitions.listing() == Listing::Complete;
+        let are_all_jobs_known = definitions.listing() == Listing::Complete;
         let mut waiting = WaitingRuns::default();
 
-        for (id, names) in &self.depends {
+        for (id, names) in &self.dependencies {
             let Some(run) = view.runs.get(id) else {
                 continue;
             };
@@ -349,7 +358,7 @@ impl JobsWorker {
                 waiting.blocked.insert(*id);
             }
 
-            let lacks_job = is_listed && definitions.find(&run.job).is_none();
+            let lacks_job = are_all_jobs_known && definitions.find(&run.job).is_none();
             let lacks_dependency = states.contains(&RunDependency::Absent);
             if run.phase == RunPhase::Queued && (lacks_job || lacks_dependency) {
                 waiting.unsatisfiable.insert(*id);
@@ -376,7 +385,8 @@ impl JobsWorker {
         state
     }
 
-    /// Returns the command for an instant of a schedule, or `None` if the decision must wait.
+    /// Returns the command for a due instant of a schedule, or `None` if the decision must wait. An
+    /// instant whose run is impossible is still recorded, so that it is not due again.
     fn fire(&self, due: &DueSchedule) -> Option<Command> {
         let job = &due.job;
         let Some(definition) = self.jobs.definitions.find(job) else {
@@ -385,7 +395,7 @@ impl JobsWorker {
                 return None;
             }
             tracing::warn!(%job, "skipping a scheduled run: the job is not defined");
-            return Some(fire_command(due, None));
+            return Some(skip_command(due));
         };
 
         let run = match self.scheduled_run(due, &definition.spec) {
@@ -396,14 +406,14 @@ impl JobsWorker {
                     %error,
                     "skipping a scheduled run: its spec is no longer valid"
                 );
-                return Some(fire_command(due, None));
+                return Some(skip_command(due));
             }
         };
 
         // During an upgrade, older gateways cannot apply the command that prevents overlaps.
         let forbids_overlap = due.request.concurrency_policy == Some(ConcurrencyPolicy::Forbid);
         if !forbids_overlap || self.jobs.store.version() < VERSION_DURABLE_CALLS {
-            return Some(fire_command(due, Some(run)));
+            return Some(fire_command(due, run));
         }
 
         Some(Command::Tick {
@@ -437,31 +447,41 @@ impl JobsWorker {
 
     /// Sends a request to the orchestrator, unless it was sent a moment ago or too many are in
     /// progress. The next pass repeats the decision.
-    fn request(&mut self, id: RunId, action: RunAction, view: &JobsView, seen: &SeenRuns) {
-        let is_done = self.done.get(&id).is_some_and(|done| done.action == action);
-        if is_done || self.requests.len() >= REQUESTS_MAX {
+    fn spawn_request(
+        &mut self,
+        id: RunId,
+        action: RunAction,
+        view: &JobsView,
+        observed_runs: &SeenRuns,
+    ) {
+        let was_just_sent = self
+            .recent_actions
+            .get(&id)
+            .is_some_and(|recent| recent.action == action);
+        if was_just_sent || self.requests.len() >= REQUESTS_MAX {
             return;
         }
 
-        let run = view.runs.get(&id);
-        let seen = seen.get(&id);
-        let job = match (run, seen) {
-            (Some(run), _) => run.job.clone(),
-            (None, Some(seen)) => seen.job.clone(),
+        // A run may exist only in the log, or only in the orchestrator.
+        let stored_run = view.runs.get(&id);
+        let observed_run = observed_runs.get(&id);
+        let job = match (stored_run, observed_run) {
+            (Some(stored_run), _) => stored_run.job.clone(),
+            (None, Some(observed_run)) => observed_run.job.clone(),
             (None, None) => return,
         };
-        let decided = DecidedAction {
+        let request = DecidedAction {
             action,
             name: RunName { id, job },
-            phase: run.map(|run| run.phase.clone()),
-            seen: seen.cloned(),
+            phase: stored_run.map(|run| run.phase.clone()),
+            seen: observed_run.cloned(),
         };
 
         let jobs = self.jobs.clone();
         let task = self
             .requests
-            .spawn(async move { executor::execute(&jobs, decided).await });
-        self.busy.insert(task.id(), (id, action));
+            .spawn(async move { executor::execute(&jobs, request).await });
+        self.pending_actions.insert(task.id(), (id, action));
     }
 
     fn request_ended(&mut self, joined: Result<(task::Id, Result<(), RetryLater>), JoinError>) {
@@ -469,15 +489,16 @@ impl JobsWorker {
             Ok((task, _)) => *task,
             Err(error) => error.id(),
         };
-        let Some((id, action)) = self.busy.remove(&task) else {
+        let Some((id, action)) = self.pending_actions.remove(&task) else {
             return;
         };
 
         match joined {
             Ok((_, Ok(()))) => {
-                self.failed.remove(&id);
+                self.failed_actions.remove(&id);
                 let repeat_at = clock::now() + EFFECT_TIMEOUT;
-                self.done.insert(id, RecentAction { action, repeat_at });
+                self.recent_actions
+                    .insert(id, RecentAction { action, repeat_at });
             }
             Ok((_, Err(RetryLater))) => self.back_off(id),
             Err(error) => {
@@ -488,23 +509,33 @@ impl JobsWorker {
     }
 
     fn back_off(&mut self, id: RunId) {
-        self.jobs.stats.not_taken.add(1, &[]);
+        self.jobs.stats.failed_requests.add(1, &[]);
 
         let mut backoff = self
-            .failed
+            .failed_actions
             .remove(&id)
             .map_or(BACKOFF, |failed| failed.backoff);
         let retry_at = clock::now() + backoff.next_delay();
-        self.failed.insert(id, FailedAction { backoff, retry_at });
+        self.failed_actions
+            .insert(id, FailedAction { backoff, retry_at });
     }
 }
 
-/// Returns the command that marks an instant as fired, and queues its run if it has one.
-fn fire_command(due: &DueSchedule, run: Option<NewRun>) -> Command {
+/// Returns the command that marks an instant as fired, and queues its run.
+fn fire_command(due: &DueSchedule, run: NewRun) -> Command {
     Command::Job(JobCommand::Fire {
         schedule: due.schedule,
         planned_ms: due.planned_ms,
-        run,
+        run: Some(run),
+    })
+}
+
+/// Returns the command that marks an instant as fired without a run.
+fn skip_command(due: &DueSchedule) -> Command {
+    Command::Job(JobCommand::Fire {
+        schedule: due.schedule,
+        planned_ms: due.planned_ms,
+        run: None,
     })
 }
 

@@ -78,7 +78,7 @@ struct FinishedFetch {
 struct Collector {
     last_fetches: BTreeMap<FunctionId, LastFetch>,
     due: BTreeSet<DueFetch>,
-    running: JoinSet<FinishedFetch>,
+    running_fetches: JoinSet<FinishedFetch>,
     /// Generation of the registry whose changes have been examined.
     generation: u64,
     /// Number of refreshes that had been requested at the last examination.
@@ -91,7 +91,7 @@ struct Collector {
 
 impl Collector {
     /// Starts over if the node's id is new: a restore or a reset has replaced the stored documents.
-    async fn follow_store(&mut self, store: &Store) {
+    async fn reset_if_store_replaced(&mut self, store: &Store) {
         let node = Some(store.me().node);
         if node == self.store_node {
             return;
@@ -105,30 +105,35 @@ impl Collector {
     }
 
     /// Queues the fetches that are due: among all functions for a new refresh, and otherwise among
-    /// the changed ones.
+    /// the changed ones. `refreshes` is the number of refreshes requested so far.
     fn queue_fetches(&mut self, documents: &ApiDocuments, refreshes: u64) {
-        let changed = documents.registry.changed_since(&mut self.generation);
+        let changed_ids = documents.registry.changed_since(&mut self.generation);
         let is_new_refresh = refreshes != self.refreshes;
         self.refreshes = refreshes;
 
+        // Until a client asks for documents, only the leader fetches, to update the stored ones.
         let maintains_documents = self.had_documents && documents.store.role().borrow().leads;
         if refreshes == 0 && !maintains_documents {
             return;
         }
 
-        let view = documents.registry.view();
-        if !is_new_refresh && let Some(changed) = changed {
-            for function in changed.iter().filter_map(|id| view.function(id)) {
+        if !is_new_refresh && let Some(changed_ids) = changed_ids {
+            let view = documents.registry.view();
+            for function in changed_ids.iter().filter_map(|id| view.function(id)) {
                 self.queue_if_due(function);
             }
-            return;
+        } else {
+            self.examine_all_functions(documents);
         }
+    }
 
+    /// Queues the due fetches of all functions, and forgets the deleted functions.
+    fn examine_all_functions(&mut self, documents: &ApiDocuments) {
+        let view = documents.registry.view();
         for function in view.iter() {
             self.queue_if_due(function);
         }
 
-        // Forget deleted functions.
         self.last_fetches
             .retain(|id, _| view.function(id).is_some());
         documents
@@ -148,7 +153,7 @@ impl Collector {
     }
 
     fn start_fetches(&mut self, documents: &ApiDocuments) {
-        while self.running.len() < FETCH_CONCURRENCY
+        while self.running_fetches.len() < FETCH_CONCURRENCY
             && let Some(due) = self.due.pop_first()
         {
             let Some(function) = documents.registry.view().function(&due.function).cloned() else {
@@ -164,13 +169,13 @@ impl Collector {
 
             let connector = Arc::clone(&documents.connector);
             let memory = documents.limits.parsed_document;
-            self.running
+            self.running_fetches
                 .spawn(fetch_document(connector, function, memory));
         }
     }
 
     /// Stores a fetched document, or records the failure.
-    async fn finish(&mut self, documents: &ApiDocuments, fetch: FinishedFetch) {
+    async fn store_result(&mut self, documents: &ApiDocuments, fetch: FinishedFetch) {
         let FinishedFetch { function, text } = fetch;
         let stored = match text {
             Ok(text) => documents.store_document(&function, text).await,
@@ -222,14 +227,14 @@ impl ApiDocuments {
         let _ = timeout(REFRESH_TIMEOUT, self.store.opened()).await;
 
         let mut request = 0;
-        self.wanted.send_modify(|count| {
+        self.requested_refreshes.send_modify(|count| {
             *count += 1;
             request = *count;
         });
 
         // Slow functions appear in a later response.
-        let mut handled = self.handled.subscribe();
-        let fetched = handled.wait_for(|handled| *handled >= request);
+        let mut completed_refreshes = self.completed_refreshes.subscribe();
+        let fetched = completed_refreshes.wait_for(|completed| *completed >= request);
         let _ = timeout(REFRESH_TIMEOUT, fetched).await;
     }
 
@@ -246,34 +251,39 @@ impl ApiDocuments {
         }
     }
 
-    /// Collects documents for as long as it is polled.
+    /// Fetches and stores documents for as long as it is polled.
+    ///
+    /// [`Self::refresh`] increments `requested_refreshes`, and waits until this loop has raised
+    /// `completed_refreshes` to the same number.
     pub(crate) async fn collect(self: Arc<Self>) {
-        let mut wanted = self.wanted.subscribe();
-        let mut changes = self.registry.changes();
-        let mut problems = self.store.problems();
+        // The senders live as long as `self`, so waiting for a change never fails.
+        let mut requested_refreshes = self.requested_refreshes.subscribe();
+        let mut function_changes = self.registry.changes();
+        let mut store_problems = self.store.problems();
         let mut collector = Collector::default();
 
         loop {
-            collector.follow_store(&self.store).await;
+            collector.reset_if_store_replaced(&self.store).await;
 
-            let refreshes = *wanted.borrow_and_update();
-            collector.queue_fetches(&self, refreshes);
+            let latest_refresh = *requested_refreshes.borrow_and_update();
+            collector.queue_fetches(&self, latest_refresh);
             collector.start_fetches(&self);
-            if collector.running.is_empty() {
-                self.handled.send_replace(refreshes);
+            // With no fetch running, none is queued either, so all refreshes so far are complete.
+            if collector.running_fetches.is_empty() {
+                self.completed_refreshes.send_replace(latest_refresh);
             }
 
             tokio::select! {
-                Some(ended) = collector.running.join_next() => {
+                Some(result) = collector.running_fetches.join_next() => {
                     // Documents are stored one by one, so that their total stays within the limit.
-                    if let Some(fetch) = workers::unless_panicked(ended) {
-                        collector.finish(&self, fetch).await;
+                    if let Some(fetch) = workers::unless_panicked(result) {
+                        collector.store_result(&self, fetch).await;
                     }
                 }
-                // The senders live as long as `self`.
-                _ = problems.changed() => {}
-                _ = wanted.changed() => {}
-                _ = changes.changed() => {}
+                // The store's problems change when it has opened, also after a restore.
+                _ = store_problems.changed() => {}
+                _ = requested_refreshes.changed() => {}
+                _ = function_changes.changed() => {}
             }
         }
     }

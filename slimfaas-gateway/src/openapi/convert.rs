@@ -43,30 +43,31 @@ const FORM_BYTES: usize = 5 * OBJECT_BYTES;
 /// Memory of the objects around the schema of a media type, in bytes.
 const MEDIA_TYPE_BYTES: usize = 2 * OBJECT_BYTES;
 
-/// Converts a Swagger 2 document to OpenAPI 3.0.
-pub(super) fn from_swagger(mut old: Value, budget: &GrowthBudget) -> Value {
+/// Converts a Swagger 2 document to OpenAPI 3.0. If `budget` is exhausted afterwards, the result is
+/// incomplete, and the caller must reject it.
+pub(super) fn from_swagger(mut swagger: Value, budget: &GrowthBudget) -> Value {
     let defaults = SwaggerDefaults {
-        parameters: old["parameters"].take(),
-        consumes: old["consumes"].take(),
-        produces: old["produces"].take(),
+        parameters: swagger["parameters"].take(),
+        consumes: swagger["consumes"].take(),
+        produces: swagger["produces"].take(),
         budget,
     };
 
-    let mut paths = old["paths"].take();
+    let mut paths = swagger["paths"].take();
     for item in members_mut(&mut paths).filter_map(Value::as_object_mut) {
         defaults.convert_path_item(item);
     }
 
-    let components = defaults.convert_components(&mut old);
-    let base_path = old["basePath"].as_str().unwrap_or("/");
+    let components = defaults.convert_components(&mut swagger);
+    let base_path = swagger["basePath"].as_str().unwrap_or("/");
     let servers = json!([{"url": base_path}]);
 
     // `json!` would copy these values.
     Value::from_iter([
         ("openapi", Value::from("3.0.3")),
-        ("info", old["info"].take()),
+        ("info", swagger["info"].take()),
         ("servers", servers),
-        ("security", old["security"].take()),
+        ("security", swagger["security"].take()),
         ("paths", paths),
         ("components", components),
     ])
@@ -90,21 +91,22 @@ struct SwaggerDefaults<'a> {
 
 impl SwaggerDefaults<'_> {
     /// Takes the reusable definitions out of a document, and returns them as its `components`.
-    fn convert_components(&self, old: &mut Value) -> Value {
-        let mut responses = old["responses"].take();
+    fn convert_components(&self, swagger: &mut Value) -> Value {
+        let mut responses = swagger["responses"].take();
         for response in members_mut(&mut responses) {
             self.convert_response(response, &self.produces);
         }
 
-        let mut schemes = old["securityDefinitions"].take();
+        let mut schemes = swagger["securityDefinitions"].take();
         for scheme in members_mut(&mut schemes) {
             if !self.budget.spend(SECURITY_SCHEME_BYTES) {
+                // An exhausted budget rejects the whole document, so the rest needs no conversion.
                 break;
             }
             convert_security(scheme);
         }
 
-        let mut schemas = old["definitions"].take();
+        let mut schemas = swagger["definitions"].take();
         for schema in members_mut(&mut schemas) {
             convert_schema(schema);
         }
@@ -173,10 +175,11 @@ impl SwaggerDefaults<'_> {
             .remove("consumes")
             .unwrap_or_else(|| self.budget.copy(&self.consumes));
 
-        let mut kept = Vec::new();
-        let mut form = Vec::new();
+        let mut plain_parameters = Vec::new();
+        let mut form_fields = Vec::new();
         for mut parameter in parameters {
             if !self.budget.spend(OBJECT_BYTES) {
+                // An exhausted budget rejects the whole document, so the rest needs no conversion.
                 break;
             }
 
@@ -185,19 +188,20 @@ impl SwaggerDefaults<'_> {
                     let body = self.request_body(parameter, &consumes);
                     operation.insert("requestBody".to_owned(), body);
                 }
-                Some("formData") => form.push(parameter),
+                Some("formData") => form_fields.push(parameter),
+                // Path, query and header parameters remain parameters.
                 _ => {
                     move_schema(&mut parameter);
-                    kept.push(parameter);
+                    plain_parameters.push(parameter);
                 }
             }
         }
 
-        if !form.is_empty() && self.budget.spend(FORM_BYTES) {
-            operation.insert("requestBody".to_owned(), form_body(form, &consumes));
+        if !form_fields.is_empty() && self.budget.spend(FORM_BYTES) {
+            operation.insert("requestBody".to_owned(), form_body(form_fields, &consumes));
         }
-        if !kept.is_empty() {
-            operation.insert("parameters".to_owned(), kept.into());
+        if !plain_parameters.is_empty() {
+            operation.insert("parameters".to_owned(), plain_parameters.into());
         }
     }
 
@@ -231,6 +235,7 @@ impl SwaggerDefaults<'_> {
         if let Some(headers) = response.get_mut("headers") {
             for header in members_mut(headers) {
                 if !self.budget.spend(OBJECT_BYTES) {
+                    // An exhausted budget rejects the whole document.
                     break;
                 }
                 move_schema(header);
@@ -254,6 +259,7 @@ impl SwaggerDefaults<'_> {
         let mut content = json!({});
         for name in types {
             if !self.budget.spend(MEDIA_TYPE_BYTES) {
+                // An exhausted budget rejects the whole document.
                 break;
             }
             content[name]["schema"] = self.budget.copy(schema);
@@ -378,14 +384,17 @@ fn convert_schema(schema: &mut Value) {
     });
 }
 
+/// Converts a security scheme. API keys have the same form in both versions.
 fn convert_security(scheme: &mut Value) {
-    if scheme["type"] == "basic" {
-        *scheme = json!({"type": "http", "scheme": "basic"});
+    match scheme["type"].as_str() {
+        Some("basic") => *scheme = json!({"type": "http", "scheme": "basic"}),
+        Some("oauth2") => convert_oauth2(scheme),
+        _ => {}
     }
-    if scheme["type"] != "oauth2" {
-        return;
-    }
+}
 
+/// Moves the single flow of a Swagger 2 scheme into `flows`, under its OpenAPI 3 name.
+fn convert_oauth2(scheme: &mut Value) {
     let flow = match scheme["flow"].as_str() {
         Some("application") => "clientCredentials",
         Some("accessCode") => "authorizationCode",

@@ -93,20 +93,22 @@ impl ApiDocument {
         document.to_string()
     }
 
-    fn normalize(mut document: Value, budget: &GrowthBudget) -> Result<Self, InvalidDocument> {
-        if document["swagger"] == "2.0" {
-            document = convert::from_swagger(document, budget);
+    /// Converts a parsed document to OpenAPI 3 in which every reference resolves. Fails if that
+    /// would add more memory than `budget` allows.
+    fn normalize(mut json: Value, budget: &GrowthBudget) -> Result<Self, InvalidDocument> {
+        if json["swagger"] == "2.0" {
+            json = convert::from_swagger(json, budget);
         }
-        let dialect = match document["openapi"].as_str() {
+        let dialect = match json["openapi"].as_str() {
             Some(version) if version.starts_with("3.0") => Dialect::V3_0,
             Some(version) if version.starts_with("3.") => Dialect::V3_1,
             _ => return Err(InvalidDocument::UnknownVersion),
         };
 
-        let title = document["info"]["title"].as_str().unwrap_or_default();
+        let title = json["info"]["title"].as_str().unwrap_or_default();
         let title = title.chars().take(TITLE_CHARS_MAX).collect();
-        let components = take_components(&mut document);
-        let paths = take_paths(&mut document, &components, budget);
+        let components = take_components(&mut json);
+        let paths = take_paths(&mut json, &components, budget);
 
         let mut document = Self {
             dialect,
@@ -115,12 +117,15 @@ impl ApiDocument {
             components,
             has_results: false,
         };
-        document.name_subtypes(budget);
-        document.resolve(budget);
+        document.add_discriminator_mappings(budget);
+        document.repair_references(budget);
+
+        // The steps above skip their work once the budget is exhausted.
         if budget.is_exhausted() {
             return Err(InvalidDocument::TooComplex);
         }
 
+        // Paths without an operation describe nothing that can be called.
         document
             .paths
             .retain(|_, item| METHODS.iter().any(|method| item.get(method).is_some()));
@@ -142,7 +147,7 @@ impl ApiDocument {
     }
 
     /// Adds an explicit mapping to each discriminator that relies on the names of its subtypes.
-    fn name_subtypes(&mut self, budget: &GrowthBudget) {
+    fn add_discriminator_mappings(&mut self, budget: &GrowthBudget) {
         let Some(Value::Object(schemas)) = self.components.get_mut("schemas") else {
             return;
         };
@@ -160,7 +165,7 @@ impl ApiDocument {
     }
 
     /// Replaces dangling and external references; other files and hosts are never read.
-    fn resolve(&mut self, budget: &GrowthBudget) {
+    fn repair_references(&mut self, budget: &GrowthBudget) {
         let names = ComponentNames::of(&self.components);
         self.walk(&mut |object, part| repair(object, part, &names, budget));
     }
@@ -240,7 +245,7 @@ fn take_paths(document: &mut Value, components: &Object, budget: &GrowthBudget) 
         let is_valid =
             path.starts_with('/') && full.len() <= PATH_BYTES_MAX && !path::climbs_above(0, &full);
         if is_valid && budget.spend(base.len()) {
-            let item = path_item(item, components, &document["security"], budget);
+            let item = normalize_path_item(item, components, &document["security"], budget);
             paths.insert(full, item);
         }
     }
@@ -349,12 +354,13 @@ fn base_path(servers: &Value) -> String {
 
 /// Normalizes a path item: removes servers, and adds the document's security requirements to
 /// operations without any.
-fn path_item(
+fn normalize_path_item(
     mut item: Value,
     components: &Object,
     security: &Value,
     budget: &GrowthBudget,
 ) -> Value {
+    // A reference is replaced by a copy of its target, or by an empty item if it dangles.
     if let Some(component) = referenced(&item["$ref"], Part::PathItem) {
         let target = components
             .get("pathItems")
@@ -364,9 +370,11 @@ fn path_item(
 
     let mut item = object(item);
     item.retain(|field, _| {
-        METHODS.contains(&&**field) || matches!(&**field, "parameters" | "summary" | "description")
+        METHODS.contains(&field.as_str())
+            || matches!(field.as_str(), "parameters" | "summary" | "description")
     });
 
+    // The merged document has the gateway as its only server, and no global security requirements.
     for method in METHODS {
         if let Some(Value::Object(operation)) = item.get_mut(method) {
             operation.remove("servers");
@@ -391,8 +399,8 @@ fn has_reference(value: &Value) -> bool {
     }
 }
 
-/// Removes references to unknown components from one object. Returns false if the object must be
-/// dropped.
+/// Makes one object valid: removes references to unknown components, and adds required fields.
+/// Returns whether to keep the object, like the predicate of `retain`.
 fn repair(object: &mut Object, part: Part, names: &ComponentNames, budget: &GrowthBudget) -> bool {
     if let Some(reference) = object.get("$ref") {
         if names.resolves(reference, part) {
@@ -404,6 +412,7 @@ fn repair(object: &mut Object, part: Part, names: &ComponentNames, budget: &Grow
         return part == Part::Schema;
     }
 
+    // References in unknown fields are not checked, but some tools would still resolve them.
     object.retain(|field, value| part.is_known(field) || !has_reference(value));
 
     match part {
@@ -415,7 +424,7 @@ fn repair(object: &mut Object, part: Part, names: &ComponentNames, budget: &Grow
         Part::Response => {
             object.entry("description").or_insert_with(|| "".into());
         }
-        // Links by `operationRef` are unsupported, since they point into the paths.
+        // Links by `operationRef` are dropped: they name paths, which the merge renames.
         Part::Link => return object.contains_key("operationId"),
         _ => {}
     }

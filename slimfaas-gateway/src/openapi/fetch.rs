@@ -71,38 +71,52 @@ pub(super) async fn fetch(
         .unwrap_or(Err(FetchError::Timeout))
 }
 
+/// Tries each path at which the document may be, and returns the first valid document.
 async fn fetch_any(
     connector: &UpstreamConnector,
     endpoint: &Endpoint,
-    path: &ApiDocumentPath,
+    location: &ApiDocumentPath,
     memory: usize,
 ) -> Result<Vec<u8>, FetchError> {
-    let paths: &[&str] = match path {
-        ApiDocumentPath::At(path) => &[path],
-        ApiDocumentPath::Usual => &USUAL_PATHS,
-        ApiDocumentPath::Nowhere => &[],
-    };
+    match location {
+        ApiDocumentPath::At(path) => fetch_path(connector, endpoint, path, memory).await,
+        ApiDocumentPath::Usual => search_usual_paths(connector, endpoint, memory).await,
+        ApiDocumentPath::Nowhere => Err(FetchError::NotFound),
+    }
+}
 
-    let mut problem = FetchError::NotFound;
-    let bytes_max = DOCUMENT_BYTES_MAX.min(memory / 8);
-    for candidate in paths {
-        let (status, body) = get(connector, endpoint, candidate, bytes_max).await?;
-        if status != StatusCode::OK {
-            if matches!(path, ApiDocumentPath::At(_)) {
-                problem = FetchError::Status(status);
-            }
-            continue;
-        }
+async fn search_usual_paths(
+    connector: &UpstreamConnector,
+    endpoint: &Endpoint,
+    memory: usize,
+) -> Result<Vec<u8>, FetchError> {
+    let mut last_error = FetchError::NotFound;
 
-        match normalize(&body, bytes_max, memory) {
-            Ok(document) => return Ok(document),
-            Err(invalid @ InvalidDocument::TooComplex) => return Err(invalid.into()),
+    for path in USUAL_PATHS {
+        match fetch_path(connector, endpoint, path, memory).await {
+            // A function serves at most a few of these paths.
+            Err(FetchError::Status(_)) => {}
             // Single-page applications answer every path with a page.
-            Err(invalid) => problem = invalid.into(),
+            Err(FetchError::InvalidDocument(reason)) if reason != InvalidDocument::TooComplex => {
+                last_error = reason.into();
+            }
+            result => return result,
         }
     }
 
-    Err(problem)
+    Err(last_error)
+}
+
+async fn fetch_path(
+    connector: &UpstreamConnector,
+    endpoint: &Endpoint,
+    path: &str,
+    memory: usize,
+) -> Result<Vec<u8>, FetchError> {
+    // A parsed document takes many times the size of its text.
+    let bytes_max = DOCUMENT_BYTES_MAX.min(memory / 8);
+    let body = get(connector, endpoint, path, bytes_max).await?;
+    Ok(normalize(&body, bytes_max, memory)?)
 }
 
 /// Returns the normal form. Storing that form charges a document for its expanded size, so that the
@@ -119,14 +133,14 @@ fn normalize(text: &[u8], bytes_max: usize, memory: usize) -> Result<Vec<u8>, In
     Ok(normal)
 }
 
-/// Sends a GET request on a dedicated connection. The returned body is empty unless the status
-/// is 200.
+/// Sends a GET request on a dedicated connection, and returns the response body. Fails unless the
+/// status is 200.
 async fn get(
     connector: &UpstreamConnector,
     endpoint: &Endpoint,
     path: &str,
     bytes_max: usize,
-) -> Result<(StatusCode, Bytes), FetchError> {
+) -> Result<Bytes, FetchError> {
     let stream = connector
         .connect(&endpoint.url, endpoint.protocol, TIMEOUT)
         .await
@@ -142,14 +156,13 @@ async fn get(
         }
     };
     if response.status != StatusCode::OK {
-        return Ok((response.status, Bytes::new()));
+        return Err(FetchError::Status(response.status));
     }
 
-    let body = response
+    response
         .bytes(bytes_max)
         .await
-        .map_err(|_error| FetchError::Body(bytes_max))?;
-    Ok((response.status, body))
+        .map_err(|_error| FetchError::Body(bytes_max))
 }
 
 fn document_request(endpoint: &Endpoint, path: &str) -> http::Result<Request<Full<Bytes>>> {

@@ -27,22 +27,33 @@ pub(super) fn merge<E>(
     bytes_max: usize,
     read: impl Fn(usize) -> Result<MergeInput, E>,
 ) -> Result<String, E> {
-    let mut merged = Merged::new(Dialect::V3_0);
-    let mut next = 0;
+    merge_in_dialect(Dialect::V3_0, functions, bytes_max, read)
+}
 
-    while let Some(name) = functions.get(next) {
-        match read(next)? {
+/// Merges the documents in `dialect`. Starts over if one of them has a newer dialect, since
+/// documents can be upgraded but not downgraded.
+fn merge_in_dialect<E>(
+    dialect: Dialect,
+    functions: &[&str],
+    bytes_max: usize,
+    read: impl Fn(usize) -> Result<MergeInput, E>,
+) -> Result<String, E> {
+    let mut merged = Merged::new(dialect);
+
+    for (index, name) in functions.iter().enumerate() {
+        match read(index)? {
+            // The caller may use none of this function's paths.
             MergeInput::Document(document) if document.paths.is_empty() => {}
-            // A single document with a newer version upgrades all of them, so start over.
-            MergeInput::Document(document) if document.dialect > merged.dialect => {
-                merged = Merged::new(document.dialect);
-                next = 0;
-                continue;
+            MergeInput::Document(document) if document.dialect > dialect => {
+                let newer_dialect = document.dialect;
+                // The memory budget covers only one merge and one parsed document.
+                drop(merged);
+                drop(document);
+                return merge_in_dialect(newer_dialect, functions, bytes_max, read);
             }
             MergeInput::Document(document) => merged.add(name, document, bytes_max),
             MergeInput::Missing(reason) => merged.list_as_missing(name, &reason),
         }
-        next += 1;
     }
 
     Ok(merged.into_text())
@@ -67,8 +78,11 @@ struct Contribution {
 }
 
 impl Contribution {
+    /// Serializes a function's paths under its routes on the gateway, and its components under
+    /// names with the function's prefix.
     fn of_function(name: &str, document: ApiDocument) -> Self {
-        // One path at a time, since the parsed document may take all the memory that it is allowed.
+        // Each path is serialized and freed before the next: the memory budget has no room for a
+        // second copy of the parsed document.
         let mut paths = Vec::new();
         for (path, item) in document.paths {
             let mut routes = Object::new();
@@ -79,7 +93,7 @@ impl Contribution {
                 );
             }
             routes.insert(format!("/function/{name}{path}"), item);
-            paths.push(members(routes));
+            paths.push(serialize_members(routes));
         }
 
         let mut components = BTreeMap::new();
@@ -91,7 +105,7 @@ impl Contribution {
                 .into_iter()
                 .map(|(component, value)| (component_name(name, &component), value))
                 .collect();
-            components.insert(section, members(renamed));
+            components.insert(section, serialize_members(renamed));
         }
 
         Self {
@@ -107,13 +121,13 @@ impl Contribution {
         let components = routes
             .components
             .into_iter()
-            .map(|(section, content)| (section, members(content)))
+            .map(|(section, content)| (section, serialize_members(content)))
             .collect();
 
         Self {
             name: durable::TAG.to_owned(),
             title: "Status and results of asynchronous calls".to_owned(),
-            paths: members(routes.paths),
+            paths: serialize_members(routes.paths),
             components,
         }
     }
@@ -184,9 +198,11 @@ impl Merged {
         }
 
         let version = self.dialect.version();
-        format!("{{\"openapi\":\"{version}\",{},", members(rest))
+        format!("{{\"openapi\":\"{version}\",{},", serialize_members(rest))
     }
 
+    /// Returns the merged document as JSON. The contributions are already serialized, so they are
+    /// concatenated instead of being parsed again.
     fn into_text(mut self) -> String {
         if self.has_results {
             self.functions.push(Contribution::of_status_routes());
@@ -204,8 +220,8 @@ impl Merged {
             .iter()
             .flat_map(|function| function.components.keys())
             .collect();
-        for (at, section) in sections.into_iter().enumerate() {
-            if at > 0 {
+        for (index, section) in sections.into_iter().enumerate() {
+            if index > 0 {
                 pieces.push(",");
             }
             let components = self
@@ -232,7 +248,7 @@ fn push_object<'a>(
 }
 
 /// Serializes a JSON object without its outer braces.
-fn members(object: impl Into<Value>) -> String {
+fn serialize_members(object: impl Into<Value>) -> String {
     let mut text = object.into().to_string();
     text.pop();
     text.remove(0);

@@ -150,6 +150,7 @@ pub(super) fn walk(
     visit: &mut dyn FnMut(&mut Object, Part) -> bool,
 ) -> bool {
     let Value::Object(object) = value else {
+        // Every part is an object, except that `true` and `false` are valid schemas.
         return part == Schema && value.is_boolean();
     };
     if !visit(object, part) {
@@ -239,7 +240,8 @@ fn unescape(segment: &str) -> String {
         .replace("~0", "~")
 }
 
-/// Calls `change` with each reference to a component that this object itself contains.
+/// Calls `change` with each component that `object` refers to, and writes the changed name back.
+/// Nested parts are not visited.
 pub(super) fn references(
     object: &mut Object,
     part: Part,
@@ -249,6 +251,7 @@ pub(super) fn references(
         change_reference(reference, part, change);
     }
 
+    // A discriminator maps property values to references, without the `$ref` keyword.
     if part == Schema
         && let Some(discriminator) = object.get_mut("discriminator")
         && let Some(Value::Object(mapping)) = discriminator.get_mut("mapping")
@@ -258,6 +261,7 @@ pub(super) fn references(
         }
     }
 
+    // A security requirement has the names of security schemes as its keys.
     if part == Operation
         && let Some(Value::Array(requirements)) = object.get_mut("security")
     {

@@ -29,7 +29,7 @@ use super::stats::AsyncStats;
 use crate::jobs::actions::instants;
 use crate::jobs::worker::{SLEEP_MAX, SLEEP_MIN, schedule_time};
 
-const TIMEOUT: Duration = Duration::from_secs(5);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Pause after a failure, and minimum time between two passes for changes of the functions.
 const PASS_SPACING: Duration = Duration::from_secs(1);
@@ -65,14 +65,16 @@ async fn reconcile(
     registry: &Registry,
     stats: &AsyncStats,
 ) -> Result<Duration, StoreError> {
+    // Older gateways cannot apply scheduled calls, and after a start the log time may still jump.
     if store.version() < VERSION_DURABLE_CALLS || !store.is_time_settled() {
         return Ok(PASS_SPACING);
     }
 
-    let mut stored = store.read_async(Store::jobs).await?.schedules;
-    stored.retain(|_, schedule| schedule.job.is_part(StoredPart::Schedules));
+    // The other schedules belong to jobs, whose worker fires them.
+    let mut stored_schedules = store.read_async(Store::jobs).await?.schedules;
+    stored_schedules.retain(|_, schedule| schedule.job.is_part(StoredPart::Schedules));
     let now = schedule_time(store);
-    let CronPass { commands, sleep } = decide(&registry.view(), &stored, now);
+    let CronPass { commands, sleep } = decide(&registry.view(), &stored_schedules, now);
 
     let outcomes: Vec<Proposal> = futures::stream::iter(commands)
         .map(|command| propose(store, stats, command))
@@ -80,11 +82,12 @@ async fn reconcile(
         .collect()
         .await;
     if outcomes.contains(&Proposal::Retry) {
-        return Ok(sleep.min(TIMEOUT));
+        return Ok(sleep.min(PROPOSE_TIMEOUT));
     }
 
-    let spent = (schedule_time(store) - now).to_std().unwrap_or_default();
-    Ok(sleep.saturating_sub(spent).max(SLEEP_MIN))
+    // The time until the next instant was computed before the proposals.
+    let elapsed = (schedule_time(store) - now).to_std().unwrap_or_default();
+    Ok(sleep.saturating_sub(elapsed).max(SLEEP_MIN))
 }
 
 struct CronPass {
@@ -93,18 +96,26 @@ struct CronPass {
     sleep: Duration,
 }
 
-/// Compares the schedules of the functions with the `stored` ones.
-fn decide(view: &View, stored: &BTreeMap<ScheduleId, JobSchedule>, now: DateTime<Utc>) -> CronPass {
-    let configured = configured_schedules(view);
+/// Compares the schedules in the functions' annotations with the stored ones. Returns the commands
+/// that remove, add and fire schedules, and the time until the next instant.
+fn decide(
+    view: &View,
+    stored_schedules: &BTreeMap<ScheduleId, JobSchedule>,
+    now: DateTime<Utc>,
+) -> CronPass {
+    let annotated_schedules = configured_schedules(view);
     let mut commands = Vec::new();
     let mut sleep = SLEEP_MAX;
 
-    for &id in stored.keys().filter(|id| !configured.contains_key(id)) {
+    for &id in stored_schedules
+        .keys()
+        .filter(|id| !annotated_schedules.contains_key(id))
+    {
         commands.push(Command::Job(JobCommand::Unschedule { id }));
     }
 
-    for (id, (function, call)) in configured {
-        let Some(schedule) = stored.get(&id) else {
+    for (id, (function, call)) in annotated_schedules {
+        let Some(schedule) = stored_schedules.get(&id) else {
             // A new schedule is stored first, and evaluated in the next pass.
             let job = function.id.part(StoredPart::Schedules);
             commands.push(Command::Job(JobCommand::See { id, job }));
@@ -115,7 +126,7 @@ fn decide(view: &View, stored: &BTreeMap<ScheduleId, JobSchedule>, now: DateTime
         let zone = call.time_zone.as_deref();
         let instants = instants(&call.schedule, zone, schedule.last_ms, now);
         if let Some(planned_ms) = instants.due_ms {
-            commands.push(tick(id, planned_ms, function, call));
+            commands.push(tick_command(id, planned_ms, function, call));
         }
         if let Some(next) = instants.next {
             sleep = sleep.min((next - now).to_std().unwrap_or_default());
@@ -152,9 +163,10 @@ async fn propose(store: &Store, stats: &AsyncStats, command: Command) -> Proposa
         _ => None,
     };
 
-    let Ok(reply) = store.propose(command, TIMEOUT).await else {
+    let Ok(reply) = store.propose(command, PROPOSE_TIMEOUT).await else {
         return Proposal::Retry;
     };
+    // Commands that only add or remove a schedule are not counted.
     let Some(function) = function else {
         return Proposal::Done;
     };
@@ -171,14 +183,15 @@ async fn propose(store: &Store, stats: &AsyncStats, command: Command) -> Proposa
             tracing::warn!(%function, limit, "the queue is full; will retry the scheduled call");
             return Proposal::Retry;
         }
+        // The command is stale, for example because a former leader has fired this instant.
         _ => {}
     }
     Proposal::Done
 }
 
-/// Returns the command that stores the call of one instant. The function's owner has written it, so
-/// it is internal.
-fn tick(
+/// Returns the command that queues a schedule's call for the instant `planned_ms`. The call may use
+/// private paths, since the function's owner has configured it.
+fn tick_command(
     schedule: ScheduleId,
     planned_ms: u64,
     function: &Function,

@@ -9,30 +9,31 @@ use slimfaas_store::Store;
 /// Minimum time between two warnings about one function.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Runs until it is aborted.
+/// Periodically warns of the dead letters that were evicted since the last check, until the task is
+/// aborted.
 pub(crate) async fn run(store: Store) {
     // The counters are persistent, so those found at startup are the baseline.
     while store.opened().await.is_err() {
         tokio::time::sleep(WARNING_INTERVAL).await;
     }
-    let mut reported = totals(&store);
+    let mut previous_totals = totals(&store);
 
     loop {
         tokio::time::sleep(WARNING_INTERVAL).await;
-        // A closed store shows no queues.
+        // A closed store shows no queues, which would reset the baseline to zero.
         if store.opened().await.is_err() {
             continue;
         }
 
-        let current = totals(&store);
-        for (function, &total) in &current {
+        let current_totals = totals(&store);
+        for (function, &total) in &current_totals {
             warn_of_new_evictions(
                 function,
-                reported.get(function).copied().unwrap_or(0),
+                previous_totals.get(function).copied().unwrap_or(0),
                 total,
             );
         }
-        reported = current;
+        previous_totals = current_totals;
     }
 }
 

@@ -180,12 +180,15 @@ impl IntakeShared {
         }
     }
 
+    /// Checks that the queue has room for another `bytes` of `function`. The requests that are
+    /// still being proposed count as stored.
     fn check_limits(
         &self,
         proposing: &ProposedBytes,
         function: &FunctionId,
         bytes: u64,
     ) -> Result<(), Rejection> {
+        // Proposals wait in memory, so a slow store must push back before they exhaust it.
         if proposing.total > self.memory_bytes {
             return Err(store_rejection(StoreError::Busy));
         }
@@ -212,8 +215,8 @@ impl IntakeShared {
         }
     }
 
-    /// Encodes a request if the queue has room for it. It counts as being proposed while a clone of
-    /// the result exists, as in the store's queue of proposals after the client has disconnected.
+    /// Encodes a request if the queue has room for it. Its size stays reserved until the last clone
+    /// of the returned bytes is dropped, since a proposal can outlive its client's connection.
     fn admit(
         self: &Arc<Self>,
         function: FunctionId,
@@ -226,14 +229,18 @@ impl IntakeShared {
         };
         let encoded = head.with_body(body);
 
-        let limit = self.body_bytes_max(encoded.len() as u64 - inline_bytes);
+        let head_bytes = encoded.len() as u64 - inline_bytes;
+        let limit = self.body_bytes_max(head_bytes);
         if inline_bytes + file_bytes > limit {
             return Err(Rejection::BodyTooLarge { limit });
         }
+        // A body file is already on the disk, so only an inline body needs more space.
         if !self.store.has_room(inline_bytes) {
             return Err(Rejection::StorageFull);
         }
 
+        // One lock covers the check and the reservation. A body file counts against the limits, but
+        // is not reserved here, since its upload has a budget of its own.
         let bytes = encoded.len() as u64 + REQUEST_OVERHEAD_BYTES;
         let mut proposing = self.proposing.lock();
         self.check_limits(&proposing, &function, bytes + file_bytes)?;
@@ -256,7 +263,7 @@ impl IntakeShared {
     }
 
     /// Checks the limits of a durable call that are known before it is proposed.
-    fn check_retained(
+    fn check_durable_limits(
         &self,
         function: &FunctionId,
         options: &CallOptions,
@@ -269,6 +276,7 @@ impl IntakeShared {
             return Err(queue_full(Limit::FunctionDeferred));
         }
 
+        // The size of a result is not known yet, so the call needs room for at least its key.
         if let Some(retention) = options.retention(is_delayed) {
             let (_, stored_bytes) = self.store.totals();
             if queue.retained_room(retention, &quota, stored_bytes) < KEY_BYTES {
@@ -276,16 +284,16 @@ impl IntakeShared {
             }
         }
 
-        // The callback's size is not known yet, so its queue only must not be full.
+        // The callback's size is not known yet either, so its queue is checked for an empty body.
         match &options.callback {
             Some(callback) => self.has_room(&callback.queue, 0, 0),
             None => Ok(()),
         }
     }
 
-    /// Returns the options that the cluster supports. During an upgrade a key is only forwarded, as
-    /// older gateways do.
-    async fn supported(
+    /// Returns the options with which a call can be stored, or `None` to store it as a plain
+    /// request. During an upgrade, older gateways cannot apply any options.
+    async fn restrict_to_cluster_version(
         &self,
         options: Box<CallOptions>,
     ) -> Result<Option<Box<CallOptions>>, Rejection> {
@@ -293,6 +301,8 @@ impl IntakeShared {
             return Ok(Some(options));
         }
 
+        // This node's version may only lag, as after a start. An unavailable store is rejected
+        // first, so that the caller does not wait for it.
         self.store.check_accepting().map_err(store_rejection)?;
         let is_upgraded = self
             .store
@@ -303,6 +313,8 @@ impl IntakeShared {
             return Ok(Some(options));
         }
 
+        // An idempotency key may be ignored: its header still reaches the function, as it does
+        // through older gateways. Ignoring any other option would change the call.
         let without_key = CallOptions {
             key: None,
             ..*options
@@ -314,7 +326,8 @@ impl IntakeShared {
         }
     }
 
-    /// Stores a request, unless one with its idempotency key was stored before.
+    /// Admits and stores a request, unless one with its idempotency key was stored before. `file`
+    /// is its body if that was too large to be stored inline.
     async fn propose(
         self: &Arc<Self>,
         id: RequestId,
@@ -324,21 +337,22 @@ impl IntakeShared {
         let function = request.function;
         let body = file.map_or(QueuedBody::Inline(request.body), QueuedBody::File);
         let options = match options::of_call(&self.store, &function, request.options, &body).await {
-            Some(options) => self.supported(options).await?,
+            Some(options) => self.restrict_to_cluster_version(options).await?,
             None => None,
         };
 
-        let retention_check = match &options {
-            Some(options) => self.check_retained(&function.id, options),
+        let durable_check = match &options {
+            Some(options) => self.check_durable_limits(&function.id, options),
             None => Ok(()),
         };
-        let admitted =
-            retention_check.and_then(|()| self.admit(function.id.clone(), request.head, &body));
+        let admission =
+            durable_check.and_then(|()| self.admit(function.id.clone(), request.head, &body));
         // The encoded request has a copy, so the body's memory is released before the wait.
         drop(body);
 
-        let request = match admitted {
-            Ok(request) => request,
+        let payload = match admission {
+            Ok(payload) => payload,
+            // A retry of a stored call gets its receipt even if the queue is full.
             Err(rejection) => {
                 let key = options.and_then(|options| options.key);
                 return Ok(self.replay_or_reject(key, rejection).await?);
@@ -349,7 +363,7 @@ impl IntakeShared {
             id,
             function: function.id.clone(),
             policy: policy(&function.spec.async_calls),
-            request,
+            request: payload,
             position: LogPosition::default(),
             body_file: file,
         };
@@ -384,9 +398,10 @@ impl IntakeShared {
         options: Option<Box<CallOptions>>,
     ) -> Result<Receipt, NotStored> {
         let id = enqueue.id;
-        let result = options.as_ref().and_then(|options| options.result);
-        // Counts the request as being proposed until the reply, even if the store drops it earlier.
-        let _counted = enqueue.request.clone();
+        let retention = options.as_ref().and_then(|options| options.result);
+        // The request's size is reserved while a clone of it exists. This one lasts until the
+        // reply.
+        let _reservation = enqueue.request.clone();
         let command = match options {
             Some(options) => Command::Submit { enqueue, options },
             None => Command::Enqueue(enqueue),
@@ -399,10 +414,12 @@ impl IntakeShared {
         }
 
         let duration = clock::now().saturating_duration_since(began);
-        self.stats.stored.record(duration.as_secs_f64(), &[]);
+        self.stats
+            .store_duration
+            .record(duration.as_secs_f64(), &[]);
         Ok(Receipt {
             id,
-            secret: result.map(|result| result.secret),
+            secret: retention.map(|retention| retention.secret),
             is_replayed: false,
         })
     }
@@ -448,24 +465,26 @@ impl Intake for QueueIntake {
         })
     }
 
+    /// Starts streaming a large body to a file, after reserving its memory and its first disk
+    /// space. The disk space grows with the bytes that arrive, whatever length was declared.
     fn upload(
         &self,
         function: FunctionId,
-        declared: Option<u64>,
+        declared_bytes: Option<u64>,
         mut buffer: Buffer,
     ) -> IntakeFuture<'_, Box<dyn BodyUpload>> {
         Box::pin(async move {
             let intake = &self.0;
             buffer.reserve(upload_memory(intake.memory_bytes)).await?;
             intake.limit_uploads();
-            let grant = buffer
+            let disk_grant = buffer
                 .share_of(&intake.uploading, UPLOAD_STEP_BYTES)
                 .map_err(exhausted)?;
 
             let id = intake.next_id();
             let upload = intake
                 .bodies
-                .upload(id, declared)
+                .upload(id, declared_bytes)
                 .await
                 .map_err(rejection)?;
 
@@ -476,7 +495,7 @@ impl Intake for QueueIntake {
                 function,
                 written: 0,
                 upload,
-                grant,
+                grant: disk_grant,
                 _buffer: buffer,
             });
             Ok(upload)
@@ -591,6 +610,7 @@ impl BodyUpload for Uploading {
         })
     }
 
+    /// Completes the body file, and stores the request that refers to it.
     fn finish(self: Box<Self>, request: Accepted) -> IntakeFuture<'static, Receipt> {
         Box::pin(async move {
             let Self {
@@ -601,15 +621,17 @@ impl BodyUpload for Uploading {
                 _buffer,
                 ..
             } = *self;
-            grant.holding().hand_on();
-            let stored: StoredBody = upload.finish().await.map_err(rejection)?;
 
-            let outcome = intake.propose(id, request, Some(stored.file)).await;
+            // The body is complete, so its grant can no longer be revoked for another client.
+            grant.holding().hand_on();
+            let body: StoredBody = upload.finish().await.map_err(rejection)?;
+
+            let outcome = intake.propose(id, request, Some(body.file)).await;
             match &outcome {
-                Ok(receipt) if receipt.id == id => stored.keep(),
+                Ok(receipt) if receipt.id == id => body.keep(),
                 // An earlier request with the same key has its own body.
-                Ok(_) => stored.discard(),
-                Err(failure) if failure.is_certain => stored.discard(),
+                Ok(_) => body.discard(),
+                Err(failure) if failure.is_certain => body.discard(),
                 // The log may have the request, so the body must not be deleted yet.
                 Err(_) => {}
             }

@@ -69,7 +69,8 @@ pub(crate) fn idempotency_key(key: &ScopedKey, body: &QueuedBody) -> Idempotency
     }
 }
 
-/// Returns the options of a call, or `None` if it has none.
+/// Combines the options that a caller has requested with the function's result retention. Returns
+/// `None` for a plain call, which has neither.
 pub(super) async fn of_call(
     store: &Store,
     function: &Function,

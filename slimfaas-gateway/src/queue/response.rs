@@ -43,7 +43,9 @@ enum RecordedBody {
 }
 
 impl Recorder {
-    /// Receives a response until its sender is dropped, or until the body cannot be kept.
+    /// Receives a response until its sender is dropped. The body stays in memory until it exceeds
+    /// the inline limit, and is then streamed to a file for each of the `receivers`: the call's
+    /// result and its callback.
     pub(super) async fn record(
         &self,
         function: &FunctionId,
@@ -51,52 +53,57 @@ impl Recorder {
         mut parts: mpsc::Receiver<ResponsePart>,
     ) -> Recording {
         let mut headers = Vec::new();
-        let mut start = Vec::new();
+        let mut buffered_body = Vec::new();
 
         while let Some(part) = parts.recv().await {
             match part {
-                ResponsePart::Head(kept) => headers = kept,
-                ResponsePart::Data(data) => start.extend_from_slice(&data),
+                ResponsePart::Head(response_headers) => headers = response_headers,
+                ResponsePart::Data(data) => buffered_body.extend_from_slice(&data),
             }
 
-            if start.len() > INLINE_RESPONSE_BYTES_MAX {
+            if buffered_body.len() > INLINE_RESPONSE_BYTES_MAX {
                 return Recording {
                     headers,
-                    body: self.upload(function, receivers, start.into(), parts).await,
+                    body: self
+                        .upload(function, receivers, buffered_body.into(), parts)
+                        .await,
                 };
             }
         }
 
         Recording {
             headers,
-            body: Ok(RecordedBody::Inline(start)),
+            body: Ok(RecordedBody::Inline(buffered_body)),
         }
     }
 
-    /// Writes a large body to a file for each receiver. `start` is the part that has arrived.
+    /// Writes a large body to a file for each receiver. `first_chunk` is the part that has already
+    /// arrived, and `parts` yields the rest.
     async fn upload(
         &self,
         function: &FunctionId,
         receivers: usize,
-        start: Bytes,
+        first_chunk: Bytes,
         parts: mpsc::Receiver<ResponsePart>,
     ) -> Result<RecordedBody, DropReason> {
         let queue = self.store.queue(function).unwrap_or_default();
         let (_, stored_bytes) = self.store.totals();
-        let room = queue.retained_room(Retention::Bulk, &self.store.quota(), stored_bytes);
+        let quota_bytes = queue.retained_room(Retention::Bulk, &self.store.quota(), stored_bytes);
 
         let buffer = self.reserve_memory(function, receivers).await?;
-        let writing = async {
+        let write_files = async {
             let mut uploads = self.start_uploads(receivers).await?;
-            copy_body(start, parts, &mut uploads, &buffer, room).await?;
+            copy_body(first_chunk, parts, &mut uploads, &buffer, quota_bytes).await?;
             Ok(uploads)
         };
+        // Under memory pressure the buffer may be revoked, which aborts the writing.
         let uploads = buffer
             .arrival()
-            .unless_revoked(writing)
+            .unless_revoked(write_files)
             .await
             .map_err(not_stored)??;
 
+        // The body is complete, so the buffer can no longer be revoked.
         buffer.arrival().hand_on();
         Ok(RecordedBody::Uploads(uploads, buffer))
     }
@@ -131,31 +138,31 @@ impl Recorder {
     }
 }
 
-/// Writes `start` and the following `parts` to all uploads. Fails beyond `room` bytes.
+/// Writes `first_chunk` and the following `parts` to all uploads. Fails beyond `quota_bytes` bytes.
 async fn copy_body(
-    start: Bytes,
+    first_chunk: Bytes,
     mut parts: mpsc::Receiver<ResponsePart>,
     uploads: &mut [(RequestId, Upload)],
     buffer: &Buffer,
-    room: u64,
+    quota_bytes: u64,
 ) -> Result<(), DropReason> {
-    let mut next = Some(ResponsePart::Data(start));
-    let mut bytes = 0;
+    let mut next_part = Some(ResponsePart::Data(first_chunk));
+    let mut total_bytes = 0;
 
-    while let Some(ResponsePart::Data(data)) = next {
+    while let Some(ResponsePart::Data(data)) = next_part {
         buffer.arrival().received(data.len());
-        bytes += data.len() as u64;
-        if bytes > RESPONSE_BYTES_MAX {
+        total_bytes += data.len() as u64;
+        if total_bytes > RESPONSE_BYTES_MAX {
             return Err(DropReason::TooLarge);
         }
-        if bytes > room {
+        if total_bytes > quota_bytes {
             return Err(DropReason::Quota);
         }
 
         for (_, upload) in uploads.iter_mut() {
             upload.write(data.clone()).await.map_err(not_stored)?;
         }
-        next = parts.recv().await;
+        next_part = parts.recv().await;
     }
 
     Ok(())

@@ -4,9 +4,9 @@ use slimfaas_platform::metrics::{Counter, Histogram, Instruments, KeyValue};
 
 /// The instruments of queued requests; durations are in seconds.
 pub struct AsyncStats {
-    pub(super) stored: Histogram<f64>,
-    pub(super) waited: Histogram<f64>,
-    pub(super) attempted: Histogram<f64>,
+    pub(super) store_duration: Histogram<f64>,
+    pub(super) wait_duration: Histogram<f64>,
+    pub(super) attempt_duration: Histogram<f64>,
     attempts: Counter<u64>,
     scheduled: Counter<u64>,
 }
@@ -15,16 +15,16 @@ impl AsyncStats {
     /// Declares the metrics.
     pub fn new(instruments: &Instruments) -> Self {
         Self {
-            stored: instruments.histogram(
+            store_duration: instruments.histogram(
                 "slimfaas_async_store_duration_seconds",
                 "Time from the end of a request's body until it was on the disks of a majority.",
             ),
-            waited: instruments.histogram(
+            wait_duration: instruments.histogram(
                 "slimfaas_async_wait_duration_seconds",
                 "Time from enqueuing a request to the start of its first attempt, if this gateway \
                  makes it.",
             ),
-            attempted: instruments.histogram(
+            attempt_duration: instruments.histogram(
                 "slimfaas_async_attempt_duration_seconds",
                 "Duration of this gateway's delivery attempts.",
             ),
@@ -42,7 +42,7 @@ impl AsyncStats {
         }
     }
 
-    /// Counts an instant of a schedule as `stored`, `skipped` or `refused`.
+    /// Counts an instant of a schedule as `store_duration`, `skipped` or `refused`.
     pub(super) fn count_scheduled(&self, outcome: &'static str) {
         self.scheduled.add(1, &[KeyValue::new("outcome", outcome)]);
     }

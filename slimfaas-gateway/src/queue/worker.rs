@@ -148,7 +148,7 @@ impl PreparedDelivery {
         file: BodyFile,
     ) -> Result<(), AttemptEnd> {
         let began = clock::now();
-        let body = open(bodies, id, file, self.timeout).await?;
+        let body = open_body(bodies, id, file, self.timeout).await?;
 
         // The log waits for an attempt a little longer than its timeout, which leaves the function
         // its full time.
@@ -173,18 +173,42 @@ struct PendingOutcome {
 }
 
 impl PendingOutcome {
-    /// Waits for the end of the attempt, and proposes it to the log.
+    /// Waits for the outcome of the attempt, and proposes it to the log.
     async fn propose(self) {
-        let ended = ended(&self.stats, self.report);
+        let pending_outcome = wait_for_outcome(&self.stats, self.report);
 
         if let Some(parts) = self.response {
+            let proposal = propose_outcome_with_response(
+                &self.recorder,
+                &self.assignment,
+                parts,
+                pending_outcome,
+            );
             // Boxed to keep the future of other calls small.
-            Box::pin(finish(&self.recorder, &self.assignment, parts, ended)).await;
+            Box::pin(proposal).await;
         } else {
             let key = AttemptKey::of(&self.assignment);
-            conclude(&self.recorder.store, key, ended.await).await;
+            propose_outcome(&self.recorder.store, key, pending_outcome.await).await;
         }
     }
+}
+
+/// The parts of the gateway that a [`QueueWorker`] uses.
+pub struct QueueWorkerOptions {
+    /// The store whose log assigns the requests.
+    pub store: Store,
+    /// The files of large request and response bodies.
+    pub bodies: Bodies,
+    /// Memory budget for storing large responses.
+    pub memory: Arc<BodyMemory>,
+    /// The functions that receive the requests.
+    pub registry: Arc<Registry>,
+    /// Wakes the functions that have queued requests.
+    pub wake: Arc<dyn Wake>,
+    /// The traffic threads, which get the deliveries round-robin.
+    pub cores: Vec<mpsc::UnboundedSender<Delivery>>,
+    /// Metrics of the attempts.
+    pub stats: Arc<AsyncStats>,
 }
 
 /// Delivers assigned requests. Runs on Raft's thread; the calls themselves are made on the cores.
@@ -198,104 +222,107 @@ pub struct QueueWorker {
     stats: Arc<AsyncStats>,
     next_core: usize,
     attempts: JoinSet<AttemptKey>,
-    running: BTreeMap<AttemptKey, AbortHandle>,
+    running_attempts: BTreeMap<AttemptKey, AbortHandle>,
     proposed_slots: BTreeMap<FunctionId, SlotsProposal>,
     /// Functions to update even if unchanged, such as those whose proposal has ended.
-    unsettled: BTreeSet<FunctionId>,
+    stale_functions: BTreeSet<FunctionId>,
     /// Functions that have requests to deliver.
-    pending: BTreeSet<FunctionId>,
+    busy_functions: BTreeSet<FunctionId>,
     proposals: JoinSet<()>,
     /// Registry generation at the last update.
     generation: u64,
-    leads: bool,
+    is_leader: bool,
 }
 
 impl QueueWorker {
-    /// Creates a worker that distributes deliveries over `cores` round-robin. Large responses are
-    /// stored within `memory`.
-    pub fn new(
-        store: Store,
-        bodies: Bodies,
-        memory: Arc<BodyMemory>,
-        registry: Arc<Registry>,
-        wake: Arc<dyn Wake>,
-        cores: Vec<mpsc::UnboundedSender<Delivery>>,
-        stats: Arc<AsyncStats>,
-    ) -> Self {
+    /// Creates a worker, which delivers nothing before [`Self::run`].
+    pub fn new(options: QueueWorkerOptions) -> Self {
         Self {
             recorder: Recorder {
-                store: store.clone(),
-                bodies: bodies.clone(),
-                memory,
+                store: options.store.clone(),
+                bodies: options.bodies.clone(),
+                memory: options.memory,
             },
-            store,
-            bodies,
-            registry,
-            wake,
-            cores,
-            stats,
+            store: options.store,
+            bodies: options.bodies,
+            registry: options.registry,
+            wake: options.wake,
+            cores: options.cores,
+            stats: options.stats,
             next_core: 0,
             attempts: JoinSet::new(),
-            running: BTreeMap::new(),
+            running_attempts: BTreeMap::new(),
             proposed_slots: BTreeMap::new(),
-            unsettled: BTreeSet::new(),
-            pending: BTreeSet::new(),
+            stale_functions: BTreeSet::new(),
+            busy_functions: BTreeSet::new(),
             proposals: JoinSet::new(),
             generation: 0,
-            leads: false,
+            is_leader: false,
         }
     }
 
-    /// Delivers until `end`, then waits for running attempts and reports them. `leaving` comes
-    /// first: from then on other nodes get new deliveries.
-    pub async fn run(mut self, mut effects: Effects, leaving: drain::Watch, mut end: drain::Watch) {
+    /// Executes the store's `effects` until `shutdown`, and then waits for the running attempts.
+    /// `traffic_drain` is signaled earlier: from then on, other nodes get the new deliveries.
+    ///
+    /// The loop also keeps the functions' demand current. A busy log changes thousands of times a
+    /// second, so changes only set `needs_update`, and one update covers all of them.
+    pub async fn run(
+        mut self,
+        mut effects: Effects,
+        traffic_drain: drain::Watch,
+        mut shutdown: drain::Watch,
+    ) {
         let mut watches = DemandWatches {
             applied: self.store.applied(),
             role: self.store.role(),
             functions: self.registry.changes(),
         };
-        let mut leaving = Some(leaving);
-        let mut updated = clock::now();
-        let mut outdated = true;
+        let mut traffic_drain = Some(traffic_drain);
+        let mut next_update = clock::now() + UPDATE_SPACING;
+        let mut needs_update = true;
         let mut keep_awake = tokio::time::interval(KEEP_AWAKE_EVERY);
         keep_awake.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         loop {
             tokio::select! {
-                biased; // deliveries before updates
-                () = end.signaled() => break,
-                () = signaled(&mut leaving) => {
-                    // Dropped, since the drain waits until no watch is left.
-                    leaving = None;
-                    outdated = true;
-                    self.leave();
+                // Deliveries take precedence over updates.
+                biased;
+                () = shutdown.signaled() => break,
+                () = signaled(&mut traffic_drain) => {
+                    // The drain lasts until its last watch is dropped.
+                    traffic_drain = None;
+                    self.announce_draining();
+                    needs_update = true;
                 }
                 effect = effects.recv() => match effect {
-                    Some(effect) => self.act(effect),
+                    Some(effect) => self.execute(effect),
+                    // The store has stopped.
                     None => break,
                 },
-                Some(ended) = self.attempts.join_next() => {
-                    // Revoked attempts have been removed already.
-                    if let Ok(key) = ended {
-                        self.running.remove(&key);
+                Some(result) = self.attempts.join_next() => {
+                    // An aborted attempt was removed when it was revoked.
+                    if let Ok(key) = result {
+                        self.running_attempts.remove(&key);
                     }
                 }
+                // The update proposes a concurrency limit again if its proposal has failed.
                 Some(_) = self.proposals.join_next() => {
                     self.collect_finished_proposals();
-                    outdated = true;
+                    needs_update = true;
                 }
-                () = tokio::time::sleep_until(updated + UPDATE_SPACING), if outdated => {
-                    outdated = false;
-                    updated = clock::now();
+                () = tokio::time::sleep_until(next_update), if needs_update => {
+                    needs_update = false;
+                    next_update = clock::now() + UPDATE_SPACING;
                     self.update();
                 }
-                _ = keep_awake.tick(), if !outdated && !self.pending.is_empty() => {
-                    self.unsettled.append(&mut self.pending);
-                    outdated = true;
+                // Updating a function with queued requests marks it as called.
+                _ = keep_awake.tick(), if !needs_update && !self.busy_functions.is_empty() => {
+                    self.stale_functions.append(&mut self.busy_functions);
+                    needs_update = true;
                 }
-                changed = watches.changed(), if !outdated => match changed {
-                    Ok(()) => outdated = true,
-                    Err(_stopped) => break,
+                result = watches.changed(), if !needs_update => match result {
+                    Ok(()) => needs_update = true,
+                    Err(_store_stopped) => break,
                 },
             }
         }
@@ -307,7 +334,7 @@ impl QueueWorker {
         let finished = self
             .proposed_slots
             .extract_if(.., |_, proposal| proposal.task.is_finished());
-        self.unsettled
+        self.stale_functions
             .extend(finished.map(|(function, _)| function));
     }
 
@@ -323,20 +350,20 @@ impl QueueWorker {
         }
     }
 
-    fn act(&mut self, effect: Effect) {
+    fn execute(&mut self, effect: Effect) {
         match effect {
             Effect::Deliver(assigned) => self.deliver(assigned),
             Effect::Postpone(assignment) => self.postpone(AttemptKey::of(&assignment)),
             Effect::Revoke { id, attempt } => {
-                if let Some(task) = self.running.remove(&AttemptKey { id, attempt }) {
+                if let Some(task) = self.running_attempts.remove(&AttemptKey { id, attempt }) {
                     task.abort();
                 }
             }
             Effect::RevokeAll => {
-                for task in self.running.values() {
+                for task in self.running_attempts.values() {
                     task.abort();
                 }
-                self.running.clear();
+                self.running_attempts.clear();
 
                 // The state may have been replaced, and may name other bodies now.
                 self.bodies.request_repair();
@@ -351,7 +378,7 @@ impl QueueWorker {
         attempt: impl Future<Output = ()> + Send + 'static,
     ) {
         let task = self.attempts.spawn(attempt.map(move |()| key));
-        self.running.insert(key, task);
+        self.running_attempts.insert(key, task);
     }
 
     /// Returns a request to the queue after a pause, because it does not fit the memory now.
@@ -361,57 +388,59 @@ impl QueueWorker {
         let store = self.store.clone();
         self.spawn_attempt(key, async move {
             tokio::time::sleep(WITHOUT_BODY_PAUSE).await;
-            conclude(&store, key, AttemptEnd::Returned).await;
+            propose_outcome(&store, key, AttemptEnd::Returned).await;
         });
     }
 
-    /// Passes a request to a core, and spawns the task that reports its outcome.
+    /// Passes a request to a core, and spawns the task that proposes its outcome.
     fn deliver(&mut self, assigned: AssignedRequest) {
         let key = AttemptKey::of(&assigned.assignment);
         self.record_wait(&assigned.assignment);
 
-        let Some(decoded) = decode(&assigned) else {
-            let store = self.store.clone();
-            let end = AttemptEnd::Failed("the queued request cannot be read".to_owned());
-            self.spawn_attempt(key, async move { conclude(&store, key, end).await });
+        let Some(request) = decode(&assigned) else {
+            self.fail_unreadable(key);
             return;
         };
-        let (delivery, outcome) = self.prepare(assigned.assignment, decoded.head);
+        let (delivery, outcome) = self.prepare(assigned.assignment, request.head);
 
-        // The encoded request accounts for the buffers of a body file and of a recorded response,
-        // so such attempts keep it until they end.
-        match decoded.body {
+        // The store reserves memory for an attempt until its encoded request is dropped. Reading a
+        // body file and recording a response use that memory until the attempt ends.
+        let reservation = assigned.request;
+        match request.body {
             QueuedBody::Inline(body) => {
-                // Sent before the task is spawned, so that calls begin in the order in which the
-                // log assigned them.
+                // The call is sent before its task is spawned, to keep the order of the log.
                 delivery.send(Content::Whole(body));
 
-                let accounted = outcome.response.is_some().then_some(assigned.request);
+                let records_response = outcome.response.is_some();
+                let response_reservation = records_response.then_some(reservation);
                 self.spawn_attempt(key, async move {
                     outcome.propose().await;
-                    drop(accounted);
+                    drop(response_reservation);
                 });
             }
             QueuedBody::File(file) => self.spawn_attempt(key, async move {
-                let Recorder { store, bodies, .. } = &outcome.recorder;
-                match delivery.send_file(bodies, key.id, file).await {
-                    Ok(()) => outcome.propose().await,
-                    Err(end) => conclude(store, key, end).await,
-                }
-                drop(assigned.request);
+                deliver_file(delivery, file, outcome).await;
+                drop(reservation);
             }),
         }
+    }
+
+    fn fail_unreadable(&mut self, key: AttemptKey) {
+        let store = self.store.clone();
+        let end = AttemptEnd::Failed("the queued request cannot be read".to_owned());
+        self.spawn_attempt(key, async move { propose_outcome(&store, key, end).await });
     }
 
     fn record_wait(&self, assignment: &Assignment) {
         if assignment.try_number == 1 {
             let waited_ms = self.store.time_ms().saturating_sub(assignment.enqueued_ms);
             let waited = Duration::from_millis(waited_ms);
-            self.stats.waited.record(waited.as_secs_f64(), &[]);
+            self.stats.wait_duration.record(waited.as_secs_f64(), &[]);
         }
     }
 
-    /// Chooses the core for a delivery, and creates the channels on which it reports.
+    /// Chooses the core for a delivery round-robin, and creates the channels on which that core
+    /// sends back the outcome and the response.
     fn prepare(
         &mut self,
         assignment: Assignment,
@@ -420,6 +449,7 @@ impl QueueWorker {
         self.next_core = (self.next_core + 1) % self.cores.len().max(1);
 
         let (report_sender, report) = oneshot::channel();
+        // The response is only needed if the call keeps a result or has a callback.
         let (response_sender, response) = if assignment.receivers > 0 {
             let (sender, receiver) = mpsc::channel(1);
             (Some(sender), Some(receiver))
@@ -447,41 +477,45 @@ impl QueueWorker {
     }
 
     /// Proposes that no more requests are assigned to this process.
-    fn leave(&mut self) {
+    fn announce_draining(&mut self) {
         let store = self.store.clone();
         let command = Command::PeerDraining(store.me());
         self.proposals
             .spawn(async move { propose(&store, command).await });
     }
 
-    /// Updates the demand of functions whose queue or replicas have changed, and on the leader
-    /// their slots.
+    /// Publishes the demand of each function whose queue or replicas have changed. The leader also
+    /// adjusts the concurrency limits of their queues.
     fn update(&mut self) {
-        let changed = self.take_changed_functions();
+        let changed_ids = self.take_changed_functions();
         let view = Arc::clone(&self.registry.view());
         let is_left_behind = self.is_left_behind();
 
-        for id in changed {
+        for id in changed_ids {
             let function = view.function(&id);
             let queue = self.store.queue(&id);
 
             if let Some(function) = function {
-                let unpaused = queue.as_ref().filter(|queue| !queue.paused);
-                if unpaused.is_some_and(|queue| queue.pending() > 0) {
-                    self.pending.insert(id.clone());
+                // A paused queue delivers nothing, so it must not keep its function awake.
+                let active_queue = queue.as_ref().filter(|queue| !queue.paused);
+                if active_queue.is_some_and(|queue| queue.pending() > 0) {
+                    self.busy_functions.insert(id.clone());
                 }
 
-                let demand = if is_left_behind { None } else { unpaused };
+                // The queue of a node that is left behind may show requests that peers have
+                // delivered.
+                let demand = if is_left_behind { None } else { active_queue };
                 self.update_demand(function, demand);
             }
 
-            let wanted_slots = match function {
+            // Without slots, requests stay queued until the function exists and serves.
+            let desired_slots = match function {
                 Some(function) if function.is_serving => slots(function),
                 _ => 0,
             };
             let current_slots = queue.map_or(0, |queue| queue.slots);
-            if self.leads && wanted_slots != current_slots {
-                self.propose_slots(id, wanted_slots);
+            if self.is_leader && desired_slots != current_slots {
+                self.propose_slots(id, desired_slots);
             }
         }
     }
@@ -489,14 +523,14 @@ impl QueueWorker {
     /// Returns the functions that have changed since the last call. A new leader gets all of them.
     fn take_changed_functions(&mut self) -> BTreeSet<FunctionId> {
         let leads = self.store.role().borrow().leads;
-        let is_new_leader = leads && !self.leads;
-        self.leads = leads;
+        let is_new_leader = leads && !self.is_leader;
+        self.is_leader = leads;
 
         // Each is `None` if anything may have changed.
         let queues = self.store.take_changed_queues();
         let functions = self.registry.changed_since(&mut self.generation);
 
-        let mut changed = std::mem::take(&mut self.unsettled);
+        let mut changed = std::mem::take(&mut self.stale_functions);
         if !is_new_leader && let (Some(queues), Some(functions)) = (queues, functions) {
             changed.extend(queues);
             changed.extend(functions);
@@ -524,16 +558,16 @@ impl QueueWorker {
     }
 
     fn update_demand(&self, function: &Function, queue: Option<&FunctionQueue>) {
-        let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
         let counts = queue.map_or_else(QueueCounts::default, |queue| QueueCounts {
-            pending: narrow(queue.pending()),
-            ready: narrow(queue.ready),
-            running: narrow(queue.running),
-            waiting: narrow(queue.waiting),
+            pending: saturating_u32(queue.pending()),
+            ready: saturating_u32(queue.ready),
+            running: saturating_u32(queue.running),
+            waiting: saturating_u32(queue.waiting),
         });
+
         let pending = counts.pending;
-        let former = function.live.publish_queue(counts).pending;
-        if pending > 0 && (former == 0 || !function.is_serving) {
+        let previously_pending = function.live.publish_queue(counts).pending;
+        if pending > 0 && (previously_pending == 0 || !function.is_serving) {
             self.wake.wake(function, Tick::of(clock::now()));
         } else if pending > 0 {
             self.wake.called(function, Tick::of(clock::now()));
@@ -561,17 +595,19 @@ impl QueueWorker {
     }
 }
 
-/// Records the response of an attempt, and reports both.
-async fn finish(
+/// Records the response of an attempt while it arrives, and proposes the attempt's outcome together
+/// with that response.
+async fn propose_outcome_with_response(
     recorder: &Recorder,
     assignment: &Assignment,
     parts: mpsc::Receiver<ResponsePart>,
-    ended: impl Future<Output = AttemptEnd>,
+    pending_outcome: impl Future<Output = AttemptEnd>,
 ) {
-    let recording = recorder.record(&assignment.function, assignment.receivers, parts);
-    let (end, recording) = tokio::join!(ended, recording);
-    let Some(status) = end.status() else {
-        conclude(&recorder.store, AttemptKey::of(assignment), end).await;
+    let pending_recording = recorder.record(&assignment.function, assignment.receivers, parts);
+    let (outcome, recording) = tokio::join!(pending_outcome, pending_recording);
+    let Some(status) = outcome.status() else {
+        // The attempt has no complete response, so the partial recording is discarded.
+        propose_outcome(&recorder.store, AttemptKey::of(assignment), outcome).await;
         return;
     };
 
@@ -579,54 +615,71 @@ async fn finish(
     let command = Command::Finish {
         id: assignment.id,
         attempt: assignment.attempt,
-        end,
+        end: outcome,
         response,
     };
     propose(&recorder.store, command).await;
 
-    // The log releases the files that it does not need.
+    // The log now owns the body files, and releases those that it does not need.
     for file in files {
         file.keep();
     }
 }
 
-/// Opens the body file of an attempt. The error says how the attempt ends without it.
-async fn open(
+/// Sends a delivery whose body is in a file, and proposes its outcome.
+async fn deliver_file(delivery: PreparedDelivery, file: BodyFile, outcome: PendingOutcome) {
+    let key = AttemptKey::of(&outcome.assignment);
+    let Recorder { store, bodies, .. } = &outcome.recorder;
+
+    match delivery.send_file(bodies, key.id, file).await {
+        Ok(()) => outcome.propose().await,
+        Err(end) => propose_outcome(store, key, end).await,
+    }
+}
+
+/// Opens the body file of an attempt. The error is the attempt's outcome without the file.
+async fn open_body(
     bodies: &Bodies,
     id: RequestId,
     file: BodyFile,
     timeout: Duration,
 ) -> Result<Content, AttemptEnd> {
-    let failure = match tokio::time::timeout(timeout, bodies.open_file(id, file)).await {
-        Ok(Ok(opened)) => {
-            return Ok(Content::File {
-                file: opened,
-                bytes: file.bytes,
-            });
-        }
+    match tokio::time::timeout(timeout, bodies.open_file(id, file)).await {
+        Ok(Ok(handle)) => Ok(Content::File {
+            file: handle,
+            bytes: file.bytes,
+        }),
         Ok(Err(Missing::Nowhere)) => {
             tracing::error!(
                 request = %id,
                 "request body lost: no gateway has it; the request failed"
             );
-            return Err(AttemptEnd::Failed(Missing::Nowhere.to_string()));
+            Err(AttemptEnd::Failed(Missing::Nowhere.to_string()))
         }
-        Ok(Err(failure)) => failure.to_string(),
-        Err(_elapsed) => "timed out while fetching it".to_owned(),
-    };
-
-    tracing::warn!(request = %id, %failure, "request body unavailable; delivery will be retried");
-    tokio::time::sleep(WITHOUT_BODY_PAUSE).await;
-    Err(AttemptEnd::Returned)
+        Ok(Err(failure)) => Err(requeue_without_body(id, &failure.to_string()).await),
+        Err(_elapsed) => Err(requeue_without_body(id, "timed out while fetching it").await),
+    }
 }
 
-async fn ended(stats: &AsyncStats, reported: oneshot::Receiver<Delivered>) -> AttemptEnd {
-    let began = clock::now();
-    let reported = reported.await;
-    let duration = clock::now().saturating_duration_since(began);
-    count(stats, duration, reported.as_ref().ok());
+/// Returns the outcome that requeues a request, after a pause in which its body may become
+/// available.
+async fn requeue_without_body(id: RequestId, failure: &str) -> AttemptEnd {
+    tracing::warn!(request = %id, %failure, "request body unavailable; delivery will be retried");
+    tokio::time::sleep(WITHOUT_BODY_PAUSE).await;
+    AttemptEnd::Returned
+}
 
-    match reported {
+/// Waits for the core's report on an attempt, and counts it.
+async fn wait_for_outcome(
+    stats: &AsyncStats,
+    receiver: oneshot::Receiver<Delivered>,
+) -> AttemptEnd {
+    let began = clock::now();
+    let report = receiver.await;
+    let duration = clock::now().saturating_duration_since(began);
+    count(stats, duration, report.as_ref().ok());
+
+    match report {
         Ok(Delivered::Response(response)) => response.into(),
         Ok(Delivered::TimedOut) => AttemptEnd::TimedOut,
         Ok(Delivered::Failed(error)) => AttemptEnd::Failed(error),
@@ -637,7 +690,7 @@ async fn ended(stats: &AsyncStats, reported: oneshot::Receiver<Delivered>) -> At
     }
 }
 
-async fn conclude(store: &Store, key: AttemptKey, end: AttemptEnd) {
+async fn propose_outcome(store: &Store, key: AttemptKey, end: AttemptEnd) {
     let AttemptKey { id, attempt } = key;
     propose(store, Command::Complete { id, attempt, end }).await;
 }
@@ -651,7 +704,7 @@ async fn signaled(watch: &mut Option<drain::Watch>) {
 
 /// Counts an attempt by its outcome; without one, the core has shut down before it.
 fn count(stats: &AsyncStats, took: Duration, end: Option<&Delivered>) {
-    stats.attempted.record(took.as_secs_f64(), &[]);
+    stats.attempt_duration.record(took.as_secs_f64(), &[]);
     stats.count_attempt(match end {
         Some(Delivered::Response(response)) => STATUS_CLASSES[status_class(response.status)],
         Some(Delivered::TimedOut) => "timeout",
@@ -671,6 +724,10 @@ fn slots(function: &Function) -> u32 {
         .replicas_ready()
         .saturating_mul(per_pod.unwrap_or(CONCURRENCY_DEFAULT));
     per_function.unwrap_or(CONCURRENCY_DEFAULT).min(by_pods)
+}
+
+fn saturating_u32(count: u64) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
 }
 
 /// Repeats the proposal until it is stored or the store has stopped.
@@ -702,17 +759,18 @@ struct DecodedHead {
     is_internal: bool,
 }
 
-/// Returns the request as it is sent, or `None` if the stored one is not valid.
+/// Rebuilds the HTTP request from its stored form, and adds the headers that identify the attempt.
+/// Returns `None` if the stored form is invalid.
 fn decode(assigned: &AssignedRequest) -> Option<DecodedRequest> {
-    let stored = RequestPayload::decode(assigned.request.clone()).ok()?;
+    let payload = RequestPayload::decode(assigned.request.clone()).ok()?;
     let mut request = Request::builder()
-        .method(stored.method.as_str())
-        .uri(stored.path_and_query)
+        .method(payload.method.as_str())
+        .uri(payload.path_and_query)
         .body(())
         .ok()?;
 
     let headers = request.headers_mut();
-    for (name, value) in stored.headers {
+    for (name, value) in payload.headers {
         let value = HeaderValue::from_maybe_shared(value).ok()?;
         headers.append(HeaderName::try_from(name).ok()?, value);
     }
@@ -731,11 +789,11 @@ fn decode(assigned: &AssignedRequest) -> Option<DecodedRequest> {
     let (parts, ()) = request.into_parts();
     let head = DecodedHead {
         parts,
-        is_internal: stored.is_internal,
+        is_internal: payload.is_internal,
     };
     Some(DecodedRequest {
         head,
-        body: stored.body,
+        body: payload.body,
     })
 }
 
@@ -774,15 +832,15 @@ mod tests {
         let stats = Arc::new(AsyncStats::new(
             &slimfaas_platform::metrics::Instruments::default(),
         ));
-        let worker = QueueWorker::new(
+        let worker = QueueWorker::new(QueueWorkerOptions {
             store,
             bodies,
-            Arc::new(BodyMemory::new(0)),
+            memory: Arc::new(BodyMemory::new(0)),
             registry,
             wake,
-            Vec::new(),
+            cores: Vec::new(),
             stats,
-        );
+        });
         let (_effects, effects) = mpsc::unbounded_channel();
         let (_trigger, end) = drain::channel();
         let mut running = JoinSet::new();

@@ -14,7 +14,7 @@ use slimfaas_gateway::jobs::definitions::Definitions;
 use slimfaas_gateway::jobs::handle::Jobs;
 use slimfaas_gateway::jobs::stats::JobStats;
 use slimfaas_gateway::queue::stats::AsyncStats;
-use slimfaas_gateway::queue::worker::QueueWorker;
+use slimfaas_gateway::queue::worker::{QueueWorker, QueueWorkerOptions};
 use slimfaas_model::duration::millis;
 use slimfaas_model::peer::{DesiredNodes, Peer};
 use slimfaas_orchestrator::jobs::JobRunner;
@@ -317,15 +317,15 @@ impl Node {
     }
 
     fn queue_worker(&self, deliver: mpsc::UnboundedSender<Delivery>) -> QueueWorker {
-        QueueWorker::new(
-            self.store.clone(),
-            self.bodies(),
-            Arc::new(BodyMemory::new(0)),
-            Arc::clone(&self.registry),
-            Arc::new(NeverSleeps),
-            vec![deliver],
-            Arc::new(AsyncStats::new(&Instruments::default())),
-        )
+        QueueWorker::new(QueueWorkerOptions {
+            store: self.store.clone(),
+            bodies: self.bodies(),
+            memory: Arc::new(BodyMemory::new(0)),
+            registry: Arc::clone(&self.registry),
+            wake: Arc::new(NeverSleeps),
+            cores: vec![deliver],
+            stats: Arc::new(AsyncStats::new(&Instruments::default())),
+        })
     }
 
     fn jobs_worker(&self, runs: &Runs) -> jobs::worker::JobsWorker {

@@ -90,36 +90,45 @@ fn profile_file() -> PathBuf {
 
 /// Records `profile` by running [`TRAINING`] against an instrumented gateway.
 fn train(profile: &Path) -> Result<()> {
-    let merge = profdata()?;
+    // A missing tool should fail now, not after the long build.
+    let llvm_profdata = profdata()?;
     let dir = profile.parent().context("the profile is in a directory")?;
-    let counts = dir.join("counts");
-    if counts.is_dir() {
-        std::fs::remove_dir_all(&counts)?;
+    let counts_dir = dir.join("counts");
+    if counts_dir.is_dir() {
+        std::fs::remove_dir_all(&counts_dir)?;
     }
-    std::fs::create_dir_all(&counts)
-        .with_context(|| format!("cannot create {}", counts.display()))?;
+    std::fs::create_dir_all(&counts_dir)
+        .with_context(|| format!("cannot create {}", counts_dir.display()))?;
 
-    progress(
-        "building an instrumented gateway to record a profile: takes as long as the final build",
-    );
-    // Build scripts and macros are instrumented too, and write their counts elsewhere.
-    let elsewhere = format!("-Cprofile-generate={}", dir.join("other-counts").display());
-    let gateway = dir.join(GATEWAY);
-    // If a later step fails, no instrumented binary must remain in the place of the final one.
-    std::fs::rename(build_optimized(DIST, &[GATEWAY], &elsewhere)?, &gateway)?;
+    let gateway = build_instrumented_gateway(dir)?;
 
     for load in TRAINING {
         progress(&format!("profiling: bench {load}"));
         let mut bench = run_package("slimfaas-bench");
         bench.args(load.split(' ')).env(BINARY, &gateway);
-        run(bench.env("LLVM_PROFILE_FILE", counts.join("%p-%m.profraw")))?;
+        run(bench.env("LLVM_PROFILE_FILE", counts_dir.join("%p-%m.profraw")))?;
     }
 
-    run(Command::new(merge)
+    run(Command::new(llvm_profdata)
         .arg("merge")
         .arg("--output")
         .arg(profile)
-        .arg(&counts))
+        .arg(&counts_dir))
+}
+
+/// Builds a gateway that counts its branches, and moves it into `dir`.
+fn build_instrumented_gateway(dir: &Path) -> Result<PathBuf> {
+    progress(
+        "building an instrumented gateway to record a profile: takes as long as the final build",
+    );
+    // Build scripts and macros are instrumented too. Their counts must stay out of the profile.
+    let flags = format!("-Cprofile-generate={}", dir.join("other-counts").display());
+    let binary = build_optimized(DIST, &[GATEWAY], &flags)?;
+
+    // If a later step fails, no instrumented binary must remain in the place of the final one.
+    let gateway = dir.join(GATEWAY);
+    std::fs::rename(binary, &gateway)?;
+    Ok(gateway)
 }
 
 /// Finds `llvm-profdata`, which must not be older than the compiler's LLVM.

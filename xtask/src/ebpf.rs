@@ -73,6 +73,7 @@ pub fn build() -> Result<PathBuf> {
     let linker = install_linker(toolchain.llvm)?;
 
     let dir = target_dir().join("kernel-programs");
+    // The linker derives the BTF type information from the debug information.
     let flags = [
         "--cfg=bpf_target_arch=\"x86_64\"",
         "-Cdebuginfo=2",
@@ -85,14 +86,15 @@ pub fn build() -> Result<PathBuf> {
         .args(["--bin", "slimfaas-programs"])
         .arg("--target-dir")
         .arg(&dir)
+        // Cargo splits this variable at the ASCII unit separator.
         .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"))
         .env("CARGO_TARGET_BPFEL_UNKNOWN_NONE_LINKER", &linker)
         .current_dir(repository());
     run(&mut command)?;
 
-    let built = dir.join(TARGET).join("kernel/slimfaas-programs");
+    let unstripped_object = dir.join(TARGET).join("kernel/slimfaas-programs");
     let object = dir.join(OBJECT);
-    strip(&toolchain, &built, &object)?;
+    strip(&toolchain, &unstripped_object, &object)?;
     Ok(object)
 }
 

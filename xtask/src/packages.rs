@@ -25,32 +25,33 @@ pub fn missing(binaries: &[(&str, &'static str)]) -> Vec<&'static str> {
     missing.map(|(_, package)| *package).collect()
 }
 
-/// Installs the Debian packages that `missing` returns.
-pub fn install(purpose: &str, missing: impl Fn() -> Vec<&'static str>) -> Result<()> {
-    let wanted = missing();
-    if wanted.is_empty() {
+/// Installs the Debian packages that `find_missing` returns, and calls it again to verify the
+/// result. `purpose` names their user in the error for systems without apt.
+pub fn install(purpose: &str, find_missing: impl Fn() -> Vec<&'static str>) -> Result<()> {
+    let packages = find_missing();
+    if packages.is_empty() {
         return Ok(());
     }
 
-    let names = wanted.join(" ");
+    let names = packages.join(" ");
     let Some(apt) = find("apt-get") else {
         bail!("{purpose}: install the equivalents of these Debian packages: {names}")
     };
 
     progress(&format!("installing {names}"));
     let mut arguments = vec!["install", "--yes", "--no-install-recommends"];
-    arguments.extend(wanted);
+    arguments.extend(packages);
     if run_apt(&apt, &arguments).is_err() {
         // The package lists may be absent or outdated.
         run_apt(&apt, &["update"])?;
         run_apt(&apt, &arguments)?;
     }
 
-    let missing = missing();
+    let still_missing = find_missing();
     ensure!(
-        missing.is_empty(),
+        still_missing.is_empty(),
         "packages are installed, but their binaries were not found: {}",
-        missing.join(", ")
+        still_missing.join(", ")
     );
     Ok(())
 }

@@ -78,7 +78,8 @@ enum SoakPart {
     Ignored,
 }
 
-/// Returns whether everything passed.
+/// Runs the checks and tests that `options` select, and prints a summary. Returns whether
+/// everything passed.
 pub(crate) fn run(options: &TestOptions) -> Result<bool> {
     let members = if options.all {
         Members::All
@@ -87,7 +88,7 @@ pub(crate) fn run(options: &TestOptions) -> Result<bool> {
     };
     let targets = Targets::read(members)?;
 
-    // Ctrl-C reaches the children too. Wait until they have cleaned up.
+    // Ctrl-C reaches the child processes too. Catching it lets them clean up before this one exits.
     interrupts::catch()?;
 
     let steps = Steps::new();
@@ -147,8 +148,7 @@ fn loopback_tests() -> Command {
     command
 }
 
-/// A superset of [`quick`]. CPU-bound steps whose results do not depend on time run while the
-/// suites wait.
+/// Runs every check and suite, a superset of [`quick`].
 fn all(steps: &Steps, targets: &Targets) -> Result<()> {
     let runner = SuiteRunner::new()?;
     source_checks(steps);
@@ -157,17 +157,27 @@ fn all(steps: &Steps, targets: &Targets) -> Result<()> {
     });
     steps.run("book, links and workflows", book_and_workflows);
 
-    let completed = std::thread::scope(|scope| {
+    // After a failed build, the audit would only list the tests that could not run.
+    if build_and_test(steps, targets, &runner).is_some() {
+        steps.run("every test ran", |_| audit::check(steps.executed()));
+    }
+    Ok(())
+}
+
+/// Tests the debug and release builds. The suites mostly wait, so CPU-bound steps that do not
+/// depend on timing run beside them. Returns `None` if a build or the last step fails.
+fn build_and_test(steps: &Steps, targets: &Targets, runner: &SuiteRunner) -> Option<()> {
+    std::thread::scope(|scope| {
         scope.spawn(|| {
             steps.run_in_background("documentation", documentation);
             steps.run_in_background("fuzz targets", |step| {
                 check_fuzz_targets(step, &targets.fuzz_targets)
             })
         });
-        let release = scope.spawn(|| steps.run("release build", |_| all_binaries()));
+        let release_build = scope.spawn(|| steps.run("release build", |_| all_binaries()));
         test_debug_build(steps, targets)?;
 
-        let gateway = release.join().ok()??;
+        let gateway = release_build.join().ok()??;
         steps.run("instructions per call", |step| {
             count_instructions(step, &gateway)
         });
@@ -177,12 +187,7 @@ fn all(steps: &Steps, targets: &Targets) -> Result<()> {
         steps.run("suites without the fast path", |step| {
             runner.run_without_fast_path(step, &gateway)
         })
-    });
-
-    if completed.is_some() {
-        steps.run("every test ran", |_| audit::check(steps.executed()));
-    }
-    Ok(())
+    })
 }
 
 /// Builds the workspace and runs the tests that need no release build. Returns `None` if the build
@@ -277,7 +282,7 @@ fn book_and_workflows(step: &Step) -> Result<()> {
     step.check(actionlint.args(workflows))
 }
 
-/// Runs `parts`, or all parts if there are none.
+/// Runs the given parts of the long tests, or all of them if `parts` is empty.
 fn soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> {
     let parts = if parts.is_empty() {
         SoakPart::value_variants()
@@ -286,6 +291,8 @@ fn soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> {
     };
 
     let runner = SuiteRunner::new()?;
+    // The slow build runs only for the parts that need it. If it fails, its step reports that, and
+    // those parts are skipped.
     let gateway = LazyCell::new(|| {
         steps.run("dist build", |_| {
             agent_binary(Build::Dist)?;

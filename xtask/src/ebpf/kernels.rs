@@ -58,13 +58,18 @@ fn has_file_with_prefix(dir: &Path, prefix: &str) -> Result<bool> {
 /// Downloads one kernel and its [`MODULES`] into `dir`.
 fn download(dir: &Path, release: &str, version: &str) -> Result<()> {
     progress(&format!("downloading Linux {version} of {release}"));
-    let work = dir.join(format!("{release}.partial"));
-    configure_apt(&work, release)?;
-    let package = download_package(&work, version)?;
+    let work_dir = dir.join(format!("{release}.partial"));
+    configure_apt(&work_dir, release)?;
+    let package = download_package(&work_dir, version)?;
 
-    let tree = work.join("tree");
-    output(Command::new("dpkg-deb").arg("-x").arg(package).arg(&tree))?;
-    for entry in fs::read_dir(tree.join("boot"))?.flatten() {
+    let package_root = work_dir.join("tree");
+    output(
+        Command::new("dpkg-deb")
+            .arg("-x")
+            .arg(package)
+            .arg(&package_root),
+    )?;
+    for entry in fs::read_dir(package_root.join("boot"))?.flatten() {
         if entry.file_name().to_string_lossy().starts_with("vmlinuz-") {
             fs::rename(entry.path(), dir.join(entry.file_name()))?;
         }
@@ -72,7 +77,7 @@ fn download(dir: &Path, release: &str, version: &str) -> Result<()> {
 
     // Newer releases keep the modules below `/usr`.
     for parent in ["lib/modules", "usr/lib/modules"] {
-        let Ok(versions) = fs::read_dir(tree.join(parent)) else {
+        let Ok(versions) = fs::read_dir(package_root.join(parent)) else {
             continue;
         };
         for modules in versions.flatten() {
@@ -80,7 +85,7 @@ fn download(dir: &Path, release: &str, version: &str) -> Result<()> {
         }
     }
 
-    fs::remove_dir_all(&work).context("cannot remove temporary files")
+    fs::remove_dir_all(&work_dir).context("cannot remove temporary files")
 }
 
 /// Sets up private package lists in `work`, so that the system's are left unchanged.

@@ -14,36 +14,37 @@ enum Depth {
     Soak,
 }
 
-/// Fails unless every test function is among the paths in `executed`, or is reserved for `--soak`.
-pub(super) fn check(mut executed: Vec<String>) -> Result<()> {
+/// Fails unless every test function is among the paths in `executed_tests`, or is reserved for
+/// `--soak`.
+pub(super) fn check(mut executed_tests: Vec<String>) -> Result<()> {
     let root = repository();
     let files = crate::tidy::tracked_files(&root)?;
 
-    let mut missing = Vec::new();
+    let mut missing_tests = Vec::new();
     for file in files.iter().filter(|file| file.ends_with(".rs")) {
         let text = std::fs::read_to_string(root.join(file))
             .with_context(|| format!("cannot read {file}"))?;
 
         for (name, depth) in test_functions(&text) {
-            let execution = executed
+            let execution = executed_tests
                 .iter()
                 .position(|path| path.rsplit("::").next() == Some(name));
 
             if depth == Depth::Soak {
                 line(&format!("left to --soak: {name} in {file}"));
-            } else if let Some(at) = execution {
+            } else if let Some(index) = execution {
                 // One execution accounts for one function, even if several have this name.
-                executed.swap_remove(at);
+                executed_tests.swap_remove(index);
             } else {
-                missing.push(format!("{name} in {file}"));
+                missing_tests.push(format!("{name} in {file}"));
             }
         }
     }
 
     ensure!(
-        missing.is_empty(),
+        missing_tests.is_empty(),
         "these tests did not run:\n  {}",
-        missing.join("\n  ")
+        missing_tests.join("\n  ")
     );
     Ok(())
 }
@@ -51,6 +52,7 @@ pub(super) fn check(mut executed: Vec<String>) -> Result<()> {
 /// Returns the name and depth of each test function in a Rust file.
 fn test_functions(text: &str) -> Vec<(&str, Depth)> {
     let mut tests = Vec::new();
+    // The attributes seen since the last function, which apply to the next one.
     let mut is_test = false;
     let mut depth = Depth::All;
 

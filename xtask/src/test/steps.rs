@@ -126,14 +126,16 @@ pub(super) struct Step {
     name: String,
     tally: RefCell<Tally>,
     /// The output of a background step, which is printed when the step ends.
-    deferred: Option<RefCell<Vec<String>>>,
+    background_output: Option<RefCell<Vec<String>>>,
 }
 
 impl Step {
-    /// Runs a command; fails if it does.
+    /// Runs a command, prints its output, and counts the test results in it. Fails if the command
+    /// does.
     pub(super) fn check(&self, command: &mut Command) -> Result<()> {
         let binary = command.get_program().display().to_string();
-        let command = if self.deferred.is_some() {
+        // Background steps yield the CPUs to the suites, whose results depend on timing.
+        let command = if self.background_output.is_some() {
             let mut nice = Command::new("nice");
             nice.args(["-n", "10"]);
             &mut wrap(nice, command)
@@ -141,6 +143,7 @@ impl Step {
             command
         };
 
+        // One pipe for both streams keeps their lines in order.
         let (output, writer) = std::io::pipe()?;
         let child = command
             .stdin(Stdio::null())
@@ -196,7 +199,7 @@ impl Step {
     }
 
     fn print(&self, text: &str) {
-        match &self.deferred {
+        match &self.background_output {
             Some(lines) => lines.borrow_mut().push(text.to_owned()),
             None => line(text),
         }
@@ -242,24 +245,24 @@ impl FinishedStep {
 /// The results of a run. Several threads may run steps at once.
 pub(super) struct Steps {
     start: Instant,
-    done: Mutex<Vec<FinishedStep>>,
+    finished_steps: Mutex<Vec<FinishedStep>>,
 }
 
 impl Steps {
     pub(super) fn new() -> Self {
         Self {
             start: Instant::now(),
-            done: Mutex::default(),
+            finished_steps: Mutex::default(),
         }
     }
 
     /// Runs `work` as the step `name`. Returns `None` if it fails, or if the run was interrupted.
     pub(super) fn run<T>(&self, name: &str, work: impl FnOnce(&Step) -> Result<T>) -> Option<T> {
-        self.record(
+        self.run_step(
             Step {
                 name: name.to_owned(),
                 tally: RefCell::default(),
-                deferred: None,
+                background_output: None,
             },
             work,
         )
@@ -268,17 +271,19 @@ impl Steps {
     /// Runs a step's commands at a low CPU priority, and prints their output at its end.
     pub(super) fn run_in_background(&self, name: &str, work: impl FnOnce(&Step) -> Result<()>) {
         let name = format!("{name} (background)");
-        self.record(
+        self.run_step(
             Step {
                 name,
                 tally: RefCell::default(),
-                deferred: Some(RefCell::default()),
+                background_output: Some(RefCell::default()),
             },
             work,
         );
     }
 
-    fn record<T>(&self, step: Step, work: impl FnOnce(&Step) -> Result<T>) -> Option<T> {
+    /// Runs `work` as `step`, prints its verdict, and keeps its results for the summary. Returns
+    /// `None` if it fails, or if the run was interrupted before it.
+    fn run_step<T>(&self, step: Step, work: impl FnOnce(&Step) -> Result<T>) -> Option<T> {
         interrupts::check().ok()?;
         step.print(&format!(
             "\n{} {}",
@@ -291,12 +296,12 @@ impl Steps {
         let duration = start.elapsed();
         let mut tally = step.tally.into_inner();
 
-        if let Some(lines) = step.deferred {
+        if let Some(lines) = step.background_output {
             line(&lines.into_inner().join("\n"));
         }
         if let Err(error) = &result {
             failure(&format!("{error:#}"));
-            // A compile error or a crash leaves no failed test.
+            // A compile error or a crash reports no failed test, but must still fail the step.
             tally.failed = tally.failed.max(1);
         }
         line(&format!(
@@ -311,13 +316,16 @@ impl Steps {
             tally,
             duration,
         };
-        self.done.lock().expect("no step panicked").push(finished);
+        self.finished_steps
+            .lock()
+            .expect("no step panicked")
+            .push(finished);
         result.ok()
     }
 
     /// Returns the paths of the tests that the finished steps have executed.
     pub(super) fn executed(&self) -> Vec<String> {
-        self.done
+        self.finished_steps
             .lock()
             .expect("no step panicked")
             .iter()
@@ -327,7 +335,7 @@ impl Steps {
 
     /// Prints the summary. Returns whether nothing failed.
     pub(super) fn summarize(self) -> bool {
-        let done = self.done.into_inner().expect("no step panicked");
+        let finished_steps = self.finished_steps.into_inner().expect("no step panicked");
         line(&format!(
             "\n{} after {} s",
             paint(Colour::Bold, "Summary"),
@@ -335,7 +343,7 @@ impl Steps {
         ));
 
         let mut total = Tally::default();
-        for step in done {
+        for step in finished_steps {
             line(&step.summary());
             total.add(step.tally);
         }
@@ -425,7 +433,7 @@ mod tests {
         let step = Step {
             name: "example".to_owned(),
             tally: RefCell::default(),
-            deferred: Some(RefCell::default()),
+            background_output: Some(RefCell::default()),
         };
         let script = format!(
             "echo 'a/b: needs root' >> \"${SKIP_LOG}\"; echo 'test result: ok. 3 passed; 0 failed'"

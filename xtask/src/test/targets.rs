@@ -143,6 +143,7 @@ impl Targets {
                         targets.integration_tests.push(target.name.clone())
                     }
                     Some(Owner::Fuzzing) => targets.fuzz_targets.push(target.name.clone()),
+                    // The other steps find their targets without a list of names.
                     Some(_) => {}
                     None => orphans.push(format!(
                         "{} `{}` of {}",

@@ -46,6 +46,8 @@ fn read(text: &str, tests: TestItems) -> Vec<Token> {
     tokens
 }
 
+/// Appends the words and punctuation of `stream` to `tokens`, including those in nested groups.
+/// Literals are omitted, so that rules never match the text of strings.
 fn flatten(stream: TokenStream, tests: TestItems, tokens: &mut Vec<Token>) {
     let mut trees = stream.into_iter().peekable();
 
@@ -59,6 +61,7 @@ fn flatten(stream: TokenStream, tests: TestItems, tokens: &mut Vec<Token>) {
         match tree {
             TokenTree::Literal(_) => {}
             TokenTree::Ident(word) => tokens.push(Token::new(word, line)),
+            // The lexer yields a path separator as two colons.
             TokenTree::Punct(sign) if sign.as_char() == ':' && is_sign(trees.peek(), ':') => {
                 trees.next();
                 tokens.push(Token::new("::", line));
@@ -138,37 +141,39 @@ fn starts_path(tokens: &[Token], at: usize) -> bool {
     is_name(&tokens[at]) && has_next_segment && !is_continuation
 }
 
-/// Reads one path, or a tree of them in braces, and returns the index behind it.
+/// Reads the path or `use` tree that starts at the index `start`, and appends its paths to `paths`,
+/// each after `prefix`. Returns the index of the first token after it.
 fn read_tree(
     tokens: &[Token],
-    from: usize,
+    start: usize,
     prefix: &[String],
-    found: &mut Vec<NamedPath>,
+    paths: &mut Vec<NamedPath>,
 ) -> usize {
     let mut segments = prefix.to_vec();
-    let mut at = from;
-    let line = tokens.get(from).map_or(0, |token| token.line);
+    let mut index = start;
+    let line = tokens.get(start).map_or(0, |token| token.line);
 
-    while let Some(token) = tokens.get(at) {
-        let expects_segment = at == from || tokens[at - 1].text == "::";
+    while let Some(token) = tokens.get(index) {
+        let expects_segment = index == start || tokens[index - 1].text == "::";
         match &*token.text {
             // Behind a name without `::`, a brace opens a struct literal or a block.
             "{" if expects_segment => {
-                return read_group(tokens, at, &segments, found);
+                return read_group(tokens, index, &segments, paths);
             }
-            "::" | "*" => at += 1,
+            "::" | "*" => index += 1,
             _ if expects_segment && is_name(token) => {
                 segments.push(token.text.clone());
-                at += 1;
+                index += 1;
             }
+            // Any other token ends the path.
             _ => break,
         }
     }
 
     if !segments.is_empty() {
-        found.push(NamedPath { segments, line });
+        paths.push(NamedPath { segments, line });
     }
-    at
+    index
 }
 
 fn read_group(

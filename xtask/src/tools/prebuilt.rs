@@ -50,17 +50,18 @@ pub(super) fn install(dir: &Path, name: &str) -> Result<PathBuf> {
         .find(|(tool, ..)| *tool == name)
         .with_context(|| format!("unknown tool {name}"))?;
 
+    // The pinned version is preferred. A binary on `PATH` is the fallback without micromamba.
     let prefix = dir.join("conda").join(package.replace('=', "-"));
-    let packaged = prefix.join("bin").join(binary);
-    let installed = if packaged.is_file() {
-        packaged
+    let conda_binary = prefix.join("bin").join(binary);
+    let executable = if conda_binary.is_file() {
+        conda_binary
     } else if let Some(micromamba) = packages::find("micromamba") {
         create_environment(&micromamba, package, &prefix)?;
         ensure!(
-            packaged.is_file(),
+            conda_binary.is_file(),
             "the package {package} has no binary {binary}"
         );
-        packaged
+        conda_binary
     } else if let Some(on_path) = packages::find(name) {
         on_path.canonicalize()?
     } else {
@@ -71,10 +72,11 @@ pub(super) fn install(dir: &Path, name: &str) -> Result<PathBuf> {
     };
 
     let link = dir.join("bin").join(name);
-    if !fs::read_link(&link).is_ok_and(|target| target == installed) {
+    if !fs::read_link(&link).is_ok_and(|target| target == executable) {
         fs::create_dir_all(dir.join("bin"))?;
+        // There is no earlier link at the first installation.
         let _ = fs::remove_file(&link);
-        std::os::unix::fs::symlink(installed, &link)
+        std::os::unix::fs::symlink(executable, &link)
             .with_context(|| format!("cannot create {}", link.display()))?;
     }
     Ok(link)

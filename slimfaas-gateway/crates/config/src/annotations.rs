@@ -94,6 +94,7 @@ pub fn parse_with_last_good(
         problems: Problems::default(),
     };
 
+    // Annotations are parsed in the table's order, since some depend on earlier ones.
     for annotation in ANNOTATIONS {
         for key in annotation.names() {
             if let Some(text) = annotations.get(key) {
@@ -102,10 +103,12 @@ pub fn parse_with_last_good(
         }
     }
 
-    // A guard excludes callers by name, so excluding all of them takes the strictest mode.
+    // A guard can only exclude workloads by name. To exclude all of them, it must admit only the
+    // gateway.
     if draft.spec.is_guarded() && draft.spec.excluded_callers.contains(ALL_WORKLOADS) {
         draft.spec.direct_access = DirectAccess::Guarded;
     }
+    // Only scaling triggers use the `prometheus.io` annotations.
     if draft.spec.has_triggers() {
         draft.spec.metrics = scale::pod_metrics(&mut draft.problems, annotations);
     }

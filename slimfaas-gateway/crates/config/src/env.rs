@@ -149,37 +149,26 @@ pub fn load(vars: impl IntoIterator<Item = (String, String)>) -> Result<Loaded, 
     load_onto(ConfigDraft::default(), vars, Vec::new())
 }
 
+/// Applies `vars` to `draft`, and validates the result. `earlier_problems` are reported with the
+/// problems found here.
 fn load_onto(
     mut draft: ConfigDraft,
     vars: impl IntoIterator<Item = (String, String)>,
     earlier_problems: Vec<Problem>,
 ) -> Result<Loaded, Invalid> {
     draft.problems = earlier_problems;
+    // An empty value counts as absent.
     let mut vars: BTreeMap<String, String> = vars
         .into_iter()
         .filter(|(_, text)| !text.trim().is_empty())
         .collect();
     add_dotnet_options(&mut vars, &mut draft.warnings);
 
-    let mut read_names: BTreeSet<&str> = BTreeSet::new();
-    for option in all_options() {
-        let assignments = assignments(option, &vars);
-        apply_option(&mut draft, option, &assignments);
-        for assignment in assignments {
-            read_names.extend(assignment.names);
-        }
-    }
-
+    let used_names = apply_options(&mut draft, &vars);
+    // Options that depend on each other can only be resolved once all are parsed.
     resolve::finish(&mut draft);
     otlp::finish(&mut draft);
-
-    for (name, text) in &vars {
-        if !read_names.contains(name.as_str())
-            && let Some(warning) = unread_warning(name, text)
-        {
-            draft.warnings.push(warning);
-        }
-    }
+    warn_of_unused_variables(&mut draft, &vars, &used_names);
 
     let ConfigDraft {
         config,
@@ -191,6 +180,36 @@ fn load_onto(
         return Err(Invalid { problems, warnings });
     }
     Ok(Loaded { config, warnings })
+}
+
+/// Applies every option, and returns the names of the variables that set one.
+fn apply_options<'v>(
+    draft: &mut ConfigDraft,
+    vars: &'v BTreeMap<String, String>,
+) -> BTreeSet<&'v str> {
+    let mut used_names = BTreeSet::new();
+    for option in all_options() {
+        let assignments = assignments(option, vars);
+        apply_option(draft, option, &assignments);
+        for assignment in assignments {
+            used_names.extend(assignment.names);
+        }
+    }
+    used_names
+}
+
+fn warn_of_unused_variables(
+    draft: &mut ConfigDraft,
+    vars: &BTreeMap<String, String>,
+    used_names: &BTreeSet<&str>,
+) {
+    for (name, text) in vars {
+        if !used_names.contains(name.as_str())
+            && let Some(warning) = unread_warning(name, text)
+        {
+            draft.warnings.push(warning);
+        }
+    }
 }
 
 /// Applies the first of an option's assignments, or its default if there is none.

@@ -138,6 +138,8 @@ pub fn parse(
 const EXAMPLE: &str = r#"{"Functions":[{"Name":"fibonacci","NumberParallelRequest":1}]}"#;
 
 impl FixedEntry {
+    /// Expands the function's URLs and parses its annotations. Only an invalid name or URL for
+    /// calls is an error; the function runs despite other problems.
     fn resolve(
         self,
         templates: &UrlTemplates,
@@ -155,6 +157,7 @@ impl FixedEntry {
         let target = self.target(templates, &values)?;
         let (spec, mut problems) = self.spec();
 
+        // Events need a URL of their own only if it differs from the one for calls.
         let direct_url = match self.pod_url(templates, &values) {
             Ok(url) => url.filter(|url| *url != target),
             Err(error) => {

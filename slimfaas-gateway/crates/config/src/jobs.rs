@@ -186,6 +186,7 @@ pub fn parse(text: &str) -> Result<(JobsConfiguration, Vec<Problem>), JobsConfig
         .into_iter()
         .map(|(name, spec)| (name, Arc::new(spec)))
         .collect();
+    // With dynamic jobs, any undefined name runs with the defaults.
     let dynamic = if document.allow_dynamic_job {
         Some(Arc::new(defaults))
     } else {
@@ -254,6 +255,7 @@ impl ConfiguredJob {
     ) -> Result<JobSpec, JobsConfigError> {
         warnings.extend(unknown_fields(name, &self.unknown, &ENTRY_FIELDS));
 
+        // `NumberParallelRequest` is the legacy name of `NumberParallelJob`.
         let concurrency = match self.number_parallel_job.or(self.number_parallel_request) {
             Some(limit) => checked_concurrency(&format!("{name}.NumberParallelJob"), limit)?,
             None => defaults.concurrency,
@@ -268,11 +270,12 @@ impl ConfiguredJob {
             None => defaults.visibility,
         };
 
+        // An invalid name is only a warning, since skipping it allows callers less, not more.
         let variables = self
             .environments_whitelist
             .unwrap_or(defaults.environments_whitelist);
-        let (environments_whitelist, invalid) = split_variables(&variables);
-        for variable in invalid {
+        let (environments_whitelist, invalid_names) = split_variables(&variables);
+        for variable in invalid_names {
             let reason = invalid_variable_message(&variable);
             let message = format!("{name}.EnvironmentsWhitelist: {reason}");
             warnings.push(Problem::new(KEY, message));
@@ -285,7 +288,7 @@ impl ConfiguredJob {
             depends_on: self.depends_on.unwrap_or(defaults.depends_on),
             environments: self.environments.unwrap_or(defaults.environments),
             environments_whitelist,
-            // The image's entry point is unknown.
+            // The command is the image's entry point, which the configuration does not show.
             last_option: None,
             backoff_limit: self.backoff_limit.unwrap_or(defaults.backoff_limit),
             visibility,

@@ -39,7 +39,7 @@ enum DependencyEnd {
 }
 
 struct DependencyExit {
-    ran: Duration,
+    uptime: Duration,
     is_success: bool,
     status: String,
 }
@@ -72,7 +72,7 @@ impl DependencyTask {
                 return;
             }
 
-            let delay = backoff.after_run(exit.ran);
+            let delay = backoff.after_run(exit.uptime);
             tokio::select! {
                 biased;
                 () = self.stopped() => return,
@@ -96,7 +96,7 @@ impl DependencyTask {
     async fn run_once(&self, output: &OutputSource) -> DependencyEnd {
         let port = self.orchestrator.process_port(&self.name);
         if port.is_some() || self.entry.port != ProcessPort::Auto {
-            return self.run_on(port, output).await;
+            return self.run_process(port, output).await;
         }
 
         // The pool was exhausted when the manifest was applied.
@@ -105,7 +105,7 @@ impl DependencyTask {
             () = self.stopped() => return DependencyEnd::Stopped,
             lease = self.lease_port() => lease,
         };
-        self.run_on(Some(lease.port()), output).await
+        self.run_process(Some(lease.port()), output).await
     }
 
     async fn lease_port(&self) -> PortLease {
@@ -115,7 +115,8 @@ impl DependencyTask {
         lease.await
     }
 
-    async fn run_on(&self, port: Option<u16>, output: &OutputSource) -> DependencyEnd {
+    /// Starts the process once, and reports its readiness until it exits or the task is stopped.
+    async fn run_process(&self, port: Option<u16>, output: &OutputSource) -> DependencyEnd {
         let began = clock::now();
         let mut process = match self.start(port, output) {
             Ok(process) => process,
@@ -123,7 +124,7 @@ impl DependencyTask {
                 let program = self.entry.launch.binary();
                 tracing::error!(process = self.name, program, %error, "failed to start process");
                 return DependencyEnd::Exited(DependencyExit {
-                    ran: began.elapsed(),
+                    uptime: began.elapsed(),
                     is_success: false,
                     status: error.to_string(),
                 });
@@ -131,6 +132,7 @@ impl DependencyTask {
         };
 
         let outcome = tokio::select! {
+            // An exit after a request to stop is not a crash.
             biased;
             () = self.stopped() => {
                 process.end(None, SHUTDOWN_TIMEOUT).await;
@@ -143,7 +145,7 @@ impl DependencyTask {
         let status = status_text(&outcome);
         tracing::warn!(process = self.name, status, "process exited");
         DependencyEnd::Exited(DependencyExit {
-            ran: began.elapsed(),
+            uptime: began.elapsed(),
             is_success: outcome.as_ref().is_ok_and(ExitStatus::success),
             status,
         })

@@ -22,39 +22,41 @@ const QUIET_PERIOD: Duration = Duration::from_secs(1);
 /// Poll interval for connections to a stopped process that bypass the gateway.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Freezes the process while it is unused. The health probe `watch` runs only while the process is
-/// thawed.
+/// Freezes the process whenever it is unused, and thaws it when it is needed again. `watch_health`
+/// runs only while the process is thawed, since a frozen one would fail its probes.
 pub(crate) async fn while_unused<W: Future<Output = Infallible>>(
     orchestrator: &LocalOrchestrator,
     replica: &Replica,
     process: Pid,
     port: u16,
-    watch: impl Fn() -> W,
+    watch_health: impl Fn() -> W,
 ) -> Infallible {
     loop {
-        let counted = tokio::select! {
-            never = watch() => match never {},
-            counted = until_unused(orchestrator, replica, port) => counted,
+        let idle_result = tokio::select! {
+            never = watch_health() => match never {},
+            idle_result = until_unused(orchestrator, replica, port) => idle_result,
         };
-        if let Err(error) = counted {
+        if let Err(error) = idle_result {
+            // Freezing could stall connections that cannot be seen, so the process stays thawed.
             let reason = format!("connections cannot be counted: {error}");
             report(orchestrator, replica, FreezeState::Unfit(reason));
-            return watch().await;
+            return watch_health().await;
         }
 
         report(orchestrator, replica, FreezeState::Frozen);
-        let stopped = Stopped::new(process);
+        let frozen_process = FrozenProcess::new(process);
         until_used(orchestrator, replica, port).await;
 
-        drop(stopped);
+        // Dropping the guard thaws the process.
+        drop(frozen_process);
         report(orchestrator, replica, FreezeState::Awake);
     }
 }
 
 /// A process that continues when this is dropped.
-struct Stopped(Pid);
+struct FrozenProcess(Pid);
 
-impl Stopped {
+impl FrozenProcess {
     fn new(process: Pid) -> Self {
         // Fails if it has just ended, which its supervisor notices.
         let _ = kill_process_group(process, Signal::STOP);
@@ -62,7 +64,7 @@ impl Stopped {
     }
 }
 
-impl Drop for Stopped {
+impl Drop for FrozenProcess {
     fn drop(&mut self) {
         let _ = kill_process_group(self.0, Signal::CONT);
     }

@@ -137,7 +137,8 @@ impl SupervisedFunction {
 
     /// Records a change, and returns how many replicas the caller must stop and start.
     pub(crate) fn apply(&mut self, change: FunctionChange) -> ReplicaDelta {
-        let keeps_replicas = match &change {
+        // Processes are replaced if their files or the settings that they started with change.
+        let can_reuse_processes = match &change {
             FunctionChange::Scale(_) => true,
             FunctionChange::Update(entry) => self.entry.runs_like(entry),
             FunctionChange::Restart | FunctionChange::Remove => false,
@@ -154,28 +155,28 @@ impl SupervisedFunction {
         }
         self.requested = self.requested.min(replicas_max(&self.entry.spec));
 
-        let running = self.running();
-        let wanted = self.wanted();
-        let kept = if keeps_replicas {
-            running.min(wanted)
+        let running_replicas = self.running_replicas();
+        let desired_replicas = self.desired_replicas();
+        let kept_replicas = if can_reuse_processes {
+            running_replicas.min(desired_replicas)
         } else {
             0
         };
         ReplicaDelta {
-            to_stop: running - kept,
-            to_start: wanted - kept,
+            to_stop: running_replicas - kept_replicas,
+            to_start: desired_replicas - kept_replicas,
         }
     }
 
-    fn running(&self) -> usize {
+    fn running_replicas(&self) -> usize {
         self.replicas
             .iter()
             .filter(|replica| !replica.is_terminating())
             .count()
     }
 
-    fn wanted(&self) -> usize {
-        match self.entry.runs {
+    fn desired_replicas(&self) -> usize {
+        match self.entry.runtime {
             FunctionRuntime::Processes(_) => self.requested as usize,
             FunctionRuntime::External(_) if self.is_removed => 0,
             FunctionRuntime::External(_) => 1,
@@ -215,7 +216,7 @@ impl SupervisedFunction {
     }
 
     fn pending_pod(&self, id: &FunctionId, index: u32) -> Pod {
-        let (name, address) = match &self.entry.runs {
+        let (name, address) = match &self.entry.runtime {
             FunctionRuntime::Processes(_) => (format!("{}-{index}", id.name), None),
             FunctionRuntime::External(address) => (format!("{}-debug", id.name), Some(address)),
         };
@@ -279,7 +280,7 @@ impl SupervisedFunction {
         }
 
         // The binary stands for the image. Its arguments may be secret.
-        let image = match &self.entry.runs {
+        let image = match &self.entry.runtime {
             FunctionRuntime::Processes(launch) => Some(launch.binary().into()),
             FunctionRuntime::External(_) => None,
         };

@@ -36,8 +36,11 @@ enum RunAttemptError {
     Spawn { binary: String, error: io::Error },
     #[error("{status}: cannot start {binary}, or a command that it runs")]
     NotStarted { status: ExitStatus, binary: String },
-    #[error("{status} after {:.1} s", .ran.as_secs_f64())]
-    Exited { status: ExitStatus, ran: Duration },
+    #[error("{status} after {:.1} s", .uptime.as_secs_f64())]
+    Exited {
+        status: ExitStatus,
+        uptime: Duration,
+    },
     #[error("stopped on request")]
     Stopped,
     #[error(transparent)]
@@ -131,6 +134,8 @@ pub(crate) async fn run(orchestrator: Arc<LocalOrchestrator>, run: LocalRun) {
     jobs.note_end(id);
 }
 
+/// Runs a job's command until it succeeds, exceeds the run's backoff limit, or is stopped. Returns
+/// the run's final state.
 async fn run_attempts(
     orchestrator: &Arc<LocalOrchestrator>,
     run: &LocalRun,
@@ -157,6 +162,7 @@ async fn run_attempts(
             .set_state(*id, RunState::Pending, Some(failure));
         tokio::select! {
             () = sleep(backoff.next_delay()) => {}
+            // The next attempt notices the stop at once, and ends the run.
             () = run.stopped() => {}
         }
     }
@@ -193,7 +199,7 @@ async fn run_attempt(
         Some(NOT_STARTED) => Err(RunAttemptError::NotStarted { status, binary }),
         _ => Err(RunAttemptError::Exited {
             status,
-            ran: began.elapsed(),
+            uptime: began.elapsed(),
         }),
     }
 }

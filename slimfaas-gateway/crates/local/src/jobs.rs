@@ -28,8 +28,8 @@ pub(crate) struct LocalJobs {
     handles: Mutex<BTreeMap<RunId, RunHandle>>,
     ended: Mutex<VecDeque<RunId>>,
     /// Runs for the worker to start. The concurrency limits of the jobs bound this channel.
-    starts: mpsc::UnboundedSender<LocalRun>,
-    pub(crate) starting: Mutex<Option<mpsc::UnboundedReceiver<LocalRun>>>,
+    start_sender: mpsc::UnboundedSender<LocalRun>,
+    pub(crate) start_receiver: Mutex<Option<mpsc::UnboundedReceiver<LocalRun>>>,
 }
 
 struct RunHandle {
@@ -46,14 +46,14 @@ pub(crate) struct LocalRun {
 
 impl LocalJobs {
     pub(crate) fn new() -> Self {
-        let (starts, starting) = mpsc::unbounded_channel();
+        let (start_sender, start_receiver) = mpsc::unbounded_channel();
         Self {
             definitions: watch::Sender::default(),
             runs: watch::Sender::new(Some(Arc::default())),
             handles: Mutex::default(),
             ended: Mutex::default(),
-            starts,
-            starting: Mutex::new(Some(starting)),
+            start_sender,
+            start_receiver: Mutex::new(Some(start_receiver)),
         }
     }
 
@@ -94,7 +94,7 @@ impl LocalJobs {
         };
         self.handles.lock().insert(run.name.id, handle);
 
-        if self.starts.send(local_run).is_err() {
+        if self.start_sender.send(local_run).is_err() {
             self.forget(run.name.id);
             return Err(JobError::Unavailable("the gateway is shutting down".into()));
         }

@@ -105,7 +105,7 @@ pub struct StateOptions {
 /// An entry of the `functions` section.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FunctionEntry {
-    pub(crate) runs: FunctionRuntime,
+    pub(crate) runtime: FunctionRuntime,
     /// Settings parsed from the function's annotations.
     pub spec: Arc<FunctionSpec>,
     /// Problems with the annotations, which do not prevent the function from running.
@@ -119,7 +119,7 @@ pub struct FunctionEntry {
 impl FunctionEntry {
     /// Returns whether a process that was started for `other` also serves for this entry.
     pub(crate) fn runs_like(&self, other: &Self) -> bool {
-        self.runs == other.runs
+        self.runtime == other.runtime
             && self.health == other.health
             && self.shutdown == other.shutdown
             && self.spec.trust == other.spec.trust
@@ -240,8 +240,8 @@ pub fn parse(
     combine(&[Some(text.to_owned())], &[env], Path::new(""), report)
 }
 
-/// Merges the texts of the files in `report`; `None` stands for an unreadable one. The first of the
-/// `variables` that defines a name wins.
+/// Merges the YAML `sources` in order, expands their variables, and reads the manifest from the
+/// result. The first of the `variables` that defines a name wins.
 fn combine(
     sources: &[Option<String>],
     variables: &[&BTreeMap<String, String>],
@@ -250,6 +250,7 @@ fn combine(
 ) -> Result<(Manifest, Vec<Problem>), Vec<Problem>> {
     let mut root = YamlNode::empty_map(SourcePosition { file: 0, line: 1 });
     for (file, source) in sources.iter().enumerate() {
+        // An unreadable file has been reported. It keeps its index, by which messages name files.
         let Some(source) = source else {
             continue;
         };
@@ -321,8 +322,10 @@ fn read_small_file(file: &Path) -> Result<String, ManifestFileError> {
     }
 }
 
+/// Reads all sections, and checks them against each other. Invalid values are reported through the
+/// cursor and replaced by defaults, so that one pass finds every problem.
 fn read_manifest(root: &Cursor<'_>, base: &Path) -> Manifest {
-    // There is only one version, so it is read just to report another one.
+    // Reading the version reports an unsupported one; its value is not needed.
     let versions = SCHEMA_VERSION..=SCHEMA_VERSION;
     root.child("schemaVersion")
         .number(&versions, SCHEMA_VERSION);
@@ -521,13 +524,16 @@ fn warn_about_annotations(section: &Cursor<'_>, problems: &[Problem]) {
     }
 }
 
+/// Reads one entry of `functions`, and reports its problems through `cursor`. Paths are relative to
+/// `base`.
 fn read_function(name: &str, cursor: &Cursor<'_>, base: &Path) -> FunctionEntry {
     if !is_function_name(name) {
         cursor.problem("functions are named by 3 to 63 lower-case letters, digits, `_` and `-`");
     }
 
+    // With a `debugUrl` the developer runs the server, so no command is needed.
     let debug_url = cursor.child("debugUrl");
-    let runs = match debug_url.text() {
+    let runtime = match debug_url.text() {
         Some(url) => FunctionRuntime::External(read_debug_url(&debug_url, &url)),
         None => FunctionRuntime::Processes(read_launch(cursor, base)),
     };
@@ -541,8 +547,8 @@ fn read_function(name: &str, cursor: &Cursor<'_>, base: &Path) -> FunctionEntry 
     warn_about_annotations(&section, &problems);
 
     FunctionEntry {
-        watch: read_watch(&cursor.child("watch"), &runs),
-        runs,
+        watch: read_watch(&cursor.child("watch"), &runtime),
+        runtime,
         spec: Arc::new(spec),
         problems: problems.into(),
         health: read_health(&cursor.child("health")),
@@ -550,8 +556,8 @@ fn read_function(name: &str, cursor: &Cursor<'_>, base: &Path) -> FunctionEntry 
     }
 }
 
-fn read_watch(cursor: &Cursor<'_>, runs: &FunctionRuntime) -> Vec<WatchPattern> {
-    let FunctionRuntime::Processes(launch) = runs else {
+fn read_watch(cursor: &Cursor<'_>, runtime: &FunctionRuntime) -> Vec<WatchPattern> {
+    let FunctionRuntime::Processes(launch) = runtime else {
         return Vec::new();
     };
 

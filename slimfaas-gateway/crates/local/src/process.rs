@@ -140,21 +140,23 @@ impl Launcher {
         // The child leads a new process group, whose id is its pid.
         let pid = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
         let group = pid.expect("a running child has a pid");
+        // The record lets the next start kill the group if this gateway is killed first.
         self.state.record(group);
 
-        let mut pumps = JoinSet::new();
+        // Both streams go to the terminal, and to the `tails` that the log routes read.
+        let mut output_tasks = JoinSet::new();
         if let Some(pipe) = child.stdout.take() {
-            pumps.spawn(output.clone().pump(pipe, tails.clone()));
+            output_tasks.spawn(output.clone().pump(pipe, tails.clone()));
         }
         if let Some(pipe) = child.stderr.take() {
-            pumps.spawn(output.clone().pump(pipe, tails));
+            output_tasks.spawn(output.clone().pump(pipe, tails));
         }
 
         Ok(ChildProcess {
             child,
             group,
             state: Arc::clone(&self.state),
-            output: pumps,
+            output: output_tasks,
             is_over: false,
             _registration: self.callers.register(group, caller),
         })

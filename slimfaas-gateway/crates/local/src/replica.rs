@@ -30,12 +30,12 @@ const DRAIN_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 
 enum ReplicaEnd {
     Stopped,
-    Exited { ran: Duration, reason: String },
+    Exited { uptime: Duration, reason: String },
 }
 
 /// Runs the replica until it is stopped, and restarts its process whenever it exits.
 pub(crate) async fn run(orchestrator: Arc<LocalOrchestrator>, replica: Replica) {
-    match &replica.entry.runs {
+    match &replica.entry.runtime {
         FunctionRuntime::Processes(launch) => {
             let task = ReplicaTask {
                 orchestrator: &orchestrator,
@@ -66,8 +66,8 @@ struct ReplicaTask<'a> {
 impl ReplicaTask<'_> {
     async fn keep_running(&self) {
         let mut backoff = restart_backoff();
-        while let ReplicaEnd::Exited { ran, reason } = self.run_once().await {
-            let delay = backoff.after_run(ran);
+        while let ReplicaEnd::Exited { uptime, reason } = self.run_once().await {
+            let delay = backoff.after_run(uptime);
             tracing::warn!(
                 pod = %self.replica.pod,
                 delay_secs = delay.as_secs(),
@@ -83,6 +83,8 @@ impl ReplicaTask<'_> {
         }
     }
 
+    /// Starts the process on a leased port, and supervises it until it is stopped, exits, or
+    /// exceeds its startup timeout.
     async fn run_once(&self) -> ReplicaEnd {
         let lease = tokio::select! {
             biased;
@@ -94,7 +96,7 @@ impl ReplicaTask<'_> {
         let began = clock::now();
         let mut process = match self.start(port) {
             Ok(process) => process,
-            Err(error) => return self.not_started(&error, began.elapsed()),
+            Err(error) => return self.report_start_failure(&error, began.elapsed()),
         };
 
         let pid = process.pid();
@@ -106,8 +108,10 @@ impl ReplicaTask<'_> {
                 self.stop(process, prober.address(port)).await;
                 ReplicaEnd::Stopped
             }
-            outcome = process.ended() => self.crashed(&outcome, began.elapsed()),
-            Err(error) = prober.watch_process(pid, port) => self.abandon(process, error).await,
+            outcome = process.ended() => self.report_crash(&outcome, began.elapsed()),
+            Err(error) = prober.watch_process(pid, port) => {
+                self.stop_unready(process, error).await
+            }
         }
     }
 
@@ -126,6 +130,7 @@ impl ReplicaTask<'_> {
         }
     }
 
+    /// Starts the process on `port`, and publishes its pod as starting.
     fn start(&self, port: u16) -> io::Result<ChildProcess> {
         let Self {
             orchestrator,
@@ -133,6 +138,7 @@ impl ReplicaTask<'_> {
             launch,
         } = *self;
 
+        // The gateway attributes the connections of the process to its function.
         let caller = Caller::Pod {
             workload: replica.function.clone(),
             trust: replica.entry.spec.trust,
@@ -153,15 +159,15 @@ impl ReplicaTask<'_> {
         Ok(process)
     }
 
-    fn not_started(&self, error: &io::Error, ran: Duration) -> ReplicaEnd {
+    fn report_start_failure(&self, error: &io::Error, uptime: Duration) -> ReplicaEnd {
         let program = self.launch.binary();
         tracing::error!(pod = %self.replica.pod, program, %error, "failed to start process");
 
         let reason = format!("{program} cannot be started: {error}");
-        ReplicaEnd::Exited { ran, reason }
+        ReplicaEnd::Exited { uptime, reason }
     }
 
-    fn crashed(&self, outcome: &io::Result<ExitStatus>, ran: Duration) -> ReplicaEnd {
+    fn report_crash(&self, outcome: &io::Result<ExitStatus>, uptime: Duration) -> ReplicaEnd {
         let status = status_text(outcome);
         tracing::warn!(pod = %self.replica.pod, status, "process exited unexpectedly");
 
@@ -169,11 +175,11 @@ impl ReplicaTask<'_> {
             Ok(exit) => describe(*exit, self.launch.binary()),
             Err(error) => error.to_string(),
         };
-        ReplicaEnd::Exited { ran, reason }
+        ReplicaEnd::Exited { uptime, reason }
     }
 
     /// Ends a process that has exceeded its startup timeout.
-    async fn abandon(&self, process: ChildProcess, error: NeverReady) -> ReplicaEnd {
+    async fn stop_unready(&self, process: ChildProcess, error: NeverReady) -> ReplicaEnd {
         let pod = &self.replica.pod;
         tracing::warn!(%pod, %error, "process did not become ready; stopping it");
 
@@ -182,8 +188,8 @@ impl ReplicaTask<'_> {
         process.end(None, SHUTDOWN_TIMEOUT).await;
 
         // A slow start must not reset the backoff.
-        let ran = Duration::ZERO;
-        ReplicaEnd::Exited { ran, reason }
+        let uptime = Duration::ZERO;
+        ReplicaEnd::Exited { uptime, reason }
     }
 
     /// Drains the replica, and then ends its process unless that has exited meanwhile.

@@ -62,6 +62,7 @@ functions:
         );
 
         for (key, value) in &self.annotations {
+            // The template already has this annotation, and YAML forbids duplicate keys.
             if key != "SlimFaas/Function" {
                 text.push_str(&format!("      {}: {}\n", quote(key), quote(value)));
             }

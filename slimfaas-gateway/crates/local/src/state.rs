@@ -120,15 +120,19 @@ impl StateDirectory {
             changes: spawn_writer().map_err(io_error(&path))?,
         };
 
-        let ended = directory.end_stale_processes();
-        if ended > 0 {
-            tracing::warn!(processes = ended, "killed processes of a previous run");
+        // The records of processes are part of the contents, so they are used before any cleaning.
+        let killed_groups = directory.kill_stale_processes();
+        if killed_groups > 0 {
+            tracing::warn!(
+                processes = killed_groups,
+                "killed processes of a previous run"
+            );
         }
         if clean || !directory.persistent {
-            Self::empty(&path).map_err(io_error(&path))?;
+            Self::remove_contents(&path).map_err(io_error(&path))?;
         }
 
-        directory.claim(&Marker {
+        directory.write_or_verify_marker(&Marker {
             schema: MARKER_SCHEMA,
             name: manifest.name.clone(),
             nodes: u32::from(manifest.nodes),
@@ -143,7 +147,7 @@ impl StateDirectory {
     }
 
     /// Writes the marker, or checks that the existing one is the same.
-    fn claim(&self, wanted: &Marker) -> Result<(), StateError> {
+    fn write_or_verify_marker(&self, wanted: &Marker) -> Result<(), StateError> {
         let file = self.path.join(MARKER);
         let bytes = match fs::read(&file) {
             Ok(bytes) => bytes,
@@ -167,7 +171,7 @@ impl StateDirectory {
     }
 
     /// Removes everything except the lock.
-    fn empty(path: &Path) -> io::Result<()> {
+    fn remove_contents(path: &Path) -> io::Result<()> {
         for entry in fs::read_dir(path)? {
             let entry = entry?;
             if entry.file_name() == LOCK {
@@ -216,22 +220,22 @@ impl StateDirectory {
     }
 
     /// Kills the groups of recorded processes; returns their number.
-    fn end_stale_processes(&self) -> usize {
+    fn kill_stale_processes(&self) -> usize {
         let Ok(records) = fs::read_dir(self.path.join(CHILDREN)) else {
             return 0;
         };
 
-        let mut ended = 0;
+        let mut killed_groups = 0;
         for record in records.flatten() {
             if let Some(group) = self.surviving_group(&record) {
                 let killed = kill_process_group(group, Signal::KILL);
                 if killed.is_ok() {
-                    ended += 1;
+                    killed_groups += 1;
                 }
             }
             let _ = fs::remove_file(record.path());
         }
-        ended
+        killed_groups
     }
 
     /// Returns the process group of a record, if it still has a process of this directory.
@@ -300,7 +304,7 @@ impl Drop for StateDirectory {
             // The lock file remains: if it were removed, two processes could lock two files of the
             // same name.
             let path = self.path.clone();
-            self.change(move || drop(Self::empty(&path)));
+            self.change(move || drop(Self::remove_contents(&path)));
         }
 
         // The channel closes when the writer has applied all earlier changes.

@@ -15,7 +15,7 @@ use slimfaas_platform::clock;
 use slimfaas_registry::Registry;
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::start::StartPhase;
-use slimfaas_registry::view::Address;
+use slimfaas_registry::view::{Address, Endpoint};
 use tokio::sync::{mpsc, watch};
 
 use crate::caller::LocalCallers;
@@ -58,11 +58,18 @@ pub struct LocalOrchestrator {
     pub(crate) launcher: Launcher,
     output: Output,
     /// Replicas for the worker to start; at most `REPLICAS_MAX` per function.
-    starts: mpsc::UnboundedSender<Replica>,
-    pub(crate) starting: Mutex<Option<mpsc::UnboundedReceiver<Replica>>>,
+    start_sender: mpsc::UnboundedSender<Replica>,
+    pub(crate) start_receiver: Mutex<Option<mpsc::UnboundedReceiver<Replica>>>,
     pub(crate) local_jobs: LocalJobs,
     /// Counter that changes with the results of `dependency_ready`.
     dependencies: watch::Sender<u64>,
+}
+
+/// A terminating replica that has not been told to stop yet.
+struct PendingDrain {
+    signal: watch::Sender<Stop>,
+    /// The endpoints whose requests must finish first.
+    endpoints: Vec<Arc<Endpoint>>,
 }
 
 impl LocalOrchestrator {
@@ -74,7 +81,7 @@ impl LocalOrchestrator {
         namespace: &str,
         options: LocalOptions,
     ) -> Arc<Self> {
-        let (starts, starting) = mpsc::unbounded_channel();
+        let (start_sender, start_receiver) = mpsc::unbounded_channel();
         let orchestrator = Arc::new(Self {
             namespace: namespace.into(),
             registry,
@@ -85,8 +92,8 @@ impl LocalOrchestrator {
             reserved_ports: Mutex::default(),
             launcher: Launcher::new(options.wrapper, state),
             output: options.output,
-            starts,
-            starting: Mutex::new(Some(starting)),
+            start_sender,
+            start_receiver: Mutex::new(Some(start_receiver)),
             local_jobs: LocalJobs::new(),
             dependencies: watch::Sender::new(0),
             manifest: watch::Sender::new(Arc::new(manifest.clone())),
@@ -224,32 +231,44 @@ impl LocalOrchestrator {
         let mut state = function.lock();
         let delta = state.apply(change);
 
-        let mut stops = Vec::new();
-        for _ in 0..delta.to_stop {
-            let Some(replica) = state.next_to_stop() else {
-                break;
-            };
-            replica.pod.state = PodState::Terminating;
-            self.keep_endpoint(&function.id, replica);
-            let endpoints = std::mem::take(&mut replica.former_endpoints);
-            stops.push((replica.stop.clone(), endpoints));
-        }
+        let drains = self.mark_terminating(&function.id, &mut state, delta.to_stop);
 
-        let mut starts = Vec::new();
+        let mut new_replicas = Vec::new();
         for _ in 0..delta.to_start {
-            starts.push(state.add(function));
+            new_replicas.push(state.add(function));
         }
 
         // Update the registry first, so that a stopping replica gets no new requests.
         self.publish(&function.id, &state);
         drop(state);
 
-        for (stop, endpoints) in stops {
-            stop.send_replace(Stop::Drain(endpoints));
+        for drain in drains {
+            drain.signal.send_replace(Stop::Drain(drain.endpoints));
         }
-        for replica in starts {
+        for replica in new_replicas {
             self.start(replica);
         }
+    }
+
+    /// Marks up to `count` replicas as terminating. The caller signals the returned drains.
+    fn mark_terminating(
+        &self,
+        id: &FunctionId,
+        state: &mut SupervisedFunction,
+        count: usize,
+    ) -> Vec<PendingDrain> {
+        let mut drains = Vec::new();
+        while drains.len() < count
+            && let Some(replica) = state.next_to_stop()
+        {
+            replica.pod.state = PodState::Terminating;
+            self.keep_endpoint(id, replica);
+            drains.push(PendingDrain {
+                signal: replica.stop.clone(),
+                endpoints: std::mem::take(&mut replica.former_endpoints),
+            });
+        }
+        drains
     }
 
     /// Remembers the pod's endpoint, which may have running requests after it has left the view.
@@ -269,7 +288,7 @@ impl LocalOrchestrator {
     }
 
     fn start(&self, replica: Replica) {
-        if let Err(mpsc::error::SendError(replica)) = self.starts.send(replica) {
+        if let Err(mpsc::error::SendError(replica)) = self.start_sender.send(replica) {
             // The orchestrator has stopped.
             self.remove_pod(&replica);
         }
@@ -368,11 +387,11 @@ impl LocalOrchestrator {
     fn find_output(
         &self,
         function: &FunctionId,
-        wanted: &ReplicaLog,
+        request: &ReplicaLog,
     ) -> Result<Arc<OutputTail>, LogError> {
         let function = self.function(function).ok_or(LogError::Unknown)?;
         function
-            .output_of(wanted.pod.as_deref())
+            .output_of(request.pod.as_deref())
             .ok_or(LogError::Unknown)
     }
 
@@ -431,11 +450,11 @@ impl Orchestrator for LocalOrchestrator {
     fn logs<'a>(
         &'a self,
         function: &'a FunctionId,
-        wanted: &'a ReplicaLog,
+        request: &'a ReplicaLog,
     ) -> OrchestratorFuture<'a, Result<LogStream, LogError>> {
-        let stream = self.find_output(function, wanted).map(|output| {
-            let begin = wanted.tail.map_or(0, |lines| output.last_lines(lines));
-            output.stream(begin, wanted.follow)
+        let stream = self.find_output(function, request).map(|output| {
+            let begin = request.tail.map_or(0, |lines| output.last_lines(lines));
+            output.stream(begin, request.follow)
         });
         Box::pin(std::future::ready(stream))
     }

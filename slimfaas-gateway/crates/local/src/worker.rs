@@ -53,15 +53,15 @@ impl LocalOrchestrator {
         }
     }
 
-    /// Spawns the tasks of replicas, job runs and dependencies. When it returns, nothing can start
-    /// any more, and the dependencies are stopping, since their signals are dropped.
+    /// Spawns a task for each replica, job run and dependency until `stop`. Returning closes the
+    /// start queues, and drops the stop senders of the dependencies, which stops them.
     async fn spawn_tasks_until(
         self: &Arc<Self>,
         stop: impl Future<Output = ()>,
         tasks: &mut JoinSet<()>,
     ) {
-        let mut replicas = take_queue(&self.starting);
-        let mut runs = take_queue(&self.local_jobs.starting);
+        let mut replicas = take_queue(&self.start_receiver);
+        let mut runs = take_queue(&self.local_jobs.start_receiver);
         let mut processes = BTreeMap::new();
 
         // The first manifest starts its processes like a changed one.
@@ -75,7 +75,7 @@ impl LocalOrchestrator {
                 // Nothing starts after the stop.
                 biased;
                 () = &mut stop => break,
-                Ok(()) = manifest.changed() => self.follow_processes(&mut processes, tasks),
+                Ok(()) = manifest.changed() => self.reconcile_processes(&mut processes, tasks),
                 never = &mut reloading => match never {},
                 Some(replica) = replicas.recv() => {
                     tasks.spawn(replica::run(Arc::clone(self), replica));
@@ -83,11 +83,11 @@ impl LocalOrchestrator {
                 Some(run) = runs.recv() => {
                     tasks.spawn(job_runner::run(Arc::clone(self), run));
                 }
-                Some(ended) = tasks.join_next() => log_panic(ended),
+                Some(result) = tasks.join_next() => log_panic(result),
             }
         }
 
-        // Replicas that are still queued get no task, which would remove their pods.
+        // A replica's task removes its pod. Queued replicas will get no task, so it is done here.
         replicas.close();
         while let Ok(replica) = replicas.try_recv() {
             self.remove_pod(&replica);
@@ -95,20 +95,22 @@ impl LocalOrchestrator {
     }
 
     /// Starts, restarts and stops the entries of `processes` to match the manifest.
-    fn follow_processes(
+    fn reconcile_processes(
         self: &Arc<Self>,
-        running: &mut BTreeMap<String, RunningProcess>,
+        processes: &mut BTreeMap<String, RunningProcess>,
         tasks: &mut JoinSet<()>,
     ) {
         let manifest = self.manifest();
-        for (name, process) in running.iter() {
+        // Stop the processes whose entry was changed or removed.
+        for (name, process) in processes.iter() {
             if manifest.processes.get(name) != Some(&process.entry) {
                 process.stop.send_replace(true);
             }
         }
 
+        // Start the new entries, and the changed ones that were stopped above.
         for (name, entry) in &manifest.processes {
-            if running.get(name).is_some_and(RunningProcess::is_active) {
+            if processes.get(name).is_some_and(RunningProcess::is_active) {
                 continue;
             }
 
@@ -117,7 +119,7 @@ impl LocalOrchestrator {
                 entry: entry.clone(),
                 stop,
             };
-            let former = running.insert(name.clone(), process);
+            let predecessor = processes.insert(name.clone(), process);
 
             let task = DependencyTask {
                 orchestrator: Arc::clone(self),
@@ -127,8 +129,8 @@ impl LocalOrchestrator {
             };
             tasks.spawn(async move {
                 // The former process may hold the same port and files until its task has ended.
-                if let Some(former) = former {
-                    former.stop.closed().await;
+                if let Some(predecessor) = predecessor {
+                    predecessor.stop.closed().await;
                 }
                 task.run().await;
             });
@@ -151,13 +153,13 @@ fn take_queue<T>(slot: &Mutex<Option<mpsc::UnboundedReceiver<T>>>) -> mpsc::Unbo
 }
 
 async fn join_all(tasks: &mut JoinSet<()>) {
-    while let Some(ended) = tasks.join_next().await {
-        log_panic(ended);
+    while let Some(result) = tasks.join_next().await {
+        log_panic(result);
     }
 }
 
-fn log_panic(ended: Result<(), JoinError>) {
-    if let Err(error) = ended {
+fn log_panic(result: Result<(), JoinError>) {
+    if let Err(error) = result {
         tracing::error!(%error, "the task of a process panicked; its process was killed");
     }
 }

@@ -49,6 +49,8 @@ impl CallbackUrl {
     }
 }
 
+/// Parses the scheme, host and port of a callback URL. Returns `None` unless it is HTTP or HTTPS
+/// without user information.
 fn parse_origin(scheme: &str, authority: &Authority) -> Option<BaseUrl> {
     let is_https = match scheme {
         "https" => true,

@@ -9,20 +9,21 @@ const NAME_BYTES_MAX: usize = 253;
 /// Domains that only contain a cluster's Services. The first one is not a public top-level domain.
 const SERVICE_DOMAINS: [&str; 2] = ["svc", "svc.cluster.local"];
 
+const END_OF_NAME: u8 = 0;
 const DOT: u8 = 1;
 const UPPER: u8 = 2;
 const OTHER: u8 = 4;
 
-/// The class of each byte in a name; 0 for bytes that end it.
+/// The class of each byte in a name.
 const CLASSES: [u8; 256] = {
-    let mut classes = [0; 256];
+    let mut classes = [END_OF_NAME; 256];
     let mut byte = 0;
     while byte < 128_u8 {
         classes[byte as usize] = match byte {
             b'.' => DOT,
             b'A'..=b'Z' => UPPER,
             b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' => OTHER,
-            _ => 0,
+            _ => END_OF_NAME,
         };
         byte += 1;
     }
@@ -49,12 +50,14 @@ impl<'a> Host<'a> {
         };
         let (name, port) = text.split_at(scan.length);
 
+        // An empty port is valid. The first digit is checked because `parse` would accept a `+`.
         let port = match port.as_bytes() {
             [] | [b':'] => None,
             [b':', b'0'..=b'9', ..] => Some(port[1..].parse().ok()?),
             _ => return None,
         };
 
+        // A trailing dot only marks the name as fully qualified.
         let name = name.strip_suffix('.').unwrap_or(name);
         if name.len() > NAME_BYTES_MAX {
             return None;
@@ -103,6 +106,7 @@ fn scan_ipv6_literal(bytes: &[u8]) -> Option<ScannedName> {
 #[inline]
 fn scan_name(bytes: &[u8]) -> Option<ScannedName> {
     let mut length = 0;
+    // Each class is one bit. These sets hold the classes that occur, and that occur twice in a row.
     let mut seen_classes = 0;
     let mut repeated_classes = 0;
     // A leading dot counts as a repeated one.
@@ -110,7 +114,7 @@ fn scan_name(bytes: &[u8]) -> Option<ScannedName> {
 
     while let Some(&byte) = bytes.get(length) {
         let class = CLASSES[usize::from(byte)];
-        if class == 0 {
+        if class == END_OF_NAME {
             break;
         }
         seen_classes |= class;

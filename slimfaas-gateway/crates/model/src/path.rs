@@ -30,7 +30,7 @@ impl PathPrefix {
         let has_trailing_slash = text.ends_with('/') && !names.is_empty();
         Self {
             text: resolve(text),
-            names: fold(names),
+            names: fold_case(names),
             has_trailing_slash,
         }
     }
@@ -66,7 +66,7 @@ impl<'a> RequestPath<'a> {
         } else {
             Self {
                 raw: path,
-                names: names_of(path).map(Cow::Owned),
+                names: normalize(path).map(Cow::Owned),
             }
         }
     }
@@ -144,8 +144,10 @@ fn without_parameters(segment: &[u8]) -> &[u8] {
     parts.next().unwrap_or_default()
 }
 
-/// Computes [`RequestPath::names`].
-fn names_of(path: &str) -> Option<String> {
+/// Normalizes a path for comparison with private prefixes: decodes it, folds its case, and drops
+/// empty segments and parameters. Returns `None` if servers could resolve the path in different
+/// ways, in which case every private prefix covers it.
+fn normalize(path: &str) -> Option<String> {
     // Servers differ in how they treat invalid encodings.
     percent::decode(path)?;
     let decoded = decode(path);
@@ -155,26 +157,27 @@ fn names_of(path: &str) -> Option<String> {
         return None;
     }
 
-    let mut names = Vec::with_capacity(decoded.len());
+    let mut normalized = Vec::with_capacity(decoded.len());
     for segment in decoded.split(|byte| *byte == b'/') {
-        // Servers differ in which separator ends the parameter.
+        // Servers differ in whether a backslash ends a `;` parameter.
         if segment.contains(&b';') && segment.contains(&b'\\') {
             return None;
         }
 
+        // Some servers split at backslashes, which here also stand for encoded slashes.
         for part in segment.split(|byte| *byte == b'\\') {
             match without_parameters(part) {
                 b".." => return None,
                 b"" | b"." => {}
                 name => {
-                    names.push(b'/');
-                    names.extend_from_slice(name);
+                    normalized.push(b'/');
+                    normalized.extend_from_slice(name);
                 }
             }
         }
     }
 
-    String::from_utf8(names).ok().map(fold)
+    String::from_utf8(normalized).ok().map(fold_case)
 }
 
 /// Decodes until no percent-encoding is left, in one pass: `%252e` is a dot. An encoded slash
@@ -214,7 +217,7 @@ fn resolve(path: &str) -> String {
 }
 
 /// Folds the case of all but pure ASCII names, which are compared without case.
-fn fold(names: String) -> String {
+fn fold_case(names: String) -> String {
     // Upper case first: some letters share an upper case but not a lower case. Letter by letter,
     // because `str::to_lowercase` spells a sigma differently at the end of a prefix.
     if names.is_ascii() {

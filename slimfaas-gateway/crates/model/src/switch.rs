@@ -148,11 +148,14 @@ impl Switch {
         }
     }
 
+    /// Advances a closing, during which node agents redirect new connections away from the pods.
+    /// Returns its outcome once there is one.
     fn step_closing(
         &mut self,
         mut closing: Closing,
         input: &SwitchInput,
     ) -> Option<ClosingOutcome> {
+        // The scaler has withdrawn its request to stop the pods, so it expects no outcome.
         if input.stop != Some(closing.id) {
             self.0 = closing.abort(input);
             return None;
@@ -189,18 +192,11 @@ impl SwitchPhase {
     fn next(self, input: &SwitchInput) -> Self {
         let now = input.now;
 
-        if let Self::Leaving { id, since } = self {
-            let is_scale_pending = input.stop == Some(id);
-            let awaits_termination = input.has_ready_pod && !input.has_replicas;
-            if is_scale_pending || awaits_termination {
-                return Self::Leaving { id, since: now };
-            }
-            // The function was woken, but the pod that looks ready may still terminate.
-            if input.has_ready_pod && now < since + LEAVING_TIME {
-                return self;
-            }
+        if let Some(leaving) = self.continue_leaving(input) {
+            return leaving;
         }
 
+        // A request to stop the last pod starts a closing.
         if let Some(id) = input.stop {
             return Self::Closing(Closing {
                 id,
@@ -209,10 +205,13 @@ impl SwitchPhase {
                 was_direct: self == Self::Direct,
             });
         }
+
+        // Without serving pods, only the gateways can accept connections.
         if !input.is_up() {
             return Self::active(input);
         }
 
+        // The gateways stay in the path until every kube-proxy has had time to learn of the pods.
         match self {
             Self::Direct => Self::Direct,
             Self::Active {
@@ -223,6 +222,26 @@ impl SwitchPhase {
             } => self,
             _ => Self::active(input),
         }
+    }
+
+    /// Returns the next `Leaving` phase while the pods may still terminate, and otherwise `None`.
+    fn continue_leaving(self, input: &SwitchInput) -> Option<Self> {
+        let Self::Leaving { id, since } = self else {
+            return None;
+        };
+        let now = input.now;
+
+        let is_scale_pending = input.stop == Some(id);
+        let awaits_termination = input.has_ready_pod && !input.has_replicas;
+        if is_scale_pending || awaits_termination {
+            return Some(Self::Leaving { id, since: now });
+        }
+
+        // The function was woken, but the pod that looks ready may still terminate.
+        if input.has_ready_pod && now < since + LEAVING_TIME {
+            return Some(self);
+        }
+        None
     }
 }
 

@@ -19,7 +19,9 @@ const RETRIES_MAX: usize = 100;
 /// Maximum delay before a retry, in seconds: one week.
 const RETRY_DELAY_SECS_MAX: u32 = 604_800;
 
-pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+/// Parses the call policies in `SlimFaas/Configuration`. An absent section keeps its defaults; an
+/// invalid section or document is reported and keeps the last valid policies.
+pub(super) fn read(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
     let SpecDraft {
         spec,
         last,
@@ -36,7 +38,7 @@ pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     ];
 
     let fallback = "the last good document, else the defaults";
-    let Some(mut document) = JsonObject::document(problems, from, fallback) else {
+    let Some(mut document) = JsonObject::document(problems, annotation, fallback) else {
         for (_, policy, last_policy) in sections {
             policy.clone_from(last_policy);
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::FunctionSpec;
 
-use crate::text::{excerpt, invalid_message, quoted};
+use crate::text::{OVERSIZED, excerpt, invalid_message, quoted};
 
 pub(super) const PREFIX: &str = "SlimFaas/";
 
@@ -29,6 +29,13 @@ pub(super) const SKIPPED: &str = "nothing, the entry is skipped";
 pub(super) struct AnnotationText<'a> {
     pub(super) key: &'a str,
     pub(super) text: &'a str,
+}
+
+impl AnnotationText<'_> {
+    /// Returns whether the value was discarded because the annotations exceed their size limit.
+    pub(super) fn is_oversized(self) -> bool {
+        self.text == OVERSIZED
+    }
 }
 
 /// A spec that is being built. Its parsers report an invalid value and return their `fallback`.

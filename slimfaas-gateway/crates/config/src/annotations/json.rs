@@ -121,7 +121,7 @@ impl<'p> JsonObject<'p> {
                 let path = format!("{}{name}", self.prefix());
                 JsonField::Given(JsonObject::new(self.problems, self.key, path, fields))
             }
-            Some(other) => self.refuse(name, &other, "an object", fallback),
+            Some(other) => self.report_invalid(name, &other, "an object", fallback),
         }
     }
 
@@ -129,12 +129,13 @@ impl<'p> JsonObject<'p> {
         match self.take(name) {
             None => JsonField::Absent,
             Some(Value::Array(values)) => JsonField::Given(values),
-            Some(other) => self.refuse(name, &other, "a list", fallback),
+            Some(other) => self.report_invalid(name, &other, "a list", fallback),
         }
     }
 
-    /// A list of at most `count_max` whole numbers. An invalid number invalidates the list, since
-    /// its order matters.
+    /// Takes a field that must be a list of at most `count_max` whole numbers in `range`. One
+    /// invalid number invalidates the list, since skipping it would shift the others. `fallback` is
+    /// only quoted in the report.
     pub(super) fn numbers(
         &mut self,
         name: &'static str,
@@ -148,7 +149,10 @@ impl<'p> JsonObject<'p> {
 
         if let Value::Array(items) = &value
             && items.len() <= count_max
-            && let Some(numbers) = items.iter().map(|item| within(item, range)).collect()
+            && let Some(numbers) = items
+                .iter()
+                .map(|item| integer_in_range(item, range))
+                .collect()
         {
             return JsonField::Given(numbers);
         }
@@ -158,7 +162,7 @@ impl<'p> JsonObject<'p> {
             range.start(),
             range.end()
         );
-        self.refuse(name, &value, &allowed, &format!("{fallback:?}"))
+        self.report_invalid(name, &value, &allowed, &format!("{fallback:?}"))
     }
 
     pub(super) fn integer(
@@ -171,11 +175,11 @@ impl<'p> JsonObject<'p> {
             return JsonField::Absent;
         };
 
-        match within(&value, range) {
+        match integer_in_range(&value, range) {
             Some(number) => JsonField::Given(number),
             None => {
                 let allowed = format!("a whole number from {} to {}", range.start(), range.end());
-                self.refuse(name, &value, &allowed, fallback)
+                self.report_invalid(name, &value, &allowed, fallback)
             }
         }
     }
@@ -186,7 +190,7 @@ impl<'p> JsonObject<'p> {
         };
         match value.as_f64().filter(|number| number.is_finite()) {
             Some(number) => JsonField::Given(number),
-            None => self.refuse(name, &value, "a number", fallback),
+            None => self.report_invalid(name, &value, "a number", fallback),
         }
     }
 
@@ -194,7 +198,7 @@ impl<'p> JsonObject<'p> {
         match self.take(name) {
             None => JsonField::Absent,
             Some(Value::Bool(flag)) => JsonField::Given(flag),
-            Some(other) => self.refuse(name, &other, "true or false", fallback),
+            Some(other) => self.report_invalid(name, &other, "true or false", fallback),
         }
     }
 
@@ -202,7 +206,7 @@ impl<'p> JsonObject<'p> {
         match self.take(name) {
             None => JsonField::Absent,
             Some(Value::String(text)) => JsonField::Given(text),
-            Some(other) => self.refuse(name, &other, "a text", fallback),
+            Some(other) => self.report_invalid(name, &other, "a text", fallback),
         }
     }
 
@@ -221,7 +225,7 @@ impl<'p> JsonObject<'p> {
             Some((_, meaning)) => JsonField::Given(*meaning),
             None => {
                 let allowed: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-                self.refuse(name, &value, &allowed.join(" or "), fallback)
+                self.report_invalid(name, &value, &allowed.join(" or "), fallback)
             }
         }
     }
@@ -256,7 +260,7 @@ impl<'p> JsonObject<'p> {
         }
     }
 
-    fn refuse<T>(
+    fn report_invalid<T>(
         &mut self,
         name: &str,
         found: &Value,
@@ -270,7 +274,7 @@ impl<'p> JsonObject<'p> {
     }
 }
 
-fn within(value: &Value, range: &RangeInclusive<u32>) -> Option<u32> {
+fn integer_in_range(value: &Value, range: &RangeInclusive<u32>) -> Option<u32> {
     let number = u32::try_from(value.as_u64()?).ok()?;
     range.contains(&number).then_some(number)
 }

@@ -7,7 +7,7 @@ use slimfaas_model::visibility::{
 };
 
 use super::draft::{AnnotationText, SKIPPED, SpecDraft};
-use crate::text::{NAMES_SYNTAX, OVERSIZED, entries, excerpt, names, quoted};
+use crate::text::{NAMES_SYNTAX, entries, excerpt, names, quoted};
 
 /// Maximum entries per list. Path rules are checked one by one for each request.
 const ENTRIES_MAX: usize = 256;
@@ -26,21 +26,21 @@ const PROCESS: &str = "processes:";
 /// Maximum length of a port's name (RFC 6335, section 5.1).
 const PORT_NAME_BYTES_MAX: usize = 15;
 
-pub(super) fn depends_on(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    let Some(names) = dependency_names(draft, from) else {
+pub(super) fn depends_on(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
+    let Some(names) = dependency_names(draft, annotation) else {
         draft.spec.depends_on.clone_from(&draft.last.depends_on);
         return;
     };
 
     for name in &names {
-        let Some(dependency) = read_dependency(draft, from, name.trim()) else {
+        let Some(dependency) = read_dependency(draft, annotation, name.trim()) else {
             continue;
         };
         if draft.spec.depends_on.contains(&dependency) {
             continue;
         }
         if draft.spec.depends_on.len() == DEPENDENCIES_MAX {
-            report_surplus(draft, from, DEPENDENCIES_MAX);
+            report_surplus(draft, annotation, DEPENDENCIES_MAX);
             break;
         }
         draft.spec.depends_on.push(dependency);
@@ -48,19 +48,22 @@ pub(super) fn depends_on(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
 }
 
 /// Splits the list of dependencies. Reports a malformed one and returns `None`.
-fn dependency_names(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) -> Option<Vec<String>> {
-    if from.text == OVERSIZED {
-        report_oversized(draft, from, LAST_OR_NONE);
+fn dependency_names(
+    draft: &mut SpecDraft<'_>,
+    annotation: AnnotationText<'_>,
+) -> Option<Vec<String>> {
+    if annotation.is_oversized() {
+        report_oversized(draft, annotation, LAST_OR_NONE);
         return None;
     }
 
-    match names(from.text) {
+    match names(annotation.text) {
         Ok(names) => Some(names),
         Err(error) => {
-            let found = format!("{} ({error})", quoted(from.text));
+            let found = format!("{} ({error})", quoted(annotation.text));
             draft
                 .problems
-                .invalid(from.key, &found, NAMES_SYNTAX, LAST_OR_NONE);
+                .invalid(annotation.key, &found, NAMES_SYNTAX, LAST_OR_NONE);
             None
         }
     }
@@ -68,14 +71,14 @@ fn dependency_names(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) -> Opti
 
 fn read_dependency(
     draft: &mut SpecDraft<'_>,
-    from: AnnotationText<'_>,
+    annotation: AnnotationText<'_>,
     name: &str,
 ) -> Option<Dependency> {
     match name.strip_prefix(PROCESS).map(str::trim) {
         Some("") => {
             let found = quoted(name);
             let message = format!("found {found}; allowed: {PROCESS}<name>; the entry is skipped");
-            draft.problems.push(from.key, message);
+            draft.problems.push(annotation.key, message);
             None
         }
         Some(process) => Some(Dependency::Process(process.to_owned())),
@@ -84,23 +87,26 @@ fn read_dependency(
     }
 }
 
-pub(super) fn excluded_callers(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+pub(super) fn excluded_callers(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
     // Truncating the list would admit callers that it names.
-    if from.text == OVERSIZED || entries(from.text).count() > ENTRIES_MAX {
+    if annotation.is_oversized() || entries(annotation.text).count() > ENTRIES_MAX {
         let allowed = format!("{ENTRIES_MAX} names");
-        draft
-            .problems
-            .invalid(from.key, &quoted(from.text), &allowed, "all workloads");
+        draft.problems.invalid(
+            annotation.key,
+            &quoted(annotation.text),
+            &allowed,
+            "all workloads",
+        );
         draft.spec.excluded_callers.insert(ALL_WORKLOADS.to_owned());
         return;
     }
 
-    draft.spec.excluded_callers = entries(from.text).map(str::to_owned).collect();
+    draft.spec.excluded_callers = entries(annotation.text).map(str::to_owned).collect();
 }
 
-pub(super) fn open_ports(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+pub(super) fn open_ports(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
     let allowed = "1 to 65535, or the name of a container port";
-    draft.spec.open_ports = short_list(draft, from, allowed, port_number_or_name);
+    draft.spec.open_ports = short_list(draft, annotation, allowed, port_number_or_name);
 }
 
 fn port_number_or_name(entry: &str) -> Option<String> {
@@ -120,77 +126,80 @@ fn is_port_name(name: &str) -> bool {
     name.len() <= PORT_NAME_BYTES_MAX && has_letter && has_valid_bytes
 }
 
-pub(super) fn allowed_callers(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+pub(super) fn allowed_callers(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
     let allowed = "workload, namespace/workload or namespace/*";
-    draft.spec.allowed_callers = short_list(draft, from, allowed, CallerSelector::parse_relative);
+    draft.spec.allowed_callers =
+        short_list(draft, annotation, allowed, CallerSelector::parse_relative);
 }
 
-/// Parses up to [`SHORT_ENTRIES_MAX`] entries. Invalid and surplus ones are reported and have no
-/// effect.
+/// Parses up to [`SHORT_ENTRIES_MAX`] comma-separated entries. Invalid and surplus ones are
+/// reported and skipped; `allowed` describes a valid entry for that report.
 pub(super) fn short_list<T>(
     draft: &mut SpecDraft<'_>,
-    from: AnnotationText<'_>,
+    annotation: AnnotationText<'_>,
     allowed: &str,
     parse: fn(&str) -> Option<T>,
 ) -> Vec<T> {
-    if from.text == OVERSIZED {
-        report_oversized(draft, from, "none");
+    if annotation.is_oversized() {
+        report_oversized(draft, annotation, "none");
         return Vec::new();
     }
 
     let mut values = Vec::new();
-    for entry in entries(from.text).take(SHORT_ENTRIES_MAX) {
+    for entry in entries(annotation.text).take(SHORT_ENTRIES_MAX) {
         match parse(entry) {
             Some(value) => values.push(value),
             None => draft
                 .problems
-                .invalid(from.key, &quoted(entry), allowed, SKIPPED),
+                .invalid(annotation.key, &quoted(entry), allowed, SKIPPED),
         }
     }
 
-    if entries(from.text).count() > SHORT_ENTRIES_MAX {
-        report_surplus(draft, from, SHORT_ENTRIES_MAX);
+    if entries(annotation.text).count() > SHORT_ENTRIES_MAX {
+        report_surplus(draft, annotation, SHORT_ENTRIES_MAX);
     }
     values
 }
 
-pub(super) fn upgrade_protocols(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    if from.text == OVERSIZED {
-        report_oversized(draft, from, "none");
+pub(super) fn upgrade_protocols(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
+    if annotation.is_oversized() {
+        report_oversized(draft, annotation, "none");
         return;
     }
 
-    for name in entries(from.text) {
+    for name in entries(annotation.text) {
         if name.eq_ignore_ascii_case("h2c") {
             let message = "found h2c, inside of which requests would bypass all rules and \
                            limits; the entry is skipped";
-            draft.problems.push(from.key, message);
+            draft.problems.push(annotation.key, message);
             continue;
         }
         if draft.spec.upgrade_protocols.len() == ENTRIES_MAX {
-            report_surplus(draft, from, ENTRIES_MAX);
+            report_surplus(draft, annotation, ENTRIES_MAX);
             break;
         }
         draft.spec.upgrade_protocols.push(name.to_owned());
     }
 }
 
-pub(super) fn subscribe_events(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    if from.text == OVERSIZED {
-        report_oversized(draft, from, "none");
+/// Parses `SlimFaas/SubscribeEvents`: comma-separated event names, each with an optional `Public:`
+/// or `Private:` prefix. Invalid and surplus entries are reported and skipped.
+pub(super) fn subscribe_events(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
+    if annotation.is_oversized() {
+        report_oversized(draft, annotation, "none");
         return;
     }
 
-    for entry in entries(from.text) {
-        let (visibility, event) = split_visibility(draft, from, entry);
+    for entry in entries(annotation.text) {
+        let (visibility, event) = split_visibility(draft, annotation, entry);
         if event.is_empty() {
             let found = quoted(entry);
             let message = format!("found {found}, which names no event; the entry is skipped");
-            draft.problems.push(from.key, message);
+            draft.problems.push(annotation.key, message);
             continue;
         }
         if draft.spec.subscribe_events.len() == ENTRIES_MAX {
-            report_surplus(draft, from, ENTRIES_MAX);
+            report_surplus(draft, annotation, ENTRIES_MAX);
             break;
         }
 
@@ -203,27 +212,27 @@ pub(super) fn subscribe_events(draft: &mut SpecDraft<'_>, from: AnnotationText<'
 
 /// Parses path rules. Rules that do not fit are replaced by `Private:/`, so that dropping them
 /// exposes nothing.
-pub(super) fn path_rules(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    if from.text == OVERSIZED {
-        report_oversized(draft, from, "Private:/");
+pub(super) fn path_rules(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
+    if annotation.is_oversized() {
+        report_oversized(draft, annotation, "Private:/");
         add_path_rule(draft, "/", Visibility::Private);
         return;
     }
 
-    for entry in entries(from.text) {
+    for entry in entries(annotation.text) {
         if draft.spec.path_rules.len() >= ENTRIES_MAX {
             let message =
                 format!("found more than {ENTRIES_MAX} entries; the rest is replaced by Private:/");
-            draft.problems.push(from.key, message);
+            draft.problems.push(annotation.key, message);
             add_path_rule(draft, "/", Visibility::Private);
             break;
         }
-        read_path_rule(draft, from, entry);
+        read_path_rule(draft, annotation, entry);
     }
 }
 
-fn read_path_rule(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>, entry: &str) {
-    let (visibility, path) = split_visibility(draft, from, entry);
+fn read_path_rule(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>, entry: &str) {
+    let (visibility, path) = split_visibility(draft, annotation, entry);
     let Some(literal) = literal_prefix(path) else {
         add_path_rule(draft, path, visibility);
         return;
@@ -240,7 +249,7 @@ fn read_path_rule(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>, entry: &s
     let allowed = "a path, of which every continuation is covered, without * ? # or ;";
     draft
         .problems
-        .invalid(from.key, &quoted(entry), allowed, &fallback);
+        .invalid(annotation.key, &quoted(entry), allowed, &fallback);
 }
 
 fn add_path_rule(draft: &mut SpecDraft<'_>, path: &str, visibility: Visibility) {
@@ -261,7 +270,7 @@ fn literal_prefix(path: &str) -> Option<&str> {
 /// Splits `Private:x`. A colon within a path is not a separator: `/items:batch`.
 fn split_visibility<'t>(
     draft: &mut SpecDraft<'_>,
-    from: AnnotationText<'_>,
+    annotation: AnnotationText<'_>,
     entry: &'t str,
 ) -> (Visibility, &'t str) {
     let (prefix, rest) = match entry.split_once(':') {
@@ -276,17 +285,20 @@ fn split_visibility<'t>(
     let fallback = format!("Private:{}", excerpt(rest));
     draft
         .problems
-        .invalid(from.key, &quoted(entry), allowed, &fallback);
+        .invalid(annotation.key, &quoted(entry), allowed, &fallback);
     (Visibility::Private, rest)
 }
 
-fn report_oversized(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>, fallback: &str) {
-    draft
-        .problems
-        .invalid(from.key, &quoted(from.text), "a shorter list", fallback);
+fn report_oversized(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>, fallback: &str) {
+    draft.problems.invalid(
+        annotation.key,
+        &quoted(annotation.text),
+        "a shorter list",
+        fallback,
+    );
 }
 
-fn report_surplus(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>, count_max: usize) {
+fn report_surplus(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>, count_max: usize) {
     let message = format!("found more than {count_max} entries; the rest is ignored");
-    draft.problems.push(from.key, message);
+    draft.problems.push(annotation.key, message);
 }

@@ -154,6 +154,8 @@ fn read_behaviors(
     }
 }
 
+/// Parses `ScaleUp` or `ScaleDown`, as `name` says. Absent parts are taken from `default`, and
+/// invalid ones from `last`.
 fn read_behavior(
     parent: &mut JsonObject<'_>,
     name: &'static str,
@@ -273,6 +275,8 @@ fn read_triggers(
         .collect()
 }
 
+/// Parses one trigger. An unusable one is reported but kept, since dropping it could let the other
+/// triggers scale the function down.
 fn read_trigger(mut entry: JsonObject<'_>, sources: &[ScaleSource]) -> ScaleTrigger {
     let metric_type = entry
         .word("MetricType", METRIC_TYPES, "AverageValue")

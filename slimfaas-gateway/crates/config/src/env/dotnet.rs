@@ -59,6 +59,8 @@ fn take(vars: &mut BTreeMap<String, String>, variable: &str) -> Option<String> {
     vars.remove(&name)
 }
 
+/// Translates the semicolon-separated `ASPNETCORE_URLS` into the options for ports and listen
+/// address. The gateway binds a single address, so only the first URL's host is used.
 fn listen_options(urls: &str, warnings: &mut Vec<Problem>) -> Vec<ImpliedOption> {
     let mut hosts = Vec::new();
     let mut ports = Vec::new();
@@ -81,19 +83,19 @@ fn listen_options(urls: &str, warnings: &mut Vec<Problem>) -> Vec<ImpliedOption>
         return Vec::new();
     };
 
-    let mut implied = vec![ImpliedOption {
+    let mut options = vec![ImpliedOption {
         variable: URLS,
         option: PORTS,
         text: ports.join(","),
     }];
     if let Some(address) = listen_address(first_host) {
-        implied.push(ImpliedOption {
+        options.push(ImpliedOption {
             variable: URLS,
             option: LISTEN_ADDRESS,
             text: address.to_string(),
         });
     }
-    implied
+    options
 }
 
 /// Returns the address that Kestrel binds for a host; `None` for a name that binds all addresses.
@@ -113,6 +115,8 @@ fn host_and_port(url: &str) -> Option<(&str, u16)> {
     Some((host.trim_matches(['[', ']']), port.parse().ok()?))
 }
 
+/// Removes the `Logging__LogLevel__…` variables from `vars`, and translates them into one log
+/// filter. Returns `None` if none of them has a valid level.
 fn log_filter(
     vars: &mut BTreeMap<String, String>,
     warnings: &mut Vec<Problem>,
@@ -134,6 +138,7 @@ fn log_filter(
         last_variable = Some(variable);
     }
 
+    // A warning about the filter can name only one of its variables.
     let variable = last_variable?;
     Some(ImpliedOption {
         variable,

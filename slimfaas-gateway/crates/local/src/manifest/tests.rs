@@ -90,7 +90,7 @@ fn function_has_the_documented_defaults() {
     let (manifest, _) = load_text(text).unwrap();
 
     let function = &manifest.functions["fib"];
-    let FunctionRuntime::Processes(launch) = &function.runs else {
+    let FunctionRuntime::Processes(launch) = &function.runtime else {
         panic!("processes")
     };
     assert_eq!(launch.command, ["x"]);
@@ -146,7 +146,7 @@ processes:
     assert!(manifest.state.directory.ends_with("sub"));
 
     let function = &manifest.functions["fib-1"];
-    let FunctionRuntime::Processes(launch) = &function.runs else {
+    let FunctionRuntime::Processes(launch) = &function.runtime else {
         panic!("processes")
     };
     assert_eq!(
@@ -175,7 +175,7 @@ processes:
     );
 
     assert_eq!(
-        manifest.functions["dbg"].runs,
+        manifest.functions["dbg"].runtime,
         FunctionRuntime::External(Address::Socket("[::1]:5005".parse().unwrap()))
     );
 
@@ -364,7 +364,7 @@ fn overlays_and_env_files_apply_in_order() {
 
     let (manifest, _) = load(&[base, over], &[first, second], &env(&[("C", "3")])).unwrap();
 
-    let FunctionRuntime::Processes(launch) = &manifest.functions["fib"].runs else {
+    let FunctionRuntime::Processes(launch) = &manifest.functions["fib"].runtime else {
         panic!("processes")
     };
     assert_eq!(manifest.name, "b");
@@ -377,7 +377,7 @@ fn manifest_can_refer_to_the_running_binary() {
     let text = "functions: {fib: {command: ['${SLIMFAAS_EXE}'], annotations: {SlimFaas/Function: \
                 'true'}}}";
     let (manifest, _) = load_text(text).unwrap();
-    let FunctionRuntime::Processes(launch) = &manifest.functions["fib"].runs else {
+    let FunctionRuntime::Processes(launch) = &manifest.functions["fib"].runtime else {
         panic!("processes")
     };
     assert_eq!(

@@ -8,7 +8,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{self, RunSpec, RunState, ScheduleRequest};
 use slimfaas_model::visibility::Visibility;
-use slimfaas_orchestrator::jobs::RunName;
+use slimfaas_orchestrator::jobs::{JobDefinition, RunName};
 use slimfaas_orchestrator::seen_runs::{SeenRun, SeenRuns};
 use slimfaas_platform::clock;
 use slimfaas_proxy::rejection::Rejection;
@@ -17,7 +17,6 @@ use slimfaas_store::state::jobs::plan::{JobRun, JobSchedule, JobsView, RunPhase}
 
 use super::audience::Audience;
 use crate::jobs::actions::in_order;
-use crate::jobs::definitions::Definition;
 use crate::jobs::handle::Jobs;
 use crate::jobs::reasons::dependency_failure;
 use crate::queue::rejection::store_rejection;
@@ -183,7 +182,7 @@ fn without_private_names(mut status: JobStatus) -> JobStatus {
 fn job_status(
     jobs: &Jobs,
     id: &FunctionId,
-    definition: &Definition,
+    definition: &JobDefinition,
     view: &JobsView,
     runs: &[(RunId, &JobRun)],
     seen: &SeenRuns,
@@ -200,7 +199,7 @@ fn job_status(
 
     let spec = &definition.spec;
     JobStatus {
-        name: jobs.definitions.shown(id),
+        name: jobs.definitions.display_name(id),
         visibility: spec.visibility,
         image: spec.image.clone(),
         images_whitelist: spec.images_whitelist.clone(),
@@ -217,7 +216,7 @@ fn job_status(
 /// Lists the schedules of a job's definition, and then those that were created over HTTP.
 fn all_schedules(
     job: &FunctionId,
-    definition: &Definition,
+    definition: &JobDefinition,
     view: &JobsView,
 ) -> Vec<ScheduleStatus> {
     let defined = definition
@@ -235,7 +234,7 @@ fn all_schedules(
 fn schedule_status(
     id: ScheduleId,
     request: ScheduleRequest,
-    definition: &Definition,
+    definition: &JobDefinition,
 ) -> ScheduleStatus {
     let cron = Cron::parse(&request.schedule, request.time_zone.as_deref()).ok();
     let next_execution = cron.and_then(|cron| cron.next(clock::utc()));
@@ -282,7 +281,7 @@ fn http_schedules(
 pub(super) fn schedules(
     jobs: &Jobs,
     job: &FunctionId,
-    definition: &Definition,
+    definition: &JobDefinition,
 ) -> Result<Vec<ScheduleRow>, Rejection> {
     let view = jobs.store.jobs().map_err(store_rejection)?;
     let spec = &definition.spec;

@@ -16,7 +16,7 @@ use slimfaas_model::job::{RunRequest, RunSpec, ScheduleRequest};
 use slimfaas_model::percent;
 use slimfaas_model::request::QueuedBody;
 use slimfaas_model::visibility::Visibility;
-use slimfaas_orchestrator::jobs::RunName;
+use slimfaas_orchestrator::jobs::{JobDefinition, RunName};
 use slimfaas_orchestrator::logs::LogError;
 use slimfaas_platform::clock;
 use slimfaas_proxy::body::Body;
@@ -36,7 +36,6 @@ use super::access;
 use super::job_views::{self, RunDetail};
 use super::message::{PLAIN_TEXT, empty, json, json_with_status, no_content, ok, set_header, text};
 use super::state::{Api, catch_up};
-use crate::jobs::definitions::Definition;
 use crate::jobs::handle::{Jobs, JobsError, Stored};
 use crate::jobs::resolve::{Requester, resolve};
 use crate::queue::options::idempotency_key;
@@ -222,7 +221,7 @@ impl<'a> JobHandler<'a> {
     }
 
     /// Returns the job's definition, if the caller may start, see and delete runs.
-    fn authorize(&self) -> Result<Definition, Rejection> {
+    fn authorize(&self) -> Result<JobDefinition, Rejection> {
         match self.jobs.definitions.find(&self.job) {
             Some(definition) if definition.spec.visibility == Visibility::Public => Ok(definition),
             Some(definition) if self.requester() == Requester::Inside => Ok(definition),
@@ -332,7 +331,7 @@ impl<'a> JobHandler<'a> {
     /// Combines the definition with the request, and checks that the runner can execute the result.
     fn resolve_run(
         &self,
-        definition: &Definition,
+        definition: &JobDefinition,
         request: &RunRequest,
     ) -> Result<RunSpec, Rejection> {
         let spec = resolve(&definition.spec, request, self.requester()).map_err(invalid)?;

@@ -38,7 +38,7 @@ pub(super) fn open(
         definitions: Definitions::new(configuration, runner.jobs(), &config.namespace),
         runner: Arc::clone(runner),
         registry: Arc::clone(&source.registry),
-        cluster: Arc::clone(&source.orchestrator),
+        orchestrator: Arc::clone(&source.orchestrator),
         limits: config.jobs,
         spec_bytes: storage.budgets.process.job_specs,
         stats: Arc::new(JobStats::new(instruments)),

@@ -343,7 +343,7 @@ mod tests {
             ),
             ("all start with full disks", faulty(first(5)), true),
             (
-                "corrupt, beside a is_membership_known peer that stores",
+                "corrupt, beside a listed peer that stores",
                 behind(0, faulty(first(3600))),
                 false,
             ),

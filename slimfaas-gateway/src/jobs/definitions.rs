@@ -1,5 +1,5 @@
 //! The defined jobs: those of the orchestrator, and those of the configuration. A job of the
-//! cluster takes precedence.
+//! orchestrator takes precedence.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,8 +7,7 @@ use std::sync::Arc;
 use slimfaas_config::jobs::JobsConfiguration;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::job::DEFAULT_JOB;
-pub use slimfaas_orchestrator::jobs::ClusterJob as Definition;
-use slimfaas_orchestrator::jobs::{ClusterJob, ClusterJobs};
+use slimfaas_orchestrator::jobs::{DiscoveredJobs, JobDefinition};
 use tokio::sync::watch;
 
 use super::actions::Listing;
@@ -17,7 +16,7 @@ use super::actions::Listing;
 #[derive(Clone)]
 pub struct Definitions {
     configured: Arc<JobsConfiguration>,
-    cluster: watch::Receiver<Arc<ClusterJobs>>,
+    discovered: watch::Receiver<Arc<DiscoveredJobs>>,
     namespace: Arc<str>,
 }
 
@@ -26,12 +25,12 @@ impl Definitions {
     /// gateway's own.
     pub fn new(
         configured: JobsConfiguration,
-        cluster: watch::Receiver<Arc<ClusterJobs>>,
+        discovered: watch::Receiver<Arc<DiscoveredJobs>>,
         namespace: &str,
     ) -> Self {
         Self {
             configured: Arc::new(configured),
-            cluster,
+            discovered,
             namespace: namespace.into(),
         }
     }
@@ -47,8 +46,8 @@ impl Definitions {
         }
     }
 
-    /// The reverse of [`Self::id`].
-    pub fn shown(&self, id: &FunctionId) -> String {
+    /// Formats an id as [`Self::id`] parses it, omitting the gateway's own namespace.
+    pub fn display_name(&self, id: &FunctionId) -> String {
         if id.namespace == self.namespace {
             id.name.to_string()
         } else {
@@ -57,8 +56,8 @@ impl Definitions {
     }
 
     /// Returns the definition of a job, falling back to the dynamic one in the gateway's namespace.
-    pub fn find(&self, id: &FunctionId) -> Option<ClusterJob> {
-        if let Some(job) = self.cluster.borrow().jobs.get(id) {
+    pub fn find(&self, id: &FunctionId) -> Option<JobDefinition> {
+        if let Some(job) = self.discovered.borrow().jobs.get(id) {
             return Some(job.clone());
         }
         if id.namespace != self.namespace || &*id.name == DEFAULT_JOB {
@@ -70,18 +69,18 @@ impl Definitions {
             .jobs
             .get(&*id.name)
             .or(self.configured.dynamic.as_ref())?;
-        Some(ClusterJob {
+        Some(JobDefinition {
             spec: Arc::clone(spec),
             problems: Vec::new(),
         })
     }
 
     /// All jobs except dynamic ones.
-    pub fn all(&self) -> BTreeMap<FunctionId, ClusterJob> {
-        let mut all = self.cluster.borrow().jobs.clone();
+    pub fn all(&self) -> BTreeMap<FunctionId, JobDefinition> {
+        let mut all = self.discovered.borrow().jobs.clone();
         for (name, spec) in &self.configured.jobs {
             let id = FunctionId::new(&self.namespace, name);
-            all.entry(id).or_insert_with(|| ClusterJob {
+            all.entry(id).or_insert_with(|| JobDefinition {
                 spec: Arc::clone(spec),
                 problems: Vec::new(),
             });
@@ -90,7 +89,7 @@ impl Definitions {
     }
 
     pub(crate) fn listing(&self) -> Listing {
-        if self.cluster.borrow().listed {
+        if self.discovered.borrow().listed {
             Listing::Complete
         } else {
             Listing::Pending
@@ -98,8 +97,8 @@ impl Definitions {
     }
 
     /// Watches the jobs of the orchestrator.
-    pub fn changes(&self) -> watch::Receiver<Arc<ClusterJobs>> {
-        self.cluster.clone()
+    pub fn changes(&self) -> watch::Receiver<Arc<DiscoveredJobs>> {
+        self.discovered.clone()
     }
 }
 
@@ -110,18 +109,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cluster_jobs_take_precedence_and_dynamic_jobs_are_in_the_own_namespace() {
+    fn discovered_jobs_take_precedence_and_dynamic_jobs_are_in_the_own_namespace() {
         let spec = |parallel| {
             Arc::new(JobSpec {
                 concurrency: parallel,
                 ..JobSpec::default()
             })
         };
-        let job = |parallel| ClusterJob {
+        let job = |parallel| JobDefinition {
             spec: spec(parallel),
             problems: Vec::new(),
         };
-        let shown = |definitions: &Definitions, name: &str| {
+        let concurrency_of = |definitions: &Definitions, name: &str| {
             definitions
                 .find(&definitions.id(name))
                 .map(|definition| definition.spec.concurrency)
@@ -130,16 +129,16 @@ mod tests {
             (FunctionId::new("own", "both"), job(2)),
             (FunctionId::new("other", "far"), job(3)),
         ]);
-        let cluster = watch::Sender::new(Arc::new(ClusterJobs { listed: true, jobs }));
+        let discovered = watch::Sender::new(Arc::new(DiscoveredJobs { listed: true, jobs }));
         let named = BTreeMap::from([("both".to_owned(), spec(1)), ("file".to_owned(), spec(4))]);
         let fixed = JobsConfiguration {
             jobs: named,
             dynamic: None,
         };
-        let definitions = Definitions::new(fixed.clone(), cluster.subscribe(), "own");
+        let definitions = Definitions::new(fixed.clone(), discovered.subscribe(), "own");
         let all = |definitions: &Definitions| {
             ["both", "FILE", "far", "far.other", "none", "default"]
-                .map(|name| shown(definitions, name))
+                .map(|name| concurrency_of(definitions, name))
         };
 
         assert_eq!(
@@ -149,7 +148,7 @@ mod tests {
         let names: Vec<String> = definitions
             .all()
             .keys()
-            .map(|id| definitions.shown(id))
+            .map(|id| definitions.display_name(id))
             .collect();
         assert_eq!(names, ["far.other", "both", "file"]);
 
@@ -157,11 +156,11 @@ mod tests {
             dynamic: Some(spec(9)),
             ..fixed
         };
-        let definitions = Definitions::new(dynamic, cluster.subscribe(), "own");
+        let definitions = Definitions::new(dynamic, discovered.subscribe(), "own");
         assert_eq!(
             all(&definitions),
             [Some(2), Some(4), Some(9), Some(3), Some(9), None]
         );
-        assert_eq!(shown(&definitions, "none.other"), None);
+        assert_eq!(concurrency_of(&definitions, "none.other"), None);
     }
 }

@@ -44,7 +44,7 @@ pub struct Jobs {
     /// The functions that runs may depend on.
     pub registry: Arc<Registry>,
     /// Source of the state of other dependencies.
-    pub cluster: Arc<dyn Orchestrator>,
+    pub orchestrator: Arc<dyn Orchestrator>,
     /// Limits on request size, queued runs and schedules.
     pub limits: JobLimits,
     /// Bytes for the specs of queued runs. Those of schedules get a quarter as much.

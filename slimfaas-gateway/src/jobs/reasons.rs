@@ -28,7 +28,7 @@ impl RunDependency {
             Some(function.is_serving && has_replicas)
         } else {
             let workload = Dependency::Workload(name.to_owned());
-            jobs.cluster.dependency_ready(job, &workload)
+            jobs.orchestrator.dependency_ready(job, &workload)
         };
 
         match is_ready {
@@ -53,7 +53,7 @@ fn failure_of(jobs: &Jobs, job: &FunctionId, name: &str) -> Option<String> {
         RunDependency::Ready => None,
         RunDependency::NotReady => {
             let id = FunctionId::new(&job.namespace, name);
-            let failure = jobs.cluster.start_failure(&id)?;
+            let failure = jobs.orchestrator.start_failure(&id)?;
             if failure.severity <= FailureSeverity::Slow {
                 return None;
             }

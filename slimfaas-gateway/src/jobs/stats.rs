@@ -41,7 +41,7 @@ impl JobStats {
             ),
             skipped_instants: instruments.counter(
                 "slimfaas_job_schedules_skipped_total",
-                "Instants that schedules skipped_instants because of their concurrency policy, while this \
+                "Instants that schedules skipped because of their concurrency policy, while this \
                  gateway was the leader.",
             ),
             failed_requests: instruments.counter(
@@ -77,7 +77,7 @@ fn observe_runs(store: &Store, series: &Series<'_>) {
         let [queued, started, finished] = counts_by_job.entry(run.job).or_default();
         match run.phase {
             RunPhase::Queued => *queued += 1,
-            // A run that is being deleted still counts against the concurrency limit.
+            // A run that is being deleted may still count against the concurrency limit.
             RunPhase::Started { .. } | RunPhase::Deleting { .. } => *started += 1,
             RunPhase::Finished { .. } => *finished += 1,
         }

@@ -13,7 +13,9 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::{RunSpec, ScheduleRequest};
 use slimfaas_orchestrator::OrchestratorFuture;
-use slimfaas_orchestrator::jobs::{ClusterJobs, JobError, JobRunner, RunName, RunToStart};
+use slimfaas_orchestrator::jobs::{
+    DiscoveredJobs, JobError, JobRunner, RunName, RunToStart, UnsupportedRun,
+};
 use slimfaas_orchestrator::logs::{self, LogError, LogStream};
 use slimfaas_orchestrator::seen_runs::SeenRuns;
 use slimfaas_platform::clock::{self, Tick};
@@ -110,16 +112,12 @@ impl Fixture {
                 &slimfaas_platform::metrics::Instruments::default(),
             )),
         );
-        let (registry, cluster) = (
-            Arc::clone(&self.registry),
-            Arc::<LocalOrchestrator>::clone(&self.processes),
-        );
         Jobs {
             store,
             definitions,
             runner,
-            registry,
-            cluster,
+            registry: Arc::clone(&self.registry),
+            orchestrator: Arc::<LocalOrchestrator>::clone(&self.processes),
             limits,
             spec_bytes: u64::MAX,
             stats,
@@ -170,7 +168,7 @@ struct PanicsOnce {
 }
 
 impl JobRunner for PanicsOnce {
-    fn jobs(&self) -> watch::Receiver<Arc<ClusterJobs>> {
+    fn jobs(&self) -> watch::Receiver<Arc<DiscoveredJobs>> {
         self.processes.jobs()
     }
 
@@ -178,7 +176,7 @@ impl JobRunner for PanicsOnce {
         self.processes.runs()
     }
 
-    fn check(&self, job: &FunctionId, spec: &RunSpec) -> Result<(), String> {
+    fn check(&self, job: &FunctionId, spec: &RunSpec) -> Result<(), UnsupportedRun> {
         self.processes.check(job, spec)
     }
 

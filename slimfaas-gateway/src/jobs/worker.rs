@@ -12,7 +12,7 @@ use slimfaas_model::cron::ConcurrencyPolicy;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::JobSpec;
-use slimfaas_orchestrator::jobs::{ClusterJobs, RunName};
+use slimfaas_orchestrator::jobs::{DiscoveredJobs, RunName};
 use slimfaas_orchestrator::seen_runs::SeenRuns;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::drain;
@@ -554,7 +554,7 @@ struct JobsChanges {
     /// Changes of the functions matter, because runs may wait for them.
     follows_functions: bool,
     runs: watch::Receiver<Option<Arc<SeenRuns>>>,
-    definitions: watch::Receiver<Arc<ClusterJobs>>,
+    definitions: watch::Receiver<Arc<DiscoveredJobs>>,
     registry: watch::Receiver<u64>,
     role: watch::Receiver<Role>,
 }

@@ -12,7 +12,7 @@ use slimfaas_model::id::RunId;
 use slimfaas_model::job::{JobSpec, RunSpec, RunState, ScheduleRequest};
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::jobs::{
-    ClusterJob, ClusterJobs, JobError, JobRunner, RunName, RunToStart,
+    DiscoveredJobs, JobDefinition, JobError, JobRunner, RunName, RunToStart, UnsupportedRun,
 };
 use slimfaas_orchestrator::logs::LogStream;
 use slimfaas_orchestrator::seen_runs::{SeenRun, SeenRuns};
@@ -290,7 +290,7 @@ impl State {
     }
 }
 
-fn definitions() -> ClusterJobs {
+fn definitions() -> DiscoveredJobs {
     let schedule = ScheduleRequest {
         schedule: "* * * * *".to_owned(),
         ..ScheduleRequest::default()
@@ -302,11 +302,11 @@ fn definitions() -> ClusterJobs {
         schedules,
         ..JobSpec::default()
     };
-    let job = ClusterJob {
+    let job = JobDefinition {
         spec: Arc::new(spec),
         problems: Vec::new(),
     };
-    ClusterJobs {
+    DiscoveredJobs {
         listed: true,
         jobs: BTreeMap::from([(id(JOB), job)]),
     }
@@ -316,7 +316,7 @@ fn definitions() -> ClusterJobs {
 pub struct Runner {
     runs: Runs,
     reported: watch::Receiver<Option<Arc<SeenRuns>>>,
-    jobs: watch::Sender<Arc<ClusterJobs>>,
+    jobs: watch::Sender<Arc<DiscoveredJobs>>,
 }
 
 fn unavailable() -> JobError {
@@ -324,7 +324,7 @@ fn unavailable() -> JobError {
 }
 
 impl JobRunner for Runner {
-    fn jobs(&self) -> watch::Receiver<Arc<ClusterJobs>> {
+    fn jobs(&self) -> watch::Receiver<Arc<DiscoveredJobs>> {
         self.jobs.subscribe()
     }
 
@@ -332,7 +332,7 @@ impl JobRunner for Runner {
         self.reported.clone()
     }
 
-    fn check(&self, _job: &FunctionId, _spec: &RunSpec) -> Result<(), String> {
+    fn check(&self, _job: &FunctionId, _spec: &RunSpec) -> Result<(), UnsupportedRun> {
         Ok(())
     }
 

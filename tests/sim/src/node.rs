@@ -335,7 +335,7 @@ impl Node {
             definitions: Definitions::new(JobsConfiguration::default(), runner.jobs(), "demo"),
             runner: Arc::<Runner>::clone(&runner),
             registry: Arc::clone(&self.registry),
-            cluster: runner,
+            orchestrator: runner,
             limits: JOB_LIMITS,
             spec_bytes: u64::MAX,
             stats: Arc::new(JobStats::new(&Instruments::default())),

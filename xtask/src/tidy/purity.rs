@@ -36,7 +36,7 @@ const VALUES: &[&str] = &[
     "slimfaas_platform::clock::Instant",
     "slimfaas_platform::clock::Tick",
     "slimfaas_registry::FunctionReport",
-    "slimfaas_orchestrator::jobs::ClusterJob",
+    "slimfaas_orchestrator::jobs::JobDefinition",
     "slimfaas_orchestrator::jobs::RunToStart",
     "slimfaas_registry::start::StartPhase",
     "slimfaas_registry::view::Function",

@@ -10,7 +10,9 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::RunSpec;
 use slimfaas_orchestrator::OrchestratorFuture;
-use slimfaas_orchestrator::jobs::{ClusterJobs, JobError, JobRunner, RunName, RunToStart};
+use slimfaas_orchestrator::jobs::{
+    DiscoveredJobs, JobError, JobRunner, RunName, RunToStart, UnsupportedRun,
+};
 use slimfaas_orchestrator::logs::LogStream;
 use slimfaas_orchestrator::seen_runs::SeenRuns;
 use slimfaas_platform::drain;
@@ -143,7 +145,7 @@ impl KubeOrchestrator {
 }
 
 impl JobRunner for KubeOrchestrator {
-    fn jobs(&self) -> watch::Receiver<Arc<ClusterJobs>> {
+    fn jobs(&self) -> watch::Receiver<Arc<DiscoveredJobs>> {
         self.jobs.definitions.subscribe()
     }
 
@@ -151,11 +153,9 @@ impl JobRunner for KubeOrchestrator {
         self.jobs.runs.subscribe()
     }
 
-    fn check(&self, _job: &FunctionId, spec: &RunSpec) -> Result<(), String> {
+    fn check(&self, _job: &FunctionId, spec: &RunSpec) -> Result<(), UnsupportedRun> {
         if spec.image.is_empty() {
-            return Err(
-                "Image: this job has no default image, so the request must name one".to_owned(),
-            );
+            return Err(UnsupportedRun::MissingImage);
         }
         Ok(())
     }

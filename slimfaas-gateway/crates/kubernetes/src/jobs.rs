@@ -14,11 +14,11 @@ use kube::{Api, Client, ResourceExt};
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
-use slimfaas_orchestrator::jobs::ClusterJobs;
+use slimfaas_orchestrator::jobs::DiscoveredJobs;
 use slimfaas_orchestrator::seen_runs::SeenRuns;
 use tokio::sync::watch;
 
-use self::object::JobDefinition;
+use self::object::CronJobDefinition;
 use self::seen::ObservedRun;
 use crate::channel::send_if_changed;
 use crate::index::Index;
@@ -30,7 +30,7 @@ use crate::watches::{self, WatchNotice};
 #[derive(Default)]
 pub(crate) struct KubeJobs {
     state: Mutex<JobsState>,
-    pub(crate) definitions: watch::Sender<Arc<ClusterJobs>>,
+    pub(crate) definitions: watch::Sender<Arc<DiscoveredJobs>>,
     /// `None` until the Jobs of all namespaces are listed.
     pub(crate) runs: watch::Sender<Option<Arc<SeenRuns>>>,
     /// Counts the changes of pods, which refine the states of runs.
@@ -39,7 +39,7 @@ pub(crate) struct KubeJobs {
 
 #[derive(Default)]
 struct JobsState {
-    definitions: BTreeMap<Uid, JobDefinition>,
+    definitions: BTreeMap<Uid, CronJobDefinition>,
     runs: BTreeMap<Uid, ObservedRun>,
     /// Watches without a complete first list.
     unlisted: BTreeSet<JobWatch>,
@@ -60,7 +60,7 @@ enum JobResource {
 }
 
 pub(crate) enum JobEvent {
-    Definition(Uid, Box<JobDefinition>),
+    Definition(Uid, Box<CronJobDefinition>),
     Run(Uid, Box<ObservedRun>),
     Notice(JobWatch, WatchNotice),
 }
@@ -181,14 +181,14 @@ impl JobsState {
         self.unlisted.iter().all(|watch| watch.resource != resource)
     }
 
-    fn jobs(&self) -> ClusterJobs {
+    fn jobs(&self) -> DiscoveredJobs {
         let listed = self.is_listed(JobResource::CronJobs);
         let jobs = self
             .definitions
             .values()
             .map(|definition| (definition.id.clone(), definition.job.clone()))
             .collect();
-        ClusterJobs { listed, jobs }
+        DiscoveredJobs { listed, jobs }
     }
 }
 
@@ -205,7 +205,7 @@ impl JobWatch {
     }
 }
 
-fn log_problems(definition: &JobDefinition) {
+fn log_problems(definition: &CronJobDefinition) {
     for problem in &definition.job.problems {
         tracing::warn!(job = %definition.id, key = problem.key, "{}", problem.message);
     }

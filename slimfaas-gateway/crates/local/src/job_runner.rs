@@ -12,7 +12,9 @@ use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::job::{RunSpec, RunState};
 use slimfaas_orchestrator::OrchestratorFuture;
-use slimfaas_orchestrator::jobs::{ClusterJobs, JobError, JobRunner, RunName, RunToStart};
+use slimfaas_orchestrator::jobs::{
+    DiscoveredJobs, JobError, JobRunner, RunName, RunToStart, UnsupportedRun,
+};
 use slimfaas_orchestrator::logs::LogStream;
 use slimfaas_orchestrator::seen_runs::SeenRuns;
 use slimfaas_platform::clock;
@@ -48,7 +50,7 @@ enum RunAttemptError {
 }
 
 impl JobRunner for LocalOrchestrator {
-    fn jobs(&self) -> watch::Receiver<Arc<ClusterJobs>> {
+    fn jobs(&self) -> watch::Receiver<Arc<DiscoveredJobs>> {
         self.local_jobs.definitions.subscribe()
     }
 
@@ -56,21 +58,16 @@ impl JobRunner for LocalOrchestrator {
         self.local_jobs.runs.subscribe()
     }
 
-    fn check(&self, job: &FunctionId, spec: &RunSpec) -> Result<(), String> {
+    fn check(&self, job: &FunctionId, spec: &RunSpec) -> Result<(), UnsupportedRun> {
         let is_defined =
             *job.namespace == *self.namespace() && self.manifest().jobs.contains_key(&*job.name);
         if !is_defined {
-            let message =
-                "the local mode only runs the jobs of its manifest: add this one under jobs";
-            return Err(message.to_owned());
+            return Err(UnsupportedRun::NotInManifest);
         }
 
         for variable in &spec.environments {
             if variable.is_reference() {
-                return Err(format!(
-                    "Environments: {:?}: the local mode only supports values",
-                    variable.name
-                ));
+                return Err(UnsupportedRun::EnvironmentReference(variable.name.clone()));
             }
         }
         Ok(())
@@ -80,7 +77,7 @@ impl JobRunner for LocalOrchestrator {
         let checked = self.check(&run.name.job, &run.spec);
         let started = match checked {
             Ok(()) => self.local_jobs.start(run),
-            Err(reason) => Err(JobError::Refused(reason)),
+            Err(error) => Err(JobError::Refused(error.to_string())),
         };
         Box::pin(ready(started))
     }

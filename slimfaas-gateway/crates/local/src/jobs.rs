@@ -8,7 +8,7 @@ use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::{RunSpec, RunState};
-use slimfaas_orchestrator::jobs::{ClusterJob, ClusterJobs, JobError, RunName, RunToStart};
+use slimfaas_orchestrator::jobs::{DiscoveredJobs, JobDefinition, JobError, RunName, RunToStart};
 use slimfaas_orchestrator::seen_runs::{SeenRun, SeenRuns};
 use tokio::sync::{mpsc, watch};
 
@@ -23,7 +23,7 @@ const LOG_BYTES: usize = 256 * 1024;
 
 /// The jobs of the manifest and all runs of this process.
 pub(crate) struct LocalJobs {
-    pub(crate) definitions: watch::Sender<Arc<ClusterJobs>>,
+    pub(crate) definitions: watch::Sender<Arc<DiscoveredJobs>>,
     pub(crate) runs: watch::Sender<Option<Arc<SeenRuns>>>,
     handles: Mutex<BTreeMap<RunId, RunHandle>>,
     ended: Mutex<VecDeque<RunId>>,
@@ -59,13 +59,13 @@ impl LocalJobs {
 
     /// Replaces the definitions. Runs that have started keep their commands.
     pub(crate) fn define(&self, namespace: &str, jobs: &BTreeMap<String, JobEntry>) {
-        let mut definitions = ClusterJobs {
+        let mut definitions = DiscoveredJobs {
             listed: true,
             jobs: BTreeMap::new(),
         };
         for (name, entry) in jobs {
             let id = FunctionId::new(namespace, name);
-            let job = ClusterJob {
+            let job = JobDefinition {
                 spec: Arc::clone(&entry.spec),
                 problems: entry.problems.to_vec(),
             };

@@ -109,7 +109,7 @@ mod tests {
 
         let (manifest, warnings) = manifest::parse(&starter.manifest(), &env).expect("valid");
 
-        let FunctionRuntime::Processes(launch) = &manifest.functions["app"].runs else {
+        let FunctionRuntime::Processes(launch) = &manifest.functions["app"].runtime else {
             panic!("no command")
         };
         assert_eq!(launch.command, command);

@@ -16,7 +16,7 @@ use crate::seen_runs::SeenRuns;
 /// Executes runs. All requests are idempotent, since another gateway may repeat them.
 pub trait JobRunner: Send + Sync + 'static {
     /// Subscribes to the jobs that are defined in the orchestrator.
-    fn jobs(&self) -> watch::Receiver<Arc<ClusterJobs>>;
+    fn jobs(&self) -> watch::Receiver<Arc<DiscoveredJobs>>;
 
     /// Subscribes to the existing runs, which are `None` until they are known.
     fn runs(&self) -> watch::Receiver<Option<Arc<SeenRuns>>>;
@@ -26,7 +26,7 @@ pub trait JobRunner: Send + Sync + 'static {
     /// # Errors
     ///
     /// Returns the reason if a run with this spec could never start.
-    fn check(&self, job: &FunctionId, spec: &RunSpec) -> Result<(), String>;
+    fn check(&self, job: &FunctionId, spec: &RunSpec) -> Result<(), UnsupportedRun>;
 
     /// Creates a run unless it exists. If the request may take effect late, after the run has ended
     /// elsewhere, the run is created suspended
@@ -65,16 +65,16 @@ pub trait JobRunner: Send + Sync + 'static {
 
 /// The job definitions found in an orchestrator.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct ClusterJobs {
+pub struct DiscoveredJobs {
     /// The list is complete.
     pub listed: bool,
     /// Definitions by job id.
-    pub jobs: BTreeMap<FunctionId, ClusterJob>,
+    pub jobs: BTreeMap<FunctionId, JobDefinition>,
 }
 
-/// A job definition found in an orchestrator.
+/// The definition of a job, from an orchestrator or from the configuration.
 #[derive(Clone, Debug, PartialEq)]
-pub struct ClusterJob {
+pub struct JobDefinition {
     /// Parsed definition.
     pub spec: Arc<JobSpec>,
     /// Parts of the definition that were ignored.
@@ -101,6 +101,20 @@ pub struct RunToStart {
     pub queued_ms: u64,
     /// Time at which the run was started, in Unix milliseconds.
     pub started_ms: u64,
+}
+
+/// The reason why an orchestrator could never start a run.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnsupportedRun {
+    /// Neither the job nor the request names an image.
+    #[error("Image: this job has no default image, so the request must name one")]
+    MissingImage,
+    /// The local manifest has no command for the job.
+    #[error("the local mode only runs the jobs of its manifest: add this one under jobs")]
+    NotInManifest,
+    /// The named environment variable is a reference, which only Kubernetes can resolve.
+    #[error("Environments: {0:?}: the local mode only supports values")]
+    EnvironmentReference(String),
 }
 
 /// The reason why an operation on a run failed.

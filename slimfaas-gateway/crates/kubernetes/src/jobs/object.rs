@@ -20,7 +20,7 @@ use slimfaas_model::job::{
 };
 use slimfaas_model::problem::Problem;
 use slimfaas_model::visibility::Visibility;
-use slimfaas_orchestrator::jobs::{ClusterJob, RunToStart};
+use slimfaas_orchestrator::jobs::{JobDefinition, RunToStart};
 
 /// Labels that SlimFaas (.NET) also sets on a Job and its pods.
 pub(super) const JOB_NAME: &str = "slimfaas-job-name";
@@ -46,15 +46,15 @@ const TTL_SECONDS_DEFAULT: u32 = 60;
 type Quantities = BTreeMap<String, Quantity>;
 
 /// A job that a CronJob defines.
-pub(crate) struct JobDefinition {
+pub(crate) struct CronJobDefinition {
     pub(super) id: FunctionId,
-    pub(crate) job: ClusterJob,
+    pub(crate) job: JobDefinition,
     /// The template for the Jobs of its runs.
     pub(super) template: KubeJobSpec,
 }
 
 /// Converts a CronJob to a job definition, or returns `None` if it does not define a SlimFaas job.
-pub(crate) fn definition(object: CronJob) -> Option<JobDefinition> {
+pub(crate) fn definition(object: CronJob) -> Option<CronJobDefinition> {
     let metadata = object.metadata;
     let annotations = metadata.annotations.unwrap_or_default();
     if metadata.deletion_timestamp.is_some() || !jobs::is_job(&annotations) {
@@ -81,14 +81,14 @@ pub(crate) fn definition(object: CronJob) -> Option<JobDefinition> {
 
     let template = spec.job_template.spec?;
     let job = read_job(&id, &template, &annotations)?;
-    Some(JobDefinition { id, job, template })
+    Some(CronJobDefinition { id, job, template })
 }
 
 fn read_job(
     id: &FunctionId,
     template: &KubeJobSpec,
     annotations: &BTreeMap<String, String>,
-) -> Option<ClusterJob> {
+) -> Option<JobDefinition> {
     let pod = template.template.spec.as_ref()?;
     let container = pod.containers.first()?;
     let mut spec = read_spec(template, pod, container);
@@ -107,7 +107,7 @@ fn read_job(
         problems.push(Problem::new("spec.jobTemplate", message));
     }
 
-    Some(ClusterJob {
+    Some(JobDefinition {
         spec: Arc::new(spec),
         problems,
     })
@@ -409,13 +409,13 @@ mod tests {
         })
     }
 
-    fn read(object: Value) -> Option<JobDefinition> {
+    fn read(object: Value) -> Option<CronJobDefinition> {
         definition(serde_json::from_value(object).expect("a CronJob"))
     }
 
     #[test]
     fn suspended_cron_job_is_a_definition() {
-        let JobDefinition { id, job, .. } = read(cron_job()).unwrap();
+        let CronJobDefinition { id, job, .. } = read(cron_job()).unwrap();
         assert_eq!(id, FunctionId::new("demo", "report"));
         assert_eq!(job.problems, []);
 

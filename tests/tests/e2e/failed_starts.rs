@@ -87,6 +87,7 @@ fn container(name: &str) -> Value {
     json!({"name": name, "image": "slimfaas-example:dev", "imagePullPolicy": "Never"})
 }
 
+#[expect(clippy::too_many_lines, reason = "a list of cases")]
 fn causes() -> Vec<Cause> {
     let storage = json!({"resources": {"limits": {"ephemeral-storage": "2Gi"}}});
     let secret = json!({"volumes": [{"name": "keys", "secret": {"secretName": "keys"}}]});

@@ -119,6 +119,7 @@ fn logs(fixture: &Fixture, name: &str, id: &str) -> Result<String> {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 fn runs_succeed_fail_and_expire_as_jobs() -> Result<()> {
     let Some(fixture) = Fixture::install("jobs", &Install::default())? else {
         return Ok(());

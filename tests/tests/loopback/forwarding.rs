@@ -359,6 +359,7 @@ fn every_port_serves_the_same() -> Result<()> {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a list of cases")]
 fn pages_of_other_origins_may_call() -> Result<()> {
     let own = "HTTP/1.1 200 OK\r\naccess-control-allow-origin: https://own.example\r\ncontent-length: 0\r\n\r\n";
     let backend = Backend::start(move |request| {

@@ -41,6 +41,7 @@ fn pod(kind: &str, owner: &str, host: u8) -> Value {
 }
 
 impl Installation {
+    #[expect(clippy::too_many_lines, reason = "one fixture")]
     fn start(option: &str, value: bool) -> Result<Self> {
         let (api, dir) = (ApiServer::start()?, Scratch::new("proxies")?);
         let annotations = json!({

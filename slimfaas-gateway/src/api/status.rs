@@ -87,7 +87,7 @@ fn full_status(function: &Function, unmet: &[(FunctionId, Problem)]) -> Function
         problems,
     };
 
-    if function.spec.scales_by_demand().is_some() {
+    if function.plan.load.demand_max.is_some() {
         status.wanted_replicas = Some(function.live.decision().demanded_replicas());
     }
     if function.spec.freeze_for.is_some() {

@@ -204,7 +204,7 @@ fn can_fetch(function: &Function) -> bool {
         return false;
     }
 
-    function.spec.freeze_for.is_none() || function.frozen_pods().frozen == 0
+    !function.plan.sleep.freezes || function.frozen_pods().frozen == 0
 }
 
 #[derive(Debug, thiserror::Error)]

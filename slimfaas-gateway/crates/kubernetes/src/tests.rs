@@ -166,7 +166,7 @@ impl Feature {
             }
             Demand => plan.load.demand_max.is_some() && !plan.traffic.is_switched(),
             Triggers => plan.load.has_triggers,
-            Autoscaler => plan.load.has_autoscaler,
+            Autoscaler => function.autoscaler.is_some(),
             Freezing => plan.sleep.freezes,
             Release => plan.sleep.release_percent > 0,
             SyncLimit => spec.concurrency.includes_synchronous,

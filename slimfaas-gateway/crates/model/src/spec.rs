@@ -221,7 +221,7 @@ impl FunctionSpec {
     }
 
     /// Returns the replica limit for scaling by demand, or `None` if that is disabled.
-    pub fn scales_by_demand(&self) -> Option<u32> {
+    pub(crate) fn scales_by_demand(&self) -> Option<u32> {
         let scale = self
             .scale
             .as_ref()

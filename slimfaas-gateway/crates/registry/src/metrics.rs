@@ -196,7 +196,7 @@ fn problem_count(function: &Function) -> Option<usize> {
 }
 
 fn demanded_replicas(function: &Function) -> Option<u32> {
-    function.spec.scales_by_demand()?;
+    function.plan.load.demand_max?;
     Some(function.live.decision().demanded_replicas())
 }
 

@@ -94,7 +94,7 @@ impl TrackedFunction {
             self.schedule = None;
         }
 
-        if function.spec.scales_by_demand().is_some() {
+        if function.plan.load.demand_max.is_some() {
             let tracker = self.demand.get_or_insert_default();
             tracker.follow(&function.pods, now);
         } else {
@@ -136,10 +136,8 @@ impl TrackedFunction {
         let tick = Tick::of(now.at);
         let schedule = self.schedule_ages(now.utc);
         let expected = self.forecast.expected(usage.calls.last_call, tick);
-        let frozen = function
-            .spec
-            .freeze_for
-            .map(|_| function.live.freezing.read(&function.pods, tick));
+        let freezes = function.plan.sleep.freezes;
+        let frozen = freezes.then(|| function.live.freezing.read(&function.pods, tick));
 
         ScaleInput {
             spec: &function.spec,
@@ -174,7 +172,7 @@ impl TrackedFunction {
     /// Runs the demand rule, if the function scales by demand.
     pub(crate) fn demand(&mut self, usage: &Usage, replicas_min: u32, now: Tick) -> Option<Needed> {
         let tracker = self.demand.as_mut()?;
-        let replicas_max = self.function.spec.scales_by_demand()?;
+        let replicas_max = self.function.plan.load.demand_max?;
         Some(tracker.needed(&self.function, usage, replicas_min..=replicas_max, now))
     }
 
@@ -260,7 +258,7 @@ fn has_unschedulable_pod(function: &Function) -> bool {
 /// evaluated. At zero replicas the last result is stale, and is ignored unless the triggers may
 /// scale from zero.
 fn replicas_by_triggers(function: &Function) -> Option<u32> {
-    if !function.spec.has_triggers() {
+    if !function.plan.load.has_triggers {
         return None;
     }
 

@@ -175,7 +175,7 @@ impl Scraper {
 
         for function in changed.iter().filter_map(|id| view.function(id)) {
             let id = &function.id;
-            if function.spec.has_triggers() && !followers.functions.contains(id) {
+            if function.plan.load.has_triggers && !followers.functions.contains(id) {
                 followers.functions.insert(id.clone());
                 followers.tasks.spawn(Arc::clone(self).follow(id.clone()));
             }
@@ -196,7 +196,7 @@ impl Scraper {
     fn function_with_triggers(&self, id: &FunctionId) -> Option<Arc<Function>> {
         let view = self.registry.view();
         view.function(id)
-            .filter(|function| function.spec.has_triggers())
+            .filter(|function| function.plan.load.has_triggers)
             .cloned()
     }
 

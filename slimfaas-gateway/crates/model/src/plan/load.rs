@@ -4,7 +4,7 @@ use super::conflict::Conflict;
 use super::input::PlanInput;
 use super::traffic::TrafficPath;
 
-/// The signals that scale a function beyond the replicas of its start.
+/// The signals by which the gateways scale a function beyond the replicas of its start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadSignal {
     /// Replica limit of scaling by the calls that the gateways see; `None` if they are not
@@ -12,8 +12,6 @@ pub struct LoadSignal {
     pub demand_max: Option<u32>,
     /// The gateways evaluate queries over metrics.
     pub has_triggers: bool,
-    /// An external autoscaler sets the replicas of the running function.
-    pub has_autoscaler: bool,
 }
 
 pub(super) fn resolve(
@@ -25,13 +23,12 @@ pub(super) fn resolve(
     let load = LoadSignal {
         demand_max: spec.scales_by_demand(),
         has_triggers: spec.has_triggers(),
-        has_autoscaler: input.autoscaler.is_some(),
     };
 
     let grows_by_demand = load
         .demand_max
         .is_some_and(|max| max > spec.replicas_at_start);
-    let has_other_signal = load.has_triggers || load.has_autoscaler;
+    let has_other_signal = load.has_triggers || input.autoscaler.is_some();
     if grows_by_demand && !has_other_signal && traffic.is_switched() {
         conflicts.push(Conflict::DemandBypassed);
     }

@@ -156,7 +156,7 @@ fn response_timeout(function: &Function, request: &impl Offer) -> Duration {
 
 #[inline]
 fn is_frozen(function: &Function, slot: &Slot, now: Tick) -> bool {
-    function.spec.freeze_for.is_some() && function.live.freezing.is_frozen(&slot.endpoint.pod, now)
+    function.plan.sleep.freezes && function.live.freezing.is_frozen(&slot.endpoint.pod, now)
 }
 
 /// Returns the `Server-Timing` value for a request that waited for a cold start or a thaw.

@@ -252,7 +252,7 @@ fn take(
     let endpoint = Arc::clone(endpoint);
     kind.counter(&live).enter();
     endpoint.in_flight.enter();
-    let is_measured = function.spec.scales_by_demand().is_some() && kind != SlotUse::Passive;
+    let is_measured = function.plan.load.demand_max.is_some() && kind != SlotUse::Passive;
     if is_measured {
         live.calls.work.begin();
     }

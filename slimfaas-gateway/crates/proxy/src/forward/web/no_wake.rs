@@ -81,7 +81,7 @@ fn dormant_state(function: &Function) -> Option<&'static str> {
         let is_starting = function.replicas_requested > 0;
         return Some(if is_starting { "starting" } else { "asleep" });
     }
-    if function.spec.freeze_for.is_some() && is_freezing(function) {
+    if function.plan.sleep.freezes && is_freezing(function) {
         return Some("frozen");
     }
     // The function waits for a dependency, or is about to sleep.

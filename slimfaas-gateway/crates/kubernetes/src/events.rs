@@ -157,6 +157,7 @@ impl EventQueue {
                 return;
             };
 
+            // Events are not retried. `explain` logs a missing permission itself.
             if let Err(error) = recorder.publish(&event, &about).await
                 && !permissions.explain(&error)
             {

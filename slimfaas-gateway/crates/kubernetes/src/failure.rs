@@ -80,6 +80,8 @@ fn worst_container_failure(spec: &PodSpec, status: &PodStatus) -> Option<StartFa
         .max_by_key(|failure| failure.severity)
 }
 
+/// Explains why a container is not ready, by its waiting reason or else its last exit. Returns
+/// `None` if it is ready or starting normally.
 fn container_failure(container: &ContainerStatus, role: ContainerRole) -> Option<StartFailure> {
     if container.ready {
         return None;
@@ -98,7 +100,7 @@ fn container_failure(container: &ContainerStatus, role: ContainerRole) -> Option
     if let Some(waiting) = &state.waiting {
         match text(&waiting.reason) {
             "" | "ContainerCreating" | "PodInitializing" => return None,
-            // The message of a back-off only has its duration.
+            // The back-off's message only has its duration, so the last exit is reported below.
             "CrashLoopBackOff" if last_exit.is_some() => {}
             reason => {
                 let message = format!("{subject}: {}", text(&waiting.message));
@@ -108,6 +110,7 @@ fn container_failure(container: &ContainerStatus, role: ContainerRole) -> Option
     }
 
     let exit = last_exit?;
+    // Init containers and tasks are meant to exit; for a server, even exit code 0 is a failure.
     let has_completed = exit.exit_code == 0 && state.waiting.is_none();
     if has_completed && role != ContainerRole::Server {
         return None;
@@ -194,6 +197,7 @@ impl PendingStep {
         !matches!(self, Self::Scheduling(_) | Self::Admission(_))
     }
 
+    /// Describes this step as the cause of a slow start.
     pub(crate) fn explain(&self) -> StartFailure {
         let (reason, message) = match self {
             Self::Scheduling(name) => (

@@ -112,6 +112,7 @@ impl Index {
         }
     }
 
+    /// Stores a new or updated workload, and returns what must be published again.
     pub(crate) fn put_workload(&mut self, mut workload: Workload) -> Affected {
         let affected = Affected::workload(workload.id.clone());
 
@@ -196,6 +197,8 @@ impl Index {
             affected.push(id);
         }
 
+        // A function's port depends on its Services, so those selected before or now are parsed
+        // again.
         let versions: Vec<_> = former.into_iter().chain(service).collect();
         for workload in self.functions_selected_by(&versions) {
             affected.push(workload.id.clone());

@@ -104,12 +104,12 @@ pub(crate) async fn run(
 
     loop {
         election.contend(&permissions).await;
-        let next = election.publish(clock::now());
+        let next_attempt = election.publish(clock::now());
 
         tokio::select! {
             biased;
             () = end.signaled() => break,
-            () = sleep_until(next) => {}
+            () = sleep_until(next_attempt) => {}
         }
     }
 

@@ -21,34 +21,34 @@ impl KubeOrchestrator {
     pub(crate) async fn open_replica_log(
         &self,
         function: &FunctionId,
-        wanted: &ReplicaLog,
+        query: &ReplicaLog,
     ) -> Result<LogStream, LogError> {
         let name = self
-            .replica_name(function, wanted)
+            .replica_name(function, query)
             .ok_or(LogError::Unknown)?;
         let pods: Api<Pod> = Api::namespaced(self.client.clone(), &function.namespace);
         let params = LogParams {
-            container: wanted.container.clone(),
-            follow: wanted.follow,
-            previous: wanted.previous,
-            tail_lines: wanted.tail.map(i64::from),
+            container: query.container.clone(),
+            follow: query.follow,
+            previous: query.previous,
+            tail_lines: query.tail.map(i64::from),
             ..LogParams::default()
         };
 
         let log = self.request(pods.log_stream(&name, &params)).await;
         log.map(in_chunks).map_err(|error| match error.code() {
             Some(NOT_FOUND) => LogError::Unknown,
-            // Its text names the containers, or says that there is no earlier run.
+            // The server's message names the containers, or says that there is no earlier run.
             Some(BAD_REQUEST) => LogError::Refused(error.message()),
             _ => LogError::Unavailable(error.message()),
         })
     }
 
-    fn replica_name(&self, function: &FunctionId, wanted: &ReplicaLog) -> Option<String> {
+    fn replica_name(&self, function: &FunctionId, query: &ReplicaLog) -> Option<String> {
         let view = self.registry.view();
         let pods = &view.function(function)?.pods;
 
-        let pod = match &wanted.pod {
+        let pod = match &query.pod {
             Some(name) => pods.iter().find(|pod| *pod.name == **name),
             None => logs::most_relevant_pod(pods),
         };

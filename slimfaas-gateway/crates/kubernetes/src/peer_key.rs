@@ -96,6 +96,7 @@ impl SharedKey {
                     last_error.clear();
                     POLL_INTERVAL
                 }
+                // `explain` logs a missing permission itself.
                 Err(PeerSecretError::Api(error)) if permissions.explain(&error) => RETRY_AFTER,
                 Err(error) => {
                     warn_if_new(error.to_string(), &mut last_error);

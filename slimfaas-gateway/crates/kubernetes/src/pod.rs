@@ -72,6 +72,7 @@ impl PodFacts {
         let status = object.status.clone().unwrap_or_default();
         let container = serving::container(spec, object.annotations())?;
 
+        // The sum changes with every restart of a container, which invalidates earlier probes.
         let instance = container_statuses(&status)
             .map(|container| container.restart_count)
             .fold(0, i32::wrapping_add);

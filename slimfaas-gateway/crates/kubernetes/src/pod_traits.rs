@@ -41,6 +41,8 @@ pub(crate) fn read_ports(spec: &PodSpec, annotations: &BTreeMap<String, String>)
     }
 }
 
+/// Lists the ports that a pod's running containers declare, and for each container the first
+/// undeclared port that it probes.
 fn container_ports(spec: &PodSpec, annotations: &BTreeMap<String, String>) -> Vec<ContainerPort> {
     let main_containers = serving::main_containers(spec, annotations);
     let mut ports = Vec::new();

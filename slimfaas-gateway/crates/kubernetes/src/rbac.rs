@@ -133,7 +133,7 @@ impl MissingPermission {
             .split_once(" in the namespace \"")
             .and_then(|(_, rest)| rest.split_once('"'));
 
-        // A watch follows each list.
+        // The gateway watches whatever it lists, so the advice names both verbs.
         let verbs = if matches!(verb, "list" | "watch") {
             "list, watch"
         } else {

@@ -127,6 +127,7 @@ impl RunningProbes {
 async fn probe_pod(pod: ProbeTarget, results: ResultSender) {
     // The container started before this instant, so initial delays are never cut short.
     let began = clock::now();
+    // These two always describe the latest check, which is repeated once the pod is ready.
     let mut address = pod.address(pod.port);
     let mut probe = Probe::Tcp;
 

@@ -65,8 +65,8 @@ impl Resizer {
         self.functions.is_empty()
     }
 
-    /// Follows a change of a function's pods.
-    pub(crate) fn follow(&mut self, index: &Index, id: &FunctionId) {
+    /// Updates the set of a function's resizable pods. Those that remain keep their state.
+    pub(crate) fn track_pods(&mut self, index: &Index, id: &FunctionId) {
         let mut former = self.functions.remove(id).unwrap_or_default();
 
         for (pod, _) in index.resizable(id) {
@@ -120,6 +120,7 @@ impl Resizer {
                 may_drain: !is_one_draining && can_spare(function, &pod.name),
                 is_drained_since: &|since| live.direct.is_drained(&pod.name, since, DIRECT_PAUSE),
             };
+            // A pod keeps its former state while its agent's first report is awaited.
             let tracked = self.pod_mut(&function.id, &pod.uid);
             let Some(step) = tracked.and_then(|tracked| tracked.step(&input, now)) else {
                 continue;

@@ -73,7 +73,8 @@ pub(crate) struct ResizePatch {
 }
 
 impl PodRequests {
-    /// Reads a pod. Returns `None` if releasing does not concern it.
+    /// Reads a pod. Returns `None` if it neither asks to release its requests nor was resized by
+    /// a gateway.
     pub(crate) fn of(pod: &Pod) -> Option<Self> {
         let entries = pod.managed_fields();
         let resizes: Vec<_> = entries
@@ -94,6 +95,7 @@ impl PodRequests {
         }
 
         let mut traits = running_resize_traits(spec, status);
+        // The original requests are recorded in the name of the resize's field manager.
         traits.cannot_record_originals =
             entries.is_empty() || recording_manager(&containers).len() > MANAGER_MAX;
 
@@ -205,6 +207,7 @@ impl ContainerRequests {
     ) -> Self {
         let desired = requests_of(container);
 
+        // A resource without a record was not reduced, so its current request is the original.
         let cpu_record = recorded_original(resizes, index, container, "cpu");
         let memory_record = recorded_original(resizes, index, container, "memory");
         let original = Resources {

@@ -61,14 +61,15 @@ impl SwitchInbox {
         &'a self,
         function: &'a FunctionId,
     ) -> Result<StopPermit<'a>, ScaleError> {
-        let (answer, answered) = oneshot::channel();
+        let (answer_sender, answer_receiver) = oneshot::channel();
+        // The time makes the id unique, so that confirmations of earlier closings do not count.
         let id = stable_hash(&[
             function.to_string().as_bytes(),
             &clock::unix_millis().to_be_bytes(),
         ]);
         let request = StopRequest {
             id,
-            answer: Some(answer),
+            answer: Some(answer_sender),
         };
         self.stops.lock().insert(function.clone(), request);
 
@@ -79,7 +80,9 @@ impl SwitchInbox {
         };
         self.changed([function.clone()]);
 
-        answered.await.unwrap_or(Err(ScaleError::NotLeader))?;
+        answer_receiver
+            .await
+            .unwrap_or(Err(ScaleError::NotLeader))?;
         Ok(permit)
     }
 

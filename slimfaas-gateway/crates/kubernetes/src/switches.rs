@@ -61,7 +61,7 @@ enum SliceChange {
 struct SwitchWorker {
     kube: Arc<KubeOrchestrator>,
     /// Namespaces whose first list of slices is not complete.
-    awaited: BTreeSet<String>,
+    unlisted_namespaces: BTreeSet<String>,
     /// The functions that have slices, or ask for them.
     functions: BTreeMap<FunctionId, SwitchedFunction>,
     /// The function of each slice.
@@ -76,25 +76,26 @@ struct SwitchWorker {
     writes: WriteQueue<FunctionId, Vec<ServiceSlice>>,
 }
 
-/// Follows and writes the slices until `end`. `listed` is dropped once the gateway knows their
-/// ports.
+/// Watches and writes the slices until `end`. `readiness_blocker` is dropped once the gateway knows
+/// their ports.
 pub(crate) async fn run(
     kube: Arc<KubeOrchestrator>,
-    listed: ReadinessBlocker,
+    readiness_blocker: ReadinessBlocker,
     mut end: drain::Watch,
 ) {
     let mut worker = SwitchWorker::new(Arc::clone(&kube));
     let watches = worker
-        .awaited
+        .unlisted_namespaces
         .iter()
         .map(|namespace| watch_slices(&kube.client, namespace.clone()));
     let mut changes = stream::select_all(watches).ready_chunks(BATCH);
-    let mut listed = Some(listed);
+    let mut readiness_blocker = Some(readiness_blocker);
 
     loop {
-        if worker.awaited.is_empty() {
+        // With an incomplete list of slices, the leader could assign a port that is in use.
+        if worker.unlisted_namespaces.is_empty() {
             worker.reconcile_due();
-            drop(listed.take());
+            drop(readiness_blocker.take());
         }
 
         let next_pass = worker.next_pass();
@@ -130,14 +131,14 @@ fn read_slice(object: EndpointSlice) -> Option<SliceChange> {
 impl SwitchWorker {
     fn new(kube: Arc<KubeOrchestrator>) -> Self {
         // Without the option, the gateway has no permission to list slices.
-        let awaited = match kube.options.service_ports {
+        let unlisted_namespaces = match kube.options.service_ports {
             Some(_) => kube.namespaces().map(str::to_owned).collect(),
             None => BTreeSet::new(),
         };
 
         Self {
             kube,
-            awaited,
+            unlisted_namespaces,
             functions: BTreeMap::new(),
             owners: BTreeMap::new(),
             gateways: ReadyGateways::default(),
@@ -178,13 +179,13 @@ impl SwitchWorker {
         match notice {
             WatchNotice::Gone(uid) => self.remove_slice(&uid),
             WatchNotice::Listed => {
-                self.awaited.remove(namespace);
+                self.unlisted_namespaces.remove(namespace);
             }
             WatchNotice::Failed(error) => {
                 let is_denied = self.kube.permissions.explain_watch(&error);
                 if is_denied {
                     // Functions are served even without permission to list slices.
-                    self.awaited.remove(namespace);
+                    self.unlisted_namespaces.remove(namespace);
                 } else {
                     tracing::warn!(kind = "endpointslices", %error, "a watch failed; will retry");
                 }
@@ -292,9 +293,9 @@ impl SwitchWorker {
 
         let mut state = self.functions.remove(id).unwrap_or_default();
         if self.kube.is_leader() {
-            self.lead(id, plan, &mut state);
+            self.reconcile_as_leader(id, plan, &mut state);
         } else {
-            self.follow(id, plan, &mut state);
+            self.reconcile_as_follower(id, plan, &mut state);
         }
 
         // A function that no longer uses its Services is tracked until its slices are deleted.
@@ -304,7 +305,12 @@ impl SwitchWorker {
     }
 
     /// Reconciles a function on a gateway that is not the leader.
-    fn follow(&self, id: &FunctionId, plan: Option<FunctionPlan>, state: &mut SwitchedFunction) {
+    fn reconcile_as_follower(
+        &self,
+        id: &FunctionId,
+        plan: Option<FunctionPlan>,
+        state: &mut SwitchedFunction,
+    ) {
         state.port = None;
         state.switch = None;
         let plan = self.without_port_shortage(id, plan);
@@ -318,7 +324,12 @@ impl SwitchWorker {
     }
 
     /// Reconciles a function on the leader.
-    fn lead(&mut self, id: &FunctionId, plan: Option<FunctionPlan>, state: &mut SwitchedFunction) {
+    fn reconcile_as_leader(
+        &mut self,
+        id: &FunctionId,
+        plan: Option<FunctionPlan>,
+        state: &mut SwitchedFunction,
+    ) {
         let plan = self.assign_port(id, plan, state);
         let (Some(function), Some(plan)) = (self.function(id), plan) else {
             self.write_slices(id, &[], state);
@@ -401,6 +412,7 @@ impl SwitchWorker {
         let stop = self.admit_stop(&function.id, services);
         let confirmation = stop.map(|closing| self.confirmed_until(function, state, closing, now));
 
+        // A missing confirmation only delays the closing. Its cause is reported at the timeout.
         let reported_at = confirmation.clone().and_then(Result::ok);
         let input = SwitchInput {
             now: since_start(now),

@@ -41,7 +41,7 @@ struct KubeWorker {
     kube: Arc<KubeOrchestrator>,
     /// Namespaces and kinds whose first list is not complete: until then a function would be shown
     /// without its pods.
-    awaited: Vec<(Arc<str>, WatchedKind)>,
+    pending_lists: Vec<(Arc<str>, WatchedKind)>,
     /// Keeps the gateway unready until all initial lists are complete.
     blocker: Option<ReadinessBlocker>,
     unpublished: Unpublished,
@@ -157,15 +157,15 @@ impl KubeWorker {
         listed: ReadinessBlocker,
         end: drain::Watch,
     ) -> Self {
-        let mut awaited = Vec::new();
+        let mut pending_lists = Vec::new();
         for namespace in kube.namespaces() {
-            awaited.extend(WatchedKind::all().map(|kind| (namespace.into(), kind)));
+            pending_lists.extend(WatchedKind::all().map(|kind| (namespace.into(), kind)));
         }
 
         Self {
             resizer: Resizer::new(Arc::clone(&kube)),
             kube,
-            awaited,
+            pending_lists,
             blocker: Some(listed),
             unpublished: Unpublished::default(),
             tasks: JoinSet::new(),
@@ -178,7 +178,7 @@ impl KubeWorker {
     /// Starts the awaited watches, and returns their changes with their namespaces.
     fn watch(&self) -> impl Stream<Item = (Arc<str>, Change)> + use<> {
         let mut watches = stream::SelectAll::new();
-        for (namespace, kind) in self.awaited.clone() {
+        for (namespace, kind) in self.pending_lists.clone() {
             let changes = kind.watch(&self.kube.client, &namespace);
             watches.push(changes.map(move |change| (Arc::clone(&namespace), change)));
         }
@@ -207,13 +207,14 @@ impl KubeWorker {
             self.apply_one(&namespace, change);
         }
         let workloads_changed = std::mem::take(&mut self.unpublished.workloads_changed);
-        if !self.awaited.is_empty() {
+        if !self.pending_lists.is_empty() {
             return;
         }
 
         let functions = std::mem::take(&mut self.unpublished.functions);
         self.publish(&functions);
 
+        // The readiness blocker is still held only in the batch that completes the lists.
         if let Some(blocker) = self.blocker.take() {
             self.publish_pods();
             self.finish_listing(blocker);
@@ -223,6 +224,7 @@ impl KubeWorker {
             self.publish_desired();
         }
 
+        // Any workload may be a dependency of a function, so its readiness must be read again.
         if workloads_changed {
             self.kube
                 .dependencies
@@ -296,7 +298,7 @@ impl KubeWorker {
 
     fn stop_awaiting(&mut self, namespace: &str, kind: WatchedKind) {
         let list = (namespace.into(), kind);
-        self.awaited.retain(|awaited| *awaited != list);
+        self.pending_lists.retain(|awaited| *awaited != list);
     }
 
     /// Starts the tasks that need the complete lists. The switches then release `blocker`.
@@ -317,7 +319,7 @@ impl KubeWorker {
 
     fn apply_probe(&mut self, uid: &Uid, result: ProbeResult) {
         let affected = self.kube.index().put_probe_result(uid, result);
-        if self.awaited.is_empty() {
+        if self.pending_lists.is_empty() {
             self.publish(&affected.function.into_iter().collect());
         }
     }
@@ -333,6 +335,8 @@ impl KubeWorker {
             return;
         }
 
+        // Nothing may be awaited between the reports and the plans: other tasks of this thread
+        // would see a new spec with the former plan.
         let with_host_changes = self.publish_reports(functions);
         for id in functions {
             self.publish_details(id);
@@ -375,7 +379,7 @@ impl KubeWorker {
     /// Updates a function's plan, its resources and the tasks that follow its pods.
     fn publish_details(&mut self, id: &FunctionId) {
         let mut index = self.kube.index();
-        self.resizer.follow(&index, id);
+        self.resizer.track_pods(&index, id);
         let plan = index.plan(id);
         let resources = index.resources(id);
         let probe_targets = index.probe_targets(id);

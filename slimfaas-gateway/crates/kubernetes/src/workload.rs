@@ -107,6 +107,8 @@ impl Workload {
         })
     }
 
+    /// Reads the parts that all kinds of workloads share; the caller sets those specific to its
+    /// kind. Returns `None` if the workload is being deleted, or lacks a name or UID.
     fn new(
         metadata: ObjectMeta,
         kind: WorkloadKind,

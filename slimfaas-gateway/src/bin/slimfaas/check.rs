@@ -44,6 +44,8 @@ pub(super) struct CheckArguments {
     output: OutputOptions,
 }
 
+/// Checks the given manifests, or else the cluster, and prints the findings. Fails on errors, and
+/// with `--strict` also on warnings.
 pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
     let checks_cluster = arguments.file.is_empty();
     let report = if checks_cluster {
@@ -74,18 +76,19 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
     Ok(())
 }
 
+/// Examines the cluster's objects and the gateways' permissions, as far as the user may see them.
 async fn check_cluster(options: &ClusterOptions) -> Result<CheckReport> {
     let cluster = options.connect().await?;
-    let listed = cluster.objects().await?;
-    if !listed.forbidden.is_empty() {
-        let kinds = Vec::from_iter(listed.forbidden).join(", ");
+    let listing = cluster.objects().await?;
+    if !listing.forbidden.is_empty() {
+        let kinds = Vec::from_iter(listing.forbidden).join(", ");
         note(&format!(
             "You may not list every {kinds}, so findings may be missing or wrong."
         ));
     }
 
     let namespace = options.namespace.as_deref().unwrap_or_default();
-    let examination = Examination::new(listed.objects, Origin::Cluster, namespace);
+    let examination = Examination::new(listing.objects, Origin::Cluster, namespace);
 
     let mut denied = Vec::new();
     for permission in examination.permissions() {

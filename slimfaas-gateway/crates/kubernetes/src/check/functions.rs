@@ -123,7 +123,7 @@ impl<'a> SimulatedGateway<'a> {
     /// Examines the functions of the namespace, and returns their number.
     fn examine(&self, rules: ScalerRules, findings: &mut Vec<Finding>) -> usize {
         let view = self.registry.view();
-        let unmet = (rules.dependencies)(view.functions(), &self.workloads);
+        let unmet_dependencies = (rules.dependencies)(view.functions(), &self.workloads);
 
         let objects = self.inventory.in_namespace(self.namespace);
         for object in objects.filter(|object| is_function(object)) {
@@ -135,7 +135,10 @@ impl<'a> SimulatedGateway<'a> {
             for problem in (rules.triggers)(function) {
                 findings.push(Finding::error(object, problem));
             }
-            for (_, problem) in unmet.iter().filter(|(dependent, _)| *dependent == id) {
+            for (_, problem) in unmet_dependencies
+                .iter()
+                .filter(|(dependent, _)| *dependent == id)
+            {
                 findings.push(self.inventory.missing(object, problem));
             }
 

@@ -68,6 +68,8 @@ fn runs_gateway(container: &Container) -> bool {
     has_subcommand && is_slimfaas
 }
 
+/// Loads a gateway's configuration from its container's environment, and adds a finding for each
+/// invalid option and each warning.
 fn load_config(
     object: &Value,
     container: &Container,
@@ -80,7 +82,7 @@ fn load_config(
 
     let Loaded { config, warnings } = match env::load(variables.clone()) {
         Ok(loaded) => loaded,
-        // The other rules go on with the valid options.
+        // Load again without the invalid options, so that the remaining checks can still run.
         Err(Invalid { problems, .. }) => {
             for problem in problems {
                 findings.push(Finding::error(object, format!("does not start: {problem}")));

@@ -38,6 +38,8 @@ impl Inventory {
             normalize(object, position, namespace, findings);
         }
 
+        // A check of one namespace ignores the gateways that do not serve it, and their findings.
+        // An empty name stands for all namespaces.
         if origin == Origin::Cluster && !namespace.is_empty() {
             objects.retain(|object| {
                 let gateway = Gateway::of(object, &mut Vec::new());

@@ -81,19 +81,21 @@ fn common_rules() -> Vec<Rule> {
     rules
 }
 
+/// Returns the RBAC rules that a gateway needs in `namespace` for its enabled features.
 fn rules_in(namespace: &str, gateway: &Gateway) -> Vec<Rule> {
     let config = &gateway.config;
-    let is_home = namespace == config.namespace;
+    let is_gateway_namespace = namespace == config.namespace;
     let mut rules = common_rules();
 
-    if is_home {
+    if is_gateway_namespace {
         rules.extend([
             Rule::new("coordination.k8s.io", "leases", "create"),
             Rule::new("coordination.k8s.io", "leases", "get update").only("slimfaas"),
             Rule::new("coordination.k8s.io", "leases", "get update").only("slimfaas-store"),
         ]);
     }
-    if is_home && config.peer.key_file.is_none() {
+    // Without a key file, the gateways share their peer key through a Secret.
+    if is_gateway_namespace && config.peer.key_file.is_none() {
         rules.push(Rule::new("", "secrets", "create"));
         rules.push(Rule::new("", "secrets", "get").only("slimfaas-peer"));
     }
@@ -207,6 +209,8 @@ pub(super) fn findings(denied: &[Permission]) -> Vec<Finding> {
         .collect()
 }
 
+/// Reports the permissions that an account lacks in a namespace: one finding per rule, or a single
+/// one if the whole Role is missing.
 fn role_findings(
     account: &Installation,
     namespace: &str,

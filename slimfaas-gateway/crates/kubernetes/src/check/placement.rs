@@ -121,6 +121,8 @@ fn check_spelling(object: &Value) -> Result<(), Misplacement> {
     Ok(())
 }
 
+/// Checks that a workload's SlimFaas annotations take effect: they must be on the pod template, and
+/// the template must be marked as a function.
 fn check_workload(
     object: &Value,
     pod_annotations: &BTreeMap<String, String>,
@@ -131,6 +133,7 @@ fn check_workload(
     }
 
     if is_function(object) {
+        // A terminating workload is never converted, although it is valid.
         let is_terminating = !object["metadata"]["deletionTimestamp"].is_null();
         if !is_terminating && Workload::of_manifest(object).is_none() {
             return Err(Misplacement::InvalidWorkload);

@@ -142,7 +142,7 @@ impl Index {
             pod.ip.is_none() || (pod.host_network && pod.stage == Stage::Scheduled);
 
         match &pod.failure {
-            // The status only has the exit code.
+            // The status only has the exit code; the Event says why the container was killed.
             Some(failure) if kills_container => {
                 let message = format!("{}; {event}", failure.message);
                 Some(StartFailure::new(
@@ -152,6 +152,7 @@ impl Index {
                 ))
             }
             Some(failure) => Some(failure.clone()),
+            // Other Events concern volumes or the sandbox, and are outdated once the pod has those.
             None if kills_container || may_lack_sandbox => Some(event.clone()),
             None => None,
         }

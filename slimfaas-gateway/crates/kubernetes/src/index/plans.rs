@@ -75,18 +75,19 @@ impl Index {
         }
     }
 
+    /// Returns the Services that select the function's pods, and those that name it by annotation.
     fn bound_services<'a>(
         &'a self,
         id: &FunctionId,
         parsed: &'a ParsedFunction,
     ) -> Vec<BoundService<'a>> {
-        let naming = self
+        let annotated_services = self
             .services_by_function
             .get(id)
             .filter_map(|uid| self.services.get(uid));
 
         let mut bound = Vec::new();
-        for facts in parsed.services.iter().chain(naming) {
+        for facts in parsed.services.iter().chain(annotated_services) {
             let binding = if facts.function.is_some() {
                 ServiceBinding::Annotation
             } else if self.is_shared.get(&facts.uid) == Some(&true) {
@@ -132,6 +133,7 @@ impl Index {
         let services = self.services_selecting(workload);
         let ports = &function.pod.ports;
         let port = self.choose_port(&workload.id.name, ports, &services);
+        // The protocol that a Service declares applies unless the function's annotation sets one.
         if port.is_h2c && !function.annotations.contains_key(annotations::APP_PROTOCOL) {
             spec.protocol = UpstreamProtocol::H2c;
         }

@@ -42,6 +42,7 @@ impl Index {
         })
     }
 
+    /// Describes a pod for the registry. It is reported as ready only if it should get new calls.
     fn pod_report(&self, id: &FunctionId, pod: &TrackedPod) -> Pod {
         let facts = &pod.facts;
         let urls = facts

@@ -63,6 +63,7 @@ pub(crate) fn definition(object: CronJob) -> Option<CronJobDefinition> {
 
     let id = FunctionId::new(&metadata.namespace?, &metadata.name?);
     let spec = object.spec?;
+    // Kubernetes would start runs of its own from a CronJob that is not suspended.
     if spec.suspend != Some(true) {
         tracing::warn!(
             job = %id,
@@ -84,6 +85,8 @@ pub(crate) fn definition(object: CronJob) -> Option<CronJobDefinition> {
     Some(CronJobDefinition { id, job, template })
 }
 
+/// Reads a job from a CronJob's template and annotations, or returns `None` if the template has no
+/// container.
 fn read_job(
     id: &FunctionId,
     template: &KubeJobSpec,
@@ -222,6 +225,7 @@ fn kube_variable(variable: &EnvVar) -> KubeEnvVar {
     }
 }
 
+/// Converts the reference of an environment variable to its `valueFrom`.
 fn kube_source(variable: EnvVar) -> EnvVarSource {
     let mut source = EnvVarSource::default();
 

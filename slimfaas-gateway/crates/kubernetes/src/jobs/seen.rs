@@ -28,7 +28,7 @@ impl ObservedRun {
     pub(super) fn of(job: &Job) -> Option<Self> {
         let namespace = job.metadata.namespace.as_deref()?;
         let labels = job.labels();
-        let held = if job.annotations().contains_key(object::HELD) {
+        let held_uid = if job.annotations().contains_key(object::HELD) {
             job.metadata.uid.as_deref()
         } else {
             None
@@ -42,7 +42,7 @@ impl ObservedRun {
             started_ms: label_millis(job, object::STARTED),
             ttl_ms: requested_ttl_millis(job),
             is_leaving: job.metadata.deletion_timestamp.is_some(),
-            held: held.map(Into::into),
+            held: held_uid.map(Into::into),
         };
 
         Some(Self {

@@ -95,6 +95,8 @@ pub struct PodAccess {
 }
 
 impl PodAccess {
+    /// Derives a pod's access rules from its function's annotations, within the agent's size
+    /// limits.
     fn of(object: &PodObject, facts: &PodFacts, function: &FunctionSpec) -> Self {
         let excluded = function
             .excluded_callers

@@ -102,6 +102,8 @@ impl ResizedPod {
         Some(ResizeStep { state, action })
     }
 
+    /// Tracks how long a thawed pod has lacked its requests. Returns the stage of its replacement,
+    /// or `None` if it needs none yet.
     fn advance_replacement(
         &mut self,
         input: &ResizeInput<'_>,

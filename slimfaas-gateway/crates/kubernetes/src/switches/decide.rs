@@ -157,29 +157,34 @@ impl SwitchedFunction {
         routes: &[ServiceRoute],
         gateways: &ReadyGateways,
     ) -> Option<SliceWrite> {
-        let wanted: Vec<_> = routes
+        let desired_slices: Vec<_> = routes
             .iter()
-            .filter_map(|route| self.wanted_slice(id, route, gateways))
+            .filter_map(|route| self.desired_slice(id, route, gateways))
             .collect();
 
-        let are_all_wanted = self.slices.values().all(|slice| wanted.contains(slice));
-        if are_all_wanted && wanted.len() == self.slices.len() {
+        let are_all_desired = self
+            .slices
+            .values()
+            .all(|slice| desired_slices.contains(slice));
+        if are_all_desired && desired_slices.len() == self.slices.len() {
             return None;
         }
 
         let mut delete = Vec::new();
         for ServiceSlice { service, .. } in self.slices.values() {
-            if !wanted.iter().any(|slice| slice.service == *service) {
+            if !desired_slices.iter().any(|slice| slice.service == *service) {
                 delete.push(service.clone());
             }
         }
         Some(SliceWrite {
-            apply: wanted,
+            apply: desired_slices,
             delete,
         })
     }
 
-    fn wanted_slice(
+    /// Returns the slice that a route should have, or `None` if the route is ineligible, or the
+    /// leader has not given the function a port and a switch yet.
+    fn desired_slice(
         &self,
         id: &FunctionId,
         route: &ServiceRoute,
@@ -191,7 +196,8 @@ impl SwitchedFunction {
             RoutePath::Proxied => (None, SliceMode::Active),
         };
 
-        // Only endpoints record that a slice is active.
+        // A slice without endpoints is read back as `Standby`, so any other mode would be
+        // rewritten forever.
         if gateways.endpoints.is_empty() {
             mode = SliceMode::Standby;
         }

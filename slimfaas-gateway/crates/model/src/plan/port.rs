@@ -160,6 +160,7 @@ impl PodPorts {
             .or(in_pod.map(|port| port.purpose))
             .unwrap_or(Purpose::Unknown);
 
+        // A Service with a name like `<function>-metrics` outweighs the names of its ports.
         let suffix = service_suffix(&service.name, function);
         if suffix == Some("metrics") {
             return Purpose::Auxiliary;
@@ -169,6 +170,7 @@ impl PodPorts {
             return by_port_name.min(Purpose::Management);
         }
 
+        // Cleartext HTTP/2 can be proxied, even if the name suggests another protocol.
         if by_port_name == Purpose::OtherProtocol && declares_h2c(port) {
             return Purpose::OtherHttp;
         }
@@ -358,6 +360,8 @@ fn ambiguity_of(chosen: &PortCandidate, candidates: &[PortCandidate]) -> Option<
         return Some(PortAmbiguity::NotHttp);
     }
 
+    // A Service's target is doubtful only if the pod does not mention it, and declares another port
+    // that may serve HTTP.
     let is_confirmed_by_pod = chosen.is_probed || same_number.iter().any(|port| port.is_declared());
     match chosen.source {
         PortSource::Pod {

@@ -106,6 +106,8 @@ impl TrafficPath {
     }
 }
 
+/// Builds a route for each Service that should wake the function, and records a conflict if they
+/// cannot. Functions outside Kubernetes have no workload, and so no routes.
 pub(super) fn resolve(
     input: &PlanInput<'_>,
     pod_port: Option<u16>,
@@ -120,6 +122,7 @@ pub(super) fn resolve(
         let path = match bound.binding {
             ServiceBinding::Annotation => RoutePath::Proxied,
             _ if input.spec.wakes_on_service => RoutePath::Switched { pod_port },
+            // A Service that merely selects the pods is left alone unless the function opts in.
             _ => continue,
         };
         traffic.routes.push(ServiceRoute {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version, header, request};
 use hyper::body::Incoming;
+use slimfaas_config::CorsOrigins;
 use slimfaas_model::path::RequestPath;
 use slimfaas_registry::view::Function;
 use slimfaas_telemetry::tracer::TRACEPARENT;
@@ -51,13 +52,17 @@ enum AuthorizedRoute<'a> {
 
 /// Serves a request up to the head of its response. The body and the outcome outlive this call.
 /// `stream` is set for HTTP/2.
+///
+/// A stage rejects a request by turning `route` into an error, which the later stages pass on, so
+/// that the rejection gets CORS headers too. Only a bad host or origin, and a head that exceeds the
+/// budget, end the request at once.
 pub(crate) async fn serve_request(
     connection: Rc<Connection>,
     handlers: Rc<Handlers>,
     request: Request<Incoming>,
     stream: Option<Rc<Stream>>,
 ) -> Response<Body> {
-    let gateway = connection.gateway();
+    let api = &*handlers.api;
     let (mut head, body) = request.into_parts();
     let version = head.version;
     let target = router::target_of(&head.uri);
@@ -72,34 +77,25 @@ pub(crate) async fn serve_request(
         Err(rejection) => return outcome.reject(rejection),
     };
     let route = find_route(&connection, &mut head, host.as_deref(), &target);
-    if !matches!(route, Ok(Route::GatewayApi)) {
-        remove_api_token(&*handlers.api, &mut head.headers);
-    }
+    remove_api_token(api, &route, &mut head.headers);
 
     // Admit.
-    let is_admitted = admit(&connection, stream.as_deref(), &route).is_ok();
-    let Ok(_large_head) = gateway.admission.head(&connection.admitted, &head) else {
-        return outcome.reject(overloaded(&route));
+    let route = admit(&connection, stream.as_deref(), route);
+    let admission = &connection.gateway().admission;
+    let Ok(_head_grant) = admission.head(&connection.admitted, &head) else {
+        return outcome.reject(overload_rejection(&route));
     };
 
     // Authorize.
-    let route = if is_admitted {
-        authorize(&connection, route, &head).await
-    } else {
-        Err(overloaded(&route))
-    };
+    let route = authorize(&connection, route, &head).await;
 
-    // Apply CORS, unless the function does.
-    let origins = gateway.origin_policy.cors_for(&head);
-    let mut origin = None;
-    if host.is_none() && !function_owns_cors(&route) {
-        origin = cors_origin(&connection, &*handlers.api, &head);
-        if is_admitted && is_preflight(&connection, &head) {
-            return outcome.answer(cors::preflight(origins, &head, origin.as_ref()));
-        }
+    // Apply CORS.
+    let cors = GatewayCors::new(&connection, api, &head, host.as_deref(), &route);
+    if cors.answers_preflight {
+        return outcome.answer(cors.preflight(&head));
     }
 
-    // Forward. The other futures are boxed to keep that of synchronous calls small.
+    // Forward. Rare routes are boxed, so that they do not enlarge the future of synchronous calls.
     let intake = handlers.intake.as_deref();
     let events = &handlers.events;
     let mut response = match route {
@@ -120,7 +116,6 @@ pub(crate) async fn serve_request(
             Box::pin(publish::serve(events, call, head, body, outcome)).await
         }
         Ok(AuthorizedRoute::GatewayApi) => {
-            let api = &*handlers.api;
             let serving = gateway_api::serve(api, stream.as_deref(), &head, &target, body, outcome);
             Box::pin(serving).await
         }
@@ -128,9 +123,7 @@ pub(crate) async fn serve_request(
     };
 
     // Respond.
-    if let Some(origin) = &origin {
-        cors::annotate(origins, origin, response.headers_mut());
-    }
+    cors.annotate(response.headers_mut());
     if let Some(guard) = connection.guard() {
         guard.protect(target.path(), response.headers_mut());
     }
@@ -177,34 +170,50 @@ fn find_route<'a>(
 }
 
 /// Keeps a token of the gateway's API from reaching a function.
-fn remove_api_token(api: &dyn GatewayApi, headers: &mut HeaderMap) {
+fn remove_api_token(
+    api: &dyn GatewayApi,
+    route: &Result<Route<'_>, Rejection>,
+    headers: &mut HeaderMap,
+) {
+    if matches!(route, Ok(Route::GatewayApi)) {
+        return;
+    }
+
     let mut values = headers.get_all(header::AUTHORIZATION).iter();
     if values.any(|value| api.is_api_token(value.as_bytes())) {
         headers.remove(header::AUTHORIZATION);
     }
 }
 
-/// Counts the request against the connection budget.
-fn admit(
+/// Counts the request against the connection budget, and rejects it if that is exhausted.
+fn admit<'a>(
     connection: &Connection,
     stream: Option<&Stream>,
-    route: &Result<Route<'_>, Rejection>,
-) -> Result<(), Rejection> {
-    match route {
-        // The API admits its requests itself, because health probes are exempt.
-        Ok(Route::GatewayApi) | Err(_) => Ok(()),
-        Ok(_) => connection.admit(stream),
+    route: Result<Route<'a>, Rejection>,
+) -> Result<Route<'a>, Rejection> {
+    // The API admits its requests itself, because health probes are exempt.
+    if matches!(route, Ok(Route::GatewayApi) | Err(_)) {
+        return route;
+    }
+
+    match connection.admit(stream) {
+        Ok(()) => route,
+        Err(_exhausted) => Err(overload_rejection(&route)),
     }
 }
 
-/// Returns the rejection of a request that exceeds the connection budget.
-fn overloaded(route: &Result<Route<'_>, Rejection>) -> Rejection {
+/// Returns the rejection of a request that exceeds the connection budget. [`admit`] may already
+/// have rejected `route` for that reason.
+fn overload_rejection(route: &Result<Route<'_>, Rejection>) -> Rejection {
     match route {
-        Ok(Route::Async(_)) => Rejection::TooManyAsyncConnections,
+        Ok(Route::Async(_)) | Err(Rejection::TooManyAsyncConnections) => {
+            Rejection::TooManyAsyncConnections
+        }
         _ => Rejection::TooManyConnections,
     }
 }
 
+/// Checks that the caller may use the route, and attaches the proof that forwarding requires.
 async fn authorize<'a>(
     connection: &Connection,
     route: Result<Route<'a>, Rejection>,
@@ -236,6 +245,8 @@ async fn authorize_call(
     head: &request::Parts,
 ) -> Result<AuthorizedCall, Rejection> {
     let function = called_function(connection, call);
+    // The caller need not be identified if a Service's port has authorized the whole connection, or
+    // if the path is public.
     if let Some(function) = &function {
         if let Some(service) = &connection.service
             && let Some(authorized) = service.authorization.any_request(function)
@@ -247,10 +258,12 @@ async fn authorize_call(
         }
     }
 
-    // Also for unknown functions, so that response times do not distinguish them from private ones.
+    // The caller is identified even for an unknown function, so that response times do not
+    // distinguish unknown functions from private ones.
     let caller = connection.caller(head).await;
     let decision = AuthorizedCall::internal(function.as_ref(), &caller);
 
+    // Tell the operator about denied callers, and about internal callers that look like proxies.
     let warnings = &connection.gateway().proxy_warnings;
     match &function {
         Some(function) if decision.is_ok() => warnings.check(&head.headers, &caller, &function.id),
@@ -295,6 +308,58 @@ async fn authorize_completion(
 
     let caller = connection.caller(head).await;
     authorized.completion(&caller)
+}
+
+/// The gateway's part in the CORS protocol for one request.
+struct GatewayCors<'a> {
+    allowed_origins: &'a CorsOrigins,
+    /// The request's `Origin`, if the gateway adds CORS headers to the response.
+    origin: Option<HeaderValue>,
+    /// The request is a preflight request, and the gateway answers it in place of its route.
+    answers_preflight: bool,
+}
+
+impl<'a> GatewayCors<'a> {
+    /// Decides whether the gateway or the function handles CORS. On a `function_host`, that is
+    /// always the function.
+    fn new(
+        connection: &'a Connection,
+        api: &dyn GatewayApi,
+        head: &request::Parts,
+        function_host: Option<&str>,
+        route: &Result<AuthorizedRoute<'_>, Rejection>,
+    ) -> Self {
+        let allowed_origins = connection.gateway().origin_policy.cors_for(head);
+        if function_host.is_some() || function_owns_cors(route) {
+            return Self {
+                allowed_origins,
+                origin: None,
+                answers_preflight: false,
+            };
+        }
+
+        // A preflight request succeeds even for a rejected route, so that the page can read the
+        // rejection of its actual request. Only the connection budget applies to it.
+        let is_over_budget = matches!(
+            route,
+            Err(Rejection::TooManyConnections | Rejection::TooManyAsyncConnections)
+        );
+        Self {
+            allowed_origins,
+            origin: cors_origin(connection, api, head),
+            answers_preflight: !is_over_budget && is_preflight(connection, head),
+        }
+    }
+
+    fn preflight(&self, head: &request::Parts) -> Response<Body> {
+        cors::preflight(self.allowed_origins, head, self.origin.as_ref())
+    }
+
+    fn annotate(&self, headers: &mut HeaderMap) {
+        if let Some(origin) = &self.origin {
+            cors::annotate(self.allowed_origins, origin, headers);
+        }
+    }
 }
 
 /// Returns whether the function answers cross-origin requests itself. Only authorized callers get

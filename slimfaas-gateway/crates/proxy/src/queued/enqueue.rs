@@ -224,7 +224,7 @@ pub(crate) struct PreparedCall<'a> {
     pub(crate) limits: BodyLimits,
 }
 
-/// Checks what is known before the body is read.
+/// Checks the size, the options and the room in the queue, before the body is read.
 pub(crate) async fn prepare<'a>(
     intake: Option<&'a dyn Intake>,
     authorized: AuthorizedCall,
@@ -232,6 +232,7 @@ pub(crate) async fn prepare<'a>(
     outcome: &mut RequestOutcome,
 ) -> Result<PreparedCall<'a>, Rejection> {
     let function = authorized.into_function();
+    // Attribute the request to the function, without waking it yet.
     outcome.set_passive(&function);
     let intake = intake.ok_or(Rejection::QueueUnavailable)?;
 
@@ -242,20 +243,21 @@ pub(crate) async fn prepare<'a>(
     }
 
     let has_callbacks = !function.spec.durable.callback_urls.is_empty();
-    let requested = CallHeaders::parse(call.headers, has_callbacks, clock::utc)?;
+    let option_headers = CallHeaders::parse(call.headers, has_callbacks, clock::utc)?;
     // The function starts while the call is stored, unless it may sleep through a delay.
-    if requested.delay.is_none() {
+    if option_headers.delay.is_none() {
         outcome.set_function(&function);
     }
-    // A repeated request needs no room, and is recognized by its body.
-    if requested.key.is_none() || needs_file(call.length) {
+    // A request with an idempotency key may repeat a stored one, which needs no room. That is known
+    // only once its body is read, so a full queue rejects it early only if the body is large.
+    if option_headers.key.is_none() || needs_file(call.length) {
         intake.has_room(&function.id, call.length.unwrap_or(0))?;
     }
 
-    let options = if requested == CallHeaders::default() {
+    let options = if option_headers == CallHeaders::default() {
         None
     } else {
-        Some(authorize_options(&outcome.connection, &function, call, requested).await?)
+        Some(authorize_options(&outcome.connection, &function, call, option_headers).await?)
     };
     let head = PayloadHead::new(call.method, call.target, call.headers).internal(call.is_internal);
     let request = Accepted {
@@ -277,15 +279,16 @@ fn needs_file(length: Option<u64>) -> bool {
     length.is_some_and(|length| length > LOGGED_BODY_BYTES_MAX as u64)
 }
 
-/// Binds the options to the caller.
+/// Scopes the idempotency key to the caller, and checks that the caller may use the callback URL.
 async fn authorize_options(
     connection: &Connection,
     function: &Function,
     call: &CallHead<'_>,
-    requested: CallHeaders<'_>,
+    option_headers: CallHeaders<'_>,
 ) -> Result<Box<RequestedOptions>, Rejection> {
     let gateway = connection.gateway();
-    let needs_identity = requested.key.is_some() || requested.callback.is_some();
+    // Identifying a caller may take milliseconds, so it is skipped unless an option depends on it.
+    let needs_identity = option_headers.key.is_some() || option_headers.callback.is_some();
     let caller = if needs_identity && !call.is_indirect {
         connection.workload().await
     } else {
@@ -293,12 +296,12 @@ async fn authorize_options(
     };
 
     let mut options = Box::<RequestedOptions>::default();
-    options.delay = requested.delay;
-    if let Some(key) = requested.ordering {
+    options.delay = option_headers.delay;
+    if let Some(key) = option_headers.ordering {
         options.ordering = Some(ordering_digest(&function.id, key));
     }
 
-    if let Some(key) = requested.key {
+    if let Some(key) = option_headers.key {
         let scope = KeyScope {
             kind: "call",
             workload: &function.id,
@@ -311,7 +314,7 @@ async fn authorize_options(
         options.key = Some(ScopedKey::new(key, &scope));
     }
 
-    if let Some(url) = requested.callback {
+    if let Some(url) = option_headers.callback {
         let policy = CallbackPolicy {
             caller: &caller,
             host: call.host,
@@ -342,7 +345,10 @@ pub(crate) fn answer(
 ) -> Response<Body> {
     match stored {
         Ok(receipt) => {
-            trace::end_send(&mut outcome.trace, Some(receipt.id.to_string()));
+            // Formatting the id allocates, which calls without a trace can skip.
+            if outcome.trace.is_some() {
+                trace::end_send(&mut outcome.trace, Some(receipt.id.to_string()));
+            }
             outcome.answer(accepted_response(receipt))
         }
         // Callers back off on 429, whereas a 503 may mean that the outcome is unknown.

@@ -270,15 +270,18 @@ impl ScopedKey {
     pub fn new((key, retention): (&str, Duration), scope: &KeyScope<'_>) -> Self {
         // The digest is stored, so its parts and their order must not change.
         let FunctionId { namespace, name } = scope.workload;
-        let mut parts = vec![scope.kind.as_bytes(), namespace.as_bytes(), name.as_bytes()];
-        parts.extend(scope.identity().map(str::as_bytes));
-        parts.push(key.as_bytes());
-        for (source, value) in scope.credentials() {
-            parts.extend([source.as_bytes(), value]);
-        }
+        let names = [scope.kind, &**namespace, &**name]
+            .into_iter()
+            .chain(scope.identity())
+            .chain([key])
+            .map(str::as_bytes);
+        let credentials = scope
+            .credentials()
+            .into_iter()
+            .flat_map(|(source, value)| [source.as_bytes(), value]);
 
         Self {
-            digest: digest_of(parts),
+            digest: digest_of(names.chain(credentials)),
             retention,
             head: digest_of([scope.method.as_bytes(), scope.target.as_bytes()]),
         }

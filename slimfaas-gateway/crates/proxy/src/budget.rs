@@ -84,7 +84,7 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
         holding: Arc<H>,
         timeout: Duration,
     ) -> Result<Grant<F, H>, Exhausted> {
-        self.within(timeout, || {
+        self.retry_within(timeout, || {
             self.try_take(client, &function, amount, &holding)
         })
         .await
@@ -114,29 +114,30 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
         })
     }
 
-    /// Retries `attempt` after each release and at intervals.
-    async fn within<T>(
+    /// Retries `attempt` until `timeout`: after each release, and also at intervals, since a grant
+    /// that becomes unused can be revoked but sends no notification.
+    async fn retry_within<T>(
         &self,
         timeout: Duration,
         mut attempt: impl FnMut() -> Result<T, Exhausted>,
     ) -> Result<T, Exhausted> {
-        if let Ok(taken) = attempt() {
-            return Ok(taken);
+        if let Ok(value) = attempt() {
+            return Ok(value);
         }
 
         let deadline = clock::now() + timeout;
         loop {
             let next = deadline.min(clock::now() + ATTEMPT_INTERVAL);
             let released = tokio::time::timeout_at(next, self.released.notified()).await;
-            let is_over = released.is_err() && next == deadline;
+            let is_past_deadline = released.is_err() && next == deadline;
 
             match attempt() {
-                Ok(taken) => {
+                Ok(value) => {
                     // One release may be enough for several waiting requests.
                     self.released.notify_one();
-                    return Ok(taken);
+                    return Ok(value);
                 }
-                Err(exhausted) if is_over => {
+                Err(exhausted) if is_past_deadline => {
                     self.count_refusal();
                     return Err(exhausted);
                 }
@@ -256,7 +257,7 @@ impl<F: Clone + Ord, H: Holding> Grant<F, H> {
         if others >= budget.limit() / 2 {
             return self.grow(by);
         }
-        budget.within(timeout, || self.try_grow(by)).await
+        budget.retry_within(timeout, || self.try_grow(by)).await
     }
 
     fn try_grow(&mut self, by: u64) -> Result<(), Exhausted> {
@@ -680,12 +681,12 @@ mod tests {
                     continue;
                 }
 
-                let taken = take(&budget, client, FUNCTIONS[usize::from(function)], amount);
+                let result = take(&budget, client, FUNCTIONS[usize::from(function)], amount);
                 held.retain(|(_, grant)| !grant.holding().is_revoked());
 
                 let others = (0..6).filter(|other| *other != client);
                 let heaviest = others.map(|other| share(&held, other)).max().unwrap_or(0);
-                match taken {
+                match result {
                     Ok(grant) => held.push((client, grant)),
                     Err(_) => prop_assert!(share(&held, client) + amount >= heaviest),
                 }

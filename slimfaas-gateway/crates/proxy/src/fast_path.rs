@@ -68,12 +68,14 @@ pub(crate) async fn serve(
         let buffers = &connection.core.buffers;
         let input = match poll_fn(|cx| client.borrow_mut().poll_available(buffers, cx)).await {
             Ok(input) if !input.is_empty() => input,
+            // The client has closed or reset the connection.
             Ok(_) | Err(_) => return None,
         };
 
-        let keeps_open = match plan(connection, handlers, &client, input, &mut output) {
+        let keeps_open = match parse_call(connection, handlers, &client, input, &mut output) {
             Ok(call) => serve_call(connection, handlers, &client, call, &mut output).await,
             Err(input) => {
+                // hyper can hand the connection back only after a request of known length.
                 let header_bytes = connection.gateway().limits.header_bytes;
                 let Some(length) = single::length(&input, header_bytes) else {
                     return leave_to_hyper(connection, client, input);
@@ -84,7 +86,8 @@ pub(crate) async fn serve(
         };
 
         if client.borrow().body_left() > 0 {
-            // The client may still be sending.
+            // The next request cannot be found behind an unread body. The mark makes the shutdown
+            // discard the rest, since a reset could destroy the response.
             connection.activity.body_left_unread();
             break;
         }
@@ -111,7 +114,7 @@ fn leave_to_hyper(
 
 /// Parses and authorizes a call. Returns the input unchanged if it does not qualify for the fast
 /// path.
-fn plan(
+fn parse_call(
     connection: &Connection,
     handlers: &Handlers,
     client: &Client,
@@ -138,7 +141,7 @@ fn plan(
         return Err(input);
     };
     let function = authorized.function();
-    if !qualifies(&request, function, &gateway.limits) {
+    if !qualifies_for_fast_path(&request, function, &gateway.limits) {
         return Err(input);
     }
     if function.spec.web.preserves_host {
@@ -159,7 +162,11 @@ fn plan(
 }
 
 /// Returns whether the call needs none of the steps that only `serve_request` has.
-fn qualifies(request: &FastPathRequest, function: &Function, limits: &Limits) -> bool {
+fn qualifies_for_fast_path(
+    request: &FastPathRequest,
+    function: &Function,
+    limits: &Limits,
+) -> bool {
     if request.is_async {
         return request.length <= LOGGED_BODY_BYTES_MAX as u64;
     }
@@ -242,9 +249,9 @@ async fn serve_call(
             connection, handlers, client, *offer, authorized, outcome,
         ));
         let response = tokio::select! {
-            biased; // a response counts
+            biased; // a finished response takes precedence over a disconnect
             response = storing => response,
-            () = closed(client) => return false,
+            () = client_closed(client) => return false,
         };
         return reply.answer(connection, client, response, output).await;
     }
@@ -254,9 +261,9 @@ async fn serve_call(
     let now = Tick::of(outcome.started);
     offer.rest = unread_body(connection, client, BodyLimits::of(&core.gateway.limits));
     let forwarded = tokio::select! {
-        biased; // a response counts
+        biased; // a finished response takes precedence over a disconnect
         sent = forward(core, authorized, offer, Placement::ANY, now, &mut outcome.trace) => sent,
-        () = closed(client) => return false,
+        () = client_closed(client) => return false,
     };
 
     let rejection = match forwarded {
@@ -280,7 +287,7 @@ async fn serve_call(
 }
 
 /// Resolves when the client closes the connection.
-fn closed(client: &Client) -> impl Future<Output = ()> {
+fn client_closed(client: &Client) -> impl Future<Output = ()> {
     poll_fn(move |cx| client.borrow_mut().poll_closed(cx))
 }
 
@@ -341,6 +348,7 @@ async fn store(
         Err(rejection) => return outcome.reject(rejection),
     };
 
+    // The body starts with the bytes that arrived together with the head.
     let body = match unread_body(connection, client, prepared.limits) {
         None => RequestBody::of(offer.body),
         Some(mut rest) => {

@@ -121,7 +121,7 @@ pub(super) async fn accept(
 ) {
     // Only the local mode identifies callers by the exact address that they connect to, which takes
     // a system call.
-    let listening = if core.gateway.origin_policy.is_local_mode() {
+    let listener_address = if core.gateway.origin_policy.is_local_mode() {
         None
     } else {
         listener.local_addr().ok()
@@ -136,13 +136,15 @@ pub(super) async fn accept(
         let (stream, peer) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                // Out of file descriptors, mostly: those in use must end first.
+                // The usual cause is a lack of file descriptors, so give connections time to close.
                 tracing::warn!(%error, "cannot accept connections: check the limit of open files");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
-        let Some(local) = listening.or_else(|| stream.local_addr().ok()) else {
+        // Each `continue` below drops the stream, which closes the connection: its socket has
+        // failed, even the reserve of the budget is exhausted, or the Service denies its caller.
+        let Some(local) = listener_address.or_else(|| stream.local_addr().ok()) else {
             continue;
         };
 
@@ -214,8 +216,8 @@ async fn serve_connection(
     let left_for_hyper = if connection.allows_fast_path() {
         let serving = pin!(fast_path::serve(&connection, &server.handlers, io));
         let activity = &connection.activity;
-        let ended = supervise(&connection, &mut drain, serving, |_| activity.is_in_use()).await;
-        ended.flatten()
+        let output = supervise(&connection, &mut drain, serving, |_| activity.is_in_use()).await;
+        output.flatten()
     } else {
         Some(io)
     };
@@ -251,13 +253,13 @@ async fn serve_with_hyper(
     let io = TokioIo::new(LimitedHttp2::from_client(TokioIo::new(io)));
     let serving = pin!(server.http.serve_connection_with_upgrades(io, service));
 
-    let ended = supervise(connection, drain, serving, |serving| {
+    let output = supervise(connection, drain, serving, |serving| {
         // hyper ends the connection itself after its last request.
         serving.graceful_shutdown();
         true
     })
     .await;
-    if let Some(Err(error)) = ended {
+    if let Some(Err(error)) = output {
         tracing::debug!(peer = %connection.peer, error, "connection ended");
     }
 }
@@ -275,19 +277,19 @@ fn open_stream(connection: &Connection, version: Version) -> Option<Rc<Stream>> 
 }
 
 /// Serves the connection until it ends, the client times out, or the drain starts. On drain,
-/// `finish` is called and returns whether requests are still in flight.
+/// `begin_shutdown` is called and returns whether requests are still in flight.
 async fn supervise<F: Future>(
     connection: &Connection,
     drain: &mut drain::Watch,
     mut serving: Pin<&mut F>,
-    finish: impl FnOnce(Pin<&mut F>) -> bool,
+    begin_shutdown: impl FnOnce(Pin<&mut F>) -> bool,
 ) -> Option<F::Output> {
     {
         // `FuturesUnordered` polls this future only when it was woken itself, not on each request.
         let mut interruptions = FuturesUnordered::from_iter([interruption(connection, drain)]);
         let interruption = tokio::select! {
             biased; // timeouts are checked only when the connection has nothing to do
-            ended = serving.as_mut() => return Some(ended),
+            output = serving.as_mut() => return Some(output),
             interruption = interruptions.next() => interruption,
         };
         if let Some(Interruption::Timeout(too_slow)) = interruption {
@@ -296,12 +298,12 @@ async fn supervise<F: Future>(
         }
     }
 
-    if !finish(serving.as_mut()) {
+    if !begin_shutdown(serving.as_mut()) {
         return None;
     }
     tokio::select! {
-        biased; // a finished connection counts
-        ended = serving => Some(ended),
+        biased; // a finished connection takes precedence over a timeout
+        output = serving => Some(output),
         _too_slow = watch_timeouts(connection) => None,
         () = drain.forced() => None,
     }
@@ -337,9 +339,13 @@ async fn watch_timeouts(connection: &Connection) -> TooSlow {
     let limits = client_timeouts(&connection.gateway().limits);
     loop {
         let now = Tick::of(clock::now());
-        let ended = connection.streams.end_too_slow(now, limits.response);
-        if ended > 0 {
-            connection.core.gateway.stats.slow_readers.add(ended, &[]);
+        let aborted_streams = connection.streams.end_too_slow(now, limits.response);
+        if aborted_streams > 0 {
+            connection
+                .gateway()
+                .stats
+                .slow_readers
+                .add(aborted_streams, &[]);
         }
 
         match connection.activity.check(now, limits) {

@@ -48,15 +48,18 @@ pub(super) async fn listen(
     let mut open = BTreeMap::<u16, OpenPort>::new();
 
     loop {
-        let mut wanted = ports.borrow_and_update().clone();
-        wanted.retain(|port, _| usize::from(*port) % share.cores == share.core);
+        let mut desired_ports = ports.borrow_and_update().clone();
+        desired_ports.retain(|port, _| usize::from(*port) % share.cores == share.core);
 
-        let obsolete = open.extract_if(.., |port, open| wanted.get(port) != Some(&open.function));
+        // A port that now belongs to another function is closed here, and reopened below.
+        let obsolete = open.extract_if(.., |port, open| {
+            desired_ports.get(port) != Some(&open.function)
+        });
         for (_, port) in obsolete {
             port.task.abort();
         }
 
-        for (port, function) in wanted {
+        for (port, function) in desired_ports {
             if open.contains_key(&port) {
                 continue;
             }

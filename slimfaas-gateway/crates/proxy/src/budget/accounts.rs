@@ -199,9 +199,12 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
         Some(holding)
     }
 
-    /// Chooses a grant to revoke for one of `amount`: an unused one of clients that hold more; else
-    /// an unused one of the same client if it exceeds an equal share of `limit`; else one in use of
-    /// the client that holds most.
+    /// Chooses a grant to revoke so that `client` can get `amount`. In order of preference:
+    ///
+    /// 1. an unused grant of a client that holds more;
+    /// 2. an unused grant of `client`, if it exceeds an equal share of `limit`;
+    /// 3. a grant in use of the client that holds most;
+    /// 4. a grant of `client` that is unused, or whose function holds more than `function`.
     pub(super) fn victim(
         &mut self,
         client: IpAddr,

@@ -430,6 +430,8 @@ impl RequestBody {
         Poll::Pending
     }
 
+    /// Reads the next frame from the client or the body file. The size and rate limits apply only
+    /// to the client.
     fn poll_incoming(
         &mut self,
         cx: &mut Context<'_>,
@@ -497,18 +499,19 @@ impl FileBody {
         }
     }
 
+    /// Reads the next piece of the file on a blocking thread.
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
-        let wanted = usize::try_from(self.left)
+        let read_length = usize::try_from(self.left)
             .unwrap_or(READ_BYTES)
             .min(READ_BYTES);
-        if wanted == 0 {
+        if read_length == 0 {
             return Poll::Ready(None);
         }
 
         let reading = self.reading.get_or_insert_with(|| {
             let file = Arc::clone(&self.file);
             let offset = self.offset;
-            let mut data = vec![0; wanted];
+            let mut data = vec![0; read_length];
             tokio::task::spawn_blocking(move || {
                 file.read_exact_at(&mut data, offset)?;
                 Ok(Bytes::from(data))

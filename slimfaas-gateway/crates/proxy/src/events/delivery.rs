@@ -87,6 +87,7 @@ impl DeliveryTask {
         tokio::task::spawn_local(self.clone().run(target, pending));
     }
 
+    /// Delivers the event to `target`, then records the outcome and reports it to the publisher.
     async fn run(self, target: DeliveryTarget, pending: Option<Rc<PendingEvent>>) {
         let stats = &self.event.events.stats;
         let mut report = DeliveryRecord::begin(&target);
@@ -94,11 +95,12 @@ impl DeliveryTask {
 
         let delivering = InProgress::count(&stats.delivering);
         let outcome = tokio::select! {
-            biased; // a finished delivery counts
+            biased; // a finished delivery is reported even at the drain deadline
             outcome = self.deliver(target, pending, &mut report) => outcome,
             () = drain.forced() => Some(DeliveryOutcome::Aborted),
         };
         drop(delivering);
+        // A function that was woken has no outcome itself: the tasks of its replicas report.
         let Some(outcome) = outcome else { return };
 
         let took = self.event.began.elapsed();
@@ -178,8 +180,8 @@ async fn wake_subscriber(
         // No caller retries an event, so it waits even for a broken function.
         fails_fast: false,
     };
-    let woken = wake::ready(gateway, function, policy).await;
-    let ready = woken.map_err(|rejection| match rejection {
+    let wake_result = wake::ready(gateway, function, policy).await;
+    let ready = wake_result.map_err(|rejection| match rejection {
         Rejection::WakeTimeout { .. } => DeliveryOutcome::NotWoken,
         Rejection::FunctionRemoved => DeliveryOutcome::Gone,
         _ => DeliveryOutcome::Overloaded,
@@ -233,6 +235,7 @@ struct EndpointDelivery<'a> {
 }
 
 impl EndpointDelivery<'_> {
+    /// Sends the event until it is delivered, fails permanently, or the policy has no retry left.
     async fn send_with_retries(&self, report: &mut DeliveryRecord) -> DeliveryOutcome {
         let mut delays = self.policy.retry_delays.iter();
         loop {
@@ -310,12 +313,12 @@ impl EndpointDelivery<'_> {
     /// deliveries, and a slot.
     async fn attempt(&self, number: u32) -> EventAttempt {
         let acquiring = async {
-            let of_target = self.endpoint.deliveries.acquire().await;
-            let of_gateway = self.event.events.sending.acquire().await;
-            (of_target, of_gateway)
+            let target_permit = self.endpoint.deliveries.acquire().await;
+            let gateway_permit = self.event.events.sending.acquire().await;
+            (target_permit, gateway_permit)
         };
         let permits = tokio::time::timeout(self.core.gateway.limits.slot_timeout, acquiring).await;
-        let Ok((Ok(_of_target), _of_gateway)) = permits else {
+        let Ok((Ok(_target_permit), _gateway_permit)) = permits else {
             return EventAttempt::Final(DeliveryOutcome::Overloaded);
         };
 
@@ -329,6 +332,7 @@ impl EndpointDelivery<'_> {
         self.send(number).await
     }
 
+    /// Sends a copy of the event as attempt `number`, in a span of its own.
     async fn send(&self, number: u32) -> EventAttempt {
         let function = self.authorized.function();
         let mut outbound = match self.event.outbound() {

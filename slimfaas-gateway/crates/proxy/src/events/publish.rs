@@ -63,6 +63,8 @@ struct ReceivedEvent {
     publishing: Publishing,
 }
 
+/// Identifies the publisher, and reads and validates the event. Its name comes from the head or,
+/// failing that, from the type of the CloudEvents in the body.
 async fn receive_event(
     connection: &Connection,
     events: &Events,
@@ -73,7 +75,8 @@ async fn receive_event(
     let mode = cloud_event::mode(&head.headers).map_err(Rejection::from)?;
     let name = receive::name_in_head(call.event, mode, &head.headers)?;
 
-    // Also for unknown events, so that response times do not distinguish them from private ones.
+    // The publisher is identified even for an unknown event, so that response times do not
+    // distinguish unknown events from private ones.
     let publisher = connection.caller(head).await;
     if let Some(name) = &name {
         // An event without subscribers is rejected before its body is read.
@@ -83,7 +86,7 @@ async fn receive_event(
     let gateway = connection.gateway();
     let client = connection.client(&head.headers);
     let payload = receive::read_body(gateway, events, client, name.as_deref(), mode, body).await?;
-    // After the body is complete, so that slow publishers do not use up the limit.
+    // The event counts against the limit only now, so that slow publishers cannot use it up.
     let publishing = events.begin()?;
 
     let types = receive::check_body(events, mode, &payload).await?;

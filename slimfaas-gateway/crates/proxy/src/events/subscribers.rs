@@ -107,7 +107,8 @@ impl Subscribers {
             .collect();
 
         if functions.is_empty() && external.is_empty() {
-            // The gateway may publish to every subscriber.
+            // The gateway may publish to every subscriber, so asking in its name finds the
+            // functions that have denied this caller.
             for function in view.iter() {
                 if AuthorizedCall::event(function, &Caller::Gateway, event, path).is_some() {
                     connection.record_denial(caller, function);

@@ -86,6 +86,7 @@ impl FastPathRequest {
             return None;
         }
 
+        // One buffer holds the target, the rewritten headers and the host, in this order.
         output.clear();
         output.reserve(head_length + ADDED_HEADER_BYTES);
         output.extend_from_slice(target.as_bytes());
@@ -195,9 +196,9 @@ impl FastPathRequest {
     }
 
     /// Returns the first value of the function's header with this lower-case name.
-    pub(crate) fn header(&self, wanted: &str) -> Option<&[u8]> {
+    pub(crate) fn header(&self, header_name: &str) -> Option<&[u8]> {
         self.headers()
-            .find(|(name, _)| *name == wanted)
+            .find(|(name, _)| *name == header_name)
             .map(|(_, value)| value)
     }
 
@@ -322,7 +323,7 @@ fn is_common(byte: u8) -> bool {
     matches!(byte, b'!' | b'$'..=b';' | b'=' | b'?'..=b'Z' | b'_' | b'a'..=b'z' | b'~')
 }
 
-/// What the headers of a request have declared so far.
+/// The facts collected from the request headers that were scanned so far.
 #[derive(Default)]
 struct RequestScan<'b> {
     host: Option<&'b [u8]>,

@@ -73,6 +73,7 @@ impl FastPathReply {
         if let Some(origin) = &self.origin {
             headers.extend(cors_headers(connection, origin));
         }
+        // The connection cannot be reused behind an unread request body.
         let is_sending = client.borrow().body_left() > 0;
         let closes = self.closes
             || is_sending
@@ -141,6 +142,7 @@ impl FastPathReply {
                 RelayStep::Part(Ok(BodyPart::End)) => break,
                 // Clients that ask for trailers are served by hyper.
                 RelayStep::Part(Ok(BodyPart::Trailers(_))) => continue,
+                // Dropping the outcome records that the client has disconnected.
                 RelayStep::Part(Err(ResponseFault::Request(_))) | RelayStep::ClientGone => {
                     return false;
                 }
@@ -148,11 +150,19 @@ impl FastPathReply {
                     outcome.response_cut(&fault);
                     return false;
                 }
-                RelayStep::Flush => 0,
+                RelayStep::Flush => {
+                    if write_beside_upload(client, &mut output, &mut body)
+                        .await
+                        .is_err()
+                    {
+                        return false;
+                    }
+                    continue;
+                }
             };
 
             let mut chunk_end: &[u8] = b"";
-            if is_chunked && length > 0 {
+            if is_chunked {
                 // One read can yield thousands of tiny chunks, which must not starve the core's
                 // other tasks.
                 tokio::task::coop::consume_budget().await;
@@ -181,8 +191,8 @@ impl FastPathReply {
             return finished.is_ok() && !self.closes;
         }
 
-        // Release both before the last write, so that other requests need not wait for a slow
-        // client.
+        // Release the slot and the upstream connection before the last write, so that other
+        // requests need not wait for a slow client.
         drop(slot);
         body.give_back(clock::now());
         if self.closes {
@@ -226,7 +236,7 @@ fn poll_step(
 
 /// Returns whether `length` bytes of data are appended to `output`, to be written later.
 fn is_coalesced(length: usize, output: &BytesMut) -> bool {
-    (1..=COPIED_BYTES_MAX).contains(&length) && output.len() < JOINED_BYTES_MAX
+    length <= COPIED_BYTES_MAX && output.len() < JOINED_BYTES_MAX
 }
 
 /// Writes `output`, the next `length` bytes of the body, and `chunk_end`.

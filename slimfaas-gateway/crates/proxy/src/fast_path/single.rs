@@ -91,6 +91,8 @@ pub(super) async fn serve(
         .max_buf_size(connection.core.gateway.limits.header_bytes);
     let mut serving = server.serve_connection(request, service);
 
+    // hyper finishes only if the connection must close. Otherwise it would wait for another
+    // request, so it is stopped once this one is read, answered and flushed.
     let is_open = poll_fn(|cx| {
         if serving.poll_without_shutdown(cx).is_ready() {
             return Poll::Ready(false);

@@ -50,13 +50,14 @@ pub(crate) async fn forward<R: Offer>(
 ) -> Result<Forwarded<R::Response>, ForwardFailure<R>> {
     let gateway = &*core.gateway;
     let mut function = authorized.into_function();
-    let mut attempts = 0;
+    let mut refusals = 0;
     let mut cold_start = None;
 
     loop {
         if function.is_serving {
             trace::ready(gateway, trace, None);
         } else if placement.kind == SlotUse::Passive {
+            // A passive call must not wake the function.
             return Err(ForwardFailure::Unsent(request));
         } else {
             let policy = WakePolicy::for_call(&gateway.limits, &function);
@@ -68,9 +69,10 @@ pub(crate) async fn forward<R: Offer>(
 
         let slot_timeout = gateway.limits.slot_timeout;
         let Some(slot) = placement
-            .acquire(gateway, &function, now, attempts, slot_timeout)
+            .acquire(gateway, &function, now, refusals, slot_timeout)
             .await?
         else {
+            // The endpoints have left the view, so the function may have to be woken again.
             function = reload(gateway, &function)?;
             continue;
         };
@@ -78,9 +80,9 @@ pub(crate) async fn forward<R: Offer>(
         let timeout = response_timeout(&function, &request);
         let was_frozen = is_frozen(&function, &slot, now);
         trace::begin_attempt(trace, &slot, &mut request);
-        let sent = offer::send(&core.pool, placement.endpoint(&slot), request, timeout).await;
-        trace::end_attempt(trace, &sent);
-        match sent {
+        let result = offer::send(&core.pool, placement.endpoint(&slot), request, timeout).await;
+        trace::end_attempt(trace, &result);
+        match result {
             Ok(response) => {
                 if was_frozen {
                     function.live.freezing.thawed(&slot.endpoint.pod);
@@ -96,9 +98,10 @@ pub(crate) async fn forward<R: Offer>(
             Err(failure) => return Err(failure),
         }
 
-        attempts += 1;
+        // The endpoint has received nothing, so it is safe to send the request again.
+        refusals += 1;
         let deadline = now + gateway.limits.wake_timeout.unwrap_or(timeout);
-        match back_off(gateway, &function, slot, attempts, deadline).await? {
+        match back_off(gateway, &function, slot, refusals, deadline).await? {
             AfterRefusal::Retry => function = reload(gateway, &function)?,
             AfterRefusal::GiveUp => return Err(ForwardFailure::Unsent(request)),
         }
@@ -116,9 +119,11 @@ async fn back_off(
     gateway: &Gateway,
     function: &Function,
     slot: Slot,
-    attempts: u32,
+    refusals: u32,
     deadline: Tick,
 ) -> Result<AfterRefusal, Rejection> {
+    // Waiting for a Service may take as long as a cold start, so the same limit of waiting requests
+    // applies.
     let is_lagging = slot.endpoint.is_lagging();
     let waiting_max = gateway.limits.waiting_per_function;
     let _waiting = if is_lagging {
@@ -128,12 +133,12 @@ async fn back_off(
     };
     drop(slot);
 
-    if attempts >= CONNECT_ATTEMPTS_MAX {
+    if refusals >= CONNECT_ATTEMPTS_MAX {
         if !is_lagging || Tick::of(clock::now()) >= deadline {
             return Ok(AfterRefusal::GiveUp);
         }
         tokio::time::sleep(SERVICE_PAUSE).await;
-    } else if attempts as usize >= function.endpoints.len() {
+    } else if refusals as usize >= function.endpoints.len() {
         // All endpoints refused: the view is about to change, or the function is overloaded.
         let _ = tokio::time::timeout(CONNECT_PAUSE, function.live.changed()).await;
     }

@@ -38,6 +38,7 @@ pub(super) async fn forward(
     now: Tick,
     trace: &mut Trace,
 ) -> Result<Forwarded, OutboundFailure> {
+    // The client's connection can be upgraded only once.
     if outbound.wants_upgrade() {
         return dispatch::forward(core, authorized, outbound, placement, now, trace).await;
     }
@@ -55,6 +56,7 @@ pub(super) async fn forward(
             .buffer_body(BUFFERED_BYTES_MAX, &mut buffer)
             .await?;
         arrival.keep();
+        // A body that exceeds the buffer is streamed, and gets a single attempt.
         if is_whole {
             retry_buffered(core, authorized, outbound, placement, now, trace).await
         } else {

@@ -71,6 +71,7 @@ pub(crate) async fn serve(
     }
     let body = RequestBody::new(body, call_body_limits(&gateway.limits, function, &head));
 
+    // A browser waits only briefly for a sleeping function, and then gets the waiting page.
     let mut cold_start = None;
     if waiting_page::applies(function) && web::is_navigation(&head) {
         // Boxed to keep the future of other calls small.
@@ -108,6 +109,8 @@ struct SyncCall {
 }
 
 impl SyncCall {
+    /// Rewrites the request, sends it with retries if the function has any, and relays the
+    /// response.
     async fn forward(
         self,
         connection: &Connection,

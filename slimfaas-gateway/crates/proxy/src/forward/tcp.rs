@@ -78,6 +78,7 @@ pub(crate) async fn relay(
     service: &ServiceAuthorization,
     function: Arc<Function>,
 ) {
+    // The whole connection is logged and counted as one `CONNECT` request.
     let mut outcome =
         RequestOutcome::begin(connection, &Method::CONNECT, Version::HTTP_11, || "/", None);
     if connection.admit(None).is_err() || !connection.admits_call(&function, || 0) {
@@ -97,16 +98,17 @@ pub(crate) async fn relay(
     };
 
     let mut drain = connection.drain.clone();
-    let ended = tokio::select! {
+    let relay_result = tokio::select! {
         biased; // received data is forwarded first
-        ended = connect_and_copy(&mut client, authorized, kind, &mut outcome) => ended,
+        result = connect_and_copy(&mut client, authorized, kind, &mut outcome) => result,
+        // Closing the tunnel at the drain deadline is not a failure.
         () = drain.forced() => Ok(Ok(())),
     };
 
-    match ended {
-        Ok(ended) => {
+    match relay_result {
+        Ok(copy_result) => {
             outcome.set_status(StatusCode::OK);
-            outcome.tunnel_ended(ended);
+            outcome.tunnel_ended(copy_result);
         }
         Err(ForwardFailure::Final(rejection)) => outcome.rejected(&rejection),
         Err(ForwardFailure::Unsent(_) | ForwardFailure::ClientGone) => {

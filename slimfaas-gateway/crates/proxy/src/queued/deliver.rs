@@ -149,7 +149,7 @@ async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch
         attempt.send(&core, &mut trace).await
     };
     let delivered = tokio::select! {
-        biased; // a finished attempt counts
+        biased; // a finished attempt is reported even at the drain deadline
         delivered = sending => delivered,
         // Not the function's failure: without a report the attempt is repeated, and does not count.
         () = drain.forced() => return,
@@ -205,7 +205,8 @@ struct QueuedAttempt<'a> {
 }
 
 impl QueuedAttempt<'_> {
-    /// Tries endpoints until one accepts the request.
+    /// Tries endpoints until one accepts the request. It does not wait for a cold start: without a
+    /// ready replica or a slot, the request is reported as unsent and stays in its queue.
     async fn send(mut self, core: &Core, trace: &mut AttemptTrace) -> Delivered {
         let gateway = &*core.gateway;
         let slot_deadline = clock::now() + gateway.limits.slot_timeout.min(SLOT_WAIT_MAX);
@@ -214,7 +215,7 @@ impl QueuedAttempt<'_> {
         for refusals in 0..CONNECT_ATTEMPTS_MAX {
             let function = match gateway.registry.view().function(self.function) {
                 Some(function) if function.is_serving => Arc::clone(function),
-                _ => break,
+                _ => return Delivered::Unsent,
             };
 
             let now = Tick::of(clock::now());
@@ -223,7 +224,9 @@ impl QueuedAttempt<'_> {
             let slot = placement
                 .acquire(gateway, &function, now, refusals, slot_timeout)
                 .await;
-            let Ok(Some(slot)) = slot else { break };
+            let Ok(Some(slot)) = slot else {
+                return Delivered::Unsent;
+            };
             if let Some(trace) = trace {
                 trace.sent_to(trace::replica(&slot.endpoint));
             }
@@ -253,6 +256,7 @@ impl QueuedAttempt<'_> {
         }
     }
 
+    /// Sends the request to one endpoint, whose slot the caller holds, and classifies the result.
     async fn send_to(
         &self,
         core: &Core,
@@ -272,6 +276,7 @@ impl QueuedAttempt<'_> {
 
         match sent {
             Ok(response) => {
+                // The function's idle time starts at the end of the response.
                 function.live.calls.note_call(Tick::of(clock::now()));
                 Delivered::Response(response)
             }

@@ -86,6 +86,7 @@ pub(super) async fn send(
     sent
 }
 
+/// Sends the callback over a new connection, and discards the response body up to a limit.
 async fn round_trip(
     gateway: &Gateway,
     mut head: request::Parts,
@@ -101,11 +102,12 @@ async fn round_trip(
     let mut response = client::open(stream, protocol, client::BUFFER_BYTES, request).await?;
 
     // Closing the connection earlier could cancel the handler.
-    let mut left = usize::from(client::BUFFER_BYTES);
-    while left > 0
+    let mut bytes_left = usize::from(client::BUFFER_BYTES);
+    while bytes_left > 0
         && let Some(chunk) = response.chunk().await?
     {
-        left = left.saturating_sub(chunk.len().max(1));
+        // An empty chunk counts as one byte, so that the loop always ends.
+        bytes_left = bytes_left.saturating_sub(chunk.len().max(1));
     }
 
     let is_redirect = exchange::is_redirect(response.status);

@@ -155,6 +155,8 @@ impl RequestOutcome {
         self.settle(RequestEnd::Complete);
     }
 
+    /// Records the end of the request in the metrics, the access log and the trace. Returns the
+    /// current time, which saves the caller from reading the clock again.
     fn settle(&mut self, end: RequestEnd<'_>) -> Instant {
         self.settled = true;
         let now = clock::now();
@@ -208,6 +210,7 @@ impl RequestOutcome {
         }
     }
 
+    /// Writes the access log. Only failures of the gateway or the function are warnings.
     fn log(&self, end: RequestEnd<'_>, took: Duration) {
         let function = self
             .function

@@ -61,17 +61,21 @@ pub(crate) enum H1Failure {
 }
 
 /// Sends the request over a pooled connection or a new one, and waits for the head of the response.
+///
+/// A pooled connection may have been closed by the server. The request then moves to the next
+/// connection: always if nothing of it was sent, and otherwise once if it is idempotent. A failure
+/// on a new connection is final.
 pub(crate) async fn send<R: H1Request>(
     pool: &Rc<Pool>,
     endpoint: &Arc<Endpoint>,
     request: &mut R,
 ) -> Result<(R::Head, H1Body), H1Failure> {
-    // The function may have received the request, and closed the connection.
+    // Set once the request is sent again although the function may have received it.
     let mut is_repeated = false;
 
     loop {
         let (mut connection, is_new) = match pool.take(endpoint.id) {
-            Some(kept) => (kept, false),
+            Some(pooled) => (pooled, false),
             // Boxed to keep the future of calls on pooled connections small.
             None => match Box::pin(pool.connect(endpoint)).await {
                 Ok(stream) => (Box::new(H1::new(pool, stream, endpoint)), true),
@@ -91,18 +95,18 @@ pub(crate) async fn send<R: H1Request>(
             upload.announce_close();
         }
 
-        let exchanged = connection
+        let result = connection
             .exchange(pool, endpoint, request, &mut upload)
             .await;
-        match exchanged {
-            Ok(received) => {
+        match result {
+            Ok(response) => {
                 let body = H1Body {
                     connection: PooledConnection::new(pool, endpoint.id, connection),
                     upload: upload.into_rest(),
-                    framing: received.framing,
-                    keeps_open: received.keeps_open && !closes,
+                    framing: response.framing,
+                    keeps_open: response.keeps_open && !closes,
                 };
-                return Ok((received.head, body));
+                return Ok((response.head, body));
             }
             Err(ExchangeFailure::Unsent) => {
                 request.take_back(upload);
@@ -168,6 +172,7 @@ impl H1 {
                 Poll::Ready(Err(UploadFault::Connection)) if !upload.is_begun => {
                     return Poll::Ready(Err(ExchangeFailure::Unsent));
                 }
+                // A server that has stopped reading may still have sent a response.
                 Poll::Ready(Ok(()) | Err(UploadFault::Connection)) | Poll::Pending => {}
             }
 

@@ -115,6 +115,9 @@ pub(crate) async fn acquire_at(
         .map_err(|_elapsed| Rejection::SlotTimeout { after: timeout })?
 }
 
+/// Waits for a slot of `endpoint`, and returns `None` if the endpoint is gone. The request waits in
+/// the function's queue while the function is at its limit. If only the endpoint is, it leaves the
+/// queue, and joins again once that endpoint has freed a slot.
 async fn wait_at(
     registry: &Registry,
     id: &FunctionId,
@@ -136,13 +139,13 @@ async fn wait_at(
 
     loop {
         let waiter = function.live.permits.queue.join();
-        let (freed, _awaiting) = endpoint.deliveries.await_slot();
+        let (endpoint_freed, _awaiting) = endpoint.deliveries.await_slot();
         registry.note_shortage(&function);
-        tokio::pin!(freed);
+        tokio::pin!(endpoint_freed);
         loop {
             waiter.notified().await;
             // Subscribe before the attempt, so that no release is missed.
-            freed.as_mut().enable();
+            endpoint_freed.as_mut().enable();
             match take_at(registry, id, endpoint, kind)? {
                 Ok(slot) => return Ok(Some(slot)),
                 Err(NoSlot::Gone) => return Ok(None),
@@ -153,7 +156,7 @@ async fn wait_at(
 
         // Requests for other endpoints may pass while this one is busy.
         drop(waiter);
-        freed.await;
+        endpoint_freed.await;
     }
 }
 
@@ -200,6 +203,8 @@ pub async fn acquire(
         .map_err(|_elapsed| Rejection::SlotTimeout { after: timeout })?
 }
 
+/// Waits in the function's queue for a slot of any endpoint, and returns `None` if none is left.
+/// Each attempt reads the current view, since endpoints and limits change during the wait.
 async fn wait_for_any(
     registry: &Registry,
     function: &Function,
@@ -265,7 +270,8 @@ fn take(
         kind,
     };
 
-    // After raising the counter: orchestrators retire an endpoint first and read its counter then.
+    // Orchestrators retire an endpoint and then read its counter. Checking in the opposite order
+    // ensures that either they see this request, or this request sees the retirement.
     if slot.endpoint.is_retired() {
         Err(NoSlot::Gone)
     } else {

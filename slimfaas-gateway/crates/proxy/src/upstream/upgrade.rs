@@ -39,9 +39,9 @@ pub(crate) struct Tunnel {
 const WEBSOCKET: &str = "websocket";
 
 /// Stores the requested upgrade in the head's extensions, if it is exactly one protocol: WebSocket
-/// or one of `others`. Other requests are forwarded without the upgrade: with `h2c`, requests in
-/// the tunnel would bypass all rules.
-pub(super) fn remember(head: &mut request::Parts, others: &[String]) {
+/// or one of `other_protocols`. Other requests are forwarded without the upgrade: with `h2c`,
+/// requests in the tunnel would bypass all rules.
+pub(super) fn remember(head: &mut request::Parts, other_protocols: &[String]) {
     if head.version != Version::HTTP_11 {
         return;
     }
@@ -52,7 +52,9 @@ pub(super) fn remember(head: &mut request::Parts, others: &[String]) {
 
     let is_allowed = protocol.to_str().is_ok_and(|name| {
         name.eq_ignore_ascii_case(WEBSOCKET)
-            || others.iter().any(|other| name.eq_ignore_ascii_case(other))
+            || other_protocols
+                .iter()
+                .any(|other| name.eq_ignore_ascii_case(other))
     });
     let mut options = headers::list(&head.headers, header::CONNECTION);
     if is_allowed && options.any(|option| option.eq_ignore_ascii_case("upgrade")) {
@@ -108,24 +110,24 @@ pub(crate) async fn relay(
 ) -> io::Result<()> {
     let (from_client, to_client) = split(TokioIo::new(client));
     let (from_function, to_function) = split(function);
-    let up = one_way(from_client, to_function);
-    let down = one_way(ahead.chain(from_function), to_client);
+    let up = copy_and_shut_down(from_client, to_function);
+    let down = copy_and_shut_down(ahead.chain(from_function), to_client);
     tokio::pin!(up, down);
 
     tokio::select! {
         biased; // the order does not matter
-        ended = &mut up => {
-            if ended.is_err() {
+        result = &mut up => {
+            if result.is_err() {
                 // A function that takes no more may have sent its last data before.
                 let _ = tokio::time::timeout(LAST_DATA, &mut down).await;
             }
-            rest(ended, down).await
+            finish_other_direction(result, down).await
         }
-        ended = &mut down => rest(ended, up).await,
+        result = &mut down => finish_other_direction(result, up).await,
     }
 }
 
-async fn one_way(
+async fn copy_and_shut_down(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
@@ -134,7 +136,7 @@ async fn one_way(
 }
 
 /// Waits for the other direction after `first` has ended.
-async fn rest(
+async fn finish_other_direction(
     first: io::Result<()>,
     other: impl Future<Output = io::Result<()>>,
 ) -> io::Result<()> {

@@ -208,6 +208,8 @@ impl Placement {
 }
 
 impl Affinity {
+    /// Takes a slot at the session's replica, or at any replica if the request names none. A retry
+    /// avoids the replicas that have recently refused a connection.
     async fn acquire(
         self,
         gateway: &Gateway,
@@ -237,6 +239,8 @@ impl Affinity {
             return slot::acquire(registry, &current, kind, now, waiting_max, timeout).await;
         };
 
+        // Only a request that needs a permit can queue, and `acquire_at` does not count it as
+        // waiting.
         let _waiting = if kind.needs_permit(&current) {
             Some(WaitingRequest::enter(function, waiting_max)?)
         } else {

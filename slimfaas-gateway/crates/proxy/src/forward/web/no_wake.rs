@@ -30,21 +30,26 @@ pub(crate) fn applies<'a>(
     let paths = &spec.no_wake_paths;
     let agents = &spec.no_wake_user_agents;
 
-    let mut is_listed = false;
-    if !paths.is_empty() {
-        let path = path();
-        is_listed = paths.iter().any(|prefix| path.is_below(prefix));
-    }
-    if !is_listed
-        && !agents.is_empty()
-        && let Some(agent) = user_agent()
-    {
-        is_listed = agents
-            .iter()
-            .any(|part| contains_ignoring_case(agent, part.as_bytes()));
+    if !matches!(*method, Method::GET | Method::HEAD) {
+        return false;
     }
 
-    is_listed && matches!(*method, Method::GET | Method::HEAD)
+    if !paths.is_empty() {
+        let path = path();
+        if paths.iter().any(|prefix| path.is_below(prefix)) {
+            return true;
+        }
+    }
+
+    if agents.is_empty() {
+        return false;
+    }
+    let Some(agent) = user_agent() else {
+        return false;
+    };
+    agents
+        .iter()
+        .any(|part| contains_ignoring_case(agent, part.as_bytes()))
 }
 
 /// Searches `text` for a `part` that is not empty.

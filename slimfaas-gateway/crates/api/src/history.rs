@@ -30,6 +30,7 @@ pub struct FunctionHistory {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protection: Option<ProtectionStatus>,
     /// Callers that were denied recently.
+    #[serde(default)]
     pub denied: Vec<DeniedCaller>,
     /// Replica counts of the last hour, oldest first.
     pub steps: Vec<StepRow>,

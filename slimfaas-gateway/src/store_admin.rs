@@ -130,6 +130,7 @@ pub(crate) async fn run(admin: StoreAdmin) {
     }
 }
 
+/// Binds the admin socket, and serves each connection on a blocking thread that holds a permit.
 async fn listen(admin: &StoreAdmin, permits: &Arc<Semaphore>) -> io::Result<()> {
     let listener = admin
         .spawn(|admin| with_address(&admin.volume().dir, bind))
@@ -143,7 +144,7 @@ async fn listen(admin: &StoreAdmin, permits: &Arc<Semaphore>) -> io::Result<()> 
             .expect("the semaphore is never closed");
         let (stream, _) = listener.accept().await?;
 
-        // Another user may have connected before the mode was set.
+        // Another user may have connected before `bind` restricted the socket's permissions.
         if !is_root_or_current_user(stream.peer_cred()?.uid()) {
             continue;
         }

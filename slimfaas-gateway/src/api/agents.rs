@@ -25,13 +25,15 @@ pub(super) async fn serve(
 ) -> Result<Response<Body>, ApiFailure> {
     let now = Tick::of(clock::now());
     if !request.is_from_agent() {
-        // A rejection warns of an unauthenticated agent, and no agent connects through an ingress.
+        // Recorded rejections raise a warning that this node's agent is not authenticated. A
+        // forwarded request must not raise it, since no agent connects through an ingress.
         if !request.head.headers.contains_key("x-forwarded-for") {
             api.registry.agents.record_rejection(now);
         }
         return Err(Rejection::NotFound.into());
     }
 
+    // A report belongs to no function, so its body is charged to the empty id.
     let body = request
         .read_body(FunctionId::default(), REPORT_BYTES_MAX)
         .await?;

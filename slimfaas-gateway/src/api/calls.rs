@@ -82,6 +82,8 @@ pub(super) fn route<'a>(
     Ok(CallRoute { call, action })
 }
 
+/// Shows the status or the result of an asynchronous call, or cancels it. The secret in the path
+/// is the only authorization.
 pub(super) async fn answer(
     api: &Api,
     request: &ApiRequest<'_>,
@@ -107,6 +109,7 @@ pub(super) async fn answer(
         (CallAction::Result, CallRecord::Queued(_)) => {
             json_with_status(StatusCode::ACCEPTED, &status)
         }
+        // The call ended before it could be cancelled.
         (CallAction::Cancel, _) if status.state != RequestState::Cancelled => {
             json_with_status(StatusCode::CONFLICT, &status)
         }
@@ -181,13 +184,14 @@ async fn poll(
             return Ok(record);
         }
 
+        // Wait for the call to end, in short slices so that a shutdown is noticed.
         let reread_at = deadline.min(clock::now() + REREAD_INTERVAL);
-        while may_wait(request, reread_at) {
+        let mut has_ended = false;
+        while !has_ended && may_wait(request, reread_at) {
             let next_check = reread_at.min(clock::now() + SHUTDOWN_POLL_INTERVAL);
-            let ended = tokio::time::timeout_at(next_check, watch.ended()).await;
-            if ended.is_ok() {
-                break;
-            }
+            has_ended = tokio::time::timeout_at(next_check, watch.ended())
+                .await
+                .is_ok();
         }
     }
 }

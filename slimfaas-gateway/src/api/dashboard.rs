@@ -80,6 +80,8 @@ pub(crate) struct Dashboard {
 }
 
 impl PortGuard for Dashboard {
+    /// Checks that the request's role permits its route, and replaces its token by an `Access`
+    /// extension, which the handlers trust.
     fn authorize<'r>(
         &self,
         origin_policy: &OriginPolicy,
@@ -108,6 +110,7 @@ impl PortGuard for Dashboard {
         // The store's routes need the token itself, and so stay closed on this port.
         head.headers.remove(header::AUTHORIZATION);
         if route != Route::GatewayApi {
+            // The dashboard sends the headers that are meant for a function under a prefix.
             head.headers = unwrap_headers(&head.headers);
         }
         head.extensions.insert(access);

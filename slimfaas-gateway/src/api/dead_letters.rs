@@ -75,7 +75,8 @@ fn parse_action<'a>(method: &Method, rest: &[&'a str]) -> Result<DeadLetterActio
     Ok(action)
 }
 
-/// Authorizes and answers a request.
+/// Authorizes and answers a request. A failed authorization returns early, and counts as a
+/// rejection in the metrics; any later error is an ordinary response.
 pub(super) async fn serve(
     api: &Api,
     request: ApiRequest<'_>,
@@ -124,6 +125,7 @@ async fn visible_functions(
     Ok(stored.chain(access::all_functions(api)).collect())
 }
 
+/// Performs an authorized action on the dead letters of `function`, which the path calls `name`.
 async fn perform(
     api: &Api,
     name: &str,
@@ -143,6 +145,7 @@ async fn perform(
             let id = queue::parse_id(id)?;
             read_json(api, move |reader| reader.message(&function, id)).await
         }
+        // Boxed to keep the future of the other actions small.
         DeadLetterAction::Download(id) => Box::pin(download(api, function, id)).await,
         DeadLetterAction::Requeue(id) => requeue(api, name, &function, id).await,
         DeadLetterAction::Delete(id) => {

@@ -34,14 +34,15 @@ pub(super) async fn answer(
         });
         merged.map_err(documents_rejection)
     });
-    let merged = merging.await?;
+    let document = merging.await?;
 
-    let mut response = if client_has(&request.head.headers, &merged.etag) {
+    let mut response = if client_has(&request.head.headers, &document.etag) {
         empty(StatusCode::NOT_MODIFIED)
     } else {
-        ok("application/json", Body::full(merged.text))
+        ok("application/json", Body::full(document.text))
     };
-    let etag = HeaderValue::from_str(&merged.etag).expect("hexadecimal digits are a header value");
+    let etag =
+        HeaderValue::from_str(&document.etag).expect("hexadecimal digits are a header value");
     response.headers_mut().insert(header::ETAG, etag);
     // Other callers get another document.
     set_header(&mut response, header::CACHE_CONTROL, "private, no-cache");

@@ -15,7 +15,8 @@ pub(super) fn alive() -> Response<Body> {
     text(StatusCode::OK, PLAIN_TEXT, "OK".to_owned())
 }
 
-/// Readiness, with what it waits for, impairments, and how callers are identified.
+/// Answers the readiness probe. The body lists what the gateway waits for, any impairment, and how
+/// callers are identified, unless `kernel_identifies_callers` is `None`.
 pub(super) fn ready(
     readiness: &Readiness,
     kernel_identifies_callers: Option<bool>,

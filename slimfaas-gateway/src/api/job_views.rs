@@ -42,10 +42,11 @@ pub(super) fn runs(
     detail: RunDetail,
 ) -> Result<Vec<RunRow>, Rejection> {
     let view = jobs.store.jobs().map_err(store_rejection)?;
-    let seen = jobs.runner.runs().borrow().clone().unwrap_or_default();
+    let observed_runs = jobs.runner.runs().borrow().clone().unwrap_or_default();
 
     let mut runs = in_order(&view);
     runs.retain(|(_, run)| run.job == *job);
+    // A job whose definition was removed stays visible for as long as it has runs.
     if runs.is_empty() && jobs.definitions.find(job).is_none() {
         return Err(Rejection::NotFound);
     }
@@ -58,9 +59,10 @@ pub(super) fn runs(
 
     let mut rows = Vec::new();
     for (&(id, run), position) in positioned {
-        let mut row = run_row(id, run, &seen, position);
+        let mut row = run_row(id, run, &observed_runs, position);
+        // Explaining a queued run reads the store, so only the head of the queue is explained.
         if detail == RunDetail::WithReasons && position < EXPLAINED_QUEUED_MAX {
-            row.reason = reason(jobs, id, run, &seen);
+            row.reason = reason(jobs, id, run, &observed_runs);
         }
         rows.push(row);
     }
@@ -72,10 +74,10 @@ fn is_created(run: &JobRun) -> bool {
     !matches!(run.phase, RunPhase::Deleting { .. } | RunPhase::Queued)
 }
 
-fn run_row(id: RunId, run: &JobRun, seen: &SeenRuns, position_in_queue: i64) -> RunRow {
+fn run_row(id: RunId, run: &JobRun, observed_runs: &SeenRuns, position_in_queue: i64) -> RunRow {
     RunRow {
         name: run_name(id, run),
-        status: run_status(run, seen.get(&id)),
+        status: run_status(run, observed_runs.get(&id)),
         id: id.to_string(),
         position_in_queue,
         in_queue_timestamp: ticks(run.queued_ms),
@@ -84,10 +86,10 @@ fn run_row(id: RunId, run: &JobRun, seen: &SeenRuns, position_in_queue: i64) -> 
     }
 }
 
-fn running_job(id: RunId, run: &JobRun, seen: &SeenRuns) -> RunningJob {
+fn running_job(id: RunId, run: &JobRun, observed_runs: &SeenRuns) -> RunningJob {
     RunningJob {
         name: run_name(id, run),
-        status: run_status(run, seen.get(&id)),
+        status: run_status(run, observed_runs.get(&id)),
         element_id: id.to_string(),
         in_queue_timestamp: ticks(run.queued_ms),
         start_timestamp: run.started_ms().map_or(NOT_STARTED, ticks),
@@ -103,7 +105,7 @@ fn run_name(id: RunId, run: &JobRun) -> String {
 }
 
 /// Returns the status from the log or, between start and end, from the orchestrator.
-fn run_status(run: &JobRun, seen: Option<&SeenRun>) -> RunStatus {
+fn run_status(run: &JobRun, observed_run: Option<&SeenRun>) -> RunStatus {
     match &run.phase {
         RunPhase::Queued => RunStatus::Queued,
         RunPhase::Finished { end, .. } => match end {
@@ -111,7 +113,7 @@ fn run_status(run: &JobRun, seen: Option<&SeenRun>) -> RunStatus {
             RunEnd::Failed(_) => RunStatus::Failed,
         },
         RunPhase::Started { .. } | RunPhase::Deleting { .. } => {
-            match seen.map(|seen| &seen.state) {
+            match observed_run.map(|observed_run| &observed_run.state) {
                 None | Some(RunState::Pending) => RunStatus::Pending,
                 Some(RunState::Running) => RunStatus::Running,
                 Some(RunState::ImagePullBackOff) => RunStatus::ImagePullBackOff,
@@ -123,8 +125,8 @@ fn run_status(run: &JobRun, seen: Option<&SeenRun>) -> RunStatus {
 }
 
 /// Returns why a run has failed or does not start.
-fn reason(jobs: &Jobs, id: RunId, run: &JobRun, seen: &SeenRuns) -> Option<String> {
-    let observed = seen.get(&id).and_then(SeenRun::reason);
+fn reason(jobs: &Jobs, id: RunId, run: &JobRun, observed_runs: &SeenRuns) -> Option<String> {
+    let observed = observed_runs.get(&id).and_then(SeenRun::reason);
     match &run.phase {
         RunPhase::Queued => {
             let encoded = jobs.store.job_spec(id).ok().flatten()?;
@@ -149,7 +151,7 @@ fn ticks(unix_ms: u64) -> i64 {
 
 /// Lists the jobs that `audience` sees, by name.
 pub(super) fn status(jobs: &Jobs, view: &JobsView, audience: &Audience) -> Vec<JobStatus> {
-    let seen = jobs.runner.runs().borrow().clone().unwrap_or_default();
+    let observed_runs = jobs.runner.runs().borrow().clone().unwrap_or_default();
     let mut runs_by_job: BTreeMap<&FunctionId, Vec<(RunId, &JobRun)>> = BTreeMap::new();
     for (id, run) in in_order(view) {
         runs_by_job.entry(&run.job).or_default().push((id, run));
@@ -158,7 +160,7 @@ pub(super) fn status(jobs: &Jobs, view: &JobsView, audience: &Audience) -> Vec<J
     let mut statuses = Vec::new();
     for (id, definition) in jobs.definitions.all() {
         let runs = runs_by_job.remove(&id).unwrap_or_default();
-        let status = job_status(jobs, &id, &definition, view, &runs, &seen);
+        let status = job_status(jobs, &id, &definition, view, &runs, &observed_runs);
 
         if audience.sees_private_jobs(&id.namespace) {
             statuses.push(status);
@@ -179,18 +181,20 @@ fn without_private_names(mut status: JobStatus) -> JobStatus {
     status
 }
 
+/// Describes a job. `runs` are its runs in the store, and `observed_runs` is what the orchestrator
+/// reports about all runs.
 fn job_status(
     jobs: &Jobs,
     id: &FunctionId,
     definition: &JobDefinition,
     view: &JobsView,
     runs: &[(RunId, &JobRun)],
-    seen: &SeenRuns,
+    observed_runs: &SeenRuns,
 ) -> JobStatus {
     let running_jobs = runs
         .iter()
         .filter(|(_, run)| is_created(run))
-        .map(|(run_id, run)| running_job(*run_id, run, seen))
+        .map(|(run_id, run)| running_job(*run_id, run, observed_runs))
         .collect();
     let queue_length = runs
         .iter()
@@ -231,6 +235,7 @@ fn all_schedules(
         .collect()
 }
 
+/// Describes a schedule, with the job's own settings wherever the schedule overrides none.
 fn schedule_status(
     id: ScheduleId,
     request: ScheduleRequest,

@@ -117,7 +117,8 @@ impl JobRoute<'_> {
     }
 }
 
-/// Authorizes and answers a request.
+/// Authorizes and answers a request. A submission that is denied or cannot be read returns early,
+/// and counts as a rejection in the metrics; any other error is an ordinary response.
 pub(super) async fn serve(
     api: &Api,
     mut request: ApiRequest<'_>,
@@ -392,6 +393,8 @@ impl<'a> JobHandler<'a> {
         Ok(empty(StatusCode::OK))
     }
 
+    /// Streams the output of a run. The log is empty if the run is still queued, or if the
+    /// orchestrator has no output for it.
     async fn read_logs(&self, id: &str, query: Option<&str>) -> Result<Response<Body>, Rejection> {
         self.authorize()?;
         let (id, phase) = self.find_run(id).await?;

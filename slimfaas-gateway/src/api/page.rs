@@ -47,23 +47,24 @@ pub(super) fn answer(
     }
 }
 
+/// Renders the landing page, which lists the public functions and reloads itself while one starts.
 fn show(view: &View) -> Response<Body> {
     let public: Vec<_> = view
         .functions()
         .iter()
         .filter(|function| is_public(function))
         .collect();
-    let (listed, omitted) = public.split_at(public.len().min(ROWS_MAX));
+    let (rows, omitted_rows) = public.split_at(public.len().min(ROWS_MAX));
 
     let mut html = HEAD.to_owned();
-    for function in listed {
+    for function in rows {
         html += &table_row(&view.name_of(&function.id), function);
     }
-    if listed.is_empty() {
+    if rows.is_empty() {
         html += "<tr><td colspan=4>There are no public functions.\n";
     }
-    if !omitted.is_empty() {
-        html += &format!("<tr><td colspan=4>And {} more.\n", omitted.len());
+    if !omitted_rows.is_empty() {
+        html += &format!("<tr><td colspan=4>And {} more.\n", omitted_rows.len());
     }
     html += "</table>\n</main>\n";
 
@@ -71,7 +72,7 @@ fn show(view: &View) -> Response<Body> {
     set_header(&mut response, header::CONTENT_SECURITY_POLICY, POLICY);
     set_header(&mut response, header::CACHE_CONTROL, "no-store");
 
-    let is_any_starting = listed
+    let is_any_starting = rows
         .iter()
         .any(|function| state(function) == FunctionState::Starting);
     if is_any_starting {

@@ -223,6 +223,8 @@ struct QueueHandler<'a> {
 }
 
 impl QueueHandler<'_> {
+    /// Performs an authorized action. A request is looked up before it is changed, because the
+    /// store's commands take only an id, which might belong to another function.
     async fn perform(&self, action: QueueAction<'_>) -> Result<Response<Body>, Rejection> {
         let function = self.function.clone();
         let max = BATCH_SIZE;

@@ -18,13 +18,13 @@ use super::state::Api;
 pub(super) async fn all(api: &Api, request: &ApiRequest<'_>) -> Response<Body> {
     let audience = access::audience(api, request).await;
     let view = api.registry.view();
-    let unmet = dependency_problems(view.functions(), &*api.orchestrator);
+    let unmet_dependencies = dependency_problems(view.functions(), &*api.orchestrator);
 
     let statuses: Vec<FunctionStatus> = view
         .functions()
         .iter()
         .filter(|function| audience.sees(function))
-        .map(|function| visible_status(&audience, function, &unmet))
+        .map(|function| visible_status(&audience, function, &unmet_dependencies))
         .collect();
     json(&statuses)
 }
@@ -41,8 +41,12 @@ pub(super) async fn one(
         .filter(|function| audience.sees(function))
         .ok_or(Rejection::NotFound)?;
 
-    let unmet = dependency_problems(view.functions(), &*api.orchestrator);
-    Ok(json(&visible_status(&audience, function, &unmet)))
+    let unmet_dependencies = dependency_problems(view.functions(), &*api.orchestrator);
+    Ok(json(&visible_status(
+        &audience,
+        function,
+        &unmet_dependencies,
+    )))
 }
 
 /// Builds the status that `audience` sees. Problems, Services and callers are private, since
@@ -50,9 +54,9 @@ pub(super) async fn one(
 fn visible_status(
     audience: &Audience,
     function: &Function,
-    unmet: &[(FunctionId, Problem)],
+    unmet_dependencies: &[(FunctionId, Problem)],
 ) -> FunctionStatus {
-    let mut status = full_status(function, unmet);
+    let mut status = full_status(function, unmet_dependencies);
     if !audience.sees_private(function) {
         status.problems.clear();
         status.services.clear();
@@ -61,10 +65,13 @@ fn visible_status(
     status
 }
 
-/// Builds a function's status. `unmet` lists the dependency problems of all functions.
-fn full_status(function: &Function, unmet: &[(FunctionId, Problem)]) -> FunctionStatus {
+/// Builds a function's status. `unmet_dependencies` lists the dependency problems of all functions.
+fn full_status(
+    function: &Function,
+    unmet_dependencies: &[(FunctionId, Problem)],
+) -> FunctionStatus {
     let mut problems = function.problems.to_vec();
-    for (id, problem) in unmet {
+    for (id, problem) in unmet_dependencies {
         if *id == function.id {
             problems.push(problem.clone());
         }
@@ -87,6 +94,7 @@ fn full_status(function: &Function, unmet: &[(FunctionId, Problem)]) -> Function
         problems,
     };
 
+    // These fields appear in the JSON only for functions that use the feature.
     if function.plan.load.demand_max.is_some() {
         status.wanted_replicas = Some(function.live.decision().demanded_replicas());
     }
@@ -141,7 +149,7 @@ mod tests {
         let registry = Registry::new("default");
         let invalid = Problem::new("SlimFaas/ReplicasMin", "not a number");
         registry.put(report("f", vec![invalid]));
-        let unmet = [
+        let unmet_dependencies = [
             (
                 FunctionId::new("default", "f"),
                 Problem::new("SlimFaas/DependsOn", "no such workload"),
@@ -152,7 +160,7 @@ mod tests {
             ),
         ];
 
-        let status = full_status(registry.view().route("f").unwrap(), &unmet);
+        let status = full_status(registry.view().route("f").unwrap(), &unmet_dependencies);
 
         let expected = serde_json::json!([
             {"Key": "SlimFaas/ReplicasMin", "Message": "not a number"},

@@ -49,7 +49,7 @@ const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Interval for reading request counters without viewers, so that the first viewer sees rates at
 /// once.
-const COUNT_INTERVAL: Duration = Duration::from_secs(10);
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Browsers reconnect after a second.
 const GREETING: &[u8] = b"retry: 1000\n\n";
@@ -135,6 +135,7 @@ impl StatusStream {
         [self.anonymous.state(), self.authenticated.state()]
     }
 
+    /// Admits a viewer, hands it to the worker, and returns the response that streams its events.
     pub(super) fn open(
         &self,
         client: IpAddr,
@@ -148,7 +149,8 @@ impl StatusStream {
             .try_send(Bytes::from_static(GREETING))
             .expect("the channel is empty");
 
-        // The budget bounds this channel. Sending fails at shutdown, which ends the stream.
+        // `joining` is unbounded, but each viewer in it holds a grant. Sending fails only at
+        // shutdown; the viewer is then dropped, which ends its response.
         let _ = self.joining.send(Viewer {
             chunks,
             access,
@@ -187,7 +189,7 @@ enum StepCause {
 }
 
 impl StatusWorker {
-    /// Sends until the drain starts, which ends all streams.
+    /// Updates the viewers at every interval and whenever one joins, until the drain starts.
     pub(crate) async fn run(mut self, mut end: drain::Watch) {
         let mut broadcast = self.broadcast;
         let mut next_reading = clock::now();
@@ -202,6 +204,7 @@ impl StatusWorker {
                 }
                 () = tokio::time::sleep_until(next_reading) => StepCause::Interval,
             };
+            // Viewers that join together share one step.
             while let Ok(viewer) = self.joining.try_recv() {
                 broadcast.viewers.push(viewer);
             }
@@ -213,13 +216,16 @@ impl StatusWorker {
             });
             broadcast = match unless_panicked(step.await) {
                 Some(broadcast) => broadcast,
+                // The runtime is shutting down.
                 None => return,
             };
 
             let now = clock::now();
             next_reading = match cause {
-                StepCause::Interval if broadcast.viewers.is_empty() => now + COUNT_INTERVAL,
+                // Without viewers, a step only samples the traffic counters.
+                StepCause::Interval if broadcast.viewers.is_empty() => now + IDLE_INTERVAL,
                 StepCause::Interval => now + self.interval,
+                // The first viewer shortens the idle interval; later ones must not postpone it.
                 StepCause::NewViewer => next_reading.min(now + self.interval),
             };
         }
@@ -254,11 +260,15 @@ impl Broadcast {
         self.viewers.retain(Viewer::is_connected);
         if self.viewers.is_empty() {
             self.last = None;
+            // The next viewer needs past samples for its request rates.
             self.collector.sample_traffic();
             return;
         }
 
         let now = clock::now();
+
+        // Only the interval replaces the reading. A new viewer gets the one that the others have,
+        // so that the next changes apply to all of them.
         let previous = match cause {
             StepCause::Interval => self.last.take(),
             StepCause::NewViewer => None,

@@ -160,17 +160,18 @@ impl RoleToken {
         }
     }
 
-    /// Reloads the file. Blocks.
+    /// Reloads the file. A changed token ends the responses that the old one authorized. Blocks.
     fn refresh(&self) {
-        let read = self.read();
-        let token = read.as_deref().unwrap_or_default();
+        // An unreadable file yields the empty token. Like any short token, it matches no request.
+        let first_line = self.read();
+        let token = first_line.as_deref().unwrap_or_default();
         if **self.token.load() == token {
             return;
         }
 
         let role = self.role;
         let file = self.file.display();
-        match &read {
+        match &first_line {
             Err(error) => tracing::warn!(
                 %error,
                 %file,

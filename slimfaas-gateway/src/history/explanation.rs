@@ -34,6 +34,7 @@ impl History {
         explanation
     }
 
+    /// Explains a function's number of replicas from its live counters and its recorded history.
     fn explain_scaling(&self, function: &Function) -> Explanation {
         let now = clock::now();
         let calls = function.live.calls.total();

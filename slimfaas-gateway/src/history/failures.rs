@@ -55,6 +55,7 @@ impl History {
         Some(broken("ScaleDenied", &refusal.message))
     }
 
+    /// Returns why the dependency that blocks `function` fails to start, if a failure is known.
     fn dependency_failure(
         &self,
         function: &Function,
@@ -71,6 +72,7 @@ impl History {
 
         let (Dependency::Workload(name) | Dependency::Process(name)) = &blocker.dependency;
         let dependency = FunctionId::new(&function.id.namespace, name);
+        // The history tracks the failures of functions; only the orchestrator knows the others.
         let cause = if blocker.kind == BlockerKind::Function {
             self.last_observation(&dependency)?.failure?.cause
         } else if matches!(blocker.dependency, Dependency::Process(_)) {

@@ -519,7 +519,7 @@ impl FunctionRecord {
             self.reported = None;
         }
 
-        // Most starts are slow for a moment.
+        // A slow start gets no entry, because most starts are slow for a moment.
         if !is_slow(&failure.cause) {
             let text = explain::capitalized(&failure.at(now).describe());
             self.add(now, HistoryKind::Replica, &text, None);

@@ -112,14 +112,14 @@ impl History {
         let now = Tick::of(clock::now());
         let agents = self.registry.agents.presence(now);
 
-        // The leader sends the Events, but cannot know that this gateway's node has no working
-        // agent.
+        // Normally only the leader sends Kubernetes Events. It cannot know that the agent on this
+        // gateway's node is unauthenticated, so in that case this gateway sends them itself.
         let is_leader = self.records.lock().is_leader;
         let sends_events = is_leader || agents == AgentPresence::Unauthenticated;
 
         for function in view.iter() {
-            let pods = function.spec.is_guarded().then_some(&function.pods[..]);
-            let change = function.live.protection.update(pods, agents, now);
+            let pods_to_guard = function.spec.is_guarded().then_some(&function.pods[..]);
+            let change = function.live.protection.update(pods_to_guard, agents, now);
             let Some(ProtectionStatus { state, message }) = change else {
                 continue;
             };

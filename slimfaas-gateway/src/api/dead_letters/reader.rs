@@ -101,7 +101,7 @@ impl DeadLetterReader {
         let limit = parse_limit(query)?;
         let filter = FailureFilter::parse(query);
 
-        let (mut records, after_scan) = self
+        let (mut records, cursor_after_scan) = self
             .store
             .dead_letters(function, cursor, PAGE_MAX)
             .map_err(store_rejection)?;
@@ -116,7 +116,7 @@ impl DeadLetterReader {
         // The next page starts at the first match that did not fit, or else where the scan ended.
         let next = match records.get(limit).map(|record| record.queued.phase) {
             Some(RequestPhase::Dead { order, .. }) => Some(order),
-            _ => after_scan,
+            _ => cursor_after_scan,
         };
         Ok(self.page(items, next.map(|cursor| cursor.to_string())))
     }

@@ -110,6 +110,7 @@ impl StatusCollector {
         self.traffic.sample(&self.sources.registry.view());
     }
 
+    /// Reads the current state of all functions, jobs and gateways. Blocks.
     pub(super) fn read(&mut self) -> StatusReading {
         self.sample_traffic();
         let now = clock::now();
@@ -283,6 +284,7 @@ impl StatusSources {
                 None => GatewayRole::Unknown,
             };
 
+            // This gateway reads its own store; of its peers, it knows only lags and reports.
             if overview.is_self {
                 overview.log = Some(role.last_log);
                 overview.behind = Some(role.last_log.saturating_sub(role.last_applied));

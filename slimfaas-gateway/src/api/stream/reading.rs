@@ -172,6 +172,7 @@ impl FunctionRow {
         }
     }
 
+    /// Returns all fields, for viewers with a token.
     fn overview(&self) -> FunctionOverview {
         let function = &self.function;
         let problems = function.problems.iter().chain(&self.unmet);

@@ -13,6 +13,7 @@ const MINUTE_SECS: f64 = 60.0;
 const HOUR_SECS: f64 = 3600.0;
 const DAY_SECS: u64 = 24 * 3600;
 
+/// Computes the totals over all functions.
 pub(super) fn summarize(
     rows: &[FunctionRow],
     edges: &[CallEdge],
@@ -20,22 +21,23 @@ pub(super) fn summarize(
     now: Instant,
 ) -> StatusSummary {
     let ready = rows.iter().filter(|row| row.function.replicas_ready() > 0);
-    let attention = rows
+    let needing_attention = rows
         .iter()
         .filter(|row| row.explanation.state == FunctionState::Attention);
     let rates = traffic.total_rates();
+    let errors_per_minute = rates.per_second * rates.error_ratio * MINUTE_SECS;
     let queues = all_queues(rows);
     let sleep = SleepTime::total(rows);
 
     StatusSummary {
         functions: rows.len(),
         ready: ready.count(),
-        attention: attention.count(),
+        attention: needing_attention.count(),
         requests_per_second: rates.per_second,
         inside_ratio: inside_ratio(edges),
         p95_milliseconds: rates.p95_ms,
         error_ratio: rates.error_ratio,
-        errors: (rates.per_second * rates.error_ratio * MINUTE_SECS).round() as u64,
+        errors: errors_per_minute.round() as u64,
         cold_starts: traffic.cold_starts_last_hour(),
         queued: queues.iter().map(|queue| queue.length()).sum(),
         oldest_seconds: oldest_request(&queues),

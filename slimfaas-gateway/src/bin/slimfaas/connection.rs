@@ -147,6 +147,7 @@ impl GatewayOptions {
         let local_port = listener.local_addr()?.port();
         let url = format!("http://localhost:{local_port}").parse()?;
 
+        // The connection owns this set, so that dropping it stops the forwarding.
         let mut forwarding = JoinSet::new();
         forwarding.spawn(gateway.forward(port, listener, |error| {
             note(&format!("port-forward failed: {error}"))

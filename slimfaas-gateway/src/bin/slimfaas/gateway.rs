@@ -88,7 +88,7 @@ pub(super) fn serve(
 }
 
 /// Starts the gateways from last to first. They stop in that order too, because the others depend
-/// on the first.
+/// on the first. `on_started` is called with the first gateway, once all have started.
 async fn start_all(
     gateways: Vec<(Config, FunctionSource)>,
     mut on_started: impl FnMut(&App),
@@ -105,6 +105,7 @@ async fn start_all(
         }
         log_addresses(&app);
 
+        // Dropping the sender tells the gateway that starts next that this one has stopped.
         let (stopped_sender, stopped) = oneshot::channel();
         running.spawn(async move {
             let result = run_until_terminated(app, termination, previous_stopped).await;

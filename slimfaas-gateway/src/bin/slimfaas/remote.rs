@@ -53,6 +53,7 @@ pub(super) enum RemoteCommand {
 #[derive(Args)]
 pub(super) struct NoArguments;
 
+/// Connects to the gateway that a command selects, and runs the command.
 pub(super) async fn run(command: RemoteCommand) -> Result<()> {
     match command {
         RemoteCommand::Status(remote) => {

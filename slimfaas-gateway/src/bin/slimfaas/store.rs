@@ -111,6 +111,7 @@ impl RepairArguments {
     }
 }
 
+/// Runs a subcommand of `slimfaas store`.
 pub(super) fn run(runtime: &Runtime, command: StoreCommand) -> Result<(), CliFailure> {
     match command {
         StoreCommand::Status(arguments) => print_status(runtime, &arguments)?,

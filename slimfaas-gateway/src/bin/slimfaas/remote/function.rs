@@ -76,6 +76,7 @@ pub(super) async fn wake(
     })
 }
 
+/// Streams the log of one of a function's replicas to standard output.
 pub(super) async fn print_logs(
     arguments: &LogArguments,
     gateway: &GatewayConnection,

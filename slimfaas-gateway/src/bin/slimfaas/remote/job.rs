@@ -113,6 +113,7 @@ impl JobItem {
     }
 }
 
+/// Runs a subcommand of `slimfaas job`, or lists the jobs if there is none.
 pub(super) async fn run(
     job: JobArguments,
     gateway: &GatewayConnection,

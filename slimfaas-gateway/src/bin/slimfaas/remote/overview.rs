@@ -46,6 +46,7 @@ pub(super) async fn list_functions(
     })
 }
 
+/// Prints a row for each function that has a queue.
 pub(super) async fn list_queues(gateway: &GatewayConnection, output: &OutputOptions) -> Result<()> {
     let functions = fetch_state(gateway).await?.functions;
 

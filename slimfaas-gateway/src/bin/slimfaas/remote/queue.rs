@@ -81,6 +81,8 @@ fn item_path(collection: &str, id: &str) -> Result<String> {
     Ok(format!("{collection}/{}", encoded(id)))
 }
 
+/// Runs a subcommand of `slimfaas queue`, or lists the queues if there is none. Each change prints
+/// a word of confirmation, such as "paused".
 pub(super) async fn run(
     arguments: QueueArguments,
     gateway: &GatewayConnection,

@@ -36,6 +36,7 @@ pub(super) fn save(runtime: &Runtime, target: &StoreTarget, file: &Path) -> Resu
 
 /// Replaces `file` once the new backup is verified and on disk.
 fn save_to_file(runtime: &Runtime, target: &StoreTarget, file: &Path) -> Result<BackupSummary> {
+    // The final rename would replace a link or a device instead of writing through it.
     if let Ok(metadata) = file.symlink_metadata() {
         ensure!(
             metadata.is_file(),
@@ -64,6 +65,7 @@ fn save_to_file(runtime: &Runtime, target: &StoreTarget, file: &Path) -> Result<
     }
 
     partial.persist(file).with_context(|| cannot_write(file))?;
+    // The rename is durable only once the directory is synced.
     File::open(dir)?
         .sync_all()
         .with_context(|| cannot_write(file))?;

@@ -81,6 +81,7 @@ impl StoreTarget {
         Ok(connect(&dir)?.is_some())
     }
 
+    /// Requests a backup or the status over HTTP, which offers no other operation.
     fn download<'a>(
         &self,
         runtime: &'a Runtime,
@@ -107,6 +108,7 @@ impl StoreTarget {
 
         match status {
             StatusCode::OK => Ok(body),
+            // The gateway hides these routes from callers without the token.
             StatusCode::NOT_FOUND => {
                 bail!("the gateway at {url} rejects the admin token, or has no store")
             }

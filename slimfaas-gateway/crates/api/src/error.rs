@@ -9,6 +9,7 @@ pub struct ProblemDetails {
     /// The cause, and what to do about it.
     pub detail: String,
     /// HTTP status code.
+    #[serde(default)]
     pub status: u16,
     /// Short summary of the kind of error.
     pub title: Option<String>,

@@ -54,6 +54,7 @@ pub fn run(options: &KafkaOptions) -> anyhow::Result<()> {
     result
 }
 
+/// Runs all bindings until a worker fails or a signal arrives; after a signal, drains them.
 async fn serve(options: &KafkaOptions) -> anyhow::Result<()> {
     let mut termination = Termination::listen().context("cannot listen for signals")?;
 
@@ -69,6 +70,7 @@ async fn serve(options: &KafkaOptions) -> anyhow::Result<()> {
     for binding in &options.bindings {
         start_binding(&mut workers, options, binding, &metrics, &watch);
     }
+    // The drain waits until every watch is dropped, including this one.
     drop(watch);
 
     tokio::select! {

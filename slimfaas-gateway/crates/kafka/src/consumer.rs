@@ -34,25 +34,26 @@ pub(crate) async fn run(
     gateway: Arc<GatewayClient>,
     mut stop: Watch,
 ) -> io::Result<()> {
-    let (sender, mut revoked) = mpsc::unbounded_channel();
-    let consumer: Arc<KafkaConsumer> = Arc::new(settings.connect(Some(sender))?);
+    let (revocation_sender, mut revocations) = mpsc::unbounded_channel();
+    let consumer: Arc<KafkaConsumer> = Arc::new(settings.connect(Some(revocation_sender))?);
     consumer
         .subscribe(&[&settings.binding.topic])
         .map_err(io::Error::other)?;
 
-    let mut assigned = Assigned::new(Arc::clone(&consumer), gateway);
-    let mut resume = interval(RESUME_INTERVAL);
+    let mut assignment = PartitionAssignment::new(Arc::clone(&consumer), gateway);
+    let mut resume_timer = interval(RESUME_INTERVAL);
     loop {
         tokio::select! {
             // A revocation is handled before the partition's next record, which may come from a new
             // assignment.
             biased;
-            Some(partitions) = revoked.recv() => assigned.revoke(&partitions),
+            Some(partitions) = revocations.recv() => assignment.revoke(&partitions),
             () = stop.signaled() => break,
-            Some(ended) = assigned.tasks.join_next() => {
-                unless_panicked(ended);
+            Some(task_result) = assignment.tasks.join_next() => {
+                unless_panicked(task_result);
             }
-            _ = resume.tick() => assigned.resume()?,
+            // Resumes paused partitions that have room for records again.
+            _ = resume_timer.tick() => assignment.resume()?,
             received = consumer.recv() => {
                 // Errors are reported by the client's context.
                 let Ok(message) = received else { continue };
@@ -61,17 +62,17 @@ pub(crate) async fn run(
                 let request = RecordRequest::new(&message, &settings.binding);
                 // Frees librdkafka's buffer before the wait for permits.
                 drop(message);
-                assigned.accept(request).await?;
+                assignment.accept(request).await?;
             }
         }
     }
 
-    assigned.finish(&mut stop).await;
+    assignment.finish(&mut stop).await;
     Ok(())
 }
 
 /// The partitions that this process reads.
-struct Assigned {
+struct PartitionAssignment {
     consumer: Arc<KafkaConsumer>,
     gateway: Arc<GatewayClient>,
     budget: Arc<Semaphore>,
@@ -79,7 +80,7 @@ struct Assigned {
     tasks: JoinSet<()>,
 }
 
-impl Assigned {
+impl PartitionAssignment {
     fn new(consumer: Arc<KafkaConsumer>, gateway: Arc<GatewayClient>) -> Self {
         Self {
             consumer,
@@ -108,7 +109,7 @@ impl Assigned {
             partition.is_paused = true;
             let list = partition_list(&self.gateway.binding, number);
             self.consumer.pause(&list).map_err(io::Error::other)?;
-            self.count_paused();
+            self.update_paused_gauge();
         }
         Ok(())
     }
@@ -144,7 +145,7 @@ impl Assigned {
         }
 
         if has_resumed {
-            self.count_paused();
+            self.update_paused_gauge();
         }
         Ok(())
     }
@@ -165,10 +166,10 @@ impl Assigned {
             }
         }
 
-        self.count_paused();
+        self.update_paused_gauge();
     }
 
-    fn count_paused(&self) {
+    fn update_paused_gauge(&self) {
         let paused = self
             .partitions
             .values()

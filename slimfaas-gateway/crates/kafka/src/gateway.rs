@@ -79,9 +79,25 @@ impl AsRef<[u8]> for TrackedBody {
 enum RecordOutcome {
     Delivered,
     /// The function failed, and the record was moved to its queue.
-    SetAside,
+    #[strum(serialize = "set_aside")]
+    MovedToQueue,
     /// The gateway rejected the record permanently.
     Skipped,
+}
+
+/// The synchronous delivery of a record, across its attempts.
+struct RecordCall<'a> {
+    record: &'a RecordRequest,
+    queue_route: &'a str,
+    function_failures: usize,
+    gateway_refusals: u32,
+}
+
+/// The state of a synchronous delivery after an attempt that the gateway did not refuse.
+enum CallProgress {
+    Done(RecordOutcome),
+    /// The function failed, and has retries left.
+    RetryAfter(Duration),
 }
 
 /// The result of one delivery attempt.
@@ -212,13 +228,14 @@ impl GatewayClient {
         metrics::count(&self.metrics.records, &self.binding, outcome.into());
     }
 
-    /// Delivers a record as an asynchronous call or an event.
+    /// Delivers a record as an asynchronous call or an event, and retries for as long as the
+    /// gateway accepts no records.
     async fn enqueue_or_publish(&self, record: &RecordRequest) -> RecordOutcome {
         // Kept during backoff: the holder of `retry_lock` must not wait for a blocked record's
         // permit.
         let _permit = self.acquire_permit().await;
         let mut retry_lock = None;
-        let mut waits = 0;
+        let mut backoffs = 0;
 
         loop {
             let result = self.send(&self.route, RouteKind::Async, record).await;
@@ -227,60 +244,85 @@ impl GatewayClient {
                 DeliveryVerdict::Rejected | DeliveryVerdict::Failed => {
                     return self.skip(record, &result);
                 }
-                DeliveryVerdict::Wait => self.report_wait(record, &result),
+                DeliveryVerdict::Wait => {
+                    self.warn_unavailable(record, &result);
+                    self.count_retry(&result);
+                }
             }
 
-            // The queue would reject all other records too, so only one retries. Subscribers may
-            // respond differently to each record.
-            if is_queued(&self.route) && retry_lock.is_none() {
+            // A queue that refuses this record refuses all others too, so only the holder of the
+            // lock retries. Events take no lock, since subscribers may respond differently to each.
+            if leads_to_queue(&self.route) && retry_lock.is_none() {
                 // No backoff here: the previous holder of the lock may have succeeded.
                 retry_lock = Some(self.retry_lock.lock().await);
             } else {
-                sleep(backoff(waits)).await;
-                waits += 1;
+                sleep(backoff(backoffs)).await;
+                backoffs += 1;
             }
         }
     }
 
-    /// Delivers a record as a synchronous call. If the function rejects it or keeps failing, the
-    /// record is set aside.
+    /// Delivers a record as a synchronous call, with a retry after each of [`RETRY_SECONDS`] if the
+    /// function fails. A record that it rejects or keeps failing on is moved to its queue.
     async fn call_function(&self, record: &RecordRequest, queue_route: &str) -> RecordOutcome {
-        let mut permit = self.acquire_permit().await;
-        let mut failures = 0;
-        let mut waits = 0;
+        let mut call = RecordCall {
+            record,
+            queue_route,
+            function_failures: 0,
+            gateway_refusals: 0,
+        };
 
         loop {
-            let result = self.send(&self.route, RouteKind::Sync, record).await;
-            let unavailable = match result.verdict {
-                DeliveryVerdict::Delivered => return RecordOutcome::Delivered,
-                DeliveryVerdict::Wait => result,
-                DeliveryVerdict::Failed if failures < RETRY_SECONDS.len() => {
-                    // The failure may be specific to this record, so others proceed meanwhile.
-                    drop(permit);
-                    self.count_wait(&result);
-                    let delay = Duration::from_secs(RETRY_SECONDS[failures]);
-                    sleep(delay.max(result.retry_after)).await;
-                    failures += 1;
-                    permit = self.acquire_permit().await;
-                    continue;
-                }
-                DeliveryVerdict::Failed | DeliveryVerdict::Rejected => {
-                    match self.set_aside(record, queue_route, &result).await {
-                        Ok(outcome) => return outcome,
-                        Err(queue_result) => queue_result,
-                    }
-                }
+            match self.call_when_available(&mut call).await {
+                CallProgress::Done(outcome) => return outcome,
+                // No permit is held here: the failure may be specific to this record, so other
+                // records proceed meanwhile.
+                CallProgress::RetryAfter(delay) => sleep(delay).await,
+            }
+        }
+    }
+
+    /// Attempts a call, with backoff for as long as the gateway accepts no records.
+    async fn call_when_available(&self, call: &mut RecordCall<'_>) -> CallProgress {
+        // Kept during backoff, since the gateway would refuse other records too.
+        let _permit = self.acquire_permit().await;
+
+        loop {
+            let refusal = match self.try_call(call).await {
+                Ok(progress) => return progress,
+                Err(refusal) => refusal,
             };
 
-            self.report_wait(record, &unavailable);
-            sleep(backoff(waits).max(unavailable.retry_after)).await;
-            waits += 1;
+            self.warn_unavailable(call.record, &refusal);
+            self.count_retry(&refusal);
+            sleep(backoff(call.gateway_refusals).max(refusal.retry_after)).await;
+            call.gateway_refusals += 1;
+        }
+    }
+
+    /// Calls the function once. Fails with the gateway's response while it accepts no records.
+    async fn try_call(&self, call: &mut RecordCall<'_>) -> Result<CallProgress, GatewayResult> {
+        let result = self.send(&self.route, RouteKind::Sync, call.record).await;
+
+        match result.verdict {
+            DeliveryVerdict::Delivered => Ok(CallProgress::Done(RecordOutcome::Delivered)),
+            DeliveryVerdict::Wait => Err(result),
+            DeliveryVerdict::Failed if call.function_failures < RETRY_SECONDS.len() => {
+                let delay = Duration::from_secs(RETRY_SECONDS[call.function_failures]);
+                call.function_failures += 1;
+                self.count_retry(&result);
+                Ok(CallProgress::RetryAfter(delay.max(result.retry_after)))
+            }
+            DeliveryVerdict::Failed | DeliveryVerdict::Rejected => self
+                .move_to_queue(call.record, call.queue_route, &result)
+                .await
+                .map(CallProgress::Done),
         }
     }
 
     /// Moves a record to the function's queue, which retries it and finally keeps it as a dead
     /// letter. Fails with the queue's response while the queue accepts no records.
-    async fn set_aside(
+    async fn move_to_queue(
         &self,
         record: &RecordRequest,
         queue_route: &str,
@@ -298,7 +340,7 @@ impl GatewayClient {
                     detail = failure.detail,
                     "the function failed; queued the record"
                 );
-                Ok(RecordOutcome::SetAside)
+                Ok(RecordOutcome::MovedToQueue)
             }
             DeliveryVerdict::Rejected | DeliveryVerdict::Failed => Ok(self.skip(record, &result)),
             DeliveryVerdict::Wait => Err(result),
@@ -321,7 +363,7 @@ impl GatewayClient {
         RecordOutcome::Skipped
     }
 
-    fn report_wait(&self, record: &RecordRequest, result: &GatewayResult) {
+    fn warn_unavailable(&self, record: &RecordRequest, result: &GatewayResult) {
         if self.may_warn() {
             tracing::warn!(
                 topic = self.binding.topic,
@@ -332,10 +374,9 @@ impl GatewayClient {
                 "the gateway is not accepting records; will retry"
             );
         }
-        self.count_wait(result);
     }
 
-    fn count_wait(&self, result: &GatewayResult) {
+    fn count_retry(&self, result: &GatewayResult) {
         metrics::count(&self.metrics.waits, &self.binding, result.status_label());
     }
 
@@ -353,7 +394,7 @@ impl GatewayClient {
 
     /// Sends a record, with its idempotency key if the route leads to the queue.
     async fn send(&self, route: &str, kind: RouteKind, record: &RecordRequest) -> GatewayResult {
-        if is_queued(route) {
+        if leads_to_queue(route) {
             let mut headers = record.headers.clone();
             headers.insert("idempotency-key", record.key.clone());
             headers.insert("slimfaas-idempotency-ttl", KEY_RETENTION_SECS.into());
@@ -376,7 +417,7 @@ impl GatewayClient {
         headers: HeaderMap,
         body: &Bytes,
     ) -> GatewayResult {
-        let limit = if is_queued(route) {
+        let limit = if leads_to_queue(route) {
             self.http_timeout
         } else {
             CALL_TIMEOUT
@@ -446,6 +487,6 @@ impl GatewayClient {
 }
 
 /// Returns whether the gateway responds on this route as soon as it has queued the request.
-fn is_queued(route: &str) -> bool {
+fn leads_to_queue(route: &str) -> bool {
     route.starts_with("/async-function/")
 }

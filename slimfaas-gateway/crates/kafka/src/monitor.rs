@@ -39,12 +39,13 @@ pub(crate) async fn run(
             () = stop.signaled() => return Ok(()),
             _ = checks.tick() => {}
         }
-        let measured = tokio::select! {
+        // A measurement blocks while the brokers are unreachable, which must not delay the drain.
+        let measurement = tokio::select! {
             () = stop.signaled() => return Ok(()),
-            measured = monitor.spawn_measurement() => measured.map_err(io::Error::other)?,
+            measurement = monitor.spawn_measurement() => measurement.map_err(io::Error::other)?,
         };
 
-        match measured {
+        match measurement {
             Ok(lag) => {
                 monitor.record(&lag);
                 monitor.wake_if_needed(&lag).await;
@@ -100,6 +101,7 @@ impl LagMonitor {
         let _ = self.gateway.metrics.pending.remove_label_values(&labels);
     }
 
+    /// Wakes a function that reads the topic itself, if its wake rule applies to `lag`.
     async fn wake_if_needed(&mut self, lag: &Lag) {
         let binding = &self.settings.binding;
         let DeliveryMode::Wake(rule) = &binding.delivery else {
@@ -127,6 +129,7 @@ impl LagMonitor {
                     error = format!("{error:#}"),
                     "failed to wake the function; will retry"
                 );
+                // Cancels the cooldown, so that the next check tries again.
                 self.wake_state.forget_wake();
             }
         }
@@ -150,17 +153,18 @@ fn measure(
         pending: 0,
         committed: 0,
     };
-    for element in committed.elements() {
-        element.error()?;
-        let (low, high) = consumer.fetch_watermarks(topic, element.partition(), timeout)?;
-        let next = match element.offset() {
-            Offset::Offset(next) => next.clamp(low, high),
+    for position in committed.elements() {
+        position.error()?;
+        let (low, high) = consumer.fetch_watermarks(topic, position.partition(), timeout)?;
+        let next_offset = match position.offset() {
+            // Retention or truncation may have removed the committed offset from the log.
+            Offset::Offset(next_offset) => next_offset.clamp(low, high),
             // Without a committed offset the group begins where its binding says.
             _ if settings.binding.starts_at_end => high,
             _ => low,
         };
-        lag.pending += high - next;
-        lag.committed += next;
+        lag.pending += high - next_offset;
+        lag.committed += next_offset;
     }
     Ok(lag)
 }

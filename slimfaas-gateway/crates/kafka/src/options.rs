@@ -349,6 +349,8 @@ impl<'v> OptionReader<'v> {
             .collect()
     }
 
+    /// Reads the binding with this number. Invalid fields are recorded as problems and get
+    /// placeholders, so that all problems are reported together.
     fn binding(&mut self, number: u32) -> Binding {
         let mode = self.keyword_or(&field_name(number, DELIVER), "wake");
         let is_event = mode == "event";

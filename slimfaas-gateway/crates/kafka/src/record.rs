@@ -39,7 +39,7 @@ pub(crate) fn headers(record: &RecordHead<'_>, event_type: &str) -> HeaderMap {
         .iter()
         .any(|(name, value)| marks_cloud_event(name, value));
     if !is_event {
-        add_event(&mut headers, record, event_type);
+        add_cloud_event_headers(&mut headers, record, event_type);
     }
     headers
 }
@@ -92,7 +92,8 @@ pub(crate) fn idempotency_key(record: &RecordHead<'_>, value: &[u8], group: &str
     HeaderValue::try_from(text).expect("hexadecimal digits are printable")
 }
 
-fn add_event(headers: &mut HeaderMap, record: &RecordHead<'_>, event_type: &str) {
+/// Adds the `ce-` headers that make a plain record a CloudEvent in binary mode.
+fn add_cloud_event_headers(headers: &mut HeaderMap, record: &RecordHead<'_>, event_type: &str) {
     let RecordHead {
         topic,
         partition,

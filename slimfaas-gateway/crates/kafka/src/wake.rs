@@ -26,12 +26,13 @@ pub(crate) enum TopicWakeReason {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WakeState {
     committed: Option<i64>,
-    active: Option<Tick>,
-    woken: Option<Tick>,
+    active_at: Option<Tick>,
+    woken_at: Option<Tick>,
 }
 
 impl WakeState {
-    /// Returns the reason to wake the function now. `committed` is the sum over all partitions.
+    /// Records the group's progress, and returns the reason to wake the function now, if any; a
+    /// wake starts the cooldown. `committed` is the sum of the offsets of all partitions.
     pub(crate) fn check(
         &mut self,
         rule: &WakeRule,
@@ -42,28 +43,28 @@ impl WakeState {
         let consumed = self.committed.map_or(0, |previous| committed - previous);
         self.committed = Some(committed);
         if consumed >= rule.min_consumed {
-            self.active = Some(now);
+            self.active_at = Some(now);
         }
 
-        if is_recent(self.woken, rule.cooldown, now) {
+        if is_recent(self.woken_at, rule.cooldown, now) {
             return None;
         }
 
         let has_pending = pending >= rule.min_pending;
-        let is_active = is_recent(self.active, rule.keep_alive, now);
+        let is_active = is_recent(self.active_at, rule.keep_alive, now);
         let reason = match (has_pending, is_active) {
             (true, true) => TopicWakeReason::PendingAndActivity,
             (true, false) => TopicWakeReason::Pending,
             (false, true) => TopicWakeReason::Activity,
             (false, false) => return None,
         };
-        self.woken = Some(now);
+        self.woken_at = Some(now);
         Some(reason)
     }
 
     /// Clears the cooldown after a failed wake, so that the next check retries.
     pub(crate) fn forget_wake(&mut self) {
-        self.woken = None;
+        self.woken_at = None;
     }
 }
 

@@ -203,8 +203,8 @@ impl AuthorityCache {
         &self.installations
     }
 
-    /// Schedules reviews of the current installations. `is_guarded` tells whether the kernel
-    /// already guards a pod of a namespace.
+    /// Updates the set of namespaces in which the installations are reviewed. `is_guarded` tells
+    /// whether the kernel already guards a pod of a namespace.
     pub(crate) fn track(
         &mut self,
         needed: &NeededNamespaces,
@@ -212,10 +212,13 @@ impl AuthorityCache {
         now: Instant,
     ) {
         for name in &needed.all {
+            // Namespaces with pods on this node are always reviewed. The others are only
+            // prefetched, while the cache has room.
             let has_room = self.namespaces.len() * self.installations.len() < PREFETCH_MAX;
             let may_add = has_room || needed.local.contains(name);
             if may_add && !self.namespaces.contains_key(name) {
                 let namespace = NamespaceReviews {
+                    // Guards that an earlier agent left stay until the reviews have decided.
                     inherited_at: is_guarded(name).then_some(now),
                     ..NamespaceReviews::default()
                 };
@@ -233,6 +236,7 @@ impl AuthorityCache {
             namespace.sync(&self.installations, now);
         }
 
+        // Unneeded reviews are kept for a while, in case the pods come back.
         self.namespaces
             .retain(|_, namespace| namespace.idle_since.is_none_or(|since| now < since + GRACE));
     }

@@ -55,6 +55,7 @@ struct HookState {
 }
 
 impl CapabilityReport {
+    /// Evaluates every requirement of the agent against the facts about this node.
     pub(crate) fn of(facts: &Facts) -> Self {
         let version = facts
             .kernel_release
@@ -228,6 +229,7 @@ fn user_namespace(facts: &Facts) -> Requirement {
     }
 }
 
+/// Checks that the root of the cgroup v2 hierarchy is mounted, and not just a subtree.
 fn cgroup_hierarchy(facts: &Facts) -> Requirement {
     let reason =
         "the programs attach to the root of its hierarchy and so see every process of the node";
@@ -241,17 +243,20 @@ fn cgroup_hierarchy(facts: &Facts) -> Requirement {
         return requirement.met(format!("whole hierarchy at {}", root.display()));
     }
 
-    let partial: Vec<String> = mounts
+    let subtree_mounts: Vec<String> = mounts
         .iter()
         .filter(|mount| mount.is_cgroup2())
         .map(|mount| mount.point.display().to_string())
         .collect();
-    if partial.is_empty() {
-        let next = "mount it (mount -t cgroup2 none /sys/fs/cgroup/unified), or mount the node's \
-                    into the agent's container";
-        requirement.unmet("not mounted", next)
+    if subtree_mounts.is_empty() {
+        let next_step = "mount it (mount -t cgroup2 none /sys/fs/cgroup/unified), or mount the \
+                         node's into the agent's container";
+        requirement.unmet("not mounted", next_step)
     } else {
-        let found = format!("only a part of the hierarchy at {}", partial.join(", "));
+        let found = format!(
+            "only a part of the hierarchy at {}",
+            subtree_mounts.join(", ")
+        );
         requirement.unmet(
             found,
             "mount the node's cgroup directory into the agent's container (hostPath)",
@@ -347,14 +352,14 @@ impl fmt::Display for HookState {
 
 impl fmt::Display for CapabilityReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let can = if self.identity_can_run {
+        let verdict = if self.identity_can_run {
             "can run"
         } else {
             "cannot run"
         };
         writeln!(
             f,
-            "In-kernel identity {can} on this node, according to its kernel version and this \
+            "In-kernel identity {verdict} on this node, according to its kernel version and this \
              process's permissions.\n"
         )?;
         for finding in &self.findings {

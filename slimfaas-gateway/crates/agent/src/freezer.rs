@@ -127,6 +127,7 @@ impl Freezer {
         counters: ArrivalCounters,
         thaws: ThawReports,
     ) -> io::Result<(Self, FreezerChannels)> {
+        // The watchdog thaws all pods as soon as this lock is released, even by a crash.
         let lock = watchdog::lock_as_agent(dir)?;
         let thawed = containers::thaw_all(root)?;
         if thawed > 0 {
@@ -294,8 +295,9 @@ impl FreezerWorker {
                 () = tokio::time::sleep_until(due) => {}
             }
 
+            // Checked after every event, so that a stream of events cannot starve the poll.
             if clock::now() >= self.next_poll {
-                self.poll();
+                self.poll_watchdog_and_pods();
             }
             self.step_due_pods();
             self.publish_reports();
@@ -355,7 +357,7 @@ impl FreezerWorker {
     }
 
     /// Polls for events that no packet reports: pending signals and the state of the watchdog.
-    fn poll(&mut self) {
+    fn poll_watchdog_and_pods(&mut self) {
         let now = clock::now();
         self.next_poll = now + POLL_INTERVAL;
 

@@ -44,7 +44,7 @@ const CLOSING_PERIOD: Duration = Duration::from_millis(250);
 /// works.
 const OUTAGE_GRACE: Duration = Duration::from_secs(15);
 /// Minimum interval between reports.
-const SPACING: Duration = Duration::from_millis(50);
+const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -239,7 +239,7 @@ impl GatewayLink {
     pub(crate) fn publish(&self, facts: NodeFacts) {
         let mut gateways = facts.gateways;
         gateways.sort_unstable();
-        let wanted: BTreeSet<&KnownGateway> = gateways
+        let current_gateways: BTreeSet<&KnownGateway> = gateways
             .chunk_by(|one, other| one.namespace == other.namespace)
             .flat_map(|in_namespace| in_namespace.iter().take(GATEWAYS_MAX))
             .collect();
@@ -251,8 +251,8 @@ impl GatewayLink {
         // Dropping a recipient aborts its task.
         state
             .recipients
-            .retain(|gateway, _| wanted.contains(gateway));
-        for gateway in wanted {
+            .retain(|gateway, _| current_gateways.contains(gateway));
+        for gateway in current_gateways {
             let recipient = state.recipients.entry(gateway.clone()).or_default();
             if recipient.task.is_empty() {
                 let reporter = Arc::clone(&self.reporter);
@@ -326,14 +326,15 @@ impl Drop for GatewayLink {
 }
 
 impl Reporter {
-    /// Reports to one gateway until the task is aborted.
+    /// Reports to one gateway until the task is aborted. Empty reports are sent only as heartbeats.
+    /// After a failure, a fresh report is built without waiting for a change.
     async fn run(self: Arc<Self>, gateway: KnownGateway) {
         let mut failures = 0;
         let mut next_heartbeat = clock::now();
 
         loop {
             let pods = gateway.visible_pods(&self.freezer.reports.borrow());
-            let urgent = self.traffic.borrow().urgent(&gateway);
+            let urgent_traffic = self.traffic.borrow().urgent(&gateway);
             let report = self.take_report(&gateway, &pods);
 
             if has_content(&report) || clock::now() >= next_heartbeat {
@@ -350,8 +351,10 @@ impl Reporter {
                 next_heartbeat = clock::now() + IDLE_PERIOD;
             }
 
-            sleep(SPACING).await;
-            self.wait_for_next_report(&gateway, &pods, &urgent).await;
+            // The pause merges a burst of changes into one report.
+            sleep(REPORT_INTERVAL_MIN).await;
+            self.wait_for_next_report(&gateway, &pods, &urgent_traffic)
+                .await;
         }
     }
 

@@ -151,13 +151,13 @@ impl Kernel {
     pub fn guard(&mut self, parents: &BTreeMap<u64, PathBuf>) -> Result<(), KernelError> {
         let fd = GUARD.fd(&self.ebpf)?;
         let prefix = format!("{}-", GUARD.name);
-        let wanted: BTreeMap<String, &Path> = parents
+        let desired_links: BTreeMap<String, &Path> = parents
             .iter()
             .map(|(id, path)| (format!("{prefix}{id}"), path.as_path()))
             .collect();
 
         let mut first_error = None;
-        for (link, path) in &wanted {
+        for (link, path) in &desired_links {
             if self.links.has(link) {
                 continue;
             }
@@ -169,7 +169,7 @@ impl Kernel {
         }
 
         for link in self.links.with_prefix(&prefix) {
-            if wanted.contains_key(&link) {
+            if desired_links.contains_key(&link) {
                 continue;
             }
             if let Err(error) = self.links.remove(&link) {

@@ -56,7 +56,7 @@ pub(crate) struct ObservedState {
     /// Deleted pods whose cgroups still exist. After a forced deletion, processes keep running and
     /// stay guarded.
     deleted: BTreeSet<Arc<str>>,
-    listed: BTreeSet<AgentWatch>,
+    synced_watches: BTreeSet<AgentWatch>,
     /// The watch of pods has failed, and has delivered nothing since.
     pub(crate) is_stale: bool,
     /// Number of pods that were dropped because the cache was full.
@@ -82,17 +82,23 @@ impl ObservedState {
         self.update_staleness(&change);
 
         match change {
-            NodeChange::Pod(pod) => return self.put_pod(pod),
-            NodeChange::Gone(watch, uid) => return self.remove(watch, uid),
+            NodeChange::Pod(pod) => self.put_pod(pod),
+            NodeChange::Gone(watch, uid) => self.remove(watch, uid),
             // A slice matters only if its namespace is new, and needs access reviews.
-            NodeChange::Slice(uid, slice) => return self.services.put_slice(uid, *slice),
+            NodeChange::Slice(uid, slice) => self.services.put_slice(uid, *slice),
             // Services only affect the redirects, which are planned periodically.
             NodeChange::Service(uid, service) => {
                 self.services.put_service(uid, *service);
-                return false;
+                false
             }
-            NodeChange::Installation(uid, installation) => self.authority.put(uid, installation),
-            NodeChange::Secret(uid, secret) => self.secret.put(uid, secret),
+            NodeChange::Installation(uid, installation) => {
+                self.authority.put(uid, installation);
+                true
+            }
+            NodeChange::Secret(uid, secret) => {
+                self.secret.put(uid, secret);
+                true
+            }
             NodeChange::Own {
                 watch,
                 uid,
@@ -102,13 +108,15 @@ impl ObservedState {
                 if watch == AgentWatch::DaemonSet {
                     self.is_kernel_log_enabled = enables_log;
                 }
+                true
             }
             NodeChange::Listed(watch) => {
-                self.listed.insert(watch);
+                self.synced_watches.insert(watch);
+                true
             }
-            NodeChange::Failed(..) => {}
+            // The list of pods may just have become stale.
+            NodeChange::Failed(..) => true,
         }
-        true
     }
 
     fn update_staleness(&mut self, change: &NodeChange) {
@@ -257,7 +265,9 @@ impl ObservedState {
     }
 
     fn has_listed(&self, watches: [AgentWatch; 2]) -> bool {
-        watches.iter().all(|watch| self.listed.contains(watch))
+        watches
+            .iter()
+            .all(|watch| self.synced_watches.contains(watch))
     }
 
     /// Returns the pods of all nodes.
@@ -336,10 +346,10 @@ impl ObservedState {
     /// Describes the inputs that a complete policy still lacks.
     pub(crate) fn pending(&self) -> Vec<&'static str> {
         let mut pending = Vec::new();
-        if !self.listed.contains(&AgentWatch::Pods) {
+        if !self.synced_watches.contains(&AgentWatch::Pods) {
             pending.push("the list of pods");
         }
-        if !self.listed.contains(&AgentWatch::Installations) {
+        if !self.synced_watches.contains(&AgentWatch::Installations) {
             pending.push("the list of the gateways' ServiceAccounts");
         }
         if !self.authority.is_settled() {

@@ -78,6 +78,7 @@ impl NodePolicy {
         cgroup: CgroupId,
         salt: Key,
     ) {
+        // Workloads whose identities collide get none, so that neither gains the other's access.
         let function = if self.contested.contains(&pod.owner) {
             Identity::NONE
         } else {
@@ -236,8 +237,8 @@ fn guard_flags(access: &PodAccess) -> GuardFlags {
     }
 }
 
-/// Returns the rules of a function's pod. Exclusions come first, so that exceeding the pod's share
-/// only drops grants.
+/// Returns the rules of a function's pod. Exclusions come first, because the list is truncated to a
+/// limit per pod, which must drop grants rather than exclusions.
 fn rules(
     observed: &ObservedState,
     settings: &PolicySettings,

@@ -204,6 +204,8 @@ impl ObservedServices {
             self.addresses.clear();
             return;
         }
+        // An address stays redirected for a while after its pod is gone, since clients may have
+        // cached it.
         self.addresses
             .retain(|_, (_, last_seen)| now < *last_seen + ADDRESS_LINGER);
 
@@ -246,6 +248,7 @@ impl ObservedServices {
         let pod_port = slice.pod_port?;
 
         let mut redirects = Vec::new();
+        // The addresses of the Service belong to no pod, so their redirects name no function.
         for destination in service_destinations(service, &slice.port_names)? {
             let redirect = PlannedRedirect {
                 gateway,

@@ -51,7 +51,7 @@ const FAST_SCAN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after writing the Secret, in which the watch reports the result.
 const SECRET_PAUSE: Duration = Duration::from_secs(2);
 /// Maximum number of watch events that are applied together.
-const BATCH: usize = 512;
+const EVENTS_PER_BATCH: usize = 512;
 
 /// The command line of `slimfaas-agent run`.
 #[derive(clap::Args)]
@@ -289,9 +289,9 @@ struct Agent {
     /// last policy.
     is_attached: bool,
     /// The observed state has changed since the last successful update of the maps.
-    is_behind: bool,
+    needs_reconcile: bool,
     /// Number of updates that the kernel has rejected.
-    refused: u64,
+    failed_updates: u64,
     fast_scan_until: Instant,
 }
 
@@ -322,31 +322,32 @@ impl Agent {
             callers: CallerCounts::new(),
             status: Arc::default(),
             is_attached: false,
-            is_behind: true,
-            refused: 0,
+            needs_reconcile: true,
+            failed_updates: 0,
             fast_scan_until: clock::now(),
             kernel,
         })
     }
 
-    /// Reconciles until termination was requested and its cause is known. Requests to the API
-    /// server run in tasks, because a new pod must be identified before its first connection.
+    /// Keeps the kernel in sync with the API server until the agent terminates. Requests to the API
+    /// server run in tasks, so that they never delay the identity of a new pod.
     async fn run(
         &mut self,
         api: &NodeApi,
         node: &str,
         mut termination: Termination,
     ) -> Result<(), AgentError> {
-        let mut changes = api.follow(node).ready_chunks(BATCH);
+        let mut changes = api.follow(node).ready_chunks(EVENTS_PER_BATCH);
         let mut reviews = JoinSet::new();
         let mut secret_writes = JoinSet::new();
-        let mut last = LastRuns::at(clock::now());
+        let mut last_runs = LastRuns::at(clock::now());
         let mut signaled_at = None;
 
         loop {
-            let next_review = self.start_review(api, &mut reviews);
+            let next_review = self.start_access_review(api, &mut reviews);
             self.repair_secret(api, &mut secret_writes);
-            let next_timer = (last.scan + self.scan_period()).min(last.traffic + TRAFFIC_PERIOD);
+            let next_timer =
+                (last_runs.scan + self.scan_period()).min(last_runs.traffic + TRAFFIC_PERIOD);
 
             tokio::select! {
                 biased; // termination first, and timers only after all events
@@ -354,8 +355,9 @@ impl Agent {
                     signaled_at = Some(clock::now());
                 }
                 Some(Ok((request, result))) = reviews.join_next() => {
-                    self.record_review(&request, result);
+                    self.record_access_review(&request, result);
                 }
+                // The task logs its result; reaping it allows the next repair.
                 Some(_ended) = secret_writes.join_next() => {}
                 Some(batch) = changes.next() => {
                     for change in batch {
@@ -367,35 +369,43 @@ impl Agent {
             }
 
             let now = clock::now();
+            // After a signal the watches run a little longer: only the deletion of the agent's
+            // Kubernetes objects tells an uninstall from a restart.
             if signaled_at.is_some_and(|at| self.observed.agent_objects.may_exit(now - at)) {
                 return Ok(());
             }
-            self.run_due_work(&mut last, now).await?;
+            self.run_due_work(&mut last_runs, now).await?;
         }
     }
 
     /// Reconciles if necessary, and does the periodic work that is due.
-    async fn run_due_work(&mut self, last: &mut LastRuns, now: Instant) -> Result<(), KernelError> {
-        if now >= last.scan + self.scan_period() {
+    async fn run_due_work(
+        &mut self,
+        last_runs: &mut LastRuns,
+        now: Instant,
+    ) -> Result<(), KernelError> {
+        if now >= last_runs.scan + self.scan_period() {
             if let Err(error) = self.scan_cgroups().await {
                 tracing::warn!(%error, "failed to scan cgroups; new pods have no identity yet");
             }
-            last.scan = clock::now();
+            // Counted from the end, so that slow scans do not run back to back.
+            last_runs.scan = clock::now();
         }
 
-        if self.is_behind {
+        if self.needs_reconcile {
+            // Fails only if the programs cannot be attached, without which the agent is useless.
             self.reconcile()?;
         }
 
-        if now >= last.traffic + TRAFFIC_PERIOD {
-            last.traffic = now;
+        if now >= last_runs.traffic + TRAFFIC_PERIOD {
+            last_runs.traffic = now;
             if let Err(error) = self.update_traffic() {
                 tracing::error!(%error, "failed to count or redirect connections; will retry");
             }
         }
 
-        if now >= last.status + SCAN_PERIOD {
-            last.status = now;
+        if now >= last_runs.status + SCAN_PERIOD {
+            last_runs.status = now;
             if let Err(error) = self.renew_settings().and_then(|()| self.read_callers()) {
                 tracing::error!(%error, "failed to access BPF maps; will retry");
             }
@@ -418,16 +428,18 @@ impl Agent {
         Ok(())
     }
 
-    fn record_review(&mut self, request: &ReviewRequest, result: ReviewResult) {
+    fn record_access_review(&mut self, request: &ReviewRequest, result: ReviewResult) {
         let now = clock::now();
         let has_changed = self.observed.authority.record(request, result, now);
         if has_changed {
-            self.is_behind = true;
+            self.needs_reconcile = true;
         }
     }
 
+    /// Records a watch event, and requests a reconciliation if it may affect the policy.
     fn observe(&mut self, change: NodeChange, node: &str) {
         match &change {
+            // The pod's cgroup may appear soon, and must be found before its first connection.
             NodeChange::Pod(pod) if *pod.node == *node => {
                 self.fast_scan_until = clock::now() + FAST_SCAN_TIMEOUT;
             }
@@ -452,13 +464,13 @@ impl Agent {
 
         let affects_policy = self.observed.apply(change);
         if affects_policy {
-            self.is_behind = true;
+            self.needs_reconcile = true;
         }
     }
 
     /// Starts the next SubjectAccessReview, one at a time. Returns its time instead if it is not
     /// due yet.
-    fn start_review(
+    fn start_access_review(
         &self,
         api: &NodeApi,
         running: &mut JoinSet<(ReviewRequest, ReviewResult)>,
@@ -509,7 +521,7 @@ impl Agent {
 
         let has_changed = self.observed.set_cgroups(found);
         if has_changed {
-            self.is_behind = true;
+            self.needs_reconcile = true;
         }
         Ok(())
     }
@@ -525,7 +537,7 @@ impl Agent {
         };
 
         self.enforce(planned);
-        if self.is_behind {
+        if self.needs_reconcile {
             // The kernel has rejected a change, so there is nothing to attach or report yet.
             return Ok(());
         }
@@ -574,10 +586,10 @@ impl Agent {
     fn count_connections(&self) {
         let cgroups = self.observed.cgroups.pods.values();
         let existing: BTreeSet<_> = cgroups.map(|cgroup| cgroup.id).collect();
-        let wanted = self.counted_pods().map(|(_, cgroup)| cgroup);
+        let pods_to_count = self.counted_pods().map(|(_, cgroup)| cgroup);
 
         let counts = &self.kernel.connections;
-        if let Err(error) = counts.follow(wanted, |cgroup| existing.contains(&cgroup)) {
+        if let Err(error) = counts.reconcile(pods_to_count, |cgroup| existing.contains(&cgroup)) {
             tracing::error!(
                 %error,
                 "failed to count the connections of a pod; it may be stopped while in use"
@@ -609,13 +621,13 @@ impl Agent {
     /// Writes the maps, and stays behind if the kernel rejects a change.
     fn write_maps(&mut self, maps: MapContents) {
         let Err(error) = self.try_write_maps(&maps) else {
-            self.is_behind = false;
+            self.needs_reconcile = false;
             self.enforced.maps = maps;
             return;
         };
 
-        self.is_behind = true;
-        self.refused += 1;
+        self.needs_reconcile = true;
+        self.failed_updates += 1;
         tracing::error!(%error, "failed to update BPF maps; will retry");
 
         // Some of the changes may have taken effect.
@@ -690,7 +702,8 @@ impl Agent {
         Some(report)
     }
 
-    /// Writes the redirects, and returns the closings that they confirm.
+    /// Writes the redirects to the kernel. Returns confirmations for the gateways, which wait until
+    /// a function's traffic is redirected before they stop its pods.
     fn update_redirects(&mut self) -> Result<Vec<ConfirmedClosing>, KernelError> {
         let gateways = self.link.working_gateways();
         let plan = self.observed.plan_redirects(
@@ -702,19 +715,21 @@ impl Agent {
             clock::now(),
         );
 
+        // The keyring is present here: no redirect is written before a policy was planned.
         let keyring = self.observed.secret.keyring;
         let salt = keyring.map(|keyring| keyring.salt()).unwrap_or_default();
-        let mut wanted = BTreeMap::new();
+        let mut entries = BTreeMap::new();
         for (destination, redirect) in plan.redirects {
             let gateway = redirect.gateway;
             let function = match &redirect.function {
                 Some(owner) => policy::identity(salt, owner),
+                // The destination is a Service rather than a pod.
                 None => Identity::NONE,
             };
-            wanted.insert(destination, KernelRedirect { gateway, function });
+            entries.insert(destination, KernelRedirect { gateway, function });
         }
 
-        self.kernel.redirects.set(&wanted)?;
+        self.kernel.redirects.set(&entries)?;
         Ok(plan.closings)
     }
 
@@ -764,6 +779,8 @@ impl Agent {
         pending
     }
 
+    /// Replaces the snapshot behind `/ready` and `/metrics`. Unreadable kernel counters are left
+    /// empty, so that they do not affect readiness.
     fn publish_status(&self) {
         let maps = &self.enforced.maps;
         let guards = maps
@@ -783,7 +800,7 @@ impl Agent {
             contested: self.enforced.contested.len(),
             evicted: self.observed.evicted,
             awaited: self.observed.awaited(),
-            refused: self.refused,
+            refused: self.failed_updates,
             redirects: self.kernel.redirects.destinations(),
             redirected: self.kernel.redirects.connections(),
             key_generation: maps.keys.generation,

@@ -49,6 +49,8 @@ impl Clients {
             return Ok(ClientPresence::Absent);
         }
 
+        // The kernel's counts miss connections that were opened before counting began, so the pod's
+        // sockets are searched until none of those is left.
         let Some(ports) = self.poll_search(proc, process)? else {
             return Ok(ClientPresence::Pending);
         };

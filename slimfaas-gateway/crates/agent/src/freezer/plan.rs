@@ -181,6 +181,8 @@ impl FreezePlan {
         step
     }
 
+    /// Freezes the pod after a full period without traffic or CPU usage. `quiet` is the sample that
+    /// began the current period, and `since` is when the first period began.
     fn step_quieting(
         &mut self,
         quiet: ActivitySample,
@@ -189,12 +191,12 @@ impl FreezePlan {
         times: FreezeTimes,
     ) -> FreezeStep {
         let now = sample.at;
-        let restarted = FreezePhase::Quieting {
+        let new_period = FreezePhase::Quieting {
             quiet: sample,
             since,
         };
         if is_used(quiet.arrivals, sample.arrivals) {
-            self.phase = restarted;
+            self.phase = new_period;
             return FreezeStep::Wait(self.postpone(now, times, FreezeBlocker::Traffic));
         }
 
@@ -206,16 +208,19 @@ impl FreezePlan {
         // CPU usage is averaged over the whole period, so a brief spike does not restart it.
         let cpu_time = sample.cpu_time.saturating_sub(quiet.cpu_time);
         if cpu_time > quiet_for / IDLE_CPU_DIVISOR {
-            self.phase = restarted;
+            self.phase = new_period;
             return FreezeStep::Wait(self.postpone(now, times, FreezeBlocker::CpuUsage));
         }
 
+        // An exec command only delays the freeze; it does not restart the period.
         if sample.has_command {
             return FreezeStep::Wait(self.postpone(now, times, FreezeBlocker::ExecCommand));
         }
         FreezeStep::Freeze
     }
 
+    /// Thaws a frozen pod on any activity, and otherwise pages it out when that is due. `arrivals`
+    /// are the pod's packet counts at the time of the freeze.
     fn step_frozen(
         &mut self,
         arrivals: Arrivals,
@@ -229,6 +234,8 @@ impl FreezePlan {
             return FreezeStep::Thaw;
         }
 
+        // After a visit (a probe, a scrape or an exec command) the pod is frozen again without a
+        // new quiet period.
         if is_visited(arrivals, sample) {
             self.phase = FreezePhase::Visited(Visit {
                 arrivals: sample.arrivals,
@@ -253,6 +260,8 @@ impl FreezePlan {
         }
     }
 
+    /// Freezes a pod again shortly after the probe, scrape or exec command that it was thawed for.
+    /// A request, or a visit that does not end, requires a full quiet period instead.
     fn step_visited(
         &mut self,
         mut visit: Visit,

@@ -159,15 +159,15 @@ impl ManagedPod {
         }
     }
 
-    /// Returns the delay until the next step.
+    /// Samples the pod and executes the steps of its plan. Returns the delay until the next sample.
     fn try_step(
         &mut self,
         counters: &mut ArrivalCounters,
         permission: FreezePermission,
         settings: &FreezerSettings,
     ) -> Result<Duration, FreezeError> {
-        // Counting starts while the pod is in use, because a collector is recognized only by its
-        // SYN.
+        // Packets are counted even while the pod may not be frozen, because the connection of a
+        // metrics collector is recognized only by its SYN.
         let containers = self.ensure_tracked(counters)?;
         if self.plan.is_awake() && permission == FreezePermission::Withheld {
             return Ok(AWAKE_POLL_INTERVAL);
@@ -185,6 +185,7 @@ impl ManagedPod {
                 FreezeStep::Freeze => {
                     return self.freeze_if_unused(&containers, counters, sample, settings);
                 }
+                // These two steps yield no delay, so the plan is asked again in its new phase.
                 FreezeStep::Thaw => {
                     containers.thaw()?;
                     self.cancel_page_out();
@@ -242,6 +243,7 @@ impl ManagedPod {
         before: ActivitySample,
         settings: &FreezerSettings,
     ) -> Result<Duration, FreezeError> {
+        // Any process will do, since all share the pod's network namespace.
         let Some(&process) = containers.first_processes().first() else {
             return Err(FreezeError::ProcessesHidden);
         };
@@ -258,9 +260,9 @@ impl ManagedPod {
 
         // Collectors never disconnect, so only CPU usage shows that a scrape is being answered.
         if connections::open(counts.scrapes) > 0 {
-            let earlier = self.cpu_time;
+            let previous_cpu_time = self.cpu_time;
             self.cpu_time = containers.cpu_time()?;
-            if self.cpu_time > earlier + SCRAPE_CPU_TIME {
+            if self.cpu_time > previous_cpu_time + SCRAPE_CPU_TIME {
                 return Ok(self.plan.aborted(before, settings.times, None));
             }
         }
@@ -301,15 +303,18 @@ impl ManagedPod {
         containers.thaw()?;
         let sample = self.sample(containers, counters, &settings.proc)?;
         if has_stopped {
+            // A packet raced with the freeze, which is no lasting reason against freezing.
             return Ok(self.plan.aborted(sample, settings.times, None));
         }
 
-        // Each attempt stalls the other processes, so this waits longer than the plan would.
+        // A process did not stop in time. Each attempt stalls the pod's other processes, so the
+        // plan's delay is replaced by a longer one.
         let blocker = Some(FreezeBlocker::UnstoppableProcess);
         self.plan.aborted(sample, settings.times, blocker);
         Ok(RETRY_DELAY)
     }
 
+    /// Reads the pod's packet counts and CPU time, and whether an exec command runs in it.
     fn sample(
         &mut self,
         containers: &Containers,
@@ -329,7 +334,8 @@ impl ManagedPod {
             return Err(FreezeError::TooManyProcesses);
         }
 
-        // The search reads a file for each process, so it is skipped while they stay the same.
+        // Looking for exec commands reads a file per process, so it is skipped while the processes
+        // are those of the last sample without a command.
         let has_command =
             processes != self.regular_processes && containers.has_command(proc, &processes);
         if !has_command {

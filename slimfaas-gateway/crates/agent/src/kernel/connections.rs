@@ -32,7 +32,7 @@ impl ConnectionCounts {
 
     /// Starts to count `pods`. A count lasts while its cgroup `exists`, since a new one would miss
     /// open connections.
-    pub(crate) fn follow(
+    pub(crate) fn reconcile(
         &self,
         pods: impl Iterator<Item = u64>,
         exists: impl Fn(u64) -> bool,

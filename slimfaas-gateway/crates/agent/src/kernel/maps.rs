@@ -193,6 +193,7 @@ impl Maps {
         Ok(forgers.collect())
     }
 
+    /// Returns the counts of connections that the guard has dropped, in a stable order.
     pub(super) fn denials(&self) -> Result<Vec<KernelDenial>, KernelError> {
         let now = now();
         let mut denials = Vec::new();

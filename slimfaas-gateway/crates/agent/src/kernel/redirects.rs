@@ -43,17 +43,17 @@ impl Redirects {
     /// Makes the map contain exactly these redirects. Call it at least every few seconds.
     pub(crate) fn set(
         &mut self,
-        wanted: &BTreeMap<SocketAddr, KernelRedirect>,
+        desired: &BTreeMap<SocketAddr, KernelRedirect>,
     ) -> Result<(), KernelError> {
         let obsolete = self
             .written
-            .extract_if(.., |from, _| !wanted.contains_key(from));
+            .extract_if(.., |from, _| !desired.contains_key(from));
         for (from, _) in obsolete {
             self.map.remove(&destination(from).to_bytes())?;
         }
 
         let now = now();
-        for (&from, &redirect) in wanted {
+        for (&from, &redirect) in desired {
             if !self.is_fresh(from, redirect, now) {
                 self.write(from, redirect, now)?;
             }

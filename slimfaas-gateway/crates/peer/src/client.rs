@@ -91,7 +91,8 @@ impl PeerClient {
         }
     }
 
-    /// Returns the current link, or starts one.
+    /// Returns the link to a peer. Starts a new one if there is none, it was retired, or the
+    /// backoff after its failure has ended.
     fn link(&self, address: SocketAddr, class: TrafficClass) -> Result<Arc<PeerLink>, NotDone> {
         let mut links = self.0.links.lock();
         if self.0.closing.load(Ordering::Relaxed) {
@@ -103,6 +104,7 @@ impl PeerClient {
             match &*link.state.borrow() {
                 LinkState::Retired => {}
                 LinkState::Failed { until, backoff, .. } if *until <= clock::now() => {
+                    // The new link inherits the backoff, so that delays grow with each failure.
                     next_backoff = backoff.clone();
                 }
                 // This includes a link that is backing off, whose calls fail immediately.

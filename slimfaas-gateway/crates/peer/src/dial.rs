@@ -38,11 +38,11 @@ impl Dialer {
         let peer = link.address;
         let (stream, negotiated) = match self.connect(&link).await {
             Ok(connected) => connected,
-            Err(error) => return self.fail(&link, &error),
+            Err(error) => return self.record_failure(&link, &error),
         };
         tracing::debug!(%peer, "connected to peer");
 
-        match self.transfer(&link, stream, negotiated).await {
+        match self.run_connection(&link, stream, negotiated).await {
             Ok(()) => tracing::debug!(%peer, "closed connection to peer"),
             Err(reason) => tracing::info!(%peer, %reason, "lost connection to peer"),
         }
@@ -50,16 +50,17 @@ impl Dialer {
     }
 
     /// Records a failed attempt, and makes the link's calls fail until its backoff ends.
-    fn fail(&self, link: &PeerLink, reason: &HandshakeError) {
+    fn record_failure(&self, link: &PeerLink, reason: &HandshakeError) {
         let mut backoff = link.backoff.clone();
         let delay = backoff.next_delay();
 
+        // An I/O error means that the peer is unreachable, not that authentication failed.
         if !matches!(reason, HandshakeError::Io(_)) {
             self.stats
                 .handshakes_failed_outgoing
                 .fetch_add(1, Ordering::Relaxed);
         }
-        // A missing key is logged by its source.
+        // An outage is logged once. A missing key is already logged where the keys are read.
         let is_first_failure = delay == BACKOFF_MIN;
         if is_first_failure && !matches!(reason, HandshakeError::NoKey) {
             tracing::warn!(peer = %link.address, %reason, "failed to connect to peer; will retry");
@@ -107,14 +108,14 @@ impl Dialer {
     }
 
     /// Runs HTTP/2 on an authenticated connection until it ends.
-    async fn transfer(
+    async fn run_connection(
         &mut self,
         link: &PeerLink,
         stream: net::TcpStream,
         negotiated: Negotiated,
     ) -> Result<(), ConnectionError> {
         let stats = Arc::clone(&self.stats);
-        let _open = InProgress::count(&stats.outgoing);
+        let _connection_gauge = InProgress::count(&stats.outgoing);
 
         let stream = EncryptedStream::new(stream, negotiated.session, &stats);
         let mut builder = wire::configured!(Builder::new());
@@ -126,16 +127,16 @@ impl Dialer {
         link.open(sender);
 
         let pings = connection.ping_pong().expect("taken once");
-        let retire = self.retire_when_stale(link, &negotiated.key);
-        // `FuturesUnordered` polls the timers only when they were woken themselves, not for each
-        // call.
+        let retirement = self.retire_when_stale(link, &negotiated.key);
+        // This task wakes for every call, and `FuturesUnordered` avoids polling the timers each
+        // time. Only the keep-alive can resolve: a retired connection runs until its calls end.
         let mut timers = FuturesUnordered::from_iter([
             wire::keep_alive(pings).left_future(),
-            retire.right_future(),
+            retirement.right_future(),
         ]);
         tokio::select! {
             biased; // a reply that has arrived counts, whatever happens to the connection
-            ended = connection => Ok(ended?),
+            result = connection => Ok(result?),
             Some(error) = timers.next() => Err(error),
         }
     }

@@ -112,10 +112,10 @@ pub(crate) async fn initiate(
     let mut hello = Vec::with_capacity(VERSIONS_BYTES + name.len());
     ours.write(&mut hello);
     hello.extend_from_slice(name.as_bytes());
-    let (mut handshake, first) = Handshake::initiate(key.bytes(), &hello);
-    send(stream, &first).await?;
+    let (mut handshake, sealed_hello) = Handshake::initiate(key.bytes(), &hello);
+    send(stream, &sealed_hello).await?;
 
-    let second = match receive(stream, SECOND_BYTES).await {
+    let sealed_welcome = match receive(stream, SECOND_BYTES).await {
         // A peer that cannot decrypt the first message closes the connection without a reply.
         Err(HandshakeError::Io(error)) if is_close(&error) => {
             return Err(HandshakeError::KeyRejected);
@@ -123,7 +123,7 @@ pub(crate) async fn initiate(
         result => result?,
     };
     let welcome = handshake
-        .read(&second)
+        .read(&sealed_welcome)
         .map_err(|_forged| HandshakeError::NotAuthentic)?;
 
     let (version, theirs) = parse_welcome(&welcome).ok_or(HandshakeError::NotAuthentic)?;
@@ -134,6 +134,7 @@ pub(crate) async fn initiate(
     Ok(Negotiated {
         session: handshake.finish(),
         key: key.clone(),
+        // Only the initiator sends its name, so this side learns none.
         caller: "".into(),
     })
 }
@@ -145,9 +146,10 @@ pub(crate) async fn respond(
     keys: &Keys,
     ours: Versions,
 ) -> Result<Negotiated, HandshakeError> {
-    let first = receive(stream, FIRST_BYTES_MAX).await?;
+    let sealed_hello = receive(stream, FIRST_BYTES_MAX).await?;
+    // During a key rotation, the initiator may use any of the accepted keys.
     let decrypted = keys.all().iter().find_map(|key| {
-        let (handshake, hello) = Handshake::respond(key.bytes(), &first).ok()?;
+        let (handshake, hello) = Handshake::respond(key.bytes(), &sealed_hello).ok()?;
         Some((key, handshake, hello))
     });
     let (key, mut handshake, hello) = decrypted.ok_or(HandshakeError::Unauthenticated)?;
@@ -158,8 +160,8 @@ pub(crate) async fn respond(
     let version = ours.agree(theirs);
     let mut welcome = version.unwrap_or(NO_COMMON_VERSION).to_be_bytes().to_vec();
     ours.write(&mut welcome);
-    let second = handshake.write(&welcome);
-    send(stream, &second).await?;
+    let sealed_welcome = handshake.write(&welcome);
+    send(stream, &sealed_welcome).await?;
     if version.is_none() {
         return Err(HandshakeError::Version { ours, theirs });
     }

@@ -202,38 +202,40 @@ fn listen_exclusively(address: SocketAddr) -> io::Result<(std::net::TcpListener,
 async fn run_links(
     dialer: Dialer,
     client: &PeerClient,
-    mut links: mpsc::UnboundedReceiver<Arc<PeerLink>>,
+    mut new_links: mpsc::UnboundedReceiver<Arc<PeerLink>>,
     mut membership: watch::Receiver<Arc<[Peer]>>,
     mut drain: drain::Watch,
 ) {
-    let mut running = JoinSet::new();
+    let mut link_tasks = JoinSet::new();
     let mut members = BTreeSet::new();
+    // Makes the loop read the initial members.
     membership.mark_changed();
 
     loop {
         tokio::select! {
             biased; // links end before new ones start
             () = drain.signaled() => break,
-            Some(ended) = running.join_next() => {
-                workers::unless_panicked(ended);
+            Some(task_result) = link_tasks.join_next() => {
+                workers::unless_panicked(task_result);
             }
             Ok(()) = membership.changed() => {
                 let current = addresses(&membership.borrow_and_update());
-                for former in members.difference(&current) {
-                    client.leave(*former);
+                for former_member in members.difference(&current) {
+                    client.leave(*former_member);
                 }
                 members = current;
             }
-            Some(link) = links.recv() => {
-                running.spawn(dialer.clone().run(link));
+            Some(link) = new_links.recv() => {
+                link_tasks.spawn(dialer.clone().run(link));
             }
         }
     }
 
+    // Retires every link; each ends once its running calls have been answered.
     client.close();
     tokio::select! {
         biased; // prefer an orderly end
-        () = async { while running.join_next().await.is_some() {} } => {}
+        () = async { while link_tasks.join_next().await.is_some() {} } => {}
         () = drain.forced() => {}
     }
 }

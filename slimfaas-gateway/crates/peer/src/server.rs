@@ -70,7 +70,7 @@ enum ConnectionEnd {
 impl PeerServer {
     /// Accepts until the drain starts; resolves when the last connection has ended.
     pub(crate) async fn run(self, listener: TcpListener, mut drain: drain::Watch) {
-        let mut pending = PendingHandshakes::default();
+        let mut handshakes = PendingHandshakes::default();
         let mut connections = JoinSet::new();
 
         loop {
@@ -78,22 +78,26 @@ impl PeerServer {
                 biased; // the drain first, then what frees a connection
                 () = drain.signaled() => break,
                 Some(_) = connections.join_next() => {}
-                Some(authenticated) = pending.tasks.join_next() => {
-                    if let Ok(Some(peer)) = authenticated
+                Some(handshake_result) = handshakes.tasks.join_next() => {
+                    // Failed handshakes are already recorded. A peer beyond the limit is
+                    // disconnected, and dials again.
+                    if let Ok(Some(peer)) = handshake_result
                         && connections.len() < CONNECTIONS_MAX
                     {
                         connections.spawn(self.clone().serve(peer, drain.clone()));
                     }
                 }
                 accepted = listener.accept() => match accepted {
-                    Ok((stream, address)) => self.start_handshake(&mut pending, stream, address),
+                    Ok((stream, address)) => self.start_handshake(&mut handshakes, stream, address),
+                    // Usually a lack of file descriptors; an immediate retry would spin.
                     Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
                 },
             }
         }
 
+        // Refuses new peers while the established connections finish their calls.
         drop(listener);
-        drop(pending);
+        drop(handshakes);
         while connections.join_next().await.is_some() {}
     }
 
@@ -172,7 +176,7 @@ impl PeerServer {
         let pings = connection.ping_pong().expect("taken once");
         let incoming = IncomingCalls::new(peer.caller, &self.services, &self.stats);
         let mut calls = JoinSet::new();
-        let mut ends = self.watch_for_end(&peer.key, &drain, pings);
+        let mut close_events = self.watch_for_end(&peer.key, &drain, pings);
 
         loop {
             tokio::select! {
@@ -185,7 +189,8 @@ impl PeerServer {
                     while calls.try_join_next().is_some() {}
                     calls.spawn(Arc::clone(&incoming).serve(request, respond));
                 }
-                Some(end) = ends.next() => match end {
+                Some(event) = close_events.next() => match event {
+                    // The loop keeps driving the connection until `accept` returns `None`.
                     ConnectionEnd::Graceful => connection.graceful_shutdown(),
                     ConnectionEnd::Forced => return Ok(()),
                     ConnectionEnd::Failed(error) => return Err(error),
@@ -222,6 +227,8 @@ impl PeerServer {
         workers::wait_or_pending(&mut self.keys.clone(), |keys| !keys.accepts(key)).await;
     }
 
+    /// Counts a failed incoming handshake. Warnings are rate-limited, since anyone who reaches the
+    /// port can cause them.
     fn record_rejection(&self, address: SocketAddr, failure: &HandshakeError) {
         // Port probes connect and disconnect without a handshake.
         if matches!(failure, HandshakeError::Io(_)) {

@@ -300,8 +300,8 @@ pub fn decide_guard(
         TagCheck::Valid(identity) => identity,
     };
 
-    // Neither suffices alone: replicas share the identity, and pods in the host's network share the
-    // interface.
+    // A connection from the pod itself needs both signs: other replicas have the same identity, and
+    // other pods in the host's network have the same loopback interface.
     if sender.is_loopback && identity == guard.function {
         return GuardOutcome::SamePod;
     }

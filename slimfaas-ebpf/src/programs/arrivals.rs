@@ -51,7 +51,8 @@ fn classify(packet: *mut __sk_buff, pod: u64) -> Option<Arrival> {
     classify_data(socket, connection)
 }
 
-/// Classifies a SYN, and records whether its connection is a visit.
+/// Classifies a SYN, and records whether its connection is a visit (a probe or a scrape). Returns
+/// `None` if it has no socket or the guard drops it, since such a SYN must not thaw the pod.
 #[inline(always)]
 fn classify_syn(
     packet: *mut __sk_buff,

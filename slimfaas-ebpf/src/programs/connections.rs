@@ -56,18 +56,18 @@ pub(super) fn begin_handshake(connection: &ConnectionKey, sender: &SynSender<'_>
 /// Counts an accepted connection. Returns whether [`closed`] must be called for it.
 #[inline(always)]
 pub(super) fn opened(socket: *mut bpf_sock, source: SourceAddress, ports: u64) -> bool {
-    let Some(stored) = maps::counted_socket(socket) else {
+    let Some(socket_state) = maps::counted_socket(socket) else {
         return false;
     };
     // SAFETY: the storage lives as long as the socket, which is locked.
-    let stored = unsafe { &mut *stored };
+    let socket_state = unsafe { &mut *socket_state };
     // During an upgrade, the programs of two agents see the connection.
-    if stored.is_open != 0 {
+    if socket_state.is_open != 0 {
         return false;
     }
 
     let connection = ConnectionKey {
-        pod: stored.origin.pod,
+        pod: socket_state.origin.pod,
         source,
         ports,
     };
@@ -75,12 +75,12 @@ pub(super) fn opened(socket: *mut bpf_sock, source: SourceAddress, ports: u64) -
     if let Some(&ConnectionOrigin { caller, kind, .. }) =
         unsafe { maps::HANDSHAKES.get(connection) }
     {
-        stored.origin.caller = caller;
-        stored.origin.kind = kind;
+        socket_state.origin.caller = caller;
+        socket_state.origin.kind = kind;
     }
-    stored.is_open = 1;
+    socket_state.is_open = 1;
 
-    let origin = stored.origin;
+    let origin = socket_state.origin;
     if origin.kind == ConnectionKind::DIRECT && maps::CALLERS.get_ptr(origin).is_none() {
         // Fails if another CPU has just added the entry.
         let _ = maps::CALLERS.insert(origin, Connections::default(), BPF_NOEXIST.into());

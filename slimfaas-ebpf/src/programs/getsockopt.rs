@@ -15,6 +15,8 @@ use super::maps;
 const PROCEED: i32 = 1;
 const REPLY_LEN: usize = size_of::<CallerReply>();
 
+/// Answers the gateway's `getsockopt` for the caller of an accepted connection, and leaves all
+/// other options to the kernel.
 #[cgroup_sockopt(getsockopt)]
 pub(crate) fn answer_caller(context: SockoptContext) -> i32 {
     let option = context.sockopt;

@@ -114,6 +114,8 @@ fn reserve_tag(ops: *mut bpf_sock_ops) {
     }
 }
 
+/// Adds the TCP option with the sender's identity to an outgoing SYN. Without an identity or keys,
+/// the SYN leaves untagged.
 #[inline(always)]
 fn write_tag(ops: *mut bpf_sock_ops) {
     if !is_syn(ops) {
@@ -132,8 +134,8 @@ fn write_tag(ops: *mut bpf_sock_ops) {
     };
 
     // SAFETY: the context pointer is valid, and the buffer has the given length.
-    let stored = unsafe { bpf_store_hdr_opt(ops, option.as_ptr().cast(), OPTION_LEN as u32, 0) };
-    let counter = if stored == 0 {
+    let status = unsafe { bpf_store_hdr_opt(ops, option.as_ptr().cast(), OPTION_LEN as u32, 0) };
+    let counter = if status == 0 {
         Counter::TagWritten
     } else {
         Counter::TagRefused

@@ -42,31 +42,33 @@ pub struct Telemetry {
 
 impl Telemetry {
     /// Starts the configured exports, on threads of the SDK. Up to `backlog_bytes` wait for an
-    /// unreachable collector. See [`Metrics::new`] for `memory` and `exists`.
+    /// unreachable collector. `memory_limit` bounds the number of series, and `function_exists`
+    /// hides the histograms of deleted functions.
     ///
     /// # Errors
     /// Fails if an exporter cannot be set up.
     pub fn start(
         config: &Config,
-        memory: Option<u64>,
+        memory_limit: Option<u64>,
         backlog_bytes: usize,
-        exists: impl Fn(&FunctionId) -> bool + Send + Sync + 'static,
+        function_exists: impl Fn(&FunctionId) -> bool + Send + Sync + 'static,
     ) -> Result<Self, TargetError> {
         let mut exports = Vec::new();
         let mut flushes: Vec<Flush> = Vec::new();
 
         let metrics = if let Some(target) = &config.otlp.metrics {
             let (provider, export) = otlp::meter_provider(config, target)?;
-            let metrics = Metrics::exported(provider, memory, Box::new(exists));
+            let metrics = Metrics::exported(provider, memory_limit, Box::new(function_exists));
             exports.push(export);
             flushes.push(Box::new(metrics.shutdown_hook()));
             metrics
         } else {
-            Metrics::new(memory, exists)
+            Metrics::new(memory_limit, function_exists)
         };
 
         let mut tracer = None;
         if let Some(target) = &config.otlp.traces {
+            // Spans get half of the backlog; logs take their share in `log::start_exported`.
             let spans = Arc::new(SpanQueue::start(config, target, backlog_bytes / 2)?);
             let queue = Arc::clone(&spans);
             tracer = Some(Tracer::new(&config.otlp, move |span| queue.push(span)));

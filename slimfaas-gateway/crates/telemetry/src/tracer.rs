@@ -74,7 +74,7 @@ struct Attempt {
     queued: Option<Instant>,
     started: Instant,
     /// Time and result of the response head or of the failure.
-    answered: Option<(Instant, AttemptResult)>,
+    outcome: Option<(Instant, AttemptResult)>,
 }
 
 /// The result of one attempt.
@@ -316,6 +316,7 @@ impl Tracer {
         let result = if has_failed {
             AttemptResult::Failed("run-failed")
         } else {
+            // A job has no HTTP status, so its span gets no status attribute.
             AttemptResult::Status(NO_STATUS)
         };
 
@@ -354,7 +355,7 @@ impl RequestTrace {
                 replica,
                 queued: was_queued.then_some(self.ready),
                 started: clock::now(),
-                answered: None,
+                outcome: None,
             });
         }
 
@@ -364,9 +365,9 @@ impl RequestTrace {
     /// Records the result of the current attempt.
     pub fn end_attempt(&mut self, result: AttemptResult) {
         if let Some(attempt) = self.attempts.last_mut()
-            && attempt.answered.is_none()
+            && attempt.outcome.is_none()
         {
-            attempt.answered = Some((clock::now(), result));
+            attempt.outcome = Some((clock::now(), result));
         }
     }
 

@@ -70,6 +70,7 @@ pub fn connector(
     Ok((connector, tls(roots, protocol)?).into())
 }
 
+/// Builds a client configuration that trusts `roots`, and offers only `protocol` in ALPN.
 pub(super) fn tls(
     roots: TrustRoots<'_>,
     protocol: UpstreamProtocol,

@@ -38,11 +38,12 @@ pub async fn serve(
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
-            biased; // ended connections first
+            biased; // reaping comes first, since ended connections still count against the limit
             Some(_ended) = connections.join_next() => continue,
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => accepted,
         };
         let Ok((stream, _)) = accepted else {
+            // Usually a lack of file descriptors; an immediate retry would spin.
             sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };

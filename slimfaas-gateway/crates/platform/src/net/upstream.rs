@@ -95,12 +95,12 @@ impl UpstreamConnector {
         address: &Address,
         is_http2: bool,
     ) -> Result<UpstreamStream, Box<dyn Error + Send + Sync>> {
-        let (cached, protocol) = if is_http2 {
+        let (connector_cell, protocol) = if is_http2 {
             (&self.http2, UpstreamProtocol::H2c)
         } else {
             (&self.http1, UpstreamProtocol::Http1)
         };
-        let connector = cached
+        let connector = connector_cell
             .get_or_try_init(|| load_connector(self.roots, protocol))
             .await?;
 
@@ -112,6 +112,7 @@ impl UpstreamConnector {
             tokio::time::timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await??;
 
         let (_, session) = stream.get_mut();
+        // Only one protocol was offered. A server that ignores ALPN speaks HTTP/1.1.
         if is_http2 && session.alpn_protocol().is_none() {
             return Err("the server does not offer HTTP/2 (ALPN)".into());
         }

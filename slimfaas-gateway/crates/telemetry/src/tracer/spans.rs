@@ -149,17 +149,19 @@ impl RequestSpans<'_> {
         }
     }
 
+    /// Exports the client span of one attempt to forward the request to a replica.
     fn export_attempt(&self, index: usize, attempt: &Attempt) {
         let is_last = index + 1 == self.trace.attempts.len();
-        let (ended, result) = match attempt.answered {
-            // The body of the last response is part of the attempt.
+        let (ended_at, result) = match attempt.outcome {
+            // The last response is relayed to the caller, so its attempt lasts until the request
+            // ends. Other attempts end with their response head or error.
             Some((_, result @ AttemptResult::Status(_))) if is_last => (self.end_instant, result),
-            Some(answered) => answered,
+            Some(outcome) => outcome,
             None => (self.end_instant, AttemptResult::Failed("cancelled")),
         };
 
         let method = self.method();
-        let times = attempt.started..ended;
+        let times = attempt.started..ended_at;
         let mut span = self.child_span(method, SpanKind::Client, attempt.span, times);
         span.set("http.request.method", method);
         span.set_replica(&attempt.replica);
@@ -170,7 +172,7 @@ impl RequestSpans<'_> {
         if index > 0 {
             span.set("http.request.resend_count", index as i64);
         }
-        if let Some((answered_at, _)) = attempt.answered {
+        if let Some((answered_at, _)) = attempt.outcome {
             span.add_event("response head", self.time(answered_at));
         }
 
@@ -231,6 +233,7 @@ impl RequestSpans<'_> {
     }
 }
 
+/// Builds the consumer span for one delivery of a queued message, or one run of a job.
 pub(super) fn delivery_span(
     trace: &DeliveryTrace,
     times: Range<SystemTime>,
@@ -255,6 +258,7 @@ pub(super) fn delivery_span(
         span.set_replica(replica);
     }
     if !trace.context.is_sampled {
+        // The trace was not sampled; this span is exported only because the delivery failed.
         span.set("slimfaas.late", true);
     }
     span.data

@@ -80,13 +80,15 @@ fn beside_gateway(name: &str, packages: &[&str]) -> Result<PathBuf> {
     }
 }
 
+/// Builds the binary `name` and returns its path. The profile `test` shares its compiled
+/// dependencies with the running test.
 fn build(name: &str, packages: &[&str]) -> Result<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
         .context("the package has no parent directory")?;
     let mut cargo = Command::new(path_variable("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo
-        .args(["build", "--bin", name])
+        .args(["build", "--profile=test", "--bin", name])
         .args(packages)
         .current_dir(root);
 

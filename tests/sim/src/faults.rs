@@ -135,31 +135,37 @@ impl Faults {
             .all(|node| node.store.role().borrow().last_applied >= settled.last_log)
     }
 
+    /// Injects a fault, unless no node is running. Without a leader, faults that target it hit a
+    /// random node.
     fn inject(&mut self, fault: Fault, world: &mut World) {
         let running = world.running();
-        let Some(any) = world.rng.one_of(&running).cloned() else {
+        let Some(victim) = world.rng.one_of(&running).cloned() else {
             return;
         };
-        let leader = world.leader().unwrap_or_else(|| Arc::clone(&any));
+        let leader = world.leader().unwrap_or_else(|| Arc::clone(&victim));
 
         match fault {
-            Fault::Kill => kill(world, &any),
+            Fault::Kill => kill(world, &victim),
             Fault::KillLeader => kill(world, &leader),
-            Fault::LoseDisk => self.lose_disk(world, &any),
+            Fault::LoseDisk => self.lose_disk(world, &victim),
             Fault::LoseLeadersDisk => self.lose_disk(world, &leader),
             Fault::Pause => {
-                let name = if world.rng.chance(0.4) { leader } else { any };
+                let name = if world.rng.chance(0.4) {
+                    leader
+                } else {
+                    victim
+                };
                 pause(world, &name);
             }
             Fault::Partition => partition(world, &running),
             Fault::OneWay => one_way(world, &running),
             Fault::FlakyNetwork => flaky_network(world),
-            Fault::SlowDisk => slow_disks(world, &any),
-            Fault::HangingDisk => hang_disks(world, &any),
-            Fault::FullDisk => impair_disks(world, &any, |disk| disk.is_full = true),
-            Fault::WallClock => skew_wall_clock(world, &any),
+            Fault::SlowDisk => slow_disks(world, &victim),
+            Fault::HangingDisk => hang_disks(world, &victim),
+            Fault::FullDisk => impair_disks(world, &victim, |disk| disk.is_full = true),
+            Fault::WallClock => skew_wall_clock(world, &victim),
             Fault::Resize => self.resize(world),
-            Fault::StopAll => self.stop_all(world, &any),
+            Fault::StopAll => self.stop_all(world, &victim),
             Fault::Replicas => change_replicas(world),
             Fault::ApiServer => api_server_outage(world),
         }

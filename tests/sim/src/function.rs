@@ -132,6 +132,7 @@ fn record_call(delivery: &Delivery, node: &Arc<str>, journal: &Journal) -> Reque
     request_id
 }
 
+/// Simulates the function's side of one delivery, and records it in the journal.
 async fn call(delivery: Delivery, node: Arc<str>, journal: Journal, functions: Functions) {
     let request_id = record_call(&delivery, &node, &journal);
     let delivered = functions.process(delivery.timeout).await;

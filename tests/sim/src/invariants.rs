@@ -128,10 +128,15 @@ impl Watch {
         Ok(())
     }
 
+    /// Checks all invariants against what a node has applied since its last check.
     pub fn node(&mut self, node: &Node, oracle: &Oracle) -> Verdict {
         problems::check(node)?;
-        let me = node.store.me();
-        if self.incarnations.insert(Arc::clone(&node.name), me) != Some(me) {
+        let incarnation = node.store.me();
+        // Readings from before the store was reopened do not apply to its new incarnation.
+        let previous = self
+            .incarnations
+            .insert(Arc::clone(&node.name), incarnation);
+        if previous != Some(incarnation) {
             self.forget(&node.name);
         }
 
@@ -184,8 +189,8 @@ impl Watch {
         full_state_every: u64,
     ) -> anyhow::Result<Option<Applied>> {
         let index = node.store.applied().borrow().unwrap_or(0);
-        let before = self.indices.get(&node.name).copied();
-        if before.is_some_and(|before| before.last == index) {
+        let last_reading = self.indices.get(&node.name).copied();
+        if last_reading.is_some_and(|reading| reading.last == index) {
             return Ok(None);
         }
         // `problems` checks why a store is closed.
@@ -193,7 +198,7 @@ impl Watch {
             return Ok(None);
         };
 
-        let AppliedIndices { last, previous } = before.unwrap_or_default();
+        let AppliedIndices { last, previous } = last_reading.unwrap_or_default();
         let indices = AppliedIndices {
             last: index,
             previous: last,
@@ -203,6 +208,8 @@ impl Watch {
         let mut applied = Applied {
             index,
             entries: read_entries(&state, last + 1..=index)?,
+            // Read the entries of the last reading again: those that a snapshot has replaced are
+            // purged by now, so the rest can be compared between nodes.
             settled: read_entries(&state, previous + 1..=last)?,
             full_state: None,
         };

@@ -179,6 +179,7 @@ impl Runs {
 }
 
 impl State {
+    /// Creates a suspended run, unless it already exists.
     fn create(&mut self, run: &RunToStart) {
         let RunName { id, job } = run.name.clone();
         if self.runs.contains_key(&id) {
@@ -197,6 +198,7 @@ impl State {
             held: Some(self.created.to_string().into()),
         };
 
+        // While faults are injected, a few runs are deleted by others before they start.
         let next = if !self.is_healthy && self.rng.chance(0.02) {
             Next::Vanishes
         } else {
@@ -242,6 +244,8 @@ impl State {
         });
     }
 
+    /// Applies a run's scheduled transition. Runs are chosen to fail or vanish only while faults
+    /// are injected.
     fn advance_run(&mut self, id: RunId) {
         let Some(run) = self.runs.get_mut(&id) else {
             return;
@@ -368,16 +372,18 @@ impl JobRunner for Runner {
                 return Err(unavailable());
             }
 
-            let done = state.unsuspend(run.id, held);
-            if done.is_ok()
+            let result = state.unsuspend(run.id, held);
+            // The planted bug leaves the run suspended, so that it can start a second time.
+            if result.is_ok()
                 && state.forgets
                 && let Some(run) = state.runs.get_mut(&run.id)
             {
                 run.seen.held = Some(held.into());
             }
 
+            // If the response is lost, the caller sees an error although the change was made.
             if outcome == ApiOutcome::Done {
-                done
+                result
             } else {
                 Err(unavailable())
             }

@@ -202,6 +202,7 @@ impl KeyedClients {
                 let key = key_of(oracle, request_id);
                 self.ledger.delivered(key, &request_id.to_string(), at_ms);
             }
+            // A call is processed once the function answers 200 or reports success by callback.
             Event::Answered {
                 request_id,
                 delivered: Delivered::Response(response),

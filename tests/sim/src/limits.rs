@@ -350,6 +350,7 @@ fn name(gateway: usize) -> Arc<str> {
 }
 
 impl Gateway {
+    /// Starts gateway `number` with its concurrency limiter and its callers.
     fn start(world: &Arc<World>, number: usize, membership: &watch::Sender<Arc<[Peer]>>) -> Self {
         let name = name(number);
         let registry = Registry::new("default");
@@ -369,12 +370,12 @@ impl Gateway {
 
         let (drain, draining) = drain::channel();
         let peers = membership.subscribe();
-        let host = Arc::clone(world);
+        let task_world = Arc::clone(world);
         let mut limiter_task = JoinSet::new();
         limiter_task.spawn(async move {
-            let listed = watch::Sender::new(true);
-            let running = limiter.run(peers, listed.subscribe(), draining);
-            host.unless_paused(number, running).await;
+            let membership_known = watch::Sender::new(true);
+            let run_limiter = limiter.run(peers, membership_known.subscribe(), draining);
+            task_world.unless_paused(number, run_limiter).await;
         });
 
         Self {
@@ -416,24 +417,25 @@ async fn call(world: Arc<World>, registry: Arc<Registry>, function: &Function, g
     loop {
         world.sleep_up_to(world.load.load(Ordering::Relaxed)).await;
 
-        let found = registry
+        let entry = registry
             .view()
             .function(&function.id())
             .cloned()
             .expect("it is never removed");
-        let acquiring = slot::acquire(
+        let acquire_slot = slot::acquire(
             &registry,
-            &found,
+            &entry,
             function.kind,
             Tick::NEVER,
             u32::MAX,
             CALM * 10,
         );
-        let Ok(Some(slot)) = world.unless_paused(gateway, acquiring).await else {
+        let Ok(Some(slot)) = world.unless_paused(gateway, acquire_slot).await else {
             panic!("no permit within the time of the simulation");
         };
 
-        // Declared after the slot, so dropped before it.
+        // These guards count the call against both limits. They are dropped before the slot, so the
+        // call ends before its permit is released.
         let _at_function = world.begin(function.name, function.limit);
         let _at_pod = world.begin(&slot.endpoint.pod, function.limit_of_pod);
         world.sleep_up_to(10).await;
@@ -535,6 +537,7 @@ const SHORT_FAULTS: [ShortFault; 4] = [
     ShortFault::RemovalAndReturn,
 ];
 
+/// Injects a random one of [`SHORT_FAULTS`].
 async fn short_fault(world: &World, fleet: &mut Fleet) {
     let victim = world.random_gateway();
     match world.rng.one_of(&SHORT_FAULTS).expect("there are faults") {

@@ -84,14 +84,14 @@ impl Oracle {
                 retries,
                 deletable,
             } => {
-                let first = RequestHistory {
+                let new_history = RequestHistory {
                     number,
                     retries,
                     may_be_deleted: deletable,
                     may_be_replayed: deletable,
                     ..RequestHistory::default()
                 };
-                self.histories.entry(id).or_insert(first).proposed += 1;
+                self.histories.entry(id).or_insert(new_history).proposed += 1;
             }
             OperationKind::Delete => self.update(id, |history| history.may_be_deleted = true),
             OperationKind::Replay => self.update(id, |history| history.may_be_replayed = true),
@@ -99,7 +99,13 @@ impl Oracle {
                 self.update(id, |history| history.has_succeeded = true);
             }
 
-            OperationKind::Run(run) => self.runs.entry(run).or_default().may_be_stored = true,
+            OperationKind::Run(run) => {
+                let history = RunHistory {
+                    may_be_stored: true,
+                    ..RunHistory::default()
+                };
+                self.runs.insert(run, history);
+            }
             OperationKind::DeleteRun(run) => {
                 self.runs.entry(run).or_default().may_be_deleted = true;
             }
@@ -110,7 +116,8 @@ impl Oracle {
         }
     }
 
-    /// Updates the history.
+    /// Updates the histories with an event. Fails if a function receives a request that no client
+    /// has sent, or receives it with another body.
     pub fn learn(&mut self, event: &Event) -> Result<(), Contradiction> {
         match event {
             Event::Replied {

@@ -160,12 +160,13 @@ pub fn run(seed: u64, switches: u64, bug: Option<SwitchBug>) -> SwitchCounts {
         world.call();
         world.serve_connections();
         world.forward_waiting_calls();
-        world.lead();
+        world.step_leader();
     }
     world.counts
 }
 
 impl SwitchWorld {
+    /// Starts with one running pod, which all components have already seen.
     fn new(seed: u64, bug: Option<SwitchBug>) -> Self {
         let objects = Objects {
             mode: SliceMode::Standby,
@@ -316,6 +317,8 @@ impl SwitchWorld {
         }
     }
 
+    /// Wakes the function for the calls that wait at the gateway, and forwards them once it has a
+    /// pod.
     fn forward_waiting_calls(&mut self) {
         if self.waiting == 0 {
             return;
@@ -326,6 +329,7 @@ impl SwitchWorld {
             self.scale(true);
         }
 
+        // The gateway holds calls while the slice is closing, since the pod may be about to stop.
         let is_closing = matches!(self.gateway.seen.mode, SliceMode::Closing(_));
         if is_closing && !self.has_bug(SwitchBug::NoHold) {
             return;
@@ -344,7 +348,9 @@ impl SwitchWorld {
         }
     }
 
-    fn lead(&mut self) {
+    /// Simulates one step of the leader, which requests a stop of an idle function and advances the
+    /// switch.
+    fn step_leader(&mut self) {
         // A new leader starts without the state of the previous one.
         if self.rng.one_in(MEAN_TERM) {
             self.switch = None;
@@ -361,6 +367,7 @@ impl SwitchWorld {
             self.stop.get_or_insert(self.now.into());
         }
 
+        // Until its idle timeout has passed, the function counts as being in use.
         let used_at = if is_needed { self.now } else { self.used_at };
         self.step_switch(SwitchInput {
             now: STEP * self.now,

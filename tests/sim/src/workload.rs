@@ -210,6 +210,7 @@ impl Workload {
         let entropy = self.rng.sample(|rng| rng.r#gen());
         let request_id = RequestId::new(number, entropy);
 
+        // The pairs are a weight and a number of retries.
         let retries = self.rng.weighted(&[(2, 0), (4, 1), (4, 3)]);
         let policy = Policy {
             timeout_ms: self.rng.within(300..=2000),
@@ -219,6 +220,7 @@ impl Workload {
 
         let body = QueuedBody::Inline(body_of(number));
         let request = PayloadHead::new("POST", &format!("/{number}"), &[]).with_body(&body);
+        // Bulk deletions and replays only target this function.
         let deletable = &*function.name == "scratch";
         let enqueue = Enqueue {
             id: request_id,

@@ -129,6 +129,7 @@ pub fn name_of(ordinal: usize) -> Arc<str> {
 }
 
 impl World {
+    /// Creates a world without nodes. All of its randomness derives from `seed`.
     pub fn new(seed: u64, planted: Option<Planted>, trace: Trace) -> Self {
         let rng = SharedRng::new(seed);
         Entropy::seed(rng.within(0..=u64::MAX));
@@ -229,6 +230,7 @@ impl World {
         self.journal.note(Event::Fault(what));
     }
 
+    /// Performs a scheduled action that has fallen due.
     fn act(&mut self, action: Action) {
         match action {
             Action::Start(name) => {

@@ -34,6 +34,7 @@ pub(super) struct Logs {
 }
 
 impl Logs {
+    /// Checks that a node's entries and state equal those of the other nodes at the same index.
     pub(super) fn check(&mut self, seen: &Seen<'_>) -> Verdict {
         let Some(applied) = &seen.applied else {
             return Ok(());

@@ -113,9 +113,10 @@ impl Autoscaler for Gateways {
     }
 }
 
-fn demand(seen: &Observation<'_>, received: &[(f64, GatewayCounts)]) -> Demand {
+/// Sums the gateways' reports into the input of the scaler.
+fn demand(observation: &Observation<'_>, reports: &[(f64, GatewayCounts)]) -> Demand {
     let mut total = GatewayCounts::default();
-    for (_, counts) in received {
+    for (_, counts) in reports {
         total.arrived += counts.arrived;
         total.ended += counts.ended;
         total.busy += counts.busy;
@@ -124,19 +125,19 @@ fn demand(seen: &Observation<'_>, received: &[(f64, GatewayCounts)]) -> Demand {
     }
 
     Demand {
-        at: Duration::from_secs_f64(seen.now),
+        at: Duration::from_secs_f64(observation.now),
         arrived: total.arrived,
         ended: total.ended,
         busy: Duration::from_secs_f64(total.busy),
         in_flight: total.in_flight,
         waiting: total.waiting,
-        replicas_requested: seen.replicas_requested,
-        replicas_ready: seen.replicas_ready,
-        start_up: seen.start_up.map(Duration::from_secs_f64),
-        slots_per_replica: seen.setup.limit,
+        replicas_requested: observation.replicas_requested,
+        replicas_ready: observation.replicas_ready,
+        start_up: observation.start_up.map(Duration::from_secs_f64),
+        slots_per_replica: observation.setup.limit,
         slots_per_function: None,
-        replicas_min: seen.setup.replicas_min,
+        replicas_min: observation.setup.replicas_min,
         replicas_max: REPLICAS_MAX,
-        has_peers: received.len() > 1,
+        has_peers: reports.len() > 1,
     }
 }

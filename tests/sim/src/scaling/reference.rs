@@ -184,31 +184,33 @@ impl Autoscaler for Hpa {
         15.0
     }
 
-    fn decide(&mut self, seen: &Observation<'_>) -> Option<u32> {
-        let (value, target) = self.usage(seen);
-        let current = seen.replicas_requested;
+    fn decide(&mut self, observation: &Observation<'_>) -> Option<u32> {
+        let (value, target) = self.usage(observation);
+        let current = observation.replicas_requested;
+        // A HorizontalPodAutoscaler does not scale up from zero.
         if current == 0 {
             return None;
         }
 
         let ratio = value / (target * f64::from(current));
-        let wanted = if (1.0 - ratio).abs() <= TOLERANCE {
+        let recommendation = if (1.0 - ratio).abs() <= TOLERANCE {
             current
         } else {
             ((value / target).ceil() as u32).max(1)
         };
-        let highest = self.stabilize(seen.now, wanted);
+        let recent_peak = self.stabilize(observation.now, recommendation);
 
-        let is_idle = seen.calls() == 0.0 && seen.since_call > COOLDOWN_PERIOD;
+        let is_idle = observation.calls() == 0.0 && observation.since_call > COOLDOWN_PERIOD;
         let replicas = if is_idle {
             0
-        } else if wanted < current {
-            highest.min(current)
+        } else if recommendation < current {
+            // Scale down no further than the highest recommendation of the stabilization window.
+            recent_peak.min(current)
         } else {
             // Steps up are 15 s apart, so each may use the whole allowance.
-            let allowed = (current + SCALE_UP_PODS).max(2 * current);
-            wanted.min(allowed)
+            let scale_up_limit = (current + SCALE_UP_PODS).max(2 * current);
+            recommendation.min(scale_up_limit)
         };
-        Some(replicas.max(seen.setup.replicas_min))
+        Some(replicas.max(observation.setup.replicas_min))
     }
 }

@@ -118,7 +118,7 @@ pub fn simulate(
         let arrival = arrivals.next_if(|arrival| arrival.at <= next_event);
         let now = arrival.map_or(next_event, |arrival| arrival.at);
         if now > end {
-            return model.result(end);
+            return model.summarize(end);
         }
 
         model.advance(now);
@@ -297,7 +297,7 @@ impl FunctionModel {
         match event.what {
             Occurrence::End { worker, version } => {
                 if version == self.replicas[worker].version {
-                    self.end(worker);
+                    self.complete_call(worker);
                 }
             }
             Occurrence::Ready(replica) => self.ready(replica),
@@ -382,14 +382,14 @@ impl FunctionModel {
             gateway,
         });
 
-        self.send();
+        self.dispatch_waiting();
         if !self.queue.is_empty() && self.current.is_empty() {
             self.scale(1);
         }
     }
 
     /// Dispatches waiting calls to the replicas with the fewest calls.
-    fn send(&mut self) {
+    fn dispatch_waiting(&mut self) {
         while !self.queue.is_empty() {
             let Some(replica) = self.free_replica() else {
                 return;
@@ -446,7 +446,8 @@ impl FunctionModel {
         }
     }
 
-    fn end(&mut self, worker: usize) {
+    /// Completes the next call of `worker`, which is the call's replica or the shared database.
+    fn complete_call(&mut self, worker: usize) {
         self.cpu_seconds += self.replicas[worker].work(self.now);
         let Some(finished) = self.replicas[worker].running.pop() else {
             return;
@@ -454,6 +455,7 @@ impl FunctionModel {
         let Running { call, replica } = finished.what;
 
         self.replicas[worker].in_flight -= 1;
+        // A call at the database also occupies the replica that waits for it.
         if worker != replica {
             self.replicas[replica].in_flight -= 1;
         }
@@ -470,7 +472,7 @@ impl FunctionModel {
         if host.is_gone && host.in_flight == 0 {
             self.replica_seconds += self.now - host.requested_at;
         }
-        self.send();
+        self.dispatch_waiting();
     }
 
     fn ready(&mut self, replica: usize) {
@@ -480,16 +482,18 @@ impl FunctionModel {
             replica.ready_at = self.now;
             replica.progress_at = self.now;
             self.start_ups.push(self.now - replica.requested_at);
-            self.send();
+            self.dispatch_waiting();
         }
     }
 
-    fn result(mut self, end: f64) -> Service {
-        let left = self
+    /// Summarizes delays and cost at the time `end`. A call is late if it was delayed by over a
+    /// second.
+    fn summarize(mut self, end: f64) -> Service {
+        let running_seconds = self
             .current
             .iter()
             .map(|replica| end - self.replicas[*replica].requested_at);
-        self.replica_seconds += left.sum::<f64>();
+        self.replica_seconds += running_seconds.sum::<f64>();
 
         // Calls that never got a replica have lost all the time until the end.
         self.delays

@@ -53,6 +53,8 @@ struct Round {
 }
 
 impl Variant {
+    /// Starts a client and two servers: one accepts the timed connections, and the other keeps a
+    /// single connection for timing lookups of the caller.
     fn new(
         name: &'static str,
         path: NetworkPath<'_>,
@@ -214,6 +216,8 @@ fn measure_kernel() {
     });
 }
 
+/// Creates a node with the eBPF programs and one without, and the variants to compare on loopback
+/// and between two networks.
 fn testbed(fixture: &Fixture, one: &Network, two: &Network) -> Result<Testbed> {
     let mut bare = fixture.bare_node("bare", None)?;
     let mut node = fixture.node("node")?;

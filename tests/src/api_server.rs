@@ -170,6 +170,7 @@ pub fn pod(uid: &str, namespace: &str, kind: &str, owner: &str) -> Value {
     })
 }
 
+/// Answers the requests of a connection, until the client leaves or starts a watch.
 fn serve(mut stream: TcpStream, state: &Mutex<State>) -> Result<()> {
     let mut reader = BufReader::new(stream.try_clone()?);
     loop {
@@ -189,6 +190,7 @@ fn serve(mut stream: TcpStream, state: &Mutex<State>) -> Result<()> {
             state.serve_secret(&request, name)?
         } else if let Some(kind) = served(name) {
             if query.contains("watch=true") {
+                // From now on, the connection only carries the events of this watch.
                 return watch(stream, &mut state, kind, query);
             }
             Response::new(200, state.list(kind, query))

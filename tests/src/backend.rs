@@ -139,6 +139,8 @@ impl Backend {
         })
     }
 
+    /// Listens on `address`, and handles each connection on its own thread. Connections are
+    /// numbered from 1.
     fn serve(
         address: SocketAddr,
         serve: impl Fn(TcpStream, usize, &Shared) + Send + Sync + 'static,

@@ -43,23 +43,23 @@ pub fn check(h2spec: &Path, server: SocketAddr, path: &str, dir: &Path) -> Resul
 /// Reads the closing line (`146 tests, 145 passed, 1 skipped, 0 failed`), and the failed cases
 /// above it.
 fn parse(text: String) -> Result<Report> {
-    let closing = text.lines().rev().find(|line| line.contains(" tests, "));
-    let closing = closing.with_context(|| format!("h2spec did not come to its end: {text}"))?;
-    let passed = parse_count(closing, " passed")?;
-    let skipped = parse_count(closing, " skipped")?;
-    let count = parse_count(closing, " failed")?;
+    let summary = text.lines().rev().find(|line| line.contains(" tests, "));
+    let summary = summary.with_context(|| format!("h2spec did not come to its end: {text}"))?;
+    let passed = parse_count(summary, " passed")?;
+    let skipped = parse_count(summary, " skipped")?;
+    let failed_count = parse_count(summary, " failed")?;
 
-    let listed = text
+    let failures_section = text
         .split_once("\nFailures:")
         .map_or("", |(_, failures)| failures);
-    let failed: Vec<String> = listed
+    let failed: Vec<String> = failures_section
         .lines()
         .filter_map(|line| line.trim().strip_prefix("× "))
         .map(str::to_owned)
         .collect();
     ensure!(
-        failed.len() == usize::try_from(count)?,
-        "{count} failed, but {failed:?} are named: {text}"
+        failed.len() == usize::try_from(failed_count)?,
+        "{failed_count} failed, but {failed:?} are named: {text}"
     );
 
     Ok(Report {

@@ -57,12 +57,12 @@ pub fn check(
     let scratch = Scratch::new("autobahn")?;
     let reports = scratch.path().join("reports");
 
-    let listed: Vec<Value> = servers
+    let server_entries: Vec<Value> = servers
         .iter()
         .map(|(name, url)| json!({ "agent": name, "url": url }))
         .collect();
     let specification = json!({
-        "outdir": reports, "servers": listed,
+        "outdir": reports, "servers": server_entries,
         "cases": cases, "exclude-cases": [], "exclude-agent-cases": {},
     });
     let file = scratch.path().join("cases.json");

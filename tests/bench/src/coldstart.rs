@@ -36,34 +36,35 @@ pub(crate) struct ColdstartOptions {
     path: String,
 }
 
+/// Alternates direct starts of the function with cold calls through the gateway, and prints both.
 pub(crate) fn run(options: &ColdstartOptions) -> Result<()> {
     let binary = gateway_binary(Build::Dist)?;
     let binary_path = binary.display().to_string();
-    let words: Vec<String> = options
+    let command: Vec<String> = options
         .function
         .split_whitespace()
         .map(|word| word.replace("{slimfaas}", &binary_path))
         .collect();
-    ensure!(!words.is_empty(), "--function is empty");
+    ensure!(!command.is_empty(), "--function is empty");
 
     let scratch = tempfile::tempdir()?;
     let port = free_port()?;
-    let mut gateway = start_gateway(scratch.path(), port, &words, &binary)?;
+    let mut gateway = start_gateway(scratch.path(), port, &command, &binary)?;
     // Loads the binary into the page cache.
-    start_directly(&words)?;
+    start_directly(&command)?;
 
-    let mut calls = Vec::new();
-    let mut starts = Vec::new();
+    let mut call_millis = Vec::new();
+    let mut start_millis = Vec::new();
     for number in 1..=options.calls {
         gateway.wait_until(|| is_scaled_to_zero(port))?;
-        starts.push(start_directly(&words)?);
+        start_millis.push(start_directly(&command)?);
 
         let millis = time_call(port, &options.path)?;
         progress(&format!("call {number}: {millis:.2} ms"));
-        calls.push(millis);
+        call_millis.push(millis);
     }
 
-    print_results(&calls, &starts);
+    print_results(&call_millis, &start_millis);
     Ok(())
 }
 
@@ -132,6 +133,7 @@ fn start_directly(words: &[String]) -> Result<f64> {
     Ok(took.as_secs_f64() * 1e3)
 }
 
+/// Starts a local gateway whose function `cold` scales to zero after one idle second.
 fn start_gateway(dir: &Path, port: u16, words: &[String], binary: &Path) -> Result<BenchProcess> {
     let manifest = json!({
         "schemaVersion": 1,

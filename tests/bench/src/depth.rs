@@ -83,6 +83,7 @@ pub(crate) fn run(options: &DepthOptions) -> Result<()> {
     write_json(options.json.as_deref(), &results)
 }
 
+/// Fills the queue of the paused function and then drains it, recording memory at each stage.
 fn fill_and_drain(
     options: &DepthOptions,
     gateways: &BenchGateways,
@@ -187,33 +188,34 @@ fn drain(gateways: &BenchGateways) -> Result<(DrainProgress, Vec<f64>)> {
     let start = Instant::now();
     let port = gateways.ports[0];
     let label = format!("function=\"{NAME}\"");
-    let stored = metric(port, "slimfaas_async_enqueued_total", &label)?;
+    let stored_count = metric(port, "slimfaas_async_enqueued_total", &label)?;
 
-    let mut delivered = vec![(0.0, 0)];
+    let mut readings = vec![(0.0, 0)];
     let mut peaks = vec![0.0; gateways.processes.len()];
-    let mut reported = 0;
+    let mut last_milestone = 0;
     let mut deadline = start + STEP_TIMEOUT;
-    while reported < stored {
+    while last_milestone < stored_count {
         std::thread::sleep(INTERVAL);
         interrupts::check()?;
 
-        let done = metric(port, "slimfaas_async_succeeded_total", &label)?;
-        delivered.push((start.elapsed().as_secs_f64(), done));
+        let delivered_count = metric(port, "slimfaas_async_succeeded_total", &label)?;
+        readings.push((start.elapsed().as_secs_f64(), delivered_count));
         for (peak, current) in peaks.iter_mut().zip(gateways.memory_mib()?) {
             *peak = current.max(*peak);
         }
 
-        if done >= reported + STEP || done == stored {
-            progress(&format!("{done:>8} of {stored} delivered"));
-            reported = done;
+        // Each step of deliveries gets a new deadline, so that only a stall times out.
+        if delivered_count >= last_milestone + STEP || delivered_count == stored_count {
+            progress(&format!("{delivered_count:>8} of {stored_count} delivered"));
+            last_milestone = delivered_count;
             deadline = Instant::now() + STEP_TIMEOUT;
         }
         ensure!(
             Instant::now() < deadline,
-            "deliveries stalled at {done} of {stored}"
+            "deliveries stalled at {delivered_count} of {stored_count}"
         );
     }
-    Ok((delivered, peaks))
+    Ok((readings, peaks))
 }
 
 /// Prints the rate of each quarter of the calls.

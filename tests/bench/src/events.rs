@@ -29,6 +29,8 @@ pub(crate) struct FanOutOptions {
     events: usize,
 }
 
+/// Measures two events: `baseline` goes to the responsive subscribers, and `hanging` also goes to
+/// one that never responds.
 pub(crate) fn run(options: &FanOutOptions) -> Result<()> {
     let binary = gateway_binary(Build::Dist)?;
     let scratch = tempfile::tempdir()?;

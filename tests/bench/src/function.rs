@@ -42,6 +42,7 @@ pub(crate) fn serve(port: u16, on_call: impl Fn(Instant) + Clone + Send + 'stati
     Ok(())
 }
 
+/// Answers requests until the client closes the connection.
 fn serve_connection(mut stream: TcpStream, on_call: impl Fn(Instant)) -> Result<()> {
     stream.set_nodelay(true)?;
     let mut buffer = vec![0; BUFFER_BYTES];
@@ -59,22 +60,23 @@ fn serve_connection(mut stream: TcpStream, on_call: impl Fn(Instant)) -> Result<
 
         let mut headers = [httparse::EMPTY_HEADER; 32];
         let mut request = httparse::Request::new(&mut headers);
-        let httparse::Status::Complete(head) = request.parse(&buffer[..filled])? else {
+        let httparse::Status::Complete(head_len) = request.parse(&buffer[..filled])? else {
             continue;
         };
-        let end = head + head_length(request.headers)?.unwrap_or(0);
-        if filled < end {
+        let request_len = head_len + head_length(request.headers)?.unwrap_or(0);
+        if filled < request_len {
             // Telemetry comes in larger messages.
-            buffer.resize(buffer.len().max(end), 0);
+            buffer.resize(buffer.len().max(request_len), 0);
             continue;
         }
 
-        let requested = RequestedBody::from_path(request.path.unwrap_or_default());
+        let requested_body = RequestedBody::from_path(request.path.unwrap_or_default());
         on_call(Instant::now());
+        // Clients do not pipeline requests, so nothing follows this one in the buffer.
         filled = 0;
 
-        if requested != body {
-            body = requested;
+        if requested_body != body {
+            body = requested_body;
             response = body.response();
         }
         if stream.write_all(&response).is_err() {

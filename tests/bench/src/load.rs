@@ -106,16 +106,17 @@ impl HttpExchange {
         [head.into_bytes(), filler(self.upload)].concat()
     }
 
+    /// Verifies the response at the start of `bytes`. Returns `None` while it is incomplete.
     fn parse(&self, bytes: &[u8]) -> ParseResult {
         let mut headers = [httparse::EMPTY_HEADER; 32];
         let mut response = httparse::Response::new(&mut headers);
-        let httparse::Status::Complete(head) = response.parse(bytes)? else {
+        let httparse::Status::Complete(head_len) = response.parse(bytes)? else {
             return Ok(None);
         };
 
         let (body_bytes, end) = if let Some(length) = head_length(response.headers)? {
-            (length, head + length)
-        } else if let Some(length) = chunked_length(&bytes[head..]) {
+            (length, head_len + length)
+        } else if let Some(length) = chunked_length(&bytes[head_len..]) {
             (length, bytes.len())
         } else {
             return Ok(None);
@@ -126,7 +127,7 @@ impl HttpExchange {
             "expected status {} and {} bytes, received {}",
             self.status,
             self.download,
-            String::from_utf8_lossy(&bytes[..head])
+            String::from_utf8_lossy(&bytes[..head_len])
         );
         if bytes.len() < end {
             return Ok(None);
@@ -184,23 +185,24 @@ impl BenchLoad {
     }
 }
 
+/// Drives the connections until `period` has passed or `max_requests` have been answered.
 fn run_for(
     epoll: &OwnedFd,
     connections: &mut [LoadConnection],
     period: Duration,
-    requests: u64,
+    max_requests: u64,
 ) -> Result<Latencies> {
     let mut histogram =
         Histogram::<u64>::new_with_bounds(1, LATENCY_MAX_NANOS, SIGNIFICANT_DIGITS)?;
     let mut events = Vec::with_capacity(EVENTS_PER_WAIT);
 
     let start = Instant::now();
-    while start.elapsed() < period && histogram.len() < requests {
+    while start.elapsed() < period && histogram.len() < max_requests {
         wait_for_events(epoll, &mut events)?;
         for event in &events {
             let number = event.data.u64();
             let connection = &mut connections[usize::try_from(number)?];
-            connection.advance(|latency| record(&mut histogram, latency, requests))?;
+            connection.advance(|latency| record(&mut histogram, latency, max_requests))?;
             connection.reconnect_if_closed(epoll, number)?;
         }
     }
@@ -240,11 +242,11 @@ struct LoadConnection {
     stream: TcpStream,
     address: SocketAddr,
     /// The connection is replaced after each answer.
-    closes: bool,
+    closes_after_answer: bool,
     protocol: Protocol,
     request: Vec<u8>,
     /// Position of [`UNIQUE`] in the request.
-    unique: Option<usize>,
+    unique_offset: Option<usize>,
     /// Start of each request without an answer.
     started: VecDeque<Instant>,
     /// Number of requests that are not completely sent.
@@ -261,6 +263,7 @@ struct LoadConnection {
 }
 
 impl LoadConnection {
+    /// Connects to `address`, sends the protocol's opening, and renders the request to repeat.
     fn open(protocol: &Protocol, address: SocketAddr, number: usize) -> Result<Self> {
         let mut stream = connect(address)?;
         match protocol {
@@ -270,17 +273,17 @@ impl LoadConnection {
         }
 
         let request = protocol.request(address, number);
-        let unique = request
+        let unique_offset = request
             .windows(UNIQUE.len())
             .position(|bytes| bytes == UNIQUE.as_bytes());
-        let closes =
+        let closes_after_answer =
             matches!(protocol, Protocol::Http(http) if http.headers.contains(CONNECTION_CLOSE));
 
         Ok(Self {
-            unique,
+            unique_offset,
             stream,
             address,
-            closes,
+            closes_after_answer,
             protocol: protocol.clone(),
             request,
             started: VecDeque::new(),
@@ -302,7 +305,7 @@ impl LoadConnection {
     }
 
     fn reconnect_if_closed(&mut self, epoll: &OwnedFd, number: u64) -> Result<()> {
-        if self.closes && self.started.is_empty() {
+        if self.closes_after_answer && self.started.is_empty() {
             // The handshake counts towards the request's latency.
             self.begin();
             self.stream = connect(self.address)?;
@@ -329,7 +332,7 @@ impl LoadConnection {
             self.filled += read;
 
             self.consume_messages(&mut on_answer)?;
-            if self.closes && self.started.is_empty() {
+            if self.closes_after_answer && self.started.is_empty() {
                 return Ok(());
             }
 
@@ -355,7 +358,7 @@ impl LoadConnection {
 
             let began = self.started.pop_front();
             on_answer(began.context("an answer without a request")?.elapsed());
-            if self.closes {
+            if self.closes_after_answer {
                 self.filled = 0;
                 return Ok(());
             }
@@ -399,7 +402,7 @@ impl LoadConnection {
         if matches!(self.protocol, Protocol::Http2 { .. }) {
             http2::next_stream(&mut self.request);
         }
-        if let Some(at) = self.unique {
+        if let Some(at) = self.unique_offset {
             let high = RandomState::new().hash_one(0);
             let low = RandomState::new().hash_one(0);
             write!(&mut self.request[at..], "{high:016x}{low:016x}")?;
@@ -589,16 +592,18 @@ fn nats_publish_keyed(subject: &str, inbox: &str, payload: &[u8]) -> Vec<u8> {
     [head.as_bytes(), headers.as_bytes(), payload, CRLF].concat()
 }
 
+/// Parses the first message of a NATS server. Fails if JetStream has not stored a publication.
 fn nats_parse(bytes: &[u8]) -> ParseResult {
-    let Some((line, payload)) = first_line(bytes)? else {
+    let Some((line, line_end)) = first_line(bytes)? else {
         return Ok(None);
     };
 
     match line.split(' ').next() {
         Some("MSG") => {
+            // The last word of the line is the length of the payload that follows it.
             let length: usize = line.rsplit(' ').next().unwrap_or_default().parse()?;
-            let end = payload + length + CRLF.len();
-            let Some(message) = bytes.get(payload..end) else {
+            let end = line_end + length + CRLF.len();
+            let Some(message) = bytes.get(line_end..end) else {
                 return Ok(None);
             };
 
@@ -611,8 +616,8 @@ fn nats_parse(bytes: &[u8]) -> ParseResult {
             );
             Ok(Some((end, LoadMessage::Answer)))
         }
-        Some("PING") => Ok(Some((payload, LoadMessage::Ping))),
-        Some("INFO" | "PONG" | "+OK") => Ok(Some((payload, LoadMessage::Other))),
+        Some("PING") => Ok(Some((line_end, LoadMessage::Ping))),
+        Some("INFO" | "PONG" | "+OK") => Ok(Some((line_end, LoadMessage::Other))),
         _ => bail!("NATS reports {line}"),
     }
 }

@@ -170,6 +170,7 @@ fn print_skipped(reason: &str) {
     line(&paint(Colour::Yellow, &format!("skipped: {reason}")));
 }
 
+/// Compares the targets for each number of nodes and callers.
 pub(crate) fn run(options: &QueueOptions) -> Result<()> {
     let binaries = QueueBinaries::install(&options.only)?;
     let rounds = if options.quick { 1 } else { options.rounds };
@@ -179,22 +180,23 @@ pub(crate) fn run(options: &QueueOptions) -> Result<()> {
     for &nodes in &options.nodes {
         // Removed after each number of nodes: a full disk is slower.
         let scratch = tempfile::tempdir()?;
-        let disk = disk_syncs(scratch.path())?;
+        let sync_millis = disk_syncs(scratch.path())?;
         // Accepts connections and never answers, so queued requests stay stored.
-        let silent = TcpListener::bind(loopback(0))?;
-        let port = silent.local_addr()?.port();
+        let silent_function = TcpListener::bind(loopback(0))?;
+        let port = silent_function.local_addr()?.port();
 
         let mut targets = start_targets(options, &binaries, scratch.path(), nodes, port)?;
         for &callers in &options.callers {
             let table = format!("{nodes} node(s), {callers} caller(s)");
-            let compared = compare(&table, rounds, &mut targets, |target| {
+            let table_cases = compare(&table, rounds, &mut targets, |target| {
                 prepare_load(target, callers, nodes, period)
             })?;
-            cases.extend(compared);
+            cases.extend(table_cases);
         }
+        // Stop the servers, so that they do not disturb the timing of single calls.
         drop(targets);
 
-        report_single_calls(options, &binaries, scratch.path(), nodes, &disk)?;
+        report_single_calls(options, &binaries, scratch.path(), nodes, &sync_millis)?;
     }
     write_json(options.json.as_deref(), &cases)
 }
@@ -337,6 +339,7 @@ fn nats_settings(dir: &Path, node: usize, port: u16, route_ports: &[u16]) -> Str
     settings.to_string()
 }
 
+/// Creates the JetStream stream, with a replica on each of the nodes.
 fn create_nats_stream(port: u16, nodes: usize) -> Result<()> {
     let mut connection = TcpStream::connect(loopback(port))?;
     // There is no answer while the nodes have no leader.
@@ -391,8 +394,9 @@ fn start_redis(binary: &Path, dir: &Path, nodes: usize) -> Result<RunningQueue> 
         processes.push(BenchProcess::start(&name, dir, &mut command)?);
     }
 
-    let replicas = format!(":{}", nodes - 1);
-    processes[0].wait_until(|| Ok(redis(ports[0], &[b"WAIT", b"0", b"1"])? == replicas))?;
+    // `WAIT` replies with the number of replicas that have caught up.
+    let expected_reply = format!(":{}", nodes - 1);
+    processes[0].wait_until(|| Ok(redis(ports[0], &[b"WAIT", b"0", b"1"])? == expected_reply))?;
     Ok(BenchTarget {
         kind: QueueTarget::Redis,
         processes,
@@ -423,6 +427,8 @@ struct CallTimes {
     called: Vec<f64>,
 }
 
+/// Sends asynchronous calls one at a time, to each node in turn, and times their acceptance and
+/// delivery.
 fn time_calls(gateway: &Path, dir: &Path, nodes: usize, calls: usize) -> Result<CallTimes> {
     let dir = tempfile::tempdir_in(dir)?.keep();
     let port = free_port()?;
@@ -436,14 +442,16 @@ fn time_calls(gateway: &Path, dir: &Path, nodes: usize, calls: usize) -> Result<
     for number in 0..warmup + calls {
         interrupts::check()?;
         let start = Instant::now();
-        let accepted = enqueue(&mut callers[number % nodes], &request)?;
-        let called = deliveries
+        let accepted_at = enqueue(&mut callers[number % nodes], &request)?;
+        let called_at = deliveries
             .recv_timeout(TIMEOUT)
             .context("the function was not called")?;
 
         if number >= warmup {
-            times.accepted.push((accepted - start).as_secs_f64() * 1e3);
-            times.called.push((called - start).as_secs_f64() * 1e3);
+            times
+                .accepted
+                .push((accepted_at - start).as_secs_f64() * 1e3);
+            times.called.push((called_at - start).as_secs_f64() * 1e3);
         }
         std::thread::sleep(CALL_INTERVAL);
     }

@@ -111,11 +111,12 @@ fn measure_paged_out() -> Result<()> {
     measure("paged out", PAGE_OUT_AT_ONCE)
 }
 
+/// Reports how fast each application thaws with the setting `page_out`. `state` labels the rows.
 fn measure(state: &str, page_out: &str) -> Result<()> {
     let wakes = std::env::var(WAKES).map_or(Ok(50), |text| text.parse::<usize>())?;
     let applications = applications()?;
-    let test = format!("applications-{}", state.replace(' ', "-"));
-    let Some(fixture) = install(&test, &[QUIET, page_out])? else {
+    let test_name = format!("applications-{}", state.replace(' ', "-"));
+    let Some(fixture) = install(&test_name, &[QUIET, page_out])? else {
         return Ok(());
     };
 
@@ -123,23 +124,24 @@ fn measure(state: &str, page_out: &str) -> Result<()> {
         "| application | state | first byte, median | 99th percentile \
          | MiB resident before → after |",
     );
-    let mut measured = Vec::new();
+    let mut deployments = Vec::new();
     for (name, command) in &applications {
+        // Cold starts do not depend on paging, so one of the runs measures them.
         if page_out == NEVER_PAGE_OUT {
             let columns = cold_starts(&fixture, name, command)?;
             report::line(format_args!("| {name} | cold | {columns} | |"));
         }
-        measured.push(Thaws::deploy(&fixture, name, command)?);
+        deployments.push(Thaws::deploy(&fixture, name, command)?);
     }
 
     // Round-robin, since each application takes some seconds to be frozen again.
     for _ in 0..wakes {
-        for thaws in &mut measured {
+        for thaws in &mut deployments {
             thaws.measure_one(&fixture, page_out)?;
         }
     }
 
-    for thaws in measured {
+    for thaws in deployments {
         thaws.report(&fixture, state)?;
     }
     Ok(())

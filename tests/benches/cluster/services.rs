@@ -56,6 +56,7 @@ struct ServiceBench {
     _control_server: Server,
 }
 
+/// Measures the throughput of Services in alternating rounds, with and without SlimFaas installed.
 pub(super) fn compare() -> Result<()> {
     let Some(cluster) = cluster_cgroup("throughput") else {
         return Ok(());
@@ -66,10 +67,10 @@ pub(super) fn compare() -> Result<()> {
     let scratch = Scratch::new("control")?;
     let bench = ServiceBench::deploy(&fixture, &cluster, &scratch)?;
 
-    let mut with = LoadSamples::default();
-    let mut without = LoadSamples::default();
+    let mut with_slimfaas = LoadSamples::default();
+    let mut baseline = LoadSamples::default();
     for round in 1..=ROUNDS {
-        bench.measure(&mut without)?;
+        bench.measure(&mut baseline)?;
 
         let Some(agents) = Agents::install("throughput", ClusterAccess::Held, &[])? else {
             return Ok(());
@@ -79,12 +80,12 @@ pub(super) fn compare() -> Result<()> {
         agents.wait_ready()?;
         bench.wait_until_counted(&fixture)?;
 
-        bench.measure(&mut with)?;
+        bench.measure(&mut with_slimfaas)?;
         chart.uninstall(&fixture.namespace)?;
         report::line(format_args!("round {round} of {ROUNDS}"));
     }
 
-    print_table(&with, &without);
+    print_table(&with_slimfaas, &baseline);
     Ok(())
 }
 

@@ -35,6 +35,7 @@ const API_NAMES: &[&str] = &[
     API_SERVICE,
 ];
 
+/// Writes the certificates, a kubeconfig for each user, and the API server's file of tokens.
 pub(crate) fn create(
     dir: &ClusterDir,
     nodes: impl Iterator<Item = ClusterNode> + Clone,
@@ -59,9 +60,11 @@ pub(crate) fn create(
         let group = match &*user {
             ADMINISTRATOR | AUTOSCALERS => "system:masters",
             user if user.starts_with("system:node:") => "system:nodes",
+            // The roles of the other components are bound to their user names.
             _ => "",
         };
 
+        // The columns are token, user name, UID and groups.
         tokens.push_str(&format!("{token},{user},{user},\"{group}\"\n"));
         let config = kubeconfig(&user, token, &dir.access("ca.crt"));
         write_private(&dir.kubeconfig(&user), &config)?;

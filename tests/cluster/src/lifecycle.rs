@@ -144,6 +144,8 @@ pub(crate) fn start(dir: &ClusterDir, binaries: &Binaries, nodes: u8, pause: &Pa
     })
 }
 
+/// Starts the control plane and `count` nodes. After a failure, the caller removes what has
+/// started.
 fn try_start(dir: &ClusterDir, binaries: &Binaries, count: u8, pause: &Path) -> Result<()> {
     let nodes = ClusterNode::all(count);
     prepare_machine(dir)?;

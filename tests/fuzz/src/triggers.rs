@@ -7,6 +7,8 @@ use slimfaas_scaler::triggers::{eval, promql};
 
 const LOOK_BACK: Duration = Duration::from_secs(15);
 
+/// Checks that a query yields a finite, non-negative value or an error. Returns `None` if the query
+/// or the metrics are rejected before the evaluation.
 pub fn check(bytes: &[u8]) -> Option<()> {
     let end = bytes
         .iter()

@@ -73,17 +73,18 @@ fn page_out(pod: &Path) -> Result<()> {
     println_now(&output.next().context("it has ended")??)
 }
 
+/// Pages out a frozen container, and checks that less than a quarter of its memory stays resident.
 fn freeze_and_page_out(containers: &Containers, cgroup: &Path) -> Result<()> {
     let before = read_mib(cgroup, "memory.current")?;
     let files_before = page_cache_mib(cgroup)?;
 
     ensure!(containers.freeze()?, "it does not stop");
-    let is_out = containers.page_out(Path::new("/proc"), &AtomicBool::new(false))?;
+    let is_paged_out = containers.page_out(Path::new("/proc"), &AtomicBool::new(false))?;
 
     let after = read_mib(cgroup, "memory.current")?;
     let swapped = read_mib(cgroup, "memory.swap.current")?;
     ensure!(
-        is_out && after < before / 4,
+        is_paged_out && after < before / 4,
         "still in memory: {after} of {before} MiB, {swapped} MiB are out"
     );
     let swap_limit = fs::read_to_string(cgroup.join("memory.swap.max"))?;

@@ -93,6 +93,10 @@ fn open_tunnel(
 
 /// Relays until either side closes or the drain times out, and holds the slot meanwhile.
 async fn run_tunnel(tunnel: Tunnel, _slot: Slot, outcome: RequestOutcome) {
+    // The value shares its memory with all response headers, which must not stay allocated for as
+    // long as the tunnel is open.
+    drop(tunnel.protocol);
+
     let Ok(client) = tunnel.client.await else {
         return;
     };

@@ -1128,7 +1128,7 @@ fn alerts_and_dashboard_use_exported_metrics() -> Result<()> {
         "crates/store/src/bodies.rs",
         "crates/store/src/metrics.rs",
         "crates/registry/src/metrics.rs",
-        "crates/telemetry/src/otlp.rs",
+        "crates/telemetry/src/otlp/export.rs",
         "src/jobs/stats.rs",
         "src/queue/stats.rs",
     ];

@@ -23,7 +23,7 @@ const MISSING_VOLUME_SOURCE: [&str; 3] = [
     "hostPath type check failed",
 ];
 
-/// What is expected of a container.
+/// The expected behaviour of a container.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ContainerRole {
     Init,

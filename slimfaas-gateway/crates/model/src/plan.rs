@@ -37,7 +37,7 @@ pub struct FunctionPlan {
     pub traffic: TrafficPath,
     /// The signals that add replicas.
     pub load: LoadSignal,
-    /// What happens while the function is idle.
+    /// The treatment of the pods while the function is idle.
     pub sleep: SleepMethod,
     /// The features that do not work as configured. The other fields hold what happens instead.
     pub conflicts: Vec<Conflict>,

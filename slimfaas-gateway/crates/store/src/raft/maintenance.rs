@@ -142,7 +142,7 @@ async fn declare_dead(context: &StoreContext, run: PeerRun) {
         .await;
 }
 
-/// What a leader has observed of the registered processes.
+/// A leader's observations of the registered processes.
 struct FailureDetector {
     leading_since: Instant,
     /// The processes that lack committed entries.

@@ -138,7 +138,8 @@ fn decide(
 
 fn configured_schedules(view: &View) -> BTreeMap<ScheduleId, (&Arc<Function>, &ScheduledCall)> {
     let mut schedules = BTreeMap::new();
-    for function in view.iter() {
+    // A TCP function is sent no HTTP requests. Its plan reports the conflict.
+    for function in view.iter().filter(|function| !function.spec.is_tcp) {
         for call in &function.spec.durable.schedules {
             let id = ScheduleId(schedule_id(&function.id.to_string(), call));
             schedules.insert(id, (function, call));

@@ -16,8 +16,8 @@ use slimfaas_registry::Registry;
 use slimfaas_registry::view::Function;
 
 use self::Feature::{
-    Autoscaler, Demand, Freezing, GatewayOnly, Private, PrivatePaths, ProxiedService, Release,
-    StatefulSet, SyncLimit, Triggers, WakeOnService,
+    Autoscaler, Demand, Events, Freezing, GatewayOnly, Private, PrivatePaths, ProxiedService,
+    Release, ScheduledCalls, StatefulSet, SyncLimit, Tcp, Triggers, WakeOnService,
 };
 use crate::autoscalers::AutoscalerFacts;
 use crate::check::{Examination, Origin, ScalerRules};
@@ -39,6 +39,9 @@ enum Feature {
     PrivatePaths,
     GatewayOnly,
     StatefulSet,
+    Tcp,
+    Events,
+    ScheduledCalls,
 }
 
 const FEATURES: &[Feature] = &[
@@ -54,6 +57,9 @@ const FEATURES: &[Feature] = &[
     PrivatePaths,
     GatewayOnly,
     StatefulSet,
+    Tcp,
+    Events,
+    ScheduledCalls,
 ];
 
 /// Two features that do not work together.
@@ -105,6 +111,24 @@ fn conflicting_pairs() -> Vec<ConflictingPair> {
             name: "no surge",
             conflict: Conflict::RequestsKept(ReleaseConflict::NoSurge),
         },
+        ConflictingPair {
+            loser: Events,
+            winner: Tcp,
+            name: "events without HTTP",
+            conflict: Conflict::EventsNeedHttp,
+        },
+        ConflictingPair {
+            loser: ScheduledCalls,
+            winner: Tcp,
+            name: "calls without HTTP",
+            conflict: Conflict::ScheduledCallsNeedHttp,
+        },
+        ConflictingPair {
+            loser: PrivatePaths,
+            winner: Tcp,
+            name: "paths without HTTP",
+            conflict: Conflict::PathRulesNeedHttp,
+        },
     ]
 }
 
@@ -136,6 +160,9 @@ impl Feature {
             PrivatePaths => "[some private paths](identity.md)",
             GatewayOnly => "[`DirectAccess: Guarded`](identity.md)",
             StatefulSet => "StatefulSet",
+            Tcp => "[`AppProtocol: tcp`](services.md#databases-and-tls)",
+            Events => "[`SubscribeEvents`](events.md)",
+            ScheduledCalls => "[`ScheduledCalls`](durable-calls.md)",
         }
     }
 
@@ -151,6 +178,9 @@ impl Feature {
             Private => json!({"SlimFaas/DefaultVisibility": "Private"}),
             PrivatePaths => json!({"SlimFaas/PathsStartWithVisibility": "Private:/admin"}),
             GatewayOnly => json!({"SlimFaas/DirectAccess": "Guarded"}),
+            Tcp => json!({"SlimFaas/AppProtocol": "tcp"}),
+            Events => json!({"SlimFaas/SubscribeEvents": "Public:paid"}),
+            ScheduledCalls => json!({"SlimFaas/ScheduledCalls": r#"[{"Schedule": "0 2 * * *"}]"#}),
             ProxiedService | Demand | Triggers | Autoscaler | StatefulSet => json!({}),
         }
     }
@@ -171,9 +201,12 @@ impl Feature {
             Release => plan.sleep.release_percent > 0,
             SyncLimit => spec.concurrency.includes_synchronous,
             Private => spec.default_visibility == Visibility::Private,
-            PrivatePaths => !spec.path_rules.is_empty(),
+            PrivatePaths => !spec.path_rules.is_empty() && !spec.is_tcp,
             GatewayOnly => spec.direct_access == DirectAccess::Guarded,
             StatefulSet => function.kind == WorkloadKind::StatefulSet,
+            Tcp => spec.is_tcp,
+            Events => !spec.subscribe_events.is_empty() && !spec.is_tcp,
+            ScheduledCalls => !spec.durable.schedules.is_empty() && !spec.is_tcp,
         }
     }
 }
@@ -405,7 +438,8 @@ conflict with its remedy, and [`slimfaas check`](cli.md) finds it before you dep
 The table assumes that the [node agents](identity.md) run, and that the charts enable each feature.
 Beside an HPA, demand and triggers do not set the replicas of a running function:
 [the HPA does](scaling.md#hpa-and-keda). The guides list what each feature needs of a pod or a
-Service.
+Service. A conflict is no longer reported once its remedy is in place: with triggers or an HPA,
+`WakeOnService` still hides calls from scaling by demand, but the function scales.
 
 ## Pairs of features
 

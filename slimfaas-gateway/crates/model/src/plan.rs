@@ -47,6 +47,7 @@ impl FunctionPlan {
     /// Resolves the plan. A conflict disables a feature, never the function.
     pub fn resolve(input: &PlanInput<'_>) -> Self {
         let mut conflicts = Vec::new();
+        traffic::check_protocol(input, &mut conflicts);
 
         let port = port::resolve(input, &mut conflicts);
         let traffic = traffic::resolve(input, port, &mut conflicts);

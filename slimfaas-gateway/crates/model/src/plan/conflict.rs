@@ -42,6 +42,18 @@ pub enum Conflict {
          without a selector"
     )]
     DemandBypassed,
+    /// The function does not speak HTTP, so it is sent no events.
+    #[error("no event is delivered with SlimFaas/AppProtocol: tcp; remove one of the annotations")]
+    EventsNeedHttp,
+    /// The function does not speak HTTP, so its schedules store no calls.
+    #[error("no call is made with SlimFaas/AppProtocol: tcp; schedule a job instead")]
+    ScheduledCallsNeedHttp,
+    /// Relayed connections have no paths to which rules could apply.
+    #[error(
+        "with SlimFaas/AppProtocol: tcp, the gateway sees no paths, and one private path makes all \
+         its connections private; use SlimFaas/DefaultVisibility instead"
+    )]
+    PathRulesNeedHttp,
     /// Only node agents can tell that no client of a Service is connected.
     #[error("the function never sleeps without node agents; install the chart slimfaas-agent")]
     WakingNeedsAgents,
@@ -69,6 +81,9 @@ impl Conflict {
             }
             Self::NoProxiedService { .. } => "SlimFaas/Service",
             Self::DemandBypassed => "SlimFaas/Scale",
+            Self::EventsNeedHttp => "SlimFaas/SubscribeEvents",
+            Self::ScheduledCallsNeedHttp => "SlimFaas/ScheduledCalls",
+            Self::PathRulesNeedHttp => "SlimFaas/PathsStartWithVisibility",
             Self::FreezingNeedsAgents | Self::FreezingDisabled | Self::NeverFrozen(_) => {
                 "SlimFaas/FreezeSeconds"
             }

@@ -106,6 +106,24 @@ impl TrafficPath {
     }
 }
 
+/// Records a conflict for each feature that needs HTTP, if the function speaks another protocol.
+pub(super) fn check_protocol(input: &PlanInput<'_>, conflicts: &mut Vec<Conflict>) {
+    let spec = input.spec;
+    if !spec.is_tcp {
+        return;
+    }
+
+    if !spec.subscribe_events.is_empty() {
+        conflicts.push(Conflict::EventsNeedHttp);
+    }
+    if !spec.durable.schedules.is_empty() {
+        conflicts.push(Conflict::ScheduledCallsNeedHttp);
+    }
+    if !spec.path_rules.is_empty() {
+        conflicts.push(Conflict::PathRulesNeedHttp);
+    }
+}
+
 /// Builds a route for each Service that should wake the function, and records a conflict if they
 /// cannot. Functions outside Kubernetes have no workload, and so no routes.
 pub(super) fn resolve(

@@ -53,6 +53,11 @@ impl AuthorizedCall {
         path: &RequestPath<'_>,
     ) -> Option<Self> {
         let spec = &function.spec;
+        // A database may take parts of an HTTP request for commands.
+        if spec.is_tcp {
+            return None;
+        }
+
         for subscription in &spec.subscribe_events {
             if subscription.event != event {
                 continue;

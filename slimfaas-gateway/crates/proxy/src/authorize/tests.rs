@@ -151,6 +151,21 @@ fn an_event_needs_access_to_its_subscription_and_its_path() {
 }
 
 #[test]
+fn a_tcp_function_gets_no_events() {
+    let function = function(FunctionSpec {
+        is_tcp: true,
+        subscribe_events: vec![EventSubscription {
+            event: "open".to_owned(),
+            visibility: Public,
+        }],
+        ..FunctionSpec::default()
+    });
+
+    let path = RequestPath::new("/");
+    assert!(AuthorizedCall::event(&function, &Caller::Outside, "open", &path).is_none());
+}
+
+#[test]
 fn private_external_subscribers_accept_the_namespace_of_the_gateway() {
     for (subscription, caller, expected) in [
         (Public, Caller::Outside, true),

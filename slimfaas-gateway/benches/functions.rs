@@ -101,12 +101,14 @@ fn name(number: usize) -> String {
     format!("function-{number}")
 }
 
+/// Starts a queue worker on a single-node store in `dir`. It delivers nothing, but handles every
+/// change of the registry, which is part of the measured cost.
 async fn spawn_queue_worker(dir: &Path, registry: &Arc<Registry>) -> Result<()> {
     let peers = watch::Sender::new(Arc::from([])).subscribe();
     let name: Arc<str> = "node".into();
-    let (store, running, effects) =
+    let (store, store_worker, effects) =
         Store::new(StoreOptions::alone(&name, Storage::Volume(Volume::at(dir))))?;
-    tokio::spawn(running.run(std::future::pending()));
+    tokio::spawn(store_worker.run(std::future::pending()));
     store.role().wait_for(|role| role.leads).await?;
 
     let options = bodies::BodiesOptions {
@@ -230,6 +232,7 @@ fn record_calls(registry: &Registry, stats: &TrafficStats) {
     }
 }
 
+/// Runs all measurements with this many functions, and prints one row of results.
 #[expect(clippy::print_stdout, reason = "a benchmark's result")]
 async fn measure(functions: usize) -> Result<()> {
     let registry = Registry::new(NAMESPACE);
@@ -243,8 +246,8 @@ async fn measure(functions: usize) -> Result<()> {
     // The workers' first pass over all functions is not measured.
     tokio::time::sleep(Duration::from_secs(1)).await;
 
-    let change = measure_change(&registry, functions).await?;
-    let decisions = measure_cold_starts(&registry, &wake, &mut scalings).await?;
+    let change_cpu = measure_change(&registry, functions).await?;
+    let wake_latencies = measure_cold_starts(&registry, &wake, &mut scalings).await?;
 
     let metrics = Metrics::new(None, |_| true);
     let stats = TrafficStats::register(&metrics.instruments());
@@ -253,12 +256,12 @@ async fn measure(functions: usize) -> Result<()> {
 
     let began = clock::now();
     let text = metrics.render();
-    let rendered = clock::now().duration_since(began);
+    let render_time = clock::now().duration_since(began);
 
     println!(
-        "{functions:>9} {change:>12.1?} {:>12.1?} {:>12.1?} {:>9} KiB {rendered:>10.1?}",
-        decisions[COLD_STARTS / 2],
-        decisions[COLD_STARTS - 1],
+        "{functions:>9} {change_cpu:>12.1?} {:>12.1?} {:>12.1?} {:>9} KiB {render_time:>10.1?}",
+        wake_latencies[COLD_STARTS / 2],
+        wake_latencies[COLD_STARTS - 1],
         text.len() >> 10,
     );
     Ok(())

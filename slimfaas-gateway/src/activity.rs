@@ -82,14 +82,6 @@ struct ActivityState {
     sequence: AtomicU64,
 }
 
-/// The reports that one peer has accepted.
-#[derive(Clone, Copy)]
-struct Delivered {
-    /// The version of the local activity that the peer has.
-    version: u64,
-    next_full_report: Instant,
-}
-
 impl Activity {
     /// Registers with `network`. `wake` notifies the scaler of a function that was called on a
     /// peer; it must be quick.
@@ -113,7 +105,7 @@ impl Activity {
         });
 
         // The scaler may ask whether all peers have reported before this worker runs.
-        state.follow(&membership.borrow());
+        state.apply_membership(&membership.borrow());
         state.check_peers(&mut Vec::new());
 
         network.register(CallKind::Activity, Arc::<ActivityState>::clone(&state));
@@ -151,7 +143,7 @@ impl Activity {
         tokio::select! {
             biased; // nothing has to be finished at the end
             () = drain.signaled() => {}
-            () = state.follow_peers(membership.clone()) => {}
+            () = state.monitor_peers(membership.clone()) => {}
             () = state.report_to_all(&client, membership, &versions) => {}
             () = state.scan(&versions) => {}
         }
@@ -197,9 +189,9 @@ impl ActivityState {
         }
     }
 
-    fn follow(&self, peers: &[Peer]) {
+    fn apply_membership(&self, peers: &[Peer]) {
         let mut remote = self.remote.lock();
-        let changed = remote.follow(peers, clock::now());
+        let changed = remote.apply_membership(peers, clock::now());
         self.publish(&mut remote, &changed);
     }
 
@@ -229,7 +221,7 @@ impl ActivityState {
     }
 
     /// Reacts to changes of the membership and of the registry, to digests and to timeouts.
-    async fn follow_peers(&self, mut membership: watch::Receiver<Arc<[Peer]>>) {
+    async fn monitor_peers(&self, mut membership: watch::Receiver<Arc<[Peer]>>) {
         let mut changes = self.registry.changes();
         let mut generation = 0;
         let mut silent = Vec::new();
@@ -241,7 +233,7 @@ impl ActivityState {
                 biased; // the rest depends on the membership
                 Ok(()) = membership.changed() => {
                     let peers = Arc::clone(&membership.borrow_and_update());
-                    self.follow(&peers);
+                    self.apply_membership(&peers);
                 }
                 () = self.received.notified() => {}
                 Ok(()) = changes.changed() => self.publish_changed(&mut generation),
@@ -307,7 +299,11 @@ impl ActivityState {
             tokio::select! {
                 biased; // membership changes start and end tasks
                 Ok(()) = membership.changed() => {}
-                Some(ended) = tasks.join_next() => drop(workers::unless_panicked(ended)),
+                // Reap aborted tasks, and propagate panics.
+                Some(task_result) = tasks.join_next() => {
+                    workers::unless_panicked(task_result);
+                }
+                // The membership is final, and there are no peers.
                 else => std::future::pending().await,
             }
         }
@@ -320,39 +316,44 @@ impl ActivityState {
         address: SocketAddr,
         mut versions: watch::Receiver<u64>,
     ) {
-        let mut delivered: Option<Delivered> = None;
         loop {
-            let version = *versions.borrow_and_update();
-            let now = clock::now();
-
-            // Without a baseline, the report is a full one.
-            let baseline = delivered.filter(|delivered| now < delivered.next_full_report);
-            let since = baseline.map(|baseline| baseline.version);
-            let next_full_report =
-                baseline.map_or(now + FULL_PERIOD, |baseline| baseline.next_full_report);
-
-            let is_up_to_date = since.is_some_and(|since| since >= version);
-            if is_up_to_date {
-                tokio::select! {
-                    biased; // both lead to the same check
-                    Ok(()) = versions.changed() => {}
-                    () = tokio::time::sleep_until(next_full_report) => {}
-                }
-                continue;
-            }
-
-            if let Err(error) = self.send(&client, address, since).await {
+            if let Err(error) = self
+                .report_for_period(&client, address, &mut versions)
+                .await
+            {
+                // It is unknown what has arrived, so the retry starts with a full report.
                 tracing::debug!(peer = %address, %error, "failed to send activity; will retry");
-                // It is unknown what has arrived, so the next report is a full one.
-                delivered = None;
                 tokio::time::sleep(RETRY_DELAY).await;
-            } else {
-                delivered = Some(Delivered {
-                    version,
-                    next_full_report,
-                });
             }
         }
+    }
+
+    /// Sends a full report, and then each change until the next full report is due.
+    async fn report_for_period(
+        &self,
+        client: &PeerClient,
+        address: SocketAddr,
+        versions: &mut watch::Receiver<u64>,
+    ) -> Result<(), CallError> {
+        let mut sent_version = *versions.borrow_and_update();
+        let period_end = clock::now() + FULL_PERIOD;
+        self.send(client, address, None).await?;
+
+        while clock::now() < period_end {
+            let version = *versions.borrow_and_update();
+            if version > sent_version {
+                self.send(client, address, Some(sent_version)).await?;
+                sent_version = version;
+            } else {
+                // The peer is up to date.
+                tokio::select! {
+                    biased;
+                    Ok(()) = versions.changed() => {}
+                    () = tokio::time::sleep_until(period_end) => {}
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Sends the changes after the version `since`, or everything without one.

@@ -123,7 +123,7 @@ struct PermitBroker {
     /// Pending borrow requests of peers, as peer name and request number.
     unanswered: Mutex<BTreeSet<(Arc<str>, u64)>>,
     /// Functions that may have permits transferred to or from peers.
-    moved: Mutex<BTreeSet<FunctionId>>,
+    to_rebalance: Mutex<BTreeSet<FunctionId>>,
     acquisitions: Semaphore,
 }
 
@@ -169,7 +169,7 @@ impl ConcurrencyLimiter {
             pending_borrows: Mutex::default(),
             next_number: AtomicU64::new(0),
             unanswered: Mutex::default(),
-            moved: Mutex::default(),
+            to_rebalance: Mutex::default(),
             acquisitions: Semaphore::new(ACQUISITIONS_MAX),
         };
         Self(Arc::new(broker))
@@ -195,7 +195,7 @@ impl ConcurrencyLimiter {
             biased; // nothing has to be finished at the end
             () = drain.signaled() => {}
             () = probe => {}
-            () = self.0.follow() => {}
+            () = self.0.track_gateways() => {}
         }
     }
 }
@@ -204,7 +204,7 @@ impl ConcurrencyLimiter {
 impl PermitBroker {
     /// Divides the limits among the running gateways, while this one reaches a majority; never
     /// returns.
-    async fn follow(self: &Arc<Self>) {
+    async fn track_gateways(self: &Arc<Self>) {
         let mut decided = self.mesh.gateways();
         loop {
             let gateways = decided.borrow_and_update().clone();
@@ -256,7 +256,7 @@ impl PermitBroker {
         self.registry.agree(&gateways);
 
         // Any peer may still hold a part of the new shares.
-        *self.moved.lock() = self.limited_functions();
+        *self.to_rebalance.lock() = self.limited_functions();
         self.rebalance(&gateways).await;
 
         if gateways.others().next().is_none() {
@@ -402,6 +402,8 @@ impl PermitBroker {
         peer: &Arc<str>,
         request: BorrowRequest,
     ) -> BorrowOutcome {
+        // If the peer reclaims its permits meanwhile, `confirm_return` removes this entry, which
+        // drops the sender and so cancels the request.
         let (cancel, canceled) = oneshot::channel();
         let pending = PendingBorrow {
             gateway: Arc::clone(peer),
@@ -422,8 +424,8 @@ impl PermitBroker {
             return BorrowOutcome::Refused;
         };
 
-        // Locked until the permit is counted: a concurrent reclaim either sees it or
-        // cancels this request.
+        // The lock is held until the permit is in the ledger, so a concurrent reclaim either finds
+        // the permit there, or has removed the entry. Then the granted permit must be discarded.
         let pending_borrows = self.pending_borrows.lock();
         if pending_borrows.contains_key(&request.number) {
             self.receive(gateways, peer, &request, pod.as_deref());
@@ -431,7 +433,10 @@ impl PermitBroker {
         BorrowOutcome::Granted
     }
 
-    /// Adds the permit that a peer has granted. One that is dropped here is reclaimed by its owner.
+    /// Adds the permit that a peer has granted; `pod` is set if it counts against a per-pod limit.
+    ///
+    /// The permit is ignored if its function or pod is gone, or the set of gateways has changed.
+    /// That leaks nothing, because its owner reclaims it.
     fn receive(
         &self,
         gateways: &Gateways,
@@ -455,7 +460,7 @@ impl PermitBroker {
             endpoint: endpoint.map(|endpoint| endpoint.id),
         };
 
-        self.moved.lock().insert(function.id.clone());
+        self.to_rebalance.lock().insert(function.id.clone());
         let limits = function.limits();
         let added = self
             .registry
@@ -492,6 +497,7 @@ impl PermitBroker {
         functions: &[Arc<Function>],
         mode: ReclaimMode,
     ) -> bool {
+        // A transfer during the RPCs makes the replies outdated. The counts reveal that afterwards.
         let mut transfer_counts = Vec::new();
         let mut by_borrower: BTreeMap<Arc<str>, Vec<FunctionId>> = BTreeMap::new();
         for function in functions {
@@ -588,9 +594,9 @@ impl PermitBroker {
 
     /// Returns unused permits to their owners.
     async fn rebalance(&self, gateways: &Gateways) {
-        let moved = std::mem::take(&mut *self.moved.lock());
+        let to_rebalance = std::mem::take(&mut *self.to_rebalance.lock());
         let mut to_reclaim = Vec::new();
-        for function in moved.iter().filter_map(|id| self.function(id)) {
+        for function in to_rebalance.iter().filter_map(|id| self.function(id)) {
             let mut ledger = function.limits().lock();
             if !function.limits().has_waiters() && !ledger.needs_borrowed() {
                 ledger.release_all_borrowed();
@@ -599,7 +605,7 @@ impl PermitBroker {
             let has_transferred = ledger.has_transferred();
             if has_transferred || ledger.has_borrowed() {
                 // The next rebalance checks the function again.
-                self.moved.lock().insert(function.id.clone());
+                self.to_rebalance.lock().insert(function.id.clone());
             }
             if has_transferred {
                 to_reclaim.push(Arc::clone(&function));
@@ -615,6 +621,7 @@ impl PermitBroker {
 
 /// The answers to the requests of peers.
 impl PermitBroker {
+    /// Dispatches a peer's request. A relayed one is handled as coming from its original sender.
     async fn answer(&self, from: Arc<str>, request: Bytes) -> Result<PermitsReply, ServiceError> {
         let (from, request) = match decode(request)? {
             PermitsRequest::Relayed { from, request } => (Arc::<str>::from(from), decode(request)?),
@@ -652,7 +659,8 @@ impl PermitBroker {
         self.registry.permits.has_lease() && peer_gateways == joined_names(gateways)
     }
 
-    /// Transfers one permit to a peer, once no local request uses it (rule 1).
+    /// Transfers one permit to a peer: reserves it, waits until no local request uses it, and then
+    /// records the transfer.
     async fn lend(
         &self,
         to: &Arc<str>,
@@ -667,9 +675,10 @@ impl PermitBroker {
             return PermitsReply::Refused;
         }
 
+        // While the request is listed as unanswered, our reclaims do not make the peer cancel it.
         let key = (Arc::clone(to), request.number);
         self.unanswered.lock().insert(key.clone());
-        let unanswered = OnDrop(|| {
+        let unanswered_guard = OnDrop(|| {
             self.unanswered.lock().remove(&key);
         });
 
@@ -677,18 +686,21 @@ impl PermitBroker {
         let Some(permit) = self.reserve(gateways, &function, &request).await else {
             return PermitsReply::Refused;
         };
-        self.moved.lock().insert(function.id.clone());
-        self.calls_ended(&function.id).await;
+        // If this future is dropped during the wait, the next rebalance restores the permit.
+        self.to_rebalance.lock().insert(function.id.clone());
+        self.wait_until_within_limits(&function.id).await;
 
+        // The reservation is void if a reclaim has made the permit usable here again, or if the
+        // set of gateways has changed.
         let is_still_reserved = self.registry.while_shared_by(gateways, || {
             let mut ledger = function.limits().lock();
             ledger.record_transfer(to);
-            // From here on, the permit is in transit.
-            drop(unanswered);
+            // The permit is now in transit, so any later reclaim must make the peer discard it.
+            drop(unanswered_guard);
             ledger.reclaim_count() == permit.reclaim_count
         });
-        // A rebalance may have removed the function during the wait.
-        self.moved.lock().insert(function.id.clone());
+        // A rebalance during the wait may have taken the function out of this set.
+        self.to_rebalance.lock().insert(function.id.clone());
 
         match is_still_reserved {
             Some(true) => PermitsReply::Transferred {
@@ -718,17 +730,21 @@ impl PermitBroker {
         self.try_reserve(gateways, function, request)
     }
 
+    /// Takes one permit out of local use. Returns `None` if none can be spared, or if the set of
+    /// gateways has changed.
     fn try_reserve(
         &self,
         gateways: &Gateways,
         function: &Function,
         request: &BorrowRequest,
     ) -> Option<ReservedPermit> {
-        let wanted = Shortage {
+        let shortage = Shortage {
             per_function: request.per_function,
             per_pod: request.per_pod,
             pod: request.pod.as_deref(),
         };
+        // A peer without any permit could never serve its requests, so it may get one that is in
+        // use.
         let mode = if request.is_starved {
             Reservation::IncludingUsed
         } else {
@@ -737,7 +753,7 @@ impl PermitBroker {
 
         self.registry.while_shared_by(gateways, || {
             let mut ledger = function.limits().lock();
-            let scope = ledger.reserve(&wanted, mode)?;
+            let scope = ledger.reserve(&shortage, mode)?;
             Some(ReservedPermit {
                 scope,
                 reclaim_count: ledger.reclaim_count(),
@@ -746,7 +762,7 @@ impl PermitBroker {
     }
 
     /// Waits until the in-flight requests fit the remaining permits.
-    async fn calls_ended(&self, id: &FunctionId) {
+    async fn wait_until_within_limits(&self, id: &FunctionId) {
         while let Some(function) = self.function(id)
             && function.limits().is_overcommitted()
         {
@@ -789,7 +805,7 @@ impl PermitBroker {
         if let Some(function) = self.function(id) {
             function.limits().lock().release_borrowed_from(owner);
         }
-        self.calls_ended(id).await;
+        self.wait_until_within_limits(id).await;
     }
 
     fn uses_permits_of(&self, owner: &str, id: &FunctionId) -> bool {

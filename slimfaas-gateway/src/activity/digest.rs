@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! digest   = version:u8=2 run:u64 sequence now scope:u8 count function…
-//! function = namespace:text name:text called in_flight waiting ended busy       (an empty namespace: the previous one)
+//! function = namespace:text name:text called in_flight waiting ended busy
+//!            (an empty namespace: the previous one)
 //! text     = length:u8 bytes
 //! other numbers: LEB128
 //! ```
@@ -86,6 +87,7 @@ impl Digest {
         out.0
     }
 
+    /// Decodes a digest of the current or the previous format version.
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let version = reader.byte()?;
@@ -163,6 +165,7 @@ impl FunctionActivity {
         out.number(self.work.busy_millis);
     }
 
+    /// Decodes one function. An empty namespace on the wire repeats that of the `previous` one.
     fn decode(
         reader: &mut Reader,
         version: u8,

@@ -49,7 +49,7 @@ struct RemoteFunction {
     /// `reported.called` on this gateway's clock.
     called: Tick,
     /// The function is part of the full report that is arriving.
-    marked: bool,
+    is_in_full_report: bool,
     /// Work reported since the last [`RemoteActivity::take_work`].
     new_work: Work,
 }
@@ -76,7 +76,11 @@ pub(super) enum DigestRejected {
 
 impl RemoteActivity {
     /// Applies the membership; returns the functions of peers that left.
-    pub(super) fn follow(&mut self, peers: &[Peer], now: Instant) -> BTreeSet<FunctionId> {
+    pub(super) fn apply_membership(
+        &mut self,
+        peers: &[Peer],
+        now: Instant,
+    ) -> BTreeSet<FunctionId> {
         let mut former = std::mem::take(&mut self.0);
         for peer in peers {
             let mut remote = former
@@ -97,7 +101,8 @@ impl RemoteActivity {
             .collect()
     }
 
-    /// Merges a digest; returns the functions that it concerns.
+    /// Merges a digest, and returns the functions that it concerns. A full report may span several
+    /// digests; its last one removes the functions that none of them has listed.
     pub(super) fn accept(
         &mut self,
         from: &str,
@@ -231,7 +236,7 @@ impl RemotePeer {
 
     fn begin_full_report(&mut self) {
         for function in self.functions.values_mut() {
-            function.marked = false;
+            function.is_in_full_report = false;
         }
     }
 
@@ -239,7 +244,7 @@ impl RemotePeer {
     fn finish_full_report(&mut self) -> Vec<FunctionId> {
         self.complete = true;
         self.functions
-            .extract_if(.., |_, function| !function.marked)
+            .extract_if(.., |_, function| !function.is_in_full_report)
             .map(|(id, _)| id)
             .collect()
     }
@@ -271,16 +276,21 @@ impl RemotePeer {
     fn merge(&mut self, reported: FunctionActivity, reported_at: Tick, now: Instant) {
         let previous = self.functions.get(&reported.id);
 
+        // Clocks are not comparable, so a call is dated by its age. Each conversion adds network
+        // delay, so a call that was reported before keeps its time.
         let called = match previous {
-            // The first report of a call is the most precise one.
             Some(previous) if previous.reported.called == reported.called => previous.called,
             _ if reported.called == Tick::NEVER => Tick::NEVER,
-            _ => before(Tick::of(now), reported.called.until(reported_at)),
+            _ => {
+                let age = reported.called.until(reported_at);
+                before(Tick::of(now), age)
+            }
         };
+
+        // Peers report totals. Those in their first full report are history, not current load.
         let new_work = match previous {
             Some(previous) => reported.work.since(previous.reported.work),
             None if self.complete => reported.work,
-            // Work from before a peer's first full report is not new.
             None => Work::default(),
         };
 
@@ -288,7 +298,7 @@ impl RemotePeer {
         let function = RemoteFunction {
             reported,
             called,
-            marked: true,
+            is_in_full_report: true,
             new_work,
         };
         self.functions.insert(id, function);
@@ -369,7 +379,7 @@ mod tests {
 
     fn following(members: &[(&str, bool)], now: Instant) -> RemoteActivity {
         let mut remote = RemoteActivity::default();
-        remote.follow(&peers(members), now);
+        remote.apply_membership(&peers(members), now);
         remote
     }
 
@@ -404,7 +414,7 @@ mod tests {
         assert_eq!(remote.sum(&id("f")), sum(called, 5));
 
         // Peer a leaves.
-        let changed = remote.follow(&peers(&[("b", true)]), later);
+        let changed = remote.apply_membership(&peers(&[("b", true)]), later);
         assert_eq!(changed, ids(&["f", "g"]));
         assert_eq!(remote.sum(&id("f")), sum(called, 3));
         assert_eq!(remote.sum(&id("g")), sum(Tick::NEVER, 0));
@@ -582,11 +592,11 @@ mod tests {
         let mut remote = RemoteActivity::default();
         let somewhere = ([127, 0, 0, 1], 3262).into();
 
-        remote.follow(&peer(NOWHERE), now);
+        remote.apply_membership(&peer(NOWHERE), now);
         let started = now + Duration::from_secs(60);
         assert!(remote.unreached(started).is_empty(), "no address yet");
 
-        remote.follow(&peer(somewhere), started);
+        remote.apply_membership(&peer(somewhere), started);
         assert!(remote.unreached(started).is_empty(), "just started");
         assert_eq!(
             remote.next_change(started + Duration::from_secs(1)),
@@ -602,8 +612,8 @@ mod tests {
             "sent a digest"
         );
 
-        remote.follow(&peer(NOWHERE), late);
-        remote.follow(&peer(somewhere), late + UNREACHED_AFTER);
+        remote.apply_membership(&peer(NOWHERE), late);
+        remote.apply_membership(&peer(somewhere), late + UNREACHED_AFTER);
         assert_eq!(
             remote.unreached(late + UNREACHED_AFTER * 2),
             ["a".into()],

@@ -175,7 +175,8 @@ impl Mesh {
         self.classify_unreachable(peer, &direct, &replies, began)
     }
 
-    /// Decides whether a peer may still use permits, after the probes that `began` have all failed.
+    /// Decides whether a peer may still use permits, after its direct and relayed probes have all
+    /// failed. `began` is the time of the first of them.
     fn classify_unreachable(
         &self,
         peer: &str,
@@ -187,6 +188,8 @@ impl Mesh {
         let mut heard = self.heard.lock();
         let last_heard = heard.get(peer).copied();
 
+        // A refused connection shows that the process has ended. But the client repeats its last
+        // error while it backs off, so recent contact with the peer overrides a refusal.
         let is_refused =
             *direct == PermitsReply::NotRunning || relayed.contains(&PermitsReply::TargetStopped);
         let refusal_may_be_stale = last_heard.is_some_and(|at| began < at + REFUSAL_AGE_MAX);
@@ -195,7 +198,8 @@ impl Mesh {
             return PeerRoute::Stopped;
         }
 
-        // A gateway that has just started adopts the verdict of those that have waited longer.
+        // A silent peer is lost once its lease must have expired. Without a last contact to count
+        // from, an earlier verdict of this gateway or of a relay applies too.
         let has_verdict = was_gone || relayed.contains(&PermitsReply::TargetLost);
         let is_lost = match last_heard {
             Some(at) => at + LOST_AFTER <= began,
@@ -287,15 +291,20 @@ fn decide_gateways(local_name: &Arc<str>, peers: &[Peer], routes: &PeerRoutes) -
     let mut unreached = Vec::new();
     let mut sharing = Vec::new();
     for peer in peers {
-        let route = route_in(routes, &peer.name);
-        match route {
-            PeerRoute::Stopped => continue,
-            PeerRoute::Lost if !peer.ready => continue,
-            PeerRoute::Silent | PeerRoute::Lost => unreached.push(&peer.name),
-            PeerRoute::Direct | PeerRoute::Via(_) => reached.push(&peer.name),
-        }
-        if route != PeerRoute::Lost {
-            sharing.push(Arc::clone(&peer.name));
+        match route_in(routes, &peer.name) {
+            PeerRoute::Direct | PeerRoute::Via(_) => {
+                reached.push(&peer.name);
+                sharing.push(Arc::clone(&peer.name));
+            }
+            // The peer's lease may still be valid, so it keeps its share.
+            PeerRoute::Silent => {
+                unreached.push(&peer.name);
+                sharing.push(Arc::clone(&peer.name));
+            }
+            // The peer has no share, but may be serving on the other side of a partition.
+            PeerRoute::Lost if peer.ready => unreached.push(&peer.name),
+            // The peer serves no requests, so it does not count towards the majority.
+            PeerRoute::Lost | PeerRoute::Stopped => {}
         }
     }
 

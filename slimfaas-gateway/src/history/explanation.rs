@@ -58,7 +58,7 @@ impl History {
             in_flight: calls.in_flight,
             waiting: calls.waiting,
             direct,
-            service_obstacle: stop_blocker.as_deref(),
+            stop_blocker: stop_blocker.as_deref(),
             // The record supplies the remaining facts.
             decision: None,
             unchanged_for: None,

@@ -460,7 +460,7 @@ impl SwitchWorker {
         let agents = &self.kube.registry.agents;
         let confirmed = agents
             .confirmation(closing, state.switched_slices().count(), now)
-            .map_err(StopBlocker::RedirectUnconfirmed)?;
+            .map_err(|error| StopBlocker::RedirectUnconfirmed(error.node))?;
 
         Ok(confirmed.min(counted_until(function, now)?))
     }

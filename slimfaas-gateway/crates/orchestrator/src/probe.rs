@@ -203,6 +203,7 @@ pub async fn check(address: &Address, probe: &Probe, limit: Duration) -> Result<
         .unwrap_or(Err(Unhealthy::Timeout))
 }
 
+/// Runs one probe on a new connection, with separate timeouts for connecting and for the response.
 async fn attempt(
     address: &Address,
     probe: &Probe,

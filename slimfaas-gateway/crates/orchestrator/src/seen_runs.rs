@@ -1,4 +1,4 @@
-//! The runs of jobs that exist in a cluster. Pure.
+//! The runs of jobs that exist in an orchestrator. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::RunState;
 
-/// The runs observed in a cluster, by id.
+/// The runs observed in an orchestrator, by id.
 pub type SeenRuns = BTreeMap<RunId, SeenRun>;
 
 /// The observed state of one run.
@@ -16,7 +16,7 @@ pub type SeenRuns = BTreeMap<RunId, SeenRun>;
 pub struct SeenRun {
     /// Job that the run belongs to.
     pub job: FunctionId,
-    /// Current state in the cluster.
+    /// Current state in the orchestrator.
     pub state: RunState,
     /// The reason why the pod of the run is not created, does not start, or has failed.
     pub failure: Option<StartFailure>,

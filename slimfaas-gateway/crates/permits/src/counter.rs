@@ -100,6 +100,7 @@ impl FunctionPermits {
         self.queue.notify_head();
     }
 
+    /// Counts a request against one limit, and returns false if no permit is free.
     fn try_acquire_one(&self, permits: &Permits, limit: Option<u32>) -> bool {
         // The request counts even without a limit, because one may be set while it is in flight.
         if limit.is_none() {
@@ -116,9 +117,10 @@ impl FunctionPermits {
             return false;
         };
 
+        // A transfer to a peer lowers `usable` and then reads `used`. Reading `usable` again after
+        // the increment ensures that either the transfer sees this request, or the reverse.
         if used_before >= permits.usable() {
-            // The permit was transferred after it was read. Concurrent requests saw a count that
-            // was one too high.
+            // The increment may have turned away a waiting request, which must try again.
             permits.release();
             self.queue.notify_head();
             return false;

@@ -27,6 +27,14 @@ pub enum AgentPresence {
     Present,
 }
 
+/// An agent has not confirmed a closing.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the agent of node {node} has not confirmed the closing")]
+pub struct UnconfirmedClosing {
+    /// Name of the agent's node.
+    pub node: String,
+}
+
 /// The node agents that report to this gateway.
 #[derive(Default)]
 pub struct NodeAgents {
@@ -85,14 +93,19 @@ impl NodeAgents {
     ///
     /// # Errors
     ///
-    /// Returns the name of a node whose agent does not.
-    pub fn confirmation(&self, closing: u64, slices: usize, now: Tick) -> Result<Tick, String> {
+    /// Fails with the first node whose agent does not.
+    pub fn confirmation(
+        &self,
+        closing: u64,
+        slices: usize,
+        now: Tick,
+    ) -> Result<Tick, UnconfirmedClosing> {
         let nodes = self.nodes.lock();
         let mut oldest = now;
         for (node, last) in nodes.iter().filter(|(_, last)| last.is_recent(now)) {
             let confirmed_slices = last.closings.iter().filter(|id| **id == closing).count();
             if confirmed_slices < slices {
-                return Err(node.clone());
+                return Err(UnconfirmedClosing { node: node.clone() });
             }
             oldest = oldest.min(last.at);
         }
@@ -165,8 +178,8 @@ mod tests {
 
         agents.record_report(&report("b", &[7]), Tick(1_000_500));
         assert_eq!(agents.confirmation(7, 1, Tick(1_001_000)), Ok(now));
-        assert_eq!(agents.confirmation(7, 2, now), Err("b".into()));
-        assert_eq!(agents.confirmation(8, 1, now), Err("b".into()));
+        assert_eq!(agents.confirmation(7, 2, now).unwrap_err().node, "b");
+        assert_eq!(agents.confirmation(8, 1, now).unwrap_err().node, "b");
     }
 
     #[test]

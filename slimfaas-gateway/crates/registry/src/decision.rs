@@ -97,7 +97,7 @@ pub enum Reason {
     Frozen,
     /// The function is needed, but a dependency is not ready.
     BlockedByDependency(Blocker),
-    /// More replicas are wanted, but the cluster cannot schedule those already requested.
+    /// More replicas are wanted, but the orchestrator cannot schedule those already requested.
     Unschedulable,
     /// The load needs more or fewer replicas than the function has.
     Demand(DemandSummary),
@@ -142,7 +142,7 @@ impl fmt::Display for Reason {
 /// Another client repeatedly reverts the gateway's replica count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaConflict {
-    /// The client's field manager, if the cluster has recorded one.
+    /// The client's field manager, if the orchestrator has recorded one.
     pub manager: Option<Arc<str>>,
     /// The count that the client last set.
     pub replicas: u32,
@@ -155,7 +155,7 @@ pub struct ReplicaConflict {
 pub struct Blocker {
     /// The entry of `SlimFaas/DependsOn`.
     pub dependency: Dependency,
-    /// What the entry refers to.
+    /// The kind of workload or process that the entry names.
     pub kind: BlockerKind,
 }
 

@@ -143,7 +143,7 @@ impl Entry {
         }
         self.live
             .start
-            .follow_replicas(requested, ready.len(), clock::now());
+            .record_replicas(requested, ready.len(), clock::now());
     }
 
     fn replace_endpoints(&mut self, ready: &[Arc<Endpoint>], retired: &mut Vec<Arc<Endpoint>>) {

@@ -139,7 +139,8 @@ impl Freezing {
         }
     }
 
-    /// Summarizes the reports on the ready pods among `pods`.
+    /// Summarizes the reports on the ready pods among `pods`. Also tracks since when each pod has
+    /// had no current report: it counts as awaited for [`REPORT_GRACE`], and then as unreported.
     pub fn read(&self, pods: &[Pod], now: Tick) -> FrozenPods {
         let reports = self.pods.lock();
         let mut silent = self.silent.lock();

@@ -112,6 +112,7 @@ impl StartTrace {
         let blocked_before = self.blocked_within(began, decision);
         let blocked_after = self.blocked_within(reached, forwarded);
 
+        // The order is that of `ColdStart::PARTS`.
         ColdStart([
             decision - blocked_before,
             blocked_before + blocked_after,
@@ -155,7 +156,7 @@ impl StartTrace {
     }
 
     /// Follows a change of the function's replicas.
-    pub(crate) fn follow_replicas(&self, requested: u32, ready: usize, now: Instant) {
+    pub(crate) fn record_replicas(&self, requested: u32, ready: usize, now: Instant) {
         let mut progress = self.progress.lock();
         let since = progress.since.take();
         if ready > 0 {

@@ -69,7 +69,8 @@ impl ScaleAgenda {
         self.functions.by_id.contains_key(id)
     }
 
-    /// Follows a new or changed function, and returns whether its dependencies have changed.
+    /// Stores a new or changed function, and schedules decisions for all functions that this
+    /// affects. Returns whether its dependencies have changed.
     pub(crate) fn put(
         &mut self,
         function: &Arc<Function>,
@@ -219,6 +220,8 @@ impl ScaleAgenda {
         due
     }
 
+    /// Collects a function's usage and the state of related functions, and decides for it. Returns
+    /// `None` if the function has been removed.
     fn decide_one(
         &mut self,
         id: &FunctionId,
@@ -241,9 +244,10 @@ impl ScaleAgenda {
         tracked.was_replacing = decision.reason == Reason::Replacement;
 
         if function.spec.depends_on.is_empty() {
+            // The set lists only functions whose thaw may have to wait for a dependency.
             self.frozen.remove(id);
         } else {
-            decide::follow_own_activity(&input, &mut decision);
+            decide::recheck_on_own_activity(&input, &mut decision);
             self.hold_for_dependencies(id, &input, &mut decision, tick, orchestrator);
         }
         Some((function, decision))
@@ -264,26 +268,30 @@ impl ScaleAgenda {
         let was_frozen = self.frozen.remove(id);
         let is_frozen = may_be_frozen(input, decision);
 
-        let awaited = if input.replicas_requested == 0 {
+        let dependency = if input.replicas_requested == 0 {
+            // Without replicas, requests wait anyway, and `decide` postpones the start.
             None
         } else if was_frozen || is_frozen {
             self.unready_dependency(id, orchestrator)
         } else {
             self.sleeping_dependency(id, now)
         };
-        decision.holds_requests = awaited.is_some();
+        decision.holds_requests = dependency.is_some();
 
+        // The function counts as frozen until all dependencies of its thaw are ready.
         let is_thaw_delayed = was_frozen && decision.holds_requests;
         if is_frozen || is_thaw_delayed {
             self.frozen.insert(id.clone());
         }
 
-        if let Some(awaited) = awaited
+        // The dependency is polled and reported only while it delays a request.
+        if let Some(dependency) = dependency
             && input.waiting > 0
         {
-            decision.recheck_within(awaited.recheck);
+            decision.recheck_within(dependency.recheck);
+            // A change of the replica count keeps the reason that explains the change.
             if decision.replicas == input.replicas_requested {
-                decision.reason = Reason::BlockedByDependency(awaited.blocker);
+                decision.reason = Reason::BlockedByDependency(dependency.blocker);
             }
         }
     }
@@ -334,7 +342,7 @@ impl ScaleAgenda {
         });
 
         let tracked = functions.by_id.get_mut(id)?;
-        Some(tracked.follow_dependents(activity, Tick::of(now.at)))
+        Some(tracked.update_dependents(activity, Tick::of(now.at)))
     }
 
     /// Subscribes to each call that would change one of these decisions. Returns true if a
@@ -714,7 +722,7 @@ mod tests {
                 utc: DateTime::UNIX_EPOCH,
             };
             loop {
-                self.follow_registry();
+                self.apply_registry_changes();
                 self.decide(now);
                 let has_scaled = self.apply_decisions();
                 if !has_scaled {
@@ -730,7 +738,7 @@ mod tests {
             assert_eq!(self.decided, complete);
         }
 
-        fn follow_registry(&mut self) {
+        fn apply_registry_changes(&mut self) {
             let view = Arc::clone(&self.registry.view());
             let changed = self.registry.changed_since(&mut self.generation);
             for id in changed.expect("few changes") {

@@ -91,6 +91,10 @@ struct Start {
 }
 
 impl Start {
+    fn by_gateway(now: Tick) -> Self {
+        Self::begin(0, now)
+    }
+
     fn begin(replicas: u32, now: Tick) -> Self {
         Self {
             ends: now + START_MAX,
@@ -117,7 +121,7 @@ impl ReplicaChanges {
     pub(crate) fn new(function: &Function, now: Tick) -> Self {
         let mut changes = Self::default();
         if function.replicas_requested > 0 && function.replicas_ready() == 0 {
-            changes.start = Some(Start::begin(0, now));
+            changes.start = Some(Start::by_gateway(now));
         }
         changes
     }
@@ -139,22 +143,25 @@ impl ReplicaChanges {
             Direction::Down => intent.down,
         };
 
-        let surprises_leader = intent.role == ScalerRole::Leader && !was_intended;
-        let is_other_writer = manager.is_some() || surprises_leader;
+        // Kubernetes does not always record a manager. The leader also recognizes another writer
+        // by a change that it has not decided. Changes by the function's autoscaler are expected.
+        let is_unexpected = intent.role == ScalerRole::Leader && !was_intended;
+        let is_other_writer = manager.is_some() || is_unexpected;
         let is_foreign = is_other_writer && !is_autoscaled(function, from);
 
-        // A start that this gateway did not intend is a wake by a peer.
+        // Wakes and foreign scale-ups begin a grace period. A start that this gateway did not
+        // intend is a wake by a peer.
         let is_wake = from == 0 && (intent.was_needed || !was_intended);
         self.wake_until = None;
         if is_foreign && direction == Direction::Up {
             self.start = Some(Start::begin(to, now));
         } else if is_wake {
-            self.start = Some(Start::begin(0, now));
+            self.start = Some(Start::by_gateway(now));
         } else if to == 0 {
             self.start = None;
         }
 
-        // A later use can explain only the latest change.
+        // `record_use` may reclassify a revert as a peer's wake only if it is the latest change.
         if let Some(reverts) = &mut self.reverts {
             reverts.may_be_wake = false;
         }
@@ -188,7 +195,7 @@ impl ReplicaChanges {
     }
 
     /// Ends a start once its replicas are ready or one has failed.
-    pub(crate) fn follow_pods(&mut self, function: &Function, now: Tick) {
+    pub(crate) fn record_pods(&mut self, function: &Function, now: Tick) {
         let Some(start) = &mut self.start else { return };
 
         let awaited = start
@@ -219,7 +226,8 @@ impl ReplicaChanges {
         }
     }
 
-    /// Records a decision for a function with `requested` replicas.
+    /// Records a decision for a function with `requested` replicas. The intent accumulates until
+    /// the replica count changes, to tell whether a gateway or another client has changed it.
     pub(crate) fn record_decision(
         &mut self,
         requested: u32,

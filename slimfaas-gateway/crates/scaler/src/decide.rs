@@ -151,18 +151,21 @@ impl Target {
     }
 }
 
-/// Decides for one function.
+/// Decides for one function: starts from the replicas that its use calls for, applies each minimum
+/// in turn, and postpones a scale-up that cannot succeed yet.
 pub(crate) fn decide(input: &ScaleInput<'_>) -> Decision {
     let need = input.need();
     let mut target = target_by_use(input, need.as_ref());
     target.raise_to(input.replicas_in_grace(), Reason::RecentStart);
 
+    // The last replica stays if connections to the function's Services would be lost without it.
     let is_up_for_services = input.must_stay_up && target.replicas == 0;
     if is_up_for_services {
         target.raise_to(1, Reason::ServiceObstacle);
     }
 
-    // A starved pod matters only while it has to run. An autoscaler would remove the extra replica.
+    // A thawed pod that does not get its CPU and memory back is replaced through one extra replica.
+    // Pods that may be frozen need no replacement, and an autoscaler would remove that replica.
     let may_freeze = input.may_freeze(&target.reason);
     let has_to_run = target.replicas > 0 && may_freeze == MayFreeze::No;
     let needs_surge = input.has_starved_pod && has_to_run && input.autoscaler.is_none();
@@ -223,7 +226,7 @@ fn target_when_needed(input: &ScaleInput<'_>, need: &Need) -> Target {
     let by_triggers = input.triggers.unwrap_or(0);
 
     if input.demand.is_none() {
-        // Nothing else would remove the extra replica of a finished replacement.
+        // Remove the extra replica that replaced a starved pod. The next rule would keep it.
         if input.was_replacing && requested == input.floor_with_surge() {
             return Target::lasting(floor.max(by_triggers), Reason::Replacement, need.lasts);
         }
@@ -235,6 +238,7 @@ fn target_when_needed(input: &ScaleInput<'_>, need: &Need) -> Target {
         }
     }
 
+    // The higher recommendation wins: that of the demand rule, or that of the triggers.
     let mut target = match demand_recommendation(input, Some(need)) {
         Some((replicas, summary)) if replicas > by_triggers => {
             Target::lasting(replicas, Reason::Demand(summary), need.lasts)
@@ -242,8 +246,8 @@ fn target_when_needed(input: &ScaleInput<'_>, need: &Need) -> Target {
         _ => Target::lasting(by_triggers.max(floor), Reason::Triggers, need.lasts),
     };
 
-    // Load explains only a change of a running function. A wake keeps the reason that allows any
-    // gateway to act.
+    // Demand and triggers are reported only if they resize a running function. A start from zero
+    // must keep its reason, because followers act only on reasons such as waiting requests.
     if requested == 0 || target.replicas == requested {
         target.reason = need.reason.clone();
     }
@@ -345,7 +349,7 @@ pub(crate) fn own_activity(input: &ScaleInput<'_>) -> OwnActivity {
 
 /// Extends the decision for a function with dependencies, so that it is renewed whenever its
 /// [`own_activity`] changes. The function itself may stay up for its dependents meanwhile.
-pub(crate) fn follow_own_activity(input: &ScaleInput<'_>, decision: &mut Decision) {
+pub(crate) fn recheck_on_own_activity(input: &ScaleInput<'_>, decision: &mut Decision) {
     let unused_in = input
         .since_own_use()
         .and_then(|age| remaining(input.idle_timeout(), age));

@@ -161,33 +161,35 @@ pub fn needed(load: &Demand, memory: &mut DemandMemory) -> Needed {
 
     // The load needs the slots that are busy on average, and spare ones for the latency objective.
     let for_load = replicas_for(estimate.offered(), estimate.duration, estimate.slots);
-    let mut wanted = Recommendation {
+    let mut target = Recommendation {
         replicas: for_load,
         reason: DemandReason::Load,
     };
 
+    // Add replicas for a backlog, but only a bounded number: its cause may be another bottleneck.
     let backlog_max = for_load.saturating_mul(BACKLOG_FACTOR_MAX);
     let for_backlog = replicas_for_backlog(load, &estimate).clamp(for_load, backlog_max);
-    wanted.adjust(for_backlog, DemandReason::Waiting);
+    target.adjust(for_backlog, DemandReason::Waiting);
 
-    let startable = wanted.replicas.min(startable_replicas(load));
-    wanted.adjust(startable, DemandReason::Starting);
+    let startable = target.replicas.min(startable_replicas(load));
+    target.adjust(startable, DemandReason::Starting);
 
-    let stabilized = memory.stabilize(for_load, wanted.replicas, now);
-    wanted.adjust(stabilized, DemandReason::Hold);
+    let stabilized = memory.stabilize(for_load, target.replicas, now);
+    target.adjust(stabilized, DemandReason::Hold);
 
-    let bounded = within_bounds(wanted.replicas, load, estimate.slots);
-    wanted.adjust(bounded, DemandReason::Bounds);
+    let bounded = within_bounds(target.replicas, load, estimate.slots);
+    target.adjust(bounded, DemandReason::Bounds);
 
-    let is_at_rest = memory.is_quiet(load) && wanted.replicas <= load.replicas_min;
+    // Without calls or replicas to remove, the result cannot change before the next call.
+    let is_at_rest = memory.is_quiet(load) && target.replicas <= load.replicas_min;
     let next = if is_at_rest {
         None
     } else {
         Some(DECISION_INTERVAL)
     };
     Needed {
-        replicas: wanted.replicas,
-        because: estimate.summary(wanted.reason),
+        replicas: target.replicas,
+        because: estimate.summary(target.reason),
         next,
     }
 }
@@ -237,7 +239,7 @@ pub struct DemandMemory {
     for_clearing: SlidingMax,
     replicas_requested: u32,
     /// Time of the last observed scale-down.
-    lowered: Option<Duration>,
+    last_scale_down: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -270,31 +272,33 @@ impl DemandMemory {
         }
         let last = self.samples[self.samples.len() - 1];
         let now = load.at.max(last.at);
-        let passed = (now - last.at).as_secs_f64();
+        let elapsed_secs = (now - last.at).as_secs_f64();
 
         if load.replicas_requested < self.replicas_requested {
-            self.lowered = Some(now);
+            self.last_scale_down = Some(now);
         }
         self.replicas_requested = load.replicas_requested;
 
-        // While the rule did not run, there were no calls to learn from.
-        let observed = passed.min(PEER_WINDOW.as_secs_f64());
+        // The rule pauses while there are no calls. Counting such a pause as time in which the
+        // replicas worked would underestimate their throughput.
+        let active_secs = elapsed_secs.min(PEER_WINDOW.as_secs_f64());
         self.push_sample(DemandSample {
             at: now,
             arrived: load.arrived,
             ended: load.ended,
             busy: load.busy,
             in_flight: load.in_flight,
-            ready_seconds: last.ready_seconds + f64::from(load.replicas_ready) * observed,
+            ready_seconds: last.ready_seconds + f64::from(load.replicas_ready) * active_secs,
         });
 
+        // Reports of peers arrive late or in bursts, which a longer window evens out.
         let window = if load.has_peers {
             PEER_WINDOW
         } else {
             DECISION_INTERVAL
         };
-        self.throughput.learn(&self.since(window), passed);
-        self.learn_duration(passed);
+        self.throughput.learn(&self.since(window), elapsed_secs);
+        self.learn_duration(elapsed_secs);
         now
     }
 
@@ -341,7 +345,7 @@ impl DemandMemory {
         }
 
         let was_just_lowered = self
-            .lowered
+            .last_scale_down
             .is_some_and(|at| now - at < SCALE_DOWN_INTERVAL);
         if was_just_lowered {
             return self.replicas_requested;
@@ -377,7 +381,7 @@ impl DemandMemory {
 
     /// Estimates the mean call duration, with one call of the usual duration as a prior. Calls in
     /// flight count with their time so far.
-    fn learn_duration(&mut self, passed: f64) {
+    fn learn_duration(&mut self, elapsed_secs: f64) {
         let minute = self.since(STABLE_WINDOW);
         let counted = if minute.ended >= CALLS_MIN {
             minute
@@ -391,7 +395,7 @@ impl DemandMemory {
             && counted.in_flight_change.abs() <= STEADY_CHANGE_MAX * counted.ended;
 
         // A speed-up is adopted immediately, a slowdown gradually: its cause may be a database.
-        let growth_max = (passed / HALF_LIFE).exp2();
+        let growth_max = (elapsed_secs / HALF_LIFE).exp2();
         self.usual = match self.usual {
             Some(usual) if is_steady => Some(measured.min(usual * growth_max)),
             Some(usual) => Some(measured.max(usual).min(usual * growth_max)),
@@ -435,9 +439,9 @@ impl LoadClass {
 }
 
 impl Throughput {
-    /// Records `passed` seconds in which replicas worked at the rates of `counted`.
-    fn learn(&mut self, counted: &WindowCounts, passed: f64) {
-        let kept = (-passed / HALF_LIFE).exp2();
+    /// Records `elapsed_secs` seconds in which replicas worked at the rates of `counted`.
+    fn learn(&mut self, counted: &WindowCounts, elapsed_secs: f64) {
+        let kept = (-elapsed_secs / HALF_LIFE).exp2();
         for class in &mut self.0 {
             class.replica_seconds *= kept;
             class.ended *= kept;
@@ -449,7 +453,7 @@ impl Throughput {
             let index = u64::from(in_flight).next_power_of_two().ilog2() as usize;
             let class = &mut self.0[index.min(LOAD_CLASSES - 1)];
 
-            let part = (passed / counted.seconds).min(1.0);
+            let part = (elapsed_secs / counted.seconds).min(1.0);
             class.replica_seconds += counted.ready_seconds * part;
             class.ended += counted.ended * part;
             class.busy += counted.busy * part;
@@ -517,6 +521,7 @@ fn replicas_for(offered: f64, duration: f64, slots_per_replica: u32) -> u32 {
         return 0;
     }
     if offered > LOAD_EXACT_MAX {
+        // Square-root staffing approximates the loop below, which takes one step per slot.
         return ceil((offered + offered.sqrt()) / f64::from(slots_per_replica));
     }
 
@@ -529,9 +534,11 @@ fn replicas_for(offered: f64, duration: f64, slots_per_replica: u32) -> u32 {
         let count = f64::from(slots);
         blocked = offered * blocked / (count + offered * blocked);
         if blocked < EPSILON {
+            // Practically no call waits, so the rest of this replica's slots need no check.
             return slots.div_ceil(slots_per_replica);
         }
 
+        // The queue is stable only with more slots than load, and slots come in whole replicas.
         let is_candidate = count > offered && slots.is_multiple_of(slots_per_replica);
         if is_candidate && late_fraction(offered, duration, count, blocked) <= LATE_MAX {
             return slots / slots_per_replica;

@@ -95,7 +95,7 @@ pub struct ExplainInput<'a> {
     /// Connections that bypass the gateways.
     pub direct: DirectConnections,
     /// The reason why the function's Services do not allow it to sleep.
-    pub service_obstacle: Option<&'a str>,
+    pub stop_blocker: Option<&'a str>,
     /// Requests that wait for a replica or a slot.
     pub waiting: u32,
     /// State of the function's queue.
@@ -156,6 +156,8 @@ pub fn explain(function: &ExplainInput<'_>) -> Explanation {
         text = format!("{} {text}", alert.text);
     }
 
+    // A problem overrides the state, which then dates from the start of the failure if there is
+    // one.
     let mut age = function.unchanged_for;
     if concern.is_some() {
         state = FunctionState::Attention;
@@ -369,7 +371,7 @@ impl ExplainInput<'_> {
     /// Describes a function whose stop depends on something other than its inactivity timeout.
     fn up_without_timeout(&self, decision: &Decision) -> Option<String> {
         if decision.reason == Reason::ServiceObstacle
-            && let Some(cause) = self.service_obstacle
+            && let Some(cause) = self.stop_blocker
         {
             let cause = sentence(cause);
             return Some(format!(

@@ -82,7 +82,7 @@ impl TrackedFunction {
         }
     }
 
-    /// Follows the function's spec, replica count and pods.
+    /// Applies a new version of the function: its spec, replica count and pods.
     pub(crate) fn update(
         &mut self,
         function: &Arc<Function>,
@@ -91,12 +91,13 @@ impl TrackedFunction {
     ) {
         let previous = std::mem::replace(&mut self.function, Arc::clone(function));
         if !Arc::ptr_eq(&previous.spec, &function.spec) {
+            // The cached outcome belongs to the previous annotations.
             self.schedule = None;
         }
 
         if function.plan.load.demand_max.is_some() {
             let tracker = self.demand.get_or_insert_default();
-            tracker.follow(&function.pods, now);
+            tracker.record_pods(&function.pods, now);
         } else {
             self.demand = None;
         }
@@ -106,7 +107,7 @@ impl TrackedFunction {
             let manager = orchestrator.replicas_manager(&function.id, function.replicas_requested);
             self.changes.record_scaling(from, function, manager, now);
         }
-        self.changes.follow_pods(function, now);
+        self.changes.record_pods(function, now);
     }
 
     /// Returns whether functions that depend on it may start.
@@ -176,8 +177,9 @@ impl TrackedFunction {
         Some(tracker.needed(&self.function, usage, replicas_min..=replicas_max, now))
     }
 
-    /// Combines the current activity of the dependents with the latest start of one.
-    pub(crate) fn follow_dependents(
+    /// Summarizes how the dependents use this function. The start of a dependent counts as a use
+    /// until it ends, so that this function does not sleep right after a slow start.
+    pub(crate) fn update_dependents(
         &mut self,
         activity: DependentActivity,
         now: Tick,

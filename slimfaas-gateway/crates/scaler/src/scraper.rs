@@ -33,7 +33,7 @@ use tokio::task::JoinSet;
 use crate::authority::Authority;
 use crate::scraper::budget::{TriggerBudget, TriggerShare};
 use crate::scraper::fetch::{MetricsClient, MetricsFetchError, TIMEOUT};
-use crate::scraper::memory::{TriggerError, TriggerMemory};
+use crate::scraper::memory::{MetricsOrigin, TriggerError, TriggerMemory};
 use crate::scraper::reader::SampleReader;
 use crate::triggers::samples::{SamplesFull, ScrapeError, ScrapeParser};
 use crate::wake::WakeHandle;
@@ -71,22 +71,30 @@ pub struct Scraper {
 
 /// A source or a pod.
 struct ScrapeTarget<'a> {
-    source: Option<&'a str>,
-    pod: &'a str,
+    origin: MetricsOrigin<'a>,
     url: Uri,
 }
 
 /// One task for each function whose triggers are evaluated.
 #[derive(Default)]
-struct Followers {
+struct Evaluators {
     tasks: JoinSet<FunctionId>,
     functions: BTreeSet<FunctionId>,
     /// Registry generation up to which tasks were started.
     generation: u64,
 }
 
+impl Evaluators {
+    /// Forgets a task that has ended because its function had no triggers any more.
+    fn remove(&mut self, id: &FunctionId) {
+        self.functions.remove(id);
+        // The triggers may have come back meanwhile, so all functions are checked again.
+        self.generation = 0;
+    }
+}
+
 /// The state of a function's triggers, which is valid for one version of its annotations.
-struct FollowedSpec {
+struct TriggerState {
     spec: Arc<FunctionSpec>,
     memory: Arc<Mutex<TriggerMemory>>,
 }
@@ -138,27 +146,26 @@ impl Scraper {
         let mut stop = pin!(stop);
         let mut authority = self.authority.clone();
         let mut changes = self.registry.changes();
-        let mut followers = Followers::default();
+        let mut evaluators = Evaluators::default();
         let scraper = Arc::new(self);
 
         loop {
+            // This precedes the read of the registry, so that no later change is missed.
             changes.mark_unchanged();
             if authority.leads() {
-                scraper.start_followers(&mut followers);
-            } else if !followers.functions.is_empty() {
-                scraper.stop_followers(&mut followers).await;
+                scraper.start_evaluators(&mut evaluators);
+            } else if !evaluators.functions.is_empty() {
+                scraper.stop_evaluators(&mut evaluators).await;
             }
-            scraper.budget.divide_among(followers.functions.len());
+            scraper.budget.divide_among(evaluators.functions.len());
 
             tokio::select! {
-                biased; // stopping first
+                biased; // a stream of changes must not delay the shutdown
                 () = &mut stop => return,
                 () = authority.changed() => {}
-                Some(ended) = followers.tasks.join_next() => {
-                    if let Some(id) = workers::unless_panicked(ended) {
-                        followers.functions.remove(&id);
-                        // The function may have got triggers again while its task ended.
-                        followers.generation = 0;
+                Some(task_result) = evaluators.tasks.join_next() => {
+                    if let Some(id) = workers::unless_panicked(task_result) {
+                        evaluators.remove(&id);
                     }
                 }
                 _ = changes.changed() => {}
@@ -167,24 +174,26 @@ impl Scraper {
     }
 
     /// Starts a task for each changed function that has triggers and no task yet.
-    fn start_followers(self: &Arc<Self>, followers: &mut Followers) {
-        let changed = self.registry.changed_since(&mut followers.generation);
+    fn start_evaluators(self: &Arc<Self>, evaluators: &mut Evaluators) {
+        let changed = self.registry.changed_since(&mut evaluators.generation);
         let view = self.registry.view();
         let changed =
             changed.unwrap_or_else(|| view.iter().map(|function| function.id.clone()).collect());
 
         for function in changed.iter().filter_map(|id| view.function(id)) {
             let id = &function.id;
-            if function.plan.load.has_triggers && !followers.functions.contains(id) {
-                followers.functions.insert(id.clone());
-                followers.tasks.spawn(Arc::clone(self).follow(id.clone()));
+            if function.plan.load.has_triggers && !evaluators.functions.contains(id) {
+                evaluators.functions.insert(id.clone());
+                evaluators
+                    .tasks
+                    .spawn(Arc::clone(self).evaluate_function(id.clone()));
             }
         }
     }
 
     /// Stops all tasks, and withdraws their results.
-    async fn stop_followers(&self, followers: &mut Followers) {
-        let mut stopped = std::mem::take(followers);
+    async fn stop_evaluators(&self, evaluators: &mut Evaluators) {
+        let mut stopped = std::mem::take(evaluators);
         stopped.tasks.shutdown().await;
 
         let view = self.registry.view();
@@ -200,20 +209,23 @@ impl Scraper {
             .cloned()
     }
 
-    /// Evaluates one function's triggers for as long as it has some.
-    async fn follow(self: Arc<Self>, id: FunctionId) -> FunctionId {
-        let mut followed: Option<FollowedSpec> = None;
+    /// Evaluates one function's triggers periodically. Returns its id once it has no triggers.
+    async fn evaluate_function(self: Arc<Self>, id: FunctionId) -> FunctionId {
+        let mut previous_state: Option<TriggerState> = None;
         while let Some(function) = self.function_with_triggers(&id)
             && let Some(scale) = &function.spec.scale
         {
-            let mut changed = pin!(function.live.changed());
-            changed.as_mut().enable();
+            let mut function_changed = pin!(function.live.changed());
+            function_changed.as_mut().enable();
 
             // New annotations invalidate the samples and the scaling history.
-            followed.take_if(|followed| !Arc::ptr_eq(&followed.spec, &function.spec));
-            let FollowedSpec { memory, .. } =
-                followed.get_or_insert_with(|| self.follow_spec(&function, scale));
+            let state = match previous_state.take() {
+                Some(state) if Arc::ptr_eq(&state.spec, &function.spec) => state,
+                _ => self.new_state(&function, scale),
+            };
+            let memory = &state.memory;
 
+            // Without pods, only external sources have metrics.
             let can_start_function = scale.from_zero && memory.lock().has_sources();
             if function.replicas_requested > 0 || can_start_function {
                 let next_round = clock::now() + self.interval(scale);
@@ -223,8 +235,9 @@ impl Scraper {
                 // There is nothing to scrape until the function wakes.
                 function.live.publish_triggers(TriggerResult::default());
                 memory.lock().set_limit(0);
-                changed.await;
+                function_changed.await;
             }
+            previous_state = Some(state);
         }
         id
     }
@@ -233,9 +246,9 @@ impl Scraper {
         scale.scrape_interval.unwrap_or(self.options.interval)
     }
 
-    fn follow_spec(&self, function: &Function, scale: &ScaleSpec) -> FollowedSpec {
+    fn new_state(&self, function: &Function, scale: &ScaleSpec) -> TriggerState {
         let memory = TriggerMemory::new(&function.id, scale, self.interval(scale));
-        FollowedSpec {
+        TriggerState {
             spec: Arc::clone(&function.spec),
             memory: self.reader.share(&function.id, memory),
         }
@@ -272,34 +285,27 @@ impl Scraper {
         }
     }
 
-    /// Lists the pods and sources that a function's triggers read, and records those that they must
-    /// not read.
+    /// Lists the pods and sources that a function's triggers read. Records an error for each source
+    /// if the function may not have any.
     fn targets<'a>(
         &self,
         function: &'a Function,
         scale: &'a ScaleSpec,
         memory: &mut TriggerMemory,
     ) -> Vec<ScrapeTarget<'a>> {
-        let mut targets = Vec::new();
-        let reads_pods = !memory.metrics(None).is_empty();
-        if reads_pods {
-            let ready = function.pods.iter().filter(|pod| pod.is_ready());
-            targets.extend(ready.filter_map(|pod| pod_target(pod, &function.spec.metrics)));
-        }
+        let mut targets = pod_targets(function, memory);
 
+        // The gateway fetches sources under its own network policies, not the function's.
         let may_have_sources = function.id.namespace == self.options.namespace
             && function.spec.trust != Trust::Untrusted;
         for source in &scale.sources {
-            let name = Some(&*source.name);
+            let origin = MetricsOrigin::Source(&source.name);
             if !may_have_sources {
                 let error = TriggerError::Unavailable(FOREIGN_SOURCE.to_owned());
-                memory.record(name, "", Tick::of(clock::now()), Err(error));
-            } else if !memory.metrics(name).is_empty() {
-                targets.push(ScrapeTarget {
-                    source: name,
-                    pod: "",
-                    url: source.url.clone(),
-                });
+                memory.record(origin, Tick::of(clock::now()), Err(error));
+            } else if !memory.metrics(origin.source()).is_empty() {
+                let url = source.url.clone();
+                targets.push(ScrapeTarget { origin, url });
             }
         }
         targets
@@ -334,24 +340,23 @@ impl Scraper {
         bytes: usize,
         timeout: Duration,
     ) {
-        let ScrapeTarget { source, pod, url } = target;
+        let ScrapeTarget { origin, url } = target;
         let _permit = self.budget.requests.acquire().await;
 
-        let metrics = memory.lock().metrics(source);
-        let parser = ScrapeParser::with_limit(&metrics, bytes);
-        let fetch = self
-            .client
-            .fetch(&url, source.is_some(), parser, &self.budget);
-        let fetched = tokio::time::timeout(timeout, Box::pin(fetch))
+        let metric_names = memory.lock().metrics(origin.source());
+        let parser = ScrapeParser::with_limit(&metric_names, bytes);
+        let fetch = self.client.fetch(&url, origin, parser, &self.budget);
+        let result = tokio::time::timeout(timeout, Box::pin(fetch))
             .await
             .unwrap_or(Err(MetricsFetchError::Timeout(timeout)));
-        if let Err(error) = &fetched {
-            tracing::debug!(source, pod, %error, "failed to read metrics");
+        if let Err(error) = &result {
+            let pod = origin.pod().unwrap_or_default();
+            tracing::debug!(source = origin.source(), pod, %error, "failed to read metrics");
         }
 
         let now = Tick::of(clock::now());
-        let values = fetched.map_err(trigger_error);
-        memory.lock().record(source, pod, now, values);
+        let result = result.map_err(trigger_error);
+        memory.lock().record(origin, now, result);
     }
 }
 
@@ -362,11 +367,23 @@ fn trigger_error(error: MetricsFetchError) -> TriggerError {
     }
 }
 
+/// Lists the function's ready pods, if a trigger reads their metrics.
+fn pod_targets<'a>(function: &'a Function, memory: &TriggerMemory) -> Vec<ScrapeTarget<'a>> {
+    let pod_metrics = memory.metrics(None);
+    if pod_metrics.is_empty() {
+        return Vec::new();
+    }
+
+    let ready_pods = function.pods.iter().filter(|pod| pod.is_ready());
+    ready_pods
+        .filter_map(|pod| pod_target(pod, &function.spec.metrics))
+        .collect()
+}
+
 fn pod_target<'a>(pod: &'a Pod, metrics: &PodMetrics) -> Option<ScrapeTarget<'a>> {
     let url = pod.direct_url.as_ref().or(pod.url.as_ref())?;
     Some(ScrapeTarget {
-        source: None,
-        pod: &pod.name,
+        origin: MetricsOrigin::Pod(&pod.name),
         url: pod_url(url, metrics)?,
     })
 }

@@ -28,9 +28,9 @@ pub(crate) struct DemandTracker {
 }
 
 impl DemandTracker {
-    /// Follows the function's replicas.
-    pub(crate) fn follow(&mut self, pods: &[Pod], now: Tick) {
-        self.start_ups.follow(pods, now);
+    /// Measures the start-up times of the pods.
+    pub(crate) fn record_pods(&mut self, pods: &[Pod], now: Tick) {
+        self.start_ups.record_pods(pods, now);
     }
 
     /// Runs the demand rule, which recommends a number within `replicas`.
@@ -104,7 +104,7 @@ struct StartUps {
 }
 
 impl StartUps {
-    fn follow(&mut self, pods: &[Pod], now: Tick) {
+    fn record_pods(&mut self, pods: &[Pod], now: Tick) {
         let former = std::mem::take(&mut self.starting);
         for pod in pods {
             let since = former.get(&pod.name).copied();
@@ -150,7 +150,7 @@ mod tests {
             state,
             message: None,
         };
-        start_ups.follow(&[pod], at);
+        start_ups.record_pods(&[pod], at);
     }
 
     #[test]

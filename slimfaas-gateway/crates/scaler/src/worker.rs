@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +12,7 @@ use slimfaas_orchestrator::{Orchestrator, ScaleError, Scaling};
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_registry::Registry;
 use slimfaas_registry::view::Function;
+use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tracing::{debug, error, info, warn};
 
@@ -78,6 +78,17 @@ struct ScaleResult {
     result: Result<(), ScaleError>,
 }
 
+/// The earliest start of the pass that follows an event.
+#[derive(PartialEq, Eq)]
+enum NextPass {
+    Immediate,
+    /// The event may be part of a burst, so [`PASS_SPACING`] applies.
+    Debounced,
+}
+
+/// The orchestrator has a fixed list of functions, and rejects every scale request.
+struct ScalingUnsupported;
+
 impl Scaler {
     /// Creates the worker. With `awake_when_never_called`, a function counts as called when it is
     /// first seen.
@@ -116,82 +127,107 @@ impl Scaler {
         let mut changes = self.registry.changes();
 
         loop {
-            // Before the registry is read, so that a change in between causes one more pass.
+            // This precedes the pass, so that a change during the pass causes another one.
             changes.mark_unchanged();
-            let began = clock::now();
-            let running_before = self.requests.len();
+            let debounce_until = clock::now() + PASS_SPACING;
+            let requests_before = self.requests.len();
             self.pass();
-            let was_idle = self.requests.len() == running_before;
+            let has_sent_request = self.requests.len() > requests_before;
 
-            // A finished request may free a function, so it precedes the events that need one.
-            tokio::select! {
-                biased;
+            let next_pass = tokio::select! {
+                biased; // a stream of events must not delay the shutdown
                 () = &mut stop => return,
-                Some(ended) = self.requests.join_next(), if !self.requests.is_empty() => {
-                    if self.finish_request(ended).is_break() {
-                        break;
-                    }
-                    continue;
-                }
-                _ = changes.changed() => {}
-                () = self.wake.notified() => {}
-                () = self.authority.changed() => self.agenda.recheck_all(),
-                () = clock::until(self.agenda.next_deadline()) => continue,
-            }
+                next_pass = self.handle_next_event(&mut changes) => next_pass,
+            };
+            let Ok(next_pass) = next_pass else {
+                // A worker must not end before it is asked to.
+                info!("this cluster does not scale; functions keep their replicas");
+                return stop.await;
+            };
 
-            if was_idle && clock::now() < began + PASS_SPACING {
-                tokio::time::sleep_until(began + PASS_SPACING).await;
+            // The events after a scale request may be steps of a cold start, which must not wait.
+            let should_debounce = next_pass == NextPass::Debounced && !has_sent_request;
+            if should_debounce && clock::now() < debounce_until {
+                tokio::time::sleep_until(debounce_until).await;
             }
         }
+    }
 
-        info!("this cluster does not scale; functions keep their replicas");
-        stop.await;
+    /// Waits for an event that may change a decision, and records it. Cancel safe.
+    async fn handle_next_event(
+        &mut self,
+        changes: &mut watch::Receiver<u64>,
+    ) -> Result<NextPass, ScalingUnsupported> {
+        // Results come first: a function gets no new scale request while its last one is pending.
+        tokio::select! {
+            biased;
+            Some(task_result) = self.requests.join_next() => {
+                self.finish_request(task_result)?;
+                Ok(NextPass::Immediate)
+            }
+            _ = changes.changed() => Ok(NextPass::Debounced),
+            () = self.wake.notified() => Ok(NextPass::Debounced),
+            () = self.authority.changed() => {
+                self.agenda.recheck_all();
+                Ok(NextPass::Debounced)
+            }
+            () = clock::until(self.agenda.next_deadline()) => Ok(NextPass::Immediate),
+        }
     }
 
     /// Decides for every function whose decision may have changed, and acts on the decisions.
     fn pass(&mut self) {
         loop {
             let now = clock::now();
-            self.follow_registry(Tick::of(now));
+            self.apply_registry_changes(Tick::of(now));
             self.read_inbox();
-
-            let moment = Moment {
-                at: now,
-                utc: (self.wall_clock)(),
-            };
-            let mut decisions = self.agenda.decide(moment, &*self.orchestrator);
-            for (function, decision) in &mut decisions {
-                let role = self.authority.role();
-                self.agenda
-                    .record_decision(function, decision, role, Tick::of(now));
-                self.publish(function, decision, now);
-                self.log_blocked(&function.id, decision, now);
-                self.act(function, decision, now);
-            }
+            let decisions = self.decide_and_act(now);
 
             self.observer.explained(&decisions, self.authority.leads());
-            let took = clock::now().duration_since(now);
-            self.observer.passed(decisions.len(), took);
+            let elapsed = clock::now().duration_since(now);
+            self.observer.passed(decisions.len(), elapsed);
 
-            let may_have_missed_call = self.agenda.await_calls(&decisions);
-            if !may_have_missed_call {
+            // A call between the decision and a new subscription sends no notification, so the
+            // counters must be read once more after subscribing.
+            let has_new_subscription = self.agenda.await_calls(&decisions);
+            if !has_new_subscription {
                 return;
             }
         }
     }
 
+    fn decide_and_act(&mut self, now: Instant) -> Vec<(Arc<Function>, Decision)> {
+        let moment = Moment {
+            at: now,
+            utc: (self.wall_clock)(),
+        };
+
+        let mut decisions = self.agenda.decide(moment, &*self.orchestrator);
+        for (function, decision) in &mut decisions {
+            let role = self.authority.role();
+            self.agenda
+                .record_decision(function, decision, role, Tick::of(now));
+            self.publish(function, decision, now);
+            self.log_blocked(&function.id, decision, now);
+            self.act(function, decision, now);
+        }
+        decisions
+    }
+
     /// Applies the registry's changes to the agenda, and logs new dependency cycles.
-    fn follow_registry(&mut self, now: Tick) {
-        let changed = self.registry.changed_since(&mut self.generation);
+    fn apply_registry_changes(&mut self, now: Tick) {
+        let changed_ids = self.registry.changed_since(&mut self.generation);
         let view = self.registry.view();
-        let changed = changed.unwrap_or_else(|| {
-            let present = view.iter().map(|function| function.id.clone());
-            present.chain(self.agenda.ids().cloned()).collect()
+        let changed_ids = changed_ids.unwrap_or_else(|| {
+            // The change history is too short, so any function may have changed or been removed.
+            let current_ids = view.iter().map(|function| function.id.clone());
+            current_ids.chain(self.agenda.ids().cloned()).collect()
         });
 
         let mut with_new_dependencies = Vec::new();
-        for id in changed {
+        for id in changed_ids {
             let Some(function) = view.function(&id) else {
+                // The function was removed.
                 self.agenda.remove(&id);
                 self.blocked.remove(&id);
                 self.attempts.forget(&id);
@@ -294,24 +330,28 @@ impl Scaler {
         self.attempts.record_start(&function.id, to, task.id());
     }
 
-    /// Handles the end of a scale request. Breaks if the orchestrator never scales.
-    fn finish_request(&mut self, ended: Result<ScaleResult, JoinError>) -> ControlFlow<()> {
-        match ended {
-            Ok(scaled) => {
-                self.record_result(&scaled)?;
-                self.decide_again(&scaled.scaling.function);
+    /// Handles the end of a scale request's task.
+    fn finish_request(
+        &mut self,
+        task_result: Result<ScaleResult, JoinError>,
+    ) -> Result<(), ScalingUnsupported> {
+        match task_result {
+            Ok(outcome) => {
+                self.record_result(&outcome)?;
+                self.decide_again(&outcome.scaling.function);
             }
             Err(panic) => self.record_panic(&panic),
         }
-        ControlFlow::Continue(())
+        Ok(())
     }
 
-    fn record_result(&mut self, scaled: &ScaleResult) -> ControlFlow<()> {
-        let Scaling { from, to, .. } = scaled.scaling;
-        let function = &scaled.scaling.function;
-        let reason = &scaled.reason;
+    /// Reports the orchestrator's response, and sets the backoff of the function's next request.
+    fn record_result(&mut self, outcome: &ScaleResult) -> Result<(), ScalingUnsupported> {
+        let Scaling { from, to, .. } = outcome.scaling;
+        let function = &outcome.scaling.function;
+        let reason = &outcome.reason;
 
-        match &scaled.result {
+        match &outcome.result {
             Ok(()) => {
                 info!(%function, from, to, %reason, "scaled");
                 self.observer.decided(function, from, to, reason);
@@ -319,11 +359,12 @@ impl Scaler {
             }
             Err(error @ ScaleError::Unsupported) => {
                 self.observer.refused(function, error);
-                return ControlFlow::Break(());
+                return Err(ScalingUnsupported);
             }
             Err(error) if error.is_superseded() => {
                 debug!(%function, from, to, %error, "dropped a superseded scaling decision");
-                // The request is repeated only if the decision is still the same after a pause.
+                // This is no failure. As after a success, a different request may follow at once,
+                // and the same one only after a pause.
                 self.attempts.record_acceptance(function, to);
             }
             Err(error) => {
@@ -336,7 +377,7 @@ impl Scaler {
                 );
             }
         }
-        ControlFlow::Continue(())
+        Ok(())
     }
 
     fn record_panic(&mut self, panic: &JoinError) {

@@ -49,7 +49,7 @@ fn function(requested: u32, ready: u32, decision: &Decision) -> ExplainInput<'_>
         frozen: None,
         in_flight: 0,
         direct: DirectConnections::default(),
-        service_obstacle: None,
+        stop_blocker: None,
         waiting: 0,
         queue: QueueSummary::default(),
     }

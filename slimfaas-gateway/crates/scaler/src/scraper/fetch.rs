@@ -22,6 +22,7 @@ use slimfaas_platform::net::{self, TcpStream, client};
 use tokio::sync::Notify;
 
 use super::budget::TriggerBudget;
+use super::memory::MetricsOrigin;
 use crate::triggers::samples::{MetricValue, ScrapeError, ScrapeParser};
 
 /// Maximum duration of a scrape.
@@ -56,7 +57,10 @@ pub(super) enum MetricsFetchError {
     Status(StatusCode),
     #[error(transparent)]
     Content(#[from] ScrapeError),
-    #[error("no complete response within {} s (a private source needs SlimFaas/OpenPorts)", .0.as_secs())]
+    #[error(
+        "no complete response within {} s (a private source needs SlimFaas/OpenPorts)",
+        .0.as_secs()
+    )]
     Timeout(Duration),
 }
 
@@ -82,19 +86,20 @@ impl MetricsClient {
     pub(super) async fn fetch(
         &self,
         url: &Uri,
-        is_source: bool,
+        origin: MetricsOrigin<'_>,
         mut parser: ScrapeParser<'_>,
         budget: &TriggerBudget,
     ) -> Result<Vec<MetricValue>, MetricsFetchError> {
         budget.throttle(CONNECTION_WORK).await;
-        let mut request = request(url, is_source)?;
+        let mut request = request(url, origin)?;
 
-        // hyper would skip any number of interim responses, without throttling.
+        // A 1xx response fails the scrape. hyper would skip any number of them, so a server could
+        // otherwise use CPU time that the budget does not count.
         let interim = Arc::new(Notify::new());
         let notify = Arc::clone(&interim);
         hyper::ext::on_informational(&mut request, move |_| notify.notify_one());
 
-        let stream = Box::pin(self.connect(url, is_source)).await?;
+        let stream = Box::pin(self.connect(url, origin)).await?;
         let sending = client::open(stream, UpstreamProtocol::Http1, BUFFER_BYTES, request);
         let mut response = tokio::select! {
             biased;
@@ -106,9 +111,10 @@ impl MetricsClient {
         }
 
         while let Some(chunk) = response.chunk().await? {
-            let before = parser.work();
+            let work_before = parser.work();
             parser = parser.push(&chunk)?;
-            budget.throttle(CHUNK_WORK + parser.work() - before).await;
+            let parsing_work = parser.work() - work_before;
+            budget.throttle(CHUNK_WORK + parsing_work).await;
         }
         Ok(parser.finish()?)
     }
@@ -116,17 +122,16 @@ impl MetricsClient {
     async fn connect(
         &self,
         url: &Uri,
-        is_source: bool,
+        origin: MetricsOrigin<'_>,
     ) -> Result<UpstreamStream, MetricsFetchError> {
         let host = url.host().unwrap_or_default();
         let is_https = url.scheme_str() == Some("https");
         let port = url.port_u16().unwrap_or(if is_https { 443 } else { 80 });
         let address = Address::Host(host.trim_matches(['[', ']']).into(), port);
 
-        let stream = if is_source {
-            self.connect_to_source(&format!("{host}:{port}")).await?
-        } else {
-            net::connect(&address, TIMEOUT).await?
+        let stream = match origin {
+            MetricsOrigin::Source(_) => self.connect_to_source(&format!("{host}:{port}")).await?,
+            MetricsOrigin::Pod(_) => net::connect(&address, TIMEOUT).await?,
         };
         if !is_https {
             return Ok(UpstreamStream::Plain(stream));
@@ -155,7 +160,7 @@ impl MetricsClient {
     }
 }
 
-fn request(url: &Uri, is_source: bool) -> http::Result<Request<Full<Bytes>>> {
+fn request(url: &Uri, origin: MetricsOrigin<'_>) -> http::Result<Request<Full<Bytes>>> {
     let request = Request::get(url.path_and_query().map_or("/", PathAndQuery::as_str))
         .header(header::HOST, url.authority().map_or("", Authority::as_str))
         .header(header::ACCEPT, "text/plain;version=0.0.4")
@@ -164,10 +169,9 @@ fn request(url: &Uri, is_source: bool) -> http::Result<Request<Full<Bytes>>> {
 
     // Without agents, gateways know this one by its address. An opaque origin (RFC 6454) makes the
     // request external.
-    let request = if is_source {
-        request.header(header::ORIGIN, "null")
-    } else {
-        request
+    let request = match origin {
+        MetricsOrigin::Source(_) => request.header(header::ORIGIN, "null"),
+        MetricsOrigin::Pod(_) => request,
     };
     request.body(Full::default())
 }

@@ -25,10 +25,35 @@ const IN_FLIGHT: &str = "slimfaas_function_queue_in_flight_items";
 const RETRY_PENDING: &str = "slimfaas_function_queue_retry_pending_items";
 const QUEUE_GAUGES: [&str; 3] = [READY, IN_FLIGHT, RETRY_PENDING];
 
+/// The server of scraped metrics.
+#[derive(Clone, Copy)]
+pub(super) enum MetricsOrigin<'a> {
+    /// The function's pod with this name.
+    Pod(&'a str),
+    /// The external source with this name, whose URL the function chooses.
+    Source(&'a str),
+}
+
+impl<'a> MetricsOrigin<'a> {
+    pub(super) fn source(self) -> Option<&'a str> {
+        match self {
+            Self::Source(name) => Some(name),
+            Self::Pod(_) => None,
+        }
+    }
+
+    pub(super) fn pod(self) -> Option<&'a str> {
+        match self {
+            Self::Pod(name) => Some(name),
+            Self::Source(_) => None,
+        }
+    }
+}
+
 pub(super) struct TriggerMemory {
     /// Syntax errors, in the order of the triggers. Valid queries are parsed for each evaluation,
     /// because their compiled form can be a thousand times as large as their text.
-    errors: Vec<Option<QueryError>>,
+    syntax_errors: Vec<Option<QueryError>>,
     /// Sources by name; `None` stands for the function's pods and the gateway.
     pub(super) sources: BTreeMap<Option<String>, ScrapedSource>,
     /// Maximum age of a sample that an instant selector uses.
@@ -44,7 +69,7 @@ pub(super) struct ScrapedSource {
     pub(super) metrics: BTreeSet<String>,
     pub(super) samples: Samples,
     /// Time of the last successful scrape.
-    answered: Option<Duration>,
+    last_success: Option<Duration>,
     /// Error of the last scrape, if it failed.
     problem: Option<String>,
     /// A response of this round did not fit, so a sum of the others would be too low.
@@ -78,29 +103,41 @@ impl ScrapedSource {
         Self {
             metrics: BTreeSet::new(),
             samples: Samples::new(look_back),
-            answered: None,
+            last_success: None,
             problem: None,
             is_full: false,
         }
     }
 
     /// Keeps the samples that `query` reads from now on.
-    fn serve(&mut self, query: Query) {
+    fn retain_samples_for(&mut self, query: Query) {
         self.samples.extend_window(query.range);
         self.metrics.extend(query.metrics);
     }
 
+    /// Stores the values of a successful scrape, labeled with their pod if they have one.
+    fn store(&mut self, pod: Option<&str>, at: Duration, values: Vec<MetricValue>) {
+        match self.samples.record(at, pod, values) {
+            Ok(()) => {
+                self.last_success = Some(at);
+                self.problem = None;
+            }
+            Err(SamplesFull) => self.is_full = true,
+        }
+    }
+
     fn is_stale(&self, now: Duration, look_back: Duration) -> bool {
-        self.answered
-            .is_none_or(|answered| now.saturating_sub(answered) >= look_back)
+        self.last_success
+            .is_none_or(|last_success| now.saturating_sub(last_success) >= look_back)
     }
 }
 
 impl TriggerMemory {
+    /// Parses a function's triggers, to learn which metrics each source must keep and for how long.
     pub(super) fn new(function: &FunctionId, scale: &ScaleSpec, interval: Duration) -> Self {
         let look_back = interval * INTERVALS_KEPT;
         let mut sources = BTreeMap::new();
-        let mut errors = Vec::new();
+        let mut syntax_errors = Vec::new();
 
         for trigger in &scale.triggers {
             let source = sources
@@ -108,15 +145,15 @@ impl TriggerMemory {
                 .or_insert_with(|| ScrapedSource::new(look_back));
             match parse(function, trigger) {
                 Ok(query) => {
-                    source.serve(query);
-                    errors.push(None);
+                    source.retain_samples_for(query);
+                    syntax_errors.push(None);
                 }
-                Err(error) => errors.push(Some(error)),
+                Err(error) => syntax_errors.push(Some(error)),
             }
         }
 
         Self {
-            errors,
+            syntax_errors,
             sources,
             look_back,
             history: ScaleHistory::default(),
@@ -151,37 +188,31 @@ impl TriggerMemory {
     /// Records the result of scraping a source or one pod.
     pub(super) fn record(
         &mut self,
-        source: Option<&str>,
-        pod: &str,
+        origin: MetricsOrigin<'_>,
         at: Tick,
-        values: Result<Vec<MetricValue>, TriggerError>,
+        result: Result<Vec<MetricValue>, TriggerError>,
     ) {
-        let Some(scraped) = self.sources.get_mut(&source.map(str::to_owned)) else {
+        let Some(source) = self.sources.get_mut(&origin.source().map(str::to_owned)) else {
+            // No trigger reads this source.
             return;
         };
 
-        let at = Duration::from_millis(at.0);
-        let instance = if source.is_none() { Some(pod) } else { None };
-        let recorded =
-            values.and_then(|values| Ok(scraped.samples.record(at, instance, values)?));
-
-        match recorded {
-            Ok(()) => {
-                scraped.answered = Some(at);
-                scraped.problem = None;
-            }
-            Err(TriggerError::Full(_)) => scraped.is_full = true,
-            Err(problem) => scraped.problem = Some(problem.to_string()),
+        match result {
+            Ok(values) => source.store(origin.pod(), Duration::from_millis(at.0), values),
+            // This invalidates the whole round. After other errors, the earlier samples remain
+            // usable until they are stale.
+            Err(TriggerError::Full(_)) => source.is_full = true,
+            Err(error) => source.problem = Some(error.to_string()),
         }
     }
 
-    /// Evaluates all triggers at `now`, and subtracts the cost from `work`.
+    /// Evaluates all triggers at `now`, and subtracts the cost from `work_left`.
     pub(super) fn evaluate(
         &mut self,
         function: &Function,
         scale: &ScaleSpec,
         now: Tick,
-        work: &mut usize,
+        work_left: &mut usize,
     ) -> TriggerResult {
         let now = Duration::from_millis(now.0);
         self.record_queue(function, now);
@@ -189,9 +220,9 @@ impl TriggerMemory {
 
         let mut result = TriggerResult::default();
         for (index, trigger) in scale.triggers.iter().enumerate() {
-            let value = match &self.errors[index] {
+            let value = match &self.syntax_errors[index] {
                 Some(error) => Err(TriggerError::Invalid(error.clone())),
-                None => self.value(function, trigger, now, work),
+                None => self.evaluate_trigger(function, trigger, now, work_left),
             };
             if value.as_ref().is_err_and(TriggerError::is_over_budget) {
                 result.is_over_budget = true;
@@ -202,7 +233,7 @@ impl TriggerMemory {
 
         for source in self.sources.values_mut() {
             result.sample_bytes += source.samples.bytes();
-            // The next round of scrapes may fit again.
+            // An exceeded memory budget invalidates only this round of scrapes.
             source.is_full = false;
         }
         result
@@ -244,12 +275,12 @@ impl TriggerMemory {
     }
 
     /// Evaluates one trigger, unless the samples of its source are incomplete or stale.
-    fn value(
+    fn evaluate_trigger(
         &self,
         function: &Function,
         trigger: &ScaleTrigger,
         now: Duration,
-        work: &mut usize,
+        work_left: &mut usize,
     ) -> Result<f64, TriggerError> {
         let source = self
             .sources
@@ -268,11 +299,11 @@ impl TriggerMemory {
         }
 
         // Parsing is work too, so an exhausted budget must prevent it.
-        if *work == 0 {
+        if *work_left == 0 {
             return Err(EvalError::OverBudget.into());
         }
         let query = parse(&function.id, trigger)?;
-        let value = eval::evaluate_within(&query, &source.samples, now, self.look_back, work)?;
+        let value = eval::evaluate_within(&query, &source.samples, now, self.look_back, work_left)?;
         Ok(value)
     }
 
@@ -290,7 +321,7 @@ impl TriggerMemory {
 
         let recorded = source.samples.record(now, None, values);
         if recorded.is_ok() {
-            source.answered = Some(now);
+            source.last_success = Some(now);
         }
     }
 }

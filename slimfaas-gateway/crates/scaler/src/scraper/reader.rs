@@ -110,7 +110,8 @@ impl SampleReader {
         }
     }
 
-    /// Copies the samples that a query reads, and returns their longest look-back time too.
+    /// Copies the samples that a query reads from the named `source`, or from the functions' pods
+    /// without one. Also returns the longest look-back time of these functions.
     fn copy_samples(
         &self,
         query: &Query,
@@ -132,7 +133,9 @@ impl SampleReader {
             look_back = look_back.max(Some(memory.look_back));
         }
 
-        if source.is_some() && look_back.is_none() {
+        // A name that no function uses is a mistake, whereas pods may just have no samples.
+        let is_scraped = look_back.is_some();
+        if source.is_some() && !is_scraped {
             return Err(SampleQueryError::UnknownSource);
         }
         Ok((samples, look_back.unwrap_or_default()))
@@ -160,6 +163,7 @@ mod tests {
     use slimfaas_config::annotations;
 
     use super::*;
+    use crate::scraper::memory::MetricsOrigin;
     use crate::triggers::samples::{Labels, MetricValue};
 
     /// Shares a function whose pod has served `series` series of the metric `rps`, each with the
@@ -180,7 +184,11 @@ mod tests {
             labels,
             value: 1.0,
         });
-        memory.record(None, &id.name, Tick(1000), Ok(values.collect()));
+        memory.record(
+            MetricsOrigin::Pod(&id.name),
+            Tick(1000),
+            Ok(values.collect()),
+        );
         reader.share(id, memory)
     }
 

@@ -172,6 +172,7 @@ impl Evaluation<'_> {
         number.ok_or(EvalError::NoResult)
     }
 
+    /// Evaluates an expression recursively, within the remaining budget.
     fn value(&mut self, expression: &Expression) -> Result<Value, EvalError> {
         let value = match expression {
             Expression::Number(number) => Value::Number(*number),
@@ -493,9 +494,11 @@ fn bucket_quantile(quantile: f64, mut buckets: Vec<Bucket>) -> f64 {
         return f64::NAN;
     }
     if !(0.0..=1.0).contains(&quantile) {
+        // A quantile below 0 yields -Inf, and one above 1 yields +Inf.
         return f64::INFINITY.copysign(quantile);
     }
 
+    // A histogram needs a finite bucket, the +Inf bucket, and at least one observation.
     normalize(&mut buckets);
     let [.., highest_finite, total] = *buckets else {
         return f64::NAN;
@@ -507,6 +510,7 @@ fn bucket_quantile(quantile: f64, mut buckets: Vec<Bucket>) -> f64 {
     let rank = quantile * total.count;
     let index = buckets.partition_point(|bucket| bucket.count < rank);
     if index >= buckets.len() - 1 {
+        // The +Inf bucket has no upper bound to interpolate to.
         return highest_finite.upper_bound;
     }
 

@@ -475,6 +475,7 @@ impl<'a> Parser<'a> {
         Err(self.error_at(start, problem))
     }
 
+    /// Parses the argument of a range function, such as `(requests{code="200"}[5m])`.
     fn over_time(&mut self, function: RangeFunction) -> Parsed<Expression> {
         self.expect('(')?;
         let metric = self.word();
@@ -665,6 +666,7 @@ impl<'a> Parser<'a> {
         Ok(regex)
     }
 
+    /// Parses a string literal. One in backticks is raw: it has no escapes, and may span lines.
     fn string(&mut self) -> Parsed<String> {
         let Some(quote @ ('"' | '\'' | '`')) = self.peek() else {
             return Err(self.unexpected("a text in quotes"));
@@ -681,6 +683,7 @@ impl<'a> Parser<'a> {
                     self.at = at + 1;
                     return Ok(text);
                 }
+                // A line break leaves the literal unterminated.
                 '\n' if !is_raw => break,
                 '\\' if !is_raw => {
                     let escaped = characters.next().map(|(_, escaped)| escaped);

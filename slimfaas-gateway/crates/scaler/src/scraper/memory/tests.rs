@@ -61,15 +61,15 @@ fn sums_pods_and_holds_replicas_when_scrapes_fail() {
     assert_eq!(before.replicas, Some(2), "no value yet");
     assert_eq!(before.triggers[0].problem.as_deref(), Some(NOT_SCRAPED));
 
-    memory.record(None, "cart-0", Tick(2_000), read("rps", 14.0));
-    memory.record(None, "cart-1", Tick(2_000), read("rps", 18.0));
+    memory.record(MetricsOrigin::Pod("cart-0"), Tick(2_000), read("rps", 14.0));
+    memory.record(MetricsOrigin::Pod("cart-1"), Tick(2_000), read("rps", 18.0));
     let result = memory.evaluate(&cart, &scale, Tick(2_001), &mut 100_000);
     assert_eq!(result.replicas, Some(4));
     assert_eq!(result.triggers[0].value, Some(32.0));
     assert_eq!(result.triggers[0].name, "rps");
 
     let refused = TriggerError::Unavailable("connection refused".to_owned());
-    memory.record(None, "cart-0", Tick(20_000), Err(refused));
+    memory.record(MetricsOrigin::Pod("cart-0"), Tick(20_000), Err(refused));
     let result = memory.evaluate(&cart, &scale, Tick(20_000), &mut 100_000);
     assert_eq!(result.replicas, Some(2));
     assert_eq!(
@@ -83,14 +83,18 @@ fn holds_replicas_while_a_pod_exceeds_the_memory_budget() {
     let cart = function(r#"{"Triggers":[{"Query":"sum(rps)","Threshold":10}]}"#, 2);
     let (mut memory, scale) = memory(&cart);
 
-    memory.record(None, "cart-0", Tick(1_000), Err(SamplesFull.into()));
-    memory.record(None, "cart-1", Tick(1_000), read("rps", 1.0));
+    memory.record(
+        MetricsOrigin::Pod("cart-0"),
+        Tick(1_000),
+        Err(SamplesFull.into()),
+    );
+    memory.record(MetricsOrigin::Pod("cart-1"), Tick(1_000), read("rps", 1.0));
     let result = memory.evaluate(&cart, &scale, Tick(1_000), &mut 100_000);
     assert_eq!(result.replicas, Some(2));
     assert_eq!(result.triggers[0].value, None);
     assert!(result.is_over_budget);
 
-    memory.record(None, "cart-0", Tick(2_000), read("rps", 1.0));
+    memory.record(MetricsOrigin::Pod("cart-0"), Tick(2_000), read("rps", 1.0));
     let result = memory.evaluate(&cart, &scale, Tick(2_000), &mut 100_000);
     assert_eq!(result.triggers[0].value, Some(2.0));
 }
@@ -127,7 +131,11 @@ fn only_a_source_can_start_a_function() {
         let (mut memory, scale) = memory(&cart);
         assert!(memory.has_sources());
 
-        memory.record(Some("jobs"), "", Tick(1_000), read("pending", 25.0));
+        memory.record(
+            MetricsOrigin::Source("jobs"),
+            Tick(1_000),
+            read("pending", 25.0),
+        );
         let result = memory.evaluate(&cart, &scale, Tick(1_000), &mut 100_000);
 
         assert_eq!(result.replicas, expected);

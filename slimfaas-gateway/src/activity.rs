@@ -106,7 +106,8 @@ impl Activity {
 
         // The scaler may ask whether all peers have reported before this worker runs.
         state.apply_membership(&membership.borrow());
-        state.check_peers(&mut Vec::new());
+        let mut logged_as_silent = Vec::new();
+        state.check_peers(&mut logged_as_silent);
 
         network.register(CallKind::Activity, Arc::<ActivityState>::clone(&state));
         Self {
@@ -280,17 +281,18 @@ impl ActivityState {
         versions: &watch::Sender<u64>,
     ) {
         let mut tasks: JoinSet<()> = JoinSet::new();
-        let mut running: BTreeMap<SocketAddr, AbortHandle> = BTreeMap::new();
+        let mut task_by_peer: BTreeMap<SocketAddr, AbortHandle> = BTreeMap::new();
 
         loop {
             let peers = Arc::clone(&membership.borrow_and_update());
             let addresses: BTreeSet<SocketAddr> = peers.iter().map(|peer| peer.address).collect();
-            for (_, task) in running.extract_if(.., |address, _| !addresses.contains(address)) {
+            for (_, task) in task_by_peer.extract_if(.., |address, _| !addresses.contains(address))
+            {
                 task.abort();
             }
 
             for address in addresses {
-                running.entry(address).or_insert_with(|| {
+                task_by_peer.entry(address).or_insert_with(|| {
                     let state = Arc::clone(self);
                     tasks.spawn(state.report_to(client.clone(), address, versions.subscribe()))
                 });
@@ -337,12 +339,13 @@ impl ActivityState {
     ) -> Result<(), CallError> {
         let mut sent_version = *versions.borrow_and_update();
         let period_end = clock::now() + FULL_PERIOD;
-        self.send(client, address, None).await?;
+        self.send_full_report(client, address).await?;
 
         while clock::now() < period_end {
             let version = *versions.borrow_and_update();
             if version > sent_version {
-                self.send(client, address, Some(sent_version)).await?;
+                self.send_changes_since(client, address, Some(sent_version))
+                    .await?;
                 sent_version = version;
             } else {
                 // The peer is up to date.
@@ -356,8 +359,17 @@ impl ActivityState {
         Ok(())
     }
 
+    /// Sends the activity of all functions.
+    async fn send_full_report(
+        &self,
+        client: &PeerClient,
+        address: SocketAddr,
+    ) -> Result<(), CallError> {
+        self.send_changes_since(client, address, None).await
+    }
+
     /// Sends the changes after the version `since`, or everything without one.
-    async fn send(
+    async fn send_changes_since(
         &self,
         client: &PeerClient,
         address: SocketAddr,

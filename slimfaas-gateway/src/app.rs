@@ -324,31 +324,36 @@ impl Foundation {
         let (logs, log_streamer) = logs::channel();
         let (stream, status) = dashboard::status(self, jobs.as_ref());
 
-        // Each kind of blocking work has its own thread limit, so that one cannot starve the
-        // others.
         let api = Api {
-            tokens: self.tokens.clone(),
+            // Functions and their scaling.
             registry: Arc::clone(&source.registry),
             history: Arc::clone(&self.history),
             orchestrator: Arc::clone(&source.orchestrator),
             wake: Arc::new(self.wake.clone()),
+            scaler: self.wake.clone(),
+            samples: scraper.reader(),
+            logs,
+
+            // Access and monitoring.
+            tokens: self.tokens.clone(),
             has_pages: config.dashboard.is_enabled,
             stream,
             readiness: self.readiness.clone(),
             metrics: Arc::clone(&self.telemetry.metrics),
-            scrapes: BlockingWork::new(Handle::current(), 1),
-            reads: BlockingWork::new(Handle::current(), READS_MAX),
-            scaler: self.wake.clone(),
+
+            // Features that need the store.
             store: self.store(),
             store_admin: storage.map(|storage| storage.admin.clone()),
+            bodies: storage.map(|storage| storage.bodies.clone()),
             jobs: jobs.clone(),
             documents: storage.map(|storage| Arc::clone(&storage.documents)),
-            merges: BlockingWork::new(Handle::current(), 1),
-            samples: scraper.reader(),
-            queries: BlockingWork::new(Handle::current(), 1),
             retention: DeadLetterRetention::of(config),
-            bodies: storage.map(|storage| storage.bodies.clone()),
-            logs,
+
+            // Each kind of blocking work has its own thread limit, so none can starve the others.
+            scrapes: BlockingWork::new(Handle::current(), 1),
+            reads: BlockingWork::new(Handle::current(), READS_MAX),
+            merges: BlockingWork::new(Handle::current(), 1),
+            queries: BlockingWork::new(Handle::current(), 1),
         };
 
         let workers = ApiWorkers {
@@ -383,23 +388,30 @@ impl Foundation {
         };
 
         let gateway = Gateway {
-            admission,
+            // Routing and forwarding.
             registry: Arc::clone(&source.registry),
+            wake: Arc::new(self.wake.clone()),
+            connector: Arc::new(UpstreamConnector::new(config.skips_tls_verification)),
+            fast_path: config.fast_path,
+
+            // Authentication and authorization.
             callers: Arc::clone(&source.callers),
             identities: source.identities.clone(),
-            wake: Arc::new(self.wake.clone()),
             identity_headers: config.identity_headers.clone(),
             callback_networks,
-            body_memory: buffers.memory,
-            connector: Arc::new(UpstreamConnector::new(config.skips_tls_verification)),
             origin_policy: OriginPolicy::new(config),
-            fast_path: config.fast_path,
             guarded_port,
-            limits,
-            h2_windows: Arc::new(Semaphore::new(budgets.process.wide_windows)),
             trusted_proxies: config.trusted_proxies.clone(),
-            proxy_warnings: ProxyWarnings::new(Arc::clone(&source.orchestrator)),
             hides_private: config.hides_private,
+
+            // Resource limits.
+            admission,
+            limits,
+            body_memory: buffers.memory,
+            h2_windows: Arc::new(Semaphore::new(budgets.process.wide_windows)),
+
+            // Telemetry and lifecycle.
+            proxy_warnings: ProxyWarnings::new(Arc::clone(&source.orchestrator)),
             stats: TrafficStats::register(instruments),
             tracer: self.telemetry.tracer.clone(),
             shutdown: ShutdownFlag::default(),
@@ -713,18 +725,19 @@ fn listen(config: &Config, address: SocketAddr) -> Result<std::net::TcpListener,
 /// Starts a traffic thread for each list of listeners. Returns one supervised task per thread,
 /// which ends with the thread's result.
 fn spawn_cores(
-    listeners: Vec<Vec<std::net::TcpListener>>,
+    listeners_by_core: Vec<Vec<std::net::TcpListener>>,
     address: IpAddr,
-    deliveries: Vec<Deliveries>,
+    deliveries_by_core: Vec<Deliveries>,
     gateway: &Arc<Gateway>,
     handlers: &Handlers,
     drain: &drain::Watch,
 ) -> io::Result<Workers> {
-    let cores = listeners.len();
+    let cores = listeners_by_core.len();
     let idle_max = idle_upstream_max(gateway) / cores.max(1);
     let mut workers = Workers::default();
 
-    for (core, (listeners, deliveries)) in listeners.into_iter().zip(deliveries).enumerate() {
+    let inputs_by_core = listeners_by_core.into_iter().zip(deliveries_by_core);
+    for (core, (listeners, deliveries)) in inputs_by_core.enumerate() {
         let name = format!("traffic-{core}");
         let gateway = Arc::clone(gateway);
         let handlers = handlers.clone();
@@ -735,13 +748,10 @@ fn spawn_cores(
             cores,
         };
 
-        // Joining a thread would block the runtime, so its result is awaited through a channel.
-        let (result_sender, result_receiver) = oneshot::channel();
-        thread::Builder::new().name(name.clone()).spawn(move || {
-            let result = run_core(
+        let result_receiver = spawn_thread(name.clone(), move || {
+            run_core(
                 listeners, ports, gateway, handlers, idle_max, deliveries, drain,
-            );
-            let _ = result_sender.send(result);
+            )
         })?;
 
         workers.spawn(name, async move {
@@ -753,6 +763,19 @@ fn spawn_cores(
     }
 
     Ok(workers)
+}
+
+/// Runs `work` on a new thread, and returns the channel for its result. Unlike joining the thread,
+/// awaiting the channel does not block the runtime.
+fn spawn_thread(
+    name: String,
+    work: impl FnOnce() -> io::Result<()> + Send + 'static,
+) -> io::Result<oneshot::Receiver<io::Result<()>>> {
+    let (sender, receiver) = oneshot::channel();
+    thread::Builder::new().name(name).spawn(move || {
+        let _ = sender.send(work());
+    })?;
+    Ok(receiver)
 }
 
 /// Returns the limit of idle connections to functions. They take memory too, most of all with TLS.

@@ -428,7 +428,7 @@ impl PermitBroker {
         // the permit there, or has removed the entry. Then the granted permit must be discarded.
         let pending_borrows = self.pending_borrows.lock();
         if pending_borrows.contains_key(&request.number) {
-            self.receive(gateways, peer, &request, pod.as_deref());
+            self.add_borrowed_permit(gateways, peer, &request, pod.as_deref());
         }
         BorrowOutcome::Granted
     }
@@ -437,7 +437,7 @@ impl PermitBroker {
     ///
     /// The permit is ignored if its function or pod is gone, or the set of gateways has changed.
     /// That leaks nothing, because its owner reclaims it.
-    fn receive(
+    fn add_borrowed_permit(
         &self,
         gateways: &Gateways,
         from: &Arc<str>,
@@ -447,18 +447,22 @@ impl PermitBroker {
         let Some(function) = self.function(&request.function) else {
             return;
         };
-        let endpoint = function
-            .endpoints
-            .iter()
-            .find(|endpoint| Some(&*endpoint.pod) == pod);
-        if pod.is_some() && endpoint.is_none() {
-            // The pod has left this gateway's view.
-            return;
-        }
-        let scope = PermitScope {
+
+        let mut scope = PermitScope {
             per_function: request.per_function,
-            endpoint: endpoint.map(|endpoint| endpoint.id),
+            endpoint: None,
         };
+        if let Some(pod) = pod {
+            let endpoint = function
+                .endpoints
+                .iter()
+                .find(|endpoint| &*endpoint.pod == pod);
+            let Some(endpoint) = endpoint else {
+                // The pod has left this gateway's view.
+                return;
+            };
+            scope.endpoint = Some(endpoint.id);
+        }
 
         self.to_rebalance.lock().insert(function.id.clone());
         let limits = function.limits();
@@ -475,8 +479,10 @@ impl PermitBroker {
         loop {
             let is_confirmed = match self.function(id) {
                 Some(function) if should_reclaim(&function) => {
-                    self.reclaim_all(gateways, &[function], ReclaimMode::Revoke)
-                        .await
+                    let in_use = self
+                        .reclaim_all(gateways, &[function], ReclaimMode::Revoke)
+                        .await;
+                    in_use.is_empty()
                 }
                 _ => true,
             };
@@ -490,13 +496,14 @@ impl PermitBroker {
         }
     }
 
-    /// Reclaims the unused permits of these functions. Returns false if a borrower did not confirm.
+    /// Reclaims the unused permits of these functions. Returns the functions whose permits a
+    /// borrower may still use.
     async fn reclaim_all(
         &self,
         gateways: &Gateways,
         functions: &[Arc<Function>],
         mode: ReclaimMode,
-    ) -> bool {
+    ) -> BTreeSet<FunctionId> {
         // A transfer during the RPCs makes the replies outdated. The counts reveal that afterwards.
         let mut transfer_counts = Vec::new();
         let mut by_borrower: BTreeMap<Arc<str>, Vec<FunctionId>> = BTreeMap::new();
@@ -516,7 +523,7 @@ impl PermitBroker {
                 self.finish_reclaim(gateways, id, transfer_count);
             }
         }
-        in_use.is_empty()
+        in_use
     }
 
     /// Returns the functions whose permits some borrower may still use.
@@ -622,10 +629,17 @@ impl PermitBroker {
 /// The answers to the requests of peers.
 impl PermitBroker {
     /// Dispatches a peer's request. A relayed one is handled as coming from its original sender.
-    async fn answer(&self, from: Arc<str>, request: Bytes) -> Result<PermitsReply, ServiceError> {
-        let (from, request) = match decode(request)? {
-            PermitsRequest::Relayed { from, request } => (Arc::<str>::from(from), decode(request)?),
-            request => (from, request),
+    async fn handle_request(
+        &self,
+        peer: Arc<str>,
+        encoded: Bytes,
+    ) -> Result<PermitsReply, ServiceError> {
+        let (from, request) = match decode(encoded)? {
+            PermitsRequest::Relayed {
+                from: origin,
+                request: inner,
+            } => (Arc::<str>::from(origin), decode(inner)?),
+            direct => (peer, direct),
         };
         self.mesh.note_heard(&from);
 
@@ -751,14 +765,15 @@ impl PermitBroker {
             Reservation::FreeOnly
         };
 
-        self.registry.while_shared_by(gateways, || {
+        let reservation = self.registry.while_shared_by(gateways, || {
             let mut ledger = function.limits().lock();
             let scope = ledger.reserve(&shortage, mode)?;
             Some(ReservedPermit {
                 scope,
                 reclaim_count: ledger.reclaim_count(),
             })
-        })?
+        });
+        reservation.flatten()
     }
 
     /// Waits until the in-flight requests fit the remaining permits.
@@ -819,7 +834,7 @@ impl PermitBroker {
 
 impl PeerService for PermitBroker {
     fn serve(&self, from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
-        Box::pin(async move { Ok(self.answer(from, request).await?.to_row().into()) })
+        Box::pin(async move { Ok(self.handle_request(from, request).await?.to_row().into()) })
     }
 }
 

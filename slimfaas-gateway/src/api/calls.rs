@@ -17,7 +17,7 @@ use slimfaas_proxy::router::allow;
 use slimfaas_store::state::queue::call::{CallOutcome, CallResult, DropReason, ResponseContent};
 use slimfaas_store::state::queue::command::Command;
 use slimfaas_store::state::queue::request::QueuedRequest;
-use slimfaas_store::{CallRecord, Store};
+use slimfaas_store::{CallRecord, ResultWatch, Store};
 
 use super::blocking::within_timeout;
 use super::message::{json, json_with_status};
@@ -84,7 +84,7 @@ pub(super) fn route<'a>(
 
 /// Shows the status or the result of an asynchronous call, or cancels it. The secret in the path
 /// is the only authorization.
-pub(super) async fn answer(
+pub(super) async fn handle(
     api: &Api,
     request: &ApiRequest<'_>,
     route: CallRoute<'_>,
@@ -184,14 +184,21 @@ async fn poll(
             return Ok(record);
         }
 
-        // Wait for the call to end, in short slices so that a shutdown is noticed.
         let reread_at = deadline.min(clock::now() + REREAD_INTERVAL);
-        let mut has_ended = false;
-        while !has_ended && may_wait(request, reread_at) {
-            let next_check = reread_at.min(clock::now() + SHUTDOWN_POLL_INTERVAL);
-            has_ended = tokio::time::timeout_at(next_check, watch.ended())
-                .await
-                .is_ok();
+        wait_for_end(&mut watch, request, reread_at).await;
+    }
+}
+
+/// Waits until the call ends, `deadline` passes or the gateway shuts down. A shutdown sends no
+/// notification, so it is polled.
+async fn wait_for_end(watch: &mut ResultWatch, request: &ApiRequest<'_>, deadline: Instant) {
+    while may_wait(request, deadline) {
+        let next_check = deadline.min(clock::now() + SHUTDOWN_POLL_INTERVAL);
+        if tokio::time::timeout_at(next_check, watch.ended())
+            .await
+            .is_ok()
+        {
+            return;
         }
     }
 }

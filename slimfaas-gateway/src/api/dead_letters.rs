@@ -84,7 +84,7 @@ pub(super) async fn serve(
 ) -> Result<Response<Body>, ApiFailure> {
     let query = request.target.query().map(str::to_owned);
 
-    let answer = match route {
+    let handler_result = match route {
         DeadLetterRoute::Summaries => {
             let functions = visible_functions(api, &request).await?;
             read_json(api, move |reader| {
@@ -103,7 +103,7 @@ pub(super) async fn serve(
         }
     };
 
-    Ok(answer.unwrap_or_else(Rejection::into_response))
+    Ok(handler_result.unwrap_or_else(Rejection::into_response))
 }
 
 /// Returns the functions whose dead letters the caller may see. Administrators also see those of
@@ -149,7 +149,7 @@ async fn perform(
         DeadLetterAction::Download(id) => Box::pin(download(api, function, id)).await,
         DeadLetterAction::Requeue(id) => requeue(api, name, &function, id).await,
         DeadLetterAction::Delete(id) => {
-            queue::answer(api, &function, QueueAction::Delete(id)).await
+            queue::handle(api, &function, QueueAction::Delete(id)).await
         }
     }
 }
@@ -167,7 +167,7 @@ async fn requeue(
         ));
     }
 
-    queue::answer(api, function, QueueAction::Replay(id)).await?;
+    queue::handle(api, function, QueueAction::Replay(id)).await?;
 
     let receipt = RequeueReceipt {
         dead_letter_id: id.to_owned(),

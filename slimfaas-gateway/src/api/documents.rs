@@ -16,7 +16,7 @@ use crate::openapi::DocumentsError;
 use crate::queue::rejection::store_rejection;
 
 /// Returns the merged document. Viewers and administrators see all operations.
-pub(super) async fn answer(
+pub(super) async fn handle(
     api: &Api,
     request: &ApiRequest<'_>,
 ) -> Result<Response<Body>, Rejection> {

@@ -34,13 +34,20 @@ pub(super) fn ready(
     if let Some(impairment) = readiness.impairment() {
         body += &format!("\n{impairment}");
     }
-    body += match kernel_identifies_callers {
-        Some(true) => "\ncallers are identified by the kernel",
-        Some(false) => "\ncallers are identified by address: this node has no running node agent",
-        None => "",
-    };
+    if let Some(by_kernel) = kernel_identifies_callers {
+        body += &format!("\n{}", describe_identification(by_kernel));
+    }
 
     text(status, PLAIN_TEXT, body)
+}
+
+/// Explains how callers are identified on this node.
+fn describe_identification(by_kernel: bool) -> &'static str {
+    if by_kernel {
+        "callers are identified by the kernel"
+    } else {
+        "callers are identified by address: this node has no running node agent"
+    }
 }
 
 pub(super) async fn metrics(api: &Api) -> Result<Response<Body>, Rejection> {

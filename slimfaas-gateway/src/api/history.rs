@@ -14,7 +14,7 @@ use super::state::Api;
 use crate::history::views;
 
 /// Returns the history of a function to a caller that is already authorized.
-pub(super) fn answer(api: &Api, id: &FunctionId) -> Result<Response<Body>, Rejection> {
+pub(super) fn handle(api: &Api, id: &FunctionId) -> Result<Response<Body>, Rejection> {
     let view = api.registry.view();
     let function = view.function(id).ok_or(Rejection::NotFound)?;
     let history = &api.history;

@@ -126,7 +126,7 @@ pub(super) async fn serve(
 ) -> Result<Response<Body>, ApiFailure> {
     let caller = request.caller().await;
 
-    let answer = match route {
+    let handler_result = match route {
         JobRoute::StatusAll => list_jobs(api, &request).await.map(|jobs| json(&jobs)),
         JobRoute::Manage { name, action } => manage(api, &request, caller, name, action).await,
         JobRoute::CreateRun { name } => {
@@ -142,7 +142,7 @@ pub(super) async fn serve(
         }
     };
 
-    Ok(answer.unwrap_or_else(Rejection::into_response))
+    Ok(handler_result.unwrap_or_else(Rejection::into_response))
 }
 
 async fn list_jobs(api: &Api, request: &ApiRequest<'_>) -> Result<Vec<JobStatus>, Rejection> {
@@ -265,7 +265,8 @@ impl<'a> JobHandler<'a> {
             .map(|(name, value)| (name.as_str(), value.as_bytes()))
             .collect();
 
-        let options = CallHeaders::parse(&headers, false, clock::utc)?;
+        let has_callbacks = false;
+        let options = CallHeaders::parse(&headers, has_callbacks, clock::utc)?;
         if options.delay.is_some() || options.ordering.is_some() {
             return Err(invalid(
                 "SlimFaas-Delay, SlimFaas-Not-Before and SlimFaas-Ordering-Key apply to \

@@ -15,7 +15,7 @@ use super::state::Api;
 const TAIL_DEFAULT: u32 = 1000;
 
 /// Streams the logs of a function to a caller that is already authorized.
-pub(super) async fn answer(
+pub(super) async fn handle(
     api: &Api,
     name: &str,
     query: Option<&str>,

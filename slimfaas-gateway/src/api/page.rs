@@ -27,7 +27,7 @@ const REFRESH_SECS: &str = "2";
 const REFRESH: HeaderName = HeaderName::from_static("refresh");
 
 /// Shows the page, or wakes the public function that its form posts as `?wake={name}`.
-pub(super) fn answer(
+pub(super) fn handle(
     api: &Api,
     method: &Method,
     query: Option<&str>,

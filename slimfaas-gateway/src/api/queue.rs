@@ -148,7 +148,7 @@ fn find_queue(api: &Api, name: &str) -> Option<FunctionId> {
 }
 
 /// Answers a caller that is already authorized.
-pub(super) async fn answer(
+pub(super) async fn handle(
     api: &Api,
     function: &FunctionId,
     action: QueueAction<'_>,

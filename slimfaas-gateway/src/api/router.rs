@@ -194,15 +194,15 @@ async fn call_handler(
     let head = request.head;
     let query = request.target.query();
 
-    let answer = match route {
+    let handler_result = match route {
         ApiRoute::Health => Ok(health::alive()),
         ApiRoute::Ready => {
             let by_kernel = api.registry.agents.kernel_identifies_callers();
             Ok(health::ready(&api.readiness, by_kernel))
         }
         ApiRoute::Metrics => health::metrics(api).await,
-        ApiRoute::Page => page::answer(api, &head.method, query),
-        ApiRoute::Document => documents::answer(api, &request).await,
+        ApiRoute::Page => page::handle(api, &head.method, query),
+        ApiRoute::Document => documents::handle(api, &request).await,
         ApiRoute::StatusAll => Ok(status::all(api, &request).await),
         ApiRoute::Status { name } => status::one(api, &request, name).await,
         ApiRoute::StatusStream => {
@@ -214,19 +214,21 @@ async fn call_handler(
         ApiRoute::StoreBackup => store::backup(store::authorize(api, head)?).await,
         ApiRoute::WakeAll => Ok(wake::all(api, &request).await),
         ApiRoute::Wake { name } => wake::one(api, &request, name).await,
-        ApiRoute::Logs { name } => logs::answer(api, name, query).await,
+        ApiRoute::Logs { name } => logs::handle(api, name, query).await,
         ApiRoute::QueuedRequest { id } => queue::find_anywhere(api, id).await,
         ApiRoute::History { name } => {
             let function = queue::authorize(api, &request, name).await?;
-            history::answer(api, &function)
+            history::handle(api, &function)
         }
         ApiRoute::Queue(route) => {
             let function = queue::authorize(api, &request, route.name).await?;
-            queue::answer(api, &function, route.action).await
+            queue::handle(api, &function, route.action).await
         }
 
         // Boxed to keep the future of other routes small.
-        ApiRoute::Call(route) => Box::pin(calls::answer(api, &request, route)).await,
+        ApiRoute::Call(route) => Box::pin(calls::handle(api, &request, route)).await,
+
+        // These handlers authorize the request themselves, so their result is final.
         ApiRoute::Job(route) => return Box::pin(jobs::serve(api, request, route)).await,
         ApiRoute::DeadLetters(route) => {
             return Box::pin(dead_letters::serve(api, request, route)).await;
@@ -236,7 +238,7 @@ async fn call_handler(
         ApiRoute::DebugSamples => return Box::pin(debug::count_samples(api, request)).await,
     };
 
-    Ok(answer.unwrap_or_else(Rejection::into_response))
+    Ok(handler_result.unwrap_or_else(Rejection::into_response))
 }
 
 /// Returns whether no other origin may read the path, even a listed one. Queued requests contain

@@ -209,16 +209,11 @@ impl StatusWorker {
                 broadcast.viewers.push(viewer);
             }
 
-            // A step reads the store's files, so the state moves to a blocking thread and back.
-            let step = tokio::task::spawn_blocking(move || {
-                broadcast.step(cause);
-                broadcast
-            });
-            broadcast = match unless_panicked(step.await) {
-                Some(broadcast) => broadcast,
+            let Some(updated) = broadcast.step_on_blocking_thread(cause).await else {
                 // The runtime is shutting down.
-                None => return,
+                return;
             };
+            broadcast = updated;
 
             let now = clock::now();
             next_reading = match cause {
@@ -255,6 +250,16 @@ struct StatusUpdate {
 }
 
 impl Broadcast {
+    /// Runs [`Self::step`], which reads the store's files, and returns the updated state. Returns
+    /// `None` if the runtime shuts down first.
+    async fn step_on_blocking_thread(mut self, cause: StepCause) -> Option<Self> {
+        let task = tokio::task::spawn_blocking(move || {
+            self.step(cause);
+            self
+        });
+        unless_panicked(task.await)
+    }
+
     /// Takes a reading if one is needed, and sends each viewer what it lacks. Blocks.
     fn step(&mut self, cause: StepCause) {
         self.viewers.retain(Viewer::is_connected);

@@ -164,8 +164,8 @@ impl RoleToken {
     fn refresh(&self) {
         // An unreadable file yields the empty token. Like any short token, it matches no request.
         let first_line = self.read();
-        let token = first_line.as_deref().unwrap_or_default();
-        if **self.token.load() == token {
+        let new_token = first_line.as_deref().unwrap_or_default();
+        if **self.token.load() == new_token {
             return;
         }
 
@@ -184,7 +184,7 @@ impl RoleToken {
             Ok(_) => tracing::info!(%file, "loaded a new {role} token"),
         }
 
-        self.token.store(Arc::new(token.to_owned()));
+        self.token.store(Arc::new(new_token.to_owned()));
         self.changes.send_replace(());
     }
 

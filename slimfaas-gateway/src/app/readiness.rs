@@ -117,6 +117,17 @@ struct JoinProgress {
     behind_since: Option<Instant>,
 }
 
+impl JoinProgress {
+    /// Marks a member as joined once it has a full copy of the store.
+    fn complete_join_if_caught_up(&mut self, status: &MemberStatus) {
+        // After a change of the node id, the status may still describe the former node.
+        let has_copy = status.node == self.node && !status.has(Opening) && !status.has(CatchingUp);
+        if self.step == JoinStep::Member && has_copy {
+            self.step = JoinStep::Joined;
+        }
+    }
+}
+
 /// Applies [`is_ready`] continuously.
 pub(super) struct ReadinessWorker {
     store: Store,
@@ -139,11 +150,11 @@ impl ReadinessWorker {
     }
 
     /// Keeps `/ready` in line with the state of the store, until the task is aborted. The gateway
-    /// is unready for as long as a blocker is held, starting with `blocker`.
-    pub(super) async fn run(mut self, readiness: Readiness, blocker: ReadinessBlocker) {
+    /// is unready for as long as a blocker is held, starting with `startup_blocker`.
+    pub(super) async fn run(mut self, readiness: Readiness, startup_blocker: ReadinessBlocker) {
         wait_or_pending(&mut self.is_membership_known, |is_known| *is_known).await;
 
-        let mut blocker = Some(blocker);
+        let mut blocker = Some(startup_blocker);
         let mut problems = self.store.problems();
         let mut membership_wait = pin!(wait_until_member(&self.store));
         let mut progress = JoinProgress {
@@ -195,12 +206,7 @@ impl ReadinessWorker {
         let peers = self.peers.borrow().clone();
         let reports = self.store.peer_statuses();
 
-        // After a change of the node id, the status may still describe the former node.
-        let has_copy =
-            status.node == progress.node && !status.has(Opening) && !status.has(CatchingUp);
-        if progress.step == JoinStep::Member && has_copy {
-            progress.step = JoinStep::Joined;
-        }
+        progress.complete_join_if_caught_up(status);
 
         // A gateway that cannot store is only behind if a peer would serve its callers better.
         let is_behind = !status.can_store() && storing_peers(&peers, &reports).next().is_some();

@@ -218,15 +218,15 @@ pub fn local_node(node: u16, manifest: &Manifest, config: &Config) -> Config {
     allow_manifest_clients(&mut config, manifest);
 
     // Several gateways each need their own name, peer port and store directory.
-    let store = config
+    let store_root = config
         .store_directory
         .unwrap_or_else(|| manifest.state.directory.join("store"));
     if manifest.nodes == 1 {
-        config.store_directory = Some(store);
+        config.store_directory = Some(store_root);
     } else {
         config.pod_name = format!("slimfaas-{node}");
         config.peer.port = manifest.raft_port + node;
-        config.store_directory = Some(store.join(&config.pod_name));
+        config.store_directory = Some(store_root.join(&config.pod_name));
     }
     config
 }

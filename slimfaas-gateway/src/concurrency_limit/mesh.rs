@@ -150,9 +150,12 @@ impl Mesh {
 
     /// Finds a route to a peer: the direct one, or else one through another peer.
     async fn probe(&self, peer: &Arc<str>, peers: &[Peer]) -> PeerRoute {
-        let began = clock::now();
-        let direct = self.send(peer, &PermitsRequest::Ping, PROBE_TIMEOUT).await;
-        if !matches!(direct, PermitsReply::NoReply | PermitsReply::NotRunning) {
+        let probe_start = clock::now();
+        let direct_reply = self.send(peer, &PermitsRequest::Ping, PROBE_TIMEOUT).await;
+        if !matches!(
+            direct_reply,
+            PermitsReply::NoReply | PermitsReply::NotRunning
+        ) {
             self.note_heard(peer);
             return PeerRoute::Direct;
         }
@@ -163,47 +166,48 @@ impl Mesh {
         let pings = relays
             .iter()
             .map(|relay| self.send(&relay.name, &ping, PROBE_TIMEOUT));
-        let replies = join_all(pings).await;
+        let relayed_replies = join_all(pings).await;
 
-        for (relay, reply) in relays.iter().zip(&replies) {
+        for (relay, reply) in relays.iter().zip(&relayed_replies) {
             if *reply == PermitsReply::Pong {
                 self.note_heard(peer);
                 return PeerRoute::Via(Arc::clone(&relay.name));
             }
         }
 
-        self.classify_unreachable(peer, &direct, &replies, began)
+        self.classify_unreachable(peer, &direct_reply, &relayed_replies, probe_start)
     }
 
     /// Decides whether a peer may still use permits, after its direct and relayed probes have all
-    /// failed. `began` is the time of the first of them.
+    /// failed. `probe_start` is the time of the first of them.
     fn classify_unreachable(
         &self,
         peer: &str,
-        direct: &PermitsReply,
-        relayed: &[PermitsReply],
-        began: Instant,
+        direct_reply: &PermitsReply,
+        relayed_replies: &[PermitsReply],
+        probe_start: Instant,
     ) -> PeerRoute {
         let was_gone = matches!(self.route(peer), PeerRoute::Stopped | PeerRoute::Lost);
-        let mut heard = self.heard.lock();
-        let last_heard = heard.get(peer).copied();
+        let mut last_contacts = self.heard.lock();
+        let last_contact = last_contacts.get(peer).copied();
 
         // A refused connection shows that the process has ended. But the client repeats its last
         // error while it backs off, so recent contact with the peer overrides a refusal.
-        let is_refused =
-            *direct == PermitsReply::NotRunning || relayed.contains(&PermitsReply::TargetStopped);
-        let refusal_may_be_stale = last_heard.is_some_and(|at| began < at + REFUSAL_AGE_MAX);
+        let is_refused = *direct_reply == PermitsReply::NotRunning
+            || relayed_replies.contains(&PermitsReply::TargetStopped);
+        let refusal_may_be_stale =
+            last_contact.is_some_and(|at| probe_start < at + REFUSAL_AGE_MAX);
         if is_refused && !refusal_may_be_stale {
-            heard.remove(peer);
+            last_contacts.remove(peer);
             return PeerRoute::Stopped;
         }
 
         // A silent peer is lost once its lease must have expired. Without a last contact to count
         // from, an earlier verdict of this gateway or of a relay applies too.
-        let has_verdict = was_gone || relayed.contains(&PermitsReply::TargetLost);
-        let is_lost = match last_heard {
-            Some(at) => at + LOST_AFTER <= began,
-            None => has_verdict || self.started + LOST_AFTER <= began,
+        let was_declared_gone = was_gone || relayed_replies.contains(&PermitsReply::TargetLost);
+        let is_lost = match last_contact {
+            Some(at) => at + LOST_AFTER <= probe_start,
+            None => was_declared_gone || self.started + LOST_AFTER <= probe_start,
         };
         if is_lost {
             PeerRoute::Lost

@@ -74,7 +74,8 @@ impl History {
         let dependency = FunctionId::new(&function.id.namespace, name);
         // The history tracks the failures of functions; only the orchestrator knows the others.
         let cause = if blocker.kind == BlockerKind::Function {
-            self.last_observation(&dependency)?.failure?.cause
+            let observation = self.last_observation(&dependency)?;
+            observation.failure?.cause
         } else if matches!(blocker.dependency, Dependency::Process(_)) {
             orchestrator.process_failure(name)?
         } else {

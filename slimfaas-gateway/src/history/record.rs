@@ -506,11 +506,11 @@ impl FunctionRecord {
         now: u64,
     ) -> ObservedFailure {
         // A slow start and a failing one are timed separately.
-        let previous = previous.filter(|previous| is_slow(&previous.cause) == is_slow(&cause));
-        let failure = ObservedFailure::new(cause, previous.as_ref(), now);
+        let ongoing = previous.filter(|previous| is_slow(&previous.cause) == is_slow(&cause));
+        let failure = ObservedFailure::new(cause, ongoing.as_ref(), now);
 
         // Messages change with every attempt, so only reasons are compared.
-        if previous.is_some_and(|previous| previous.cause.reason == failure.cause.reason) {
+        if ongoing.is_some_and(|previous| previous.cause.reason == failure.cause.reason) {
             return failure;
         }
 

@@ -275,9 +275,7 @@ impl HistorySaver {
             return;
         };
 
-        // A write that ended after its timeout has already been reported as failed.
-        let _ = self.writing.try_join_next();
-        if !self.writing.is_empty() {
+        if self.has_pending_write() {
             return;
         }
 
@@ -287,8 +285,9 @@ impl HistorySaver {
             .spawn_blocking(move || file::write(&path, functions));
 
         let result = match timeout(FILE_TIMEOUT, self.writing.join_next()).await {
-            Ok(Some(Ok(result))) => result,
-            Ok(_panicked) => return,
+            Ok(Some(Ok(write_result))) => write_result,
+            // The task panicked or was cancelled, so there is no I/O error to report.
+            Ok(Some(Err(_)) | None) => return,
             Err(elapsed) => Err(elapsed.into()),
         };
         if let Err(error) = result {
@@ -298,5 +297,12 @@ impl HistorySaver {
                 "failed to write the history of functions; a restart will lose it"
             );
         }
+    }
+
+    /// Returns whether an earlier write still hangs.
+    fn has_pending_write(&mut self) -> bool {
+        // A write that ended after its timeout has already been reported as failed.
+        let _ = self.writing.try_join_next();
+        !self.writing.is_empty()
     }
 }

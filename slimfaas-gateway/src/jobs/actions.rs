@@ -244,11 +244,11 @@ pub(crate) fn for_schedules(
     listing: Listing,
     now: DateTime<Utc>,
 ) -> ScheduleActions {
-    let configured = configured(jobs);
+    let defined_schedules = configured(jobs);
     let mut actions = ScheduleActions::default();
 
     // `See` stores a new schedule, which then fires only for later instants.
-    for (&id, &(job, _)) in &configured {
+    for (&id, &(job, _)) in &defined_schedules {
         if !view.schedules.contains_key(&id) {
             let job = job.clone();
             actions.commands.push(JobCommand::See { id, job });
@@ -261,10 +261,11 @@ pub(crate) fn for_schedules(
             continue;
         }
 
-        if let Some(&(_, request)) = configured.get(&id) {
+        let was_created_over_http = !is_configured(schedule);
+        if let Some(&(_, request)) = defined_schedules.get(&id) {
             actions.evaluate_schedule(id, schedule, request.clone(), now);
-        } else if !is_configured(schedule) {
-            // The schedule was created over HTTP. An unreadable spec never fires.
+        } else if was_created_over_http {
+            // An unreadable spec never fires.
             let request = serde_json::from_slice(&schedule.spec).unwrap_or_default();
             actions.evaluate_schedule(id, schedule, request, now);
         } else if listing == Listing::Complete {

@@ -282,7 +282,9 @@ impl RunTrace {
         // Without a tracer, the reads below would be wasted.
         jobs.tracer.as_ref()?;
 
-        let spec = spec_of(jobs, *id).await.ok()??;
+        let Ok(Some(spec)) = spec_of(jobs, *id).await else {
+            return None;
+        };
         let mut view = jobs.store.read_async(Store::jobs).await.ok()?;
         let run = view.runs.remove(id)?;
         let started_ms = run.started_ms()?;
@@ -306,28 +308,27 @@ impl RunTrace {
     /// Exports the span that covers the run from its start until now.
     fn export(self, jobs: &Jobs) {
         let Some(tracer) = &jobs.tracer else { return };
-        let Self {
-            context,
-            message,
-            span,
-            started_ms,
-            has_failed,
-        } = self;
 
         // The stored context names the span that requested the run. A scheduled run has no
         // requester, and stores its own span instead.
-        let sender = if context.span == span {
+        let is_scheduled = self.context.span == self.span;
+        let requester_span = if is_scheduled {
             None
         } else {
-            Some(context.span)
+            Some(self.context.span)
         };
-        let context = TraceContext { span, ..context };
+
+        let run_context = TraceContext {
+            span: self.span,
+            ..self.context
+        };
+        let period_ms = (self.started_ms, clock::unix_millis());
         tracer.end_run(
-            context,
-            sender,
-            message,
-            (started_ms, clock::unix_millis()),
-            has_failed,
+            run_context,
+            requester_span,
+            self.message,
+            period_ms,
+            self.has_failed,
         );
     }
 }

@@ -110,10 +110,11 @@ fn run_failures(
         let reason = match (&run.phase, dependencies.get(&id)) {
             (RunPhase::Queued, Some(names)) => {
                 let is_first = checked_dependencies.insert((&run.job, names));
-                if !is_first {
-                    continue;
+                if is_first {
+                    dependency_failure(jobs, &run.job, names)
+                } else {
+                    None
                 }
-                dependency_failure(jobs, &run.job, names)
             }
             (RunPhase::Started { .. }, _) => observed_runs.get(&id).and_then(SeenRun::reason),
             _ => None,

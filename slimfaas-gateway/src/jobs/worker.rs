@@ -222,7 +222,10 @@ impl JobsWorker {
         let actions = actions::for_schedules(view, &specs, definitions.listing(), now);
 
         let changes = actions.commands.into_iter().map(Command::Job);
-        let firings = actions.due.iter().filter_map(|due| self.fire(due));
+        let firings = actions
+            .due
+            .iter()
+            .filter_map(|due| self.command_for_due_schedule(due));
         pass.commands.extend(changes.chain(firings));
 
         if let Some(next) = actions.next {
@@ -387,7 +390,7 @@ impl JobsWorker {
 
     /// Returns the command for a due instant of a schedule, or `None` if the decision must wait. An
     /// instant whose run is impossible is still recorded, so that it is not due again.
-    fn fire(&self, due: &DueSchedule) -> Option<Command> {
+    fn command_for_due_schedule(&self, due: &DueSchedule) -> Option<Command> {
         let job = &due.job;
         let Some(definition) = self.jobs.definitions.find(job) else {
             // The job may be in the part of the definitions that is not known yet.
@@ -412,16 +415,16 @@ impl JobsWorker {
 
         // During an upgrade, older gateways cannot apply the command that prevents overlaps.
         let forbids_overlap = due.request.concurrency_policy == Some(ConcurrencyPolicy::Forbid);
-        if !forbids_overlap || self.jobs.store.version() < VERSION_DURABLE_CALLS {
-            return Some(fire_command(due, run));
+        if forbids_overlap && self.jobs.store.version() >= VERSION_DURABLE_CALLS {
+            Some(Command::Tick {
+                schedule: due.schedule,
+                planned_ms: due.planned_ms,
+                is_exclusive: true,
+                work: ScheduledWork::Run(run),
+            })
+        } else {
+            Some(fire_command(due, run))
         }
-
-        Some(Command::Tick {
-            schedule: due.schedule,
-            planned_ms: due.planned_ms,
-            is_exclusive: true,
-            work: ScheduledWork::Run(run),
-        })
     }
 
     fn scheduled_run(&self, due: &DueSchedule, job: &JobSpec) -> Result<NewRun, ScheduledRunError> {

@@ -355,20 +355,12 @@ fn base_path(servers: &Value) -> String {
 /// Normalizes a path item: removes servers, and adds the document's security requirements to
 /// operations without any.
 fn normalize_path_item(
-    mut item: Value,
+    item: Value,
     components: &Object,
     security: &Value,
     budget: &GrowthBudget,
 ) -> Value {
-    // A reference is replaced by a copy of its target, or by an empty item if it dangles.
-    if let Some(component) = referenced(&item["$ref"], Part::PathItem) {
-        let target = components
-            .get("pathItems")
-            .and_then(|items| items.get(&component.name));
-        item = target.map(|item| budget.copy(item)).unwrap_or_default();
-    }
-
-    let mut item = object(item);
+    let mut item = object(resolve_path_item(item, components, budget));
     item.retain(|field, _| {
         METHODS.contains(&field.as_str())
             || matches!(field.as_str(), "parameters" | "summary" | "description")
@@ -386,6 +378,18 @@ fn normalize_path_item(
         }
     }
     item.into()
+}
+
+/// Replaces a reference to a path item by a copy of its target, or by null if it dangles.
+fn resolve_path_item(item: Value, components: &Object, budget: &GrowthBudget) -> Value {
+    let Some(component) = referenced(&item["$ref"], Part::PathItem) else {
+        return item;
+    };
+
+    let target = components
+        .get("pathItems")
+        .and_then(|items| items.get(&component.name));
+    target.map(|target| budget.copy(target)).unwrap_or_default()
 }
 
 /// Returns whether a value contains a `$ref`. Some tools resolve references even in unknown fields.

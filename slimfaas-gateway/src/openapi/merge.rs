@@ -215,11 +215,21 @@ impl Merged {
         push_object(&mut pieces, "paths", paths);
 
         pieces.push(",\"components\":{");
+        pieces.extend(self.component_pieces());
+        pieces.push("}}");
+
+        pieces.concat()
+    }
+
+    /// Returns the pieces of JSON text for the members of `components`, such as `"schemas":{...}`.
+    fn component_pieces(&self) -> Vec<&str> {
         let sections: BTreeSet<_> = self
             .functions
             .iter()
             .flat_map(|function| function.components.keys())
             .collect();
+
+        let mut pieces = Vec::new();
         for (index, section) in sections.into_iter().enumerate() {
             if index > 0 {
                 pieces.push(",");
@@ -230,9 +240,7 @@ impl Merged {
                 .filter_map(|function| function.components.get(section));
             push_object(&mut pieces, section, components);
         }
-        pieces.push("}}");
-
-        pieces.concat()
+        pieces
     }
 }
 

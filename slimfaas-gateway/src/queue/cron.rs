@@ -10,7 +10,7 @@ use chrono::{DateTime, SecondsFormat, Utc};
 use futures::StreamExt as _;
 use slimfaas_config::jobs::schedule_id;
 use slimfaas_model::cron::ConcurrencyPolicy;
-use slimfaas_model::function::StoredPart;
+use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::ScheduleId;
 use slimfaas_model::request::{PayloadHead, QueuedBody};
 use slimfaas_model::spec::ScheduledCall;
@@ -156,7 +156,7 @@ enum Proposal {
 
 /// Proposes a command, and logs and counts the outcome of a scheduled call.
 async fn propose(store: &Store, stats: &AsyncStats, command: Command) -> Proposal {
-    let function = match &command {
+    let called_function = match &command {
         Command::Tick {
             work: ScheduledWork::Call(call),
             ..
@@ -167,11 +167,16 @@ async fn propose(store: &Store, stats: &AsyncStats, command: Command) -> Proposa
     let Ok(reply) = store.propose(command, PROPOSE_TIMEOUT).await else {
         return Proposal::Retry;
     };
-    // Commands that only add or remove a schedule are not counted.
-    let Some(function) = function else {
-        return Proposal::Done;
-    };
 
+    match called_function {
+        Some(function) => record_call_reply(stats, &function, reply),
+        // Commands that only add or remove a schedule are not counted.
+        None => Proposal::Done,
+    }
+}
+
+/// Logs and counts the reply to a scheduled call, and returns whether to retry the call.
+fn record_call_reply(stats: &AsyncStats, function: &FunctionId, reply: Reply) -> Proposal {
     match reply {
         Reply::Done => stats.count_scheduled("stored"),
         Reply::Skipped => {

@@ -262,12 +262,17 @@ impl IntakeShared {
             .set_limit(self.quota().total_bytes.saturating_sub(stored));
     }
 
-    /// Checks the limits of a durable call that are known before it is proposed.
+    /// Checks the limits of a durable call that are known before it is proposed. A call without
+    /// `options` is a plain request, to which they do not apply.
     fn check_durable_limits(
         &self,
         function: &FunctionId,
-        options: &CallOptions,
+        options: Option<&CallOptions>,
     ) -> Result<(), Rejection> {
+        let Some(options) = options else {
+            return Ok(());
+        };
+
         let queue = self.store.queue(function).unwrap_or_default();
         let quota = self.quota();
 
@@ -341,33 +346,30 @@ impl IntakeShared {
             None => None,
         };
 
-        let durable_check = match &options {
-            Some(options) => self.check_durable_limits(&function.id, options),
-            None => Ok(()),
-        };
-        let admission =
-            durable_check.and_then(|()| self.admit(function.id.clone(), request.head, &body));
+        let admission = self
+            .check_durable_limits(&function.id, options.as_deref())
+            .and_then(|()| self.admit(function.id.clone(), request.head, &body));
         // The encoded request has a copy, so the body's memory is released before the wait.
         drop(body);
 
-        let payload = match admission {
-            Ok(payload) => payload,
-            // A retry of a stored call gets its receipt even if the queue is full.
+        match admission {
+            Ok(payload) => {
+                let enqueue = Enqueue {
+                    id,
+                    function: function.id.clone(),
+                    policy: policy(&function.spec.async_calls),
+                    request: payload,
+                    position: LogPosition::default(),
+                    body_file: file,
+                };
+                self.submit(enqueue, options).await
+            }
+            // A retry of a stored call succeeds even if the queue is full.
             Err(rejection) => {
                 let key = options.and_then(|options| options.key);
-                return Ok(self.replay_or_reject(key, rejection).await?);
+                Ok(self.replay_or_reject(key, rejection).await?)
             }
-        };
-
-        let enqueue = Enqueue {
-            id,
-            function: function.id.clone(),
-            policy: policy(&function.spec.async_calls),
-            request: payload,
-            position: LogPosition::default(),
-            body_file: file,
-        };
-        self.submit(enqueue, options).await
+        }
     }
 
     /// Answers a request for which the queue has no room. If it repeats a stored one, a 429 would
@@ -386,7 +388,7 @@ impl IntakeShared {
         let lookup = self.store.read_async(move |store| store.known_key(&key));
 
         match lookup.await {
-            Ok(Some(reply)) => earlier_receipt(reply)?.ok_or(rejection),
+            Ok(Some(reply)) => receipt_if_duplicate(reply)?.ok_or(rejection),
             Ok(None) | Err(_) => Err(rejection),
         }
     }
@@ -409,7 +411,7 @@ impl IntakeShared {
 
         let began = clock::now();
         let reply = self.store.propose(command, STORE_TIMEOUT).await?;
-        if let Some(receipt) = earlier_receipt(reply)? {
+        if let Some(receipt) = receipt_if_duplicate(reply)? {
             return Ok(receipt);
         }
 
@@ -482,7 +484,7 @@ impl Intake for QueueIntake {
                 .map_err(exhausted)?;
 
             let id = intake.next_id();
-            let upload = intake
+            let file_upload = intake
                 .bodies
                 .upload(id, declared_bytes)
                 .await
@@ -494,7 +496,7 @@ impl Intake for QueueIntake {
                 id,
                 function,
                 written: 0,
-                upload,
+                upload: file_upload,
                 grant: disk_grant,
                 _buffer: buffer,
             });
@@ -533,14 +535,14 @@ pub(super) fn upload_memory(memory_bytes: u64) -> u64 {
 struct NotStored {
     rejection: Rejection,
     /// True if the log certainly does not have the request.
-    is_certain: bool,
+    is_definitely_absent: bool,
 }
 
 impl From<Rejection> for NotStored {
     fn from(rejection: Rejection) -> Self {
         Self {
             rejection,
-            is_certain: true,
+            is_definitely_absent: true,
         }
     }
 }
@@ -548,7 +550,7 @@ impl From<Rejection> for NotStored {
 impl From<StoreError> for NotStored {
     fn from(error: StoreError) -> Self {
         Self {
-            is_certain: error != StoreError::Unknown,
+            is_definitely_absent: error != StoreError::Unknown,
             rejection: store_rejection(error),
         }
     }
@@ -556,7 +558,7 @@ impl From<StoreError> for NotStored {
 
 /// Interprets the reply to a request. Returns the receipt of an earlier request with the same key,
 /// or `None` if this request was stored.
-fn earlier_receipt(reply: Reply) -> Result<Option<Receipt>, Rejection> {
+fn receipt_if_duplicate(reply: Reply) -> Result<Option<Receipt>, Rejection> {
     match reply {
         Reply::Refused(limit) => Err(queue_full(limit)),
         Reply::KeyReused => Err(Rejection::KeyReused),
@@ -631,7 +633,7 @@ impl BodyUpload for Uploading {
                 Ok(receipt) if receipt.id == id => body.keep(),
                 // An earlier request with the same key has its own body.
                 Ok(_) => body.discard(),
-                Err(failure) if failure.is_certain => body.discard(),
+                Err(failure) if failure.is_definitely_absent => body.discard(),
                 // The log may have the request, so the body must not be deleted yet.
                 Err(_) => {}
             }

@@ -315,9 +315,8 @@ impl QueueWorker {
                     next_update = clock::now() + UPDATE_SPACING;
                     self.update();
                 }
-                // Updating a function with queued requests marks it as called.
                 _ = keep_awake.tick(), if !needs_update && !self.busy_functions.is_empty() => {
-                    self.stale_functions.append(&mut self.busy_functions);
+                    self.keep_busy_functions_awake();
                     needs_update = true;
                 }
                 result = watches.changed(), if !needs_update => match result {
@@ -401,7 +400,7 @@ impl QueueWorker {
             self.fail_unreadable(key);
             return;
         };
-        let (delivery, outcome) = self.prepare(assigned.assignment, request.head);
+        let (delivery, pending_outcome) = self.prepare(assigned.assignment, request.head);
 
         // The store reserves memory for an attempt until its encoded request is dropped. Reading a
         // body file and recording a response use that memory until the attempt ends.
@@ -411,18 +410,23 @@ impl QueueWorker {
                 // The call is sent before its task is spawned, to keep the order of the log.
                 delivery.send(Content::Whole(body));
 
-                let records_response = outcome.response.is_some();
+                let records_response = pending_outcome.response.is_some();
                 let response_reservation = records_response.then_some(reservation);
                 self.spawn_attempt(key, async move {
-                    outcome.propose().await;
+                    pending_outcome.propose().await;
                     drop(response_reservation);
                 });
             }
             QueuedBody::File(file) => self.spawn_attempt(key, async move {
-                deliver_file(delivery, file, outcome).await;
+                deliver_file(delivery, file, pending_outcome).await;
                 drop(reservation);
             }),
         }
+    }
+
+    /// Queues the functions with pending requests for an update, which marks them as called.
+    fn keep_busy_functions_awake(&mut self) {
+        self.stale_functions.append(&mut self.busy_functions);
     }
 
     fn fail_unreadable(&mut self, key: AttemptKey) {
@@ -489,7 +493,7 @@ impl QueueWorker {
     fn update(&mut self) {
         let changed_ids = self.take_changed_functions();
         let view = Arc::clone(&self.registry.view());
-        let is_left_behind = self.is_left_behind();
+        let is_partitioned = self.is_partitioned_from_peers();
 
         for id in changed_ids {
             let function = view.function(&id);
@@ -502,9 +506,8 @@ impl QueueWorker {
                     self.busy_functions.insert(id.clone());
                 }
 
-                // The queue of a node that is left behind may show requests that peers have
-                // delivered.
-                let demand = if is_left_behind { None } else { active_queue };
+                // A partitioned node may still list requests that its peers have delivered.
+                let demand = if is_partitioned { None } else { active_queue };
                 self.update_demand(function, demand);
             }
 
@@ -544,7 +547,7 @@ impl QueueWorker {
 
     /// Returns whether the peers go on without this node, whose queues may then show requests that
     /// were delivered.
-    fn is_left_behind(&self) -> bool {
+    fn is_partitioned_from_peers(&self) -> bool {
         let has_problem = !self.store.problems().borrow().is_empty();
         let has_leader = self.store.role().borrow().leader.is_some();
         if !has_problem || has_leader {

@@ -272,13 +272,13 @@ impl StatusSources {
 
     /// Adds each gateway's role, lag and problems in the store.
     fn add_store_status(&self, store: &Store, rows: &mut [GatewayRow]) {
-        let role = store.role().borrow().clone();
-        let status = store.status();
-        let lags = store.lags();
-        let reports = store.peer_statuses();
+        let local_role = store.role().borrow().clone();
+        let local_status = store.status();
+        let peer_lags = store.lags();
+        let peer_reports = store.peer_statuses();
 
         for GatewayRow { overview, .. } in rows {
-            overview.role = match role.leader.as_deref() {
+            overview.role = match local_role.leader.as_deref() {
                 Some(leader) if leader == overview.name => GatewayRole::Leader,
                 Some(_) => GatewayRole::Follower,
                 None => GatewayRole::Unknown,
@@ -286,13 +286,15 @@ impl StatusSources {
 
             // This gateway reads its own store; of its peers, it knows only lags and reports.
             if overview.is_self {
-                overview.log = Some(role.last_log);
-                overview.behind = Some(role.last_log.saturating_sub(role.last_applied));
-                overview.disk_used = self.disk_used(&status);
-                overview.store_problems = problem_kinds(&status);
+                overview.log = Some(local_role.last_log);
+                overview.behind = Some(local_role.last_log.saturating_sub(local_role.last_applied));
+                overview.disk_used = self.disk_used(&local_status);
+                overview.store_problems = problem_kinds(&local_status);
             } else {
-                let lag = lags.iter().find(|(name, _)| **name == *overview.name);
-                let report = reports.iter().find(|report| report.name == overview.name);
+                let lag = peer_lags.iter().find(|(name, _)| **name == *overview.name);
+                let report = peer_reports
+                    .iter()
+                    .find(|report| report.name == overview.name);
                 overview.behind = lag.map(|(_, entries)| *entries);
                 overview.store_problems = report.map(problem_kinds).unwrap_or_default();
             }

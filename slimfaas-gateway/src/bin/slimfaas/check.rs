@@ -92,13 +92,12 @@ async fn check_cluster(options: &ClusterOptions) -> Result<CheckReport> {
 
     let mut denied = Vec::new();
     for permission in examination.permissions() {
-        match cluster.is_granted(&permission).await? {
-            Some(true) => {}
-            Some(false) => denied.push(permission),
-            None => {
-                note("You may not create SubjectAccessReviews, so RBAC is not examined.");
-                break;
-            }
+        let Some(is_granted) = cluster.is_granted(&permission).await? else {
+            note("You may not create SubjectAccessReviews, so RBAC is not examined.");
+            break;
+        };
+        if !is_granted {
+            denied.push(permission);
         }
     }
     Ok(examination.finish(&denied, SCALER_RULES))

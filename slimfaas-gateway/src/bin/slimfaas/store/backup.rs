@@ -47,24 +47,26 @@ fn save_to_file(runtime: &Runtime, target: &StoreTarget, file: &Path) -> Result<
 
     // A backup contains credentials; temporary files are created with mode 0600.
     let dir = parent_directory(file);
-    let mut partial = NamedTempFile::new_in(dir).with_context(|| cannot_write(file))?;
-    let former =
+    let mut temp_file = NamedTempFile::new_in(dir).with_context(|| cannot_write(file))?;
+    let existing_backup =
         former_backup(file).with_context(|| format!("refusing to replace {}", file.display()))?;
 
     let backup = target.read(runtime, AdminOperation::Backup)?;
-    let summary = copy(backup, &mut partial)?;
-    partial
+    let summary = copy(backup, &mut temp_file)?;
+    temp_file
         .as_file()
         .sync_all()
         .with_context(|| cannot_write(file))?;
 
-    if let Some(former) = former
-        && let Some(reason) = reason_to_keep(&former, &summary)
+    if let Some(existing_backup) = existing_backup
+        && let Some(reason) = reason_to_keep(&existing_backup, &summary)
     {
-        keep_former(file, &former, reason)?;
+        keep_former(file, &existing_backup, reason)?;
     }
 
-    partial.persist(file).with_context(|| cannot_write(file))?;
+    temp_file
+        .persist(file)
+        .with_context(|| cannot_write(file))?;
     // The rename is durable only once the directory is synced.
     File::open(dir)?
         .sync_all()

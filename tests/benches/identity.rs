@@ -58,15 +58,15 @@ impl Variant {
     fn new(
         name: &'static str,
         path: NetworkPath<'_>,
-        client: &TestPod,
-        function: &TestPod,
+        client_pod: &TestPod,
+        server_pod: &TestPod,
     ) -> Result<Self> {
-        let mut client = client.actor(path.from)?;
-        let mut server = function.actor(path.to)?;
+        let mut client = client_pod.actor(path.from)?;
+        let mut server = server_pod.actor(path.to)?;
         let address = path.listen(&mut server)?;
         server.send("serve")?;
 
-        let mut lookup_server = function.actor(path.to)?;
+        let mut lookup_server = server_pod.actor(path.to)?;
         let lookup_address = path.listen(&mut lookup_server)?;
         client.send(&format!("connect {lookup_address}"))?;
         lookup_server.send("accept")?;
@@ -157,7 +157,7 @@ impl<'a> NetworkPath<'a> {
     }
 
     /// The same path to a server that is not a gateway.
-    fn plain(self) -> Self {
+    fn without_gateway(self) -> Self {
         Self {
             listen: "listen-plainly",
             ..self
@@ -223,53 +223,100 @@ fn testbed(fixture: &Fixture, one: &Network, two: &Network) -> Result<Testbed> {
     let mut node = fixture.node("node")?;
     node.know(WEB, SHOP, IdentityFlags(0))?;
 
-    let bare_client = bare.pod("client", WEB)?;
-    let bare_server = bare.pod("server", FUNCTION)?;
-    let unknown = node.unknown_pod("unknown")?;
-    let web = node.pod("web", WEB)?;
-    let open = node.pod("open", FUNCTION)?;
-    let guarded = node.pod("guarded", FUNCTION)?;
-
-    let path = NetworkPath::new(one, one, "127.0.0.1");
-    let loopback = vec![
-        // Without an agent: `getsockopt` fails, and the gateway identifies the caller by address.
-        Variant::new("nothing attached", path, &bare_client, &bare_server)?,
-        Variant::new("attached, untagged", path, &unknown, &open)?,
-        // Most connections of a node: the target is no gateway and has no guard.
-        Variant::new("tagged", path.plain(), &web, &open)?,
-        Variant::new(
-            "tagged, to a guarded function",
-            path.plain(),
-            &web,
-            &guarded,
-        )?,
-        Variant::new("tagged, to a gateway", path, &web, &open)?,
-        // As between gateways, whose connections are few and long-lived.
-        Variant::new("tagged, to a gateway's guarded port", path, &web, &guarded)?,
-        // Repeats the baseline, to show the noise.
-        Variant::new("nothing, again", path, &bare_client, &bare_server)?,
+    let pods = BenchPods {
+        bare_client: bare.pod("client", WEB)?,
+        bare_server: bare.pod("server", FUNCTION)?,
+        untagged: node.unknown_pod("unknown")?,
+        tagged: node.pod("web", WEB)?,
+        unguarded: node.pod("open", FUNCTION)?,
+        guarded: node.pod("guarded", FUNCTION)?,
+    };
+    let groups = [
+        pods.loopback_variants(NetworkPath::new(one, one, "127.0.0.1"))?,
+        pods.veth_variants(NetworkPath::new(one, two, "10.77.0.2"))?,
     ];
 
-    let veth = NetworkPath::new(one, two, "10.77.0.2");
-    let pod_to_pod = vec![
-        Variant::new(
-            "pod to pod, nothing attached",
-            veth,
-            &bare_client,
-            &bare_server,
-        )?,
-        Variant::new(
-            "pod to pod, tagged, to a guarded function",
-            veth.plain(),
-            &web,
-            &guarded,
-        )?,
-        Variant::new("pod to pod, tagged, to a gateway", veth, &web, &open)?,
-    ];
-
-    node.guard(&guarded, GuardFlags(0))?;
-    let groups = [loopback, pod_to_pod];
+    // Pods start with `GuardFlags::OPEN`; clearing it enforces the guard.
+    node.guard(&pods.guarded, GuardFlags(0))?;
     Ok(Testbed { bare, node, groups })
+}
+
+struct BenchPods {
+    // On the node without eBPF programs.
+    bare_client: TestPod,
+    bare_server: TestPod,
+
+    // Clients on the node with eBPF programs.
+    untagged: TestPod,
+    tagged: TestPod,
+
+    // Servers on the node with eBPF programs.
+    unguarded: TestPod,
+    guarded: TestPod,
+}
+
+impl BenchPods {
+    /// Starts the variants whose client and server share a network namespace.
+    fn loopback_variants(&self, path: NetworkPath<'_>) -> Result<Group> {
+        Ok(vec![
+            // Without an agent: `getsockopt` fails, and the gateway identifies the caller by
+            // address.
+            Variant::new(
+                "nothing attached",
+                path,
+                &self.bare_client,
+                &self.bare_server,
+            )?,
+            Variant::new("attached, untagged", path, &self.untagged, &self.unguarded)?,
+            // Most connections of a node: the target is no gateway and has no guard.
+            Variant::new(
+                "tagged",
+                path.without_gateway(),
+                &self.tagged,
+                &self.unguarded,
+            )?,
+            Variant::new(
+                "tagged, to a guarded function",
+                path.without_gateway(),
+                &self.tagged,
+                &self.guarded,
+            )?,
+            Variant::new("tagged, to a gateway", path, &self.tagged, &self.unguarded)?,
+            // As between gateways, whose connections are few and long-lived.
+            Variant::new(
+                "tagged, to a gateway's guarded port",
+                path,
+                &self.tagged,
+                &self.guarded,
+            )?,
+            // Repeats the baseline, to show the noise.
+            Variant::new("nothing, again", path, &self.bare_client, &self.bare_server)?,
+        ])
+    }
+
+    /// Starts the variants whose connections cross a veth pair.
+    fn veth_variants(&self, veth: NetworkPath<'_>) -> Result<Group> {
+        Ok(vec![
+            Variant::new(
+                "pod to pod, nothing attached",
+                veth,
+                &self.bare_client,
+                &self.bare_server,
+            )?,
+            Variant::new(
+                "pod to pod, tagged, to a guarded function",
+                veth.without_gateway(),
+                &self.tagged,
+                &self.guarded,
+            )?,
+            Variant::new(
+                "pod to pod, tagged, to a gateway",
+                veth,
+                &self.tagged,
+                &self.unguarded,
+            )?,
+        ])
+    }
 }
 
 fn report(groups: &[Group]) {

@@ -129,7 +129,7 @@ fn send_chunk(stream: &mut TcpStream, event: &Value) -> Result<()> {
 }
 
 /// Returns the resource name if this server lists and watches that resource.
-fn served(kind: &str) -> Option<&'static str> {
+fn listable_resource(kind: &str) -> Option<&'static str> {
     RESOURCES.iter().copied().find(|served| *served == kind)
 }
 
@@ -182,17 +182,22 @@ fn serve(mut stream: TcpStream, state: &Mutex<State>) -> Result<()> {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let (parent, name) = path.rsplit_once('/').context("a path has a slash")?;
         let creates_secret = name == "secrets" && request.method == "POST";
+        let targets_one_secret = creates_secret || parent.ends_with("/secrets");
+
+        if let Some(kind) = listable_resource(name)
+            && query.contains("watch=true")
+            && !targets_one_secret
+        {
+            // From now on, the connection only carries the events of this watch.
+            return watch(stream, &mut state, kind, query);
+        }
 
         let response = if name == "subjectaccessreviews" {
             let review = serde_json::from_slice(&request.body)?;
             Response::new(201, state.review(review))
-        } else if creates_secret || parent.ends_with("/secrets") {
+        } else if targets_one_secret {
             state.serve_secret(&request, name)?
-        } else if let Some(kind) = served(name) {
-            if query.contains("watch=true") {
-                // From now on, the connection only carries the events of this watch.
-                return watch(stream, &mut state, kind, query);
-            }
+        } else if let Some(kind) = listable_resource(name) {
             Response::new(200, state.list(kind, query))
         } else {
             Response::unknown_resource()
@@ -243,7 +248,7 @@ impl Request {
 
 impl State {
     fn publish(&mut self, kind: &str, change: &str, mut object: Value) {
-        let kind = served(kind).expect("one of the kinds that are served");
+        let kind = listable_resource(kind).expect("one of the kinds that are served");
         self.version += 1;
         object["metadata"]["resourceVersion"] = self.version.to_string().into();
         let event = json!({"type": change, "object": object});

@@ -110,15 +110,15 @@ impl Backend {
         address: SocketAddr,
         script: impl Fn(&Request) -> Reply + Send + Sync + 'static,
     ) -> Result<Self> {
-        Self::serve(address, move |stream, number, shared| {
+        Self::listen(address, move |stream, number, shared| {
             // A connection that breaks is the test's own doing, and shows in what was recorded.
-            let _ = answer_all(stream, number, shared, &script);
+            let _ = serve_connection(stream, number, shared, &script);
         })
     }
 
     /// Gives each connection, after its first request's head, to `script`.
     pub fn raw(script: impl Fn(TcpStream, &str) + Send + Sync + 'static) -> Result<Self> {
-        Self::serve(loopback(0), move |stream, number, shared| {
+        Self::listen(loopback(0), move |stream, number, shared| {
             let mut head = Vec::new();
             while !head.ends_with(b"\r\n\r\n") {
                 let mut byte = [0];
@@ -141,24 +141,24 @@ impl Backend {
 
     /// Listens on `address`, and handles each connection on its own thread. Connections are
     /// numbered from 1.
-    fn serve(
+    fn listen(
         address: SocketAddr,
-        serve: impl Fn(TcpStream, usize, &Shared) + Send + Sync + 'static,
+        handler: impl Fn(TcpStream, usize, &Shared) + Send + Sync + 'static,
     ) -> Result<Self> {
         let listener =
             TcpListener::bind(address).with_context(|| format!("cannot bind {address}"))?;
         let address = listener.local_addr()?;
         let shared = Arc::new(Shared::default());
 
-        let serve = Arc::new(serve);
+        let handler = Arc::new(handler);
         let listener_shared = Arc::clone(&shared);
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
-                let serve = Arc::clone(&serve);
+                let handler = Arc::clone(&handler);
                 let shared = Arc::clone(&listener_shared);
                 let number = shared.accepted.fetch_add(1, Ordering::SeqCst) + 1;
                 std::thread::spawn(move || {
-                    serve(stream, number, &shared);
+                    handler(stream, number, &shared);
                     shared.closed.fetch_add(1, Ordering::SeqCst);
                 });
             }
@@ -204,7 +204,8 @@ impl Shared {
     }
 }
 
-fn answer_all(
+/// Records each request and sends the reply of `script`, until either side closes the connection.
+fn serve_connection(
     mut stream: TcpStream,
     connection: usize,
     shared: &Shared,
@@ -218,15 +219,15 @@ fn answer_all(
             connection,
             is_whole: false,
         };
-        let read = read_request(&mut reader, &mut request);
-        request.is_whole = read.is_ok();
-        if request.head.is_empty() {
-            return read;
-        }
+        // After an error, `request` holds the part that has arrived.
+        let read_result = read_request(&mut reader, &mut request);
+        request.is_whole = read_result.is_ok();
 
         // Truncated requests are recorded too, but get no response.
-        shared.record(request.clone());
-        read?;
+        if !request.head.is_empty() {
+            shared.record(request.clone());
+        }
+        read_result?;
 
         match script(&request) {
             Reply::Keep(bytes) => stream.write_all(&bytes)?,

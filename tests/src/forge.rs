@@ -52,7 +52,11 @@ pub fn exchange(
 ) -> Result<Option<Vec<u8>>> {
     let connection = RawConnection::bind(from, to)?;
     let syn_options = [MSS_OPTION, options].concat();
-    let syn = segment(from, to, [isn, 0], SYN, &syn_options, &[]);
+    let initial = SequenceNumbers {
+        sequence: isn,
+        ack: 0,
+    };
+    let syn = segment(from, to, initial, SYN, &syn_options, &[]);
     connection.send(&syn).context("cannot send the SYN")?;
 
     let deadline = Instant::now() + timeout;
@@ -62,7 +66,10 @@ pub fn exchange(
         return Ok(None);
     };
 
-    let numbers = [sequence, syn_ack.sequence.wrapping_add(1)];
+    let numbers = SequenceNumbers {
+        sequence,
+        ack: syn_ack.sequence.wrapping_add(1),
+    };
     let ack = segment(from, to, numbers, ACK, &[], &[]);
     connection.send(&ack).context("cannot send the ACK")?;
     if request.is_empty() {
@@ -80,7 +87,11 @@ pub fn exchange(
 /// # Errors
 /// Without CAP_NET_RAW, and when the packet cannot be sent.
 pub fn stray(from: SocketAddrV4, to: SocketAddrV4, data: &[u8]) -> Result<()> {
-    let push = segment(from, to, [1, 1], PUSH | ACK, &[], data);
+    let numbers = SequenceNumbers {
+        sequence: 1,
+        ack: 1,
+    };
+    let push = segment(from, to, numbers, PUSH | ACK, &[], data);
     RawConnection::bind(from, to)?.send(&push)
 }
 
@@ -152,11 +163,17 @@ impl RawConnection {
     }
 }
 
+#[derive(Clone, Copy)]
+struct SequenceNumbers {
+    sequence: u32,
+    ack: u32,
+}
+
 /// Builds a TCP segment with the given sequence and acknowledgment numbers.
 fn segment(
     from: SocketAddrV4,
     to: SocketAddrV4,
-    [sequence, ack]: [u32; 2],
+    SequenceNumbers { sequence, ack }: SequenceNumbers,
     flags: u8,
     options: &[u8],
     data: &[u8],
@@ -244,7 +261,11 @@ mod tests {
         let to = "10.1.2.4:80".parse().unwrap();
         let options = [254, 6, 0x5F, 0xA5, 1, 2];
 
-        let tcp = segment(from, to, [0x0102_0304, 0], SYN, &options, &[]);
+        let numbers = SequenceNumbers {
+            sequence: 0x0102_0304,
+            ack: 0,
+        };
+        let tcp = segment(from, to, numbers, SYN, &options, &[]);
 
         assert_eq!(tcp.len(), 28);
         assert_eq!(tcp[12] >> 4, 7);

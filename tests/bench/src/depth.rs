@@ -90,22 +90,21 @@ fn fill_and_drain(
     dir: &Path,
 ) -> Result<DepthResults> {
     gateways.pause(NAME)?;
-    let mut stages = vec![stage("before the first call", gateways, dir)?];
+    let mut stages = vec![usage_row("before the first call", gateways, dir)?];
 
     let steps = fill(options, gateways)?;
     std::thread::sleep(SETTLE);
-    stages.push(stage("all stored", gateways, dir)?);
+    stages.push(usage_row("all stored", gateways, dir)?);
 
     gateways.resume(NAME)?;
-    let (delivered, peaks) = drain(gateways)?;
-    stages.push(vec![
-        "highest while draining".to_owned(),
-        format_list(&peaks),
-        String::new(),
-    ]);
+    let DrainResults {
+        delivered,
+        peak_memory_mib,
+    } = drain(gateways)?;
+    stages.push(peak_usage_row(&peak_memory_mib));
 
     std::thread::sleep(SETTLE);
-    stages.push(stage("all delivered", gateways, dir)?);
+    stages.push(usage_row("all delivered", gateways, dir)?);
     Ok(DepthResults {
         delivered,
         stages,
@@ -168,11 +167,20 @@ fn step_row(stored: u64, sample: &Sample) -> Vec<String> {
 }
 
 /// Memory of each node, and the size of all files.
-fn stage(name: &str, gateways: &BenchGateways, dir: &Path) -> Result<Vec<String>> {
+fn usage_row(name: &str, gateways: &BenchGateways, dir: &Path) -> Result<Vec<String>> {
     let memory = gateways.memory_mib()?;
     let sizes = xtask::packages::output(std::process::Command::new("du").args(["-sm"]).arg(dir))?;
     let size = sizes.split_whitespace().next().unwrap_or_default();
     Ok(vec![name.to_owned(), format_list(&memory), size.to_owned()])
+}
+
+/// Like [`usage_row`], for the drain, during which file sizes are not sampled.
+fn peak_usage_row(memory_mib: &[f64]) -> Vec<String> {
+    vec![
+        "highest while draining".to_owned(),
+        format_list(memory_mib),
+        String::new(),
+    ]
 }
 
 fn format_list(mebibytes: &[f64]) -> String {
@@ -183,15 +191,21 @@ fn format_list(mebibytes: &[f64]) -> String {
         .join(", ")
 }
 
-/// Waits until all queued requests are delivered. Returns each node's highest memory too.
-fn drain(gateways: &BenchGateways) -> Result<(DrainProgress, Vec<f64>)> {
+struct DrainResults {
+    delivered: DrainProgress,
+    /// Highest resident memory of each node.
+    peak_memory_mib: Vec<f64>,
+}
+
+/// Samples deliveries and memory until all queued requests are delivered.
+fn drain(gateways: &BenchGateways) -> Result<DrainResults> {
     let start = Instant::now();
     let port = gateways.ports[0];
     let label = format!("function=\"{NAME}\"");
     let stored_count = metric(port, "slimfaas_async_enqueued_total", &label)?;
 
     let mut readings = vec![(0.0, 0)];
-    let mut peaks = vec![0.0; gateways.processes.len()];
+    let mut peak_memory_mib = vec![0.0; gateways.processes.len()];
     let mut last_milestone = 0;
     let mut deadline = start + STEP_TIMEOUT;
     while last_milestone < stored_count {
@@ -200,7 +214,7 @@ fn drain(gateways: &BenchGateways) -> Result<(DrainProgress, Vec<f64>)> {
 
         let delivered_count = metric(port, "slimfaas_async_succeeded_total", &label)?;
         readings.push((start.elapsed().as_secs_f64(), delivered_count));
-        for (peak, current) in peaks.iter_mut().zip(gateways.memory_mib()?) {
+        for (peak, current) in peak_memory_mib.iter_mut().zip(gateways.memory_mib()?) {
             *peak = current.max(*peak);
         }
 
@@ -215,7 +229,11 @@ fn drain(gateways: &BenchGateways) -> Result<(DrainProgress, Vec<f64>)> {
             "deliveries stalled at {delivered_count} of {stored_count}"
         );
     }
-    Ok((readings, peaks))
+
+    Ok(DrainResults {
+        delivered: readings,
+        peak_memory_mib,
+    })
 }
 
 /// Prints the rate of each quarter of the calls.

@@ -10,7 +10,7 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use xtask::terminal::failure;
 
-use crate::process::{head_length, loopback};
+use crate::process::{content_length, loopback};
 
 /// Buffer size in bytes; it fits a 64 KiB body with its head.
 const BUFFER_BYTES: usize = 80 * 1024;
@@ -42,14 +42,15 @@ pub(crate) fn serve(port: u16, on_call: impl Fn(Instant) + Clone + Send + 'stati
     Ok(())
 }
 
-/// Answers requests until the client closes the connection.
+/// Answers requests until the client closes the connection. `on_call` receives the time at which
+/// each request was complete.
 fn serve_connection(mut stream: TcpStream, on_call: impl Fn(Instant)) -> Result<()> {
     stream.set_nodelay(true)?;
     let mut buffer = vec![0; BUFFER_BYTES];
     let mut filled = 0;
     // The response is rendered again only when a request asks for another body.
-    let mut body = RequestedBody::default();
-    let mut response = body.response();
+    let mut cached_body = RequestedBody::default();
+    let mut response = cached_body.response();
 
     loop {
         match stream.read(&mut buffer[filled..]) {
@@ -63,9 +64,9 @@ fn serve_connection(mut stream: TcpStream, on_call: impl Fn(Instant)) -> Result<
         let httparse::Status::Complete(head_len) = request.parse(&buffer[..filled])? else {
             continue;
         };
-        let request_len = head_len + head_length(request.headers)?.unwrap_or(0);
+        let request_len = head_len + content_length(request.headers)?.unwrap_or(0);
         if filled < request_len {
-            // Telemetry comes in larger messages.
+            // The body is incomplete, and may exceed the buffer if it is a telemetry export.
             buffer.resize(buffer.len().max(request_len), 0);
             continue;
         }
@@ -75,9 +76,9 @@ fn serve_connection(mut stream: TcpStream, on_call: impl Fn(Instant)) -> Result<
         // Clients do not pipeline requests, so nothing follows this one in the buffer.
         filled = 0;
 
-        if requested_body != body {
-            body = requested_body;
-            response = body.response();
+        if requested_body != cached_body {
+            cached_body = requested_body;
+            response = cached_body.response();
         }
         if stream.write_all(&response).is_err() {
             return Ok(());

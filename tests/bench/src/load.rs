@@ -16,7 +16,7 @@ use rustix::event::epoll::{self, EventData, EventFlags};
 use xtask::interrupts;
 
 use crate::http2::{self, ServerFrame};
-use crate::process::{TIMEOUT, head_length};
+use crate::process::{TIMEOUT, content_length};
 
 /// Buffer size in bytes; it fits a 64 KiB body with its head.
 const BUFFER_BYTES: usize = 80 * 1024;
@@ -106,7 +106,8 @@ impl HttpExchange {
         [head.into_bytes(), filler(self.upload)].concat()
     }
 
-    /// Verifies the response at the start of `bytes`. Returns `None` while it is incomplete.
+    /// Verifies the response at the start of `bytes`. Returns it with its length, or `None` while
+    /// it is incomplete.
     fn parse(&self, bytes: &[u8]) -> ParseResult {
         let mut headers = [httparse::EMPTY_HEADER; 32];
         let mut response = httparse::Response::new(&mut headers);
@@ -114,11 +115,8 @@ impl HttpExchange {
             return Ok(None);
         };
 
-        let (body_bytes, end) = if let Some(length) = head_length(response.headers)? {
-            (length, head_len + length)
-        } else if let Some(length) = chunked_length(&bytes[head_len..]) {
-            (length, bytes.len())
-        } else {
+        let declared_len = content_length(response.headers)?;
+        let Some(body_bytes) = declared_len.or_else(|| chunked_length(&bytes[head_len..])) else {
             return Ok(None);
         };
 
@@ -129,10 +127,13 @@ impl HttpExchange {
             self.download,
             String::from_utf8_lossy(&bytes[..head_len])
         );
-        if bytes.len() < end {
+
+        // A chunked body is only recognized when its last chunk ends the buffer.
+        let response_len = declared_len.map_or(bytes.len(), |body_len| head_len + body_len);
+        if bytes.len() < response_len {
             return Ok(None);
         }
-        Ok(Some((end, LoadMessage::Answer)))
+        Ok(Some((response_len, LoadMessage::Response)))
     }
 }
 
@@ -242,24 +243,24 @@ struct LoadConnection {
     stream: TcpStream,
     address: SocketAddr,
     /// The connection is replaced after each answer.
-    closes_after_answer: bool,
+    closes_after_response: bool,
     protocol: Protocol,
     request: Vec<u8>,
     /// Position of [`UNIQUE`] in the request.
-    unique_offset: Option<usize>,
+    id_placeholder_offset: Option<usize>,
     /// Start of each request without an answer.
-    started: VecDeque<Instant>,
+    request_starts: VecDeque<Instant>,
     /// Number of requests that are not completely sent.
-    unsent: usize,
+    unsent_requests: usize,
     /// Bytes sent of the first such request.
-    sent: usize,
+    sent_bytes: usize,
     /// The answer to a `PING` of NATS or to the settings of HTTP/2, which is sent between two
     /// requests.
     pending_ack: Vec<u8>,
     /// Bytes of HTTP/2 bodies that have arrived and belong to no complete response yet.
     body_bytes: usize,
-    received: Vec<u8>,
-    filled: usize,
+    read_buffer: Vec<u8>,
+    received_bytes: usize,
 }
 
 impl LoadConnection {
@@ -273,26 +274,28 @@ impl LoadConnection {
         }
 
         let request = protocol.request(address, number);
-        let unique_offset = request
+        let id_placeholder_offset = request
             .windows(UNIQUE.len())
             .position(|bytes| bytes == UNIQUE.as_bytes());
-        let closes_after_answer =
+        let closes_after_response =
             matches!(protocol, Protocol::Http(http) if http.headers.contains(CONNECTION_CLOSE));
 
         Ok(Self {
-            unique_offset,
             stream,
             address,
-            closes_after_answer,
+            closes_after_response,
             protocol: protocol.clone(),
+
             request,
-            started: VecDeque::new(),
-            unsent: 0,
-            sent: 0,
+            id_placeholder_offset,
+            request_starts: VecDeque::new(),
+            unsent_requests: 0,
+            sent_bytes: 0,
             pending_ack: Vec::new(),
+
             body_bytes: 0,
-            received: vec![0; BUFFER_BYTES],
-            filled: 0,
+            read_buffer: vec![0; BUFFER_BYTES],
+            received_bytes: 0,
         })
     }
 
@@ -305,7 +308,7 @@ impl LoadConnection {
     }
 
     fn reconnect_if_closed(&mut self, epoll: &OwnedFd, number: u64) -> Result<()> {
-        if self.closes_after_answer && self.started.is_empty() {
+        if self.closes_after_response && self.request_starts.is_empty() {
             // The handshake counts towards the request's latency.
             self.begin();
             self.stream = connect(self.address)?;
@@ -315,24 +318,27 @@ impl LoadConnection {
     }
 
     fn begin(&mut self) {
-        self.started.push_back(Instant::now());
-        self.unsent += 1;
+        self.request_starts.push_back(Instant::now());
+        self.unsent_requests += 1;
     }
 
     /// Sends and receives until the socket would block.
-    fn advance(&mut self, mut on_answer: impl FnMut(Duration)) -> Result<()> {
+    fn advance(&mut self, mut on_response: impl FnMut(Duration)) -> Result<()> {
         self.send()?;
         loop {
-            let free = self.received.len() - self.filled;
-            let read = match self.stream.read(&mut self.received[self.filled..]) {
+            let free = self.read_buffer.len() - self.received_bytes;
+            let read = match self
+                .stream
+                .read(&mut self.read_buffer[self.received_bytes..])
+            {
                 Ok(0) => bail!("the server closed a connection"),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
                 read => read.context("cannot read an answer")?,
             };
-            self.filled += read;
+            self.received_bytes += read;
 
-            self.consume_messages(&mut on_answer)?;
-            if self.closes_after_answer && self.started.is_empty() {
+            self.consume_messages(&mut on_response)?;
+            if self.closes_after_response && self.request_starts.is_empty() {
                 return Ok(());
             }
 
@@ -345,10 +351,11 @@ impl LoadConnection {
     }
 
     /// Handles the complete messages in the buffer, and begins a new request for each answer.
-    fn consume_messages(&mut self, on_answer: &mut impl FnMut(Duration)) -> Result<()> {
+    fn consume_messages(&mut self, on_response: &mut impl FnMut(Duration)) -> Result<()> {
         let mut start = 0;
-        while let Some((length, message)) =
-            self.protocol.parse(&self.received[start..self.filled])?
+        while let Some((length, message)) = self
+            .protocol
+            .parse(&self.read_buffer[start..self.received_bytes])?
         {
             start += length;
             let is_answered = self.handle(message)?;
@@ -356,24 +363,24 @@ impl LoadConnection {
                 continue;
             }
 
-            let began = self.started.pop_front();
-            on_answer(began.context("an answer without a request")?.elapsed());
-            if self.closes_after_answer {
-                self.filled = 0;
+            let began = self.request_starts.pop_front();
+            on_response(began.context("an answer without a request")?.elapsed());
+            if self.closes_after_response {
+                self.received_bytes = 0;
                 return Ok(());
             }
             self.begin();
         }
 
-        self.received.copy_within(start..self.filled, 0);
-        self.filled -= start;
+        self.read_buffer.copy_within(start..self.received_bytes, 0);
+        self.received_bytes -= start;
         Ok(())
     }
 
     /// Returns whether the message completes an answer.
     fn handle(&mut self, message: LoadMessage) -> Result<bool> {
         match message {
-            LoadMessage::Answer => Ok(true),
+            LoadMessage::Response => Ok(true),
             LoadMessage::BodyPart { bytes } => {
                 self.body_bytes += bytes;
                 Ok(false)
@@ -402,7 +409,7 @@ impl LoadConnection {
         if matches!(self.protocol, Protocol::Http2 { .. }) {
             http2::next_stream(&mut self.request);
         }
-        if let Some(at) = self.unique_offset {
+        if let Some(at) = self.id_placeholder_offset {
             let high = RandomState::new().hash_one(0);
             let low = RandomState::new().hash_one(0);
             write!(&mut self.request[at..], "{high:016x}{low:016x}")?;
@@ -411,18 +418,18 @@ impl LoadConnection {
     }
 
     fn send(&mut self) -> Result<()> {
-        while self.unsent > 0 {
-            if self.sent == 0 {
+        while self.unsent_requests > 0 {
+            if self.sent_bytes == 0 {
                 self.prepare_request()?;
             }
-            match self.stream.write(&self.request[self.sent..]) {
+            match self.stream.write(&self.request[self.sent_bytes..]) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
-                written => self.sent += written.context("cannot send a request")?,
+                written => self.sent_bytes += written.context("cannot send a request")?,
             }
 
-            if self.sent == self.request.len() {
-                self.sent = 0;
-                self.unsent -= 1;
+            if self.sent_bytes == self.request.len() {
+                self.sent_bytes = 0;
+                self.unsent_requests -= 1;
             }
         }
         Ok(())
@@ -434,7 +441,7 @@ type ParseResult = Result<Option<(usize, LoadMessage)>>;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum LoadMessage {
-    Answer,
+    Response,
     /// A part of an HTTP/2 body.
     BodyPart {
         bytes: usize,
@@ -476,6 +483,7 @@ impl Protocol {
                 let body = filler(*upload);
                 let mut commands = redis_command(&[b"XADD", key.as_bytes(), b"*", b"body", &body]);
                 if *replicated {
+                    // Wait up to 5000 ms for one replica to acknowledge the entry.
                     commands.extend(redis_command(&[b"WAIT", b"1", b"5000"]));
                 }
                 commands
@@ -522,7 +530,7 @@ fn redis_parse(bytes: &[u8]) -> ParseResult {
     if bytes.len() < end {
         return Ok(None);
     }
-    Ok(Some((end, LoadMessage::Answer)))
+    Ok(Some((end, LoadMessage::Response)))
 }
 
 /// Parses the replies to `XADD` and `WAIT`; the second is the number of replicas with the entry.
@@ -538,7 +546,7 @@ fn redis_parse_replicated(bytes: &[u8]) -> ParseResult {
         line.starts_with(':') && line != ":0",
         "no replica has it: {line}"
     );
-    Ok(Some((id_end + length, LoadMessage::Answer)))
+    Ok(Some((id_end + length, LoadMessage::Response)))
 }
 
 /// The first line without its end, and where the next one starts.
@@ -592,7 +600,20 @@ fn nats_publish_keyed(subject: &str, inbox: &str, payload: &[u8]) -> Vec<u8> {
     [head.as_bytes(), headers.as_bytes(), payload, CRLF].concat()
 }
 
-/// Parses the first message of a NATS server. Fails if JetStream has not stored a publication.
+/// Fails unless the acknowledgement has the sequence number of a stored message.
+fn check_jetstream_ack(payload: &[u8]) -> Result<()> {
+    let ack: serde_json::Value = serde_json::from_slice(payload).unwrap_or_default();
+    let is_stored = ack["error"].is_null() && ack["seq"].is_u64();
+    ensure!(
+        is_stored,
+        "not stored: {}",
+        String::from_utf8_lossy(payload)
+    );
+    Ok(())
+}
+
+/// Returns the first message of a NATS server with its length, or `None` while it is incomplete.
+/// Fails if JetStream has not stored a publication.
 fn nats_parse(bytes: &[u8]) -> ParseResult {
     let Some((line, line_end)) = first_line(bytes)? else {
         return Ok(None);
@@ -607,14 +628,8 @@ fn nats_parse(bytes: &[u8]) -> ParseResult {
                 return Ok(None);
             };
 
-            let answer: serde_json::Value = serde_json::from_slice(message).unwrap_or_default();
-            let is_stored = answer["error"].is_null() && answer["seq"].is_u64();
-            ensure!(
-                is_stored,
-                "not stored: {}",
-                String::from_utf8_lossy(message)
-            );
-            Ok(Some((end, LoadMessage::Answer)))
+            check_jetstream_ack(message)?;
+            Ok(Some((end, LoadMessage::Response)))
         }
         Some("PING") => Ok(Some((line_end, LoadMessage::Ping))),
         Some("INFO" | "PONG" | "+OK") => Ok(Some((line_end, LoadMessage::Other))),
@@ -660,7 +675,7 @@ mod tests {
         check(
             &http,
             "HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nhello",
-            Ok(LoadMessage::Answer),
+            Ok(LoadMessage::Response),
         );
         check(
             &http,
@@ -681,16 +696,20 @@ mod tests {
         check(
             &nats,
             "MSG i 1 23\r\n{\"stream\":\"q\",\"seq\":17}\r\n",
-            Ok(LoadMessage::Answer),
+            Ok(LoadMessage::Response),
         );
         check(&nats, "MSG i 1 11\r\n{\"error\":0}\r\n", Err(()));
         check(&nats, "PING\r\n", Ok(LoadMessage::Ping));
         check(&nats, "INFO {}\r\n", Ok(LoadMessage::Other));
         check(&nats, "-ERR 'No'\r\n", Err(()));
 
-        check(&redis(false), "$3\r\n1-0\r\n", Ok(LoadMessage::Answer));
+        check(&redis(false), "$3\r\n1-0\r\n", Ok(LoadMessage::Response));
         check(&redis(false), "-MISCONF no\r\n", Err(()));
-        check(&redis(true), "$3\r\n1-0\r\n:1\r\n", Ok(LoadMessage::Answer));
+        check(
+            &redis(true),
+            "$3\r\n1-0\r\n:1\r\n",
+            Ok(LoadMessage::Response),
+        );
         check(&redis(true), "$3\r\n1-0\r\n:0\r\n", Err(()));
     }
 }

@@ -37,6 +37,7 @@ pub(crate) fn measure(load: &BenchLoad, processes: &[BenchProcess]) -> Result<Sa
     let done = AtomicBool::new(false);
     let (latencies, memory_mib) = std::thread::scope(|scope| {
         let sampler = scope.spawn(|| sample_peak_memory(processes, &done));
+        // The callback runs after the warm-up, whose CPU time must not count.
         let latencies = load.run(|| {
             cpu_before = cpu_micros(processes)?;
             Ok(())
@@ -211,12 +212,12 @@ impl BenchCase {
 }
 
 /// Measures the targets in alternation, so that other activity on the machine affects all alike.
-/// `load` returns the load for a target, or `None` to skip it.
+/// `load_for` returns the load for a target, or `None` to skip it.
 pub(crate) fn compare<Kind: Copy + Into<&'static str>>(
     table: &str,
     rounds: usize,
     targets: &mut [BenchTarget<Kind>],
-    load: impl Fn(&BenchTarget<Kind>) -> Result<Option<BenchLoad>>,
+    load_for: impl Fn(&BenchTarget<Kind>) -> Result<Option<BenchLoad>>,
 ) -> Result<Vec<BenchCase>> {
     let mut cases: Vec<_> = targets
         .iter()
@@ -231,7 +232,7 @@ pub(crate) fn compare<Kind: Copy + Into<&'static str>>(
             for process in &mut target.processes {
                 process.check_alive()?;
             }
-            if let Some(load) = load(target)? {
+            if let Some(load) = load_for(target)? {
                 cases[index].add_sample(&load, &target.processes)?;
             }
         }

@@ -171,7 +171,7 @@ fn parse_response(text: &str, first_byte: Instant) -> Result<BenchResponse> {
 }
 
 /// The `Content-Length` of a head.
-pub(crate) fn head_length(headers: &[httparse::Header<'_>]) -> Result<Option<usize>> {
+pub(crate) fn content_length(headers: &[httparse::Header<'_>]) -> Result<Option<usize>> {
     let header = headers
         .iter()
         .find(|header| header.name.eq_ignore_ascii_case("content-length"));

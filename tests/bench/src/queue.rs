@@ -264,11 +264,18 @@ fn prepare_load(
         redis(target.addresses[0].port(), &[b"DEL", QUEUE.as_bytes()])?;
     }
 
-    let (connections, window) = match target.kind {
-        // No connection would be shared.
-        QueueTarget::NatsShared if callers <= nodes => return Ok(None),
-        QueueTarget::NatsShared => (nodes, callers.div_ceil(nodes)),
-        _ => (callers, 1),
+    let shares_connections = target.kind == QueueTarget::NatsShared;
+    if shares_connections && callers <= nodes {
+        // Each caller would still have a connection to itself.
+        return Ok(None);
+    }
+
+    // Callers either share one pipelined connection per node, or have one each.
+    let connections = if shares_connections { nodes } else { callers };
+    let window = if shares_connections {
+        callers.div_ceil(nodes)
+    } else {
+        1
     };
     Ok(Some(BenchLoad {
         addresses: target.addresses.clone(),
@@ -357,18 +364,24 @@ fn create_nats_stream(port: u16, nodes: usize) -> Result<()> {
     );
     connection.write_all(&request)?;
 
-    let mut answer = String::new();
-    while !answer.contains("}\r\n") {
+    let reply = read_nats_reply(&mut connection)?;
+    ensure!(
+        reply.contains(&format!("\"num_replicas\":{nodes}")),
+        "cannot create the stream: {reply}"
+    );
+    Ok(())
+}
+
+/// Reads until the end of a message with a JSON payload.
+fn read_nats_reply(connection: &mut TcpStream) -> Result<String> {
+    let mut reply = String::new();
+    while !reply.contains("}\r\n") {
         let mut buffer = [0; 4096];
         let read = connection.read(&mut buffer)?;
         ensure!(read > 0, "connection closed");
-        answer.push_str(std::str::from_utf8(&buffer[..read])?);
+        reply.push_str(std::str::from_utf8(&buffer[..read])?);
     }
-    ensure!(
-        answer.contains(&format!("\"num_replicas\":{nodes}")),
-        "cannot create the stream: {answer}"
-    );
-    Ok(())
+    Ok(reply)
 }
 
 /// A Redis server and its replicas, which all sync every entry.

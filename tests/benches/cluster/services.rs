@@ -58,6 +58,7 @@ struct ServiceBench {
 
 /// Measures the throughput of Services in alternating rounds, with and without SlimFaas installed.
 pub(super) fn compare() -> Result<()> {
+    // Each setup step returns `None` if this machine cannot run it, which skips the benchmark.
     let Some(cluster) = cluster_cgroup("throughput") else {
         return Ok(());
     };

@@ -146,7 +146,7 @@ pub(crate) fn start(dir: &ClusterDir, binaries: &Binaries, nodes: u8, pause: &Pa
 
 /// Starts the control plane and `count` nodes. After a failure, the caller removes what has
 /// started.
-fn try_start(dir: &ClusterDir, binaries: &Binaries, count: u8, pause: &Path) -> Result<()> {
+fn try_start(dir: &ClusterDir, binaries: &Binaries, count: u8, pause_image: &Path) -> Result<()> {
     let nodes = ClusterNode::all(count);
     prepare_machine(dir)?;
     dir.create(nodes.clone())?;
@@ -158,17 +158,17 @@ fn try_start(dir: &ClusterDir, binaries: &Binaries, count: u8, pause: &Path) -> 
     processes::start(dir, "etcd", &control_plane::etcd(dir, binaries))?;
     let command = control_plane::api_server(dir, binaries)?;
     let api_server = processes::start(dir, control_plane::API_SERVER, &command)?;
-    let mut anchors = Vec::new();
+    let mut namespace_pids = Vec::new();
     for node in nodes.clone() {
-        anchors.push((node, start_containerd(dir, node, binaries, pause)?));
+        namespace_pids.push((node, start_containerd(dir, node, binaries, pause_image)?));
     }
     wait_for(dir, control_plane::API_SERVER, &api_server, || {
         kubectl(dir, &["get", "--raw=/readyz"]).is_ok()
     })?;
 
     start_controllers(dir, binaries)?;
-    for (node, anchor) in anchors {
-        start_kubelet_and_proxy(dir, node, anchor, binaries)?;
+    for (node, namespace_pid) in namespace_pids {
+        start_kubelet_and_proxy(dir, node, namespace_pid, binaries)?;
     }
     create_objects(dir, nodes)?;
     processes::start(dir, "coredns", &control_plane::dns(dir, binaries)?)?;
@@ -193,13 +193,13 @@ fn start_controllers(dir: &ClusterDir, binaries: &Binaries) -> Result<()> {
 fn start_kubelet_and_proxy(
     dir: &ClusterDir,
     node: ClusterNode,
-    anchor: u32,
+    namespace_pid: u32,
     binaries: &Binaries,
 ) -> Result<()> {
-    let kubelet = node::inside(anchor, node::kubelet(dir, node, binaries));
+    let kubelet = node::inside(namespace_pid, node::kubelet(dir, node, binaries));
     processes::start(dir, &format!("{}-kubelet", node.name()), &kubelet)?;
 
-    let proxy = node::inside(anchor, node::kube_proxy(dir, node, binaries));
+    let proxy = node::inside(namespace_pid, node::kube_proxy(dir, node, binaries));
     processes::start(dir, &format!("{}-kube-proxy", node.name()), &proxy)?;
     Ok(())
 }
@@ -234,7 +234,7 @@ fn setting(name: &str) -> PathBuf {
     Path::new("/proc/sys").join(name)
 }
 
-/// Starts a node's containerd with the pause image. Returns the process that holds the node's
+/// Starts a node's containerd with the pause image. Returns the PID that holds the node's
 /// namespaces.
 fn start_containerd(
     dir: &ClusterDir,
@@ -244,6 +244,7 @@ fn start_containerd(
 ) -> Result<u32> {
     node::configure(dir, node, binaries)?;
 
+    // The anchor process holds the namespaces, and creates the file `anchored` once they are ready.
     let name = node.name();
     let anchor = processes::start(dir, &name, &node::anchor(dir, node))?;
     wait_for(dir, &name, &anchor, || {

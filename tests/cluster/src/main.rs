@@ -172,16 +172,26 @@ fn run(action: ClusterCommand) -> Result<bool> {
             autoscalers,
             command,
         } => {
-            let mut tests = Command::new(&command[0]);
-            tests.args(&command[1..]);
-            let mut setup = TestSetup::default();
-            if autoscalers {
-                setup.addons = Addons::MetricsServerAndKeda;
-            }
-            return run_with_cluster(&dir, tests, &setup);
+            let addons = if autoscalers {
+                Addons::MetricsServerAndKeda
+            } else {
+                Addons::None
+            };
+            return run_test_command(&dir, &command, addons);
         }
     }
     Ok(true)
+}
+
+/// Runs a program with its arguments against a cluster, and returns whether it succeeded.
+fn run_test_command(dir: &ClusterDir, command: &[OsString], addons: Addons) -> Result<bool> {
+    let mut tests = Command::new(&command[0]);
+    tests.args(&command[1..]);
+    let setup = TestSetup {
+        addons,
+        ..TestSetup::default()
+    };
+    run_with_cluster(dir, tests, &setup)
 }
 
 /// Builds the named images, or all of them.

@@ -31,6 +31,7 @@ pub fn check(bytes: &[u8]) -> Option<()> {
 
     let readings = whole.ok()?;
     let mut samples = Samples::new(query.range.max(LOOK_BACK));
+    // Record several scrapes, so that range functions such as `rate` have data.
     for second in 1..4 {
         samples
             .record(Duration::from_secs(second), Some("pod"), readings.clone())

@@ -131,14 +131,7 @@ impl Watch {
     /// Checks all invariants against what a node has applied since its last check.
     pub fn node(&mut self, node: &Node, oracle: &Oracle) -> Verdict {
         problems::check(node)?;
-        let incarnation = node.store.me();
-        // Readings from before the store was reopened do not apply to its new incarnation.
-        let previous = self
-            .incarnations
-            .insert(Arc::clone(&node.name), incarnation);
-        if previous != Some(incarnation) {
-            self.forget(&node.name);
-        }
+        self.forget_if_reopened(node);
 
         let full_state_every = if self.is_state_large {
             LARGE_STATE_EVERY
@@ -162,6 +155,17 @@ impl Watch {
         refused::check(&seen, oracle)
     }
 
+    /// Discards the readings of a node whose store has a new incarnation.
+    fn forget_if_reopened(&mut self, node: &Node) {
+        let incarnation = node.store.me();
+        let previous = self
+            .incarnations
+            .insert(Arc::clone(&node.name), incarnation);
+        if previous != Some(incarnation) {
+            self.forget(&node.name);
+        }
+    }
+
     /// The checks at the end, when nothing is in progress any more.
     pub fn end(&mut self, nodes: &[&Node], oracle: &Oracle) -> Verdict {
         for node in nodes {
@@ -182,7 +186,7 @@ impl Watch {
     }
 
     /// Reads what a node has applied since the last reading, and its whole state if the index is a
-    /// multiple of `full_state_every`.
+    /// multiple of `full_state_every`. Returns `None` if nothing is new or the store is closed.
     fn read_applied(
         &mut self,
         node: &Node,
@@ -198,19 +202,19 @@ impl Watch {
             return Ok(None);
         };
 
-        let AppliedIndices { last, previous } = last_reading.unwrap_or_default();
-        let indices = AppliedIndices {
+        let old_indices = last_reading.unwrap_or_default();
+        let new_indices = AppliedIndices {
             last: index,
-            previous: last,
+            previous: old_indices.last,
         };
-        self.indices.insert(Arc::clone(&node.name), indices);
+        self.indices.insert(Arc::clone(&node.name), new_indices);
 
         let mut applied = Applied {
             index,
-            entries: read_entries(&state, last + 1..=index)?,
+            entries: read_entries(&state, old_indices.last + 1..=index)?,
             // Read the entries of the last reading again: those that a snapshot has replaced are
             // purged by now, so the rest can be compared between nodes.
-            settled: read_entries(&state, previous + 1..=last)?,
+            settled: read_entries(&state, old_indices.previous + 1..=old_indices.last)?,
             full_state: None,
         };
         if index.is_multiple_of(full_state_every) {

@@ -47,24 +47,24 @@ struct State {
     /// Faults have ended: every request is answered, and every run succeeds.
     is_healthy: bool,
     /// A planted bug: an unsuspended run can be unsuspended again, and then starts a second time.
-    forgets: bool,
+    forgets_unsuspend: bool,
 }
 
 struct Run {
     seen: SeenRun,
     /// The run's next transition, due at `at_ms`.
-    next: Next,
+    next: Transition,
     at_ms: u64,
 }
 
 impl Run {
-    fn schedule(&mut self, next: Next, at_ms: u64) {
+    fn schedule(&mut self, next: Transition, at_ms: u64) {
         self.next = next;
         self.at_ms = at_ms;
     }
 
     fn is_due(&self, now_ms: u64) -> bool {
-        self.at_ms <= now_ms && self.next != Next::Nothing
+        self.at_ms <= now_ms && self.next != Transition::Nothing
     }
 
     fn is_active(&self) -> bool {
@@ -73,13 +73,13 @@ impl Run {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Next {
-    LacksImage,
-    Runs,
-    Ends,
+enum Transition {
+    FailImagePull,
+    Start,
+    Finish,
     /// An operator deletes the run.
-    Vanishes,
-    IsGone,
+    DeleteExternally,
+    CompleteDeletion,
     Nothing,
 }
 
@@ -105,7 +105,7 @@ impl Runs {
             has_changed: false,
             unavailable_until: 0,
             is_healthy: false,
-            forgets: planted == Some(Planted::ForgetfulCluster),
+            forgets_unsuspend: planted == Some(Planted::ForgetfulCluster),
         })))
     }
 
@@ -195,14 +195,15 @@ impl State {
             started_ms: run.started_ms,
             ttl_ms: u64::from(run.spec.ttl_seconds) * 1000,
             is_leaving: false,
+            // The token that `unsuspend` must present; unique for each creation.
             held: Some(self.created.to_string().into()),
         };
 
         // While faults are injected, a few runs are deleted by others before they start.
         let next = if !self.is_healthy && self.rng.chance(0.02) {
-            Next::Vanishes
+            Transition::DeleteExternally
         } else {
-            Next::Nothing
+            Transition::Nothing
         };
         let at_ms = self.now_ms + self.rng.within(1..=100);
         self.runs.insert(id, Run { seen, next, at_ms });
@@ -225,9 +226,9 @@ impl State {
         }
 
         let next = if lacks_image {
-            Next::LacksImage
+            Transition::FailImagePull
         } else {
-            Next::Runs
+            Transition::Start
         };
         run.schedule(next, self.now_ms + self.rng.within(1..=100));
         self.record_start(id);
@@ -253,31 +254,35 @@ impl State {
         self.has_changed = true;
 
         match run.next {
-            Next::LacksImage => {
+            Transition::FailImagePull => {
                 run.seen.state = RunState::ImagePullBackOff;
-                run.schedule(Next::Runs, self.now_ms + self.rng.within(500..=4000));
+                run.schedule(Transition::Start, self.now_ms + self.rng.within(500..=4000));
             }
-            Next::Runs => {
+            Transition::Start => {
                 run.seen.state = RunState::Running;
                 let vanishes = !self.is_healthy && self.rng.chance(0.05);
-                let next = if vanishes { Next::Vanishes } else { Next::Ends };
+                let next = if vanishes {
+                    Transition::DeleteExternally
+                } else {
+                    Transition::Finish
+                };
                 run.schedule(next, self.now_ms + self.rng.within(10..=1500));
             }
-            Next::Ends => {
+            Transition::Finish => {
                 let fails = !self.is_healthy && self.rng.chance(0.2);
                 run.seen.state = if fails {
                     RunState::Failed("exit code 3".to_owned())
                 } else {
                     RunState::Succeeded
                 };
-                run.next = Next::Nothing;
+                run.next = Transition::Nothing;
             }
-            Next::Vanishes | Next::IsGone => {
-                let by_others = run.next == Next::Vanishes;
+            Transition::DeleteExternally | Transition::CompleteDeletion => {
+                let by_others = run.next == Transition::DeleteExternally;
                 self.runs.remove(&id);
                 self.journal.note(Event::RunGone { run: id, by_others });
             }
-            Next::Nothing => {}
+            Transition::Nothing => {}
         }
     }
 
@@ -287,7 +292,10 @@ impl State {
         };
         if !run.seen.is_leaving {
             run.seen.is_leaving = true;
-            run.schedule(Next::IsGone, self.now_ms + self.rng.within(1..=500));
+            run.schedule(
+                Transition::CompleteDeletion,
+                self.now_ms + self.rng.within(1..=500),
+            );
             self.has_changed = true;
         }
         Ok(())
@@ -360,6 +368,7 @@ impl JobRunner for Runner {
         })
     }
 
+    /// Starts a suspended run if `held` is its token. The API request or its response may be lost.
     fn unsuspend<'a>(
         &'a self,
         run: &'a RunName,
@@ -375,10 +384,10 @@ impl JobRunner for Runner {
             let result = state.unsuspend(run.id, held);
             // The planted bug leaves the run suspended, so that it can start a second time.
             if result.is_ok()
-                && state.forgets
-                && let Some(run) = state.runs.get_mut(&run.id)
+                && state.forgets_unsuspend
+                && let Some(stored_run) = state.runs.get_mut(&run.id)
             {
-                run.seen.held = Some(held.into());
+                stored_run.seen.held = Some(held.into());
             }
 
             // If the response is lost, the caller sees an error although the change was made.

@@ -162,11 +162,17 @@ impl KeyedClients {
         operation
     }
 
-    /// Creates a call, and returns it with its key.
+    /// Creates the next call of `client`. Returns its number, which is also its idempotency key,
+    /// and the operation that submits it.
     fn begin(&mut self, client: u64, now_ms: u64, workload: &mut Workload) -> (u64, Operation) {
         // Each of two functions has clients with and without an ordering key.
-        let function = FUNCTIONS[usize::from(client % 4 < 2)];
+        let function = match client % 4 {
+            0 | 1 => FUNCTIONS[1],
+            _ => FUNCTIONS[0],
+        };
         let ordering_key = client.is_multiple_of(2).then_some(client);
+
+        // Start from a plain `Enqueue`, and turn it into a `Submit` with options below.
         let mut operation = workload.call(id(function));
         let OperationKind::Enqueue { number, .. } = operation.kind else {
             unreachable!("it is a call");
@@ -175,6 +181,7 @@ impl KeyedClients {
             unreachable!("it is a call");
         };
 
+        // One call in five is delayed; the others are due from time zero.
         let not_before_ms = if self.rng.chance(0.2) {
             now_ms + self.rng.within(1..=1500)
         } else {

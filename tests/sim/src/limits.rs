@@ -38,7 +38,7 @@ const FAULTS: usize = 8;
 /// Callers per function and gateway.
 const CALLERS: usize = 4;
 /// Recovery time after the last fault, longer than any timeout for a lost packet.
-const CALM: Duration = Duration::from_secs(15);
+const RECOVERY_TIME: Duration = Duration::from_secs(15);
 /// Time for the permits of idle functions to return to their owners.
 const QUIET: Duration = Duration::from_secs(5);
 /// Time in which a gateway must serve each function during a lasting fault.
@@ -136,17 +136,17 @@ struct World {
     rng: SharedRng,
     services: Mutex<BTreeMap<Arc<str>, Arc<dyn PeerService>>>,
     /// Gateways that are partitioned from all others.
-    cut: Mutex<BTreeSet<Arc<str>>>,
+    isolated: Mutex<BTreeSet<Arc<str>>>,
     /// Links that drop all packets, as sender and receiver.
     cut_links: Mutex<Vec<(Arc<str>, Arc<str>)>>,
     /// The gateway whose tasks do not run.
     paused: watch::Sender<Option<usize>>,
     /// [`HEAVY`] or [`LIGHT`].
-    load: AtomicU64,
+    max_call_gap_ms: AtomicU64,
     /// Gateways and functions with a call in the current [`WINDOW`].
     progress: Mutex<BTreeSet<(usize, &'static str)>>,
     /// Packet loss in percent.
-    lost: AtomicU64,
+    loss_percent: AtomicU64,
     /// Concurrency by the name of a function or pod.
     calls: Mutex<BTreeMap<String, Concurrency>>,
     excesses: Mutex<Vec<String>>,
@@ -164,12 +164,12 @@ impl World {
         Self {
             rng,
             services: Mutex::default(),
-            cut: Mutex::default(),
+            isolated: Mutex::default(),
             cut_links: Mutex::default(),
             paused: watch::Sender::default(),
-            load: AtomicU64::new(HEAVY),
+            max_call_gap_ms: AtomicU64::new(HEAVY),
             progress: Mutex::default(),
-            lost: AtomicU64::new(0),
+            loss_percent: AtomicU64::new(0),
             calls: Mutex::default(),
             excesses: Mutex::default(),
             served: Default::default(),
@@ -181,7 +181,7 @@ impl World {
     }
 
     fn set_load(&self, load: u64) {
-        self.load.store(load, Ordering::Relaxed);
+        self.max_call_gap_ms.store(load, Ordering::Relaxed);
     }
 
     fn served(&self) -> [u64; GATEWAYS] {
@@ -191,7 +191,7 @@ impl World {
     }
 
     fn is_cut(&self, from: &str, to: &str) -> bool {
-        let isolated = self.cut.lock();
+        let isolated = self.isolated.lock();
         if from != to && (isolated.contains(from) || isolated.contains(to)) {
             return true;
         }
@@ -210,7 +210,8 @@ impl World {
     async fn carry(&self, from: &str, to: &str) -> bool {
         let max_latency_ms = if self.rng.chance(0.02) { 300 } else { 1 };
         self.sleep_up_to(max_latency_ms).await;
-        !self.is_cut(from, to) && self.rng.within(0..=99) >= self.lost.load(Ordering::Relaxed)
+        !self.is_cut(from, to)
+            && self.rng.within(0..=99) >= self.loss_percent.load(Ordering::Relaxed)
     }
 
     /// Runs `task`, but does not poll it while `gateway` is paused.
@@ -246,7 +247,7 @@ impl World {
     }
 
     /// Counts a call to a function or pod, and records it if it exceeds the limit.
-    fn begin(self: &Arc<Self>, target: &str, limit: Option<u32>) -> InFlight {
+    fn track_in_flight(self: &Arc<Self>, target: &str, limit: Option<u32>) -> InFlight {
         let mut calls = self.calls.lock();
         let Concurrency { current, peak } = calls.entry(target.to_owned()).or_default();
         *current += 1;
@@ -400,7 +401,7 @@ impl Gateway {
 fn spawn_callers(world: &Arc<World>, registry: &Arc<Registry>, gateway: usize) -> JoinSet<()> {
     let mut callers = JoinSet::new();
     for function in FUNCTIONS.iter().cycle().take(CALLERS * FUNCTIONS.len()) {
-        let caller = call(Arc::clone(world), Arc::clone(registry), function, gateway);
+        let caller = run_caller(Arc::clone(world), Arc::clone(registry), function, gateway);
         callers.spawn(caller);
     }
     callers
@@ -413,22 +414,31 @@ impl Drop for Gateway {
 }
 
 /// Calls one function again and again.
-async fn call(world: Arc<World>, registry: Arc<Registry>, function: &Function, gateway: usize) {
+async fn run_caller(
+    world: Arc<World>,
+    registry: Arc<Registry>,
+    function: &Function,
+    gateway: usize,
+) {
     loop {
-        world.sleep_up_to(world.load.load(Ordering::Relaxed)).await;
+        let max_gap_ms = world.max_call_gap_ms.load(Ordering::Relaxed);
+        world.sleep_up_to(max_gap_ms).await;
 
         let entry = registry
             .view()
             .function(&function.id())
             .cloned()
             .expect("it is never removed");
+        // Neither bound is reached unless the limiter starves this caller.
+        let waiting_max = u32::MAX;
+        let timeout = RECOVERY_TIME * 10;
         let acquire_slot = slot::acquire(
             &registry,
             &entry,
             function.kind,
             Tick::NEVER,
-            u32::MAX,
-            CALM * 10,
+            waiting_max,
+            timeout,
         );
         let Ok(Some(slot)) = world.unless_paused(gateway, acquire_slot).await else {
             panic!("no permit within the time of the simulation");
@@ -436,8 +446,8 @@ async fn call(world: Arc<World>, registry: Arc<Registry>, function: &Function, g
 
         // These guards count the call against both limits. They are dropped before the slot, so the
         // call ends before its permit is released.
-        let _at_function = world.begin(function.name, function.limit);
-        let _at_pod = world.begin(&slot.endpoint.pod, function.limit_of_pod);
+        let _function_guard = world.track_in_flight(function.name, function.limit);
+        let _pod_guard = world.track_in_flight(&slot.endpoint.pod, function.limit_of_pod);
         world.sleep_up_to(10).await;
         world.progress.lock().insert((gateway, function.name));
         world.served[gateway].fetch_add(1, Ordering::Relaxed);
@@ -470,10 +480,10 @@ async fn simulate(rng: SharedRng) -> Result<()> {
         short_fault(&world, &mut fleet).await;
     }
 
-    world.lost.store(0, Ordering::Relaxed);
-    world.cut.lock().clear();
+    world.loss_percent.store(0, Ordering::Relaxed);
+    world.isolated.lock().clear();
     world.set_load(LIGHT);
-    tokio::time::sleep(CALM).await;
+    tokio::time::sleep(RECOVERY_TIME).await;
 
     lasting_faults(&world, &mut fleet)
         .await
@@ -543,10 +553,10 @@ async fn short_fault(world: &World, fleet: &mut Fleet) {
     match world.rng.one_of(&SHORT_FAULTS).expect("there are faults") {
         ShortFault::PacketLoss => {
             let percent = world.rng.within(0..=20);
-            world.lost.store(percent, Ordering::Relaxed);
+            world.loss_percent.store(percent, Ordering::Relaxed);
         }
         ShortFault::Isolation => {
-            world.cut.lock().insert(name(victim));
+            world.isolated.lock().insert(name(victim));
         }
         ShortFault::Restart => {
             fleet.kill(victim);
@@ -602,7 +612,7 @@ async fn cut_link(world: &World, fleet: &mut Fleet, order: [usize; GATEWAYS]) ->
 /// Isolates or pauses the first gateway until its peers give it up. The second restarts meanwhile.
 async fn lose_gateway(world: &World, fleet: &mut Fleet, order: [usize; GATEWAYS]) -> Result<()> {
     let [lost, restarted, third] = order;
-    world.cut.lock().insert(name(lost));
+    world.isolated.lock().insert(name(lost));
     let is_paused = world.rng.chance(0.5);
     world.paused.send_replace(is_paused.then_some(lost));
 
@@ -618,7 +628,7 @@ async fn lose_gateway(world: &World, fleet: &mut Fleet, order: [usize; GATEWAYS]
     // The peers are using all permits when the gateway returns.
     world.set_load(HEAVY);
     tokio::time::sleep(Duration::from_millis(LIGHT)).await;
-    world.cut.lock().clear();
+    world.isolated.lock().clear();
     world.paused.send_replace(None);
     tokio::time::sleep(QUIET).await;
     Ok(())

@@ -69,13 +69,13 @@ struct Objects {
 #[derive(Clone, Copy)]
 struct Watcher {
     seen: Objects,
-    until: u32,
+    next_update_at: u32,
 }
 
 impl Watcher {
     /// Copies the objects if an update is due, and returns whether it was.
     fn follow(&mut self, now: u32, objects: Objects, stalls: &Stalls, rng: &mut FastRng) -> bool {
-        if now < self.until {
+        if now < self.next_update_at {
             return false;
         }
 
@@ -85,7 +85,7 @@ impl Watcher {
             USUAL_LAG
         };
         self.seen = objects;
-        self.until = now + 1 + rng.below(lag);
+        self.next_update_at = now + 1 + rng.below(lag);
         true
     }
 }
@@ -135,18 +135,31 @@ struct SwitchWorld {
     reports: [AgentReport; NODES],
     gateway: Watcher,
     connections: VecDeque<PodConnection>,
-    /// The latest use that the first node's kernel has counted, and the latest that the leader
-    /// knows.
-    counted_at: u32,
-    used_at: u32,
-    waiting: u32,
-    next_call: u32,
-    burst_until: u32,
-    /// The leader's state, and the time from which there is a leader.
-    switch: Option<Switch>,
-    leads_from: u32,
-    stop: Option<u64>,
+    traffic: Traffic,
+    leader: Leader,
     counts: SwitchCounts,
+}
+
+#[derive(Default)]
+struct Traffic {
+    /// Time of the latest use that the first node's kernel has counted.
+    counted_at: u32,
+    /// Time of the latest use that the leader knows.
+    used_at: u32,
+    /// Number of calls that the gateway holds.
+    waiting_calls: u32,
+    next_call_at: u32,
+    burst_until: u32,
+}
+
+/// State that is lost when the leader changes.
+#[derive(Default)]
+struct Leader {
+    /// End of the election; there is no leader before it.
+    elected_at: u32,
+    switch: Option<Switch>,
+    /// ID of the pending request to stop the function, which is the time of that request.
+    stop_request: Option<u64>,
 }
 
 /// Simulates until `switches` closings have stopped a pod, or a call is lost.
@@ -174,7 +187,7 @@ impl SwitchWorld {
         };
         let watcher = Watcher {
             seen: objects,
-            until: 0,
+            next_update_at: 0,
         };
         let report = AgentReport {
             at: 0,
@@ -185,24 +198,26 @@ impl SwitchWorld {
             rng: FastRng(seed),
             bug,
             now: 0,
+            counts: SwitchCounts::default(),
+
+            // The API server and the workload controller.
             objects,
             has_replicas: true,
             reconciles_at: 0,
             stops_at: 0,
+
+            // The components that watch the API server.
             proxies: [watcher; NODES],
             agents: [watcher; NODES],
             reports: [report; NODES],
             gateway: watcher,
+            leader: Leader::default(),
+
             connections: VecDeque::new(),
-            counted_at: 0,
-            used_at: 0,
-            waiting: 0,
-            next_call: 1,
-            burst_until: 0,
-            switch: None,
-            leads_from: 0,
-            stop: None,
-            counts: SwitchCounts::default(),
+            traffic: Traffic {
+                next_call_at: 1,
+                ..Traffic::default()
+            },
         }
     }
 
@@ -219,14 +234,14 @@ impl SwitchWorld {
         }
     }
 
-    fn scale(&mut self, has_replicas: bool) {
+    fn scale_to(&mut self, replicas: u32) {
         // The controller may still act on a scale-down that is being reverted.
         let is_stopping = self.now < self.reconciles_at && !self.has_replicas;
         if is_stopping && self.rng.one_in(2) {
             self.stops_at = self.reconciles_at;
         }
 
-        self.has_replicas = has_replicas;
+        self.has_replicas = replicas > 0;
         self.reconciles_at = self.now + 1 + self.rng.below(8);
     }
 
@@ -250,19 +265,19 @@ impl SwitchWorld {
             mode: self.objects.mode,
         };
         if node == 0 && !self.has_bug(SwitchBug::NoCount) {
-            self.used_at = self.used_at.max(self.counted_at);
+            self.traffic.used_at = self.traffic.used_at.max(self.traffic.counted_at);
         }
     }
 
     fn call(&mut self) {
-        if self.now < self.next_call {
+        if self.now < self.traffic.next_call_at {
             return;
         }
         self.counts.calls += 1;
         self.schedule_next_call();
 
         let Some(pod) = self.route() else {
-            self.waiting += 1;
+            self.traffic.waiting_calls += 1;
             return;
         };
         let arrives_at = self.now + SYN_DELAYS[self.rng.below(SYN_DELAYS.len() as u32) as usize];
@@ -274,16 +289,16 @@ impl SwitchWorld {
     }
 
     fn schedule_next_call(&mut self) {
-        if self.now >= self.burst_until + 2 * IDLE_TIMEOUT && self.rng.one_in(4) {
-            self.burst_until = self.now + BURST;
+        if self.now >= self.traffic.burst_until + 2 * IDLE_TIMEOUT && self.rng.one_in(4) {
+            self.traffic.burst_until = self.now + BURST;
         }
 
-        let gap = if self.now < self.burst_until {
+        let gap = if self.now < self.traffic.burst_until {
             IDLE_TIMEOUT - 1
         } else {
             16 * IDLE_TIMEOUT
         };
-        self.next_call = self.now + 1 + self.rng.below(gap);
+        self.traffic.next_call_at = self.now + 1 + self.rng.below(gap);
     }
 
     /// Returns the pod that a connection from a random node goes to, or `None` for the gateway.
@@ -310,7 +325,7 @@ impl SwitchWorld {
             if connection.arrives_at > self.now {
                 continue;
             }
-            self.counted_at = self.now;
+            self.traffic.counted_at = self.now;
             if self.objects.pod != Some(connection.pod) {
                 self.counts.lost += 1;
             }
@@ -320,13 +335,13 @@ impl SwitchWorld {
     /// Wakes the function for the calls that wait at the gateway, and forwards them once it has a
     /// pod.
     fn forward_waiting_calls(&mut self) {
-        if self.waiting == 0 {
+        if self.traffic.waiting_calls == 0 {
             return;
         }
 
-        self.used_at = self.now;
+        self.traffic.used_at = self.now;
         if !self.has_replicas {
-            self.scale(true);
+            self.scale_to(1);
         }
 
         // The gateway holds calls while the slice is closing, since the pod may be about to stop.
@@ -339,7 +354,7 @@ impl SwitchWorld {
         if let Some(pod) = self.gateway.seen.pod
             && self.objects.pod == Some(pod)
         {
-            self.waiting = 0;
+            self.traffic.waiting_calls = 0;
             self.connections.push_back(PodConnection {
                 pod,
                 arrives_at: self.now,
@@ -353,27 +368,32 @@ impl SwitchWorld {
     fn step_leader(&mut self) {
         // A new leader starts without the state of the previous one.
         if self.rng.one_in(MEAN_TERM) {
-            self.switch = None;
-            self.stop = None;
-            self.leads_from = self.now + 1 + self.rng.below(ELECTION_MAX);
+            self.leader = Leader {
+                elected_at: self.now + 1 + self.rng.below(ELECTION_MAX),
+                ..Leader::default()
+            };
         }
-        if self.now < self.leads_from {
+        if self.now < self.leader.elected_at {
             return;
         }
 
-        let is_needed = self.now < self.used_at + IDLE_TIMEOUT;
+        let is_in_use = self.now < self.traffic.used_at + IDLE_TIMEOUT;
         let is_running = self.has_replicas && self.objects.pod.is_some();
-        if is_running && !is_needed {
-            self.stop.get_or_insert(self.now.into());
+        if is_running && !is_in_use {
+            self.leader.stop_request.get_or_insert(self.now.into());
         }
 
         // Until its idle timeout has passed, the function counts as being in use.
-        let used_at = if is_needed { self.now } else { self.used_at };
+        let used_at = if is_in_use {
+            self.now
+        } else {
+            self.traffic.used_at
+        };
         self.step_switch(SwitchInput {
             now: STEP * self.now,
             has_replicas: self.has_replicas,
             has_ready_pod: self.objects.pod.is_some(),
-            stop: self.stop,
+            stop: self.leader.stop_request,
             used_at: STEP * used_at,
             reported_at: self.confirmed_at().map(|at| STEP * at),
         });
@@ -385,7 +405,7 @@ impl SwitchWorld {
             return Some(self.now);
         }
 
-        let closing = SliceMode::Closing(self.stop?);
+        let closing = SliceMode::Closing(self.leader.stop_request?);
         if self.reports.iter().any(|report| report.mode != closing) {
             return None;
         }
@@ -394,6 +414,7 @@ impl SwitchWorld {
 
     fn step_switch(&mut self, input: SwitchInput) {
         let switch = self
+            .leader
             .switch
             .get_or_insert(Switch::resume(self.objects.mode, input.now));
         let outcome = switch.step(&input);
@@ -401,9 +422,9 @@ impl SwitchWorld {
 
         if let Some(outcome) = outcome {
             self.counts.closings[outcome as usize] += 1;
-            self.stop = None;
+            self.leader.stop_request = None;
             if outcome == ClosingOutcome::Done {
-                self.scale(false);
+                self.scale_to(0);
             }
         }
     }

@@ -72,27 +72,27 @@ const NO_REQUEST: RequestId = RequestId([0; 16]);
 
 #[derive(Clone, Copy)]
 enum Kind {
-    New,
-    Again,
+    Enqueue,
+    RepeatRecent,
     Delete,
     Replay,
     ReplayAll,
     Pause,
-    Bulk,
-    Limits,
+    BulkDelete,
+    ChangeQuota,
     Run,
     DeleteRun,
 }
 
 const KIND_WEIGHTS: &[(u32, Kind)] = &[
-    (80, Kind::New),
-    (5, Kind::Again),
+    (80, Kind::Enqueue),
+    (5, Kind::RepeatRecent),
     (3, Kind::Delete),
     (3, Kind::Replay),
     (1, Kind::ReplayAll),
     (2, Kind::Pause),
-    (2, Kind::Bulk),
-    (1, Kind::Limits),
+    (2, Kind::BulkDelete),
+    (1, Kind::ChangeQuota),
     (8, Kind::Run),
     (1, Kind::DeleteRun),
 ];
@@ -108,17 +108,18 @@ impl Workload {
         }
     }
 
-    /// The operation of this millisecond, if any.
+    /// Draws the operation of this millisecond. Returns `None` if none is due, or if the drawn kind
+    /// needs an earlier request or run and there is none.
     pub fn next_operation(&mut self) -> Option<Operation> {
         if !self.rng.chance(self.rate / 1000.0) {
             return None;
         }
 
         let operation = match self.rng.weighted(KIND_WEIGHTS) {
-            Kind::New => self.enqueue(),
-            Kind::Again => self.rng.one_of(&self.recent).cloned()?,
-            Kind::Delete => self.about_recent(OperationKind::Delete, Command::Delete)?,
-            Kind::Replay => self.about_recent(OperationKind::Replay, Command::Replay)?,
+            Kind::Enqueue => self.enqueue(),
+            Kind::RepeatRecent => self.rng.one_of(&self.recent).cloned()?,
+            Kind::Delete => self.on_recent_request(OperationKind::Delete, Command::Delete)?,
+            Kind::Replay => self.on_recent_request(OperationKind::Replay, Command::Replay)?,
             Kind::ReplayAll => self.other(Command::ReplayAll {
                 function: id("scratch"),
                 max: 10,
@@ -127,8 +128,8 @@ impl Workload {
                 function: self.function(),
                 paused: self.rng.chance(0.5),
             }),
-            Kind::Bulk => self.delete_in_bulk(),
-            Kind::Limits => self.change_quota(),
+            Kind::BulkDelete => self.delete_in_bulk(),
+            Kind::ChangeQuota => self.change_quota(),
             Kind::Run => self.run(),
             Kind::DeleteRun => self.delete_run()?,
         };
@@ -136,13 +137,13 @@ impl Workload {
     }
 
     /// Returns an operation on one of the recent requests, if there is any.
-    fn about_recent(
+    fn on_recent_request(
         &self,
         kind: OperationKind,
         command: fn(RequestId) -> Command,
     ) -> Option<Operation> {
         let request_id = self.rng.one_of(&self.recent)?.request_id;
-        Some(self.about(request_id, kind, command(request_id)))
+        Some(self.new_operation(request_id, kind, command(request_id)))
     }
 
     fn delete_in_bulk(&self) -> Operation {
@@ -165,7 +166,7 @@ impl Workload {
     fn delete_run(&self) -> Option<Operation> {
         let id = *self.rng.one_of(&self.recent_runs)?;
         let command = Command::Job(JobCommand::Delete { id });
-        Some(self.about(NO_REQUEST, OperationKind::DeleteRun(id), command))
+        Some(self.new_operation(NO_REQUEST, OperationKind::DeleteRun(id), command))
     }
 
     /// A caller without a successful reply may repeat its request.
@@ -174,7 +175,7 @@ impl Workload {
     }
 
     pub fn callback(&self, request_id: RequestId, succeeded: bool) -> Operation {
-        self.about(
+        self.new_operation(
             request_id,
             OperationKind::Callback { succeeded },
             Command::CompletionReport {
@@ -185,11 +186,11 @@ impl Workload {
     }
 
     pub fn other(&self, command: Command) -> Operation {
-        self.about(NO_REQUEST, OperationKind::Other, command)
+        self.new_operation(NO_REQUEST, OperationKind::Other, command)
     }
 
     pub fn retried(&self, command: Command) -> Operation {
-        self.about(NO_REQUEST, OperationKind::Retried, command)
+        self.new_operation(NO_REQUEST, OperationKind::Retried, command)
     }
 
     /// Returns the operation that stores a new request.
@@ -202,8 +203,8 @@ impl Workload {
         operation
     }
 
-    /// Returns the operation that stores a request for `function`, which no later operation is
-    /// about.
+    /// Returns an operation that enqueues a new request for `function`. The request is not recorded
+    /// as a target for later operations.
     pub fn call(&mut self, function: FunctionId) -> Operation {
         self.count += 1;
         let number = self.count;
@@ -236,7 +237,7 @@ impl Workload {
             retries,
             deletable,
         };
-        self.about(request_id, kind, Command::Enqueue(enqueue))
+        self.new_operation(request_id, kind, Command::Enqueue(enqueue))
     }
 
     fn run(&mut self) -> Operation {
@@ -257,14 +258,19 @@ impl Workload {
             job_max: 20,
             total_max: 1000,
         };
-        self.about(
+        self.new_operation(
             NO_REQUEST,
             OperationKind::Run(id),
             Command::Job(JobCommand::Run(run)),
         )
     }
 
-    fn about(&self, request_id: RequestId, kind: OperationKind, command: Command) -> Operation {
+    fn new_operation(
+        &self,
+        request_id: RequestId,
+        kind: OperationKind,
+        command: Command,
+    ) -> Operation {
         let timeout = Duration::from_millis(self.rng.within(500..=10_000));
         Operation {
             request_id,

@@ -87,15 +87,27 @@ pub enum Action {
     Start(Arc<str>),
     Stop(Arc<str>),
     /// A node gets the list of its peers.
-    List(Arc<str>),
+    SendPeers(Arc<str>),
     /// A node gets a function's number of replicas.
-    Report(Arc<str>, &'static str),
+    ReportReplicas(Arc<str>, &'static str),
     Propose(Box<Operation>),
     /// A node gets the list of runs.
     ReportRuns(Arc<str>),
     /// The faults of the network and the disks end.
     Heal,
 }
+
+#[derive(Clone, Copy)]
+struct Capacity {
+    replicas: u64,
+    /// Concurrency limit of each replica.
+    per_pod: u32,
+}
+
+const INITIAL_CAPACITY: Capacity = Capacity {
+    replicas: 1,
+    per_pod: 3,
+};
 
 pub struct World {
     pub now_ms: u64,
@@ -112,14 +124,14 @@ pub struct World {
     pub runs: Runs,
     journal: Journal,
     pub watch: Watch,
-    later: BTreeMap<(u64, u64), Action>,
-    scheduled: u64,
-    operations: u64,
-    listed: BTreeMap<Arc<str>, Peer>,
+    scheduled_actions: BTreeMap<(u64, u64), Action>,
+    scheduled_count: u64,
+    operation_count: u64,
+    discoverable_peers: BTreeMap<Arc<str>, Peer>,
     /// The node that loses its disk after the current shutdown of all nodes. None restarts before
     /// all have exited.
     stopping_all: Option<Arc<str>>,
-    replicas: BTreeMap<&'static str, (u64, u32)>,
+    capacities: BTreeMap<&'static str, Capacity>,
     next_port: u16,
     pub planted: Option<Planted>,
 }
@@ -129,7 +141,8 @@ pub fn name_of(ordinal: usize) -> Arc<str> {
 }
 
 impl World {
-    /// Creates a world without nodes. All of its randomness derives from `seed`.
+    /// Creates a world without nodes. All of its randomness derives from `seed`. `planted` is a
+    /// deliberate bug that the invariants must detect.
     pub fn new(seed: u64, planted: Option<Planted>, trace: Trace) -> Self {
         let rng = SharedRng::new(seed);
         Entropy::seed(rng.within(0..=u64::MAX));
@@ -138,25 +151,35 @@ impl World {
         network.invents_answers = planted == Some(Planted::InventedAnswers);
 
         Self {
-            now_ms: 1,
+            // The gateway cluster.
             size: 0,
             network,
             pods: BTreeMap::new(),
+            discoverable_peers: BTreeMap::new(),
+            stopping_all: None,
+            next_port: 1,
+
+            // Clients, functions and jobs.
             workload: Workload::new(rng.clone()),
             keyed: KeyedClients::new(rng.clone(), planted),
+            operation_count: 0,
+            functions: Functions::new(rng.clone()),
+            capacities: FUNCTIONS
+                .into_iter()
+                .map(|name| (name, INITIAL_CAPACITY))
+                .collect(),
+            runs: Runs::new(&rng, &journal, planted),
+
+            // Recording and checking of invariants.
             oracle: Oracle::default(),
             trace,
-            functions: Functions::new(rng.clone()),
-            runs: Runs::new(&rng, &journal, planted),
             journal,
             watch: Watch::default(),
-            later: BTreeMap::new(),
-            scheduled: 0,
-            operations: 0,
-            listed: BTreeMap::new(),
-            stopping_all: None,
-            replicas: FUNCTIONS.into_iter().map(|name| (name, (1, 3))).collect(),
-            next_port: 1,
+
+            // The simulator.
+            now_ms: 1,
+            scheduled_actions: BTreeMap::new(),
+            scheduled_count: 0,
             planted,
             rng,
         }
@@ -193,8 +216,8 @@ impl World {
     }
 
     fn run_due_actions(&mut self) {
-        let later = self.later.split_off(&(self.now_ms + 1, 0));
-        let due = std::mem::replace(&mut self.later, later);
+        let later = self.scheduled_actions.split_off(&(self.now_ms + 1, 0));
+        let due = std::mem::replace(&mut self.scheduled_actions, later);
         for action in due.into_values() {
             self.act(action);
         }
@@ -221,9 +244,9 @@ impl World {
     }
 
     pub fn at(&mut self, in_ms: u64, action: Action) {
-        self.scheduled += 1;
-        self.later
-            .insert((self.now_ms + in_ms, self.scheduled), action);
+        self.scheduled_count += 1;
+        self.scheduled_actions
+            .insert((self.now_ms + in_ms, self.scheduled_count), action);
     }
 
     pub fn fault(&mut self, what: String) {
@@ -245,8 +268,8 @@ impl World {
                 }
                 self.stop(&name);
             }
-            Action::List(name) => self.send_peers(&name),
-            Action::Report(name, function) => self.send_report(&name, function),
+            Action::SendPeers(name) => self.send_peers(&name),
+            Action::ReportReplicas(name, function) => self.send_report(&name, function),
             Action::Propose(operation) => self.propose(*operation),
             Action::ReportRuns(name) => {
                 if let Some(node) = self.node(&name) {
@@ -270,7 +293,7 @@ impl World {
     fn send_peers(&self, name: &str) {
         let Some(node) = self.node(name) else { return };
         node.peers
-            .send_replace(self.listed.values().cloned().collect());
+            .send_replace(self.discoverable_peers.values().cloned().collect());
         if !self.is_stopping_all() {
             node.desired
                 .send_replace(DesiredNodes::named(self.desired_names()));
@@ -279,7 +302,7 @@ impl World {
 
     fn send_report(&self, name: &str, function: &str) {
         let Some(node) = self.node(name) else { return };
-        let (replicas, per_pod) = self.replicas[function];
+        let Capacity { replicas, per_pod } = self.capacities[function];
         node.registry
             .put(workload::report(function, replicas, per_pod));
     }
@@ -322,7 +345,7 @@ impl World {
         let at = self.assign_address(name);
         let node = Node::start(self.parts(name, at));
         self.pods.get_mut(name).expect("the pod exists").node = Some(node);
-        for function in self.replicas.keys() {
+        for function in self.capacities.keys() {
             self.send_report(name, function);
         }
 
@@ -341,7 +364,7 @@ impl World {
             address,
             ready: true,
         };
-        self.listed.insert(Arc::clone(name), peer);
+        self.discoverable_peers.insert(Arc::clone(name), peer);
         address
     }
 
@@ -351,7 +374,7 @@ impl World {
             name: Arc::clone(name),
             at,
             disk: pod.disk.clone(),
-            peers: self.listed.values().cloned().collect(),
+            peers: self.discoverable_peers.values().cloned().collect(),
             desired: DesiredNodes::named(self.desired_names()),
             rng: self.rng.clone(),
             journal: self.journal.clone(),
@@ -448,7 +471,7 @@ impl World {
 
     /// Removes the node's address.
     pub fn unlist(&mut self, name: &str) {
-        self.listed.remove(name);
+        self.discoverable_peers.remove(name);
         self.publish();
     }
 
@@ -456,7 +479,7 @@ impl World {
     fn publish(&mut self) {
         for name in self.running() {
             let after = self.rng.within(1..=300);
-            self.at(after, Action::List(name));
+            self.at(after, Action::SendPeers(name));
         }
     }
 
@@ -467,13 +490,14 @@ impl World {
 
     /// Changes the replicas of a function, and with them its slots.
     pub fn scale(&mut self, function: &'static str, replicas: u64, per_pod: u32) {
-        self.replicas.insert(function, (replicas, per_pod));
+        self.capacities
+            .insert(function, Capacity { replicas, per_pod });
         self.fault(format!(
             "{function} has {replicas} replicas for {per_pod} calls each"
         ));
         for name in self.running() {
             let after = self.rng.within(1..=200);
-            self.at(after, Action::Report(name, function));
+            self.at(after, Action::ReportReplicas(name, function));
         }
     }
 
@@ -533,8 +557,8 @@ impl World {
             return;
         };
 
-        let number = self.operations;
-        self.operations += 1;
+        let number = self.operation_count;
+        self.operation_count += 1;
         self.oracle
             .proposed(number, Arc::clone(&name), operation.clone());
         if let Some(node) = self.node(&name) {
@@ -624,8 +648,9 @@ impl World {
 
     /// Returns whether nothing is in progress or waiting any more, in a healthy cluster.
     pub fn is_quiet(&self) -> bool {
-        let is_idle =
-            self.oracle.pending.is_empty() && self.later.is_empty() && self.keyed.is_idle();
+        let is_idle = self.oracle.pending.is_empty()
+            && self.scheduled_actions.is_empty()
+            && self.keyed.is_idle();
         if !is_idle || !self.is_healthy() {
             return false;
         }
@@ -660,7 +685,7 @@ impl World {
         let mut text = format!(
             "{} proposals without a reply, {} actions to come",
             self.oracle.pending.len(),
-            self.later.len()
+            self.scheduled_actions.len()
         );
         for node in self.nodes() {
             text += &format!("\n  {}: {}", node.name, describe(node));

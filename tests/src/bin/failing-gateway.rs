@@ -21,20 +21,25 @@ fn main() -> Result<()> {
         .enable_all()
         .build()?;
     runtime.block_on(async {
-        let mut panic_signal = signal(SignalKind::user_defined1())?;
-        let worker = source.worker;
-        source.worker = Box::new(move |readiness, end| {
-            Box::pin(async move {
-                tokio::select! {
-                    () = worker(readiness, end) => {}
-                    _ = panic_signal.recv() => panic!("out of luck"),
-                }
-            })
-        });
+        source.worker = panic_on_sigusr1(source.worker)?;
 
         let mut termination = Termination::listen()?;
         let app = App::build(config, source).await?;
         app.run(termination.wait()).await?;
         Ok(())
     })
+}
+
+/// Wraps `worker` so that it panics when the process receives SIGUSR1.
+fn panic_on_sigusr1(worker: source::OrchestratorWorker) -> Result<source::OrchestratorWorker> {
+    let mut panic_signal = signal(SignalKind::user_defined1())?;
+    let wrapped: source::OrchestratorWorker = Box::new(move |readiness, shutdown| {
+        Box::pin(async move {
+            tokio::select! {
+                () = worker(readiness, shutdown) => {}
+                _ = panic_signal.recv() => panic!("out of luck"),
+            }
+        })
+    });
+    Ok(wrapped)
 }

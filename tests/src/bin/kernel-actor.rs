@@ -56,7 +56,7 @@ fn main() -> Result<()> {
     let mut out = io::stdout().lock();
     writeln!(out, "ready")?;
     for line in io::stdin().lock().lines() {
-        match actor.act(&line?) {
+        match actor.execute(&line?) {
             Ok(answer) => writeln!(out, "{answer}")?,
             Err(error) => writeln!(out, "error {error:#}")?,
         }
@@ -65,7 +65,8 @@ fn main() -> Result<()> {
 }
 
 impl Actor {
-    fn act(&mut self, line: &str) -> Result<String> {
+    /// Executes one command from the test, and returns the reply to print.
+    fn execute(&mut self, line: &str) -> Result<String> {
         let words: Vec<&str> = line.split_whitespace().collect();
         match *words.as_slice() {
             // Servers.
@@ -73,7 +74,7 @@ impl Actor {
             ["listen-plainly", address] => self.listen(address.parse()?, ListenerKind::Plain),
             ["listen-multipath", address] => self.listen_multipath(address.parse()?),
             ["accept"] => self.accept(),
-            ["ask"] => self.ask(),
+            ["ask"] => self.look_up_caller(),
             ["respond", body] => self.respond(body),
             ["echo"] => self.echo(),
             ["serve"] => self.serve(),
@@ -86,8 +87,10 @@ impl Actor {
             ["exchange"] => self.exchange(),
 
             // Clients with short-lived connections.
-            ["syn", address, millis] => syn(address.parse()?, parse_millis(millis)?),
-            ["knock", address, millis] => knock(address.parse()?, parse_millis(millis)?),
+            ["syn", address, millis] => connect_once(address.parse()?, parse_millis(millis)?),
+            ["knock", address, millis] => {
+                connect_repeatedly(address.parse()?, parse_millis(millis)?)
+            }
             ["get", address, path, forwarded] => get(address.parse()?, path, forwarded),
             ["post", address, count] => post(address.parse()?, count.parse()?),
             ["grpc", address] => grpc(address.parse()?),
@@ -101,9 +104,11 @@ impl Actor {
             }
 
             // Benchmarks.
-            ["pump", address, millis] => pump(address.parse()?, parse_millis(millis)?),
-            ["question", count] => self.question(count.parse()?),
-            ["measure", address, count] => measure(address.parse()?, count.parse()?),
+            ["pump", address, millis] => {
+                measure_throughput(address.parse()?, parse_millis(millis)?)
+            }
+            ["question", count] => self.time_caller_lookups(count.parse()?),
+            ["measure", address, count] => time_connects(address.parse()?, count.parse()?),
 
             ["close"] => {
                 self.opened.clear();
@@ -160,7 +165,7 @@ impl Actor {
                 Ok((stream, _)) => {
                     stream.set_nonblocking(false)?;
                     self.accepted = Some(stream);
-                    return self.ask();
+                    return self.look_up_caller();
                 }
                 Err(error)
                     if error.kind() == io::ErrorKind::WouldBlock && Instant::now() < deadline =>
@@ -173,7 +178,7 @@ impl Actor {
     }
 
     /// The caller of the last accepted connection, as reported by the kernel, and its address.
-    fn ask(&self) -> Result<String> {
+    fn look_up_caller(&self) -> Result<String> {
         let stream = self.accepted.as_ref().context("nothing was accepted")?;
         let peer = stream.peer_addr()?.ip().to_canonical();
         let Some(reply) = kernel_caller(stream)? else {
@@ -224,7 +229,7 @@ impl Actor {
 
     /// Looks up the caller of the last accepted connection `count` times; returns the nanoseconds
     /// per lookup.
-    fn question(&self, count: u32) -> Result<String> {
+    fn time_caller_lookups(&self, count: u32) -> Result<String> {
         let stream = self.accepted.as_ref().context("nothing was accepted")?;
         let start = Instant::now();
         for _ in 0..count {
@@ -317,7 +322,7 @@ fn forge_get(from: &str, to: &str, isn: &str, option: &str, path: &str) -> Resul
 }
 
 /// Attempts one connection, and closes it.
-fn syn(address: SocketAddr, timeout: Duration) -> Result<String> {
+fn connect_once(address: SocketAddr, timeout: Duration) -> Result<String> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     match socket.connect_timeout(&address.into(), timeout) {
         // A stalled process can report a timeout for a connection that is established.
@@ -330,7 +335,7 @@ fn syn(address: SocketAddr, timeout: Duration) -> Result<String> {
 
 /// Connects repeatedly for `time`, with a SYN every 10 ms; returns the number of attempts and of
 /// answers.
-fn knock(address: SocketAddr, time: Duration) -> Result<String> {
+fn connect_repeatedly(address: SocketAddr, time: Duration) -> Result<String> {
     const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
     let start = Instant::now();
@@ -445,7 +450,7 @@ fn unconnected(error: io::Error) -> Result<String> {
 }
 
 /// Opens `count` connections in sequence; returns the duration of each, in nanoseconds.
-fn measure(address: SocketAddr, count: u32) -> Result<String> {
+fn time_connects(address: SocketAddr, count: u32) -> Result<String> {
     let mut times = Vec::new();
     for _ in 0..count {
         let start = Instant::now();
@@ -462,7 +467,7 @@ fn measure(address: SocketAddr, count: u32) -> Result<String> {
 }
 
 /// Sends data for `time`; returns the throughput in bytes per second.
-fn pump(address: SocketAddr, time: Duration) -> Result<String> {
+fn measure_throughput(address: SocketAddr, time: Duration) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
     let bytes = vec![0; 1 << 17];
     let start = Instant::now();

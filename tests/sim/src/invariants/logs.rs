@@ -45,8 +45,11 @@ impl Logs {
 
         let node = &seen.node.name;
         for (index, content) in &applied.settled {
-            if let Some(other) = self.entries.record(*index, crc32fast::hash(content), node) {
-                let problem = format!("{node} applied another entry {index} than {other}");
+            if let Some(conflicting_node) =
+                self.entries.record(*index, crc32fast::hash(content), node)
+            {
+                let problem =
+                    format!("{node} applied another entry {index} than {conflicting_node}");
                 return violated("logs", problem);
             }
         }
@@ -54,8 +57,9 @@ impl Logs {
         let Some((index, full_state)) = seen.full_state() else {
             return Ok(());
         };
-        if let Some(other) = self.states.record(index, full_state.sum, node) {
-            let problem = format!("{node} has another state after entry {index} than {other}");
+        if let Some(conflicting_node) = self.states.record(index, full_state.sum, node) {
+            let problem =
+                format!("{node} has another state after entry {index} than {conflicting_node}");
             return violated("logs", problem);
         }
         Ok(())

@@ -184,6 +184,7 @@ impl Autoscaler for Hpa {
         15.0
     }
 
+    /// Returns the desired replicas, or `None` to leave them unchanged.
     fn decide(&mut self, observation: &Observation<'_>) -> Option<u32> {
         let (value, target) = self.usage(observation);
         let current = observation.replicas_requested;

@@ -112,11 +112,12 @@ pub fn simulate(
     model.scale(setup.replicas_min);
     model.schedule(0.0, Occurrence::Decision);
 
+    // Merge arrivals and scheduled events in order of time; an arrival wins a tie.
     let mut arrivals = arrivals.iter().peekable();
     loop {
-        let next_event = model.events.peek().map_or(f64::INFINITY, |event| event.at);
-        let arrival = arrivals.next_if(|arrival| arrival.at <= next_event);
-        let now = arrival.map_or(next_event, |arrival| arrival.at);
+        let next_event_at = model.events.peek().map_or(f64::INFINITY, |event| event.at);
+        let arrival = arrivals.next_if(|arrival| arrival.at <= next_event_at);
+        let now = arrival.map_or(next_event_at, |arrival| arrival.at);
         if now > end {
             return model.summarize(end);
         }
@@ -136,7 +137,7 @@ struct FunctionModel {
     /// All replicas ever created; index 0 is the database.
     replicas: Vec<Worker>,
     /// Indices of the replicas that were not scaled down.
-    current: Vec<usize>,
+    active_replicas: Vec<usize>,
     queue: VecDeque<Waiting>,
     events: BinaryHeap<Timed<Occurrence>>,
     scheduled: u64,
@@ -153,7 +154,7 @@ struct FunctionModel {
 /// Works on calls: a replica, or the database.
 struct Worker {
     is_ready: bool,
-    is_gone: bool,
+    is_scaled_down: bool,
     requested_at: f64,
     ready_at: f64,
     cores: f64,
@@ -171,7 +172,7 @@ impl Worker {
     fn new(cores: f64, requested_at: f64) -> Self {
         Self {
             is_ready: false,
-            is_gone: false,
+            is_scaled_down: false,
             requested_at,
             ready_at: f64::INFINITY,
             cores,
@@ -188,7 +189,7 @@ impl Worker {
     }
 
     /// Returns the CPU time used since the last time.
-    fn work(&mut self, now: f64) -> f64 {
+    fn advance_to(&mut self, now: f64) -> f64 {
         let passed = now - self.progress_at;
         self.progress_at = now;
         if self.in_flight == 0 {
@@ -221,7 +222,7 @@ enum Occurrence {
 struct Timed<T> {
     at: f64,
     order: u64,
-    what: T,
+    payload: T,
 }
 
 impl<T> Ord for Timed<T> {
@@ -256,7 +257,7 @@ impl FunctionModel {
             rng: SharedRng::new(seed),
             now: 0.0,
             replicas: vec![Worker::new(setup.database.unwrap_or(f64::INFINITY), 0.0)],
-            current: Vec::new(),
+            active_replicas: Vec::new(),
             queue: VecDeque::new(),
             events: BinaryHeap::new(),
             scheduled: 0,
@@ -271,12 +272,12 @@ impl FunctionModel {
         }
     }
 
-    fn schedule(&mut self, at: f64, what: Occurrence) {
+    fn schedule(&mut self, at: f64, payload: Occurrence) {
         self.scheduled += 1;
         self.events.push(Timed {
             at,
             order: self.scheduled,
-            what,
+            payload,
         });
     }
 
@@ -294,7 +295,7 @@ impl FunctionModel {
             return;
         };
 
-        match event.what {
+        match event.payload {
             Occurrence::End { worker, version } => {
                 if version == self.replicas[worker].version {
                     self.complete_call(worker);
@@ -311,13 +312,13 @@ impl FunctionModel {
     }
 
     fn ready_replicas(&self) -> impl Iterator<Item = usize> {
-        let current = self.current.iter().copied();
+        let current = self.active_replicas.iter().copied();
         current.filter(|replica| self.replicas[*replica].is_ready)
     }
 
     fn ask(&mut self, autoscaler: &mut dyn Autoscaler) -> Option<u32> {
-        for replica in &self.current {
-            self.cpu_seconds += self.replicas[*replica].work(self.now);
+        for replica in &self.active_replicas {
+            self.cpu_seconds += self.replicas[*replica].advance_to(self.now);
         }
 
         let first_recent = self.start_ups.len().saturating_sub(RECENT_START_UPS);
@@ -330,7 +331,7 @@ impl FunctionModel {
             gateways: &self.gateways,
             call_seconds: self.call_seconds,
             cpu_seconds: self.cpu_seconds,
-            replicas_requested: self.current.len() as u32,
+            replicas_requested: self.active_replicas.len() as u32,
             replicas_ready: self.ready_replicas().count() as u32,
             start_up: start_ups.get(start_ups.len() / 2).copied(),
             since_call: self.now - self.last_call,
@@ -339,15 +340,15 @@ impl FunctionModel {
 
     fn scale(&mut self, replicas: u32) {
         let replicas = replicas.min(REPLICAS_MAX) as usize;
-        self.changes += u32::from(replicas != self.current.len());
+        self.changes += u32::from(replicas != self.active_replicas.len());
 
-        while self.current.len() < replicas {
+        while self.active_replicas.len() < replicas {
             let starts_in = self.setup.start_up * start_up_spread(&self.rng);
-            self.current.push(self.replicas.len());
+            self.active_replicas.push(self.replicas.len());
             self.schedule(self.now + starts_in, Occurrence::Ready(self.replicas.len()));
             self.replicas.push(Worker::new(self.setup.cores, self.now));
         }
-        if self.current.len() > replicas {
+        if self.active_replicas.len() > replicas {
             self.scale_down(replicas);
         }
     }
@@ -356,10 +357,13 @@ impl FunctionModel {
         // As a ReplicaSet does: those that are not ready first, then the youngest. Their calls
         // may end.
         let all = &self.replicas;
-        self.current
+        self.active_replicas
             .sort_by(|a, b| all[*b].ready_at.total_cmp(&all[*a].ready_at));
-        for replica in self.current.drain(..self.current.len() - replicas) {
-            self.replicas[replica].is_gone = true;
+        for replica in self
+            .active_replicas
+            .drain(..self.active_replicas.len() - replicas)
+        {
+            self.replicas[replica].is_scaled_down = true;
             if self.replicas[replica].in_flight == 0 {
                 self.replica_seconds += self.now - self.replicas[replica].requested_at;
             }
@@ -383,7 +387,7 @@ impl FunctionModel {
         });
 
         self.dispatch_waiting();
-        if !self.queue.is_empty() && self.current.is_empty() {
+        if !self.queue.is_empty() && self.active_replicas.is_empty() {
             self.scale(1);
         }
     }
@@ -420,7 +424,7 @@ impl FunctionModel {
         self.gateways[call.gateway].waiting -= 1;
         self.gateways[call.gateway].in_flight += 1;
 
-        self.cpu_seconds += self.replicas[worker].work(self.now);
+        self.cpu_seconds += self.replicas[worker].advance_to(self.now);
         self.replicas[worker].in_flight += 1;
         if worker != replica {
             self.replicas[replica].in_flight += 1;
@@ -431,7 +435,7 @@ impl FunctionModel {
         self.replicas[worker].running.push(Timed {
             at,
             order: self.scheduled,
-            what: Running { call, replica },
+            payload: Running { call, replica },
         });
         self.schedule_end(worker);
     }
@@ -448,11 +452,11 @@ impl FunctionModel {
 
     /// Completes the next call of `worker`, which is the call's replica or the shared database.
     fn complete_call(&mut self, worker: usize) {
-        self.cpu_seconds += self.replicas[worker].work(self.now);
+        self.cpu_seconds += self.replicas[worker].advance_to(self.now);
         let Some(finished) = self.replicas[worker].running.pop() else {
             return;
         };
-        let Running { call, replica } = finished.what;
+        let Running { call, replica } = finished.payload;
 
         self.replicas[worker].in_flight -= 1;
         // A call at the database also occupies the replica that waits for it.
@@ -469,7 +473,7 @@ impl FunctionModel {
 
         // A replica that was scaled down runs until its last call has ended.
         let host = &self.replicas[replica];
-        if host.is_gone && host.in_flight == 0 {
+        if host.is_scaled_down && host.in_flight == 0 {
             self.replica_seconds += self.now - host.requested_at;
         }
         self.dispatch_waiting();
@@ -477,7 +481,7 @@ impl FunctionModel {
 
     fn ready(&mut self, replica: usize) {
         let replica = &mut self.replicas[replica];
-        if !replica.is_gone {
+        if !replica.is_scaled_down {
             replica.is_ready = true;
             replica.ready_at = self.now;
             replica.progress_at = self.now;
@@ -490,7 +494,7 @@ impl FunctionModel {
     /// second.
     fn summarize(mut self, end: f64) -> Service {
         let running_seconds = self
-            .current
+            .active_replicas
             .iter()
             .map(|replica| end - self.replicas[*replica].requested_at);
         self.replica_seconds += running_seconds.sum::<f64>();
@@ -500,10 +504,10 @@ impl FunctionModel {
             .extend(self.queue.iter().map(|call| end - call.arrived));
         self.delays.sort_by(f64::total_cmp);
         let calls = self.delays.len();
-        let late = calls - self.delays.partition_point(|delay| *delay <= 1.0);
+        let late_calls = calls - self.delays.partition_point(|delay| *delay <= 1.0);
 
         Service {
-            late: late as f64 / calls.max(1) as f64,
+            late: late_calls as f64 / calls.max(1) as f64,
             p99: self
                 .delays
                 .get(calls * 99 / 100)

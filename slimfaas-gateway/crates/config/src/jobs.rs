@@ -168,6 +168,7 @@ pub fn parse(text: &str) -> Result<(JobsConfiguration, Vec<Problem>), JobsConfig
 
     // The entry `Default` is not a job, but supplies the defaults of all jobs.
     let mut defaults = document.legacy_defaults()?;
+    // Jobs may be defined in either of two sections.
     let mut entries = by_lower_case_name(document.jobs.into_iter().chain(document.configurations))?;
     if let Some(entry) = entries.remove(DEFAULT_JOB) {
         defaults = entry.into_spec(DEFAULT_JOB, defaults, &mut warnings)?;

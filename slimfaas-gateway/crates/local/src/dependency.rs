@@ -20,7 +20,7 @@ use crate::expand::Placeholders;
 use crate::manifest::{ProcessEntry, ProcessPort, ProcessRestart};
 use crate::output::OutputSource;
 use crate::ports::PortLease;
-use crate::process::{ChildProcess, SHUTDOWN_TIMEOUT, restart_backoff, status_text};
+use crate::process::{ChildProcess, restart_backoff, status_text};
 use crate::supervisor::LocalOrchestrator;
 
 /// A database may take long to recover, and is not restarted meanwhile.
@@ -135,10 +135,10 @@ impl DependencyTask {
             // An exit after a request to stop is not a crash.
             biased;
             () = self.stopped() => {
-                process.end(None, SHUTDOWN_TIMEOUT).await;
+                process.terminate().await;
                 return DependencyEnd::Stopped;
             }
-            outcome = process.ended() => outcome,
+            outcome = process.wait() => outcome,
             never = self.watch_readiness(port) => match never {},
         };
 

@@ -24,7 +24,7 @@ use tokio::time::sleep;
 use crate::expand::Placeholders;
 use crate::jobs::LocalRun;
 use crate::manifest::{JobEntry, Launch};
-use crate::process::{ChildProcess, NOT_STARTED, SHUTDOWN_TIMEOUT};
+use crate::process::{ChildProcess, NOT_STARTED};
 use crate::supervisor::LocalOrchestrator;
 
 /// Delays between the attempts of a run. Kubernetes begins with ten seconds.
@@ -185,10 +185,10 @@ async fn run_attempt(
         // A requested end takes precedence over the exit that it may have caused.
         biased;
         () = run.stopped() => {
-            process.end(None, SHUTDOWN_TIMEOUT).await;
+            process.terminate().await;
             return Err(RunAttemptError::Stopped);
         }
-        status = process.ended() => status.map_err(RunAttemptError::Wait)?,
+        status = process.wait() => status.map_err(RunAttemptError::Wait)?,
     };
 
     match status.code() {

@@ -241,7 +241,8 @@ pub fn parse(
 }
 
 /// Merges the YAML `sources` in order, expands their variables, and reads the manifest from the
-/// result. The first of the `variables` that defines a name wins.
+/// result. The first of the `variables` that defines a name wins. A source is `None` if its file
+/// was unreadable. Returns the manifest with its warnings, or the problems that invalidate it.
 fn combine(
     sources: &[Option<String>],
     variables: &[&BTreeMap<String, String>],

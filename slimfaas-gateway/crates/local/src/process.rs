@@ -38,7 +38,7 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The exit code of a command that cannot be started, as in shells.
 pub(crate) const NOT_STARTED: i32 = 127;
 
-/// Describes the result of [`ChildProcess::ended`].
+/// Describes the result of [`ChildProcess::wait`].
 pub(crate) fn status_text(outcome: &io::Result<ExitStatus>) -> String {
     match outcome {
         Ok(status) => status.to_string(),
@@ -74,7 +74,7 @@ pub(crate) struct ChildProcess {
     state: Arc<StateDirectory>,
     output: JoinSet<()>,
     /// The process has ended, and its group was killed.
-    is_over: bool,
+    has_exited: bool,
     _registration: Registration,
 }
 
@@ -157,7 +157,7 @@ impl Launcher {
             group,
             state: Arc::clone(&self.state),
             output: output_tasks,
-            is_over: false,
+            has_exited: false,
             _registration: self.callers.register(group, caller),
         })
     }
@@ -214,11 +214,11 @@ impl ChildProcess {
     }
 
     /// Waits for the end of the process, then kills the rest of its group.
-    pub(crate) async fn ended(&mut self) -> io::Result<ExitStatus> {
+    pub(crate) async fn wait(&mut self) -> io::Result<ExitStatus> {
         let status = self.child.wait().await;
         // Immediately, since the id of an empty group can be reused.
         self.kill_group();
-        self.is_over = true;
+        self.has_exited = true;
 
         let pumps = async { while self.output.join_next().await.is_some() {} };
         let _ = timeout(OUTPUT_TIMEOUT, pumps).await;
@@ -226,7 +226,7 @@ impl ChildProcess {
     }
 
     /// Sends the request, then SIGTERM, and SIGKILL after `limit`.
-    pub(crate) async fn end(mut self, request: Option<ShutdownRequest>, limit: Duration) {
+    pub(crate) async fn shut_down(mut self, request: Option<ShutdownRequest>, limit: Duration) {
         let graceful = timeout(limit, self.end_gracefully(request)).await;
         if graceful.is_err() {
             tracing::warn!(
@@ -236,7 +236,12 @@ impl ChildProcess {
             self.kill_group();
         }
 
-        let _ = self.ended().await;
+        let _ = self.wait().await;
+    }
+
+    /// Shuts the process down by signal, within the default timeout.
+    pub(crate) async fn terminate(self) {
+        self.shut_down(None, SHUTDOWN_TIMEOUT).await;
     }
 
     async fn end_gracefully(&mut self, request: Option<ShutdownRequest>) {
@@ -259,7 +264,7 @@ impl ChildProcess {
 
 impl Drop for ChildProcess {
     fn drop(&mut self) {
-        if !self.is_over {
+        if !self.has_exited {
             self.kill_group();
         }
         self.state.forget(self.group);

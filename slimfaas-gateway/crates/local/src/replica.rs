@@ -19,9 +19,7 @@ use crate::expand::Placeholders;
 use crate::function::Replica;
 use crate::manifest::{FunctionRuntime, Launch};
 use crate::ports::PortLease;
-use crate::process::{
-    ChildProcess, NOT_STARTED, SHUTDOWN_TIMEOUT, ShutdownRequest, restart_backoff, status_text,
-};
+use crate::process::{ChildProcess, NOT_STARTED, ShutdownRequest, restart_backoff, status_text};
 use crate::readiness::{ReplicaProber, ipv4_loopback};
 use crate::supervisor::LocalOrchestrator;
 
@@ -108,7 +106,7 @@ impl ReplicaTask<'_> {
                 self.stop(process, prober.address(port)).await;
                 ReplicaEnd::Stopped
             }
-            outcome = process.ended() => self.report_crash(&outcome, began.elapsed()),
+            outcome = process.wait() => self.report_crash(&outcome, began.elapsed()),
             Err(error) = prober.watch_process(pid, port) => {
                 self.stop_unready(process, error).await
             }
@@ -185,7 +183,7 @@ impl ReplicaTask<'_> {
 
         let reason = format!("its process did not become ready: {error}");
         self.orchestrator.set_failed(self.replica, &reason);
-        process.end(None, SHUTDOWN_TIMEOUT).await;
+        process.terminate().await;
 
         // A slow start must not reset the backoff.
         let uptime = Duration::ZERO;
@@ -195,7 +193,7 @@ impl ReplicaTask<'_> {
     /// Drains the replica, and then ends its process unless that has exited meanwhile.
     async fn stop(&self, mut process: ChildProcess, address: Address) {
         tokio::select! {
-            _ = process.ended() => {}
+            _ = process.wait() => {}
             () = self.drain() => self.shut_down(process, address).await,
         }
         tracing::info!(pod = %self.replica.pod, "process stopped");
@@ -215,9 +213,9 @@ impl ReplicaTask<'_> {
             Some(shutdown) => {
                 let path = self.placeholders(address.port()).fill(&shutdown.path);
                 let request = ShutdownRequest { address, path };
-                process.end(Some(request), shutdown.timeout).await;
+                process.shut_down(Some(request), shutdown.timeout).await;
             }
-            None => process.end(None, SHUTDOWN_TIMEOUT).await,
+            None => process.terminate().await,
         }
     }
 }

@@ -62,7 +62,7 @@ pub struct LocalOrchestrator {
     pub(crate) start_receiver: Mutex<Option<mpsc::UnboundedReceiver<Replica>>>,
     pub(crate) local_jobs: LocalJobs,
     /// Counter that changes with the results of `dependency_ready`.
-    dependencies: watch::Sender<u64>,
+    dependency_generation: watch::Sender<u64>,
 }
 
 /// A terminating replica that has not been told to stop yet.
@@ -73,7 +73,8 @@ struct PendingDrain {
 }
 
 impl LocalOrchestrator {
-    /// Writes every function into `registry`, with `ReplicasMin` replicas.
+    /// Creates the orchestrator, and registers every function of `manifest`, with `ReplicasMin`
+    /// replicas.
     pub fn new(
         manifest: Manifest,
         state: StateDirectory,
@@ -85,9 +86,13 @@ impl LocalOrchestrator {
         let orchestrator = Arc::new(Self {
             namespace: namespace.into(),
             registry,
+
+            // The state of functions and dependencies.
             functions: Mutex::default(),
             ready_processes: Mutex::default(),
             process_failures: Mutex::default(),
+
+            // Resources for starting processes.
             ports: Ports::new(manifest.process_ports.clone()),
             reserved_ports: Mutex::default(),
             launcher: Launcher::new(options.wrapper, state),
@@ -95,7 +100,9 @@ impl LocalOrchestrator {
             start_sender,
             start_receiver: Mutex::new(Some(start_receiver)),
             local_jobs: LocalJobs::new(),
-            dependencies: watch::Sender::new(0),
+
+            // Change notifications.
+            dependency_generation: watch::Sender::new(0),
             manifest: watch::Sender::new(Arc::new(manifest.clone())),
             reload: options.reload,
         });
@@ -215,7 +222,7 @@ impl LocalOrchestrator {
     /// Subscribes to a counter that changes whenever the result of `dependency_ready` may have
     /// changed.
     pub fn dependency_changes(&self) -> watch::Receiver<u64> {
-        self.dependencies.subscribe()
+        self.dependency_generation.subscribe()
     }
 
     pub(crate) fn stop_replicas(&self) {
@@ -381,7 +388,8 @@ impl LocalOrchestrator {
     }
 
     fn announce_dependency_change(&self) {
-        self.dependencies.send_modify(|generation| *generation += 1);
+        self.dependency_generation
+            .send_modify(|generation| *generation += 1);
     }
 
     fn find_output(

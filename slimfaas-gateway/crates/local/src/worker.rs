@@ -25,6 +25,10 @@ struct RunningProcess {
 }
 
 impl RunningProcess {
+    fn request_stop(&self) {
+        self.stop.send_replace(true);
+    }
+
     fn is_active(&self) -> bool {
         !*self.stop.borrow()
     }
@@ -60,8 +64,8 @@ impl LocalOrchestrator {
         stop: impl Future<Output = ()>,
         tasks: &mut JoinSet<()>,
     ) {
-        let mut replicas = take_queue(&self.start_receiver);
-        let mut runs = take_queue(&self.local_jobs.start_receiver);
+        let mut replica_queue = take_queue(&self.start_receiver);
+        let mut job_queue = take_queue(&self.local_jobs.start_receiver);
         let mut processes = BTreeMap::new();
 
         // The first manifest starts its processes like a changed one.
@@ -77,10 +81,10 @@ impl LocalOrchestrator {
                 () = &mut stop => break,
                 Ok(()) = manifest.changed() => self.reconcile_processes(&mut processes, tasks),
                 never = &mut reloading => match never {},
-                Some(replica) = replicas.recv() => {
+                Some(replica) = replica_queue.recv() => {
                     tasks.spawn(replica::run(Arc::clone(self), replica));
                 }
-                Some(run) = runs.recv() => {
+                Some(run) = job_queue.recv() => {
                     tasks.spawn(job_runner::run(Arc::clone(self), run));
                 }
                 Some(result) = tasks.join_next() => log_panic(result),
@@ -88,29 +92,29 @@ impl LocalOrchestrator {
         }
 
         // A replica's task removes its pod. Queued replicas will get no task, so it is done here.
-        replicas.close();
-        while let Ok(replica) = replicas.try_recv() {
+        replica_queue.close();
+        while let Ok(replica) = replica_queue.try_recv() {
             self.remove_pod(&replica);
         }
     }
 
-    /// Starts, restarts and stops the entries of `processes` to match the manifest.
+    /// Starts, restarts and stops the `running` processes to match the manifest.
     fn reconcile_processes(
         self: &Arc<Self>,
-        processes: &mut BTreeMap<String, RunningProcess>,
+        running: &mut BTreeMap<String, RunningProcess>,
         tasks: &mut JoinSet<()>,
     ) {
         let manifest = self.manifest();
         // Stop the processes whose entry was changed or removed.
-        for (name, process) in processes.iter() {
+        for (name, process) in running.iter() {
             if manifest.processes.get(name) != Some(&process.entry) {
-                process.stop.send_replace(true);
+                process.request_stop();
             }
         }
 
         // Start the new entries, and the changed ones that were stopped above.
         for (name, entry) in &manifest.processes {
-            if processes.get(name).is_some_and(RunningProcess::is_active) {
+            if running.get(name).is_some_and(RunningProcess::is_active) {
                 continue;
             }
 
@@ -119,7 +123,7 @@ impl LocalOrchestrator {
                 entry: entry.clone(),
                 stop,
             };
-            let predecessor = processes.insert(name.clone(), process);
+            let predecessor = running.insert(name.clone(), process);
 
             let task = DependencyTask {
                 orchestrator: Arc::clone(self),
@@ -127,13 +131,7 @@ impl LocalOrchestrator {
                 entry: entry.clone(),
                 stopping,
             };
-            tasks.spawn(async move {
-                // The former process may hold the same port and files until its task has ended.
-                if let Some(predecessor) = predecessor {
-                    predecessor.stop.closed().await;
-                }
-                task.run().await;
-            });
+            tasks.spawn(run_after(predecessor, task));
         }
     }
 
@@ -146,6 +144,15 @@ impl LocalOrchestrator {
         }
         longest + STOP_MARGIN
     }
+}
+
+/// Runs `task` once its predecessor, which may hold the same port and files, has ended.
+async fn run_after(predecessor: Option<RunningProcess>, task: DependencyTask) {
+    if let Some(predecessor) = predecessor {
+        // The predecessor's task drops the receiver when it ends.
+        predecessor.stop.closed().await;
+    }
+    task.run().await;
 }
 
 fn take_queue<T>(slot: &Mutex<Option<mpsc::UnboundedReceiver<T>>>) -> mpsc::UnboundedReceiver<T> {

@@ -64,7 +64,7 @@ pub struct FrozenPods {
     /// Ready pods that no agent has reported within [`REPORT_GRACE`].
     pub unreported: u32,
     /// Ready pods that are too new for a report.
-    pub awaited: u32,
+    pub in_grace_period: u32,
     /// Reason why ready pods cannot be frozen.
     pub obstacle: Option<String>,
 }

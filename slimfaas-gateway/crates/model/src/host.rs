@@ -48,12 +48,12 @@ impl<'a> Host<'a> {
         } else {
             scan_name(text.as_bytes())?
         };
-        let (name, port) = text.split_at(scan.length);
+        let (name, port_suffix) = text.split_at(scan.length);
 
         // An empty port is valid. The first digit is checked because `parse` would accept a `+`.
-        let port = match port.as_bytes() {
+        let port = match port_suffix.as_bytes() {
             [] | [b':'] => None,
-            [b':', b'0'..=b'9', ..] => Some(port[1..].parse().ok()?),
+            [b':', b'0'..=b'9', ..] => Some(port_suffix[1..].parse().ok()?),
             _ => return None,
         };
 

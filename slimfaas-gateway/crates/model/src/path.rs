@@ -26,7 +26,7 @@ impl PathPrefix {
     /// Parses a prefix, with or without the leading slash. The empty prefix and `/` cover every
     /// path.
     pub fn new(text: &str) -> Self {
-        let names = resolve(&String::from_utf8_lossy(&decode(text)));
+        let names = resolve(&String::from_utf8_lossy(&decode_repeatedly(text)));
         let has_trailing_slash = text.ends_with('/') && !names.is_empty();
         Self {
             text: resolve(text),
@@ -107,7 +107,7 @@ impl<'a> RequestPath<'a> {
 /// Plain paths do not.
 pub fn climbs_above(root: usize, path: &str) -> bool {
     let mut depth = 0;
-    for segment in decode(path).split(|byte| *byte == b'/') {
+    for segment in decode_repeatedly(path).split(|byte| *byte == b'/') {
         for (index, part) in segment.split(|byte| *byte == b'\\').enumerate() {
             match without_parameters(part) {
                 b".." if depth <= root => return true,
@@ -148,9 +148,9 @@ fn without_parameters(segment: &[u8]) -> &[u8] {
 /// empty segments and parameters. Returns `None` if servers could resolve the path in different
 /// ways, in which case every private prefix covers it.
 fn normalize(path: &str) -> Option<String> {
-    // Servers differ in how they treat invalid encodings.
+    // The strict decoder only validates: servers differ in how they treat invalid encodings.
     percent::decode(path)?;
-    let decoded = decode(path);
+    let decoded = decode_repeatedly(path);
 
     // Some servers take what follows two slashes for a host (RFC 3986, section 4.2).
     if matches!(*decoded, [_, b'/' | b'\\', ..]) {
@@ -183,7 +183,7 @@ fn normalize(path: &str) -> Option<String> {
 /// Decodes until no percent-encoding is left, in one pass: `%252e` is a dot. An encoded slash
 /// becomes a backslash: only some servers treat either as a separator. Tabs and line breaks are
 /// dropped, as browsers and Node do.
-fn decode(path: &str) -> Vec<u8> {
+fn decode_repeatedly(path: &str) -> Vec<u8> {
     let mut decoded = Vec::with_capacity(path.len());
     for byte in path.bytes() {
         decoded.push(byte);

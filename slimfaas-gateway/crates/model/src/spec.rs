@@ -234,16 +234,24 @@ impl Default for FunctionSpec {
     /// Returns the defaults of SlimFaas (.NET).
     fn default() -> Self {
         Self {
+            // Scaling.
             replicas_min: 0,
             replicas_at_start: 1,
+            concurrency: ConcurrencyLimits::default(),
+            schedule: None,
+            scale: None,
+            metrics: PodMetrics::default(),
+
+            // Sleeping and waking.
             idle_timeout: Duration::from_secs(300),
             freeze_for: None,
             releases_requests: false,
-            concurrency: ConcurrencyLimits::default(),
             wakes_with_any: false,
+            wakes_on_service: false,
+            passive_callers: Vec::new(),
             depends_on: Vec::new(),
-            subscribe_events: Vec::new(),
-            wake_on_event: false,
+
+            // Access control.
             default_visibility: Visibility::Public,
             path_rules: Vec::new(),
             excluded_callers: BTreeSet::new(),
@@ -251,21 +259,22 @@ impl Default for FunctionSpec {
             direct_access: DirectAccess::ByVisibility,
             open_ports: Vec::new(),
             allowed_callers: Vec::new(),
+
+            // Calls and events.
             sync_calls: CallPolicy::sync_default(),
             async_calls: CallPolicy::queued_default(),
             publish_calls: CallPolicy::queued_default(),
-            schedule: None,
-            scale: None,
-            metrics: PodMetrics::default(),
+            durable: DurableSpec::default(),
+            subscribe_events: Vec::new(),
+            wake_on_event: false,
+
+            // Protocols.
             protocol: UpstreamProtocol::Http1,
             is_tcp: false,
-            wakes_on_service: false,
-            passive_callers: Vec::new(),
             closes_after_body: false,
             upgrade_protocols: Vec::new(),
             api_document: ApiDocumentPath::Usual,
             web: WebSpec::default(),
-            durable: DurableSpec::default(),
         }
     }
 }

@@ -83,7 +83,9 @@ impl ClosingOutcome {
 
 /// The leader's state for one function. A new leader derives it from the EndpointSlice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Switch(SwitchPhase);
+pub struct Switch {
+    phase: SwitchPhase,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SwitchPhase {
@@ -110,16 +112,17 @@ struct Closing {
 impl Switch {
     /// Continues from a recorded mode. A former leader may have stopped the pods of a closing.
     pub fn resume(mode: SliceMode, now: Duration) -> Self {
-        Self(match mode {
+        let phase = match mode {
             SliceMode::Standby => SwitchPhase::Direct,
             SliceMode::Active => SwitchPhase::Active { ready_since: None },
             SliceMode::Closing(id) => SwitchPhase::Leaving { id, since: now },
-        })
+        };
+        Self { phase }
     }
 
     /// Returns the mode that the EndpointSlices should have.
     pub fn mode(self) -> SliceMode {
-        match self.0 {
+        match self.phase {
             SwitchPhase::Direct => SliceMode::Standby,
             SwitchPhase::Closing(Closing { id, .. }) | SwitchPhase::Leaving { id, .. } => {
                 SliceMode::Closing(id)
@@ -131,7 +134,7 @@ impl Switch {
     /// Returns whether only a change of the pods, or a request to stop them, can change the mode.
     pub fn is_at_rest(self) -> bool {
         matches!(
-            self.0,
+            self.phase,
             SwitchPhase::Direct | SwitchPhase::Active { ready_since: None }
         )
     }
@@ -139,10 +142,10 @@ impl Switch {
     /// Advances the state, and returns the answer to [`SwitchInput::stop`] once there is one. After
     /// any answer but [`ClosingOutcome::Done`], the next input must not have that request.
     pub fn step(&mut self, input: &SwitchInput) -> Option<ClosingOutcome> {
-        match self.0 {
+        match self.phase {
             SwitchPhase::Closing(closing) => self.step_closing(closing, input),
             phase => {
-                self.0 = phase.next(input);
+                self.phase = phase.next(input);
                 None
             }
         }
@@ -157,19 +160,13 @@ impl Switch {
     ) -> Option<ClosingOutcome> {
         // The scaler has withdrawn its request to stop the pods, so it expects no outcome.
         if input.stop != Some(closing.id) {
-            self.0 = closing.abort(input);
+            self.phase = closing.abort(input);
             return None;
         }
 
-        // The settle time starts again whenever an agent stops confirming.
-        if input.reported_at.is_none() {
-            closing.confirmed_at = None;
-        } else if closing.confirmed_at.is_none() {
-            closing.confirmed_at = Some(input.now);
-        }
-
+        closing.record_confirmation(input);
         let outcome = closing.outcome(input);
-        self.0 = match outcome {
+        self.phase = match outcome {
             None => SwitchPhase::Closing(closing),
             Some(ClosingOutcome::Done) => SwitchPhase::Leaving {
                 id: closing.id,
@@ -246,6 +243,16 @@ impl SwitchPhase {
 }
 
 impl Closing {
+    /// Tracks since when all agents confirm the redirect.
+    fn record_confirmation(&mut self, input: &SwitchInput) {
+        // The settle time starts again whenever an agent stops confirming.
+        if input.reported_at.is_none() {
+            self.confirmed_at = None;
+        } else if self.confirmed_at.is_none() {
+            self.confirmed_at = Some(input.now);
+        }
+    }
+
     /// Returns how the closing has ended, or `None` while it goes on.
     fn outcome(self, input: &SwitchInput) -> Option<ClosingOutcome> {
         let has_settled = match (self.confirmed_at, input.reported_at) {

@@ -127,24 +127,22 @@ pub async fn wait_ready(
     policy: StartPolicy,
 ) -> Result<(), NeverReady> {
     let begin = clock::now();
-    let connect_timeout = START_CONNECT_TIMEOUT.min(policy.answer_timeout);
+    let response_timeout = policy.answer_timeout;
+    let connect_timeout = START_CONNECT_TIMEOUT.min(response_timeout);
 
-    let mut last = Unhealthy::Timeout;
-    let attempts = async {
-        loop {
-            match attempt(address, probe, connect_timeout, policy.answer_timeout).await {
-                Ok(()) => return,
-                Err(error) => last = error,
-            }
+    let mut last_error = Unhealthy::Timeout;
+    let probe_until_ready = async {
+        while let Err(error) = attempt(address, probe, connect_timeout, response_timeout).await {
+            last_error = error;
             sleep(probe_interval(begin.elapsed())).await;
         }
     };
 
-    match timeout(policy.startup_timeout, attempts).await {
+    match timeout(policy.startup_timeout, probe_until_ready).await {
         Ok(()) => Ok(()),
         Err(_elapsed) => Err(NeverReady {
             startup_timeout: policy.startup_timeout,
-            last,
+            last: last_error,
         }),
     }
 }
@@ -162,13 +160,13 @@ fn probe_interval(elapsed: Duration) -> Duration {
     })
 }
 
-/// Checks a ready pod every period. Calls `changed(false)` after three failures in a row, and
-/// `changed(true)` at the next success.
+/// Checks a ready pod every period. Calls `set_healthy(false)` after three failures in a row, and
+/// `set_healthy(true)` at the next success.
 pub async fn watch_health(
     address: &Address,
     probe: &Probe,
     policy: HealthPolicy,
-    mut changed: impl FnMut(bool),
+    mut set_healthy: impl FnMut(bool),
 ) -> Infallible {
     let mut failures = 0_u32;
     loop {
@@ -177,7 +175,7 @@ pub async fn watch_health(
         match check(address, probe, policy.timeout).await {
             Ok(()) => {
                 if failures >= FAILURES_MAX {
-                    changed(true);
+                    set_healthy(true);
                 }
                 failures = 0;
             }
@@ -185,7 +183,7 @@ pub async fn watch_health(
                 failures = failures.saturating_add(1);
                 tracing::debug!(%address, failures, %error, "health check failed");
                 if failures == FAILURES_MAX {
-                    changed(false);
+                    set_healthy(false);
                 }
             }
         }
@@ -208,7 +206,7 @@ async fn attempt(
     address: &Address,
     probe: &Probe,
     connect_timeout: Duration,
-    answer_timeout: Duration,
+    response_timeout: Duration,
 ) -> Result<(), Unhealthy> {
     let stream = net::connect(address, connect_timeout)
         .await
@@ -217,10 +215,11 @@ async fn attempt(
     let (path, protocol, headers) = match probe {
         Probe::Http { path, protocol } => (path, *protocol, LOCAL_HEADERS),
         Probe::HttpSuccess(path) => (path, UpstreamProtocol::Http1, KUBELET_HEADERS),
+        // A TCP probe only needs the connection to succeed.
         Probe::Tcp => return Ok(()),
     };
     let request = get_request(address, path, protocol, headers)?;
-    let status = timeout(answer_timeout, send(stream, protocol, request))
+    let status = timeout(response_timeout, send(stream, protocol, request))
         .await
         .unwrap_or(Err(Unhealthy::Timeout))?;
 

@@ -100,7 +100,8 @@ impl FunctionPermits {
         self.queue.notify_head();
     }
 
-    /// Counts a request against one limit, and returns false if no permit is free.
+    /// Takes one of `permits`, and returns false if none is available. `limit` only says whether
+    /// there is a limit: this gateway's share of it is `permits.usable()`.
     fn try_acquire_one(&self, permits: &Permits, limit: Option<u32>) -> bool {
         // The request counts even without a limit, because one may be set while it is in flight.
         if limit.is_none() {

@@ -26,7 +26,7 @@ pub struct Freezing {
     changed: Notify,
     pods: Mutex<BTreeMap<Arc<str>, FreezeReport>>,
     /// Pods without a report, and since when.
-    silent: Mutex<BTreeMap<Arc<str>, Tick>>,
+    unreported_since: Mutex<BTreeMap<Arc<str>, Tick>>,
 }
 
 struct FreezeReport {
@@ -140,18 +140,18 @@ impl Freezing {
     }
 
     /// Summarizes the reports on the ready pods among `pods`. Also tracks since when each pod has
-    /// had no current report: it counts as awaited for [`REPORT_GRACE`], and then as unreported.
+    /// had no current report: it counts as unreported only after [`REPORT_GRACE`].
     pub fn read(&self, pods: &[Pod], now: Tick) -> FrozenPods {
         let reports = self.pods.lock();
-        let mut silent = self.silent.lock();
-        silent.retain(|name, _| pods.iter().any(|pod| pod.name == *name));
+        let mut unreported_since = self.unreported_since.lock();
+        unreported_since.retain(|name, _| pods.iter().any(|pod| pod.name == *name));
 
         let mut summary = FrozenPods::default();
         for pod in pods.iter().filter(|pod| pod.is_ready()) {
             if let Some(report) = reports.get(&pod.name)
                 && report.is_current(now)
             {
-                silent.remove(&pod.name);
+                unreported_since.remove(&pod.name);
                 match &report.state {
                     FreezeState::Unfit(reason) => summary.obstacle = Some(reason.clone()),
                     state if state.is_frozen() => summary.frozen += 1,
@@ -161,9 +161,9 @@ impl Freezing {
             }
 
             // The agent's grace period starts when a report is first missed.
-            let silent_since = *silent.entry(Arc::clone(&pod.name)).or_insert(now);
-            if silent_since.until(now) < REPORT_GRACE {
-                summary.awaited += 1;
+            let since = *unreported_since.entry(Arc::clone(&pod.name)).or_insert(now);
+            if since.until(now) < REPORT_GRACE {
+                summary.in_grace_period += 1;
             } else {
                 summary.unreported += 1;
             }
@@ -213,11 +213,11 @@ mod tests {
         };
 
         assert!(freezing.report("a", FreezeState::Frozen, Tick(1000)));
-        let awaited = FrozenPods {
-            awaited: 1,
+        let in_grace_period = FrozenPods {
+            in_grace_period: 1,
             ..one_frozen.clone()
         };
-        assert_eq!(freezing.read(&pods, Tick(1000)), awaited);
+        assert_eq!(freezing.read(&pods, Tick(1000)), in_grace_period);
 
         // The agent of b has had the time to report it.
         let unreported = FrozenPods {
@@ -248,7 +248,7 @@ mod tests {
         };
         assert_eq!(freezing.read(&pods, Tick(5000)), unfit);
 
-        assert_eq!(freezing.read(&pods, Tick(70_000)).awaited, 2);
+        assert_eq!(freezing.read(&pods, Tick(70_000)).in_grace_period, 2);
         assert_eq!(freezing.read(&pods, Tick(80_000)).unreported, 2);
     }
 }

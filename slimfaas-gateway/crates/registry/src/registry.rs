@@ -349,8 +349,8 @@ impl Entries {
         }
     }
 
-    /// Assigns the listed host names in `view`. Rebuilds the functions whose problems change, and
-    /// returns their ids.
+    /// Assigns each host name to one of the functions that claim it. Rebuilds the functions whose
+    /// host conflicts change, adds them to `view` and `change`, and returns their ids.
     fn assign_hosts(&mut self, view: &mut View, change: &mut ViewChange) -> Vec<FunctionId> {
         let claims = self
             .claimants
@@ -364,7 +364,7 @@ impl Entries {
         });
         view.host_owners = Arc::new(assignment.owners);
 
-        let mut rebuilt = Vec::new();
+        let mut rebuilt_ids = Vec::new();
         for id in &self.claimants {
             let problems = assignment.problems.remove(id).unwrap_or_default();
             if let Some(entry) = self.functions.get_mut(id)
@@ -374,14 +374,14 @@ impl Entries {
                 let function = Arc::new(entry.build_function(&mut change.retired));
                 view.insert(&function);
                 change.updated.push(function);
-                rebuilt.push(id.clone());
+                rebuilt_ids.push(id.clone());
             }
         }
 
         // Former claimants were kept until here, so that their problems are cleared.
         self.claimants
             .retain(|id| self.functions.get(id).is_some_and(Entry::lists_hosts));
-        rebuilt
+        rebuilt_ids
     }
 
     fn record_history(&mut self, change: &ViewChange) {

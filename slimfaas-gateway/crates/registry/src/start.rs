@@ -96,32 +96,42 @@ impl StartTrace {
     /// Breaks down the wait of a request that arrived at `began` and got a replica at `now`. Phases
     /// that ended before `began` count as zero.
     pub fn receipt(&self, began: Instant, now: Instant) -> ColdStart {
-        let marks = *self.marks.lock();
-        let mut phases = [Duration::ZERO; PHASES];
-        let mut reached = began;
-        for (phase, mark) in phases.iter_mut().zip(marks) {
-            // The time of a phase that was not observed is attributed to the next one.
-            let end = mark.unwrap_or(reached).min(now).max(reached);
-            *phase = end.duration_since(reached);
-            reached = end;
-        }
-        let [decision, scale, scheduled, started, listening] = phases;
-        let forwarded = now.saturating_duration_since(reached);
+        let mut wait = self.wait_by_phase(began, now);
 
         // A dependency delays either the scale request or the forwarding.
-        let blocked_before = self.blocked_within(began, decision);
-        let blocked_after = self.blocked_within(reached, forwarded);
+        let blocked_decision = self.blocked_within(began, wait.decision);
+        let blocked_forwarding = self.blocked_within(now - wait.forwarded, wait.forwarded);
 
-        // The order is that of `ColdStart::PARTS`.
-        ColdStart([
-            decision - blocked_before,
-            blocked_before + blocked_after,
-            scale,
-            scheduled,
-            started,
-            listening,
-            forwarded - blocked_after,
-        ])
+        wait.decision -= blocked_decision;
+        wait.forwarded -= blocked_forwarding;
+        wait.dependencies = blocked_decision + blocked_forwarding;
+        wait.into()
+    }
+
+    /// Splits the time from `began` to `now` at the recorded phases, without regard to
+    /// dependencies.
+    fn wait_by_phase(&self, began: Instant, now: Instant) -> WaitByPhase {
+        let marks = *self.marks.lock();
+        // The time of a phase that was not observed is attributed to the next one.
+        let end_of = |phase: StartPhase, start: Instant| {
+            marks[phase as usize].unwrap_or(start).min(now).max(start)
+        };
+
+        let requested_at = end_of(StartPhase::Requested, began);
+        let accepted_at = end_of(StartPhase::Accepted, requested_at);
+        let scheduled_at = end_of(StartPhase::Scheduled, accepted_at);
+        let started_at = end_of(StartPhase::Started, scheduled_at);
+        let listening_at = end_of(StartPhase::Listening, started_at);
+
+        WaitByPhase {
+            decision: requested_at.duration_since(began),
+            dependencies: Duration::ZERO,
+            scale: accepted_at.duration_since(requested_at),
+            scheduled: scheduled_at.duration_since(accepted_at),
+            started: started_at.duration_since(scheduled_at),
+            listening: listening_at.duration_since(started_at),
+            forwarded: now.saturating_duration_since(listening_at),
+        }
     }
 
     /// Returns for how much of a past interval requests waited for a dependency.
@@ -219,6 +229,31 @@ impl StartReceipt {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(from = "Vec<Duration>")]
 pub struct ColdStart([Duration; PHASES + 2]);
+
+/// The durations of [`ColdStart::PARTS`], by name.
+struct WaitByPhase {
+    decision: Duration,
+    dependencies: Duration,
+    scale: Duration,
+    scheduled: Duration,
+    started: Duration,
+    listening: Duration,
+    forwarded: Duration,
+}
+
+impl From<WaitByPhase> for ColdStart {
+    fn from(wait: WaitByPhase) -> Self {
+        Self([
+            wait.decision,
+            wait.dependencies,
+            wait.scale,
+            wait.scheduled,
+            wait.started,
+            wait.listening,
+            wait.forwarded,
+        ])
+    }
+}
 
 impl From<Vec<Duration>> for ColdStart {
     /// Also reads the histories of releases without the phase `dependencies`.

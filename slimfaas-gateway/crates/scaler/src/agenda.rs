@@ -32,7 +32,7 @@ pub(crate) struct ScaleAgenda {
     /// Functions that a call of any function would wake, by themselves or because of a dependent.
     asleep_until_any: BTreeSet<FunctionId>,
     /// Functions with dependencies that may be frozen, or whose thaw waits for a dependency.
-    frozen: BTreeSet<FunctionId>,
+    frozen_dependents: BTreeSet<FunctionId>,
 }
 
 #[derive(Default)]
@@ -115,7 +115,7 @@ impl ScaleAgenda {
         self.graph.remove(id);
         self.functions.by_id.remove(id);
         self.asleep_until_any.remove(id);
-        self.frozen.remove(id);
+        self.frozen_dependents.remove(id);
     }
 
     /// Describes the dependency cycles that contain one of `ids`.
@@ -141,7 +141,7 @@ impl ScaleAgenda {
     /// Decides for frozen functions in the next pass, because a workload that they depend on may
     /// have changed.
     pub(crate) fn recheck_frozen(&mut self) {
-        self.due.extend(self.frozen.iter().cloned());
+        self.due.extend(self.frozen_dependents.iter().cloned());
     }
 
     pub(crate) fn recheck_all(&mut self) {
@@ -245,7 +245,7 @@ impl ScaleAgenda {
 
         if function.spec.depends_on.is_empty() {
             // The set lists only functions whose thaw may have to wait for a dependency.
-            self.frozen.remove(id);
+            self.frozen_dependents.remove(id);
         } else {
             decide::recheck_on_own_activity(&input, &mut decision);
             self.hold_for_dependencies(id, &input, &mut decision, tick, orchestrator);
@@ -253,7 +253,8 @@ impl ScaleAgenda {
         Some((function, decision))
     }
 
-    /// Lets the requests of a function with replicas wait for a direct or transitive dependency.
+    /// Amends `decision` to hold the requests of a function with replicas while a direct or
+    /// transitive dependency is unavailable.
     ///
     /// A thaw waits for all dependencies, as a start does. A running function waits only for those
     /// that were scaled to zero: it may be able to answer during an outage of a dependency.
@@ -265,10 +266,10 @@ impl ScaleAgenda {
         now: Tick,
         orchestrator: &dyn Orchestrator,
     ) {
-        let was_frozen = self.frozen.remove(id);
+        let was_frozen = self.frozen_dependents.contains(id);
         let is_frozen = may_be_frozen(input, decision);
 
-        let dependency = if input.replicas_requested == 0 {
+        let blocking_dependency = if input.replicas_requested == 0 {
             // Without replicas, requests wait anyway, and `decide` postpones the start.
             None
         } else if was_frozen || is_frozen {
@@ -276,16 +277,18 @@ impl ScaleAgenda {
         } else {
             self.sleeping_dependency(id, now)
         };
-        decision.holds_requests = dependency.is_some();
+        decision.holds_requests = blocking_dependency.is_some();
 
         // The function counts as frozen until all dependencies of its thaw are ready.
         let is_thaw_delayed = was_frozen && decision.holds_requests;
         if is_frozen || is_thaw_delayed {
-            self.frozen.insert(id.clone());
+            self.frozen_dependents.insert(id.clone());
+        } else {
+            self.frozen_dependents.remove(id);
         }
 
         // The dependency is polled and reported only while it delays a request.
-        if let Some(dependency) = dependency
+        if let Some(dependency) = blocking_dependency
             && input.waiting > 0
         {
             decision.recheck_within(dependency.recheck);

@@ -27,12 +27,12 @@ impl Authority {
         }
     }
 
-    pub(crate) fn leads(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         *self.leads.borrow()
     }
 
     pub(crate) fn role(&self) -> ScalerRole {
-        if self.leads() {
+        if self.is_leader() {
             ScalerRole::Leader
         } else {
             ScalerRole::Follower
@@ -43,7 +43,7 @@ impl Authority {
     /// while a peer is silent, since that peer may be calling the function. Any gateway wakes
     /// functions that requests wait for.
     pub(crate) fn allows(&self, from: u32, decision: &Decision) -> bool {
-        if self.leads() {
+        if self.is_leader() {
             return decision.replicas > from || *self.knows_all.borrow();
         }
 

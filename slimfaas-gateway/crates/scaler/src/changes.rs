@@ -48,7 +48,7 @@ pub(crate) struct ReplicaChanges {
     intent: Intent,
     start: Option<Start>,
     /// End of the wait of a wake whose dependencies are not ready.
-    wake_until: Option<Tick>,
+    wake_deadline: Option<Tick>,
     /// The last change, if a gateway made it.
     by_gateway: Option<GatewayChange>,
     reverts: Option<Reverts>,
@@ -80,6 +80,22 @@ struct Intent {
     down: bool,
     /// The function was in use, as opposed to started by a minimum or by triggers.
     was_needed: bool,
+}
+
+impl Intent {
+    /// Returns whether this gateway has decided to scale in `direction`.
+    fn includes(&self, direction: Direction) -> bool {
+        match direction {
+            Direction::Up => self.up,
+            Direction::Down => self.down,
+        }
+    }
+
+    /// Returns whether this gateway is the leader and has not decided to scale in `direction`. This
+    /// reveals another writer even if Kubernetes records no field manager.
+    fn rules_out(&self, direction: Direction) -> bool {
+        self.role == ScalerRole::Leader && !self.includes(direction)
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -126,38 +142,33 @@ impl ReplicaChanges {
         changes
     }
 
-    /// Records that the requested replicas are no longer `from`. `manager` names the writer if it
-    /// is another client.
+    /// Records a change of the requested replicas, and whether a gateway or a foreign client made
+    /// it. `field_manager` names the writer if Kubernetes reports another client.
     pub(crate) fn record_scaling(
         &mut self,
-        from: u32,
+        old_replicas: u32,
         function: &Function,
-        manager: Option<Arc<str>>,
+        field_manager: Option<Arc<str>>,
         now: Tick,
     ) {
-        let to = function.replicas_requested;
-        let direction = Direction::of(from, to);
+        let new_replicas = function.replicas_requested;
+        let direction = Direction::of(old_replicas, new_replicas);
         let intent = std::mem::take(&mut self.intent);
-        let was_intended = match direction {
-            Direction::Up => intent.up,
-            Direction::Down => intent.down,
-        };
+        let is_other_writer = field_manager.is_some() || intent.rules_out(direction);
+        // Changes by the function's autoscaler are expected.
+        let is_foreign = is_other_writer && !is_autoscaled(function, old_replicas);
 
-        // Kubernetes does not always record a manager. The leader also recognizes another writer
-        // by a change that it has not decided. Changes by the function's autoscaler are expected.
-        let is_unexpected = intent.role == ScalerRole::Leader && !was_intended;
-        let is_other_writer = manager.is_some() || is_unexpected;
-        let is_foreign = is_other_writer && !is_autoscaled(function, from);
+        // Any change ends the wait of a wake for its dependencies.
+        self.wake_deadline = None;
 
         // Wakes and foreign scale-ups begin a grace period. A start that this gateway did not
         // intend is a wake by a peer.
-        let is_wake = from == 0 && (intent.was_needed || !was_intended);
-        self.wake_until = None;
+        let is_wake = old_replicas == 0 && (intent.was_needed || !intent.includes(direction));
         if is_foreign && direction == Direction::Up {
-            self.start = Some(Start::begin(to, now));
+            self.start = Some(Start::begin(new_replicas, now));
         } else if is_wake {
             self.start = Some(Start::by_gateway(now));
-        } else if to == 0 {
+        } else if new_replicas == 0 {
             self.start = None;
         }
 
@@ -166,7 +177,7 @@ impl ReplicaChanges {
             reverts.may_be_wake = false;
         }
         if is_foreign {
-            self.record_foreign_change(from, to, manager, now);
+            self.record_foreign_change(old_replicas, new_replicas, field_manager, now);
         } else {
             self.by_gateway = Some(GatewayChange { at: now, direction });
         }
@@ -226,11 +237,11 @@ impl ReplicaChanges {
         }
     }
 
-    /// Records a decision for a function with `requested` replicas. The intent accumulates until
+    /// Records a decision for a function with `current_replicas`. The intent accumulates until
     /// the replica count changes, to tell whether a gateway or another client has changed it.
     pub(crate) fn record_decision(
         &mut self,
-        requested: u32,
+        current_replicas: u32,
         decision: &Decision,
         role: ScalerRole,
         now: Tick,
@@ -238,21 +249,19 @@ impl ReplicaChanges {
         let is_needed = decision.needed_for.is_some();
 
         self.intent.role = role;
-        if decision.replicas > requested {
+        if decision.replicas > current_replicas {
             self.intent.up = true;
-            if is_needed {
-                self.intent.was_needed = true;
-            }
-        } else if decision.replicas < requested {
+            self.intent.was_needed |= is_needed;
+        } else if decision.replicas < current_replicas {
             self.intent.down = true;
         }
 
         // A wake outlasts the inactivity timeout while it waits for a dependency that exists.
         let blocker = decision.reason.blocker();
         let is_blocked = blocker.is_some_and(|blocker| blocker.kind != BlockerKind::Unknown);
-        let is_wake = is_needed && requested == 0;
+        let is_wake = is_needed && current_replicas == 0;
         if is_wake && is_blocked && self.pending_wake(now).is_none() {
-            self.wake_until = Some(now + START_MAX);
+            self.wake_deadline = Some(now + START_MAX);
         }
     }
 
@@ -296,7 +305,7 @@ impl ReplicaChanges {
 
     /// Returns the time for which a wake keeps waiting for the function's dependencies.
     pub(crate) fn pending_wake(&self, now: Tick) -> Option<Duration> {
-        time_left(self.wake_until?, now)
+        time_left(self.wake_deadline?, now)
     }
 }
 

@@ -173,16 +173,20 @@ pub(crate) fn decide(input: &ScaleInput<'_>) -> Decision {
         target.raise_to(input.floor_with_surge(), Reason::Replacement);
     }
 
+    let is_surge_applied = needs_surge && target.replicas == input.replicas_requested;
+
     let mut decision = Decision {
         replicas: target.replicas,
         reason: target.reason,
         may_freeze,
-        has_surge: needs_surge && target.replicas == input.replicas_requested,
+        has_surge: is_surge_applied,
         idle_timeout: input.idle_timeout(),
         demand: demand_recommendation(input, need.as_ref()),
         scheduled_min: input.schedule.overrides.replicas_min,
         ..Decision::default()
     };
+
+    // The decision is revised at the next call or at a deadline.
     decision.awaits_call = is_up_for_services || awaits_call(input, need.as_ref(), &decision);
     set_deadlines(input, target.lasts, &mut decision);
     postpone_if_blocked(input, &mut decision);
@@ -191,20 +195,9 @@ pub(crate) fn decide(input: &ScaleInput<'_>) -> Decision {
 
 /// Returns the replicas that the function's use calls for.
 fn target_by_use(input: &ScaleInput<'_>, need: Option<&Need>) -> Target {
-    let requested = input.replicas_requested;
-
-    // Above zero an autoscaler sets the replicas. At most the step to zero is left to the gateway.
-    if let Some(autoscaler) = input.autoscaler
-        && requested > 0
-    {
-        if autoscaler.decides_zero() || input.replicas_min() > 0 {
-            return Target::indefinite(requested, Reason::Autoscaler(autoscaler.clone()));
-        }
-        if let Some(need) = need {
-            return Target::lasting(requested, need.reason.clone(), need.lasts);
-        }
+    if let Some(target) = target_by_autoscaler(input, need) {
+        return target;
     }
-
     if let Some(need) = need {
         return target_when_needed(input, need);
     }
@@ -217,6 +210,22 @@ fn target_by_use(input: &ScaleInput<'_>, need: Option<&Need>) -> Target {
     input
         .target_when_frozen()
         .unwrap_or_else(|| input.target_when_unneeded())
+}
+
+/// Keeps the replicas that an external autoscaler has set. Returns `None` if the gateway decides:
+/// without an autoscaler, and for the steps from and to zero.
+fn target_by_autoscaler(input: &ScaleInput<'_>, need: Option<&Need>) -> Option<Target> {
+    let autoscaler = input.autoscaler?;
+    let requested = input.replicas_requested;
+    if requested == 0 {
+        return None;
+    }
+
+    if autoscaler.decides_zero() || input.replicas_min() > 0 {
+        let reason = Reason::Autoscaler(autoscaler.clone());
+        return Some(Target::indefinite(requested, reason));
+    }
+    need.map(|need| Target::lasting(requested, need.reason.clone(), need.lasts))
 }
 
 /// Returns the replicas of a needed function that no external autoscaler controls.
@@ -238,12 +247,20 @@ fn target_when_needed(input: &ScaleInput<'_>, need: &Need) -> Target {
         }
     }
 
+    target_by_load(input, need)
+}
+
+/// Returns the replicas of a needed function that scales by demand or by triggers.
+fn target_by_load(input: &ScaleInput<'_>, need: &Need) -> Target {
+    let requested = input.replicas_requested;
+    let by_triggers = input.triggers.unwrap_or(0);
+
     // The higher recommendation wins: that of the demand rule, or that of the triggers.
     let mut target = match demand_recommendation(input, Some(need)) {
         Some((replicas, summary)) if replicas > by_triggers => {
             Target::lasting(replicas, Reason::Demand(summary), need.lasts)
         }
-        _ => Target::lasting(by_triggers.max(floor), Reason::Triggers, need.lasts),
+        _ => Target::lasting(by_triggers.max(input.floor()), Reason::Triggers, need.lasts),
     };
 
     // Demand and triggers are reported only if they resize a running function. A start from zero
@@ -526,7 +543,7 @@ impl ScaleInput<'_> {
 
     fn freeze_recheck_interval(&self) -> Duration {
         match &self.frozen {
-            Some(pods) if pods.unreported + pods.awaited == 0 => FROZEN_RECHECK,
+            Some(pods) if pods.unreported + pods.in_grace_period == 0 => FROZEN_RECHECK,
             _ => REPORT_GRACE,
         }
     }

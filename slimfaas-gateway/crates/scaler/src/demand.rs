@@ -2,8 +2,8 @@
 //!
 //! The result follows from the arrival rate and from a replica's capacity (concurrency and call
 //! duration). Calls in flight and waiting grow with every bottleneck, such as a saturated database,
-//! so they never decide alone. [`needed`] has the steps in order; `docs/scaling.md` explains them,
-//! `tests/sim/src/scaling.rs` measures them.
+//! so they never decide alone. [`needed`] has the steps in order; `docs/scaling.md` explains
+//! them, `tests/sim/src/scaling.rs` measures them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -153,8 +153,8 @@ impl Recommendation {
     }
 }
 
-/// Decides for one function, once a second while it has calls, and at once when calls begin to
-/// wait.
+/// Recommends a replica count for one function. Runs once a second while it has calls, and at once
+/// when calls begin to wait.
 pub fn needed(load: &Demand, memory: &mut DemandMemory) -> Needed {
     let now = memory.record(load);
     let estimate = memory.estimate(load);
@@ -171,6 +171,7 @@ pub fn needed(load: &Demand, memory: &mut DemandMemory) -> Needed {
     let for_backlog = replicas_for_backlog(load, &estimate).clamp(for_load, backlog_max);
     target.adjust(for_backlog, DemandReason::Waiting);
 
+    // Limit concurrent starts, delay scale-downs, and apply the configured bounds.
     let startable = target.replicas.min(startable_replicas(load));
     target.adjust(startable, DemandReason::Starting);
 
@@ -182,7 +183,7 @@ pub fn needed(load: &Demand, memory: &mut DemandMemory) -> Needed {
 
     // Without calls or replicas to remove, the result cannot change before the next call.
     let is_at_rest = memory.is_quiet(load) && target.replicas <= load.replicas_min;
-    let next = if is_at_rest {
+    let next_decision_in = if is_at_rest {
         None
     } else {
         Some(DECISION_INTERVAL)
@@ -190,7 +191,7 @@ pub fn needed(load: &Demand, memory: &mut DemandMemory) -> Needed {
     Needed {
         replicas: target.replicas,
         because: estimate.summary(target.reason),
-        next,
+        next: next_decision_in,
     }
 }
 
@@ -270,9 +271,9 @@ impl DemandMemory {
         if self.samples.is_empty() {
             self.initialize(load);
         }
-        let last = self.samples[self.samples.len() - 1];
-        let now = load.at.max(last.at);
-        let elapsed_secs = (now - last.at).as_secs_f64();
+        let previous = *self.samples.back().expect("initialization adds a sample");
+        let now = load.at.max(previous.at);
+        let elapsed_secs = (now - previous.at).as_secs_f64();
 
         if load.replicas_requested < self.replicas_requested {
             self.last_scale_down = Some(now);
@@ -288,7 +289,7 @@ impl DemandMemory {
             ended: load.ended,
             busy: load.busy,
             in_flight: load.in_flight,
-            ready_seconds: last.ready_seconds + f64::from(load.replicas_ready) * active_secs,
+            ready_seconds: previous.ready_seconds + f64::from(load.replicas_ready) * active_secs,
         });
 
         // Reports of peers arrive late or in bursts, which a longer window evens out.
@@ -516,31 +517,35 @@ impl SlidingMax {
 
 /// Returns the fewest replicas that meet the latency objective for an offered load (arrival rate
 /// times duration).
-fn replicas_for(offered: f64, duration: f64, slots_per_replica: u32) -> u32 {
-    if offered <= 0.0 {
+fn replicas_for(offered_load: f64, duration_secs: f64, slots_per_replica: u32) -> u32 {
+    if offered_load <= 0.0 {
         return 0;
     }
-    if offered > LOAD_EXACT_MAX {
+    if offered_load > LOAD_EXACT_MAX {
         // Square-root staffing approximates the loop below, which takes one step per slot.
-        return ceil((offered + offered.sqrt()) / f64::from(slots_per_replica));
+        return ceil((offered_load + offered_load.sqrt()) / f64::from(slots_per_replica));
     }
 
     // The recurrence of Erlang B: the fraction of calls that find all slots busy, if such calls are
     // dropped.
-    let mut blocked = 1.0;
+    let mut blocking_probability = 1.0;
     let mut slots = 0_u32;
     loop {
         slots += 1;
-        let count = f64::from(slots);
-        blocked = offered * blocked / (count + offered * blocked);
-        if blocked < EPSILON {
+        let capacity = f64::from(slots);
+        blocking_probability =
+            offered_load * blocking_probability / (capacity + offered_load * blocking_probability);
+        if blocking_probability < EPSILON {
             // Practically no call waits, so the rest of this replica's slots need no check.
             return slots.div_ceil(slots_per_replica);
         }
 
         // The queue is stable only with more slots than load, and slots come in whole replicas.
-        let is_candidate = count > offered && slots.is_multiple_of(slots_per_replica);
-        if is_candidate && late_fraction(offered, duration, count, blocked) <= LATE_MAX {
+        let is_candidate = capacity > offered_load && slots.is_multiple_of(slots_per_replica);
+        if is_candidate
+            && late_fraction(offered_load, duration_secs, capacity, blocking_probability)
+                <= LATE_MAX
+        {
             return slots / slots_per_replica;
         }
     }

@@ -144,39 +144,53 @@ impl Alert {
 }
 
 /// Determines the state of a function and explains it.
-pub fn explain(function: &ExplainInput<'_>) -> Explanation {
-    let (mut state, mut text) = function.normal_state();
-    let mut concern = None;
-    if let Some(alert) = function.urgent_alert() {
-        concern = Some(alert.concern);
-        text = format!("{}{}", alert.text, function.and_waiting());
-    } else if let Some(alert) = function.minor_alert() {
-        // With a less urgent problem, the normal state is still of interest.
-        concern = Some(alert.concern);
-        text = format!("{} {text}", alert.text);
-    }
+pub fn explain(input: &ExplainInput<'_>) -> Explanation {
+    let (state, text) = input.normal_state();
+    let normal = Explanation {
+        state,
+        concern: None,
+        text,
+        since: input.unchanged_for.map(|age| input.unix_millis_ago(age)),
+        until: input
+            .sleeps_in()
+            .map(|delay| input.now.saturating_add(millis(delay))),
+    };
+    let Some(alert) = input.alert(&normal.text) else {
+        return normal;
+    };
 
     // A problem overrides the state, which then dates from the start of the failure if there is
     // one.
-    let mut age = function.unchanged_for;
-    if concern.is_some() {
-        state = FunctionState::Attention;
-        age = function.failure.map(|failure| failure.lasts).or(age);
-    }
-
-    let now = function.now;
-    let sleeps_in = function.sleeps_in();
+    let failing_since = input
+        .failure
+        .map(|failure| input.unix_millis_ago(failure.lasts));
     Explanation {
-        state,
-        concern,
-        text,
-        since: age.map(|age| now.saturating_sub(millis(age))),
-        until: sleeps_in.map(|left| now.saturating_add(millis(left))),
+        state: FunctionState::Attention,
+        concern: Some(alert.concern),
+        text: alert.text,
+        since: failing_since.or(normal.since),
+        until: normal.until,
     }
 }
 
 impl ExplainInput<'_> {
-    /// Explains why the function cannot have the replicas that it needs.
+    fn unix_millis_ago(&self, age: Duration) -> u64 {
+        self.now.saturating_sub(millis(age))
+    }
+
+    /// Returns the most urgent problem, if any. Only a minor one is followed by `state_text`.
+    fn alert(&self, state_text: &str) -> Option<Alert> {
+        if let Some(urgent) = self.urgent_alert() {
+            let text = format!("{}{}", urgent.text, self.and_waiting());
+            return Some(Alert::new(urgent.concern, text));
+        }
+
+        let minor = self.minor_alert()?;
+        let text = format!("{} {state_text}", minor.text);
+        Some(Alert::new(minor.concern, text))
+    }
+
+    /// Explains why the function cannot have the replicas that it needs; `None` if it can.
     fn urgent_alert(&self) -> Option<Alert> {
         if let Some(blocker) = self.reason().and_then(Reason::blocker)
             && blocker.kind == BlockerKind::Unknown
@@ -369,6 +383,7 @@ impl ExplainInput<'_> {
     }
 
     /// Describes a function whose stop depends on something other than its inactivity timeout.
+    /// Returns `None` for any other function.
     fn up_without_timeout(&self, decision: &Decision) -> Option<String> {
         if decision.reason == Reason::ServiceObstacle
             && let Some(cause) = self.stop_blocker

@@ -85,29 +85,30 @@ impl TrackedFunction {
     /// Applies a new version of the function: its spec, replica count and pods.
     pub(crate) fn update(
         &mut self,
-        function: &Arc<Function>,
+        updated: &Arc<Function>,
         now: Tick,
         orchestrator: &dyn Orchestrator,
     ) {
-        let previous = std::mem::replace(&mut self.function, Arc::clone(function));
-        if !Arc::ptr_eq(&previous.spec, &function.spec) {
+        let previous = std::mem::replace(&mut self.function, Arc::clone(updated));
+        if !Arc::ptr_eq(&previous.spec, &updated.spec) {
             // The cached outcome belongs to the previous annotations.
             self.schedule = None;
         }
 
-        if function.plan.load.demand_max.is_some() {
+        if updated.plan.load.demand_max.is_some() {
             let tracker = self.demand.get_or_insert_default();
-            tracker.record_pods(&function.pods, now);
+            tracker.record_pods(&updated.pods, now);
         } else {
             self.demand = None;
         }
 
-        let from = previous.replicas_requested;
-        if from != function.replicas_requested {
-            let manager = orchestrator.replicas_manager(&function.id, function.replicas_requested);
-            self.changes.record_scaling(from, function, manager, now);
+        let previous_replicas = previous.replicas_requested;
+        if previous_replicas != updated.replicas_requested {
+            let manager = orchestrator.replicas_manager(&updated.id, updated.replicas_requested);
+            self.changes
+                .record_scaling(previous_replicas, updated, manager, now);
         }
-        self.changes.record_pods(function, now);
+        self.changes.record_pods(updated, now);
     }
 
     /// Returns whether functions that depend on it may start.
@@ -136,37 +137,45 @@ impl TrackedFunction {
     ) -> ScaleInput<'a> {
         let tick = Tick::of(now.at);
         let schedule = self.schedule_ages(now.utc);
-        let expected = self.forecast.expected(usage.calls.last_call, tick);
+        let expected_call = self.forecast.expected(usage.calls.last_call, tick);
         let freezes = function.plan.sleep.freezes;
         let frozen = freezes.then(|| function.live.freezing.read(&function.pods, tick));
+        let idle_timeout = schedule.idle_timeout(&function.spec);
 
         ScaleInput {
+            // The workload and its pods.
             spec: &function.spec,
             replicas_requested: function.replicas_requested,
             replicas_ready: function.replicas_ready(),
+            must_stay_up: function.services.needs_replica(function.replicas_requested),
+            unschedulable: has_unschedulable_pod(function),
+            has_starved_pod: function.resources.has_starved_pod,
+            frozen,
+
+            // Traffic.
             waiting: usage.waiting(),
             in_flight: usage.calls.in_flight,
             is_connected: usage.direct.is_in_use(),
-            must_stay_up: function.services.needs_replica(function.replicas_requested),
             since_call: age(usage.calls.last_call, tick),
-            since_seen: self.first_seen.until(tick),
-            since_any_call: None,
-            awake_when_never_called: false,
+            expected: expected_call,
+
+            // Other sources of a replica count.
             schedule,
-            dependents: Dependents::default(),
-            blocked_by: None,
-            unschedulable: has_unschedulable_pod(function),
-            demand: None,
             autoscaler: function.autoscaler.as_deref(),
             triggers: replicas_by_triggers(function),
-            expected,
-            frozen,
-            has_starved_pod: function.resources.has_starved_pod,
+
+            // Scaling history.
+            since_seen: self.first_seen.until(tick),
             was_replacing: self.was_replacing,
-            grace: self
-                .changes
-                .grace(schedule.idle_timeout(&function.spec), tick),
+            grace: self.changes.grace(idle_timeout, tick),
             pending_wake: self.changes.pending_wake(tick),
+
+            // Filled in by the caller.
+            since_any_call: None,
+            awake_when_never_called: false,
+            dependents: Dependents::default(),
+            blocked_by: None,
+            demand: None,
         }
     }
 
@@ -174,7 +183,7 @@ impl TrackedFunction {
     pub(crate) fn demand(&mut self, usage: &Usage, replicas_min: u32, now: Tick) -> Option<Needed> {
         let tracker = self.demand.as_mut()?;
         let replicas_max = self.function.plan.load.demand_max?;
-        Some(tracker.needed(&self.function, usage, replicas_min..=replicas_max, now))
+        Some(tracker.recommend(&self.function, usage, replicas_min..=replicas_max, now))
     }
 
     /// Summarizes how the dependents use this function. The start of a dependent counts as a use
@@ -184,6 +193,21 @@ impl TrackedFunction {
         activity: DependentActivity,
         now: Tick,
     ) -> Dependents {
+        self.track_dependent_start(&activity, now);
+
+        let last_start = self
+            .dependent_start
+            .as_ref()
+            .map(|start| (start.seen_at.until(now), start.dependent.clone()));
+        let uses = activity.used.into_iter().chain(last_start);
+        Dependents {
+            waiting: activity.busy.or(activity.starting),
+            called: uses.min_by_key(|(age, _)| *age),
+        }
+    }
+
+    /// Records the last time at which a dependent was starting.
+    fn track_dependent_start(&mut self, activity: &DependentActivity, now: Tick) {
         if let Some(dependent) = &activity.starting {
             self.dependent_start = Some(DependentStart {
                 dependent: dependent.clone(),
@@ -196,16 +220,6 @@ impl TrackedFunction {
             // The dependent was starting until now, whether it succeeded or not.
             start.seen_at = now;
             start.is_ongoing = false;
-        }
-
-        let last_start = self
-            .dependent_start
-            .as_ref()
-            .map(|start| (start.seen_at.until(now), start.dependent.clone()));
-        let uses = activity.used.into_iter().chain(last_start);
-        Dependents {
-            waiting: activity.busy.or(activity.starting),
-            called: uses.min_by_key(|(age, _)| *age),
         }
     }
 

@@ -141,7 +141,7 @@ impl Scraper {
         self.reader.clone()
     }
 
-    /// Evaluates triggers until `stop` resolves, while this gateway leads.
+    /// Evaluates triggers until `stop` resolves, while this gateway is the leader.
     pub async fn run(self, stop: impl Future<Output = ()>) {
         let mut stop = pin!(stop);
         let mut authority = self.authority.clone();
@@ -152,7 +152,7 @@ impl Scraper {
         loop {
             // This precedes the read of the registry, so that no later change is missed.
             changes.mark_unchanged();
-            if authority.leads() {
+            if authority.is_leader() {
                 scraper.start_evaluators(&mut evaluators);
             } else if !evaluators.functions.is_empty() {
                 scraper.stop_evaluators(&mut evaluators).await;
@@ -215,6 +215,7 @@ impl Scraper {
         while let Some(function) = self.function_with_triggers(&id)
             && let Some(scale) = &function.spec.scale
         {
+            // Subscribe first, so that a change during this iteration ends the wait below.
             let mut function_changed = pin!(function.live.changed());
             function_changed.as_mut().enable();
 
@@ -232,7 +233,8 @@ impl Scraper {
                 self.run_round(&function, scale, memory).await;
                 tokio::time::sleep_until(next_round).await;
             } else {
-                // There is nothing to scrape until the function wakes.
+                // There is nothing to scrape until the function wakes, so its result and its memory
+                // budget are withdrawn.
                 function.live.publish_triggers(TriggerResult::default());
                 memory.lock().set_limit(0);
                 function_changed.await;
@@ -332,19 +334,19 @@ impl Scraper {
         while running.next().await.is_some() {}
     }
 
-    /// Scrapes one target with at most `bytes` of memory, and records the result at once.
+    /// Scrapes one target with at most `bytes_max` of memory, and records the result at once.
     async fn scrape(
         &self,
         target: ScrapeTarget<'_>,
         memory: &Mutex<TriggerMemory>,
-        bytes: usize,
+        bytes_max: usize,
         timeout: Duration,
     ) {
         let ScrapeTarget { origin, url } = target;
         let _permit = self.budget.requests.acquire().await;
 
         let metric_names = memory.lock().metrics(origin.source());
-        let parser = ScrapeParser::with_limit(&metric_names, bytes);
+        let parser = ScrapeParser::with_limit(&metric_names, bytes_max);
         let fetch = self.client.fetch(&url, origin, parser, &self.budget);
         let result = tokio::time::timeout(timeout, Box::pin(fetch))
             .await

@@ -33,12 +33,12 @@ impl DemandTracker {
         self.start_ups.record_pods(pods, now);
     }
 
-    /// Runs the demand rule, which recommends a number within `replicas`.
-    pub(crate) fn needed(
+    /// Runs the demand rule, which recommends a replica count within `replica_bounds`.
+    pub(crate) fn recommend(
         &mut self,
         function: &Function,
         usage: &Usage,
-        replicas: RangeInclusive<u32>,
+        replica_bounds: RangeInclusive<u32>,
         now: Tick,
     ) -> Needed {
         let limits = function.spec.concurrency;
@@ -66,8 +66,8 @@ impl DemandTracker {
             start_up: self.start_ups.usual(),
             slots_per_replica: limits.per_pod,
             slots_per_function,
-            replicas_min: *replicas.start(),
-            replicas_max: *replicas.end(),
+            replicas_min: *replica_bounds.start(),
+            replicas_max: *replica_bounds.end(),
             has_peers: usage.calls.peer_work != Work::default(),
         };
         needed(&demand, &mut self.memory)

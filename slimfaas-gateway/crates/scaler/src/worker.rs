@@ -126,23 +126,31 @@ impl Scaler {
         let mut stop = pin!(stop);
         let mut changes = self.registry.changes();
 
+        if let Err(ScalingUnsupported) = self.scale_until(stop.as_mut(), &mut changes).await {
+            info!("this cluster does not scale; functions keep their replicas");
+            // A worker must not end before it is asked to.
+            stop.await;
+        }
+    }
+
+    /// Runs a pass of scaling decisions after each event, until `stop` resolves.
+    async fn scale_until(
+        &mut self,
+        mut stop: impl Future<Output = ()> + Unpin,
+        changes: &mut watch::Receiver<u64>,
+    ) -> Result<(), ScalingUnsupported> {
         loop {
             // This precedes the pass, so that a change during the pass causes another one.
             changes.mark_unchanged();
             let debounce_until = clock::now() + PASS_SPACING;
             let requests_before = self.requests.len();
-            self.pass();
+            self.run_pass();
             let has_sent_request = self.requests.len() > requests_before;
 
             let next_pass = tokio::select! {
                 biased; // a stream of events must not delay the shutdown
-                () = &mut stop => return,
-                next_pass = self.handle_next_event(&mut changes) => next_pass,
-            };
-            let Ok(next_pass) = next_pass else {
-                // A worker must not end before it is asked to.
-                info!("this cluster does not scale; functions keep their replicas");
-                return stop.await;
+                () = &mut stop => return Ok(()),
+                result = self.handle_next_event(changes) => result?,
             };
 
             // The events after a scale request may be steps of a cold start, which must not wait.
@@ -176,14 +184,15 @@ impl Scaler {
     }
 
     /// Decides for every function whose decision may have changed, and acts on the decisions.
-    fn pass(&mut self) {
+    fn run_pass(&mut self) {
         loop {
             let now = clock::now();
             self.apply_registry_changes(Tick::of(now));
             self.read_inbox();
             let decisions = self.decide_and_act(now);
 
-            self.observer.explained(&decisions, self.authority.leads());
+            self.observer
+                .explained(&decisions, self.authority.is_leader());
             let elapsed = clock::now().duration_since(now);
             self.observer.passed(decisions.len(), elapsed);
 
@@ -216,9 +225,9 @@ impl Scaler {
 
     /// Applies the registry's changes to the agenda, and logs new dependency cycles.
     fn apply_registry_changes(&mut self, now: Tick) {
-        let changed_ids = self.registry.changed_since(&mut self.generation);
+        let recorded_changes = self.registry.changed_since(&mut self.generation);
         let view = self.registry.view();
-        let changed_ids = changed_ids.unwrap_or_else(|| {
+        let changed_ids = recorded_changes.unwrap_or_else(|| {
             // The change history is too short, so any function may have changed or been removed.
             let current_ids = view.iter().map(|function| function.id.clone());
             current_ids.chain(self.agenda.ids().cloned()).collect()

@@ -61,21 +61,21 @@ fn read_policy(mut section: JsonObject<'_>, policy: &mut CallPolicy, last: &Call
     policy.http_timeout = section
         .integer("HttpTimeout", &(1..=HTTP_TIMEOUT_SECS_MAX), &last_timeout)
         .map(to_duration)
-        .or(policy.http_timeout, last.http_timeout);
+        .or_default_or_last(policy.http_timeout, last.http_timeout);
 
     let last_delays: Vec<u64> = last.retry_delays.iter().map(Duration::as_secs).collect();
     let delay_range = 0..=RETRY_DELAY_SECS_MAX;
     policy.retry_delays = section
         .numbers("TimeoutRetries", &delay_range, RETRIES_MAX, &last_delays)
         .map(|delays| delays.into_iter().map(to_duration).collect())
-        .or(policy.retry_delays.clone(), last.retry_delays.clone());
+        .or_default_or_last(policy.retry_delays.clone(), last.retry_delays.clone());
 
     let last_statuses = &last.retry_statuses;
     let count_max = STATUSES.count();
     policy.retry_statuses = section
         .numbers("HttpStatusRetries", &STATUSES, count_max, last_statuses)
         .map(|statuses| statuses.into_iter().map(to_status).collect())
-        .or(policy.retry_statuses.clone(), last_statuses.clone());
+        .or_default_or_last(policy.retry_statuses.clone(), last_statuses.clone());
 
     section.finish();
 }

@@ -39,11 +39,11 @@ impl<T> JsonField<T> {
         }
     }
 
-    /// Returns the value, or the fallback for an absent or an invalid field.
-    pub(super) fn or(self, absent: T, invalid: T) -> T {
+    /// Returns the value; `default` if the field is absent, and `last` if it is invalid.
+    pub(super) fn or_default_or_last(self, default: T, last: T) -> T {
         match self {
-            Self::Absent => absent,
-            Self::Invalid => invalid,
+            Self::Absent => default,
+            Self::Invalid => last,
             Self::Given(value) => value,
         }
     }

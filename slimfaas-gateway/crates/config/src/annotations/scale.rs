@@ -66,14 +66,14 @@ fn read_scale(mut document: JsonObject<'_>, last: ScaleSpec) -> ScaleSpec {
     let replicas_max = document
         .integer("ReplicaMax", &(1..=REPLICAS_MAX), LAST_OR_NONE)
         .map(Some)
-        .or(None, last.replicas_max);
+        .or_default_or_last(None, last.replicas_max);
     let scrape_interval = document
         .integer("ScrapeIntervalMilliseconds", &SCRAPE_INTERVAL, LAST_OR_NONE)
         .map(|millis| Some(Duration::from_millis(millis.into())))
-        .or(None, last.scrape_interval);
+        .or_default_or_last(None, last.scrape_interval);
     let from_zero = document
         .flag("ScaleFromZero", LAST_OR_NONE)
-        .or(false, last.from_zero);
+        .or_default_or_last(false, last.from_zero);
 
     let sources = match bounded_list(&mut document, "Sources", SOURCES_MAX, LAST_OR_NONE) {
         JsonField::Absent => Vec::new(),
@@ -88,7 +88,7 @@ fn read_scale(mut document: JsonObject<'_>, last: ScaleSpec) -> ScaleSpec {
 
     let by_demand = document
         .flag("Demand", LAST_OR_NONE)
-        .or(false, last.by_demand);
+        .or_default_or_last(false, last.by_demand);
     let (scale_up, scale_down) = read_behaviors(&mut document, last.scale_up, last.scale_down);
     document.finish();
 
@@ -174,7 +174,7 @@ fn read_behavior(
     let stabilization = direction
         .integer("StabilizationWindowSeconds", &window_range, &last_window)
         .map(|seconds| Duration::from_secs(seconds.into()))
-        .or(Duration::ZERO, last.stabilization);
+        .or_default_or_last(Duration::ZERO, last.stabilization);
 
     let policies = match bounded_list(&mut direction, "Policies", POLICIES_MAX, LAST_OR_DEFAULT) {
         JsonField::Absent => default.policies,
@@ -278,6 +278,7 @@ fn read_triggers(
 /// Parses one trigger. An unusable one is reported but kept, since dropping it could let the other
 /// triggers scale the function down.
 fn read_trigger(mut entry: JsonObject<'_>, sources: &[ScaleSource]) -> ScaleTrigger {
+    // The last argument of each getter names the fallback in the report of an invalid value.
     let metric_type = entry
         .word("MetricType", METRIC_TYPES, "AverageValue")
         .unwrap_or(MetricType::AverageValue);

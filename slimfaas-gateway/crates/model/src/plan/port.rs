@@ -43,30 +43,32 @@ pub(super) fn resolve(input: &PlanInput<'_>, conflicts: &mut Vec<Conflict>) -> O
 }
 
 impl PodPorts {
-    /// Chooses the port for the function named `function`, whose pods `services` select. `fixed` is
-    /// the port in the gateway's URL template.
+    /// Chooses the port for the function named `function`, whose pods `services` select.
+    /// `template_port` is the port in the gateway's URL template.
     ///
     /// This step of the plan is public because the pods of a rollout differ from their template.
     pub fn choose<'a>(
         &self,
         function: &str,
         services: impl IntoIterator<Item = &'a ServiceTraits>,
-        fixed: Option<u16>,
+        template_port: Option<u16>,
     ) -> PortChoice {
         let candidates = self.candidates(function, services.into_iter().collect());
 
-        let annotated = self.annotated.as_deref().and_then(|text| self.lookup(text));
+        let annotated_port = self.annotated.as_deref().and_then(|text| self.lookup(text));
+        let is_annotation_invalid = self.annotated.is_some() && annotated_port.is_none();
         // The template's port does not apply to pods with only other ports, such as databases.
-        let fixed = fixed.filter(|fixed| {
-            candidates.is_empty() || candidates.iter().any(|port| port.number == *fixed)
+        let applicable_template_port = template_port.filter(|number| {
+            candidates.is_empty() || candidates.iter().any(|port| port.number == *number)
         });
+        let configured_port = annotated_port.or(applicable_template_port);
 
-        let (number, mut ambiguity) = match (annotated.or(fixed), best(&candidates)) {
+        let (number, mut ambiguity) = match (configured_port, best(&candidates)) {
             (Some(configured), _) => (configured, None),
             (None, Some(port)) => (port.number, ambiguity_of(port, &candidates)),
             (None, None) => (PORT_ASSUMED, Some(PortAmbiguity::Undeclared)),
         };
-        if self.annotated.is_some() && annotated.is_none() {
+        if is_annotation_invalid {
             ambiguity = Some(PortAmbiguity::InvalidAnnotation);
         }
 
@@ -123,27 +125,27 @@ impl PodPorts {
         &self,
         function: &str,
         service: &ServiceTraits,
-        port: &ServicePort,
+        service_port: &ServicePort,
     ) -> Option<PortCandidate> {
-        let number = self.target_of(port)?;
-        let container_port = self.all.iter().find(|port| port.number == number);
-        let in_pod = container_port.map(|port| self.pod_candidate(port));
-        let purpose = self.target_purpose(function, service, port, in_pod);
+        let number = self.target_of(service_port)?;
+        let container_port = self.all.iter().find(|target| target.number == number);
+        let pod_port = container_port.map(|target| self.pod_candidate(target));
+        let purpose = self.target_purpose(function, service, service_port, pod_port);
 
         let source = PortSource::Service {
-            is_usable: purpose > Purpose::OtherProtocol,
+            is_usable: purpose.may_serve_calls(),
             has_function_name: service.name == function,
             has_cluster_ip: !service.is_headless,
-            is_plain_http: purpose >= Purpose::Unknown,
-            is_port_80: port.number == 80,
+            is_plain_http: purpose.may_be_plain_http(),
+            is_port_80: service_port.number == 80,
         };
         Some(PortCandidate {
             number,
             source,
             purpose,
-            is_probed: in_pod.is_some_and(|port| port.is_probed),
-            is_only_scraped: in_pod.is_some_and(|port| port.is_only_scraped),
-            is_h2c: declares_h2c(port),
+            is_probed: pod_port.is_some_and(|target| target.is_probed),
+            is_only_scraped: pod_port.is_some_and(|target| target.is_only_scraped),
+            is_h2c: declares_h2c(service_port),
         })
     }
 
@@ -152,12 +154,12 @@ impl PodPorts {
         &self,
         function: &str,
         service: &ServiceTraits,
-        port: &ServicePort,
-        in_pod: Option<PortCandidate>,
+        service_port: &ServicePort,
+        pod_port: Option<PortCandidate>,
     ) -> Purpose {
         let by_port_name = self
-            .purpose_of(&[&port.name, &port.app_protocol])
-            .or(in_pod.map(|port| port.purpose))
+            .purpose_of(&[&service_port.name, &service_port.app_protocol])
+            .or(pod_port.map(|target| target.purpose))
             .unwrap_or(Purpose::Unknown);
 
         // A Service with a name like `<function>-metrics` outweighs the names of its ports.
@@ -166,18 +168,18 @@ impl PodPorts {
             return Purpose::Auxiliary;
         }
         let by_suffix = suffix.and_then(Purpose::of_word);
-        if by_suffix.is_some_and(|purpose| purpose <= Purpose::Management) {
+        if by_suffix.is_some_and(Purpose::is_secondary) {
             return by_port_name.min(Purpose::Management);
         }
 
         // Cleartext HTTP/2 can be proxied, even if the name suggests another protocol.
-        if by_port_name == Purpose::OtherProtocol && declares_h2c(port) {
+        if by_port_name == Purpose::OtherProtocol && declares_h2c(service_port) {
             return Purpose::OtherHttp;
         }
 
         // Loki, Mimir and Tempo serve their API on this port.
-        let is_probed = in_pod.is_some_and(|port| port.is_probed);
-        if port.name == "http-metrics" && is_probed && service.ports.len() > 1 {
+        let is_probed = pod_port.is_some_and(|target| target.is_probed);
+        if service_port.name == "http-metrics" && is_probed && service.ports.len() > 1 {
             return Purpose::Management;
         }
         by_port_name
@@ -223,6 +225,19 @@ enum Purpose {
 }
 
 impl Purpose {
+    fn may_serve_calls(self) -> bool {
+        self > Self::OtherProtocol
+    }
+
+    fn may_be_plain_http(self) -> bool {
+        self >= Self::Unknown
+    }
+
+    /// Returns whether the name suggests something other than the application's HTTP API.
+    fn is_secondary(self) -> bool {
+        self <= Self::Management
+    }
+
     fn of_word(word: &str) -> Option<Self> {
         match word {
             "metrics" | "metric" | "prometheus" | "prom" | "exporter" | "actuator" | "healthz"
@@ -339,11 +354,13 @@ fn is_declared_as_auxiliary(number: u16, candidates: &[PortCandidate]) -> bool {
         .any(|port| port.purpose == Purpose::Auxiliary || port.is_only_scraped)
 }
 
-/// Explains why `chosen` may be the wrong one of `candidates`.
+/// Explains why `chosen` may be the wrong one of `candidates`. Returns `None` if the choice is
+/// clear.
 fn ambiguity_of(chosen: &PortCandidate, candidates: &[PortCandidate]) -> Option<PortAmbiguity> {
-    let (same_number, others): (Vec<&PortCandidate>, Vec<_>) = candidates
+    let others: Vec<_> = candidates
         .iter()
-        .partition(|port| port.number == chosen.number);
+        .filter(|port| port.number != chosen.number)
+        .collect();
 
     let rival = others
         .iter()
@@ -355,24 +372,32 @@ fn ambiguity_of(chosen: &PortCandidate, candidates: &[PortCandidate]) -> Option<
     if chosen.purpose == Purpose::Auxiliary {
         return Some(PortAmbiguity::OnlyAuxiliary);
     }
-    let may_be_http = chosen.purpose >= Purpose::Unknown || chosen.is_h2c;
+    let may_be_http = chosen.purpose.may_be_plain_http() || chosen.is_h2c;
     if !may_be_http && !others.is_empty() {
         return Some(PortAmbiguity::NotHttp);
     }
 
-    // A Service's target is doubtful only if the pod does not mention it, and declares another port
-    // that may serve HTTP.
-    let is_confirmed_by_pod = chosen.is_probed || same_number.iter().any(|port| port.is_declared());
     match chosen.source {
         PortSource::Pod {
             in_main_container: true,
             is_declared: true,
         } => None,
         PortSource::Pod { .. } => Some(PortAmbiguity::Undeclared),
-        PortSource::Service { .. } if is_confirmed_by_pod => None,
-        PortSource::Service { .. } => others
-            .iter()
-            .find(|port| port.is_declared() && port.purpose >= Purpose::Unknown)
-            .map(|declared| PortAmbiguity::NotTargeted(declared.number)),
+        PortSource::Service { .. } => service_target_ambiguity(chosen, candidates),
     }
+}
+
+/// Reports a Service's target if the pod does not mention it, and declares another port that may
+/// serve HTTP.
+fn service_target_ambiguity(
+    target: &PortCandidate,
+    candidates: &[PortCandidate],
+) -> Option<PortAmbiguity> {
+    let mut declared = candidates.iter().filter(|port| port.is_declared());
+    if target.is_probed || declared.clone().any(|port| port.number == target.number) {
+        return None;
+    }
+
+    let alternative = declared.find(|port| port.purpose.may_be_plain_http())?;
+    Some(PortAmbiguity::NotTargeted(alternative.number))
 }

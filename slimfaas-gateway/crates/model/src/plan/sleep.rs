@@ -70,7 +70,8 @@ fn resolve_freezing(input: &PlanInput<'_>, pod: &PodTraits, conflicts: &mut Vec<
     false
 }
 
-/// Returns the percentage of their requests that frozen pods release.
+/// Returns the percentage of their resource requests that frozen pods release. Anything that
+/// prevents the release is added to `conflicts`.
 fn resolve_release(
     input: &PlanInput<'_>,
     workload: WorkloadTraits<'_>,

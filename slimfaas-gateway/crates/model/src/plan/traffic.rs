@@ -83,6 +83,10 @@ impl TrafficPath {
         }
     }
 
+    fn mark_all_ineligible(&mut self, reason: Ineligible) {
+        self.limit_eligible(0, reason);
+    }
+
     /// Returns the conflict of a function that has Services, if they do not wake it.
     fn conflict(&self) -> Option<Conflict> {
         if self.is_switched() {
@@ -154,8 +158,8 @@ pub(super) fn resolve(
     traffic.limit_eligible(SERVICES_MAX, Ineligible::TooManyServices);
     match input.gateway.services {
         ServiceSupport::Available => {}
-        ServiceSupport::Disabled => traffic.limit_eligible(0, Ineligible::FeatureDisabled),
-        ServiceSupport::NoFreePort => traffic.limit_eligible(0, Ineligible::NoFreePort),
+        ServiceSupport::Disabled => traffic.mark_all_ineligible(Ineligible::FeatureDisabled),
+        ServiceSupport::NoFreePort => traffic.mark_all_ineligible(Ineligible::NoFreePort),
     }
 
     if input.spec.wakes_on_service && traffic.routes.is_empty() {

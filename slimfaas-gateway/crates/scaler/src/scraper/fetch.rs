@@ -91,20 +91,20 @@ impl MetricsClient {
         budget: &TriggerBudget,
     ) -> Result<Vec<MetricValue>, MetricsFetchError> {
         budget.throttle(CONNECTION_WORK).await;
-        let mut request = request(url, origin)?;
+        let mut request = build_request(url, origin)?;
 
         // A 1xx response fails the scrape. hyper would skip any number of them, so a server could
         // otherwise use CPU time that the budget does not count.
-        let interim = Arc::new(Notify::new());
-        let notify = Arc::clone(&interim);
-        hyper::ext::on_informational(&mut request, move |_| notify.notify_one());
+        let interim_response = notify_on_informational(&mut request);
 
         let stream = Box::pin(self.connect(url, origin)).await?;
         let sending = client::open(stream, UpstreamProtocol::Http1, BUFFER_BYTES, request);
         let mut response = tokio::select! {
             biased;
-            () = interim.notified() => return Err(MetricsFetchError::Status(StatusCode::CONTINUE)),
-            response = sending => response?,
+            () = interim_response.notified() => {
+                return Err(MetricsFetchError::Status(StatusCode::CONTINUE));
+            }
+            result = sending => result?,
         };
         if response.status != StatusCode::OK {
             return Err(MetricsFetchError::Status(response.status));
@@ -160,7 +160,7 @@ impl MetricsClient {
     }
 }
 
-fn request(url: &Uri, origin: MetricsOrigin<'_>) -> http::Result<Request<Full<Bytes>>> {
+fn build_request(url: &Uri, origin: MetricsOrigin<'_>) -> http::Result<Request<Full<Bytes>>> {
     let request = Request::get(url.path_and_query().map_or("/", PathAndQuery::as_str))
         .header(header::HOST, url.authority().map_or("", Authority::as_str))
         .header(header::ACCEPT, "text/plain;version=0.0.4")
@@ -174,6 +174,14 @@ fn request(url: &Uri, origin: MetricsOrigin<'_>) -> http::Result<Request<Full<By
         MetricsOrigin::Pod(_) => request,
     };
     request.body(Full::default())
+}
+
+/// Returns a signal for the arrival of a 1xx response to `request`.
+fn notify_on_informational(request: &mut Request<Full<Bytes>>) -> Arc<Notify> {
+    let signal = Arc::new(Notify::new());
+    let sender = Arc::clone(&signal);
+    hyper::ext::on_informational(request, move |_| sender.notify_one());
+    signal
 }
 
 fn is_forbidden(ip: IpAddr, allows_loopback: bool) -> bool {

@@ -206,15 +206,15 @@ impl TriggerMemory {
         }
     }
 
-    /// Evaluates all triggers at `now`, and subtracts the cost from `work_left`.
+    /// Evaluates all triggers at `tick`, and subtracts the cost from `work_left`.
     pub(super) fn evaluate(
         &mut self,
         function: &Function,
         scale: &ScaleSpec,
-        now: Tick,
+        tick: Tick,
         work_left: &mut usize,
     ) -> TriggerResult {
-        let now = Duration::from_millis(now.0);
+        let now = Duration::from_millis(tick.0);
         self.record_queue(function, now);
         self.record_replicas(function.replicas_requested, now);
 

@@ -120,7 +120,8 @@ impl SampleReader {
     ) -> Result<(Samples, Duration), SampleQueryError> {
         let mut samples = Samples::new(query.range);
         samples.set_limit(COPIED_BYTES_MAX);
-        let mut look_back = None;
+        let mut look_back = Duration::ZERO;
+        let mut is_scraped = false;
 
         for memory in functions.iter().filter_map(|id| self.memory(id)) {
             let memory = memory.lock();
@@ -130,15 +131,15 @@ impl SampleReader {
             samples
                 .copy_from(&scraped.samples, &query.metrics)
                 .map_err(|_full| SampleQueryError::TooManySamples)?;
-            look_back = look_back.max(Some(memory.look_back));
+            look_back = look_back.max(memory.look_back);
+            is_scraped = true;
         }
 
         // A name that no function uses is a mistake, whereas pods may just have no samples.
-        let is_scraped = look_back.is_some();
         if source.is_some() && !is_scraped {
             return Err(SampleQueryError::UnknownSource);
         }
-        Ok((samples, look_back.unwrap_or_default()))
+        Ok((samples, look_back))
     }
 
     /// Counts the samples of `functions`, from all sources. Blocks.

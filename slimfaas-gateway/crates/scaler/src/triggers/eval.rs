@@ -176,7 +176,7 @@ impl Evaluation<'_> {
     fn value(&mut self, expression: &Expression) -> Result<Value, EvalError> {
         let value = match expression {
             Expression::Number(number) => Value::Number(*number),
-            Expression::Negate(of) => self.value(of)?.map(|value| -value),
+            Expression::Negate(operand) => self.value(operand)?.map(|value| -value),
             Expression::Binary {
                 operator,
                 left,
@@ -191,8 +191,15 @@ impl Evaluation<'_> {
                 selector,
                 range,
             } => self.over_time(*function, selector, *range)?,
-            Expression::Aggregate { by, grouping, of } => self.aggregate(*by, grouping, of)?,
-            Expression::Extreme { by, of } => self.extreme(*by, of)?,
+            Expression::Aggregate {
+                aggregation,
+                grouping,
+                operand,
+            } => self.aggregate(*aggregation, grouping, operand)?,
+            Expression::Extreme {
+                aggregation,
+                operands,
+            } => self.extreme(*aggregation, operands)?,
             Expression::HistogramQuantile { quantile, buckets } => {
                 let quantile = self.number(quantile)?;
                 let buckets = self.value(buckets)?;
@@ -225,16 +232,20 @@ impl Evaluation<'_> {
 
     fn aggregate(
         &mut self,
-        by: Aggregation,
+        aggregation: Aggregation,
         grouping: &Grouping,
         operand: &Expression,
     ) -> Result<Value, EvalError> {
         let value = self.value(operand)?;
         self.charge(value.size(0) * grouping.labels.len())?;
-        Ok(value.map_series(|series| aggregate(by, grouping, series)))
+        Ok(value.map_series(|series| aggregate(aggregation, grouping, series)))
     }
 
-    fn extreme(&mut self, by: Aggregation, operands: &[Expression]) -> Result<Value, EvalError> {
+    fn extreme(
+        &mut self,
+        aggregation: Aggregation,
+        operands: &[Expression],
+    ) -> Result<Value, EvalError> {
         let mut numbers = Vec::new();
         for operand in operands {
             numbers.push(self.number(operand)?);
@@ -244,7 +255,7 @@ impl Evaluation<'_> {
         if numbers.iter().any(|number| number.is_nan()) {
             return Ok(Value::Number(f64::NAN));
         }
-        Ok(Value::Number(reduce(by, numbers)))
+        Ok(Value::Number(reduce(aggregation, numbers)))
     }
 
     /// Computes one value for each series that matches and has enough samples in the range.
@@ -324,7 +335,7 @@ impl Value {
 fn is_peak(expression: &Expression) -> bool {
     match expression {
         Expression::OverTime { function, .. } => *function == RangeFunction::Max,
-        Expression::Negate(of) => is_peak(of),
+        Expression::Negate(operand) => is_peak(operand),
         Expression::Binary { left, right, .. } => is_peak(left) || is_peak(right),
         _ => false,
     }
@@ -433,7 +444,7 @@ fn to_seconds(millis: u64) -> f64 {
 }
 
 fn aggregate(
-    by: Aggregation,
+    aggregation: Aggregation,
     grouping: &Grouping,
     series: Vec<(Labels, f64)>,
 ) -> Vec<(Labels, f64)> {
@@ -445,14 +456,14 @@ fn aggregate(
 
     groups
         .into_iter()
-        .map(|(labels, values)| (labels, reduce(by, values)))
+        .map(|(labels, values)| (labels, reduce(aggregation, values)))
         .collect()
 }
 
-fn reduce(by: Aggregation, values: Vec<f64>) -> f64 {
+fn reduce(aggregation: Aggregation, values: Vec<f64>) -> f64 {
     let count = values.len() as f64;
     let values = values.into_iter();
-    match by {
+    match aggregation {
         Aggregation::Sum => values.sum(),
         Aggregation::Average => values.sum::<f64>() / count,
         Aggregation::Count => count,

@@ -71,15 +71,15 @@ pub(super) enum Expression {
         range: Duration,
     },
     Aggregate {
-        by: Aggregation,
+        aggregation: Aggregation,
         grouping: Grouping,
-        of: Box<Self>,
+        operand: Box<Self>,
     },
     /// `min(a, b)` and `max(a, b)`.
     Extreme {
         /// [`Aggregation::Min`] or [`Aggregation::Max`].
-        by: Aggregation,
-        of: Vec<Self>,
+        aggregation: Aggregation,
+        operands: Vec<Self>,
     },
     HistogramQuantile {
         quantile: Box<Self>,
@@ -196,7 +196,7 @@ impl Expression {
     fn is_number(&self) -> bool {
         match self {
             Self::Number(_) | Self::Extreme { .. } => true,
-            Self::Negate(of) => of.is_number(),
+            Self::Negate(operand) => operand.is_number(),
             Self::Binary { left, right, .. } => left.is_number() && right.is_number(),
             _ => false,
         }
@@ -303,7 +303,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Counts one element of the query against [`STEPS_MAX`].
-    fn step(&mut self) -> Parsed<()> {
+    fn count_element(&mut self) -> Parsed<()> {
         self.steps += 1;
         if self.steps > STEPS_MAX {
             let problem = format!(
@@ -364,22 +364,12 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses operands, and operators with at least the given precedence.
-    fn expression(&mut self, precedence: u8) -> Parsed<Expression> {
+    fn expression(&mut self, min_precedence: u8) -> Parsed<Expression> {
         let mut left = self.operand()?;
-        loop {
-            let operator = match self.peek() {
-                Some('+') => Operator::Add,
-                Some('-') => Operator::Subtract,
-                Some('*') => Operator::Multiply,
-                Some('/') => Operator::Divide,
-                None | Some(')' | ',') => return Ok(left),
-                Some(_) => return Err(self.unexpected("an operator")),
-            };
-            if operator.precedence() < precedence {
-                return Ok(left);
-            }
-
-            self.step()?;
+        while let Some(operator) = self.peek_operator()?
+            && operator.precedence() >= min_precedence
+        {
+            self.count_element()?;
             self.at += 1;
             // The higher precedence makes operators left-associative.
             let right = self.expression(operator.precedence() + 1)?;
@@ -389,10 +379,24 @@ impl<'a> Parser<'a> {
                 right: Box::new(right),
             };
         }
+        Ok(left)
+    }
+
+    /// Returns the next binary operator without consuming it, or `None` at the end of an
+    /// expression.
+    fn peek_operator(&mut self) -> Parsed<Option<Operator>> {
+        match self.peek() {
+            Some('+') => Ok(Some(Operator::Add)),
+            Some('-') => Ok(Some(Operator::Subtract)),
+            Some('*') => Ok(Some(Operator::Multiply)),
+            Some('/') => Ok(Some(Operator::Divide)),
+            None | Some(')' | ',') => Ok(None),
+            Some(_) => Err(self.unexpected("an operator")),
+        }
     }
 
     fn operand(&mut self) -> Parsed<Expression> {
-        self.step()?;
+        self.count_element()?;
         match self.peek() {
             Some('-') => {
                 self.at += 1;
@@ -445,10 +449,10 @@ impl<'a> Parser<'a> {
         }
 
         // Without a grouping or arguments, a name like `count` is that of a metric.
-        if let Ok(by) = name.parse::<Aggregation>() {
+        if let Ok(aggregation) = name.parse::<Aggregation>() {
             let grouping = self.grouping()?;
             if grouping.is_some() || self.peek() == Some('(') {
-                return self.aggregate(start, by, grouping);
+                return self.aggregate(start, aggregation, grouping);
             }
         }
 
@@ -521,18 +525,19 @@ impl<'a> Parser<'a> {
 
     fn series(&mut self, function: &str) -> Parsed<Expression> {
         let start = self.token_start();
-        let of = self.expression(0)?;
-        if of.is_number() {
+        let operand = self.expression(0)?;
+        if operand.is_number() {
             return Err(self.error_at(start, format!("{function} needs series, found a number")));
         }
-        Ok(of)
+        Ok(operand)
     }
 
-    /// Parses the rest of an aggregation. Its grouping may precede or follow the arguments.
+    /// Parses the rest of the aggregation whose name is at offset `start`. Its grouping may precede
+    /// or follow the arguments.
     fn aggregate(
         &mut self,
         start: usize,
-        by: Aggregation,
+        aggregation: Aggregation,
         mut grouping: Option<Grouping>,
     ) -> Parsed<Expression> {
         let mut arguments = self.arguments()?;
@@ -540,23 +545,27 @@ impl<'a> Parser<'a> {
             grouping = self.grouping()?;
         }
 
+        // `min(a, b)` and `max(a, b)` compare their arguments instead of aggregating series.
         if arguments.len() > 1 {
-            if grouping.is_some() || !matches!(by, Aggregation::Min | Aggregation::Max) {
+            if grouping.is_some() || !matches!(aggregation, Aggregation::Min | Aggregation::Max) {
                 let problem =
                     "only min and max, without `by` and `without`, have several arguments";
                 return Err(self.error_at(start, problem));
             }
-            return Ok(Expression::Extreme { by, of: arguments });
+            return Ok(Expression::Extreme {
+                aggregation,
+                operands: arguments,
+            });
         }
 
-        let only = arguments.remove(0);
-        if only.is_number() {
+        let operand = arguments.remove(0);
+        if operand.is_number() {
             return Err(self.error_at(start, "an aggregation needs series, found a number"));
         }
         Ok(Expression::Aggregate {
-            by,
+            aggregation,
             grouping: grouping.unwrap_or_default(),
-            of: Box::new(only),
+            operand: Box::new(operand),
         })
     }
 
@@ -585,7 +594,7 @@ impl<'a> Parser<'a> {
         self.expect('(')?;
         let mut labels = Vec::new();
         while self.peek() != Some(')') {
-            self.step()?;
+            self.count_element()?;
             labels.push(self.label()?);
             if !self.take(',') {
                 break;
@@ -627,7 +636,7 @@ impl<'a> Parser<'a> {
     }
 
     fn matcher(&mut self) -> Parsed<Matcher> {
-        self.step()?;
+        self.count_element()?;
         let label = self.label()?;
         let operator = self.match_operator()?;
 
@@ -674,22 +683,24 @@ impl<'a> Parser<'a> {
         let start = self.at;
         let is_raw = quote == '`';
 
-        let mut text = String::new();
+        let mut literal = String::new();
         let mut characters = self.text[start + 1..].char_indices();
         while let Some((index, character)) = characters.next() {
-            let at = start + 1 + index;
-            match character {
-                _ if character == quote => {
-                    self.at = at + 1;
-                    return Ok(text);
-                }
+            let offset = start + 1 + index;
+            if character == quote {
+                self.at = offset + 1;
+                return Ok(literal);
+            }
+            if character == '\n' && !is_raw {
                 // A line break leaves the literal unterminated.
-                '\n' if !is_raw => break,
-                '\\' if !is_raw => {
-                    let escaped = characters.next().map(|(_, escaped)| escaped);
-                    text.push(self.unescape(escaped, quote, at)?);
-                }
-                _ => text.push(character),
+                break;
+            }
+
+            if character == '\\' && !is_raw {
+                let escaped = characters.next().map(|(_, escaped)| escaped);
+                literal.push(self.unescape(escaped, quote, offset)?);
+            } else {
+                literal.push(character);
             }
         }
 

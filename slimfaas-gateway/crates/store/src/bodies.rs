@@ -104,8 +104,8 @@ struct BodiesShared {
     store: Store,
     client: Option<PeerClient>,
     peers: watch::Receiver<Arc<[Peer]>>,
-    permits: Arc<Semaphore>,
-    /// New uploads for the worker; `permits` bounds their number.
+    upload_permits: Arc<Semaphore>,
+    /// New uploads for the worker; `upload_permits` bounds their number.
     uploads: mpsc::UnboundedSender<upload::UploadTask>,
     /// Bodies for the worker to remove; the number of files bounds the channel.
     releases: mpsc::UnboundedSender<RequestId>,
@@ -114,14 +114,14 @@ struct BodiesShared {
     /// Bodies that this node is fetching, each once.
     fetching: Mutex<BTreeSet<RequestId>>,
     /// Signals that the transfer of a body has completed or failed.
-    settled: Notify,
+    transfer_finished: Notify,
     /// Signals that there may be bodies to fetch.
-    incomplete: Notify,
+    repair_requested: Notify,
     /// Most recently released bodies, newest first.
     released: Mutex<VecDeque<RequestId>>,
     held: Mutex<HeldBodies>,
     /// Permits for blocking threads, which a hanging disk does not give back.
-    threads: Arc<Semaphore>,
+    thread_permits: Arc<Semaphore>,
     stats: BodyStats,
 }
 
@@ -129,8 +129,8 @@ impl Bodies {
     /// Creates the handle and its worker, without touching the disk.
     pub fn new(options: BodiesOptions) -> (Self, BodiesWorker) {
         let dir = Arc::new(Directory::new(options.dir, options.quota));
-        let (uploads, uploads_out) = mpsc::unbounded_channel();
-        let (releases, releases_out) = mpsc::unbounded_channel();
+        let (uploads, uploads_rx) = mpsc::unbounded_channel();
+        let (releases, releases_rx) = mpsc::unbounded_channel();
 
         let shared = Arc::new(BodiesShared {
             name: options.name,
@@ -138,24 +138,24 @@ impl Bodies {
             store: options.store,
             client: options.client,
             peers: options.peers,
-            permits: Arc::new(Semaphore::new(UPLOADS_MAX)),
+            upload_permits: Arc::new(Semaphore::new(UPLOADS_MAX)),
             uploads,
             releases,
             incoming: Mutex::default(),
             fetching: Mutex::default(),
-            settled: Notify::new(),
-            incomplete: Notify::new(),
+            transfer_finished: Notify::new(),
+            repair_requested: Notify::new(),
             released: Mutex::default(),
             held: Mutex::default(),
-            threads: Arc::new(Semaphore::new(THREADS_MAX)),
+            thread_permits: Arc::new(Semaphore::new(THREADS_MAX)),
             stats: BodyStats::default(),
         });
 
         let bodies = Self(Arc::clone(&shared));
         let worker = BodiesWorker {
             shared,
-            uploads: uploads_out,
-            releases: releases_out,
+            uploads: uploads_rx,
+            releases: releases_rx,
         };
         (bodies, worker)
     }
@@ -203,7 +203,7 @@ impl Bodies {
 
     /// Starts fetching missing bodies now, without waiting for the next maintenance run.
     pub fn request_repair(&self) {
-        self.0.incomplete.notify_one();
+        self.0.repair_requested.notify_one();
     }
 
     /// Waits until the remaining nodes have all bodies, within `limit`.
@@ -275,26 +275,10 @@ impl BodiesWorker {
         background.spawn(remove_released(Arc::clone(&shared), releases));
 
         let mut uploads = JoinSet::new();
-        let work = async {
-            loop {
-                tokio::select! {
-                    task = new_uploads.recv() => {
-                        let Some(task) = task else { return };
-                        uploads.spawn(upload::run(Arc::clone(&shared), task));
-                    }
-                    // An upload reports its outcome to its client, so it is only reaped here.
-                    Some(_ended) = uploads.join_next(), if !uploads.is_empty() => {}
-                    Some(ended) = background.join_next() => {
-                        // Propagates the panic of a background task.
-                        workers::unless_panicked(ended);
-                    }
-                }
-            }
-        };
         tokio::select! {
             biased;
             () = stop => {}
-            () = work => {}
+            () = supervise(&shared, &mut new_uploads, &mut uploads, &mut background) => {}
         }
 
         background.shutdown().await;
@@ -311,6 +295,29 @@ async fn remove_released(
 ) {
     while let Some(id) = releases.recv().await {
         shared.release(id).await;
+    }
+}
+
+/// Spawns new uploads and reaps finished tasks, until the channel of uploads is closed.
+async fn supervise(
+    shared: &Arc<BodiesShared>,
+    new_uploads: &mut mpsc::UnboundedReceiver<upload::UploadTask>,
+    uploads: &mut JoinSet<()>,
+    background: &mut JoinSet<()>,
+) {
+    loop {
+        tokio::select! {
+            task = new_uploads.recv() => {
+                let Some(task) = task else { return };
+                uploads.spawn(upload::run(Arc::clone(shared), task));
+            }
+            // An upload reports its outcome to its client, so it is only reaped here.
+            Some(_result) = uploads.join_next(), if !uploads.is_empty() => {}
+            Some(result) = background.join_next() => {
+                // Propagates the panic of a background task.
+                workers::unless_panicked(result);
+            }
+        }
     }
 }
 
@@ -335,7 +342,7 @@ impl BodiesShared {
         work: impl FnOnce(&Arc<Directory>) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let dir = Arc::clone(&self.dir);
-        let permit = Arc::clone(&self.threads).acquire_owned().await;
+        let permit = Arc::clone(&self.thread_permits).acquire_owned().await;
         let done = tokio::task::spawn_blocking(move || {
             // The thread holds the permit, because it stays blocked if the caller gives up.
             let _permit = permit;
@@ -385,7 +392,7 @@ impl BodiesShared {
         if let Err(error) = removed.await {
             tracing::warn!(request = %id, %error, "failed to remove a request body; will retry");
         }
-        self.settled.notify_waiters();
+        self.transfer_finished.notify_waiters();
     }
 }
 

@@ -217,12 +217,12 @@ impl MemberStatus {
 
 /// Reports that a peer has replaced this member's cluster, or that a peer belongs to an unrelated
 /// cluster (split brain).
-pub(crate) fn other_cluster(me: &MemberStatus, peers: &[MemberStatus]) -> Option<StoreProblem> {
-    if me.cluster == UNSET {
+pub(crate) fn other_cluster(local: &MemberStatus, peers: &[MemberStatus]) -> Option<StoreProblem> {
+    if local.cluster == UNSET {
         return None;
     }
 
-    if let Some(MemberStatus { name, .. }) = me.successor_among(peers) {
+    if let Some(MemberStatus { name, .. }) = local.successor_among(peers) {
         let message = format!(
             "{name} has restored or recovered the store. This gateway joins it once its former \
              store is empty; to discard what is left there, take a backup and run \
@@ -231,14 +231,20 @@ pub(crate) fn other_cluster(me: &MemberStatus, peers: &[MemberStatus]) -> Option
         return Some(StoreProblem::new(ProblemKind::Replaced, message));
     }
 
-    // Members of a replaced cluster report that themselves, so they are no rivals.
-    let mut related_clusters = BTreeSet::from([UNSET, me.cluster]);
-    related_clusters.extend(peers.iter().chain([me]).flat_map(|member| &member.replaces));
-    let rivals = names_where(peers, |peer| !related_clusters.contains(&peer.cluster))?;
+    // Members of a replaced cluster report that themselves, so they do not count as unrelated.
+    let mut related_clusters = BTreeSet::from([UNSET, local.cluster]);
+    related_clusters.extend(
+        peers
+            .iter()
+            .chain([local])
+            .flat_map(|member| &member.replaces),
+    );
+    let unrelated_peers = names_where(peers, |peer| !related_clusters.contains(&peer.cluster))?;
     let message = format!(
-        "another store is in use by {rivals}. Both deliver what they hold, and reject new \
-         requests. Compare them with `slimfaas store status`, and run `slimfaas store reset` on \
-         the gateways of one of them once it is empty; --force discards what is left"
+        "another store is in use by {unrelated_peers}. Both deliver what they hold, and \
+         reject new requests. Compare them with `slimfaas store status`, and run \
+         `slimfaas store reset` on the gateways of one of them once it is empty; --force \
+         discards what is left"
     );
     Some(StoreProblem::new(ProblemKind::SplitBrain, message))
 }
@@ -246,16 +252,17 @@ pub(crate) fn other_cluster(me: &MemberStatus, peers: &[MemberStatus]) -> Option
 /// Reports the gateways that have yet to join a restored or recovered cluster. `missing` names the
 /// gateways that should vote but do not.
 pub(crate) fn missing_peers(
-    me: &MemberStatus,
+    local: &MemberStatus,
     peers: &[MemberStatus],
     voter_count: usize,
     missing: &[String],
 ) -> Option<StoreProblem> {
     // Only the member that created the cluster decides. The others repeat its problem, so that they
     // reject requests too.
-    if me.replaces.is_empty() {
+    if local.replaces.is_empty() {
         let mut creators = peers.iter().filter(|peer| !peer.replaces.is_empty());
-        let creator = creators.find(|peer| me.cluster == UNSET || me.cluster == peer.cluster)?;
+        let creator =
+            creators.find(|peer| local.cluster == UNSET || local.cluster == peer.cluster)?;
         return creator.problem(ProblemKind::AwaitingPeers).cloned();
     }
 
@@ -263,14 +270,14 @@ pub(crate) fn missing_peers(
     // outnumber the missing peers that are running.
     let running_missing_peers = peers.iter().filter(|peer| missing.contains(&peer.name));
     let is_minority = voter_count <= running_missing_peers.count();
-    let awaited = names_where(peers, |peer| {
+    let required_peers = names_where(peers, |peer| {
         let is_needed_for_majority = is_minority && missing.contains(&peer.name);
-        is_needed_for_majority || me.replaces.contains(&peer.cluster)
+        is_needed_for_majority || local.replaces.contains(&peer.cluster)
     });
-    if let Some(awaited) = awaited {
+    if let Some(required_peers) = required_peers {
         let message = format!(
             "the restored or recovered store delivers, but rejects new requests until it is \
-             joined by {awaited}. If that lasts, take a backup and run \
+             joined by {required_peers}. If that lasts, take a backup and run \
              `slimfaas store reset --force` on each that reports `replaced`, and repair or stop \
              the others"
         );
@@ -315,26 +322,26 @@ enum NoLeaderCause {
 
 /// Explains why there is no leader. `voters` has the names of the voters by id.
 pub(crate) fn no_leader(
-    me: &MemberStatus,
+    local: &MemberStatus,
     peers: &[MemberStatus],
     voters: &BTreeMap<u64, String>,
 ) -> StoreProblem {
     let mut lost_voters = Vec::new();
     for (id, name) in voters {
         // A voter whose name has another id now has lost its volume.
-        let mut namesakes = peers
+        let mut same_name = peers
             .iter()
-            .chain([me])
+            .chain([local])
             .filter(|member| member.name == *name);
-        if namesakes.any(|member| member.node != UNSET && member.node != *id) {
+        if same_name.any(|member| member.node != UNSET && member.node != *id) {
             lost_voters.push(name);
         }
     }
     let is_quorum_lost = lost_voters.len() * 2 >= voters.len();
 
-    let cause = if me.successor_among(peers).is_some() {
+    let cause = if local.successor_among(peers).is_some() {
         NoLeaderCause::Replaced
-    } else if let Some(copies) = names_where(peers, |peer| peer.node == me.node) {
+    } else if let Some(copies) = names_where(peers, |peer| peer.node == local.node) {
         NoLeaderCause::CopiedFiles(copies)
     } else if is_quorum_lost && let Some(lost) = names(lost_voters.into_iter()) {
         NoLeaderCause::LostVolumes(lost)

@@ -93,7 +93,7 @@ pub(super) async fn obtain(
 ) -> Result<(), Missing> {
     loop {
         // Subscribed first, so that a transfer that ends during the checks is noticed.
-        let settled = shared.settled.notified();
+        let settled = shared.transfer_finished.notified();
         if shared.on_disk(move |dir| dir.has(id, file)).await? {
             return Ok(());
         }
@@ -129,7 +129,7 @@ impl<'a> Claim<'a> {
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
         self.shared.fetching.lock().remove(&self.id);
-        self.shared.settled.notify_waiters();
+        self.shared.transfer_finished.notify_waiters();
     }
 }
 

@@ -93,7 +93,7 @@ async fn reconcile(shared: &Arc<BodiesShared>) {
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             // A repair was requested. The delay lets further requests share the next run.
-            () = shared.incomplete.notified() => tokio::time::sleep(REPORT_DELAY).await,
+            () = shared.repair_requested.notified() => tokio::time::sleep(REPORT_DELAY).await,
         }
     }
 }
@@ -295,7 +295,7 @@ pub(super) async fn missing(shared: &Arc<BodiesShared>) -> io::Result<u64> {
 
     let missing = differences(shared).await?.missing;
     if !missing.is_empty() {
-        shared.incomplete.notify_one();
+        shared.repair_requested.notify_one();
     }
     Ok(missing.len() as u64)
 }

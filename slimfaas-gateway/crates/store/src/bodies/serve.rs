@@ -111,7 +111,7 @@ impl IncomingBody {
         let end = offset.saturating_add(data.len() as u64);
         if end <= body.written() {
             // A repeated call, whose first answer was lost.
-            return Ok(shared.done());
+            return Ok(shared.success_reply());
         }
         if offset != body.written() {
             return Ok(WriteReply::Unknown);
@@ -122,7 +122,7 @@ impl IncomingBody {
             *slot = None;
             return Err(error);
         }
-        Ok(shared.done())
+        Ok(shared.success_reply())
     }
 
     fn finish(&self, shared: &BodiesShared, file: BodyFile) -> io::Result<WriteReply> {
@@ -132,7 +132,7 @@ impl IncomingBody {
             return Ok(WriteReply::Unknown);
         };
         part.finish()?;
-        Ok(shared.done())
+        Ok(shared.success_reply())
     }
 
     /// Drops the incomplete file. Blocks until a write in progress has ended.
@@ -151,7 +151,7 @@ impl IncomingBody {
 }
 
 impl BodiesShared {
-    fn done(&self) -> WriteReply {
+    fn success_reply(&self) -> WriteReply {
         WriteReply::Done { node: self.node() }
     }
 
@@ -207,7 +207,7 @@ impl BodiesShared {
             };
             let written = match written {
                 // A repeated call, whose first answer was lost; or this node has fetched the body.
-                Ok(WriteReply::Unknown) if shared.dir.has(id, file)? => Ok(shared.done()),
+                Ok(WriteReply::Unknown) if shared.dir.has(id, file)? => Ok(shared.success_reply()),
                 written => written,
             };
             shared.incoming.lock().remove(&id);
@@ -215,7 +215,7 @@ impl BodiesShared {
         });
 
         let finished = finished.await;
-        self.settled.notify_waiters();
+        self.transfer_finished.notify_waiters();
         finished
     }
 
@@ -224,7 +224,7 @@ impl BodiesShared {
         if self.named(id).await == Ok(None) {
             self.release(id).await;
         }
-        Ok(self.done())
+        Ok(self.success_reply())
     }
 
     async fn read_part(
@@ -247,7 +247,7 @@ impl BodiesShared {
 
         if let FileCheck::Corrupt = self.on_disk(move |dir| dir.verify(id, file)).await? {
             fetch::set_aside(self, id).await?;
-            self.incomplete.notify_one();
+            self.repair_requested.notify_one();
         }
         Ok(ReadReply::Absent)
     }

@@ -147,8 +147,8 @@ impl Upload {
 /// An upload for [`run`].
 pub(super) struct UploadTask {
     id: RequestId,
-    part: PartialBody,
-    expected: u64,
+    local_file: PartialBody,
+    declared_bytes: u64,
     pieces: mpsc::Receiver<Piece>,
     done: oneshot::Sender<Result<StoredBody, UploadError>>,
     _permit: OwnedSemaphorePermit,
@@ -166,14 +166,14 @@ pub(super) async fn begin(
     begun
 }
 
-/// Admits an upload, creates its local file, and hands it to the worker. `expected` is the declared
-/// length of the body in bytes, or zero if the client has declared none.
+/// Admits an upload, creates its local file, and hands it to the worker. `declared_bytes` is the
+/// declared length of the body in bytes, or zero if the client has declared none.
 async fn try_begin(
     shared: &Arc<BodiesShared>,
     id: RequestId,
-    expected: u64,
+    declared_bytes: u64,
 ) -> Result<Upload, UploadError> {
-    let acquire_permit = Arc::clone(&shared.permits).acquire_owned();
+    let acquire_permit = Arc::clone(&shared.upload_permits).acquire_owned();
     let permit = tokio::time::timeout(PERMIT_TIMEOUT, acquire_permit)
         .await
         .map_err(|_elapsed| UploadError::Busy)?
@@ -187,19 +187,19 @@ async fn try_begin(
         return Err(UploadError::NoMajority);
     }
 
-    shared.check_room(expected).map_err(disk_error)?;
-    let part = shared
+    shared.check_room(declared_bytes).map_err(disk_error)?;
+    let local_file = shared
         .on_disk(move |dir| PartialBody::create(dir, id, Transfer::Pushed))
         .await
         .map_err(disk_error)?;
 
-    let (pieces, pieces_out) = mpsc::channel(1);
-    let (done, done_out) = oneshot::channel();
+    let (pieces, pieces_rx) = mpsc::channel(1);
+    let (done, done_rx) = oneshot::channel();
     let task = UploadTask {
         id,
-        part,
-        expected,
-        pieces: pieces_out,
+        local_file,
+        declared_bytes,
+        pieces: pieces_rx,
         done,
         _permit: permit,
     };
@@ -209,7 +209,7 @@ async fn try_begin(
         .map_err(|_ended| UploadError::Failed)?;
     Ok(Upload {
         pieces,
-        done: done_out,
+        done: done_rx,
     })
 }
 
@@ -217,8 +217,8 @@ async fn try_begin(
 pub(super) async fn run(shared: Arc<BodiesShared>, task: UploadTask) {
     let UploadTask {
         id,
-        part,
-        expected,
+        local_file,
+        declared_bytes,
         pieces,
         done,
         _permit,
@@ -227,12 +227,12 @@ pub(super) async fn run(shared: Arc<BodiesShared>, task: UploadTask) {
     let writer = UploadWriter {
         copies: &mut copies,
         id,
-        expected,
-        buffer: WriteCall::part(id, 0, expected),
+        declared_bytes,
+        buffer: WriteCall::part(id, 0, declared_bytes),
     };
 
     // The client may be gone, so sending it an error may fail.
-    let outcome = match writer.receive(part, pieces).await {
+    let outcome = match writer.receive(local_file, pieces).await {
         Ok(file) => await_request(file, done).await,
         Err(Interruption::Abandoned) => {
             let _ = done.send(Err(UploadError::Failed));
@@ -295,7 +295,7 @@ struct UploadWriter<'a> {
     copies: &'a mut BodyCopies,
     id: RequestId,
     /// Declared length of the body, or zero.
-    expected: u64,
+    declared_bytes: u64,
     /// The next call to the peers: its head, and the data so far.
     buffer: BytesMut,
 }
@@ -353,7 +353,7 @@ impl UploadWriter<'_> {
             return Err(self.copies.failure);
         }
 
-        self.buffer = WriteCall::part(self.id, part.written(), self.expected);
+        self.buffer = WriteCall::part(self.id, part.written(), self.declared_bytes);
         Ok(part)
     }
 

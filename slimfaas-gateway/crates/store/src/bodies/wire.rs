@@ -83,7 +83,6 @@ impl WriteCall {
 
     /// Encodes a call as its tag, the request's id, and its other fields.
     pub(super) fn encode(&self) -> Bytes {
-        let mut writer = Writer::with_capacity(SHORT_CALL_BYTES);
         match self {
             Self::Part {
                 id,
@@ -94,46 +93,48 @@ impl WriteCall {
                 // Uploads build parts in place, so a part has its own encoder and buffer.
                 let mut part = Self::part(*id, *offset, *expected);
                 part.extend_from_slice(data);
-                return part.freeze();
+                part.freeze()
             }
             Self::Finish { id, file } => {
+                let mut writer = Writer::with_capacity(SHORT_CALL_BYTES);
                 writer.byte(Self::FINISH);
                 writer.raw(&id.0);
                 file.write(&mut writer);
+                writer.0.into()
             }
             Self::Discard { id } => {
+                let mut writer = Writer::with_capacity(SHORT_CALL_BYTES);
                 writer.byte(Self::DISCARD);
                 writer.raw(&id.0);
+                writer.0.into()
             }
         }
-        writer.0.into()
     }
 
     /// Decodes a call. The data of a part shares the memory of `bytes`.
     pub(super) fn decode(bytes: Bytes) -> Result<Self> {
         let mut reader = Reader::new(bytes.clone());
-        let call = match reader.byte()? {
-            Self::PART => {
+        match reader.byte()? {
+            Self::PART => Ok(Self::Part {
+                id: RequestId::read(&mut reader)?,
+                offset: reader.fixed()?,
+                expected: reader.fixed()?,
                 // The data is the rest of the call, without a length.
-                return Ok(Self::Part {
-                    id: RequestId::read(&mut reader)?,
-                    offset: reader.fixed()?,
-                    expected: reader.fixed()?,
-                    data: bytes.slice(PART_HEAD_BYTES..),
-                });
+                data: bytes.slice(PART_HEAD_BYTES..),
+            }),
+            Self::FINISH => {
+                let id = RequestId::read(&mut reader)?;
+                let file = BodyFile::read(&mut reader)?;
+                reader.end()?;
+                Ok(Self::Finish { id, file })
             }
-            Self::FINISH => Self::Finish {
-                id: RequestId::read(&mut reader)?,
-                file: BodyFile::read(&mut reader)?,
-            },
-            Self::DISCARD => Self::Discard {
-                id: RequestId::read(&mut reader)?,
-            },
-            _ => return Err(DecodeError("has an unknown kind of call")),
-        };
-
-        reader.end()?;
-        Ok(call)
+            Self::DISCARD => {
+                let id = RequestId::read(&mut reader)?;
+                reader.end()?;
+                Ok(Self::Discard { id })
+            }
+            _ => Err(DecodeError("has an unknown kind of call")),
+        }
     }
 }
 

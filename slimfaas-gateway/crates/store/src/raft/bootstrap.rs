@@ -145,32 +145,36 @@ pub(super) async fn run(context: StoreContext, options: BootstrapOptions) {
         match context.raft.is_initialized().await {
             Ok(false) => {}
             Ok(true) => return elect_single_voter(&context).await,
-            Err(_ended) => return,
+            Err(_raft_stopped) => return,
         }
 
         let waited = clock::now().saturating_duration_since(started);
-        let listed_peers = links.peers.borrow().clone();
-        let mut peers = query_peers(links, &listed_peers, waited).await;
-        let is_list_pending = peers.is_empty() && waited < options.after;
+        let discovered_peers = links.peers.borrow().clone();
+        let mut peers = query_peers(links, &discovered_peers, waited).await;
+        let is_discovery_pending = peers.is_empty() && waited < options.after;
         add_recent_callers(links, &mut peers);
 
-        let reason = reason_to_wait(&name, &peers, &links.desired.borrow());
-        let problem = match reason {
+        let wait_reason = reason_to_wait(&name, &peers, &links.desired.borrow());
+        let is_own_turn = wait_reason.is_none() && !is_discovery_pending;
+        // An empty store must not silently replace the content of corrupt files.
+        if is_own_turn && options.corrupt_files.is_empty() {
+            // No await may come between the decision and this flag: a peer that calls meanwhile
+            // would be told that there is no log, and might bootstrap too.
+            links.is_bootstrapping.store(true, Ordering::Release);
+            return bootstrap(&context, name).await;
+        }
+
+        let problem = if is_own_turn {
+            // Only the corrupt files prevent the bootstrap.
+            Some(content_lost(&options.corrupt_files))
+        } else if waited >= REPORT_AFTER {
+            wait_reason.map(|reason| StoreProblem::new(ProblemKind::NoLeader, reason.to_string()))
+        } else {
             // A short wait is part of every start, and is not reported.
-            Some(_) if waited < REPORT_AFTER => None,
-            Some(reason) => Some(StoreProblem::new(ProblemKind::NoLeader, reason.to_string())),
-            None if is_list_pending => None,
-            // An empty store must not silently replace the content of corrupt files.
-            None if !options.corrupt_files.is_empty() => Some(content_lost(&options.corrupt_files)),
-            None => {
-                // No await may come between the decision and this flag: a peer that calls meanwhile
-                // would be told that there is no log, and might bootstrap too.
-                links.is_bootstrapping.store(true, Ordering::Release);
-                return bootstrap(&context, name).await;
-            }
+            None
         };
 
-        *context.shared.bootstrap_problem.lock() = problem;
+        *context.shared.health.bootstrap_problem.lock() = problem;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -94,7 +94,7 @@ impl ClockSync {
             self.agreed_before = true;
             self.off_since = None;
             self.mark_settled();
-        } else if self.context.leads() {
+        } else if self.context.is_leader() {
             self.consult_voters(wall_ms, log_ms).await;
         } else {
             self.off_since = None;
@@ -176,7 +176,10 @@ impl ClockSync {
 
     fn mark_settled(&self) {
         let shared = &self.context.shared;
-        shared.is_time_settled.store(true, Ordering::Relaxed);
+        shared
+            .process
+            .is_time_settled
+            .store(true, Ordering::Relaxed);
     }
 }
 

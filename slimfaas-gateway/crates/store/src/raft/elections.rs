@@ -207,7 +207,7 @@ struct ElectionTimer {
     state: Arc<ElectionState>,
     shared: Arc<StoreShared>,
     /// Start of the current timeout.
-    since: Instant,
+    timeout_start: Instant,
     phase: ElectionPhase,
     /// Elections that this node has started since `last_contact`.
     attempts: u32,
@@ -218,7 +218,7 @@ struct ElectionTimer {
 struct Wakeup {
     deadline: Instant,
     /// True if it ended early, because a competing candidate has a less recent log.
-    is_ahead: bool,
+    by_stale_candidate: bool,
 }
 
 /// Whether this node may become a candidate: it votes, and does not lead already.
@@ -239,7 +239,7 @@ impl ElectionTimer {
         Self {
             state,
             shared,
-            since: clock::now(),
+            timeout_start: clock::now(),
             phase: ElectionPhase::Following,
             attempts: 0,
             last_contact: None,
@@ -256,20 +256,23 @@ impl ElectionTimer {
 
         let sync_time = self.shared.disk.sync_time();
         let timeout = election_timeout(self.phase, self.attempts, sync_time, Entropy.next_u64());
-        let mut deadline = self.since + timeout;
-        let is_ahead = tokio::select! {
+        let mut deadline = self.timeout_start + timeout;
+        let by_stale_candidate = tokio::select! {
             biased;
             () = self.state.ahead.notified() => true,
             () = tokio::time::sleep_until(deadline) => false,
         };
 
         // A candidate that has met a more recent log leaves that peer time to win.
-        let is_behind = !is_ahead && self.state.is_behind_since(self.since);
+        let is_behind = !by_stale_candidate && self.state.is_behind_since(self.timeout_start);
         if self.phase == ElectionPhase::Candidate && is_behind {
             deadline += head_start(self.attempts, sync_time);
             tokio::time::sleep_until(deadline).await;
         }
-        Wakeup { deadline, is_ahead }
+        Wakeup {
+            deadline,
+            by_stale_candidate,
+        }
     }
 
     /// Starts the next timeout, and decides whether an election begins with it.
@@ -278,9 +281,9 @@ impl ElectionTimer {
         let was_suspended = now > wakeup.deadline + SUSPENDED_AFTER;
         // A competing candidate with an older log is no reason for an election if this node has
         // heard from a leader since.
-        let is_wakeup_outdated = wakeup.is_ahead && !self.state.is_lease_over();
+        let is_wakeup_outdated = wakeup.by_stale_candidate && !self.state.is_lease_over();
 
-        if let Some(leader_seen_at) = self.state.leader_since(self.since) {
+        if let Some(leader_seen_at) = self.state.leader_since(self.timeout_start) {
             return self.restart_as_follower(leader_seen_at);
         }
         // A suspended process could not receive heartbeats, so their absence proves nothing.
@@ -290,22 +293,22 @@ impl ElectionTimer {
 
         // Raft handles no heartbeats while it waits for the disk, so a slow write restarts the
         // timeout. That does not apply to a wakeup by a competing candidate.
-        if !wakeup.is_ahead
+        if !wakeup.by_stale_candidate
             && let Some(busy_until) = self.shared.disk.busy_until()
-            && busy_until > self.since + SLOW_WRITE
+            && busy_until > self.timeout_start + SLOW_WRITE
         {
-            self.since = busy_until;
+            self.timeout_start = busy_until;
             return TimerAction::Wait;
         }
 
-        self.since = now;
+        self.timeout_start = now;
         self.phase = ElectionPhase::Candidate;
         self.attempts = self.attempts.saturating_add(1);
         TimerAction::Elect
     }
 
     fn restart_as_follower(&mut self, since: Instant) -> TimerAction {
-        self.since = since;
+        self.timeout_start = since;
         self.phase = ElectionPhase::Following;
         TimerAction::Wait
     }

@@ -90,8 +90,8 @@ impl StoreInner {
             version_max: options.version_max,
             free_bytes: shared.free_bytes(),
             quota: options.quota,
-            problems: shared.problems.borrow().clone(),
-            loses_volume: shared.loses_volume.load(Ordering::Relaxed),
+            problems: shared.health.problems.borrow().clone(),
+            loses_volume: shared.process.loses_volume.load(Ordering::Relaxed),
             ..MemberStatus::default()
         }
     }
@@ -101,7 +101,7 @@ impl StoreInner {
         let shared = &self.shared;
         let links = &node.context.links;
         let role = shared.role.borrow().clone();
-        let last_entry = *shared.durable.borrow();
+        let last_entry = *shared.log.durable.borrow();
         let (requests, request_bytes) = shared.totals();
         let applied = shared.applied.lock();
         let (applied_index, digest) = applied.digests.back().copied().unwrap_or_default();

@@ -268,11 +268,11 @@ impl PeerLinks {
         } else {
             Lane::Raft
         };
-        let answer = self.transport.call(address, lane, payload, timeout).await?;
+        let response = self.transport.call(address, lane, payload, timeout).await?;
 
         // The first byte tells whether the peer has served the call, or why not.
-        match answer.first() {
-            Some(&SERVED) => Ok(answer.slice(1..)),
+        match response.first() {
+            Some(&SERVED) => Ok(response.slice(1..)),
             Some(&code) => Err(RaftCallError::from_refusal(code, address)),
             None => Err(RaftCallError::Failed(address)),
         }

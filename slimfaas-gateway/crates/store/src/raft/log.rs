@@ -30,7 +30,7 @@ use super::writer::{Job, LogChange, StateChange, WriterHandle};
 
 #[derive(Clone)]
 pub(super) struct RaftLog {
-    me: u64,
+    node_id: u64,
     database: Arc<LogDatabase>,
     disk: Arc<WriterHandle>,
     shared: Arc<StoreShared>,
@@ -51,10 +51,10 @@ impl RaftLog {
         database: Arc<LogDatabase>,
         disk: Arc<WriterHandle>,
         shared: Arc<StoreShared>,
-        me: u64,
+        node_id: u64,
     ) -> Self {
-        let purged = *shared.purged.borrow();
-        let last = *shared.durable.borrow();
+        let purged = *shared.log.purged.borrow();
+        let last = *shared.log.durable.borrow();
         let memory = LogCache {
             purged,
             last,
@@ -62,7 +62,7 @@ impl RaftLog {
             bytes: 0,
         };
         Self {
-            me,
+            node_id,
             database,
             disk,
             shared,
@@ -126,7 +126,12 @@ impl RaftLog {
         for entry in entries {
             memory.push(entry.clone());
         }
-        let durable = self.shared.durable.borrow().map(|durable| durable.index);
+        let durable = self
+            .shared
+            .log
+            .durable
+            .borrow()
+            .map(|durable| durable.index);
         memory.evict(durable, self.shared.budget.log_cache);
     }
 }
@@ -171,10 +176,10 @@ impl LogCache {
 
 /// Returns whether an entry may be reported as written before it is synced: this node appends it as
 /// the leader of its term, and it does not change the membership.
-fn may_report_early(me: u64, vote: Option<Vote>, entry: &LogEntry) -> bool {
+fn may_report_early(node_id: u64, vote: Option<Vote>, entry: &LogEntry) -> bool {
     let Some(vote) = vote else { return false };
     let author = entry.log_id.leader_id;
-    let is_leader = author.node_id == me && vote.leader_id == author;
+    let is_leader = author.node_id == node_id && vote.leader_id == author;
     is_leader && !matches!(entry.payload, EntryPayload::Membership(_))
 }
 
@@ -233,16 +238,16 @@ impl RaftLogStorage<Types> for RaftLog {
             .ask(|done| Job::Log(LogChange::SaveVote(*vote, done)))
             .await;
         saved.map_err(|error| StorageIOError::write_vote(AnyError::new(&error)))?;
-        *self.shared.vote.lock() = Some(*vote);
+        *self.shared.log.vote.lock() = Some(*vote);
         Ok(())
     }
 
     /// A leadership ends with its process. Entries that it reported as written may be lost, and
     /// their indices must not get other content in the same term.
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        let mut vote = *self.shared.vote.lock();
+        let mut vote = *self.shared.log.vote.lock();
         if let Some(vote) = &mut vote
-            && vote.leader_id.node_id == self.me
+            && vote.leader_id.node_id == self.node_id
         {
             vote.committed = false;
         }
@@ -261,13 +266,13 @@ impl RaftLogStorage<Types> for RaftLog {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<LogEntry> = entries.into_iter().collect();
-        let vote = *self.shared.vote.lock();
+        let vote = *self.shared.log.vote.lock();
         self.cache(&entries);
 
         // The leader does not wait for its own disk; the module comment explains why that is safe.
         let reports_early = entries
             .iter()
-            .all(|entry| may_report_early(self.me, vote, entry));
+            .all(|entry| may_report_early(self.node_id, vote, entry));
         let (early_callback, sync_callback) = if reports_early {
             (Some(callback), None)
         } else {
@@ -297,7 +302,7 @@ impl RaftLogStorage<Types> for RaftLog {
         let last = {
             let mut memory = self.memory.lock();
             memory.retain(|index| index < log_id.index);
-            memory.last = previous.or(memory.purged.max(*self.shared.purged.borrow()));
+            memory.last = previous.or(memory.purged.max(*self.shared.log.purged.borrow()));
             memory.last
         };
 
@@ -316,7 +321,7 @@ impl RaftLogStorage<Types> for RaftLog {
             memory.last = memory.last.max(memory.purged);
         }
 
-        if Some(log_id) <= *self.shared.purged.borrow() {
+        if Some(log_id) <= *self.shared.log.purged.borrow() {
             return Ok(());
         }
 

@@ -242,24 +242,25 @@ fn scan_entries(
     mut on_row: impl FnMut(u64, usize),
 ) -> Result<u64> {
     let start = first.to_be_bytes();
-    let mut next = first;
+    let mut next_index = first;
 
     for row in table.range::<&[u8]>(&start[..]..)? {
         let (key, part) = row?;
         // A key that is too short counts as a gap.
-        let prefix = key.value().first_chunk().copied();
-        let index = prefix.map_or(u64::MAX, u64::from_be_bytes);
-        if index > next {
-            return Err(TableError::CorruptLog {
-                index: next,
-                problem: "is missing",
-            });
-        }
+        let index = match key.value().first_chunk().copied().map(u64::from_be_bytes) {
+            Some(index) if index <= next_index => index,
+            _ => {
+                return Err(TableError::CorruptLog {
+                    index: next_index,
+                    problem: "is missing",
+                });
+            }
+        };
 
-        next = index + 1;
+        next_index = index + 1;
         on_row(index, part.value().len());
     }
-    Ok(next)
+    Ok(next_index)
 }
 
 fn read_entry(table: &impl ReadTable, index: u64) -> Result<Option<StoredEntry>> {

@@ -2,11 +2,13 @@
 //! processes dead, and reports purges to Raft. Each loop returns when Raft has ended.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::Raft;
 use openraft::error::Fatal;
 use slimfaas_platform::clock::{self, Instant};
+use tokio::sync::watch;
 
 use super::proposer::StoreContext;
 use super::shared::StoreShared;
@@ -37,37 +39,45 @@ const NEXT_DUE_TIMEOUT: Duration = Duration::from_millis(5);
 /// Registers this process in the state, at its start and whenever it was declared dead.
 pub(super) async fn register_process(context: StoreContext) {
     let mut peers = context.shared.peers.subscribe();
-    let mut own_run = context.shared.me.subscribe();
+    let mut process_id = context.shared.process.id.subscribe();
 
     loop {
-        let run = *own_run.borrow_and_update();
-        if peers.borrow_and_update().contains(&run) {
+        let process = *process_id.borrow_and_update();
+        if peers.borrow_and_update().contains(&process) {
             // Registered: there is nothing to do until the process gets a new incarnation or is
             // removed. A closed channel means that the store is gone.
             tokio::select! {
                 biased;
-                changed = own_run.changed() => if changed.is_err() { return },
+                changed = process_id.changed() => if changed.is_err() { return },
                 changed = peers.changed() => if changed.is_err() { return },
             }
-            continue;
+        } else {
+            propose_registration(&context, process, &mut peers).await;
         }
+    }
+}
 
-        let result = context.command(Command::PeerUp(run), PROPOSE_TIMEOUT).await;
-        if result.is_err() {
-            tokio::time::sleep(RETRY_INTERVAL).await;
-            continue;
-        }
+/// Proposes to register `run`, and waits until `peers` shows it. Backs off after a failure.
+async fn propose_registration(
+    context: &StoreContext,
+    run: PeerRun,
+    peers: &mut watch::Receiver<Arc<[PeerRun]>>,
+) {
+    let result = context.command(Command::PeerUp(run), PROPOSE_TIMEOUT).await;
+    if result.is_err() {
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        return;
+    }
 
-        // The registration is committed, and this node normally applies it a moment later. A node
-        // that lags catches up before it registers again: otherwise it would be assigned deliveries
-        // that it does not learn of.
-        let registration_applied = peers.wait_for(|peers| peers.contains(&run));
-        let is_lagging = tokio::time::timeout(PROPOSE_TIMEOUT, registration_applied)
-            .await
-            .is_err();
-        if is_lagging {
-            context.catch_up().await;
-        }
+    // The registration is committed, and this node normally applies it a moment later. A node
+    // that lags catches up before it registers again: otherwise it would be assigned deliveries
+    // that it does not learn of.
+    let registration_applied = peers.wait_for(|peers| peers.contains(&run));
+    let is_lagging = tokio::time::timeout(PROPOSE_TIMEOUT, registration_applied)
+        .await
+        .is_err();
+    if is_lagging {
+        context.catch_up().await;
     }
 }
 
@@ -77,14 +87,17 @@ pub(super) async fn run_timers(context: StoreContext) {
     let mut metrics = context.raft.server_metrics();
 
     loop {
-        let awaited_due_ms = *next_due.borrow_and_update();
-        let wait = match awaited_due_ms {
-            Some(due_ms) if context.leads() => {
+        let current_due_ms = *next_due.borrow_and_update();
+        let wait = match current_due_ms {
+            Some(due_ms) if context.is_leader() => {
                 Duration::from_millis(due_ms.saturating_sub(context.shared.time_ms()))
             }
             _ => IDLE_WAIT,
         };
-        if !wait.is_zero() {
+
+        if wait.is_zero() {
+            propose_due(&context, current_due_ms, &mut next_due).await;
+        } else {
             // A new due time or a new leader changes the wait, so it is computed again.
             tokio::select! {
                 biased;
@@ -92,18 +105,24 @@ pub(super) async fn run_timers(context: StoreContext) {
                 changed = metrics.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep(wait) => {}
             }
-            continue;
         }
+    }
+}
 
-        match context.command(Command::Due, PROPOSE_TIMEOUT).await {
-            Ok(Reply::Changed { .. }) => {
-                // Waits for the next due time to be published. If the clock was just set back, no
-                // timer has fired, and the loop would spin without this pause.
-                let due_time_changed = next_due.wait_for(|due_ms| *due_ms != awaited_due_ms);
-                let _ = tokio::time::timeout(NEXT_DUE_TIMEOUT, due_time_changed).await;
-            }
-            Ok(_) | Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
+/// Proposes to run the timers that are due. Backs off after a failure.
+async fn propose_due(
+    context: &StoreContext,
+    current_due_ms: Option<u64>,
+    next_due: &mut watch::Receiver<Option<u64>>,
+) {
+    match context.command(Command::Due, PROPOSE_TIMEOUT).await {
+        Ok(Reply::Changed { .. }) => {
+            // Waits for the next due time to be published. If the clock was just set back, no
+            // timer has fired, and the loop would spin without this pause.
+            let due_time_changed = next_due.wait_for(|due_ms| *due_ms != current_due_ms);
+            let _ = tokio::time::timeout(NEXT_DUE_TIMEOUT, due_time_changed).await;
         }
+        Ok(_) | Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
     }
 }
 
@@ -112,7 +131,7 @@ pub(super) async fn detect_dead_peers(context: StoreContext) {
     let mut detector = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if !context.leads() {
+        if !context.is_leader() {
             detector = None;
             continue;
         }
@@ -199,7 +218,7 @@ impl FailureDetector {
 /// The writer does not wait for this: openraft postpones a purge for as long as a follower is being
 /// sent the entries.
 pub(super) async fn report_purges(context: StoreContext) {
-    let mut purged = context.shared.purged.subscribe();
+    let mut purged = context.shared.log.purged.subscribe();
     loop {
         let upto = *purged.borrow_and_update();
         if let Some(upto) = upto

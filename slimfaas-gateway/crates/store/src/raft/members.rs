@@ -62,7 +62,7 @@ impl Departures {
 #[derive(Debug, Default)]
 struct MembershipView {
     /// The leader.
-    me: u64,
+    leader: u64,
     /// The leader's name, if the membership has another: its files were moved, or restored while it
     /// was stopped.
     new_name: Option<String>,
@@ -75,21 +75,21 @@ struct MembershipView {
     /// Members that have almost all of the log.
     caught_up: BTreeSet<u64>,
     /// Peers that answer, with their ids; without this node.
-    present: BTreeMap<String, u64>,
-    /// Peers that are listed, whether or not they answer.
-    listed: BTreeSet<String>,
+    reachable: BTreeMap<String, u64>,
+    /// Peers that are discovered, whether or not they answer.
+    discovered: BTreeSet<String>,
     /// Members that are not desired any more, whether or not they still run.
     surplus: BTreeSet<u64>,
     leaving: BTreeSet<u64>,
 }
 
 impl MembershipView {
-    fn leaves(&self, node: u64) -> bool {
+    fn is_leaving(&self, node: u64) -> bool {
         self.leaving.contains(&node) || self.surplus.contains(&node)
     }
 
-    fn is_present(&self, node: u64) -> bool {
-        node == self.me || self.present.values().any(|present| *present == node)
+    fn is_reachable(&self, node: u64) -> bool {
+        node == self.leader || self.reachable.values().any(|reachable| *reachable == node)
     }
 
     /// Returns whether these voters could commit by themselves at once.
@@ -99,7 +99,7 @@ impl MembershipView {
     }
 
     fn can_commit(&self, node: u64) -> bool {
-        node == self.me || (self.is_present(node) && self.caught_up.contains(&node))
+        node == self.leader || (self.is_reachable(node) && self.caught_up.contains(&node))
     }
 
     /// Returns whether another node has the member's name now, because its disk was lost.
@@ -107,15 +107,15 @@ impl MembershipView {
         let Some(name) = self.members.get(&node) else {
             return false;
         };
-        self.present
+        self.reachable
             .get(name)
-            .is_some_and(|present| *present != node)
+            .is_some_and(|reachable| *reachable != node)
     }
 
     /// Returns whether the member has stopped for good.
     fn is_gone(&self, node: u64) -> bool {
         // A surplus node remains a learner while it runs, as it still delivers.
-        let is_scaled_down = self.surplus.contains(&node) && !self.is_present(node);
+        let is_scaled_down = self.surplus.contains(&node) && !self.is_reachable(node);
         is_scaled_down || self.leaving.contains(&node)
     }
 }
@@ -138,7 +138,7 @@ fn plan(view: &MembershipView) -> Option<MembershipChange> {
     if let Some(name) = &view.new_name
         && view.voters.len() == 1
     {
-        return Some(MembershipChange::Rename(view.me, name.clone()));
+        return Some(MembershipChange::Rename(view.leader, name.clone()));
     }
     if let Some(voters) = &view.pending_voters {
         return Some(MembershipChange::Vote(voters.clone()));
@@ -153,7 +153,7 @@ fn plan(view: &MembershipView) -> Option<MembershipChange> {
 /// Takes the vote from nodes that leave, if the others can do without them.
 fn plan_demotion(view: &MembershipView) -> Option<MembershipChange> {
     let mut remaining = view.voters.clone();
-    remaining.retain(|node| !view.leaves(*node));
+    remaining.retain(|node| !view.is_leaving(*node));
     if remaining == view.voters || !view.is_working_majority(&remaining) {
         return None;
     }
@@ -163,7 +163,7 @@ fn plan_demotion(view: &MembershipView) -> Option<MembershipChange> {
 /// Adds a peer that is not a member yet.
 fn plan_learner(view: &MembershipView) -> Option<MembershipChange> {
     let (name, node) = view
-        .present
+        .reachable
         .iter()
         .find(|(_, node)| !view.members.contains_key(node) && !view.leaving.contains(node))?;
     Some(MembershipChange::AddLearner {
@@ -178,8 +178,8 @@ fn plan_promotion(view: &MembershipView) -> Option<MembershipChange> {
     next_voters.retain(|node| !view.is_replaced(*node));
     let replaces_a_voter = next_voters.len() < view.voters.len();
 
-    for &node in view.present.values() {
-        if view.caught_up.contains(&node) && !view.leaves(node) {
+    for &node in view.reachable.values() {
+        if view.caught_up.contains(&node) && !view.is_leaving(node) {
             next_voters.insert(node);
         }
     }
@@ -189,9 +189,9 @@ fn plan_promotion(view: &MembershipView) -> Option<MembershipChange> {
         next_voters.len() < view.voters.len()
     } else {
         // Two voters are worse than one, as the failure of either stops both. An even number is
-        // skipped if more nodes are listed.
-        let listed_with_leader = view.listed.len() + 1;
-        next_voters.len().is_multiple_of(2) && listed_with_leader > next_voters.len()
+        // skipped if more nodes are discovered.
+        let discovered_with_leader = view.discovered.len() + 1;
+        next_voters.len().is_multiple_of(2) && discovered_with_leader > next_voters.len()
     };
     if should_wait || next_voters == view.voters {
         return None;
@@ -225,27 +225,27 @@ pub(super) async fn run(context: StoreContext, departures: Departures) {
 
         // A replaced cluster keeps its membership, so that it does not take back the members that
         // have left to join its successor.
-        if !context.leads() || context.shared.has(ProblemKind::Replaced) {
+        if !context.is_leader() || context.shared.has(ProblemKind::Replaced) {
             // `reconcile` may have turned off Raft's ticks while this node was the only member.
             raft.runtime_config().tick(true);
             continue;
         }
 
         let metrics = raft.metrics().borrow().clone();
-        let listed_peers = peers.borrow_and_update().clone();
+        let discovered_peers = peers.borrow_and_update().clone();
         let desired = desired.borrow_and_update().clone();
         let mut view = observe(
             links,
             &metrics,
-            &listed_peers,
+            &discovered_peers,
             &desired,
             departures.current(),
         )
         .await;
         // While the store awaits peers it rejects requests. Treating only the peers that answer as
-        // listed keeps their promotion from waiting for one that cannot join.
+        // discovered keeps their promotion from waiting for one that cannot join.
         if context.shared.has(ProblemKind::AwaitingPeers) {
-            view.listed = view.present.keys().cloned().collect();
+            view.discovered = view.reachable.keys().cloned().collect();
         }
 
         reconcile(raft, &view).await;
@@ -257,7 +257,7 @@ async fn reconcile(raft: &Raft<Types>, view: &MembershipView) {
     let change = plan(view);
 
     // Ticks only send heartbeats. A leader without peers needs none, and an idle laptop can sleep.
-    let has_peers = view.members.keys().ne([&view.me]);
+    let has_peers = view.members.keys().ne([&view.leader]);
     raft.runtime_config().tick(change.is_some() || has_peers);
 
     let Some(change) = change else { return };
@@ -269,17 +269,17 @@ async fn reconcile(raft: &Raft<Types>, view: &MembershipView) {
 }
 
 /// Builds the leader's view from Raft's membership, the desired nodes, and the ids with which the
-/// listed peers answer.
+/// discovered peers answer.
 async fn observe(
     links: &PeerLinks,
     metrics: &RaftMetrics<u64, RaftMember>,
-    listed_peers: &[Peer],
+    discovered_peers: &[Peer],
     desired: &DesiredNodes,
     leaving: BTreeSet<u64>,
 ) -> MembershipView {
     let membership = metrics.membership_config.membership();
     let mut view = MembershipView {
-        me: links.node,
+        leader: links.node,
         voters: membership.voter_ids().collect(),
         caught_up: caught_up(metrics),
         leaving,
@@ -303,12 +303,15 @@ async fn observe(
 
     // This node leads, so it has a log.
     let has_log = true;
-    for peer in listed_peers.iter().filter(|peer| peer.name != links.name) {
-        view.listed.insert(peer.name.to_string());
+    for peer in discovered_peers
+        .iter()
+        .filter(|peer| peer.name != links.name)
+    {
+        view.discovered.insert(peer.name.to_string());
         if let Some(status) = links.hello(peer, has_log).await
             && may_join(links, &status)
         {
-            view.present.insert(status.name, status.node);
+            view.reachable.insert(status.name, status.node);
         }
     }
     view
@@ -358,9 +361,9 @@ mod tests {
 
     /// Node 1 is `a`, and leads. Upper-case letters are voters, lower-case ones learners that have
     /// the log.
-    fn view(members: &str, present: &[(&str, u64)]) -> MembershipView {
+    fn view(members: &str, reachable: &[(&str, u64)]) -> MembershipView {
         let mut view = MembershipView {
-            me: 1,
+            leader: 1,
             ..MembershipView::default()
         };
 
@@ -374,9 +377,9 @@ mod tests {
             }
         }
 
-        for &(name, node) in present {
-            view.present.insert(name.to_owned(), node);
-            view.listed.insert(name.to_owned());
+        for &(name, node) in reachable {
+            view.reachable.insert(name.to_owned(), node);
+            view.discovered.insert(name.to_owned());
         }
         view
     }
@@ -487,7 +490,7 @@ mod tests {
         now.surplus = [3].into();
         check(&now, None);
 
-        now.present.insert("b".to_owned(), 2);
+        now.reachable.insert("b".to_owned(), 2);
         now.caught_up.remove(&2);
         check(&now, None);
 
@@ -515,7 +518,7 @@ mod tests {
         now.surplus = [2, 3].into();
         check(&now, None);
 
-        now.present.remove("c");
+        now.reachable.remove("c");
         check(&now, Some(MembershipChange::Forget(3)));
     }
 

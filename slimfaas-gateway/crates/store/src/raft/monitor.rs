@@ -69,14 +69,16 @@ async fn poll_peers(inner: &StoreInner) {
     let mut node = inner.node.subscribe();
 
     loop {
-        let listed_peers = peers.borrow_and_update().clone();
+        let discovered_peers = peers.borrow_and_update().clone();
         let has_log = inner.status().has_log;
-        let others = listed_peers.iter().filter(|peer| peer.name != links.name);
-        let answers = join_all(others.map(|peer| links.hello(peer, has_log))).await;
+        let others = discovered_peers
+            .iter()
+            .filter(|peer| peer.name != links.name);
+        let responses = join_all(others.map(|peer| links.hello(peer, has_log))).await;
 
-        let is_alone = answers.is_empty();
-        let reports = answers.into_iter().flatten().collect();
-        inner.shared.reports.send_replace(Some(reports));
+        let is_alone = responses.is_empty();
+        let reports = responses.into_iter().flatten().collect();
+        inner.shared.health.reports.send_replace(Some(reports));
 
         let interval = if is_alone {
             IDLE_INTERVAL
@@ -97,9 +99,9 @@ async fn poll_peers(inner: &StoreInner) {
 /// change.
 async fn report_problems(inner: &StoreInner) {
     let shared = &inner.shared;
-    let mut reports = shared.reports.subscribe();
+    let mut reports = shared.health.reports.subscribe();
     let mut node_state = inner.node.subscribe();
-    let mut me = shared.me.subscribe();
+    let mut process_id = shared.process.id.subscribe();
     let mut digests = DigestComparison::default();
     let mut opening_since = clock::now();
     let mut logged_problems = Vec::new();
@@ -127,12 +129,12 @@ async fn report_problems(inner: &StoreInner) {
             log_changes(&logged_problems, &problems);
             logged_problems.clone_from(&problems);
         }
-        send_if_changed(&shared.problems, problems);
+        send_if_changed(&shared.health.problems, problems);
 
         tokio::select! {
             biased;
             () = changed_or_pending(&mut node_state) => {}
-            () = changed_or_pending(&mut me) => {}
+            () = changed_or_pending(&mut process_id) => {}
             () = changed_or_pending(&mut reports) => {}
         }
     }
@@ -201,7 +203,7 @@ fn no_leader(node: &StoreNode, me: &MemberStatus, peers: &[MemberStatus]) -> Opt
     let context = &node.context;
     // For a node without a log, the bootstrap knows the reason.
     if !me.has_log
-        && let Some(reason) = context.shared.bootstrap_problem.lock().clone()
+        && let Some(reason) = context.shared.health.bootstrap_problem.lock().clone()
     {
         return Some(reason);
     }
@@ -265,9 +267,9 @@ fn log_changes(before: &[StoreProblem], now: &[StoreProblem]) {
 /// Compares the digests that peers report with this node's at the same index.
 #[derive(Default)]
 struct DigestComparison {
-    me: u64,
+    local_node: u64,
     /// The previous reports, whose index this node may have reached only since.
-    previous: Vec<MemberStatus>,
+    previous_reports: Vec<MemberStatus>,
     /// Names and ids of the peers that differed. They stay until one of the two nodes is reset:
     /// states that are equal again were still reached by different rules.
     differing: BTreeMap<String, u64>,
@@ -278,21 +280,21 @@ impl DigestComparison {
     /// digest at a log index, if it has one.
     fn compare(
         &mut self,
-        me: &MemberStatus,
+        local: &MemberStatus,
         peers: &[MemberStatus],
         digest_at: impl Fn(u64) -> Option<u64>,
     ) {
         // A new id means that this node was reset.
-        if self.me != me.node {
+        if self.local_node != local.node {
             *self = Self {
-                me: me.node,
+                local_node: local.node,
                 ..Self::default()
             };
         }
 
         // The previous reports are compared again: this node may have reached their index since.
-        let previous = std::mem::replace(&mut self.previous, peers.to_vec());
-        for peer in previous.iter().chain(peers) {
+        let previous_reports = std::mem::replace(&mut self.previous_reports, peers.to_vec());
+        for peer in previous_reports.iter().chain(peers) {
             // A peer whose files are closed reports no id and no digest.
             if peer.node == UNSET {
                 continue;
@@ -303,7 +305,7 @@ impl DigestComparison {
                 self.differing.remove(&peer.name);
             }
 
-            let is_comparable = peer.cluster == me.cluster && peer.applied > 0;
+            let is_comparable = peer.cluster == local.cluster && peer.applied > 0;
             if is_comparable && digest_at(peer.applied).is_some_and(|digest| digest != peer.digest)
             {
                 self.differing.insert(peer.name.clone(), peer.node);
@@ -325,7 +327,7 @@ async fn watch_volume(inner: &StoreInner) {
         let began = clock::now();
         let free_bytes = measure_free_bytes(shared, volume).await;
         let measuring_time = clock::now().saturating_duration_since(began);
-        *shared.free.lock() = free_bytes;
+        *shared.health.free_bytes.lock() = free_bytes;
         shared.reassess_problems();
 
         // Compaction needs some free space for its own commits.
@@ -372,7 +374,7 @@ async fn delete_corrupt_files(shared: &StoreShared, volume: &Volume) {
 /// leads.
 async fn agree(inner: &StoreInner) {
     let mut registered = inner.shared.peers.subscribe();
-    let mut reports = inner.shared.reports.subscribe();
+    let mut reports = inner.shared.health.reports.subscribe();
 
     loop {
         tokio::select! {
@@ -382,7 +384,7 @@ async fn agree(inner: &StoreInner) {
             () = changed_or_pending(&mut reports) => {}
         }
         if let Ok(node) = inner.node()
-            && node.context.leads()
+            && node.context.is_leader()
         {
             propose_limits_and_version(&node.context, &inner.status()).await;
         }
@@ -391,24 +393,29 @@ async fn agree(inner: &StoreInner) {
 
 /// Proposes the queue limits and the cluster version that all members support, where they differ
 /// from the current ones. A failure is retried with the next reports.
-async fn propose_limits_and_version(context: &StoreContext, me: &MemberStatus) {
+async fn propose_limits_and_version(context: &StoreContext, local: &MemberStatus) {
     let peers = context.shared.peer_reports();
     let membership = Arc::clone(&context.raft.metrics().borrow().membership_config);
     // One element per member, which is `None` if that member has not reported.
     let reports: Vec<_> = membership
         .nodes()
-        .map(|(id, _)| peers.iter().chain([me]).find(|member| member.node == *id))
+        .map(|(id, _)| {
+            peers
+                .iter()
+                .chain([local])
+                .find(|member| member.node == *id)
+        })
         .collect();
 
     let current_quota = context.shared.applied.lock().quota;
-    if let Some(configured_quota) = me.quota
+    if let Some(configured_quota) = local.quota
         && let Some(quota) = status::next_quota(current_quota, configured_quota, &reports)
     {
         let command = Command::Limits(quota);
         let _ = context.command(command, PROPOSE_TIMEOUT).await;
     }
 
-    if let Some(version) = status::next_version(me.version, &reports) {
+    if let Some(version) = status::next_version(local.version, &reports) {
         let command = Command::Version(version);
         if context.command(command, PROPOSE_TIMEOUT).await.is_ok() {
             tracing::info!(
@@ -421,7 +428,7 @@ async fn propose_limits_and_version(context: &StoreContext, me: &MemberStatus) {
 
 /// Deletes a store that was replaced and holds no work, so that this node joins its successor.
 async fn join_successor(inner: &StoreInner) {
-    let mut problems = inner.shared.problems.subscribe();
+    let mut problems = inner.shared.health.problems.subscribe();
     loop {
         wait_or_pending(&mut problems, |all| ProblemKind::Replaced.is_among(all)).await;
         tokio::time::sleep(POLL_INTERVAL).await;

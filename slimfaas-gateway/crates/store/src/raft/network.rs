@@ -158,7 +158,7 @@ impl PeerConnection {
     /// The commit index to report: never more than this node's disk has.
     async fn durable_commit(&self, rpc: &AppendEntriesRequest<Types>) -> Option<LogId> {
         let commit = rpc.leader_commit;
-        let mut durable = self.network.shared.durable.subscribe();
+        let mut durable = self.network.shared.log.durable.subscribe();
         if rpc.entries.is_empty() {
             let reached = durable.wait_for(|durable| *durable >= commit);
             let _ = tokio::time::timeout(COMMIT_SYNC_TIMEOUT, reached).await;
@@ -216,9 +216,9 @@ impl RaftNetwork<Types> for PeerConnection {
         }
 
         rpc.leader_commit = self.durable_commit(&rpc).await;
-        let mut answer = self.call_append(&wire::append_request(&rpc)).await?;
-        let response =
-            wire::read_append_response(&mut answer).map_err(|error| NetworkError::new(&error))?;
+        let mut encoded_response = self.call_append(&wire::append_request(&rpc)).await?;
+        let response = wire::read_append_response(&mut encoded_response)
+            .map_err(|error| NetworkError::new(&error))?;
         if !response.is_success() {
             return Ok(response);
         }
@@ -229,7 +229,7 @@ impl RaftNetwork<Types> for PeerConnection {
 
         // The peer needs purged entries. After a success, openraft would ask for them again; after
         // an error it sends a snapshot.
-        if rpc.entries.is_empty() && matched < *shared.purged.borrow() {
+        if rpc.entries.is_empty() && matched < *shared.log.purged.borrow() {
             let error = AnyError::error("the entries that the peer lacks were purged");
             return Err(NetworkError::new(&error).into());
         }
@@ -320,24 +320,20 @@ impl PeerConnection {
         // openraft continues with the log after this entry, and asks for a later snapshot after an
         // error.
         let resume_after = snapshot.meta.last_log_id;
-        if resume_after < *shared.purged.borrow() {
+        if resume_after < *shared.log.purged.borrow() {
             return Err(SendSnapshotError::LogPurged);
         }
         self.record_progress(resume_after);
 
         // The copying thread holds the permit, because it goes on if this future is dropped.
         let (spool_result, _permit) = shared.blocking(move || (source.spool(), permit)).await;
-        if let Err(error) = &spool_result {
-            tracing::warn!(
-                peer = self.name,
-                %error,
-                "failed to copy the state for a peer; will retry"
-            );
-            shared.read_failed(error);
-            // The error is returned late, because openraft would soon ask for another copy.
-            tokio::time::sleep(SPOOL_BACKOFF).await;
-        }
-        let spooled = spool_result?;
+        let spooled = match spool_result {
+            Ok(spooled) => spooled,
+            Err(error) => {
+                self.back_off_after_spool_error(&error).await;
+                return Err(error.into());
+            }
+        };
 
         // This node may have lost its leadership meanwhile, and applied the entries of its
         // successor.
@@ -345,6 +341,17 @@ impl PeerConnection {
             return Err(SendSnapshotError::NotLeader);
         }
         self.send_chunks(vote, spooled, resume_after).await
+    }
+
+    /// Reports a failure to copy the state, and pauses, since openraft soon asks for another copy.
+    async fn back_off_after_spool_error(&self, error: &TableError) {
+        tracing::warn!(
+            peer = self.name,
+            %error,
+            "failed to copy the state for a peer; will retry"
+        );
+        self.network.shared.read_failed(error);
+        tokio::time::sleep(SPOOL_BACKOFF).await;
     }
 
     /// Sends the chunks of a snapshot until the last one or a higher vote. Returns the peer's vote.
@@ -360,8 +367,9 @@ impl PeerConnection {
 
         loop {
             // The file moves to the blocking thread and back.
-            let (rows, rest) = shared.blocking(move || (chunks.next_chunk(), chunks)).await;
-            chunks = rest;
+            let (rows, remaining_chunks) =
+                shared.blocking(move || (chunks.next_chunk(), chunks)).await;
+            chunks = remaining_chunks;
             let rows = rows?;
             let is_last = chunks.is_done();
 
@@ -378,12 +386,12 @@ impl PeerConnection {
             } else {
                 CHUNK_TIMEOUT
             };
-            let answer = links
+            let response = links
                 .call(self.node, &self.name, kind::SNAPSHOT, &writer.0, timeout)
                 .await?;
             self.record_progress(resume_after);
 
-            let peer_vote = wire::read_vote(&mut Reader::new(answer))?;
+            let peer_vote = wire::read_vote(&mut Reader::new(response))?;
             if is_last || peer_vote > vote {
                 return Ok(peer_vote);
             }
@@ -461,7 +469,7 @@ mod tests {
             (Some(Vote::new(5, 2)), false),
             (Some(Vote::new(6, 0)), false),
         ] {
-            *link.network.shared.vote.lock() = vote;
+            *link.network.shared.log.vote.lock() = vote;
             let before = transport.0.load(Ordering::Relaxed);
             let rpc = AppendEntriesRequest {
                 vote: leader_vote,

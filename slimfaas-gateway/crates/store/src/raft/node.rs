@@ -183,7 +183,7 @@ impl OpenedFiles {
     fn cluster(&self, shared: &StoreShared) -> u64 {
         // A former process may have stopped while it bootstrapped or joined: then this node may
         // join any cluster.
-        let has_log = shared.vote.lock().is_some() || shared.durable.borrow().is_some();
+        let has_log = shared.log.vote.lock().is_some() || shared.log.durable.borrow().is_some();
         if has_log {
             self.identity.cluster
         } else {
@@ -204,7 +204,7 @@ impl OpenedFiles {
         };
 
         // A failure of the files says more than Raft's error about it.
-        if let Some(cause) = shared.failure.borrow().clone() {
+        if let Some(cause) = shared.health.failure.borrow().clone() {
             return Err(cause);
         }
         let message = format!("cannot start Raft: {error}");
@@ -313,7 +313,7 @@ impl RunningNode {
     /// Resolves when the node can neither store nor deliver any more.
     pub(super) async fn failed(&mut self) -> StoreProblem {
         let StoreContext { raft, shared, .. } = &self.node.context;
-        let mut failure = shared.failure.subscribe();
+        let mut failure = shared.health.failure.subscribe();
         let bug = tokio::select! {
             biased;
             () = wait_or_pending(&mut failure, Option::is_some) => String::new(),
@@ -426,7 +426,7 @@ impl StoreNode {
     /// with two voters the other one could not continue if this one returned with an empty volume.
     pub(super) async fn leave(&self) {
         let context = &self.context;
-        let me = *context.shared.me.borrow();
+        let me = *context.shared.process.id.borrow();
         // If this fails, the leader declares the process dead a few seconds later.
         let _ = context
             .command(Command::PeerDown(me), PEER_DOWN_TIMEOUT)
@@ -495,7 +495,7 @@ async fn publish_role(context: StoreContext) {
         ..
     } = context;
     let mut metrics = raft.metrics();
-    let mut problems = shared.problems.subscribe();
+    let mut problems = shared.health.problems.subscribe();
 
     loop {
         let role = role_of(links.node, &metrics.borrow_and_update(), &shared);

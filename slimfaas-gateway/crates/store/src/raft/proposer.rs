@@ -117,7 +117,7 @@ enum ProposeAttempt {
 
 impl StoreContext {
     /// Returns whether this node leads, as far as it knows.
-    pub(super) fn leads(&self) -> bool {
+    pub(super) fn is_leader(&self) -> bool {
         self.raft.metrics().borrow().current_leader == Some(self.links.node)
     }
 
@@ -146,7 +146,7 @@ impl StoreContext {
 
     /// Returns when this node last heard from the leader or, if it leads, from a majority.
     pub(super) fn last_quorum_contact(&self) -> Option<Instant> {
-        if !self.leads() {
+        if !self.is_leader() {
             return self.links.elections.last_contact();
         }
 
@@ -192,7 +192,7 @@ impl StoreContext {
 
         // This only saves time: applied entries become readable soon anyway.
         let _ = self.disk.make_readable(&self.shared).await;
-        let mut visible = self.shared.visible.subscribe();
+        let mut visible = self.shared.log.visible.subscribe();
         wait_or_pending(&mut visible, |visible| *visible >= Some(index)).await;
     }
 
@@ -225,49 +225,55 @@ impl StoreContext {
         batch: &Bytes,
         deadline: Instant,
     ) -> Result<BatchReply, StoreError> {
-        // True once an attempt has gone unanswered.
-        let mut may_be_applied = false;
+        // The error to give up with. It becomes `Unknown` once an attempt has gone unanswered.
+        let mut error = StoreError::NotAccepted;
         let mut timeout = ATTEMPT_TIMEOUT;
 
         loop {
             let until_deadline = deadline.saturating_duration_since(clock::now());
             let attempt_timeout = until_deadline.min(timeout);
-            let attempt = tokio::select! {
-                biased;
-                attempt = self.attempt(batch, attempt_timeout) => attempt,
-                // A former leader may never answer.
-                () = self.leader_changed() => ProposeAttempt::Unknown,
-            };
+            let outcome = self
+                .attempt_with_current_leader(batch, attempt_timeout)
+                .await;
 
-            match attempt {
+            match outcome {
                 // An earlier attempt without an answer may have been applied before this process
                 // was declared dead.
-                ProposeAttempt::Answered(BatchReply::NotUp) if may_be_applied => {
-                    return Err(StoreError::Unknown);
+                ProposeAttempt::Answered(BatchReply::NotUp)
+                    if matches!(error, StoreError::Unknown) =>
+                {
+                    return Err(error);
                 }
                 ProposeAttempt::Answered(reply) => return Ok(reply),
                 // The leader's release cannot decode the batch, so a retry would not help.
-                ProposeAttempt::Unsupported => break,
+                ProposeAttempt::Unsupported => return Err(error),
                 // Nothing was stored, so the batch is simply sent again.
                 ProposeAttempt::NotAccepted => {}
                 ProposeAttempt::Unknown => {
-                    may_be_applied = true;
+                    error = StoreError::Unknown;
                     // The disks may be slow, so the next attempt gets more time.
                     timeout = (2 * timeout).min(ATTEMPT_TIMEOUT_MAX);
                 }
             }
 
             if clock::now() >= deadline {
-                break;
+                return Err(error);
             }
             // A new leader ends the pause early.
             let _ = tokio::time::timeout(RETRY_INTERVAL, self.leader_changed()).await;
         }
+    }
 
-        if may_be_applied {
-            Err(StoreError::Unknown)
-        } else {
-            Err(StoreError::NotAccepted)
+    /// Sends a batch once. Stops waiting when the leader changes, as a former one may never answer.
+    async fn attempt_with_current_leader(
+        &self,
+        batch: &Bytes,
+        timeout: Duration,
+    ) -> ProposeAttempt {
+        tokio::select! {
+            biased;
+            outcome = self.attempt(batch, timeout) => outcome,
+            () = self.leader_changed() => ProposeAttempt::Unknown,
         }
     }
 
@@ -323,7 +329,7 @@ impl StoreContext {
         command: Command,
         timeout: Duration,
     ) -> Result<Reply, StoreError> {
-        let from = *self.shared.me.borrow();
+        let from = *self.shared.process.id.borrow();
         let batch = Batch {
             from,
             number: 0,
@@ -355,9 +361,9 @@ struct BatchId {
 }
 
 /// Gathers this node's proposals into batches, and sends them to the leader.
-pub(super) async fn run(context: StoreContext, mut waiting: mpsc::Receiver<Proposal>) {
+pub(super) async fn run(context: StoreContext, mut proposals_rx: mpsc::Receiver<Proposal>) {
     let mut peers = context.shared.peers.subscribe();
-    let mut session = ProposerSession::new(*context.shared.me.borrow());
+    let mut session = ProposerSession::new(*context.shared.process.id.borrow());
     let mut batches: JoinSet<BatchId> = JoinSet::new();
 
     loop {
@@ -365,17 +371,9 @@ pub(super) async fn run(context: StoreContext, mut waiting: mpsc::Receiver<Propo
             session.complete_batch(batches.join_next().await);
         }
 
-        // Completed batches are recorded first, so that the next batch tells the state machine to
-        // drop their stored replies.
-        let first = tokio::select! {
-            biased;
-            Some(batch_result) = batches.join_next() => {
-                session.complete_batch(Some(batch_result));
-                continue;
-            }
-            first = waiting.recv() => first,
+        let Some(first) = next_proposal(&mut proposals_rx, &mut batches, &mut session).await else {
+            return;
         };
-        let Some(first) = first else { return };
 
         // The state machine rejects the batches of a process that is not registered.
         if !wait_until_registered(&context, &mut peers, first.deadline).await {
@@ -383,13 +381,31 @@ pub(super) async fn run(context: StoreContext, mut waiting: mpsc::Receiver<Propo
             continue;
         }
 
-        let proposals = gather(first, &mut waiting, context.shared.budget.entry);
+        let proposals = gather(first, &mut proposals_rx, context.shared.budget.entry);
         if proposals.is_empty() {
             // All of them were abandoned by their proposers.
             continue;
         }
-        let (batch, waiters) = session.begin_batch(*context.shared.me.borrow(), proposals);
+        let (batch, waiters) = session.begin_batch(*context.shared.process.id.borrow(), proposals);
         batches.spawn(send(context.clone(), batch, waiters));
+    }
+}
+
+/// Receives the next proposal, and records the batches that complete meanwhile. Returns `None` if
+/// the channel is closed.
+async fn next_proposal(
+    proposals_rx: &mut mpsc::Receiver<Proposal>,
+    batches: &mut JoinSet<BatchId>,
+    session: &mut ProposerSession,
+) -> Option<Proposal> {
+    loop {
+        // Completed batches are recorded first, so that the next batch tells the state machine to
+        // drop their stored replies.
+        tokio::select! {
+            biased;
+            Some(result) = batches.join_next() => session.complete_batch(Some(result)),
+            proposal = proposals_rx.recv() => return proposal,
+        }
     }
 }
 
@@ -403,10 +419,10 @@ impl ProposerSession {
     }
 
     /// Numbers a new batch, and returns it with the proposers that wait for its replies.
-    fn begin_batch(&mut self, me: PeerRun, proposals: Vec<Proposal>) -> (Batch, Vec<Waiter>) {
+    fn begin_batch(&mut self, process: PeerRun, proposals: Vec<Proposal>) -> (Batch, Vec<Waiter>) {
         // A new incarnation of the process counts its batches from 1 again.
-        if self.from != me {
-            *self = Self::new(me);
+        if self.from != process {
+            *self = Self::new(process);
         }
 
         let number = self.next;
@@ -417,7 +433,7 @@ impl ProposerSession {
         let settled = self.in_flight.first().copied().unwrap_or(number);
 
         let mut batch = Batch {
-            from: me,
+            from: process,
             number,
             settled,
             commands: Vec::with_capacity(proposals.len()),
@@ -473,7 +489,7 @@ async fn wait_until_registered(
     peers: &mut watch::Receiver<Arc<[PeerRun]>>,
     deadline: Instant,
 ) -> bool {
-    let registered = peers.wait_for(|peers| peers.contains(&context.shared.me.borrow()));
+    let registered = peers.wait_for(|peers| peers.contains(&context.shared.process.id.borrow()));
     matches!(
         tokio::time::timeout_at(deadline, registered).await,
         Ok(Ok(_))
@@ -518,39 +534,44 @@ pub(super) struct Submission {
 pub(super) async fn run_sequencer(
     raft: Raft<Types>,
     shared: Arc<StoreShared>,
-    mut waiting: mpsc::Receiver<Submission>,
+    mut submissions_rx: mpsc::Receiver<Submission>,
 ) {
-    let mut entries: JoinSet<()> = JoinSet::new();
+    let mut entries_in_flight: JoinSet<()> = JoinSet::new();
     let mut last_entry_batches = 0;
 
     loop {
         // Waits before receiving, so that what arrives meanwhile joins the next entry.
-        while entries.len() >= ENTRIES_IN_FLIGHT {
-            entries.join_next().await;
+        while entries_in_flight.len() >= ENTRIES_IN_FLIGHT {
+            entries_in_flight.join_next().await;
         }
 
         // The proposers that were just answered probably submit again within the delay.
-        let expected_batches = last_entry_batches + waiting.len();
+        let expected_batches = last_entry_batches + submissions_rx.len();
         let deadline = clock::now() + COMMIT_DELAY;
-        let Some(first) = waiting.recv().await else {
+        let Some(first) = submissions_rx.recv().await else {
             return;
         };
         wait_for_slow_followers(&shared).await;
 
         let bytes_max = shared.budget.entry;
-        let submissions =
-            gather_submissions(first, &mut waiting, bytes_max, expected_batches, deadline).await;
+        let submissions = gather_submissions(
+            first,
+            &mut submissions_rx,
+            bytes_max,
+            expected_batches,
+            deadline,
+        )
+        .await;
         last_entry_batches = submissions.len();
         if submissions.is_empty() {
             // All proposers have stopped waiting.
             continue;
         }
 
-        let Some(answer_proposers) = append_entry(&raft, shared.time_ms(), submissions).await
-        else {
+        let Some(send_replies) = append_entry(&raft, shared.time_ms(), submissions).await else {
             return;
         };
-        entries.spawn(answer_proposers);
+        entries_in_flight.spawn(send_replies);
     }
 }
 
@@ -600,7 +621,7 @@ async fn append_entry(
 /// may wait until `deadline` for more, so that they share one sync.
 async fn gather_submissions(
     first: Submission,
-    waiting: &mut mpsc::Receiver<Submission>,
+    submissions_rx: &mut mpsc::Receiver<Submission>,
     bytes_max: usize,
     expected_batches: usize,
     deadline: Instant,
@@ -619,13 +640,13 @@ async fn gather_submissions(
             break;
         }
 
-        next = waiting.try_recv().ok();
+        next = submissions_rx.try_recv().ok();
         // With few concurrent proposers, waiting would add latency and save little.
         let expects_more =
             expected_batches >= COMMIT_SIBLINGS && submissions.len() < expected_batches;
         if next.is_none() && expects_more {
             // A timeout, like a closed channel, completes the entry.
-            next = tokio::time::timeout_at(deadline, waiting.recv())
+            next = tokio::time::timeout_at(deadline, submissions_rx.recv())
                 .await
                 .unwrap_or(None);
         }

@@ -78,7 +78,7 @@ impl StoreServer {
             return Some(CallRefusal::OtherCluster);
         }
 
-        if shared.disk.writing_for() > WRITE_TIMEOUT || shared.failure.borrow().is_some() {
+        if shared.disk.writing_for() > WRITE_TIMEOUT || shared.health.failure.borrow().is_some() {
             return Some(CallRefusal::Unavailable);
         }
         None
@@ -86,8 +86,12 @@ impl StoreServer {
 
     /// Checks a leader's call before it is passed to Raft, and records the contact. `entries` are
     /// known to be in the leader's log. If they show that it lacks an entry that this node has
-    /// committed, the store is closed and false is returned.
-    fn may_follow(&self, leader: Vote, mut entries: impl Iterator<Item = LogId>) -> bool {
+    /// committed, the store is closed and the call is refused.
+    fn check_leader(
+        &self,
+        leader: Vote,
+        mut entries: impl Iterator<Item = LogId>,
+    ) -> Result<(), CallRefusal> {
         let StoreContext { links, shared, .. } = &self.context;
         // The committed entry is read before the vote, so it cannot stem from a later leader than
         // that vote names.
@@ -95,16 +99,16 @@ impl StoreServer {
 
         // A former leader may rightly lack committed entries. Its call is passed on, since Raft
         // rejects it and so tells it that its term is over.
-        if Some(leader) < *shared.vote.lock() {
-            return true;
+        if Some(leader) < *shared.log.vote.lock() {
+            return Ok(());
         }
         links.elections.heard_from_leader();
 
         let Some(committed) = committed else {
-            return true;
+            return Ok(());
         };
         if !entries.any(|entry| conflict::excludes(&entry, &committed)) {
-            return true;
+            return Ok(());
         }
 
         let message = format!(
@@ -115,7 +119,7 @@ impl StoreServer {
             committed.index
         );
         shared.fail(StoreProblem::new(ProblemKind::LogConflict, message));
-        false
+        Err(CallRefusal::Unavailable)
     }
 
     async fn answer(&self, header: &CallHeader, body: Bytes) -> Result<Bytes, DecodeError> {
@@ -144,8 +148,8 @@ impl StoreServer {
 
         let appended = request.entries.iter().map(|entry| entry.log_id);
         let leader_log = request.prev_log_id.into_iter().chain(appended);
-        if !self.may_follow(request.vote, leader_log) {
-            return Ok(refused(CallRefusal::Unavailable));
+        if let Err(refusal) = self.check_leader(request.vote, leader_log) {
+            return Ok(refused(refusal));
         }
 
         match self.context.raft.append_entries(request).await {
@@ -158,7 +162,7 @@ impl StoreServer {
         let request = wire::read_vote_request(&mut Reader::new(body))?;
         let elections = &self.context.links.elections;
 
-        elections.before_vote(&request, *self.context.shared.durable.borrow());
+        elections.before_vote(&request, *self.context.shared.log.durable.borrow());
         let Ok(response) = self.context.raft.vote(request.clone()).await else {
             return Ok(refused(CallRefusal::Failed));
         };
@@ -179,7 +183,7 @@ impl StoreServer {
         // apply it. This node's own batches need no check.
         Batch::from_row(batch.clone())?;
 
-        if !self.context.leads() {
+        if !self.context.is_leader() {
             return Ok(refused(CallRefusal::NotLeader));
         }
         // A full queue gets the same answer: the batch was not taken, and the peer retries.
@@ -208,8 +212,8 @@ impl StoreServer {
 
         let epochs = conflict::epochs_in(&chunk.rows)?;
         let leader_log = epochs.into_iter().chain(chunk.meta.last_log_id);
-        if !self.may_follow(chunk.vote, leader_log) {
-            return Ok(refused(CallRefusal::Unavailable));
+        if let Err(refusal) = self.check_leader(chunk.vote, leader_log) {
+            return Ok(refused(refusal));
         }
 
         match self.store_chunk(from, chunk).await {

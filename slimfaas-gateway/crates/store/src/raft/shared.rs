@@ -57,13 +57,37 @@ pub enum DiskWriter {
 }
 
 /// Number of succeeded requests that operators can still look up. They take about a megabyte.
-const ENDED_KEPT: usize = 4096;
+const SUCCEEDED_KEPT: usize = 4096;
 
 pub(crate) struct StoreShared {
     pub(super) budget: StoreBudget,
     pub(super) writer: DiskWriter,
     /// Latest cluster version whose entries this node applies.
     pub(super) version_supported: u32,
+    pub(super) log: LogProgress,
+    pub(super) health: StoreHealth,
+    pub(super) process: ProcessState,
+    /// Due time of the queue's next timer, in milliseconds of log time.
+    pub(super) next_due: watch::Sender<Option<u64>>,
+
+    pub(super) role: watch::Sender<Role>,
+
+    /// Processes that are registered in the state.
+    pub(super) peers: watch::Sender<Arc<[PeerRun]>>,
+    pub(super) applied: Mutex<AppliedState>,
+    pub(super) queues: Mutex<QueueCounters>,
+    pub(super) completions: Completions,
+    pub(super) retention: Mutex<LogRetention>,
+    effects: mpsc::UnboundedSender<Effect>,
+    pub(super) deliveries: Arc<Mutex<DeliveryMemory>>,
+    pub(super) disk: DiskActivity,
+    pub(super) counters: StoreCounters,
+    time: Mutex<LogTime>,
+}
+
+/// The saved vote, and the positions that the writer has reached in the log.
+#[derive(Default)]
+pub(super) struct LogProgress {
     /// The last log entry that the writer has purged.
     pub(super) purged: watch::Sender<Option<LogId>>,
     /// The last log entry that was synced to this node's disk.
@@ -72,8 +96,11 @@ pub(crate) struct StoreShared {
     pub(super) vote: Mutex<Option<Vote>>,
     /// Index of the last entry that local reads include.
     pub(super) visible: watch::Sender<Option<u64>>,
-    /// Due time of the queue's next timer, in milliseconds of log time.
-    pub(super) next_due: watch::Sender<Option<u64>>,
+}
+
+/// The store's problems, and the observations from which the monitor derives them.
+#[derive(Default)]
+pub(super) struct StoreHealth {
     /// The first failure since the files were opened, which closes them.
     pub(super) failure: watch::Sender<Option<StoreProblem>>,
     /// The reason why a node without a log does not bootstrap a cluster.
@@ -82,31 +109,54 @@ pub(crate) struct StoreShared {
     /// Reports of the peers that answered the last poll; `None` before the first one.
     pub(super) reports: watch::Sender<Option<Arc<[MemberStatus]>>>,
     /// Free bytes of the volume, as last measured.
-    pub(super) free: Mutex<Option<u64>>,
-    pub(super) role: watch::Sender<Role>,
+    pub(super) free_bytes: Mutex<Option<u64>>,
+}
+
+impl StoreHealth {
+    fn opening() -> Self {
+        Self {
+            problems: watch::Sender::new(vec![StoreProblem::opening()]),
+            ..Self::default()
+        }
+    }
+}
+
+/// Identifies no process: node ids are read from the files, and are never [`UNSET`].
+pub(super) const NO_PROCESS: PeerRun = PeerRun {
+    node: UNSET,
+    incarnation: 0,
+};
+
+/// The identity and lifecycle of this process.
+pub(super) struct ProcessState {
     /// This process as the state should name it. Changes when it was declared dead.
-    pub(super) me: watch::Sender<PeerRun>,
-    /// The value of `me` for which all body files were fetched; `None` if the store runs without
-    /// them.
-    pub(super) fetched_for: Mutex<Option<PeerRun>>,
-    /// Processes that are registered in the state.
-    pub(super) peers: watch::Sender<Arc<[PeerRun]>>,
-    pub(super) applied: Mutex<AppliedState>,
-    pub(super) queues: Mutex<QueueCounters>,
-    /// The last [`ENDED_KEPT`] requests that have succeeded, oldest first.
-    pub(super) ended: Mutex<VecDeque<RequestRecord>>,
-    /// Calls whose result a long poll awaits.
-    pub(super) awaited: Mutex<BTreeMap<RequestId, watch::Sender<()>>>,
-    pub(super) retention: Mutex<LogRetention>,
-    effects: mpsc::UnboundedSender<Effect>,
-    pub(super) deliveries: Arc<Mutex<DeliveryMemory>>,
-    pub(super) disk: DiskActivity,
-    pub(super) counters: StoreCounters,
-    time: Mutex<LogTime>,
+    pub(super) id: watch::Sender<PeerRun>,
+    /// The `id` for which all body files were fetched; `None` if the store runs without them.
+    pub(super) bodies_fetched_by: Mutex<Option<PeerRun>>,
     /// See `Store::is_time_settled`.
     pub(super) is_time_settled: AtomicBool,
     /// See `Store::announce_volume_loss`.
     pub(super) loses_volume: AtomicBool,
+}
+
+impl ProcessState {
+    fn unidentified() -> Self {
+        Self {
+            id: watch::Sender::new(NO_PROCESS),
+            bodies_fetched_by: Mutex::default(),
+            is_time_settled: AtomicBool::new(false),
+            loses_volume: AtomicBool::new(false),
+        }
+    }
+}
+
+/// Recently completed requests, and subscriptions to future completions.
+#[derive(Default)]
+pub(super) struct Completions {
+    /// The last [`SUCCEEDED_KEPT`] requests that have succeeded, oldest first.
+    pub(super) succeeded: Mutex<VecDeque<RequestRecord>>,
+    /// Calls whose result a long poll awaits.
+    pub(super) watchers: Mutex<BTreeMap<RequestId, watch::Sender<()>>>,
 }
 
 /// Properties of the state, as of the last applied entry.
@@ -287,35 +337,29 @@ impl StoreShared {
             // A lower `version_max` only keeps this node from agreeing to an upgrade. It can still
             // apply the entries of every version that this release knows.
             version_supported: version_max.max(VERSION_MAX),
-            purged: watch::Sender::new(None),
-            durable: watch::Sender::new(None),
-            vote: Mutex::default(),
-            visible: watch::Sender::new(None),
-            next_due: watch::Sender::new(None),
-            failure: watch::Sender::new(None),
-            bootstrap_problem: Mutex::default(),
-            problems: watch::Sender::new(vec![StoreProblem::opening()]),
-            reports: watch::Sender::new(None),
-            free: Mutex::default(),
+
+            // The status of this node.
+            process: ProcessState::unidentified(),
+            health: StoreHealth::opening(),
             role: watch::Sender::default(),
-            me: watch::Sender::new(PeerRun {
-                node: UNSET,
-                incarnation: 0,
-            }),
-            fetched_for: Mutex::default(),
-            peers: watch::Sender::new(Arc::new([])),
-            applied: Mutex::default(),
-            queues: Mutex::default(),
-            ended: Mutex::default(),
-            awaited: Mutex::default(),
+
+            // The log and the disk.
+            log: LogProgress::default(),
             retention: Mutex::new(LogRetention::new(budget, 0)),
-            effects,
-            deliveries: DeliveryMemory::new(budget.deliveries),
+            time: Mutex::new(LogTime::new(clock::now())),
             disk: DiskActivity::default(),
             counters: StoreCounters::default(),
-            time: Mutex::new(LogTime::new(clock::now())),
-            is_time_settled: AtomicBool::new(false),
-            loses_volume: AtomicBool::new(false),
+
+            // Views of the state machine, which are empty until the writer has loaded it.
+            applied: Mutex::default(),
+            queues: Mutex::default(),
+            peers: watch::Sender::new(Arc::new([])),
+            next_due: watch::Sender::new(None),
+            completions: Completions::default(),
+
+            // The output of the state machine.
+            effects,
+            deliveries: DeliveryMemory::new(budget.deliveries),
         }
     }
 
@@ -347,12 +391,12 @@ impl StoreShared {
 
     /// Returns this node's saved vote if it is higher than `vote`.
     pub(super) fn vote_above(&self, vote: Vote) -> Option<Vote> {
-        self.vote.lock().filter(|saved| *saved > vote)
+        self.log.vote.lock().filter(|saved| *saved > vote)
     }
 
     /// Makes the monitor, which watches the reports, assess the problems again.
     pub(super) fn reassess_problems(&self) {
-        self.reports.send_modify(|_| {});
+        self.health.reports.send_modify(|_| {});
     }
 
     /// Returns the last entry that is known to be committed.
@@ -367,7 +411,7 @@ impl StoreShared {
     }
 
     pub(super) fn free_bytes(&self) -> Option<u64> {
-        *self.free.lock()
+        *self.health.free_bytes.lock()
     }
 
     pub(super) fn is_below_reserve(&self) -> bool {
@@ -375,23 +419,25 @@ impl StoreShared {
             .is_some_and(|free| free < self.budget.reserve)
     }
 
-    /// Returns whether this node may have missed body files. `me` changes in all such cases: the
-    /// files were opened or replaced by a snapshot, or the process was declared dead.
+    /// Returns whether this node may have missed body files. The process id changes in all such
+    /// cases: the files were opened or replaced by a snapshot, or the process was declared dead.
     pub(super) fn is_catching_up(&self) -> bool {
-        self.fetched_for
+        self.process
+            .bodies_fetched_by
             .lock()
-            .is_some_and(|run| run != *self.me.borrow())
+            .is_some_and(|run| run != *self.process.id.borrow())
     }
 
     pub(super) fn has(&self, kind: ProblemKind) -> bool {
-        self.problems
+        self.health
+            .problems
             .borrow()
             .iter()
             .any(|problem| problem.kind == kind)
     }
 
     pub(super) fn peer_reports(&self) -> Arc<[MemberStatus]> {
-        self.reports.borrow().clone().unwrap_or_default()
+        self.health.reports.borrow().clone().unwrap_or_default()
     }
 
     /// Does work that waits for the disk, without blocking the runtime.
@@ -411,7 +457,7 @@ impl StoreShared {
 
     /// Closes the store. Only the first reason is kept.
     pub(super) fn fail(&self, problem: StoreProblem) {
-        self.failure.send_if_modified(|failure| {
+        self.health.failure.send_if_modified(|failure| {
             if failure.is_some() {
                 return false;
             }
@@ -437,24 +483,24 @@ impl StoreShared {
 impl StoreShared {
     /// Replaces all that is known of formerly opened files.
     pub(super) fn opened(&self, log: &SavedLog, retention: LogRetention) {
-        self.failure.send_replace(None);
-        self.durable.send_replace(log.last);
-        self.me.send_replace(PeerRun {
+        self.health.failure.send_replace(None);
+        self.log.durable.send_replace(log.last);
+        self.process.id.send_replace(PeerRun {
             node: log.identity.node,
             incarnation: Entropy.next_u64(),
         });
-        self.is_time_settled.store(false, Ordering::Relaxed);
+        self.process.is_time_settled.store(false, Ordering::Relaxed);
         self.disk.end();
 
-        *self.vote.lock() = log.vote;
-        *self.bootstrap_problem.lock() = None;
+        *self.log.vote.lock() = log.vote;
+        *self.health.bootstrap_problem.lock() = None;
         *self.retention.lock() = retention;
         *self.time.lock() = LogTime::new(clock::now());
         *self.applied.lock() = AppliedState {
             committed: log.committed,
             ..AppliedState::default()
         };
-        self.ended.lock().clear();
+        self.completions.succeeded.lock().clear();
     }
 
     /// Withdraws what would become outdated while the files are closed.
@@ -462,7 +508,7 @@ impl StoreShared {
         self.change_incarnation();
         self.publish_queues(&Queue::default());
         self.role.send_replace(Role::default());
-        self.visible.send_replace(None);
+        self.log.visible.send_replace(None);
     }
 
     pub(super) fn emit(&self, effect: Effect) {
@@ -472,13 +518,14 @@ impl StoreShared {
 
     /// Wakes the long polls of a call that has ended.
     pub(super) fn notify_ended(&self, id: RequestId) {
-        self.awaited.lock().remove(&id);
+        self.completions.watchers.lock().remove(&id);
     }
 
     /// Voids all assignments to this process. It registers again with another incarnation.
     pub(super) fn change_incarnation(&self) {
-        self.me
-            .send_modify(|me| me.incarnation = Entropy.next_u64());
+        self.process
+            .id
+            .send_modify(|id| id.incarnation = Entropy.next_u64());
         self.emit(Effect::RevokeAll);
     }
 
@@ -529,7 +576,7 @@ impl StoreShared {
     /// Publishes the queues that an entry has changed, and the requests that it has ended.
     pub(super) fn publish_changes(&self, state: &Queue) {
         self.publish_changed_queues(state);
-        self.publish_ended(state);
+        self.publish_succeeded(state);
     }
 
     fn publish_changed_queues(&self, state: &Queue) {
@@ -543,17 +590,17 @@ impl StoreShared {
         (queues.requests, queues.bytes) = state.totals();
     }
 
-    fn publish_ended(&self, state: &Queue) {
-        let mut ended = self.ended.lock();
-        for (id, queued) in state.ended() {
+    fn publish_succeeded(&self, state: &Queue) {
+        let mut succeeded = self.completions.succeeded.lock();
+        for (id, queued) in state.succeeded() {
             let Some(queue) = state.function_by_number(queued.function) else {
                 continue;
             };
-            if ended.len() == ENDED_KEPT {
-                ended.pop_front();
+            if succeeded.len() == SUCCEEDED_KEPT {
+                succeeded.pop_front();
             }
 
-            ended.push_back(RequestRecord {
+            succeeded.push_back(RequestRecord {
                 id: *id,
                 function: queue.id.clone(),
                 queued: queued.clone(),

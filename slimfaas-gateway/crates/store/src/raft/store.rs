@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{OptionFuture, join_all};
+use futures::future::join_all;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
@@ -22,7 +22,7 @@ use super::maintenance;
 use super::node::StoreNode;
 use super::options::StoreOptions;
 use super::proposer::{Proposal, ProposalState};
-use super::shared::{StoreCounters, StoreShared};
+use super::shared::{NO_PROCESS, StoreCounters, StoreShared};
 use super::snapshot::SnapshotSource;
 use super::state_database::StateImage;
 use super::worker::StoreWorker;
@@ -50,7 +50,7 @@ const TRY_READ_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Store {
     pub(crate) inner: Arc<StoreInner>,
     /// Names of peers that are running but unreachable.
-    unreached: Option<watch::Receiver<Arc<[Arc<str>]>>>,
+    unreachable_peers: Option<watch::Receiver<Arc<[Arc<str>]>>>,
 }
 
 /// A subscription to the end of one call; see [`Store::watch_result`].
@@ -73,10 +73,10 @@ impl ResultWatch {
 
 impl Drop for ResultWatch {
     fn drop(&mut self) {
-        let mut awaited = self.store.shared().awaited.lock();
+        let mut watchers = self.store.shared().completions.watchers.lock();
         self.receiver = None;
-        if awaited.get(&self.id).is_some_and(watch::Sender::is_closed) {
-            awaited.remove(&self.id);
+        if watchers.get(&self.id).is_some_and(watch::Sender::is_closed) {
+            watchers.remove(&self.id);
         }
     }
 }
@@ -90,14 +90,14 @@ impl Store {
     /// Fails if the directory cannot be opened, and with [`std::io::ErrorKind::WouldBlock`] if it
     /// is in use.
     pub fn new(options: StoreOptions) -> std::io::Result<(Self, StoreWorker, Effects)> {
-        let (effects, effects_out) = mpsc::unbounded_channel();
+        let (effects, effects_rx) = mpsc::unbounded_channel();
         let shared = Arc::new(StoreShared::new(
             options.budget,
             options.writer.clone(),
             options.version_max,
             effects,
         ));
-        let (tasks, tasks_out) = mpsc::channel(1);
+        let (tasks, tasks_rx) = mpsc::channel(1);
         let inner = Arc::new(StoreInner {
             options,
             shared,
@@ -112,15 +112,15 @@ impl Store {
         };
         let worker = StoreWorker {
             inner: Arc::clone(&inner),
-            tasks: tasks_out,
+            tasks: tasks_rx,
             _lock: lock,
         };
 
         let store = Self {
             inner,
-            unreached: None,
+            unreachable_peers: None,
         };
-        Ok((store, worker, effects_out))
+        Ok((store, worker, effects_rx))
     }
 
     /// Waits while the files are being opened.
@@ -146,19 +146,28 @@ impl Store {
     /// Makes this handle and its clones reject new requests while an unreachable peer is not a
     /// voter: that peer may have a separate store (split brain).
     #[must_use]
-    pub fn with_unreached(self, unreached: Option<watch::Receiver<Arc<[Arc<str>]>>>) -> Self {
-        Self { unreached, ..self }
+    pub fn with_unreached(
+        self,
+        unreachable_peers: Option<watch::Receiver<Arc<[Arc<str>]>>>,
+    ) -> Self {
+        Self {
+            unreachable_peers,
+            ..self
+        }
     }
 
     /// Reports to the peers that this process is ending, and that its volume will be deleted.
     pub fn announce_volume_loss(&self) {
-        self.shared().loses_volume.store(true, Ordering::Relaxed);
+        self.shared()
+            .process
+            .loses_volume
+            .store(true, Ordering::Relaxed);
     }
 
     /// Returns whether this member is about to lose its volume, and too few voters remain to
     /// continue without it.
     pub fn is_ending(&self) -> bool {
-        self.shared().loses_volume.load(Ordering::Relaxed)
+        self.shared().process.loses_volume.load(Ordering::Relaxed)
             && !survives_on(&self.peer_statuses(), &self.voters())
     }
 
@@ -173,7 +182,7 @@ impl Store {
         if self.is_ending() {
             return Err(StoreError::Stopped);
         }
-        for problem in self.shared().problems.borrow().iter() {
+        for problem in self.shared().health.problems.borrow().iter() {
             if problem.kind.rejects_requests() {
                 return Err(StoreError::Unavailable(problem.kind));
             }
@@ -185,16 +194,16 @@ impl Store {
     }
 
     fn has_unreachable_non_voter(&self) -> bool {
-        let Some(unreached) = &self.unreached else {
+        let Some(unreachable_peers) = &self.unreachable_peers else {
             return false;
         };
-        let unreached = unreached.borrow().clone();
-        if unreached.is_empty() {
+        let unreachable_peers = unreachable_peers.borrow().clone();
+        if unreachable_peers.is_empty() {
             return false;
         }
 
         let voters = self.voters();
-        unreached
+        unreachable_peers
             .iter()
             .any(|name| voters.values().all(|voter| **voter != **name))
     }
@@ -324,7 +333,8 @@ impl Store {
     pub fn watch_result(&self, id: RequestId) -> ResultWatch {
         let receiver = self
             .shared()
-            .awaited
+            .completions
+            .watchers
             .lock()
             .entry(id)
             .or_default()
@@ -359,39 +369,45 @@ impl Store {
     pub(crate) async fn until_bodies_needed(&self) -> PeerRun {
         let shared = self.shared();
         // No process has this id, so the node counts as catching up.
-        shared.fetched_for.lock().get_or_insert(PeerRun {
-            node: UNSET,
-            incarnation: 0,
-        });
+        shared
+            .process
+            .bodies_fetched_by
+            .lock()
+            .get_or_insert(NO_PROCESS);
 
-        let mut me = shared.me.subscribe();
-        let mut state = self.inner.node.subscribe();
+        let mut process_id = shared.process.id.subscribe();
+        let mut node_state = self.inner.node.subscribe();
         let mut problems = self.problems();
         loop {
-            let run = self.me();
-            let should_catch_up = shared.is_catching_up() && !shared.has(ProblemKind::NoLeader);
-            let node = if should_catch_up {
-                self.inner.node().ok()
-            } else {
-                None
-            };
-            // Without a node, this future yields `None`, which disables its arm below.
-            let catch_up = OptionFuture::from(node.as_ref().map(|node| node.context.catch_up()));
+            let incarnation = self.me();
 
-            // Any change starts over, because it may have closed the node or outdated `run`.
+            // Any change starts over, because it may have closed the node or outdated
+            // `incarnation`.
             tokio::select! {
                 biased;
-                () = changed_or_pending(&mut me) => {}
-                () = changed_or_pending(&mut state) => {}
+                () = changed_or_pending(&mut process_id) => {}
+                () = changed_or_pending(&mut node_state) => {}
                 () = changed_or_pending(&mut problems) => {}
-                Some(()) = catch_up => return run,
+                () = self.catch_up_if_needed() => return incarnation,
             }
+        }
+    }
+
+    /// Catches up with the leader's log if this node may lack body files. Never resolves if it has
+    /// them all, has no leader, or is closed.
+    async fn catch_up_if_needed(&self) {
+        let shared = self.shared();
+        let should_catch_up = shared.is_catching_up() && !shared.has(ProblemKind::NoLeader);
+        if should_catch_up && let Ok(node) = self.inner.node() {
+            node.context.catch_up().await;
+        } else {
+            std::future::pending::<()>().await;
         }
     }
 
     /// Records that this node has every body file that a peer has.
     pub(crate) fn fetched_bodies(&self, run: PeerRun) {
-        *self.shared().fetched_for.lock() = Some(run);
+        *self.shared().process.bodies_fetched_by.lock() = Some(run);
         self.shared().reassess_problems();
     }
 
@@ -526,7 +542,8 @@ impl Store {
     /// Returns a request that has succeeded recently, with its attempts.
     pub fn ended(&self, id: RequestId) -> Option<RequestRecord> {
         self.shared()
-            .ended
+            .completions
+            .succeeded
             .lock()
             .iter()
             .rev()
@@ -602,7 +619,10 @@ impl Store {
     /// Returns false after a start, until it is known how much time has passed since the last log
     /// entry.
     pub fn is_time_settled(&self) -> bool {
-        self.shared().is_time_settled.load(Ordering::Relaxed)
+        self.shared()
+            .process
+            .is_time_settled
+            .load(Ordering::Relaxed)
     }
 
     /// Returns the seconds by which this node's wall clock is ahead of the log time.
@@ -612,7 +632,7 @@ impl Store {
 
     /// This process, as assignments name it.
     pub fn me(&self) -> PeerRun {
-        *self.shared().me.borrow()
+        *self.shared().process.id.borrow()
     }
 
     /// Watches this node's role, which changes with every log entry; receivers may miss values.
@@ -622,12 +642,12 @@ impl Store {
 
     /// Index of the last log entry that reads include.
     pub fn applied(&self) -> watch::Receiver<Option<u64>> {
-        self.shared().visible.subscribe()
+        self.shared().log.visible.subscribe()
     }
 
     /// Watches this member's problems, which are ordered by kind.
     pub fn problems(&self) -> watch::Receiver<Vec<StoreProblem>> {
-        self.shared().problems.subscribe()
+        self.shared().health.problems.subscribe()
     }
 
     /// Returns this member's status.

@@ -81,13 +81,13 @@ impl TestFiles {
         let writer = &self.opened.disk;
         let replies = writer.ask(|done| Job::Apply { entries, done }).await;
         replies
-            .unwrap_or_else(|_stopped| panic!("{:?}", *self.shared.failure.borrow()))
+            .unwrap_or_else(|_stopped| panic!("{:?}", *self.shared.health.failure.borrow()))
             .remove(0)
     }
 
     /// Appends and applies one command.
     async fn write(&self, index: u64, command: Command) {
-        let entry = entry(index, *self.shared.me.borrow(), vec![command]);
+        let entry = entry(index, *self.shared.process.id.borrow(), vec![command]);
         self.append(vec![entry.clone()]);
         self.apply(entry).await;
     }
@@ -138,7 +138,7 @@ fn entry(index: u64, from: PeerRun, commands: Vec<Command>) -> LogEntry {
 async fn keeps_the_log_until_the_snapshot_is_installed() {
     cov_mark::check!(log_goes_with_the_installed_state);
     let mut files = TestFiles::new(DiskWriter::Inline, StoreBudget::largest());
-    let me = *files.shared.me.borrow();
+    let me = *files.shared.process.id.borrow();
     let (mut log, _machine) = files.opened.storage(&files.shared);
     let first = entry(0, me, vec![Command::PeerUp(me), enqueue(1, "f")]);
     let second = entry(1, me, vec![budget("f", 1)]);
@@ -163,7 +163,7 @@ async fn keeps_the_log_until_the_snapshot_is_installed() {
     let meta = Box::new(snapshot::meta(Some(upto), StoredMembership::default()));
     files.change(StateChange::Install(meta)).await;
     purge.await.unwrap();
-    assert_eq!(*files.shared.failure.borrow(), None);
+    assert_eq!(*files.shared.health.failure.borrow(), None);
 }
 
 #[tokio::test]
@@ -179,7 +179,7 @@ async fn keeps_purged_entries_until_their_reader_ends() {
     for index in 1..5 {
         files.write(index, padding(4 << 10)).await;
     }
-    assert!(files.shared.purged.borrow().is_some());
+    assert!(files.shared.log.purged.borrow().is_some());
     chunk_at(&image, &SnapshotPosition::start()).expect("the request is read from the log");
 
     drop(image);
@@ -247,7 +247,7 @@ async fn the_leader_rejects_commands_that_it_does_not_know() {
 
     let accepted = links.call_at(at, links.node, kind::PROPOSE, &known, WAIT);
     assert!(accepted.await.is_ok());
-    assert_eq!(*store.inner.shared.failure.borrow(), None);
+    assert_eq!(*store.inner.shared.health.failure.borrow(), None);
 }
 
 /// Returns the options of a new node `a` whose `peers` are not running.

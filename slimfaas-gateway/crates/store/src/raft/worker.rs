@@ -1,6 +1,7 @@
 //! Keeps the store open. A failure of the disk closes the store, not the process, whose synchronous
 //! calls need no store. Reopening is the same recovery as after a crash.
 
+use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +45,23 @@ enum CloseReason {
     NotOpened(StoreProblem),
 }
 
+/// Exponential backoff between attempts to open the files.
+struct ReopenBackoff {
+    delay: Duration,
+}
+
+impl ReopenBackoff {
+    fn new() -> Self {
+        Self { delay: REOPEN_MIN }
+    }
+
+    fn next_delay(&mut self) -> Duration {
+        let delay = self.delay;
+        self.delay = REOPEN_MAX.min(2 * delay);
+        delay
+    }
+}
+
 impl StoreWorker {
     /// Opens the files and runs until `stop`, then hands this node's deliveries to its peers and
     /// closes the files.
@@ -68,7 +86,7 @@ impl StoreWorker {
     /// administrative task, and with exponential backoff after a problem.
     async fn keep_open(&mut self, stop: impl Future<Output = ()>) {
         let mut stop = pin!(stop);
-        let mut delay = REOPEN_MIN;
+        let mut backoff = ReopenBackoff::new();
 
         loop {
             let began = clock::now();
@@ -77,31 +95,50 @@ impl StoreWorker {
             // A store that has worked for a while starts its backoff anew.
             let was_open = !matches!(reason, CloseReason::NotOpened(_));
             if was_open && clock::now() > began + REOPEN_MAX {
-                delay = REOPEN_MIN;
+                backoff = ReopenBackoff::new();
             }
 
-            let (reopen_when, problem) = match reason {
-                CloseReason::Stop => return,
+            let flow = match reason {
+                CloseReason::Stop => ControlFlow::Break(()),
                 CloseReason::Task(task) => {
                     run_task(&self.inner, task).await;
-                    continue;
+                    ControlFlow::Continue(())
                 }
-                CloseReason::Failed(problem) => (ReopenWhen::after_failure(problem.kind), problem),
+                CloseReason::Failed(problem) => {
+                    let when = ReopenWhen::after_failure(problem.kind);
+                    self.wait_to_reopen(problem, when, backoff.next_delay(), &mut stop)
+                        .await
+                }
                 CloseReason::NotOpened(problem) => {
-                    (ReopenWhen::after_failed_open(problem.kind), problem)
+                    let when = ReopenWhen::after_failed_open(problem.kind);
+                    self.wait_to_reopen(problem, when, backoff.next_delay(), &mut stop)
+                        .await
                 }
             };
-            self.inner.node.send_replace(NodeState::Closed(problem));
-
-            tokio::select! {
-                biased;
-                () = &mut stop => return,
-                // An administrator's task may repair the files, so it ends the wait.
-                Some(task) = self.tasks.recv() => run_task(&self.inner, task).await,
-                () = reopen_when.wait(&self.inner, delay) => {}
+            if flow.is_break() {
+                return;
             }
-            delay = REOPEN_MAX.min(2 * delay);
         }
+    }
+
+    /// Publishes why the store is closed, and waits until it may be opened again. Breaks on `stop`.
+    async fn wait_to_reopen(
+        &mut self,
+        problem: StoreProblem,
+        when: ReopenWhen,
+        delay: Duration,
+        stop: impl Future<Output = ()>,
+    ) -> ControlFlow<()> {
+        self.inner.node.send_replace(NodeState::Closed(problem));
+
+        tokio::select! {
+            biased;
+            () = stop => return ControlFlow::Break(()),
+            // An administrator's task may repair the files, so it ends the wait.
+            Some(task) = self.tasks.recv() => run_task(&self.inner, task).await,
+            () = when.wait(&self.inner, delay) => {}
+        }
+        ControlFlow::Continue(())
     }
 
     /// Opens the files, and runs the node until `stop`, a failure, or a task that needs the files

@@ -91,6 +91,9 @@ pub(super) enum StateChange {
     Reclaim,
 }
 
+/// A peak of queued bytes above any real one, so that the next reclaim compacts the files.
+const PEAK_UNKNOWN: u64 = u64::MAX;
+
 pub(super) struct StoreWriter {
     files: Arc<StoreFiles>,
     shared: Arc<StoreShared>,
@@ -100,11 +103,11 @@ pub(super) struct StoreWriter {
     incoming: Option<StateGeneration>,
     awaiting_install: Vec<oneshot::Sender<()>>,
     /// Uncommitted changes of the state.
-    unfinished: Option<WriteTransaction>,
+    open_transaction: Option<WriteTransaction>,
     /// Start of the most recent transaction of the state.
-    began: Instant,
+    transaction_start: Instant,
     /// Bytes applied or received since the last checkpoint.
-    unsynced: u64,
+    unsynced_bytes: u64,
     /// The most bytes that were queued since the state was compacted.
     queued_peak: u64,
     /// True if entries were purged since the log was compacted.
@@ -124,7 +127,7 @@ impl StoreWriter {
         let current = image.generation()?;
         drop(image);
 
-        let (_closed, closed) = oneshot::channel();
+        let (closed_tx, closed_rx) = oneshot::channel();
         let mut writer = Self {
             files,
             shared,
@@ -132,19 +135,19 @@ impl StoreWriter {
             current,
             incoming: None,
             awaiting_install: Vec::new(),
-            unfinished: None,
-            began: clock::now(),
-            unsynced: 0,
+            open_transaction: None,
+            transaction_start: clock::now(),
+            unsynced_bytes: 0,
             // The files may have free pages already, so the first reclaim compacts both.
-            queued_peak: u64::MAX,
+            queued_peak: PEAK_UNKNOWN,
             log_needs_compaction: true,
-            _closed,
+            _closed: closed_tx,
         };
 
         // Publishes the state, and deletes the rows of a snapshot whose transfer was interrupted.
         writer.change(Self::adopt_current)?;
         writer.checkpoint()?;
-        Ok((writer, closed))
+        Ok((writer, closed_rx))
     }
 
     fn run(mut self, jobs: &mpsc::Receiver<Job>) {
@@ -174,11 +177,11 @@ impl StoreWriter {
         latency: DiskLatency,
     ) {
         loop {
-            let first = match self.deadline() {
+            let received = match self.deadline() {
                 Some(deadline) => tokio::time::timeout_at(deadline, jobs.recv()).await,
                 None => Ok(jobs.recv().await),
             };
-            let group = match first {
+            let group = match received {
                 Ok(Some(first)) => self.group(first, || jobs.try_recv().ok()),
                 Ok(None) => return,
                 // An empty group makes `write` do the commit or the checkpoint that is due.
@@ -197,10 +200,10 @@ impl StoreWriter {
 
     /// Returns when the state is due to be committed or synced.
     fn deadline(&self) -> Option<Instant> {
-        if self.unfinished.is_some() {
-            Some(self.began + READABLE_AFTER)
-        } else if self.unsynced > 0 {
-            Some(self.began + CHECKPOINT_AFTER)
+        if self.open_transaction.is_some() {
+            Some(self.transaction_start + READABLE_AFTER)
+        } else if self.unsynced_bytes > 0 {
+            Some(self.transaction_start + CHECKPOINT_AFTER)
         } else {
             None
         }
@@ -242,7 +245,7 @@ impl StoreWriter {
 
     /// Does what [`StoreWriter::deadline`] was waiting for.
     fn write_due(&mut self) -> Result<()> {
-        if self.unfinished.is_some() {
+        if self.open_transaction.is_some() {
             self.commit()
         } else {
             self.checkpoint()
@@ -260,7 +263,7 @@ impl StoreWriter {
                     // An entry must be durable before it is applied. Entries that already are do
                     // not wait for the sync of later ones.
                     let last = entries.last().map(|entry| entry.log_id);
-                    if last > *self.shared.durable.borrow() {
+                    if last > *self.shared.log.durable.borrow() {
                         self.flush_log(&mut log_changes)?;
                     }
                     let replies = self.change(|writer, state| writer.apply(state, entries))?;
@@ -285,9 +288,9 @@ impl StoreWriter {
             self.purge(upto)?;
         }
 
-        if self.unsynced >= self.shared.budget.checkpoint() {
+        if self.unsynced_bytes >= self.shared.budget.checkpoint() {
             self.checkpoint()
-        } else if clock::now() >= self.began + READABLE_AFTER {
+        } else if clock::now() >= self.transaction_start + READABLE_AFTER {
             self.commit()
         } else {
             Ok(())
@@ -303,7 +306,7 @@ impl StoreWriter {
         let last = self.write_log(pending)?;
         let took = self.shared.disk.synced();
         self.shared.counters.record_sync(took);
-        self.shared.durable.send_replace(last);
+        self.shared.log.durable.send_replace(last);
 
         for change in pending.drain(..) {
             change.acknowledge();
@@ -314,7 +317,7 @@ impl StoreWriter {
     /// Writes and syncs changes of the log. Returns the log's last entry.
     fn write_log(&self, changes: &[LogChange]) -> Result<Option<LogId>> {
         let log = self.files.log.begin()?;
-        let mut last = *self.shared.durable.borrow();
+        let mut last = *self.shared.log.durable.borrow();
 
         for change in changes {
             match change {
@@ -368,21 +371,21 @@ impl StoreWriter {
     ) -> Result<T> {
         let transaction = self.transaction()?;
         let changed = change(self, &transaction)?;
-        self.unfinished = Some(transaction);
+        self.open_transaction = Some(transaction);
         Ok(changed)
     }
 
     fn transaction(&mut self) -> Result<WriteTransaction> {
-        if let Some(transaction) = self.unfinished.take() {
+        if let Some(transaction) = self.open_transaction.take() {
             return Ok(transaction);
         }
-        self.began = clock::now();
+        self.transaction_start = clock::now();
         self.files.state.write()
     }
 
     /// Makes the state readable without a sync.
     fn commit(&mut self) -> Result<()> {
-        let Some(mut transaction) = self.unfinished.take() else {
+        let Some(mut transaction) = self.open_transaction.take() else {
             return Ok(());
         };
         transaction.set_durability(Durability::None)?;
@@ -394,10 +397,10 @@ impl StoreWriter {
         let transaction = self.transaction()?;
         self.finish(transaction)?;
 
-        self.unsynced = 0;
+        self.unsynced_bytes = 0;
 
         let purged = self.current.progress.purged;
-        send_if_changed(&self.shared.purged, purged);
+        send_if_changed(&self.shared.log.purged, purged);
         self.files.log.release(purged.next_index());
         Ok(())
     }
@@ -406,6 +409,7 @@ impl StoreWriter {
         self.current.save(&transaction)?;
         transaction.commit()?;
         self.shared
+            .log
             .visible
             .send_replace(self.current.progress.applied.map(|applied| applied.index));
         Ok(())
@@ -494,7 +498,7 @@ impl StoreWriter {
 impl Drop for StoreWriter {
     /// Closing writes to the disk, so it is not left to the last reader.
     fn drop(&mut self) {
-        self.unfinished = None;
+        self.open_transaction = None;
         self.files.close();
     }
 }
@@ -611,7 +615,7 @@ impl WriterHandle {
         shared: &StoreShared,
     ) -> std::result::Result<(), WriterStopped> {
         let applied = shared.applied.lock().last.map(|applied| applied.index);
-        if applied <= *shared.visible.borrow() {
+        if applied <= *shared.log.visible.borrow() {
             return Ok(());
         }
         self.change(StateChange::MakeReadable).await

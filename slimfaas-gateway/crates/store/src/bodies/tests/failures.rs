@@ -13,7 +13,7 @@ async fn stores_without_an_absent_minority() {
     cluster.kill("c").await;
 
     let file = cluster.enqueue("a", id(1), &content(1)).await;
-    let is_released = || cluster.bodies("a").0.permits.available_permits() == UPLOADS_MAX;
+    let is_released = || cluster.bodies("a").0.upload_permits.available_permits() == UPLOADS_MAX;
     until("the upload releases its permit", is_released).await;
     assert_eq!(cluster.files("a"), [id(1).to_string()]);
     assert_eq!(cluster.files("b"), [id(1).to_string()]);
@@ -89,7 +89,7 @@ async fn limits_the_number_of_uploads() {
 
     begun.pop();
     until("the dropped upload releases its permit", || {
-        bodies.0.permits.available_permits() == 1
+        bodies.0.upload_permits.available_permits() == 1
     })
     .await;
     assert!(bodies.upload(id(100), None).await.is_ok());

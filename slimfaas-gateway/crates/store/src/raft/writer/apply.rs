@@ -10,7 +10,7 @@ use redb::WriteTransaction;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
 
-use super::StoreWriter;
+use super::{PEAK_UNKNOWN, StoreWriter};
 use crate::raft::deliveries::DeliveryPermit;
 use crate::raft::shared::StoreShared;
 use crate::raft::types::{EntryReplies, LogEntry, SnapshotMeta, StoredMembership};
@@ -40,7 +40,7 @@ impl StoreWriter {
         transaction: &WriteTransaction,
         entry: LogEntry,
     ) -> Result<EntryReplies> {
-        self.unsynced += wire::entry_size(&entry) as u64;
+        self.unsynced_bytes += wire::entry_size(&entry) as u64;
         let LogEntry { log_id, payload } = entry;
 
         // The first entry of each leader is recorded, so that the receiver of a snapshot can detect
@@ -113,7 +113,7 @@ impl StoreWriter {
         let incoming = self.incoming.get_or_insert_with(|| self.current.next());
         let mut tables = incoming.tables(transaction)?;
         for (table, (key, value)) in rows {
-            self.unsynced += (key.len() + value.len()) as u64;
+            self.unsynced_bytes += (key.len() + value.len()) as u64;
             tables.put(table, &key, &value)?;
         }
         Ok(())
@@ -126,26 +126,27 @@ impl StoreWriter {
         self.shared.change_incarnation();
 
         let last = meta.last_log_id;
-        let former_bodies = self.bodies()?;
+        let old_bodies = self.bodies()?;
         self.switch_to_incoming(meta)?;
-        let bodies = self.bodies()?;
+        let new_bodies = self.bodies()?;
         self.checkpoint()?;
 
         // Files are released only now that a crash cannot bring back the state that needs them.
-        for (id, file) in former_bodies {
-            if !bodies.contains_key(&id) {
+        for (id, file) in old_bodies {
+            if !new_bodies.contains_key(&id) {
                 self.shared.emit(Effect::ReleaseBody { id, file });
             }
         }
 
         // Both databases have free pages now, so the next reclaim compacts them.
-        self.queued_peak = u64::MAX;
+        self.queued_peak = PEAK_UNKNOWN;
         self.log_needs_compaction = true;
 
         // The snapshot stands for the log up to its last entry, which is now purged and durable.
         let last_index = last.map_or(0, |last| last.index);
         self.shared.retention.lock().purged(last_index);
         self.shared
+            .log
             .durable
             .send_modify(|durable| *durable = last.max(*durable));
         for done in self.awaiting_install.drain(..) {
@@ -188,7 +189,7 @@ impl StoreWriter {
 
 /// Passes on the part of an effect that concerns this process.
 fn emit(shared: &StoreShared, effect: StateEffect, tables: &impl TableReader) -> Result<()> {
-    let me = *shared.me.borrow();
+    let me = *shared.process.id.borrow();
     match effect {
         StateEffect::Assigned(assignment) if assignment.to == me => {
             emit_delivery(shared, assignment, tables)?;

@@ -63,7 +63,7 @@ pub(crate) struct Queue {
     changed_functions: BTreeSet<u64>,
     changed_peers: BTreeSet<u64>,
     /// Requests that have succeeded since the last `save`, with all attempts.
-    ended: Vec<(RequestId, QueuedRequest)>,
+    succeeded: Vec<(RequestId, QueuedRequest)>,
 }
 
 /// The context of one command.
@@ -210,7 +210,7 @@ impl Queue {
     /// Removes empty functions, and writes the changes in memory. To be called at the end of each
     /// log entry, so that all nodes remove a function at the same entry.
     pub(crate) fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
-        self.ended.clear();
+        self.succeeded.clear();
 
         for number in std::mem::take(&mut self.changed_functions) {
             if let Some(function) = self.functions.get(&number)
@@ -265,8 +265,8 @@ impl Queue {
     }
 
     /// Requests that have succeeded since the last `save`.
-    pub(crate) fn ended(&self) -> &[(RequestId, QueuedRequest)] {
-        &self.ended
+    pub(crate) fn succeeded(&self) -> &[(RequestId, QueuedRequest)] {
+        &self.succeeded
     }
 
     fn enqueue(&mut self, txn: &mut Txn<'_, impl Tables>, enqueue: Enqueue) -> Result<Reply> {

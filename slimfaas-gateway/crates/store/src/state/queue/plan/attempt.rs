@@ -17,6 +17,26 @@ use crate::state::tables::{Result, StateTable, Tables};
 /// attempt was lost. The attempts of a peer that is gone end earlier.
 pub(super) const LEASE_GRACE_MS: u64 = 180_000;
 
+/// An attempt that is running, or awaits its completion report.
+#[derive(Clone, Copy)]
+struct ActiveAttempt {
+    node: u64,
+    started_ms: u64,
+}
+
+impl ActiveAttempt {
+    fn in_phase(phase: RequestPhase) -> Option<Self> {
+        match phase {
+            RequestPhase::Running { by, started_ms } => Some(Self {
+                node: by.node,
+                started_ms,
+            }),
+            RequestPhase::Accepted { node, started_ms } => Some(Self { node, started_ms }),
+            _ => None,
+        }
+    }
+}
+
 impl Queue {
     /// Starts ready requests of a function while it has free slots.
     pub(super) fn dispatch(&mut self, txn: &mut Txn<'_, impl Tables>, function: u64) -> Result<()> {
@@ -116,22 +136,24 @@ impl Queue {
             (RequestPhase::Running { .. }, Some(extras)) => {
                 extras.early_report = Some(succeeded);
                 txn.put_request(id, &queued)?;
+                Ok(Reply::Done)
             }
             // A plain call's attempt ends at once, without waiting for the response.
             (RequestPhase::Running { .. }, None) => {
                 cov_mark::hit!(callback_overtakes_its_attempt);
                 txn.revoke_attempt(id, &queued);
                 self.end_attempt(txn, id, queued, report, None)?;
+                Ok(Reply::Done)
             }
             (RequestPhase::Accepted { .. }, _) => {
-                self.end_attempt(txn, id, queued, report, None)?
+                self.end_attempt(txn, id, queued, report, None)?;
+                Ok(Reply::Done)
             }
             (RequestPhase::Ready | RequestPhase::Waiting, _) if succeeded => {
-                return self.apply_late_success(txn, id, queued);
+                self.apply_late_success(txn, id, queued)
             }
-            _ => return Ok(Reply::Stale),
+            _ => Ok(Reply::Stale),
         }
-        Ok(Reply::Done)
     }
 
     /// Ends a request whose success is reported between two attempts.
@@ -154,7 +176,7 @@ impl Queue {
 
         cov_mark::hit!(late_success_spares_an_attempt);
         self.function_mut(queued.function)?.totals.succeeded += 1;
-        self.ended.push((id, queued.clone()));
+        self.succeeded.push((id, queued.clone()));
 
         self.leave_phase(txn, &mut queued)?;
         self.end_request(txn, id, &mut queued, CallOutcome::Succeeded, None)?;
@@ -162,7 +184,9 @@ impl Queue {
         Ok(Reply::Done)
     }
 
-    /// Ends the attempt of a running or accepted request, and assigns its slot to the next request.
+    /// Handles the outcome of a request's current attempt: records it, moves the request to its
+    /// next phase, and fills the function's free slots. `response` is the function's response, if
+    /// it was kept for a result or a callback. Does nothing if no attempt is in progress.
     pub(super) fn end_attempt(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -171,57 +195,75 @@ impl Queue {
         end: AttemptEnd,
         response: Option<&CallResponse>,
     ) -> Result<()> {
-        let (node, started_ms) = match queued.phase {
-            RequestPhase::Running { by, started_ms } => (by.node, started_ms),
-            RequestPhase::Accepted { node, started_ms } => (node, started_ms),
-            _ => return Ok(()),
+        let Some(attempt) = ActiveAttempt::in_phase(queued.phase) else {
+            return Ok(());
         };
         self.leave_phase(txn, &mut queued)?;
 
-        // A completion report that has overtaken the 202 takes effect now.
-        let (end, response) = match take_early_report(&mut queued) {
+        // A function that responds with 202 reports the real outcome separately. If that report
+        // arrived first, it replaces the 202 and its response. After any other outcome it is
+        // dropped.
+        let early_report = take_early_report(&mut queued);
+        let (end, response) = match early_report {
             Some(report) if end == AttemptEnd::Status(ACCEPTED) => (report, None),
             _ => (end, response),
         };
-        let next = self.decide_next_action(&mut queued, &end)?;
+        let action = self.decide_next_action(&mut queued, &end)?;
 
-        // An accepted attempt has not ended yet, and a returned one was never sent.
-        if next != NextAction::AwaitReport && end != AttemptEnd::Returned {
+        let is_finished = action != NextAction::AwaitReport;
+        let was_sent = end != AttemptEnd::Returned;
+        if is_finished && was_sent {
             queued.remember(AttemptRecord {
                 try_number: queued.tries,
-                node,
-                started_ms,
+                node: attempt.node,
+                started_ms: attempt.started_ms,
                 ended_ms: self.meta.clock_ms,
                 end,
             });
         }
 
         let function = queued.function;
-        match next {
+        self.apply_next_action(txn, id, queued, attempt, action, response)?;
+        self.dispatch(txn, function)
+    }
+
+    /// Moves a request that has left the phase of `attempt` to its next phase, or ends it.
+    fn apply_next_action(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        id: RequestId,
+        mut queued: QueuedRequest,
+        attempt: ActiveAttempt,
+        action: NextAction,
+        response: Option<&CallResponse>,
+    ) -> Result<()> {
+        match action {
             NextAction::Done => {
                 self.end_request(txn, id, &mut queued, CallOutcome::Succeeded, response)?;
-                self.ended.push((id, queued));
+                self.succeeded.push((id, queued));
+                Ok(())
             }
             NextAction::AwaitReport => {
                 // The timeout starts again, because the attempt may have waited for a slot.
                 let deadline_ms = self.meta.clock_ms.saturating_add(queued.policy.timeout_ms);
+                let ActiveAttempt { node, started_ms } = attempt;
                 let phase = RequestPhase::Accepted { node, started_ms };
-                self.enter_phase(txn, id, &mut queued, phase, Some(deadline_ms))?;
+                self.enter_phase(txn, id, &mut queued, phase, Some(deadline_ms))
             }
             // A cancelled call is neither retried nor dead-lettered.
-            _ if queued.is_cancelled() => {
-                self.end_request(txn, id, &mut queued, CallOutcome::Cancelled, None)?;
+            NextAction::Retry(_) | NextAction::Repeat(_) | NextAction::Dead
+                if queued.is_cancelled() =>
+            {
+                self.end_request(txn, id, &mut queued, CallOutcome::Cancelled, None)
             }
-            NextAction::Retry(delay_ms) => self.enter_later(txn, id, &mut queued, delay_ms)?,
+            NextAction::Retry(delay_ms) => self.schedule_retry(txn, id, &mut queued, delay_ms),
             NextAction::Repeat(delay_ms) => {
                 // Unlike a retry, a repetition does not count against the retry policy.
                 queued.tries -= 1;
-                self.enter_later(txn, id, &mut queued, delay_ms)?;
+                self.schedule_retry(txn, id, &mut queued, delay_ms)
             }
-            NextAction::Dead => self.dead_letter(txn, id, &mut queued, response)?,
+            NextAction::Dead => self.dead_letter(txn, id, &mut queued, response),
         }
-
-        self.dispatch(txn, function)
     }
 
     /// Decides by the retry policy what follows an attempt, and counts the attempt's outcome for
@@ -253,7 +295,7 @@ impl Queue {
         Ok(next)
     }
 
-    fn enter_later(
+    fn schedule_retry(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,

@@ -21,7 +21,7 @@ use crate::state::queue::request::{AttemptEnd, LogPosition, QueuedRequest, Reque
 use crate::state::tables::{Result, StateTable, TableReader, Tables, pair};
 
 /// Index of the result among the receivers of a response.
-const RESULT_RECEIVER: usize = 0;
+const RESULT_FILE_INDEX: usize = 0;
 
 /// Expiries are rounded up to a multiple of this, so that a busy function causes few log entries
 /// for them.
@@ -300,19 +300,22 @@ impl Queue {
         queued: &mut QueuedRequest,
     ) -> Result<bool> {
         if let Some(key) = queued.ordering() {
-            let is_blocked = first_in_line(txn.tables, key)?.is_some();
-            txn.tables
-                .put(StateTable::Ordered, &line_key(key, queued.order), &id.0)?;
+            let is_blocked = oldest_with_key(txn.tables, key)?.is_some();
+            txn.tables.put(
+                StateTable::Ordered,
+                &ordered_row_key(key, queued.order),
+                &id.0,
+            )?;
             if is_blocked {
                 self.enter_phase(txn, id, queued, RequestPhase::Blocked, None)?;
                 return Ok(true);
             }
         }
-        self.delay(txn, id, queued)
+        self.delay_if_not_due(txn, id, queued)
     }
 
     /// Delays a detached request until its start time. Returns false if that has passed.
-    fn delay(
+    fn delay_if_not_due(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
@@ -338,21 +341,21 @@ impl Queue {
             return Ok(());
         };
         txn.tables
-            .remove(StateTable::Ordered, &line_key(key, queued.order))?;
+            .remove(StateTable::Ordered, &ordered_row_key(key, queued.order))?;
 
-        let Some(id) = first_in_line(txn.tables, key)? else {
+        let Some(id) = oldest_with_key(txn.tables, key)? else {
             return Ok(());
         };
-        let mut next = index::queued_request(txn.tables, id, StateTable::Ordered, &key)?;
+        let mut oldest = index::queued_request(txn.tables, id, StateTable::Ordered, &key)?;
         // If the removed request was not the oldest, the oldest is under way already.
-        if next.phase != RequestPhase::Blocked {
+        if oldest.phase != RequestPhase::Blocked {
             return Ok(());
         }
 
-        self.leave_phase(txn, &mut next)?;
-        let is_delayed = self.delay(txn, id, &mut next)?;
+        self.leave_phase(txn, &mut oldest)?;
+        let is_delayed = self.delay_if_not_due(txn, id, &mut oldest)?;
         if !is_delayed {
-            self.enter_phase(txn, id, &mut next, RequestPhase::Ready, None)?;
+            self.enter_phase(txn, id, &mut oldest, RequestPhase::Ready, None)?;
         }
         Ok(())
     }
@@ -438,9 +441,13 @@ impl Queue {
             self.store_result(txn, &function, end, retention)?;
         }
         if let Some(callback) = callback {
-            // Each receiver has its own copy of a body file, and the result takes the first.
-            let receiver = usize::from(retention.is_some());
-            self.enqueue_callback(txn, &function, end, callback, receiver)?;
+            // The response lists one body file per receiver: first the result's, if there is a
+            // result, and then the callback's.
+            let file_index = match retention {
+                Some(_) => RESULT_FILE_INDEX + 1,
+                None => 0,
+            };
+            self.enqueue_callback(txn, &function, end, callback, file_index)?;
         }
         Ok(())
     }
@@ -455,7 +462,7 @@ impl Queue {
     ) -> Result<()> {
         let queued = end.queued;
         let room = self.retained_room(function, Retention::Bulk);
-        let response = self.response_for_receiver(end, RESULT_RECEIVER, room)?;
+        let response = self.response_for_receiver(end, RESULT_FILE_INDEX, room)?;
         // A row in `Bodies` keeps the response's file from being removed.
         if let Some(response) = &response {
             for (id, file) in response.body.files() {
@@ -485,7 +492,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Queues the request that sends the outcome of a call to its callback target. `receiver` is
+    /// Queues the request that sends the outcome of a call to its callback target. `file_index` is
     /// the index of the callback's copy among the response's body files.
     fn enqueue_callback(
         &mut self,
@@ -493,14 +500,14 @@ impl Queue {
         function: &FunctionId,
         end: CallEnd<'_>,
         callback: CallbackTarget,
-        receiver: usize,
+        file_index: usize,
     ) -> Result<()> {
         // Queued callbacks hold responses too, so their bytes reduce the room for this one.
         let queue = self.function(&callback.queue);
         let queued_bytes = queue.map_or(0, |queue| queue.bytes);
         let room = self.retained_room(&callback.queue, Retention::Bulk);
         let response =
-            self.response_for_receiver(end, receiver, room.saturating_sub(queued_bytes))?;
+            self.response_for_receiver(end, file_index, room.saturating_sub(queued_bytes))?;
 
         // No log entry contains this request, so it needs a row.
         let enqueue = callback_request(callback, function, end, response.as_ref());
@@ -517,12 +524,12 @@ impl Queue {
     }
 
     /// Returns the copy of a call's response for one receiver: its result or its callback. Each has
-    /// its own body file, at the index `receiver`. A body above `room` bytes is dropped, and
+    /// its own body file, at the index `file_index`. A body above `room` bytes is dropped, and
     /// counted.
     fn response_for_receiver(
         &mut self,
         end: CallEnd<'_>,
-        receiver: usize,
+        file_index: usize,
         room: u64,
     ) -> Result<Option<CallResponse>> {
         let Some(response) = end.response else {
@@ -531,7 +538,7 @@ impl Queue {
 
         let body = match &response.body {
             body if body.bytes() > room => ResponseContent::Dropped(DropReason::Quota),
-            ResponseContent::Files { ids, file } => match ids.get(receiver) {
+            ResponseContent::Files { ids, file } => match ids.get(file_index) {
                 Some(id) => ResponseContent::Files {
                     ids: vec![*id],
                     file: *file,
@@ -586,12 +593,12 @@ fn result_bytes(response: Option<&CallResponse>) -> u64 {
     REQUEST_OVERHEAD_BYTES + header_bytes as u64 + response.body.bytes()
 }
 
-fn line_key(key: [u8; 16], order: u64) -> Vec<u8> {
+fn ordered_row_key(key: [u8; 16], order: u64) -> Vec<u8> {
     [&key[..], &order.to_be_bytes()].concat()
 }
 
 /// Returns the oldest unfinished request with this ordering key.
-fn first_in_line(tables: &impl TableReader, key: [u8; 16]) -> Result<Option<RequestId>> {
+fn oldest_with_key(tables: &impl TableReader, key: [u8; 16]) -> Result<Option<RequestId>> {
     match tables.first(StateTable::Ordered, &key)? {
         Some((row_key, value)) if row_key.starts_with(&key) => {
             index::id_in(StateTable::Ordered, &row_key, &value).map(Some)
@@ -606,7 +613,7 @@ fn would_defer(tables: &impl TableReader, options: &CallOptions) -> Result<bool>
         return Ok(true);
     }
     match options.ordering {
-        Some(key) => Ok(first_in_line(tables, key)?.is_some()),
+        Some(key) => Ok(oldest_with_key(tables, key)?.is_some()),
         None => Ok(false),
     }
 }
@@ -619,19 +626,19 @@ fn callback_request(
     end: CallEnd<'_>,
     response: Option<&CallResponse>,
 ) -> Enqueue {
-    let mut id = callback.id;
-    let mut body = QueuedBody::Inline(Bytes::new());
-    let mut body_file = None;
-    match response.map(|response| &response.body) {
-        Some(ResponseContent::Inline(bytes)) => body = QueuedBody::Inline(bytes.clone()),
+    let (id, body) = match response.map(|response| &response.body) {
+        Some(ResponseContent::Inline(bytes)) => (callback.id, QueuedBody::Inline(bytes.clone())),
         Some(ResponseContent::Files { ids, file }) => {
             // A body file is named after its request, so the request takes the file's id.
-            id = ids.first().copied().unwrap_or(id);
-            body = QueuedBody::File(*file);
-            body_file = Some(*file);
+            let file_id = ids.first().copied().unwrap_or(callback.id);
+            (file_id, QueuedBody::File(*file))
         }
-        Some(ResponseContent::Dropped(_)) | None => {}
-    }
+        Some(ResponseContent::Dropped(_)) | None => (callback.id, QueuedBody::Inline(Bytes::new())),
+    };
+    let body_file = match &body {
+        QueuedBody::File(file) => Some(*file),
+        QueuedBody::Inline(_) => None,
+    };
 
     let headers = callback_headers(&callback, function, end, response);
     let headers: Vec<_> = headers
@@ -642,6 +649,7 @@ fn callback_request(
         .internal(callback.is_internal)
         .with_body(&body);
 
+    // No log entry contains this request, so its position has only a length.
     let position = LogPosition {
         bytes: request.len() as u64,
         ..LogPosition::default()

@@ -12,7 +12,7 @@ mod suites;
 mod targets;
 
 use std::cell::LazyCell;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -93,20 +93,20 @@ pub(crate) fn run(options: &TestOptions) -> Result<bool> {
 
     let steps = Steps::new();
     if options.all {
-        all(&steps, &targets)?;
+        run_all(&steps, &targets)?;
     } else if let Some(parts) = &options.soak {
-        soak(&steps, &targets, parts)?;
+        run_soak(&steps, &targets, parts)?;
     } else if options.suites.is_empty() {
-        quick(&steps, &targets);
+        run_quick(&steps, &targets);
     } else {
-        selected_suites(&steps, options)?;
+        run_selected_suites(&steps, options)?;
     }
 
     interrupts::check()?;
     Ok(steps.summarize())
 }
 
-fn selected_suites(steps: &Steps, options: &TestOptions) -> Result<()> {
+fn run_selected_suites(steps: &Steps, options: &TestOptions) -> Result<()> {
     let runner = SuiteRunner::new()?;
     let suites: Vec<&str> = options.suites.iter().map(String::as_str).collect();
 
@@ -119,7 +119,7 @@ fn selected_suites(steps: &Steps, options: &TestOptions) -> Result<()> {
 }
 
 /// Needs only Rust and a C compiler.
-fn quick(steps: &Steps, targets: &Targets) {
+fn run_quick(steps: &Steps, targets: &Targets) {
     source_checks(steps);
 
     let loopback = ["--test", LOOPBACK];
@@ -148,8 +148,8 @@ fn loopback_tests() -> Command {
     command
 }
 
-/// Runs every check and suite, a superset of [`quick`].
-fn all(steps: &Steps, targets: &Targets) -> Result<()> {
+/// Runs every check and suite, a superset of [`run_quick`].
+fn run_all(steps: &Steps, targets: &Targets) -> Result<()> {
     let runner = SuiteRunner::new()?;
     source_checks(steps);
     steps.run("dependencies", |step| {
@@ -283,7 +283,7 @@ fn book_and_workflows(step: &Step) -> Result<()> {
 }
 
 /// Runs the given parts of the long tests, or all of them if `parts` is empty.
-fn soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> {
+fn run_soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> {
     let parts = if parts.is_empty() {
         SoakPart::value_variants()
     } else {
@@ -291,16 +291,10 @@ fn soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> {
     };
 
     let runner = SuiteRunner::new()?;
-    // The slow build runs only for the parts that need it. If it fails, its step reports that, and
-    // those parts are skipped.
-    let gateway = LazyCell::new(|| {
-        steps.run("dist build", |_| {
-            agent_binary(Build::Dist)?;
-            connector_binary(Build::Dist)?;
-            gateway_binary(Build::Dist)
-        })
-    });
+    // The slow build runs on first use. If it fails, the parts that need it are skipped.
+    let gateway = LazyCell::new(|| steps.run("dist build", |_| build_dist_binaries()));
 
+    // `steps` records each result for the summary, so a failed part does not stop the others.
     for part in parts {
         match part {
             SoakPart::Advisories => steps.run("advisories", |step| deny(step, &["advisories"])),
@@ -309,17 +303,22 @@ fn soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> {
             SoakPart::Simulation => steps.run("simulation", |step| {
                 step.check(simulation().args(["--seeds", SOAK_SEEDS]))
             }),
-            SoakPart::Suites => {
-                let Some(gateway) = &*gateway else { continue };
-                steps.run("long suites", |step| runner.run_long(step, gateway))
-            }
-            SoakPart::Ignored => {
-                let Some(gateway) = &*gateway else { continue };
-                steps.run("ignored tests", |step| runner.run_ignored(step, gateway))
-            }
+            SoakPart::Suites => gateway
+                .as_ref()
+                .and_then(|binary| steps.run("long suites", |step| runner.run_long(step, binary))),
+            SoakPart::Ignored => gateway.as_ref().and_then(|binary| {
+                steps.run("ignored tests", |step| runner.run_ignored(step, binary))
+            }),
         };
     }
     Ok(())
+}
+
+/// Builds the agent, the connector and the gateway for distribution. Returns the gateway's path.
+fn build_dist_binaries() -> Result<PathBuf> {
+    agent_binary(Build::Dist)?;
+    connector_binary(Build::Dist)?;
+    gateway_binary(Build::Dist)
 }
 
 fn source_checks(steps: &Steps) {

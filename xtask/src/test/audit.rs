@@ -49,7 +49,7 @@ pub(super) fn check(mut executed_tests: Vec<String>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the name and depth of each test function in a Rust file.
+/// Returns the name of each test function in a Rust file, and whether `--all` or `--soak` runs it.
 fn test_functions(text: &str) -> Vec<(&str, Depth)> {
     let mut tests = Vec::new();
     // The attributes seen since the last function, which apply to the next one.

@@ -135,27 +135,31 @@ impl Step {
     pub(super) fn check(&self, command: &mut Command) -> Result<()> {
         let binary = command.get_program().display().to_string();
         // Background steps yield the CPUs to the suites, whose results depend on timing.
-        let command = if self.background_output.is_some() {
+        let is_background = self.background_output.is_some();
+        if is_background {
             let mut nice = Command::new("nice");
             nice.args(["-n", "10"]);
-            &mut wrap(nice, command)
+            self.run_and_count(&mut wrap(nice, command), &binary)
         } else {
-            command
-        };
+            self.run_and_count(command, &binary)
+        }
+    }
 
+    /// Runs a command to its end, and counts and prints its output. Errors name it as `binary`.
+    fn run_and_count(&self, command: &mut Command, binary: &str) -> Result<()> {
         // One pipe for both streams keeps their lines in order.
         let (output, writer) = std::io::pipe()?;
-        let child = command
+        let mut child = command
             .stdin(Stdio::null())
             .stdout(writer.try_clone()?)
             .stderr(writer)
-            .spawn();
-        let mut child = child.with_context(|| format!("cannot run {binary}"))?;
+            .spawn()
+            .with_context(|| format!("cannot run {binary}"))?;
         // Drops this process's write ends, without which the pipe would never close.
         command.stdout(Stdio::null()).stderr(Stdio::null());
 
-        for text in BufReader::new(output).split(b'\n').map_while(Result::ok) {
-            let text = String::from_utf8_lossy(&text);
+        for bytes in BufReader::new(output).split(b'\n').map_while(Result::ok) {
+            let text = String::from_utf8_lossy(&bytes);
             self.tally.borrow_mut().read(&text);
             self.print(&text);
         }
@@ -165,6 +169,29 @@ impl Step {
             .with_context(|| format!("cannot wait for {binary}"))?;
         ensure!(status.success(), "{binary} failed ({status})");
         Ok(())
+    }
+
+    /// Prints the buffered output of a background step, the `error` if any, and the verdict.
+    fn finish(self, error: Option<&anyhow::Error>, duration: Duration) -> FinishedStep {
+        let name = self.name;
+        let mut tally = self.tally.into_inner();
+
+        if let Some(lines) = self.background_output {
+            line(&lines.into_inner().join("\n"));
+        }
+        if let Some(error) = error {
+            failure(&format!("{error:#}"));
+            // A compile error or a crash reports no failed test, but must still fail the step.
+            tally.failed = tally.failed.max(1);
+        }
+        let seconds = duration.as_secs();
+        line(&format!("{} {name} in {seconds} s", tally.verdict()));
+
+        FinishedStep {
+            name,
+            tally,
+            duration,
+        }
     }
 
     /// Runs a test runner, and records the tests that skipped themselves; fails if the runner does.
@@ -294,28 +321,8 @@ impl Steps {
         let start = Instant::now();
         let result = work(&step);
         let duration = start.elapsed();
-        let mut tally = step.tally.into_inner();
 
-        if let Some(lines) = step.background_output {
-            line(&lines.into_inner().join("\n"));
-        }
-        if let Err(error) = &result {
-            failure(&format!("{error:#}"));
-            // A compile error or a crash reports no failed test, but must still fail the step.
-            tally.failed = tally.failed.max(1);
-        }
-        line(&format!(
-            "{} {} in {} s",
-            tally.verdict(),
-            step.name,
-            duration.as_secs()
-        ));
-
-        let finished = FinishedStep {
-            name: step.name,
-            tally,
-            duration,
-        };
+        let finished = step.finish(result.as_ref().err(), duration);
         self.finished_steps
             .lock()
             .expect("no step panicked")

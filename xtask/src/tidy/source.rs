@@ -52,7 +52,7 @@ fn flatten(stream: TokenStream, tests: TestItems, tokens: &mut Vec<Token>) {
     let mut trees = stream.into_iter().peekable();
 
     while let Some(tree) = trees.next() {
-        if tests == TestItems::Skip && is_sign(Some(&tree), '#') && marks_test(trees.peek()) {
+        if tests == TestItems::Skip && is_punct(Some(&tree), '#') && marks_test(trees.peek()) {
             skip_item(&mut trees);
             continue;
         }
@@ -62,11 +62,11 @@ fn flatten(stream: TokenStream, tests: TestItems, tokens: &mut Vec<Token>) {
             TokenTree::Literal(_) => {}
             TokenTree::Ident(word) => tokens.push(Token::new(word, line)),
             // The lexer yields a path separator as two colons.
-            TokenTree::Punct(sign) if sign.as_char() == ':' && is_sign(trees.peek(), ':') => {
+            TokenTree::Punct(punct) if punct.as_char() == ':' && is_punct(trees.peek(), ':') => {
                 trees.next();
                 tokens.push(Token::new("::", line));
             }
-            TokenTree::Punct(sign) => tokens.push(Token::new(sign, line)),
+            TokenTree::Punct(punct) => tokens.push(Token::new(punct, line)),
             TokenTree::Group(group) => {
                 let (open, close) = delimiters(&group);
                 tokens.push(Token::new(open, line));
@@ -77,8 +77,8 @@ fn flatten(stream: TokenStream, tests: TestItems, tokens: &mut Vec<Token>) {
     }
 }
 
-fn is_sign(tree: Option<&TokenTree>, expected: char) -> bool {
-    matches!(tree, Some(TokenTree::Punct(sign)) if sign.as_char() == expected)
+fn is_punct(tree: Option<&TokenTree>, expected: char) -> bool {
+    matches!(tree, Some(TokenTree::Punct(punct)) if punct.as_char() == expected)
 }
 
 fn marks_test(tree: Option<&TokenTree>) -> bool {
@@ -92,9 +92,9 @@ fn marks_test(tree: Option<&TokenTree>) -> bool {
 fn skip_item(trees: &mut Peekable<IntoIter>) {
     while let Some(tree) = trees.next() {
         match tree {
-            TokenTree::Punct(sign) if sign.as_char() == ';' => return,
+            TokenTree::Punct(punct) if punct.as_char() == ';' => return,
             TokenTree::Group(group) if group.delimiter() == Delimiter::Brace => {
-                trees.next_if(|next| is_sign(Some(next), ';'));
+                trees.next_if(|next| is_punct(Some(next), ';'));
                 return;
             }
             _ => {}
@@ -149,25 +149,25 @@ fn read_tree(
     prefix: &[String],
     paths: &mut Vec<NamedPath>,
 ) -> usize {
+    let line = tokens.get(start).map_or(0, |token| token.line);
     let mut segments = prefix.to_vec();
     let mut index = start;
-    let line = tokens.get(start).map_or(0, |token| token.line);
+    let mut expects_segment = true;
 
     while let Some(token) = tokens.get(index) {
-        let expects_segment = index == start || tokens[index - 1].text == "::";
-        match &*token.text {
-            // Behind a name without `::`, a brace opens a struct literal or a block.
-            "{" if expects_segment => {
-                return read_group(tokens, index, &segments, paths);
-            }
-            "::" | "*" => index += 1,
-            _ if expects_segment && is_name(token) => {
-                segments.push(token.text.clone());
-                index += 1;
-            }
-            // Any other token ends the path.
-            _ => break,
+        if expects_segment && is_name(token) {
+            segments.push(token.text.clone());
+        } else if !matches!(&*token.text, "::" | "*") {
+            break;
         }
+        expects_segment = token.text == "::";
+        index += 1;
+    }
+
+    // `a::{b, c}` continues with a group, whereas `a::B {` opens a struct literal or a block.
+    let is_at_brace = tokens.get(index).is_some_and(|token| token.text == "{");
+    if expects_segment && is_at_brace {
+        return read_group(tokens, index, &segments, paths);
     }
 
     if !segments.is_empty() {

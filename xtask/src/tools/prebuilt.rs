@@ -45,34 +45,11 @@ pub(super) const TOOLS: &[(&str, &str, &str)] = &[
 
 /// Installs the tool `name` below `dir` if necessary, and returns the link to it in `dir/bin`.
 pub(super) fn install(dir: &Path, name: &str) -> Result<PathBuf> {
-    let (_, package, binary) = TOOLS
-        .iter()
-        .find(|(tool, ..)| *tool == name)
-        .with_context(|| format!("unknown tool {name}"))?;
-
-    // The pinned version is preferred. A binary on `PATH` is the fallback without micromamba.
-    let prefix = dir.join("conda").join(package.replace('=', "-"));
-    let conda_binary = prefix.join("bin").join(binary);
-    let executable = if conda_binary.is_file() {
-        conda_binary
-    } else if let Some(micromamba) = packages::find("micromamba") {
-        create_environment(&micromamba, package, &prefix)?;
-        ensure!(
-            conda_binary.is_file(),
-            "the package {package} has no binary {binary}"
-        );
-        conda_binary
-    } else if let Some(on_path) = packages::find(name) {
-        on_path.canonicalize()?
-    } else {
-        bail!(
-            "{name} not found: put it on PATH, or install micromamba to get {package} from \
-             conda-forge"
-        )
-    };
-
+    let executable = find_or_download(dir, name)?;
     let link = dir.join("bin").join(name);
-    if !fs::read_link(&link).is_ok_and(|target| target == executable) {
+
+    let is_up_to_date = fs::read_link(&link).is_ok_and(|target| target == executable);
+    if !is_up_to_date {
         fs::create_dir_all(dir.join("bin"))?;
         // There is no earlier link at the first installation.
         let _ = fs::remove_file(&link);
@@ -80,6 +57,38 @@ pub(super) fn install(dir: &Path, name: &str) -> Result<PathBuf> {
             .with_context(|| format!("cannot create {}", link.display()))?;
     }
     Ok(link)
+}
+
+/// Returns the executable of the tool `name`: the pinned version from conda-forge, which is kept
+/// below `dir`, or without micromamba the one on `PATH`.
+fn find_or_download(dir: &Path, name: &str) -> Result<PathBuf> {
+    let (_, package, binary) = TOOLS
+        .iter()
+        .find(|(tool, ..)| *tool == name)
+        .with_context(|| format!("unknown tool {name}"))?;
+
+    let prefix = dir.join("conda").join(package.replace('=', "-"));
+    let conda_binary = prefix.join("bin").join(binary);
+    if conda_binary.is_file() {
+        return Ok(conda_binary);
+    }
+
+    if let Some(micromamba) = packages::find("micromamba") {
+        create_environment(&micromamba, package, &prefix)?;
+        ensure!(
+            conda_binary.is_file(),
+            "the package {package} has no binary {binary}"
+        );
+        return Ok(conda_binary);
+    }
+
+    let Some(on_path) = packages::find(name) else {
+        bail!(
+            "{name} not found: put it on PATH, or install micromamba to get {package} from \
+             conda-forge"
+        )
+    };
+    Ok(on_path.canonicalize()?)
 }
 
 fn create_environment(micromamba: &Path, package: &str, prefix: &Path) -> Result<()> {

@@ -157,9 +157,9 @@ impl EventQueue {
                 return;
             };
 
-            // Events are not retried. `explain` logs a missing permission itself.
+            // Events are informational, so a failure is logged and not retried.
             if let Err(error) = recorder.publish(&event, &about).await
-                && !permissions.explain(&error)
+                && !permissions.report_if_denied(&error)
             {
                 tracing::warn!(
                     %error,

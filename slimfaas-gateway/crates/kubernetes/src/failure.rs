@@ -97,25 +97,24 @@ fn container_failure(container: &ContainerStatus, role: ContainerRole) -> Option
         ContainerRole::Server | ContainerRole::Task => format!("container {}", container.name),
     };
 
-    if let Some(waiting) = &state.waiting {
-        match text(&waiting.reason) {
-            "" | "ContainerCreating" | "PodInitializing" => return None,
-            // The back-off's message only has its duration, so the last exit is reported below.
-            "CrashLoopBackOff" if last_exit.is_some() => {}
-            reason => {
-                let message = format!("{subject}: {}", text(&waiting.message));
-                return Some(StartFailure::new(Broken, reason, &message));
-            }
+    let Some(waiting) = &state.waiting else {
+        let exit = last_exit?;
+        // Init containers and tasks are meant to exit; for a server, even exit code 0 is a failure.
+        if exit.exit_code == 0 && role != ContainerRole::Server {
+            return None;
+        }
+        return Some(exit_failure(&subject, container, exit));
+    };
+
+    match (text(&waiting.reason), last_exit) {
+        ("" | "ContainerCreating" | "PodInitializing", _) => None,
+        // The back-off's message only has its duration, whereas the last exit has the cause.
+        ("CrashLoopBackOff", Some(exit)) => Some(exit_failure(&subject, container, exit)),
+        (reason, _) => {
+            let message = format!("{subject}: {}", text(&waiting.message));
+            Some(StartFailure::new(Broken, reason, &message))
         }
     }
-
-    let exit = last_exit?;
-    // Init containers and tasks are meant to exit; for a server, even exit code 0 is a failure.
-    let has_completed = exit.exit_code == 0 && state.waiting.is_none();
-    if has_completed && role != ContainerRole::Server {
-        return None;
-    }
-    Some(exit_failure(&subject, container, exit))
 }
 
 fn exit_failure(
@@ -248,8 +247,7 @@ pub(crate) fn evicted_at(pod: &Pod) -> Option<i64> {
         .max()
 }
 
-/// Returns the explanation that applies if a Deployment lacks pods. StatefulSets and Jobs only
-/// report it in Events.
+/// Returns why a Deployment cannot create pods, or `None` if the object shows no cause.
 pub(crate) fn deployment_failure(deployment: &Deployment) -> Option<StartFailure> {
     let mut conditions = deployment
         .status

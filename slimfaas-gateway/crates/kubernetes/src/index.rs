@@ -48,7 +48,7 @@ pub(crate) struct Index {
     /// Services without a selector, by the function that they name.
     services_by_function: MultiMap<FunctionId, Uid>,
     /// Whether a Service selects several workloads; cleared when that may have changed.
-    is_shared: BTreeMap<Uid, bool>,
+    shared_selector_cache: BTreeMap<Uid, bool>,
     /// Functions for whose Services the leader has no port left.
     without_gateway_port: BTreeSet<FunctionId>,
     pub(crate) events: StartEvents,
@@ -106,7 +106,7 @@ impl Index {
             services: BTreeMap::new(),
             services_by_function: MultiMap::new(),
             without_gateway_port: BTreeSet::new(),
-            is_shared: BTreeMap::new(),
+            shared_selector_cache: BTreeMap::new(),
             events: StartEvents::default(),
             evictions: BTreeMap::new(),
         }
@@ -118,8 +118,8 @@ impl Index {
 
         if let Some(tracked) = self.workloads.get_mut(&workload.uid) {
             let former = &tracked.workload;
-            // A status update from before an accepted scale request must not look like another
-            // client's revert.
+            // An unchanged generation means a status-only update. Its spec may predate a scale
+            // request that is already stored here, so the stored replicas are kept.
             if former.generation.is_some() && former.generation == workload.generation {
                 workload.replicas_requested = former.replicas_requested;
                 workload.replicas_manager = former.replicas_manager.clone();
@@ -135,7 +135,8 @@ impl Index {
             }
         }
 
-        self.is_shared.clear();
+        // The pod labels may have changed, and with them the workloads that each Service selects.
+        self.shared_selector_cache.clear();
         self.workloads_by_id
             .insert(workload.id.clone(), Uid::clone(&workload.uid));
         self.parse_and_store(workload);
@@ -166,41 +167,42 @@ impl Index {
 
         self.workloads_by_id.remove(&workload.id, uid);
         self.evictions.remove(uid);
-        self.is_shared.clear();
+        self.shared_selector_cache.clear();
         Affected::workload(workload.id)
     }
 
-    /// Stores or removes a Service, and returns the functions to which it belongs or belonged.
+    /// Stores a Service, or removes it if `service` is `None`. Returns the functions to which it
+    /// belongs or belonged.
     pub(crate) fn set_service(
         &mut self,
         uid: &Uid,
         service: Option<ServiceFacts>,
     ) -> Vec<FunctionId> {
-        let service = service.map(Arc::new);
-        let former = match &service {
-            Some(service) => self.services.insert(Uid::clone(uid), Arc::clone(service)),
+        let new = service.map(Arc::new);
+        let old = match &new {
+            Some(new) => self.services.insert(Uid::clone(uid), Arc::clone(new)),
             None => self.services.remove(uid),
         };
-        if former == service {
+        if old == new {
             return Vec::new();
         }
-        self.is_shared.remove(uid);
+        self.shared_selector_cache.remove(uid);
 
+        // A Service may name its function by annotation.
         let mut affected = Vec::new();
-        if let Some(id) = former.as_ref().and_then(|former| former.function.clone()) {
+        if let Some(id) = old.as_ref().and_then(|old| old.function.clone()) {
             self.services_by_function.remove(&id, uid);
             affected.push(id);
         }
-        if let Some(id) = service.as_ref().and_then(|facts| facts.function.clone()) {
+        if let Some(id) = new.as_ref().and_then(|new| new.function.clone()) {
             self.services_by_function
                 .insert(id.clone(), Uid::clone(uid));
             affected.push(id);
         }
 
-        // A function's port depends on its Services, so those selected before or now are parsed
-        // again.
-        let versions: Vec<_> = former.into_iter().chain(service).collect();
-        for workload in self.functions_selected_by(&versions) {
+        // A function's port depends on the Services that select it, so it is parsed again.
+        let old_and_new: Vec<_> = old.into_iter().chain(new).collect();
+        for workload in self.functions_selected_by(&old_and_new) {
             affected.push(workload.id.clone());
             self.parse_and_store(workload);
         }

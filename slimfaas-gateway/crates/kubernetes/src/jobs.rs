@@ -73,27 +73,28 @@ impl KubeJobs {
         namespaces: impl Iterator<Item = &'a str>,
     ) -> SelectAll<BoxStream<'static, JobEvent>> {
         let mut events = SelectAll::new();
-        for (position, namespace) in namespaces.enumerate() {
-            let definitions = self.await_list(JobResource::CronJobs, position);
+        for (namespace_index, namespace) in namespaces.enumerate() {
+            let cron_job_watch = self.register_watch(JobResource::CronJobs, namespace_index);
             events.push(watches::follow(
                 Api::namespaced(client.clone(), namespace),
                 watches::config(),
                 read_definition,
-                move |notice| JobEvent::Notice(definitions, notice),
+                move |notice| JobEvent::Notice(cron_job_watch, notice),
             ));
 
-            let runs = self.await_list(JobResource::Jobs, position);
+            let job_watch = self.register_watch(JobResource::Jobs, namespace_index);
             events.push(watches::follow(
                 Api::namespaced(client.clone(), namespace),
                 watches::config().labels(object::RUN_ID),
                 read_run,
-                move |notice| JobEvent::Notice(runs, notice),
+                move |notice| JobEvent::Notice(job_watch, notice),
             ));
         }
         events
     }
 
-    fn await_list(&self, resource: JobResource, namespace: usize) -> JobWatch {
+    /// Records that a watch's initial list is pending, and returns the watch's key.
+    fn register_watch(&self, resource: JobResource, namespace: usize) -> JobWatch {
         let watch = JobWatch {
             resource,
             namespace,
@@ -194,7 +195,7 @@ impl JobsState {
 
 impl JobWatch {
     fn report_failure(self, error: &watcher::Error, permissions: &MissingPermissions) {
-        let is_denied = permissions.explain_watch(error);
+        let is_denied = permissions.report_if_watch_denied(error);
         if !is_denied {
             tracing::warn!(
                 kind = <&str>::from(self.resource),

@@ -59,52 +59,60 @@ enum LeaseStep {
     Wait,
 }
 
-/// Returns the earliest time at which `me` may acquire a lease that it does not hold.
-fn free_at(seen: &ObservedLease, me: &LeaseCandidate) -> Instant {
-    let held = if seen.holder.is_empty() {
+/// Returns the earliest time at which `candidate` may acquire a lease that it does not hold.
+fn acquirable_at(observed: &ObservedLease, candidate: &LeaseCandidate) -> Instant {
+    let held = if observed.holder.is_empty() {
         Duration::ZERO
     } else {
         DURATION
     };
-    seen.since + held + PER_ORDINAL * me.ordinal
+    observed.since + held + PER_ORDINAL * candidate.ordinal
 }
 
-fn step(seen: Option<&ObservedLease>, me: &LeaseCandidate, now: Instant) -> LeaseStep {
-    match seen {
+fn step(observed: Option<&ObservedLease>, candidate: &LeaseCandidate, now: Instant) -> LeaseStep {
+    match observed {
         None => LeaseStep::Create,
-        Some(seen) if seen.holder == me.name || now >= free_at(seen, me) => LeaseStep::Take,
+        Some(observed)
+            if observed.holder == candidate.name || now >= acquirable_at(observed, candidate) =>
+        {
+            LeaseStep::Take
+        }
         Some(_) => LeaseStep::Wait,
     }
 }
 
-fn next_check(seen: Option<&ObservedLease>, me: &LeaseCandidate, now: Instant) -> Instant {
+fn next_check(
+    observed: Option<&ObservedLease>,
+    candidate: &LeaseCandidate,
+    now: Instant,
+) -> Instant {
     let next = now + PERIOD;
-    match seen.filter(|seen| seen.holder != me.name) {
-        Some(seen) => free_at(seen, me).clamp(now + PAUSE_MIN, next),
+    match observed.filter(|observed| observed.holder != candidate.name) {
+        Some(observed) => acquirable_at(observed, candidate).clamp(now + PAUSE_MIN, next),
         None => next,
     }
 }
 
-/// Holds the lease whenever possible, and releases it at the drain. `leads` is true only while the
-/// lease is certainly held.
+/// Holds the lease whenever possible, and releases it at the drain. `is_leader` is true only while
+/// the lease is certainly held.
 pub(crate) async fn run(
     client: Client,
-    me: LeaseCandidate,
+    candidate: LeaseCandidate,
     permissions: MissingPermissions,
-    leads: watch::Sender<bool>,
+    is_leader: watch::Sender<bool>,
     mut end: drain::Watch,
 ) {
     let mut election = Election {
-        api: Api::namespaced(client, &me.namespace),
-        me,
-        seen: None,
+        api: Api::namespaced(client, &candidate.namespace),
+        candidate,
+        observed: None,
         held_until: None,
-        leads,
+        is_leader,
     };
 
     loop {
-        election.contend(&permissions).await;
-        let next_attempt = election.publish(clock::now());
+        election.try_acquire_or_renew(&permissions).await;
+        let next_attempt = election.publish_leadership(clock::now());
 
         tokio::select! {
             biased;
@@ -127,16 +135,16 @@ enum LeaseError {
 /// One gateway's view of the election.
 struct Election {
     api: Api<LeaseObject>,
-    me: LeaseCandidate,
-    seen: Option<ObservedLease>,
+    candidate: LeaseCandidate,
+    observed: Option<ObservedLease>,
     /// End of the term that this gateway last wrote, unless it has seen another holder since.
     held_until: Option<Instant>,
-    leads: watch::Sender<bool>,
+    is_leader: watch::Sender<bool>,
 }
 
 impl Election {
     /// Tries once to acquire or renew the lease. After a failure, the current term runs out.
-    async fn contend(&mut self, permissions: &MissingPermissions) {
+    async fn try_acquire_or_renew(&mut self, permissions: &MissingPermissions) {
         let began = clock::now();
         let is_holder = timeout(RESPONSE_TIMEOUT, self.renew()).await;
 
@@ -144,49 +152,49 @@ impl Election {
             // Counted from before the write, while others count from after it.
             Ok(true) => self.held_until = Some(began + DURATION),
             Ok(false) => self.held_until = None,
-            Err(LeaseError::Api(error)) if permissions.explain(&error) => {}
+            Err(LeaseError::Api(error)) if permissions.report_if_denied(&error) => {}
             Err(error) => tracing::warn!(
                 %error,
-                lease = self.me.lease,
+                lease = self.candidate.lease,
                 "failed to check or renew the leader's lease; will retry"
             ),
         }
     }
 
     /// Publishes whether this gateway leads, and returns the time of the next check.
-    fn publish(&self, now: Instant) -> Instant {
+    fn publish_leadership(&self, now: Instant) -> Instant {
         let term_end = self.held_until.filter(|until| now < *until);
         self.announce(term_end);
 
-        let next = next_check(self.seen.as_ref(), &self.me, now);
+        let next = next_check(self.observed.as_ref(), &self.candidate, now);
         term_end.map_or(next, |end| end.min(next))
     }
 
     fn announce(&self, term_end: Option<Instant>) {
         let leads = term_end.is_some();
-        let has_changed = send_if_changed(&self.leads, leads);
+        let has_changed = send_if_changed(&self.is_leader, leads);
         if has_changed {
-            tracing::info!(leads, lease = self.me.lease, "leadership changed");
+            tracing::info!(leads, lease = self.candidate.lease, "leadership changed");
         }
     }
 
     /// Reads the lease and writes it if necessary. Returns whether this gateway holds it.
     async fn renew(&mut self) -> Result<bool, LeaseError> {
-        let me = &self.me;
-        let current = self.api.get_opt(&me.lease).await?;
+        let candidate = &self.candidate;
+        let current = self.api.get_opt(&candidate.lease).await?;
         let now = clock::now();
-        let former = self.seen.take();
-        self.seen = current.as_ref().map(|object| observe(object, former, now));
+        let former = self.observed.take();
+        self.observed = current.as_ref().map(|object| observe(object, former, now));
 
         let params = PostParams::default();
-        let held = lease(me, &me.name, current.as_ref());
-        match step(self.seen.as_ref(), me, now) {
+        let held = lease(candidate, &candidate.name, current.as_ref());
+        match step(self.observed.as_ref(), candidate, now) {
             LeaseStep::Wait => Ok(false),
             LeaseStep::Create => {
                 self.api.create(&params, &held).await?;
                 Ok(true)
             }
-            LeaseStep::Take => match self.api.replace(&me.lease, &params, &held).await {
+            LeaseStep::Take => match self.api.replace(&candidate.lease, &params, &held).await {
                 Ok(_) => Ok(true),
                 // Another gateway was faster.
                 Err(Error::Api(status)) if status.code == CONFLICT => Ok(false),
@@ -204,9 +212,9 @@ impl Election {
     }
 
     async fn release(&self) -> Result<(), Error> {
-        let name = &self.me.lease;
+        let name = &self.candidate.lease;
         if let Some(current) = self.api.get_opt(name).await? {
-            let free = lease(&self.me, "", Some(&current));
+            let free = lease(&self.candidate, "", Some(&current));
             self.api
                 .replace(name, &PostParams::default(), &free)
                 .await?;
@@ -234,13 +242,13 @@ fn observe(object: &LeaseObject, former: Option<ObservedLease>, now: Instant) ->
 }
 
 /// Builds the Lease that replaces `former`. An empty holder releases the lease.
-fn lease(me: &LeaseCandidate, holder: &str, former: Option<&LeaseObject>) -> LeaseObject {
+fn lease(candidate: &LeaseCandidate, holder: &str, former: Option<&LeaseObject>) -> LeaseObject {
     let former_spec = former.and_then(|former| former.spec.as_ref());
 
     LeaseObject {
         metadata: ObjectMeta {
-            name: Some(me.lease.clone()),
-            namespace: Some(me.namespace.clone()),
+            name: Some(candidate.lease.clone()),
+            namespace: Some(candidate.namespace.clone()),
             // Makes concurrent writes fail.
             resource_version: former.and_then(|former| former.metadata.resource_version.clone()),
             ..ObjectMeta::default()
@@ -309,8 +317,8 @@ mod tests {
             ("other", 2, DURATION, LeaseStep::Wait),
             ("other", 2, DURATION + PER_ORDINAL * 2, LeaseStep::Take),
         ] {
-            let seen = held_by(holder, start);
-            let found = step(Some(&seen), &candidate("me", ordinal), start + after);
+            let observed = held_by(holder, start);
+            let found = step(Some(&observed), &candidate("me", ordinal), start + after);
             assert_eq!(found, expected, "{holder} {ordinal} {after:?}");
         }
     }
@@ -318,14 +326,20 @@ mod tests {
     #[test]
     fn checks_again_when_the_lease_may_become_free() {
         let start = clock::now();
-        let me = candidate("me", 1);
+        let candidate = candidate("me", 1);
         let late = start + DURATION;
         let other = held_by("other", start);
         let free = held_by("", start);
 
-        assert_eq!(next_check(Some(&other), &me, start), start + PERIOD);
-        assert_eq!(next_check(Some(&other), &me, late), late + PER_ORDINAL);
-        assert_eq!(next_check(Some(&free), &me, start), start + PER_ORDINAL);
+        assert_eq!(next_check(Some(&other), &candidate, start), start + PERIOD);
+        assert_eq!(
+            next_check(Some(&other), &candidate, late),
+            late + PER_ORDINAL
+        );
+        assert_eq!(
+            next_check(Some(&free), &candidate, start),
+            start + PER_ORDINAL
+        );
     }
 
     fn object(version: &str) -> LeaseObject {

@@ -88,18 +88,28 @@ impl SharedKey {
         permissions: MissingPermissions,
         mut end: drain::Watch,
     ) {
-        let mut last_error = String::new();
+        // An error that persists is logged only once.
+        let mut last_error = None;
         loop {
             let response = timeout(RESPONSE_TIMEOUT, self.refresh(&api)).await;
             let pause = match response.unwrap_or(Err(PeerSecretError::Timeout)) {
                 Ok(()) => {
-                    last_error.clear();
+                    last_error = None;
                     POLL_INTERVAL
                 }
-                // `explain` logs a missing permission itself.
-                Err(PeerSecretError::Api(error)) if permissions.explain(&error) => RETRY_AFTER,
+                Err(PeerSecretError::Api(error)) if permissions.report_if_denied(&error) => {
+                    RETRY_AFTER
+                }
                 Err(error) => {
-                    warn_if_new(error.to_string(), &mut last_error);
+                    let error = error.to_string();
+                    if last_error.as_ref() != Some(&error) {
+                        tracing::warn!(
+                            error,
+                            secret = NAME,
+                            "failed to read the peer key; will retry"
+                        );
+                    }
+                    last_error = Some(error);
                     RETRY_AFTER
                 }
             };
@@ -117,17 +127,6 @@ impl SharedKey {
         (self.publish)(&text)?;
         self.text = text;
         Ok(())
-    }
-}
-
-fn warn_if_new(error: String, last_error: &mut String) {
-    if error != *last_error {
-        tracing::warn!(
-            error,
-            secret = NAME,
-            "failed to read the peer key; will retry"
-        );
-        *last_error = error;
     }
 }
 

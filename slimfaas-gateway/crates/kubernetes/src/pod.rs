@@ -78,17 +78,22 @@ impl PodFacts {
             .fold(0, i32::wrapping_add);
 
         Some(Self {
+            // Identity.
             uid: object.uid()?.into(),
             namespace: object.namespace()?.into(),
             name: object.name_any().into(),
             owner: owner(object)?,
             trust: pod_trust(object.labels(), object.annotations()),
+
+            // Placement, networking and resources.
             node: spec.node_name.as_deref().map(Arc::from),
             ip: status.pod_ip.as_deref().and_then(|ip| ip.parse().ok()),
             host_network: spec.host_network == Some(true),
             serving: Serving::of(spec, container),
             ports: pod_traits::read_ports(spec, object.annotations()),
             requests: PodRequests::of(object).map(Box::new),
+
+            // Lifecycle.
             instance,
             stage: stage(object, &status, container),
             step: PendingStep::of(spec, &status),

@@ -73,27 +73,27 @@ struct MissingPermission {
 
 impl MissingPermissions {
     /// Returns whether `error` is an RBAC denial, and logs it unless it was reported already.
-    pub(crate) fn explain(&self, error: &kube::Error) -> bool {
-        matches!(error, kube::Error::Api(status) if self.explain_status(status))
+    pub(crate) fn report_if_denied(&self, error: &kube::Error) -> bool {
+        matches!(error, kube::Error::Api(status) if self.report_if_status_denied(status))
     }
 
-    pub(crate) fn explain_request(&self, error: &RequestError) -> bool {
+    pub(crate) fn report_if_request_denied(&self, error: &RequestError) -> bool {
         error
             .status()
-            .is_some_and(|status| self.explain_status(status))
+            .is_some_and(|status| self.report_if_status_denied(status))
     }
 
-    pub(crate) fn explain_watch(&self, error: &watcher::Error) -> bool {
+    pub(crate) fn report_if_watch_denied(&self, error: &watcher::Error) -> bool {
         match error {
             watcher::Error::InitialListFailed(error)
             | watcher::Error::WatchStartFailed(error)
-            | watcher::Error::WatchFailed(error) => self.explain(error),
-            watcher::Error::WatchError(status) => self.explain_status(status),
+            | watcher::Error::WatchFailed(error) => self.report_if_denied(error),
+            watcher::Error::WatchError(status) => self.report_if_status_denied(status),
             watcher::Error::NoResourceVersion => false,
         }
     }
 
-    fn explain_status(&self, status: &Status) -> bool {
+    fn report_if_status_denied(&self, status: &Status) -> bool {
         let Some(missing) = MissingPermission::of(status) else {
             return false;
         };
@@ -117,9 +117,9 @@ impl MissingPermissions {
 }
 
 impl MissingPermission {
-    /// Parses the API server's message:
-    /// `… cannot list resource "pods" in API group "" in the namespace "demo"`. Other requests are
-    /// forbidden too, for example by quotas.
+    /// Parses an RBAC denial such as
+    /// `… cannot list resource "pods" in API group "" in the namespace "demo"`. Returns `None` for
+    /// any other error, including a 403 from a quota.
     fn of(status: &Status) -> Option<Self> {
         if status.code != FORBIDDEN {
             return None;
@@ -129,9 +129,11 @@ impl MissingPermission {
         let (verb, rest) = rest.split_once(" resource \"")?;
         let (resource, rest) = rest.split_once("\" in API group \"")?;
         let (group, rest) = rest.split_once('"')?;
+        // A cluster-scoped request has no namespace.
         let namespace = rest
             .split_once(" in the namespace \"")
-            .and_then(|(_, rest)| rest.split_once('"'));
+            .and_then(|(_, rest)| rest.split_once('"'))
+            .map_or("", |(namespace, _)| namespace);
 
         // The gateway watches whatever it lists, so the advice names both verbs.
         let verbs = if matches!(verb, "list" | "watch") {
@@ -142,7 +144,7 @@ impl MissingPermission {
         let name = status.details.as_ref().map_or("", |details| &details.name);
 
         Some(Self {
-            namespace: namespace.map_or("", |(namespace, _)| namespace).to_owned(),
+            namespace: namespace.to_owned(),
             rule: format_rule(group, resource, name, verbs),
         })
     }

@@ -127,11 +127,8 @@ impl RunningProbes {
 async fn probe_pod(pod: ProbeTarget, results: ResultSender) {
     // The container started before this instant, so initial delays are never cut short.
     let began = clock::now();
-    // These two always describe the latest check, which is repeated once the pod is ready.
-    let mut address = pod.address(pod.port);
-    let mut probe = Probe::Tcp;
 
-    until_ready(&address, &probe).await;
+    until_ready(&pod.address(pod.port), &Probe::Tcp).await;
     let listening = ProbeResult {
         instance: pod.instance,
         port: pod.port,
@@ -139,14 +136,13 @@ async fn probe_pod(pod: ProbeTarget, results: ResultSender) {
     };
     pod.report(&results, listening);
 
-    // Without checks, only the kubelet can report the pod as ready.
+    // If the gateway cannot run the pod's checks, only the kubelet can report it as ready.
     let Some(checks) = &pod.checks else { return };
     for check in checks {
         if let Some(delay) = check.initial_delay.checked_sub(began.elapsed()) {
             tokio::time::sleep(delay).await;
         }
-        address = pod.address(check.port);
-        probe = check.path.clone().map_or(Probe::Tcp, Probe::HttpSuccess);
+        let (address, probe) = pod.probe_for(check);
         until_ready(&address, &probe).await;
     }
     let ready = ProbeResult {
@@ -155,15 +151,34 @@ async fn probe_pod(pod: ProbeTarget, results: ResultSender) {
     };
     pod.report(&results, ready);
 
-    // Keep probing: if the probe fails again before the kubelet has seen it succeed, the pod's
-    // status does not change.
+    monitor_ready_pod(&pod, checks.last(), ready, &results).await;
+}
+
+/// Repeats a ready pod's last check forever, and reports its health. If the check fails before the
+/// kubelet has seen it succeed, the pod's status does not change, so no watch would show it.
+async fn monitor_ready_pod(
+    pod: &ProbeTarget,
+    last_check: Option<&ReadinessCheck>,
+    ready: ProbeResult,
+    results: &ResultSender,
+) {
+    let (address, probe) = match last_check {
+        Some(check) => pod.probe_for(check),
+        None => (pod.address(pod.port), Probe::Tcp),
+    };
+
     let health = watch_health(&address, &probe, HEALTH, |passed| {
-        pod.report(&results, ProbeResult { passed, ..ready });
+        pod.report(results, ProbeResult { passed, ..ready });
     });
     match health.await {}
 }
 
 impl ProbeTarget {
+    fn probe_for(&self, check: &ReadinessCheck) -> (Address, Probe) {
+        let probe = check.path.clone().map_or(Probe::Tcp, Probe::HttpSuccess);
+        (self.address(check.port), probe)
+    }
+
     fn address(&self, port: u16) -> Address {
         Address::Socket(SocketAddr::new(self.ip, port))
     }

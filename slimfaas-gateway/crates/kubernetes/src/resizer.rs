@@ -100,7 +100,7 @@ impl Resizer {
         changed
     }
 
-    /// Checks the pods of one function, and returns their states.
+    /// Starts the resizes and evictions that a function's pods need, and returns their new states.
     fn reconcile(
         &mut self,
         index: &Index,
@@ -120,9 +120,11 @@ impl Resizer {
                 may_drain: !is_one_draining && can_spare(function, &pod.name),
                 is_drained_since: &|since| live.direct.is_drained(&pod.name, since, DIRECT_PAUSE),
             };
-            // A pod keeps its former state while its agent's first report is awaited.
-            let tracked = self.pod_mut(&function.id, &pod.uid);
-            let Some(step) = tracked.and_then(|tracked| tracked.step(&input, now)) else {
+            let Some(tracked) = self.pod_mut(&function.id, &pod.uid) else {
+                continue;
+            };
+            // There is no new state before the first report of the pod's agent.
+            let Some(step) = tracked.step(&input, now) else {
                 continue;
             };
 
@@ -202,7 +204,7 @@ impl Resizer {
 
         let error = failure.message();
         let is_new = tracked.note_failure(kind, &error);
-        self.kube.permissions.explain_request(failure);
+        self.kube.permissions.report_if_request_denied(failure);
 
         if is_new {
             let action = kind.describe();

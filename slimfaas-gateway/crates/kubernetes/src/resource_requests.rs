@@ -76,14 +76,17 @@ impl PodRequests {
     /// Reads a pod. Returns `None` if it neither asks to release its requests nor was resized by
     /// a gateway.
     pub(crate) fn of(pod: &Pod) -> Option<Self> {
-        let entries = pod.managed_fields();
-        let resizes: Vec<_> = entries
+        let managed_fields = pod.managed_fields();
+        let resizes: Vec<_> = managed_fields
             .iter()
             .filter(|entry| is_gateway_resize(entry))
             .collect();
-        let mut keys = pod.annotations().keys();
-        let is_annotated = keys.any(|key| key.eq_ignore_ascii_case(RELEASE_REQUESTS));
-        if resizes.is_empty() && !is_annotated {
+        let was_resized = !resizes.is_empty();
+        let has_opted_in = pod
+            .annotations()
+            .keys()
+            .any(|key| key.eq_ignore_ascii_case(RELEASE_REQUESTS));
+        if !was_resized && !has_opted_in {
             return None;
         }
 
@@ -94,15 +97,17 @@ impl PodRequests {
             containers.push(ContainerRequests::of(index, container, status, &resizes));
         }
 
+        // The original requests are recorded in the name of the resize's field manager. The API
+        // server limits its length, and tracks no managers for an object whose `managedFields` were
+        // cleared.
         let mut traits = running_resize_traits(spec, status);
-        // The original requests are recorded in the name of the resize's field manager.
         traits.cannot_record_originals =
-            entries.is_empty() || recording_manager(&containers).len() > MANAGER_MAX;
+            managed_fields.is_empty() || recording_manager(&containers).len() > MANAGER_MAX;
 
         let mut conditions = status.conditions.iter().flatten();
         Some(Self {
             containers,
-            was_resized: !resizes.is_empty(),
+            was_resized,
             conflict: traits.conflict(),
             is_pending: conditions.any(|condition| condition.type_ == "PodResizePending"),
         })
@@ -202,7 +207,7 @@ impl ContainerRequests {
     fn of(
         index: usize,
         container: &Container,
-        status: &PodStatus,
+        pod_status: &PodStatus,
         resizes: &[&ManagedFieldsEntry],
     ) -> Self {
         let desired = requests_of(container);
@@ -215,7 +220,8 @@ impl ContainerRequests {
             memory_bytes: memory_record.unwrap_or(desired).memory_bytes,
         };
 
-        let mut statuses = status.container_statuses.iter().flatten();
+        // Until the kubelet reports an allocation, the spec's requests are assumed.
+        let mut statuses = pod_status.container_statuses.iter().flatten();
         let allocated = statuses
             .find(|status| status.name == container.name)
             .and_then(|status| status.allocated_resources.as_ref())

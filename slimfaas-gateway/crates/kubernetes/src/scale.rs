@@ -27,9 +27,10 @@ impl KubeOrchestrator {
     pub(crate) async fn patch_scale(&self, scaling: &Scaling) -> Result<(), ScaleError> {
         let function = &scaling.function;
 
-        // The gateways hold the function's requests for as long as the permit exists.
-        let _permit = if scaling.to == 0 && self.wakes_on_service(function) {
-            Some(self.switches.close(function).await?)
+        // Before the last pod stops, its Services must route to the gateways, which hold the
+        // function's requests until the permit is dropped.
+        let _stop_permit = if scaling.to == 0 && self.wakes_on_service(function) {
+            Some(self.switches.acquire_stop_permit(function).await?)
         } else {
             None
         };

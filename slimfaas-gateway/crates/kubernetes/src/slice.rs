@@ -79,13 +79,13 @@ impl ServiceSlice {
     }
 
     /// Returns the object for server-side apply, given the UID of the RoleBinding [`OWNER`].
-    pub(crate) fn manifest(&self, owner: &str) -> Value {
-        let (label, manager) = SELECTOR.split_once('=').expect("a label and its value");
+    pub(crate) fn manifest(&self, owner_uid: &str) -> Value {
+        let (managed_by_label, manager) = SELECTOR.split_once('=').expect("a label and its value");
         let owner = json!({
             "apiVersion": "rbac.authorization.k8s.io/v1",
             "kind": "RoleBinding",
             "name": OWNER,
-            "uid": owner,
+            "uid": owner_uid,
         });
         let ports: Vec<Value> = self
             .port_names
@@ -99,7 +99,7 @@ impl ServiceSlice {
             "metadata": {
                 "name": name_for(&self.service),
                 "namespace": &*self.function.namespace,
-                "labels": {SERVICE_NAME: self.service, label: manager},
+                "labels": {SERVICE_NAME: self.service, managed_by_label: manager},
                 "annotations": self.annotations_json(),
                 "ownerReferences": [owner],
             },

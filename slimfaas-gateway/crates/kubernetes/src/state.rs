@@ -80,13 +80,13 @@ pub struct KubeOrchestrator {
     pub(crate) shared_key: Mutex<Option<SharedKey>>,
 
     // The methods that subscribe to these channels describe them.
-    pub(crate) dependencies: watch::Sender<u64>,
+    pub(crate) dependency_generation: watch::Sender<u64>,
     pub(crate) peers: watch::Sender<Arc<[Peer]>>,
     pub(crate) desired: watch::Sender<DesiredNodes>,
     pub(crate) led_store: watch::Sender<Option<StoreRecord>>,
-    pub(crate) listed: watch::Sender<bool>,
-    pub(crate) leads: watch::Sender<bool>,
-    pub(crate) alone: watch::Sender<bool>,
+    pub(crate) is_synced: watch::Sender<bool>,
+    pub(crate) is_leader: watch::Sender<bool>,
+    pub(crate) is_only_gateway: watch::Sender<bool>,
 }
 
 impl KubeOrchestrator {
@@ -112,15 +112,19 @@ impl KubeOrchestrator {
             switches: SwitchInbox::default(),
             index: Mutex::new(index),
             gateway_workload: OnceLock::new(),
+
+            // The worker takes these when it starts their tasks.
             event_queue: Mutex::new(Some(event_queue)),
             shared_key: Mutex::default(),
-            dependencies: watch::Sender::new(0),
+
+            // Channels that publish the state of the cluster.
+            dependency_generation: watch::Sender::new(0),
             peers: watch::Sender::new(Arc::new([])),
             desired: watch::Sender::default(),
             led_store: watch::Sender::default(),
-            listed: watch::Sender::new(false),
-            leads: watch::Sender::new(false),
-            alone: watch::Sender::new(true),
+            is_synced: watch::Sender::new(false),
+            is_leader: watch::Sender::new(false),
+            is_only_gateway: watch::Sender::new(true),
         }))
     }
 
@@ -148,7 +152,7 @@ impl KubeOrchestrator {
     /// Subscribes to a counter that changes whenever the result of `dependency_ready` may have
     /// changed.
     pub fn dependency_changes(&self) -> watch::Receiver<u64> {
-        self.dependencies.subscribe()
+        self.dependency_generation.subscribe()
     }
 
     /// Subscribes to the peers: the other pods of the gateway's own workload.
@@ -181,17 +185,17 @@ impl KubeOrchestrator {
     /// Subscribes to whether the initial list of pods is complete; until then the peers are
     /// unknown.
     pub fn is_listed(&self) -> watch::Receiver<bool> {
-        self.listed.subscribe()
+        self.is_synced.subscribe()
     }
 
     /// Subscribes to whether this gateway holds the leader Lease.
     pub fn leads(&self) -> watch::Receiver<bool> {
-        self.leads.subscribe()
+        self.is_leader.subscribe()
     }
 
     /// Subscribes to whether this gateway has no peers.
     pub fn is_alone(&self) -> watch::Receiver<bool> {
-        self.alone.subscribe()
+        self.is_only_gateway.subscribe()
     }
 
     pub(crate) fn index(&self) -> MutexGuard<'_, Index> {
@@ -199,7 +203,7 @@ impl KubeOrchestrator {
     }
 
     pub(crate) fn is_leader(&self) -> bool {
-        *self.leads.borrow()
+        *self.is_leader.borrow()
     }
 
     /// Returns the watched namespaces, starting with the gateway's.
@@ -229,7 +233,7 @@ impl KubeOrchestrator {
     ) -> Result<T, RequestError> {
         let response = client::with_timeout(request).await;
         if let Err(error) = &response {
-            self.permissions.explain_request(error);
+            self.permissions.report_if_request_denied(error);
         }
         response
     }

@@ -64,7 +64,7 @@ impl StoreLease {
     async fn attempt(&self, permissions: &MissingPermissions) -> Option<String> {
         match timeout(RESPONSE_TIMEOUT, self.reconcile()).await {
             Ok(Ok(())) => None,
-            Ok(Err(error)) if permissions.explain(&error) => {
+            Ok(Err(error)) if permissions.report_if_denied(&error) => {
                 // A Role without this Lease disables the safeguard, not the store.
                 if self.desired.borrow().store == RecordedStore::Unknown {
                     self.publish(None);

@@ -22,7 +22,7 @@ pub(crate) struct SwitchInbox {
 struct StopRequest {
     /// The id of the closing, which the agents confirm.
     id: u64,
-    answer: Option<oneshot::Sender<Result<(), ScaleError>>>,
+    reply: Option<oneshot::Sender<Result<(), ScaleError>>>,
 }
 
 /// The permission to stop a function's last pod. Its requests wait until this is dropped, and the
@@ -55,21 +55,23 @@ impl SwitchInbox {
         std::mem::take(&mut self.changed.lock())
     }
 
-    /// Switches a function's Services to the gateways, which takes seconds. Fails if the function
-    /// is used meanwhile.
-    pub(crate) async fn close<'a>(
+    /// Asks the switch worker for permission to stop a function's last pod, and waits until its
+    /// Services route to the gateways, which takes seconds. Fails if the function is used
+    /// meanwhile.
+    pub(crate) async fn acquire_stop_permit<'a>(
         &'a self,
         function: &'a FunctionId,
     ) -> Result<StopPermit<'a>, ScaleError> {
-        let (answer_sender, answer_receiver) = oneshot::channel();
-        // The time makes the id unique, so that confirmations of earlier closings do not count.
+        let (reply_sender, reply_receiver) = oneshot::channel();
+        // The time makes the id unique, so that agents' confirmations of earlier requests do not
+        // count.
         let id = stable_hash(&[
             function.to_string().as_bytes(),
             &clock::unix_millis().to_be_bytes(),
         ]);
         let request = StopRequest {
             id,
-            answer: Some(answer_sender),
+            reply: Some(reply_sender),
         };
         self.stops.lock().insert(function.clone(), request);
 
@@ -80,10 +82,11 @@ impl SwitchInbox {
         };
         self.changed([function.clone()]);
 
-        answer_receiver
-            .await
-            .unwrap_or(Err(ScaleError::NotLeader))?;
-        Ok(permit)
+        match reply_receiver.await {
+            Ok(Ok(())) => Ok(permit),
+            Ok(Err(refusal)) => Err(refusal),
+            Err(_request_dropped) => Err(ScaleError::NotLeader),
+        }
     }
 
     /// Returns the id of a function's stop request, while that is open or granted.
@@ -92,10 +95,10 @@ impl SwitchInbox {
     }
 
     /// Answers a function's request, and withdraws it unless it is granted.
-    pub(crate) fn answer(&self, function: &FunctionId, result: Result<(), ScaleError>) {
+    pub(crate) fn reply_to_stop(&self, function: &FunctionId, result: Result<(), ScaleError>) {
         let mut stops = self.stops.lock();
         let request = stops.get_mut(function);
-        let Some(answer) = request.and_then(|request| request.answer.take()) else {
+        let Some(reply) = request.and_then(|request| request.reply.take()) else {
             return;
         };
 
@@ -103,7 +106,7 @@ impl SwitchInbox {
             stops.remove(function);
         }
         // The scaler may have stopped waiting.
-        let _ = answer.send(result);
+        let _ = reply.send(result);
     }
 
     pub(crate) fn services_listed(&self, namespace: &str) {

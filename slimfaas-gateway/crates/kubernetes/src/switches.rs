@@ -76,8 +76,8 @@ struct SwitchWorker {
     writes: WriteQueue<FunctionId, Vec<ServiceSlice>>,
 }
 
-/// Watches and writes the slices until `end`. `readiness_blocker` is dropped once the gateway knows
-/// their ports.
+/// Watches and writes the gateways' EndpointSlices until `end`. `readiness_blocker` is dropped once
+/// the gateway knows their ports.
 pub(crate) async fn run(
     kube: Arc<KubeOrchestrator>,
     readiness_blocker: ReadinessBlocker,
@@ -102,7 +102,7 @@ pub(crate) async fn run(
         tokio::select! {
             biased; // events before timers
             () = end.signaled() => return,
-            Some(changes) = changes.next() => worker.observe(changes),
+            Some(batch) = changes.next() => worker.observe(batch),
             Some(finished) = worker.writes.next_finished() => worker.finish_write(finished),
             () = kube.switches.notified() => {}
             () = clock::until(Some(next_pass)) => {}
@@ -182,7 +182,7 @@ impl SwitchWorker {
                 self.unlisted_namespaces.remove(namespace);
             }
             WatchNotice::Failed(error) => {
-                let is_denied = self.kube.permissions.explain_watch(&error);
+                let is_denied = self.kube.permissions.report_if_watch_denied(&error);
                 if is_denied {
                     // Functions are served even without permission to list slices.
                     self.unlisted_namespaces.remove(namespace);
@@ -239,7 +239,7 @@ impl SwitchWorker {
         };
 
         if let Err(error) = &finished.result {
-            let is_denied = self.kube.permissions.explain_request(error);
+            let is_denied = self.kube.permissions.report_if_request_denied(error);
             if !is_denied && state.write_error.is_none() {
                 tracing::warn!(
                     %error,
@@ -287,7 +287,7 @@ impl SwitchWorker {
         let plan = self.kube.index().plan(id);
         let uses_services = plan.as_ref().is_some_and(uses_services);
         if !uses_services && !self.functions.contains_key(id) {
-            self.kube.switches.answer(id, Ok(()));
+            self.kube.switches.reply_to_stop(id, Ok(()));
             return;
         }
 
@@ -320,7 +320,9 @@ impl SwitchWorker {
             self.kube.registry.set_plan(id, plan);
             self.kube.registry.set_services(id, services);
         }
-        self.kube.switches.answer(id, Err(ScaleError::NotLeader));
+        self.kube
+            .switches
+            .reply_to_stop(id, Err(ScaleError::NotLeader));
     }
 
     /// Reconciles a function on the leader.
@@ -336,7 +338,7 @@ impl SwitchWorker {
             state.switch = None;
             self.kube
                 .switches
-                .answer(id, Err(ScaleError::FunctionRemoved));
+                .reply_to_stop(id, Err(ScaleError::FunctionRemoved));
             return;
         };
 
@@ -400,8 +402,8 @@ impl SwitchWorker {
         pool.port_for(id, state, stable_hash(&[id.to_string().as_bytes()]))
     }
 
-    /// Steps the switch, and answers the scaler's request to stop the last pod once that is
-    /// decided.
+    /// Advances the state machine that routes a function's Services to its pods or to the gateways.
+    /// If that decides the scaler's request to stop the last pod, sends the reply.
     fn advance_switch(
         &self,
         function: &Function,
@@ -409,26 +411,31 @@ impl SwitchWorker {
         state: &mut SwitchedFunction,
     ) {
         let now = Tick::of(clock::now());
-        let stop = self.admit_stop(&function.id, services);
-        let confirmation = stop.map(|closing| self.confirmed_until(function, state, closing, now));
+        let stop_id = self.admit_stop(&function.id, services);
 
-        // A missing confirmation only delays the closing. Its cause is reported at the timeout.
-        let reported_at = confirmation.clone().and_then(Result::ok);
+        // The agents must confirm a stop. A blocker only delays it, and is reported if it times
+        // out.
+        let confirmation = stop_id.map(|id| self.confirmed_until(function, state, id, now));
+        let (confirmed_until, blocker) = match confirmation {
+            Some(Ok(time)) => (Some(time), None),
+            Some(Err(blocker)) => (None, Some(blocker)),
+            None => (None, None),
+        };
+
         let input = SwitchInput {
             now: since_start(now),
             has_replicas: function.replicas_requested > 0,
             has_ready_pod: self.kube.index().has_service_endpoint(&function.id),
-            stop,
+            stop: stop_id,
             used_at: since_start(last_use(function, now)),
-            reported_at: reported_at.map(since_start),
-        };
-        let Some(outcome) = state.step(&input) else {
-            return;
+            reported_at: confirmed_until.map(since_start),
         };
 
-        function.live.direct.count_closing(outcome);
-        let answer = answer_for(outcome, confirmation.and_then(Result::err));
-        self.kube.switches.answer(&function.id, answer);
+        if let Some(stop_outcome) = state.step(&input) {
+            function.live.direct.count_closing(stop_outcome);
+            let result = stop_result(stop_outcome, blocker);
+            self.kube.switches.reply_to_stop(&function.id, result);
+        }
     }
 
     /// Answers a stop request that needs no closing or cannot have one. Returns the id of the
@@ -436,9 +443,9 @@ impl SwitchWorker {
     fn admit_stop(&self, id: &FunctionId, services: &FunctionServices) -> Option<u64> {
         let inbox = &self.kube.switches;
         if services.stop_blocker.is_some() {
-            inbox.answer(id, Err(ScaleError::CannotSwitchServices));
+            inbox.reply_to_stop(id, Err(ScaleError::CannotSwitchServices));
         } else if !services.is_switched() {
-            inbox.answer(id, Ok(()));
+            inbox.reply_to_stop(id, Ok(()));
         }
 
         // A request that is already granted stays in force despite a new blocker.
@@ -528,7 +535,7 @@ fn since_start(Tick(millis): Tick) -> Duration {
     Duration::from_millis(millis)
 }
 
-fn answer_for(outcome: ClosingOutcome, blocker: Option<StopBlocker>) -> Result<(), ScaleError> {
+fn stop_result(outcome: ClosingOutcome, blocker: Option<StopBlocker>) -> Result<(), ScaleError> {
     match outcome {
         ClosingOutcome::Done => Ok(()),
         ClosingOutcome::Called => Err(ScaleError::CalledMeanwhile),

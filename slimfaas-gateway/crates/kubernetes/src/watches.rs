@@ -172,49 +172,60 @@ struct Listing {
 }
 
 impl Listing {
-    /// Records a watch event, and converts it to changes.
+    /// Records a watch event, and converts it to the caller's type of change. `read` converts an
+    /// object, or returns `None` if it is irrelevant; `wrap_notice` converts everything else.
     fn apply<K: Resource, C>(
         &mut self,
         event: watcher::Result<Event<K>>,
         read: impl Fn(K) -> Option<C>,
-        notify: impl Fn(WatchNotice) -> C,
+        wrap_notice: impl Fn(WatchNotice) -> C,
     ) -> Vec<C> {
-        let notices = match event {
+        match event {
             Ok(Event::Init) => {
-                self.begin();
+                self.begin_relist();
                 Vec::new()
             }
             Ok(Event::InitApply(object) | Event::Apply(object)) => {
-                let Some(uid) = object.uid() else {
-                    return Vec::new();
-                };
-                if let Some(change) = read(object) {
-                    self.insert(uid.into());
-                    return vec![change];
-                }
-                // The object still exists, but is no longer relevant.
-                self.report_gone(Some(&uid))
+                Vec::from_iter(self.apply_object(object, read, wrap_notice))
             }
-            Ok(Event::Delete(object)) => self.report_gone(object.uid().as_deref()),
+            Ok(Event::Delete(object)) => {
+                let notice = object.uid().and_then(|uid| self.report_gone(&uid));
+                Vec::from_iter(notice.map(wrap_notice))
+            }
             Ok(Event::InitDone) => {
-                let missing = self.end().into_iter().map(WatchNotice::Gone);
-                missing.chain([WatchNotice::Listed]).collect()
+                // Objects that are missing from a relist were deleted while the watch was down.
+                let deletions = self.finish_relist().into_iter().map(WatchNotice::Gone);
+                let notices = deletions.chain([WatchNotice::Listed]);
+                notices.map(wrap_notice).collect()
             }
-            Err(error) => vec![WatchNotice::Failed(error)],
-        };
-
-        notices.into_iter().map(notify).collect()
-    }
-
-    /// Removes an object, and returns a notice if it had been reported as present.
-    fn report_gone(&mut self, uid: Option<&str>) -> Vec<WatchNotice> {
-        match uid.and_then(|uid| self.remove(uid)) {
-            Some(uid) => vec![WatchNotice::Gone(uid)],
-            None => Vec::new(),
+            Err(error) => vec![wrap_notice(WatchNotice::Failed(error))],
         }
     }
 
-    fn begin(&mut self) {
+    /// Records a new or updated object, and returns the change to report, if any.
+    fn apply_object<K: Resource, C>(
+        &mut self,
+        object: K,
+        read: impl Fn(K) -> Option<C>,
+        wrap_notice: impl Fn(WatchNotice) -> C,
+    ) -> Option<C> {
+        let uid = object.uid()?;
+        match read(object) {
+            Some(change) => {
+                self.insert(uid.into());
+                Some(change)
+            }
+            // The object still exists, but is no longer relevant.
+            None => self.report_gone(&uid).map(wrap_notice),
+        }
+    }
+
+    /// Removes an object, and returns a notice if it had been reported as present.
+    fn report_gone(&mut self, uid: &str) -> Option<WatchNotice> {
+        self.remove(uid).map(WatchNotice::Gone)
+    }
+
+    fn begin_relist(&mut self) {
         self.unseen = self.present.clone();
     }
 
@@ -229,7 +240,7 @@ impl Listing {
     }
 
     /// Ends a relist, and returns the objects that it lacks.
-    fn end(&mut self) -> Vec<Uid> {
+    fn finish_relist(&mut self) -> Vec<Uid> {
         let gone = std::mem::take(&mut self.unseen);
         self.present.retain(|uid| !gone.contains(uid));
         gone.into_iter().collect()
@@ -247,21 +258,21 @@ mod tests {
     #[test]
     fn relist_detects_deleted_objects() {
         let mut listing = Listing::default();
-        listing.begin();
+        listing.begin_relist();
         for name in ["a", "b", "c"] {
             listing.insert(uid(name));
         }
-        assert!(listing.end().is_empty());
+        assert!(listing.finish_relist().is_empty());
 
         assert_eq!(listing.remove("b"), Some(uid("b")));
         assert_eq!(listing.remove("b"), None);
 
-        listing.begin();
+        listing.begin_relist();
         listing.insert(uid("a"));
         listing.insert(uid("d"));
-        assert_eq!(listing.end(), [uid("c")]);
+        assert_eq!(listing.finish_relist(), [uid("c")]);
 
-        listing.begin();
-        assert_eq!(listing.end(), [uid("a"), uid("d")]);
+        listing.begin_relist();
+        assert_eq!(listing.finish_relist(), [uid("a"), uid("d")]);
     }
 }

@@ -74,32 +74,35 @@ impl Unpublished {
 }
 
 impl KubeOrchestrator {
-    /// Watches the cluster until `end`, and drops `listed` once the initial lists are complete.
-    /// Call it only once.
-    pub async fn run(self: Arc<Self>, listed: ReadinessBlocker, end: drain::Watch) {
-        // Each pod sends two results, and then at most one for each health check.
+    /// Watches the cluster until `end`, and drops `readiness_blocker` once the initial lists are
+    /// complete. Call it only once.
+    pub async fn run(self: Arc<Self>, readiness_blocker: ReadinessBlocker, end: drain::Watch) {
+        // The channel needs no bound: a pod sends two results, then at most one per health check.
         let (result_sender, mut probe_results) = mpsc::unbounded_channel();
         let probes = RunningProbes::new(result_sender);
-        let mut leads = self.leads();
-        let mut worker = KubeWorker::new(self, probes, listed, end);
+        let mut is_leader = self.leads();
+        let mut worker = KubeWorker::new(self, probes, readiness_blocker, end);
 
         let mut changes = worker.watch().ready_chunks(BATCH);
         worker.start_tasks();
-        let mut resize = tokio::time::interval(resizer::PERIOD);
-        resize.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut resize_timer = tokio::time::interval(resizer::PERIOD);
+        resize_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         loop {
             tokio::select! {
                 biased; // probes before watches: requests wait for them
                 () = worker.end.signaled() => break,
                 Some((uid, result)) = probe_results.recv() => worker.apply_probe(&uid, result),
-                Some(changes) = changes.next() => worker.apply(changes),
-                Ok(()) = leads.changed() => worker.leadership_changed(),
+                Some(batch) = changes.next() => worker.apply(batch),
+                Ok(()) = is_leader.changed() => worker.leadership_changed(),
                 Some(finished) = worker.resizer.writes.next_finished() => {
                     worker.resizer.finish_write(finished);
                 }
-                _ = resize.tick(), if !worker.resizer.is_idle() => worker.resize_pods(),
-                Some(ended) = worker.tasks.join_next() => drop(workers::unless_panicked(ended)),
+                _ = resize_timer.tick(), if !worker.resizer.is_idle() => worker.resize_pods(),
+                Some(join_result) = worker.tasks.join_next() => {
+                    // A task may finish, but its panic is propagated.
+                    let _ = workers::unless_panicked(join_result);
+                }
                 Some(()) = worker.probes.reap() => {}
             }
         }
@@ -142,7 +145,7 @@ impl KubeOrchestrator {
 
     /// Logs the failure of a watch, and returns whether a permission is missing.
     fn report_watch_failure(&self, kind: &str, error: &watcher::Error) -> bool {
-        let is_denied = self.permissions.explain_watch(error);
+        let is_denied = self.permissions.report_if_watch_denied(error);
         if !is_denied {
             tracing::warn!(kind, error = %format_args!("{error:#}"), "a watch failed; will retry");
         }
@@ -154,7 +157,7 @@ impl KubeWorker {
     fn new(
         kube: Arc<KubeOrchestrator>,
         probes: RunningProbes,
-        listed: ReadinessBlocker,
+        readiness_blocker: ReadinessBlocker,
         end: drain::Watch,
     ) -> Self {
         let mut pending_lists = Vec::new();
@@ -166,7 +169,7 @@ impl KubeWorker {
             resizer: Resizer::new(Arc::clone(&kube)),
             kube,
             pending_lists,
-            blocker: Some(listed),
+            blocker: Some(readiness_blocker),
             unpublished: Unpublished::default(),
             tasks: JoinSet::new(),
             announced: BTreeMap::new(),
@@ -206,6 +209,9 @@ impl KubeWorker {
         for (namespace, change) in changes {
             self.apply_one(&namespace, change);
         }
+
+        // The flag covers one batch, whereas the changed functions accumulate until they are
+        // published.
         let workloads_changed = std::mem::take(&mut self.unpublished.workloads_changed);
         if !self.pending_lists.is_empty() {
             return;
@@ -216,18 +222,18 @@ impl KubeWorker {
 
         // The readiness blocker is still held only in the batch that completes the lists.
         if let Some(blocker) = self.blocker.take() {
-            self.publish_pods();
+            self.publish_gateways_and_jobs();
             self.finish_listing(blocker);
         } else if pods_changed {
-            self.publish_pods();
+            self.publish_gateways_and_jobs();
         } else if workloads_changed {
-            self.publish_desired();
+            self.publish_desired_gateways();
         }
 
         // Any workload may be a dependency of a function, so its readiness must be read again.
         if workloads_changed {
             self.kube
-                .dependencies
+                .dependency_generation
                 .send_modify(|generation| *generation += 1);
         }
     }
@@ -311,7 +317,7 @@ impl KubeWorker {
         self.contend_for_lease();
         self.start_event_queue();
         self.follow_store_record();
-        self.kube.listed.send_replace(true);
+        self.kube.is_synced.send_replace(true);
 
         let switches = switches::run(Arc::clone(&self.kube), blocker, self.end.clone());
         self.tasks.spawn(switches);
@@ -444,10 +450,10 @@ impl KubeWorker {
     }
 
     /// Publishes what follows from the pods of gateways and jobs.
-    fn publish_pods(&self) {
+    fn publish_gateways_and_jobs(&self) {
         self.publish_peers();
         self.kube.jobs.pod_changed();
-        self.publish_desired();
+        self.publish_desired_gateways();
     }
 
     /// Publishes the peers: the other pods of the workload that runs this gateway.
@@ -467,13 +473,13 @@ impl KubeWorker {
         };
 
         let peers = index.peers(workload, &options.pod_name, options.peer_port);
-        send_if_changed(&kube.alone, peers.is_empty());
+        send_if_changed(&kube.is_only_gateway, peers.is_empty());
         send_if_changed(&kube.peers, peers.into());
     }
 
     /// Publishes which gateways should exist: only a scale-down of the gateway's own workload
     /// removes one.
-    fn publish_desired(&self) {
+    fn publish_desired_gateways(&self) {
         let Some(workload) = self.kube.gateway_workload.get() else {
             return;
         };
@@ -524,7 +530,7 @@ impl KubeWorker {
             kube.client.clone(),
             candidate,
             kube.permissions.clone(),
-            kube.leads.clone(),
+            kube.is_leader.clone(),
             self.end.clone(),
         ));
     }

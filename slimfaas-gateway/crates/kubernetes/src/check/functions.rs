@@ -56,7 +56,9 @@ pub(super) fn examine(
 
     let mut count = 0;
     for namespace in namespaces {
-        count += SimulatedGateway::new(inventory, namespace).examine(rules, findings);
+        let gateway = SimulatedGateway::new(inventory, namespace);
+        gateway.examine(rules, findings);
+        count += gateway.registry.view().functions().len();
     }
     count
 }
@@ -120,14 +122,15 @@ impl<'a> SimulatedGateway<'a> {
         }
     }
 
-    /// Examines the functions of the namespace, and returns their number.
-    fn examine(&self, rules: ScalerRules, findings: &mut Vec<Finding>) -> usize {
+    /// Adds the problems of the namespace's functions to `findings`.
+    fn examine(&self, rules: ScalerRules, findings: &mut Vec<Finding>) {
         let view = self.registry.view();
         let unmet_dependencies = (rules.dependencies)(view.functions(), &self.workloads);
 
         let objects = self.inventory.in_namespace(self.namespace);
         for object in objects.filter(|object| is_function(object)) {
             let id = FunctionId::new(self.namespace, name(object));
+            // Invalid and terminating workloads are not in the registry.
             let Some(function) = view.function(&id) else {
                 continue;
             };
@@ -135,11 +138,10 @@ impl<'a> SimulatedGateway<'a> {
             for problem in (rules.triggers)(function) {
                 findings.push(Finding::error(object, problem));
             }
-            for (_, problem) in unmet_dependencies
-                .iter()
-                .filter(|(dependent, _)| *dependent == id)
-            {
-                findings.push(self.inventory.missing(object, problem));
+            for (dependent, problem) in &unmet_dependencies {
+                if *dependent == id {
+                    findings.push(self.inventory.missing(object, problem));
+                }
             }
 
             self.examine_configuration(object, &id, findings);
@@ -147,7 +149,6 @@ impl<'a> SimulatedGateway<'a> {
             self.examine_target_ports(object, findings);
             self.examine_bypasses(object, &function.spec, findings);
         }
-        view.functions().len()
     }
 
     fn examine_configuration(&self, object: &Value, id: &FunctionId, findings: &mut Vec<Finding>) {

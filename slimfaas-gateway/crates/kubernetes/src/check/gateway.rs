@@ -69,7 +69,7 @@ fn runs_gateway(container: &Container) -> bool {
 }
 
 /// Loads a gateway's configuration from its container's environment, and adds a finding for each
-/// invalid option and each warning.
+/// invalid option and each warning. Returns `None` if it does not load even without those options.
 fn load_config(
     object: &Value,
     container: &Container,

@@ -42,7 +42,8 @@ impl Inventory {
         // An empty name stands for all namespaces.
         if origin == Origin::Cluster && !namespace.is_empty() {
             objects.retain(|object| {
-                let gateway = Gateway::of(object, &mut Vec::new());
+                let mut ignored_findings = Vec::new();
+                let gateway = Gateway::of(object, &mut ignored_findings);
                 gateway.is_none_or(|gateway| gateway.serves(namespace))
             });
         }

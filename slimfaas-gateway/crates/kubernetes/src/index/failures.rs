@@ -30,12 +30,12 @@ impl Index {
             return;
         };
 
-        let count = match self.recent_eviction(workload, at) {
-            // A list reports evicted pods in any order.
-            Some(last) if last.at > at => return,
-            Some(last) => last.count.saturating_add(1),
-            None => 1,
-        };
+        let previous_eviction = self.recent_eviction(workload, at);
+        // A list reports evicted pods in any order, and only the latest eviction is kept.
+        if previous_eviction.is_some_and(|previous| previous.at > at) {
+            return;
+        }
+        let count = previous_eviction.map_or(1, |previous| previous.count.saturating_add(1));
 
         let eviction = Eviction {
             failure: failure.clone(),
@@ -130,14 +130,14 @@ impl Index {
         failure.filter(|failure| failure.severity > FailureSeverity::Slow)
     }
 
-    /// Returns why a pod is not ready, from its status and its latest Event.
+    /// Returns why a pod is not ready, or `None` if neither its status nor its latest Event says.
     pub(crate) fn pod_failure(&self, pod: &PodFacts) -> Option<StartFailure> {
         let Some(event) = self.events.about(&pod.uid) else {
             return pod.failure.clone();
         };
 
         let kills_container = matches!(&*event.reason, "Unhealthy" | "FailedPostStartHook");
-        // A pod with an IP of its own has its volumes and its sandbox.
+        // An IP proves that the volumes and the sandbox are set up, unless it is the node's IP.
         let may_lack_sandbox =
             pod.ip.is_none() || (pod.host_network && pod.stage == Stage::Scheduled);
 

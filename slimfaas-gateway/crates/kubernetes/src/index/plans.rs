@@ -54,8 +54,8 @@ impl Index {
         self.without_gateway_port.remove(id)
     }
 
-    /// Fills `is_shared` for the Services that should wake a function. Each new entry costs a scan
-    /// of all workloads.
+    /// Fills `shared_selector_cache` for the Services that should wake a function. Each new entry
+    /// costs a scan of all workloads.
     fn find_shared_services(&mut self, id: &FunctionId) {
         let parsed = self
             .function(id)
@@ -69,7 +69,7 @@ impl Index {
                 .workloads
                 .values()
                 .filter(|tracked| tracked.workload.is_selected_by(&service));
-            self.is_shared
+            self.shared_selector_cache
                 .entry(Uid::clone(&service.uid))
                 .or_insert_with(|| selected.count() > 1);
         }
@@ -90,7 +90,7 @@ impl Index {
         for facts in parsed.services.iter().chain(annotated_services) {
             let binding = if facts.function.is_some() {
                 ServiceBinding::Annotation
-            } else if self.is_shared.get(&facts.uid) == Some(&true) {
+            } else if self.shared_selector_cache.get(&facts.uid) == Some(&true) {
                 ServiceBinding::SharedSelector
             } else {
                 ServiceBinding::Selector

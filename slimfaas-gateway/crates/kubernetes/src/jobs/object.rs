@@ -208,7 +208,9 @@ fn variable(object: &KubeEnvVar) -> Option<EnvVar> {
         });
     }
 
-    (variable.sources() == 1).then_some(variable)
+    // A kind of source that is not handled above leaves all references unset.
+    let has_supported_source = variable.sources() == 1;
+    has_supported_source.then_some(variable)
 }
 
 fn kube_variable(variable: &EnvVar) -> KubeEnvVar {

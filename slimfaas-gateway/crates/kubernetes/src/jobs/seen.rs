@@ -28,6 +28,8 @@ impl ObservedRun {
     pub(super) fn of(job: &Job) -> Option<Self> {
         let namespace = job.metadata.namespace.as_deref()?;
         let labels = job.labels();
+
+        // A held Job is suspended until the Raft log confirms its run.
         let held_uid = if job.annotations().contains_key(object::HELD) {
             job.metadata.uid.as_deref()
         } else {

@@ -163,20 +163,26 @@ impl NodePod {
         }
     }
 
-    /// Reads the parts that the agents of all nodes need.
-    fn without_rules(object: &PodObject, spec: &PodSpec, facts: &PodFacts) -> Option<Self> {
+    /// Reads the parts of a pod that the agents of all nodes need. Returns `None` if the pod is not
+    /// scheduled yet.
+    fn without_local_details(object: &PodObject, spec: &PodSpec, facts: &PodFacts) -> Option<Self> {
+        // The pod's author controls this annotation, so its length is limited.
         let mirror_of = object
             .annotations()
             .get(MIRROR)
             .filter(|uid| uid.len() <= NAME_MAX);
         let service_account = spec.service_account_name.as_deref().unwrap_or("default");
 
+        // `address` is used only if the pod is a gateway, hence the default port.
         let ip = facts.caller_address();
         let http_port = facts.ports.lookup("http").unwrap_or(GATEWAY_PORT);
         let address = match ip {
             Some(ip) if facts.can_serve() => Some(SocketAddr::new(ip, http_port)),
             _ => None,
         };
+
+        let may_refuse_connections =
+            facts.stage == Stage::Terminating || !facts.serving.has_readiness_probe;
 
         Some(Self {
             uid: Arc::clone(&facts.uid),
@@ -187,11 +193,14 @@ impl NodePod {
             service_account: service_account.into(),
             trust: facts.trust,
             is_function: annotations::is_function(object.annotations()),
+
             is_ready: facts.ready && facts.stage == Stage::Running,
-            may_refuse: facts.stage == Stage::Terminating || !facts.serving.has_readiness_probe,
+            may_refuse: may_refuse_connections,
             ip,
             address,
             peer_port: facts.ports.lookup("peer"),
+
+            // These are set later, and only for pods on the agent's own node.
             access: None,
             freezable: None,
         })
@@ -217,7 +226,7 @@ impl WatchedPod {
     pub(super) fn of(object: &PodObject, agent_node: &str) -> Option<Self> {
         let facts = PodFacts::of(object).filter(|facts| facts.stage != Stage::Ended)?;
         let pod_spec = object.spec.as_ref()?;
-        let mut pod = NodePod::without_rules(object, pod_spec, &facts)?;
+        let mut pod = NodePod::without_local_details(object, pod_spec, &facts)?;
         if !pod.is_function || *pod.node != *agent_node {
             return Some(Self::Other(Box::new(pod)));
         }

@@ -102,16 +102,17 @@ impl ResizedPod {
         Some(ResizeStep { state, action })
     }
 
-    /// Tracks how long a thawed pod has lacked its requests. Returns the stage of its replacement,
-    /// or `None` if it needs none yet.
+    /// Tracks how long a thawed pod has run with reduced resource requests. Returns the stage of
+    /// its replacement by a new pod, or `None` if it needs none yet.
     fn advance_replacement(
         &mut self,
         input: &ResizeInput<'_>,
         release: Release,
         now: Tick,
     ) -> Option<Replacement> {
-        let lacks_requests = release == Release::Nothing && input.requests.is_reduced();
-        if !lacks_requests {
+        let needs_full_requests = release == Release::Nothing;
+        let is_restore_pending = needs_full_requests && input.requests.is_reduced();
+        if !is_restore_pending {
             self.reduced_since = None;
             self.draining_since = None;
             return None;

@@ -162,23 +162,25 @@ impl SwitchedFunction {
             .filter_map(|route| self.desired_slice(id, route, gateways))
             .collect();
 
-        let are_all_desired = self
-            .slices
-            .values()
-            .all(|slice| desired_slices.contains(slice));
-        if are_all_desired && desired_slices.len() == self.slices.len() {
+        let is_up_to_date = self.slices.len() == desired_slices.len()
+            && self
+                .slices
+                .values()
+                .all(|existing| desired_slices.contains(existing));
+        if is_up_to_date {
             return None;
         }
 
-        let mut delete = Vec::new();
+        let mut obsolete_services = Vec::new();
         for ServiceSlice { service, .. } in self.slices.values() {
             if !desired_slices.iter().any(|slice| slice.service == *service) {
-                delete.push(service.clone());
+                obsolete_services.push(service.clone());
             }
         }
+
         Some(SliceWrite {
             apply: desired_slices,
-            delete,
+            delete: obsolete_services,
         })
     }
 

@@ -127,9 +127,10 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
 
         let deadline = clock::now() + timeout;
         loop {
-            let next = deadline.min(clock::now() + ATTEMPT_INTERVAL);
-            let released = tokio::time::timeout_at(next, self.released.notified()).await;
-            let is_past_deadline = released.is_err() && next == deadline;
+            let retry_at = deadline.min(clock::now() + ATTEMPT_INTERVAL);
+            let release = self.released.notified();
+            let timed_out = tokio::time::timeout_at(retry_at, release).await.is_err();
+            let is_past_deadline = timed_out && retry_at == deadline;
 
             match attempt() {
                 Ok(value) => {

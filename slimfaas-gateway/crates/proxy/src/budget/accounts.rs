@@ -217,29 +217,43 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
         let function_total = function_account.map_or(0, |account| account.held) + amount;
         let equal_share = limit / self.clients.len().max(1) as u64;
 
-        let mut in_use = None;
-        for heavier in self.holding_more_than(client_total) {
-            let Some(grant) = self.revocable(heavier) else {
+        let other_grant = match self.revocable_above(client_total) {
+            Some(grant) if grant.priority.is_unused() => return Some(grant.key),
+            in_use => in_use.map(|grant| grant.key),
+        };
+        let Some(own_grant) = self.revocable(client) else {
+            return other_grant;
+        };
+        if own_grant.priority.is_unused() && client_total > equal_share {
+            return Some(own_grant.key);
+        }
+        if other_grant.is_some() {
+            return other_grant;
+        }
+
+        let may_revoke_own = match own_grant.priority {
+            Priority::Unused(_) => true,
+            Priority::InUse(_) => own_grant.function_held > function_total,
+            Priority::Pinned => false,
+        };
+        may_revoke_own.then_some(own_grant.key)
+    }
+
+    /// Chooses among the clients that hold more than `amount`: an unused grant, or else a grant in
+    /// use of the client that holds most.
+    fn revocable_above(&mut self, amount: u64) -> Option<Revocable<F>> {
+        let mut first_in_use = None;
+        for client in self.holding_more_than(amount) {
+            let Some(grant) = self.revocable(client) else {
                 continue;
             };
             match grant.priority {
-                Priority::Unused(_) => return Some(grant.key),
-                Priority::InUse(_) if in_use.is_none() => in_use = Some(grant.key),
+                Priority::Unused(_) => return Some(grant),
+                Priority::InUse(_) if first_in_use.is_none() => first_in_use = Some(grant),
                 Priority::InUse(_) | Priority::Pinned => {}
             }
         }
-
-        let Some(grant) = self.revocable(client) else {
-            return in_use;
-        };
-        match grant.priority {
-            Priority::Unused(_) if client_total > equal_share => Some(grant.key),
-            _ if in_use.is_some() => in_use,
-            Priority::Unused(_) => Some(grant.key),
-            // Within one client, the function that holds most gives way.
-            Priority::InUse(_) if grant.function_held > function_total => Some(grant.key),
-            Priority::InUse(_) | Priority::Pinned => None,
-        }
+        first_in_use
     }
 
     /// Returns the largest clients first. Clients with equal shares are not revoked for each other.

@@ -309,8 +309,9 @@ impl RequestBody {
         limit: usize,
         buffer: &mut Buffer,
     ) -> Result<Buffered, BodyFault> {
+        self.read_ahead(limit, buffer).await?;
         // Trailers end a body; stored bodies have none.
-        let is_whole = self.read_ahead(limit, buffer).await? || self.trailers.is_some();
+        let is_whole = self.is_fully_buffered() || self.trailers.is_some();
         if is_whole {
             Ok(Buffered::Whole(self.ahead))
         } else {
@@ -346,31 +347,27 @@ impl RequestBody {
         Self { note: None, ..self }
     }
 
-    /// Buffers up to `limit` bytes. True: this is the whole body, and `again` can copy it.
+    /// Returns whether the client's body was read to its end, so that `again` can copy it.
+    pub(crate) fn is_fully_buffered(&self) -> bool {
+        self.incoming.is_none()
+    }
+
+    /// Reads data into `self.ahead` until it ends or exceeds `limit` bytes, and charges the memory
+    /// to `buffer`.
     pub(crate) async fn read_ahead(
         &mut self,
         limit: usize,
         buffer: &mut Buffer,
-    ) -> Result<bool, BodyFault> {
+    ) -> Result<(), BodyFault> {
         let mut length = self.ahead.len();
         buffer.arrival().received(length);
         buffer.reserve(length as u64).await?;
 
         // Joined at once: a client may send single bytes, and each piece has an overhead.
         let mut joined = BytesMut::new();
-        while length <= limit {
-            let Some(frame) = poll_fn(|cx| self.poll_incoming(cx)).await.transpose()? else {
-                self.incoming = None;
-                break;
-            };
-            let data = match frame.into_data() {
-                Ok(data) => data,
-                Err(trailers) => {
-                    self.trailers = Some(trailers);
-                    break;
-                }
-            };
-
+        while length <= limit
+            && let Some(data) = poll_fn(|cx| self.poll_data_ahead(cx)).await?
+        {
             let is_first = length == 0;
             length += data.len();
             buffer.arrival().received(data.len());
@@ -388,7 +385,25 @@ impl RequestBody {
         if !joined.is_empty() {
             self.ahead = joined.freeze();
         }
-        Ok(self.incoming.is_none())
+        Ok(())
+    }
+
+    /// Reads the next data. Returns `None` at the end of the body, or at its trailers, which are
+    /// kept for later.
+    fn poll_data_ahead(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, BodyFault>> {
+        let frame = ready!(self.poll_incoming(cx)).transpose()?;
+        let data = match frame.map(Frame::into_data) {
+            Some(Ok(data)) => Some(data),
+            Some(Err(trailers)) => {
+                self.trailers = Some(trailers);
+                None
+            }
+            None => {
+                self.incoming = None;
+                None
+            }
+        };
+        Poll::Ready(Ok(data))
     }
 
     /// Copies a body that is empty, completely buffered, or in a file.
@@ -412,21 +427,23 @@ impl RequestBody {
             next_check: Box::pin(tokio::time::sleep_until(now + grace)),
         });
 
-        let since = *wait.waiting_since.get_or_insert(now);
-        let waited = wait.waited + now.duration_since(since);
-        let expected_bytes = waited
+        // Only time spent waiting for the client counts, not backpressure from the function.
+        let current_wait_start = *wait.waiting_since.get_or_insert(now);
+        let total_wait = wait.waited + now.duration_since(current_wait_start);
+        let expected_bytes = total_wait
             .as_secs()
             .saturating_mul(self.limits.bytes_per_second);
-        if waited >= grace && self.read < expected_bytes {
+        if total_wait >= grace && self.read < expected_bytes {
             return Poll::Ready(BodyFault::TooSlow);
         }
 
         if wait.next_check.deadline() <= now {
             wait.next_check.as_mut().reset(now + grace);
         }
-        ready!(wait.next_check.as_mut().poll(cx));
-        // The timer has just expired, and would not wake the task again.
-        cx.waker().wake_by_ref();
+        if wait.next_check.as_mut().poll(cx).is_ready() {
+            // An expired timer registers no waker, so ask for another poll, which resets it.
+            cx.waker().wake_by_ref();
+        }
         Poll::Pending
     }
 
@@ -443,21 +460,26 @@ impl RequestBody {
             };
         };
 
-        let mut frame = match Pin::new(incoming).poll_frame(cx) {
+        let frame = match Pin::new(incoming).poll_frame(cx) {
             Poll::Ready(Some(frame)) => frame.map_err(BodyFault::Client)?,
             Poll::Ready(None) => return Poll::Ready(None),
             Poll::Pending => return self.poll_too_slow(cx).map(|fault| Some(Err(fault))),
         };
         self.stop_waiting();
+        Poll::Ready(Some(self.accept_frame(frame)))
+    }
 
+    /// Sanitizes trailers, and counts data against the size limit.
+    #[inline]
+    fn accept_frame(&mut self, mut frame: Frame<Bytes>) -> Result<Frame<Bytes>, BodyFault> {
         if let Some(trailers) = frame.trailers_mut() {
             clean_trailers(trailers);
         }
         self.read += frame.data_ref().map_or(0, |data| data.len() as u64);
         if self.read > self.limits.bytes {
-            return Poll::Ready(Some(Err(BodyFault::TooLarge(self.limits.bytes))));
+            return Err(BodyFault::TooLarge(self.limits.bytes));
         }
-        Poll::Ready(Some(Ok(frame)))
+        Ok(frame)
     }
 
     fn stop_waiting(&mut self) {
@@ -508,7 +530,7 @@ impl FileBody {
             return Poll::Ready(None);
         }
 
-        let reading = self.reading.get_or_insert_with(|| {
+        let read_task = self.reading.get_or_insert_with(|| {
             let file = Arc::clone(&self.file);
             let offset = self.offset;
             let mut data = vec![0; read_length];
@@ -517,10 +539,10 @@ impl FileBody {
                 Ok(Bytes::from(data))
             })
         });
-        let read = ready!(Pin::new(reading).poll(cx));
+        let task_result = ready!(Pin::new(read_task).poll(cx));
         self.reading = None;
 
-        let data = read.map_err(io::Error::other)??;
+        let data = task_result.map_err(io::Error::other)??;
         self.offset += data.len() as u64;
         self.left -= data.len() as u64;
         Poll::Ready(Some(Ok(data)))

@@ -18,9 +18,9 @@ pub(crate) struct Stream {
     /// The request's own grant, if the connection already had another request.
     admitted: OnceCell<Admitted>,
     /// Response bytes that the client has not read yet; zero: it waits for more.
-    offered: Cell<u64>,
-    /// The tick at which `offered` was first checked.
-    offered_since: Cell<Option<Tick>>,
+    unread: Cell<u64>,
+    /// The tick at which `unread` was first checked.
+    unread_since: Cell<Option<Tick>>,
 }
 
 impl Stream {
@@ -34,22 +34,22 @@ impl Stream {
     }
 
     /// Records that `bytes` of the response are waiting for the client.
-    pub(crate) fn offer(&self, bytes: u64) {
-        self.offered.set(bytes);
-        self.offered_since.set(None);
+    pub(crate) fn set_unread(&self, bytes: u64) {
+        self.unread.set(bytes);
+        self.unread_since.set(None);
     }
 
     /// Returns whether the client reads the response too slowly.
     fn is_too_slow(&self, now: Tick, rate: ResponseRate) -> bool {
-        let offered = self.offered.get();
-        if offered == 0 {
+        let unread = self.unread.get();
+        if unread == 0 {
             return false;
         }
 
-        match self.offered_since.get() {
-            Some(since) => rate.is_too_slow(offered, since.until(now)),
+        match self.unread_since.get() {
+            Some(since) => rate.is_too_slow(unread, since.until(now)),
             None => {
-                self.offered_since.set(Some(now));
+                self.unread_since.set(Some(now));
                 false
             }
         }

@@ -366,12 +366,10 @@ impl ClientStream {
         }
 
         let acknowledged = socket_options::acknowledged(self.stream.inner())?;
-        if let Some(stall) = &self.stall {
-            let progress = acknowledged.saturating_sub(stall.acknowledged);
-            if self
-                .rate
-                .is_too_slow(progress, now.duration_since(stall.at))
-            {
+        if let Some(previous) = &self.stall {
+            let bytes_read = acknowledged.saturating_sub(previous.acknowledged);
+            let elapsed = now.duration_since(previous.at);
+            if self.rate.is_too_slow(bytes_read, elapsed) {
                 self.activity.is_stalled.store(true, Ordering::Relaxed);
                 let reason = "the client reads its response too slowly";
                 return Err(io::Error::new(io::ErrorKind::TimedOut, reason));

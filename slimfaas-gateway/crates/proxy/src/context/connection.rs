@@ -73,6 +73,7 @@ pub(crate) struct ServiceClient {
 }
 
 impl Connection {
+    /// Creates the state of an accepted connection, and asks the kernel for the client's identity.
     pub(crate) fn new(
         core: &Rc<Core>,
         stream: &TcpStream,
@@ -88,28 +89,38 @@ impl Connection {
         let peer_header =
             HeaderValue::from_str(&peer.ip().to_string()).expect("an address is a header value");
 
-        let reply = ask_kernel(core, stream);
-        let kernel = reply
+        let kernel_reply = ask_kernel(core, stream);
+        let kernel_workload = kernel_reply
             .as_ref()
             .and_then(|reply| kernel_identity(core, reply, peer.ip()));
-        let entry = reply.as_ref().and_then(authenticated);
-        let is_agent = entry.is_some_and(|entry| entry.flags.has(IdentityFlags::AGENT));
+        let identity = kernel_reply.as_ref().and_then(authenticated);
+        let is_agent = identity.is_some_and(|identity| identity.flags.has(IdentityFlags::AGENT));
 
-        let wide_windows = Arc::clone(&core.gateway.h2_windows).try_acquire_owned();
+        // Without a permit, HTTP/2 uses small flow-control windows.
+        let window_permit = Arc::clone(&core.gateway.h2_windows)
+            .try_acquire_owned()
+            .ok();
+
         Self {
             core: Rc::clone(core),
             peer,
             local,
             peer_header,
-            kernel,
+
+            // The client's identity.
+            kernel: kernel_workload,
             is_agent,
             service: None,
             by_address: OnceCell::new(),
-            counted: RefCell::default(),
+
+            // Limits and lifetime.
             activity,
             drain,
-            wide_windows: Cell::new(wide_windows.ok()),
+            wide_windows: Cell::new(window_permit),
             admitted,
+
+            // Filled in by requests.
+            counted: RefCell::default(),
             streams: Streams::default(),
             upload_waker: Cell::default(),
         }
@@ -128,13 +139,18 @@ impl Connection {
     ) -> Option<Box<ServiceClient>> {
         let function = Arc::clone(self.gateway().registry.view().function(id)?);
         let caller = self.known_caller().unwrap_or(Caller::Outside);
-        let reply = match self.kernel {
-            Some(_) => kernel_caller(stream).unwrap_or_default(),
-            None => None,
+
+        // Only the workload's name was kept at accept time, so its full identity is queried again.
+        // If that fails, the peer counts as unauthenticated.
+        let is_identified_by_kernel = self.kernel.is_some();
+        let kernel_reply = if is_identified_by_kernel {
+            kernel_caller(stream).ok().flatten()
+        } else {
+            None
         };
         let peer = ServicePeer {
             caller: &caller,
-            entry: reply.as_ref().and_then(authenticated),
+            entry: kernel_reply.as_ref().and_then(authenticated),
             is_proxy: self.has_proxy_address(),
         };
 
@@ -182,7 +198,7 @@ impl Connection {
     }
 
     /// Releases the permit for wide windows, which HTTP/1.1 does not need.
-    pub(crate) fn release_windows(&self) {
+    pub(crate) fn release_h2_window_permit(&self) {
         drop(self.wide_windows.take());
     }
 

@@ -103,6 +103,7 @@ impl TrafficStats {
         stats
     }
 
+    /// Creates the histograms and counters. [`Self::register`] exports the atomics.
     fn new(instruments: &Instruments) -> Self {
         let durations = instruments.histogram(
             "http_request_duration_seconds",
@@ -113,6 +114,8 @@ impl TrafficStats {
             in_progress: AtomicI64::new(0),
             connections: AtomicI64::new(0),
             statuses: Default::default(),
+
+            // Latency.
             durations: durations.bind(&[]),
             function_durations: instruments.per_workload().histogram(
                 "slimfaas_function_request_duration_seconds",
@@ -123,6 +126,8 @@ impl TrafficStats {
                 "Wait of calls that found no ready replica; the count is the number of such calls.",
             ),
             phases: phase_histograms(instruments),
+
+            // Admission and access control.
             rejections: instruments.labelled_counter(
                 "slimfaas_rejections_total",
                 "Requests that the gateway refused, by reason.",
@@ -140,6 +145,8 @@ impl TrafficStats {
                  node has no agent.",
                 VERDICTS.map(|verdict| KeyValue::new("verdict", verdict)),
             ),
+
+            // Failures of forwarded calls.
             clients_gone: instruments.counter(
                 "slimfaas_clients_gone_total",
                 "Requests whose client disconnected before the end of the response (logged as \
@@ -173,7 +180,13 @@ impl TrafficStats {
 
     /// Records the status and duration of a completed request, and of the call of `function` that
     /// it was.
-    pub fn ended(&self, function: Option<&Function>, method: &Method, status: u16, took: Duration) {
+    pub fn record_request(
+        &self,
+        function: Option<&Function>,
+        method: &Method,
+        status: u16,
+        took: Duration,
+    ) {
         let method = METHODS
             .iter()
             .position(|name| *name == method.as_str())

@@ -121,17 +121,23 @@ pub(crate) fn mode(headers: &HeaderMap) -> Result<Mode, NotAnEvent> {
         }
     };
 
-    let charset = parts
-        .filter_map(|part| part.split_once('='))
+    require_utf8(parts)?;
+    Ok(mode)
+}
+
+/// Fails if the parameters of a content type name a charset other than UTF-8.
+fn require_utf8<'a>(parameters: impl Iterator<Item = &'a str>) -> Result<(), NotAnEvent> {
+    let charset = parameters
+        .filter_map(|parameter| parameter.split_once('='))
         .find(|(key, _)| key.eq_ignore_ascii_case("charset"));
-    match charset {
-        Some((_, charset)) if !charset.trim_matches('"').eq_ignore_ascii_case("utf-8") => {
-            Err(NotAnEvent::Format(format!(
-                "structured events are read as UTF-8, not as {charset:?}"
-            )))
-        }
-        _ => Ok(mode),
+    if let Some((_, charset)) = charset
+        && !charset.trim_matches('"').eq_ignore_ascii_case("utf-8")
+    {
+        return Err(NotAnEvent::Format(format!(
+            "structured events are read as UTF-8, not as {charset:?}"
+        )));
     }
+    Ok(())
 }
 
 fn plain_or_binary(headers: &HeaderMap) -> Mode {

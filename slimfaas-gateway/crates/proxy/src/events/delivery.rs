@@ -67,6 +67,13 @@ impl PublishedEvent {
     }
 }
 
+/// The result of a [`DeliveryTask`].
+enum TaskResult {
+    Finished(DeliveryOutcome),
+    /// The function was woken, and a new task for each replica delivers and reports.
+    Delegated,
+}
+
 /// The context of the task that delivers an event to one target.
 #[derive(Clone)]
 pub(super) struct DeliveryTask {
@@ -93,16 +100,22 @@ impl DeliveryTask {
         let mut report = DeliveryRecord::begin(&target);
         let mut drain = self.drain.clone();
 
-        let delivering = InProgress::count(&stats.delivering);
-        let outcome = tokio::select! {
+        let in_progress = InProgress::count(&stats.delivering);
+        let result = tokio::select! {
             biased; // a finished delivery is reported even at the drain deadline
-            outcome = self.deliver(target, pending, &mut report) => outcome,
-            () = drain.forced() => Some(DeliveryOutcome::Aborted),
+            result = self.deliver(target, pending, &mut report) => result,
+            () = drain.forced() => TaskResult::Finished(DeliveryOutcome::Aborted),
         };
-        drop(delivering);
-        // A function that was woken has no outcome itself: the tasks of its replicas report.
-        let Some(outcome) = outcome else { return };
+        drop(in_progress);
 
+        match result {
+            TaskResult::Finished(outcome) => self.report_outcome(report, outcome),
+            TaskResult::Delegated => {}
+        }
+    }
+
+    fn report_outcome(&self, mut report: DeliveryRecord, outcome: DeliveryOutcome) {
+        let stats = &self.event.events.stats;
         let took = self.event.began.elapsed();
         stats.deliveries.record(took.as_secs_f64(), &[]);
         stats.delivered(&self.event.label, outcome);
@@ -114,25 +127,39 @@ impl DeliveryTask {
         let _ = self.reports.send(report);
     }
 
-    /// Returns `None` if the function has woken up, and further tasks deliver to its replicas.
+    /// Sends the event to an endpoint and records the attempts in `report`, or wakes a sleeping
+    /// function and delegates to a task for each of its replicas.
     async fn deliver(
         &self,
         target: DeliveryTarget,
         pending: Option<Rc<PendingEvent>>,
         report: &mut DeliveryRecord,
-    ) -> Option<DeliveryOutcome> {
-        let (authorized, endpoint) = match &target {
-            DeliveryTarget::Replica(subscriber, endpoint) => (
-                AuthorizedDelivery::event(subscriber, &self.event.publisher),
-                endpoint,
-            ),
-            DeliveryTarget::External(authorized, endpoint) => (*authorized, endpoint),
-            DeliveryTarget::Overloaded(_) => return Some(DeliveryOutcome::Overloaded),
-            DeliveryTarget::Asleep(subscriber) => {
-                return self.wake_and_spawn(subscriber.clone(), pending).await.err();
+    ) -> TaskResult {
+        match &target {
+            DeliveryTarget::Replica(subscriber, endpoint) => {
+                let authorized = AuthorizedDelivery::event(subscriber, &self.event.publisher);
+                TaskResult::Finished(self.send_to(authorized, endpoint, report).await)
             }
-        };
+            DeliveryTarget::External(authorized, endpoint) => {
+                TaskResult::Finished(self.send_to(*authorized, endpoint, report).await)
+            }
+            DeliveryTarget::Overloaded(_) => TaskResult::Finished(DeliveryOutcome::Overloaded),
+            DeliveryTarget::Asleep(subscriber) => {
+                match self.wake_and_spawn(subscriber.clone(), pending).await {
+                    Ok(()) => TaskResult::Delegated,
+                    Err(outcome) => TaskResult::Finished(outcome),
+                }
+            }
+        }
+    }
 
+    /// Sends the event under the function's retry policy, or the default for an external target.
+    async fn send_to(
+        &self,
+        authorized: AuthorizedDelivery<'_>,
+        endpoint: &Arc<Endpoint>,
+        report: &mut DeliveryRecord,
+    ) -> DeliveryOutcome {
         let external_policy = CallPolicy::queued_default();
         let policy = match authorized.function() {
             Some(function) => &function.spec.publish_calls,
@@ -145,7 +172,7 @@ impl DeliveryTask {
             endpoint,
             policy,
         };
-        Some(delivery.send_with_retries(report).await)
+        delivery.send_with_retries(report).await
     }
 
     async fn wake_and_spawn(
@@ -162,7 +189,8 @@ impl DeliveryTask {
     }
 }
 
-/// Waits until the function is serving, unless it sleeps through events.
+/// Wakes the function, and returns its new snapshot once it is serving. A function without replicas
+/// is woken only if it has `wake_on_event`. The error is the outcome to report for the delivery.
 async fn wake_subscriber(
     gateway: &Gateway,
     function: &Function,
@@ -173,8 +201,8 @@ async fn wake_subscriber(
 
     let limits = &gateway.limits;
     let policy = WakePolicy {
-        // Fewer than concurrent events, so that a function that does not start cannot use up their
-        // limit.
+        // Capped below the limit of concurrent events, so that a function that never starts cannot
+        // block all publishing.
         waiting_max: limits.waiting_per_function.min(deliveries::WAITING_MAX),
         timeout: function.spec.publish_calls.http_timeout,
         // No caller retries an event, so it waits even for a broken function.
@@ -225,6 +253,17 @@ impl EventAttempt {
     }
 }
 
+/// The next step of a delivery after an attempt.
+enum RetryDecision {
+    Stop(DeliveryOutcome),
+    Retry {
+        /// The outcome to report if the policy has no retry left.
+        failure: DeliveryOutcome,
+        /// The delay that the replica has asked for.
+        retry_after: Duration,
+    },
+}
+
 /// The delivery of an event to one endpoint.
 struct EndpointDelivery<'a> {
     core: &'a Core,
@@ -239,29 +278,48 @@ impl EndpointDelivery<'_> {
     async fn send_with_retries(&self, report: &mut DeliveryRecord) -> DeliveryOutcome {
         let mut delays = self.policy.retry_delays.iter();
         loop {
-            let mut retry_after = Duration::ZERO;
-            let failure = match self.counted_attempt(report).await {
-                EventAttempt::Final(outcome) => return outcome,
-                EventAttempt::Failed(outcome) => {
-                    report.record_no_response();
-                    outcome
-                }
-                EventAttempt::Response(response) => {
-                    report.record_response(&response);
-                    retry_after = response.retry_after;
-                    match classify(response.status, &self.policy.retry_statuses) {
-                        ResponseClass::Success => return DeliveryOutcome::Delivered,
-                        ResponseClass::PermanentFailure => return DeliveryOutcome::Refused,
-                        ResponseClass::TransientFailure => DeliveryOutcome::Refused,
+            let attempt = self.counted_attempt(report).await;
+            match &attempt {
+                EventAttempt::Response(response) => report.record_response(response),
+                EventAttempt::Failed(_) => report.record_no_response(),
+                EventAttempt::Final(_) => {}
+            }
+
+            match self.decide_retry(attempt) {
+                RetryDecision::Stop(outcome) => return outcome,
+                RetryDecision::Retry {
+                    failure,
+                    retry_after,
+                } => {
+                    let Some(&delay) = delays.next() else {
+                        return failure;
+                    };
+                    if let Err(overloaded) = self.back_off(delay, retry_after).await {
+                        return overloaded;
                     }
                 }
-            };
+            }
+        }
+    }
 
-            let Some(&delay) = delays.next() else {
-                return failure;
-            };
-            if let Err(outcome) = self.back_off(delay, retry_after).await {
-                return outcome;
+    fn decide_retry(&self, attempt: EventAttempt) -> RetryDecision {
+        match attempt {
+            EventAttempt::Final(outcome) => RetryDecision::Stop(outcome),
+            EventAttempt::Failed(failure) => RetryDecision::Retry {
+                failure,
+                retry_after: Duration::ZERO,
+            },
+            EventAttempt::Response(response) => {
+                match classify(response.status, &self.policy.retry_statuses) {
+                    ResponseClass::Success => RetryDecision::Stop(DeliveryOutcome::Delivered),
+                    ResponseClass::PermanentFailure => {
+                        RetryDecision::Stop(DeliveryOutcome::Refused)
+                    }
+                    ResponseClass::TransientFailure => RetryDecision::Retry {
+                        failure: DeliveryOutcome::Refused,
+                        retry_after: response.retry_after,
+                    },
+                }
             }
         }
     }
@@ -314,7 +372,7 @@ impl EndpointDelivery<'_> {
     async fn attempt(&self, number: u32) -> EventAttempt {
         let acquiring = async {
             let target_permit = self.endpoint.deliveries.acquire().await;
-            let gateway_permit = self.event.events.sending.acquire().await;
+            let gateway_permit = self.event.events.attempt_permits.acquire().await;
             (target_permit, gateway_permit)
         };
         let permits = tokio::time::timeout(self.core.gateway.limits.slot_timeout, acquiring).await;
@@ -361,6 +419,7 @@ impl EndpointDelivery<'_> {
 
         trace::end_delivery(gateway, trace, Some(attempt.span_result()));
         if let Some(function) = function {
+            // The function's idle time starts at the end of the attempt.
             function.live.calls.note_call(Tick::of(clock::now()));
         }
         attempt

@@ -50,15 +50,15 @@ pub struct Events {
     pub(super) spool: Spool,
     pub(super) external: Vec<ExternalTarget>,
     /// A permit for each event in delivery.
-    at_once: Arc<Semaphore>,
+    event_permits: Arc<Semaphore>,
     /// A permit for each of the `memory_kib` that events in delivery may take.
     memory: Arc<Semaphore>,
     memory_kib: u32,
     pub(super) backlogs: EventBacklogs,
     /// A permit for each attempt in flight.
-    pub(super) sending: Semaphore,
+    pub(super) attempt_permits: Semaphore,
     /// A permit for each file that is being parsed.
-    pub(super) checking: Semaphore,
+    pub(super) parse_permits: Semaphore,
     pub(super) limits: EventLimits,
 }
 
@@ -73,8 +73,8 @@ pub struct EventsError {
 }
 
 impl Events {
-    /// Prepares an empty directory for large event bodies, which leave `disk_reserve` bytes of its
-    /// disk free.
+    /// Creates the limits and metrics of event delivery, and an empty directory for large bodies.
+    /// Those bodies leave `disk_reserve` bytes of the disk free.
     ///
     /// # Errors
     ///
@@ -103,9 +103,9 @@ impl Events {
             stats: EventStats::register(instruments),
             spool,
             external,
-            at_once: Arc::new(Semaphore::new(limits.at_once.min(Semaphore::MAX_PERMITS))),
-            sending: Semaphore::new(limits.deliveries.min(Semaphore::MAX_PERMITS)),
-            checking: Semaphore::new(CHECKS_AT_ONCE),
+            event_permits: Arc::new(Semaphore::new(limits.at_once.min(Semaphore::MAX_PERMITS))),
+            attempt_permits: Semaphore::new(limits.deliveries.min(Semaphore::MAX_PERMITS)),
+            parse_permits: Semaphore::new(CHECKS_AT_ONCE),
             memory: Arc::new(Semaphore::new(memory_kib as usize)),
             memory_kib,
             backlogs: EventBacklogs::default(),
@@ -125,7 +125,7 @@ impl Events {
 
     /// Counts an event against the limit until the guard is dropped.
     pub(super) fn begin(&self) -> Result<Publishing, Rejection> {
-        let permit = Arc::clone(&self.at_once).try_acquire_owned();
+        let permit = Arc::clone(&self.event_permits).try_acquire_owned();
         let Ok(permit) = permit else {
             return Err(Rejection::EventsFull {
                 limit: "events at once",
@@ -165,22 +165,26 @@ impl Events {
         })
     }
 
-    /// Marks the functions whose backlog exceeds what is free as overloaded. They miss the event
-    /// only for the sake of a subscriber that keeps up; without one, the publisher is asked to
-    /// retry.
-    pub(super) fn shed(
+    /// Moves the functions whose backlog exceeds the remaining capacity to
+    /// `subscribers.overloaded`, so that they miss this event instead of blocking the other
+    /// subscribers.
+    ///
+    /// # Errors
+    ///
+    /// Rejects the event if a function is overloaded and no other subscriber keeps up.
+    pub(super) fn shed_overloaded(
         &self,
         connection: &Connection,
         subscribers: &mut Subscribers,
     ) -> Result<(), Rejection> {
-        let free = EventUsage {
-            events: self.at_once.available_permits(),
+        let remaining_capacity = EventUsage {
+            events: self.event_permits.available_permits(),
             kib: self.memory.available_permits(),
         };
         let functions = &mut subscribers.functions;
         subscribers.overloaded = functions
             .extract_if(.., |call| {
-                self.is_overloaded(connection, call.function(), free)
+                self.is_overloaded(connection, call.function(), remaining_capacity)
             })
             .collect();
         if subscribers.overloaded.is_empty() {
@@ -238,8 +242,9 @@ fn open_spool(store: Option<&Path>, limits: SpoolLimits) -> Result<Spool, Events
         None => temporary_directory(),
     };
 
-    let (spool, prepared) = Spool::open(dir.clone(), limits);
-    match prepared {
+    // The spool is usable for small events even if its directory could not be prepared.
+    let (spool, directory_result) = Spool::open(dir.clone(), limits);
+    match directory_result {
         Ok(()) => {}
         Err(error) if DISK_FAULTS.contains(&error.kind()) => {
             tracing::warn!(

@@ -73,26 +73,27 @@ async fn receive_event(
     body: ClientBody,
 ) -> Result<ReceivedEvent, ForwardFailure> {
     let mode = cloud_event::mode(&head.headers).map_err(Rejection::from)?;
-    let name = receive::name_in_head(call.event, mode, &head.headers)?;
+    let name_in_head = receive::name_in_head(call.event, mode, &head.headers)?;
 
     // The publisher is identified even for an unknown event, so that response times do not
     // distinguish unknown events from private ones.
     let publisher = connection.caller(head).await;
-    if let Some(name) = &name {
+    if let Some(name) = &name_in_head {
         // An event without subscribers is rejected before its body is read.
         Subscribers::find(connection, &events.external, &publisher, name, &call.path)?;
     }
 
     let gateway = connection.gateway();
     let client = connection.client(&head.headers);
-    let payload = receive::read_body(gateway, events, client, name.as_deref(), mode, body).await?;
+    let payload =
+        receive::read_body(gateway, events, client, name_in_head.as_deref(), mode, body).await?;
     // The event counts against the limit only now, so that slow publishers cannot use it up.
     let publishing = events.begin()?;
 
-    let types = receive::check_body(events, mode, &payload).await?;
-    let name = match name {
+    let event_types = receive::check_body(events, mode, &payload).await?;
+    let name = match name_in_head {
         Some(name) => name,
-        None => receive::name_in_body(types)?,
+        None => receive::name_in_body(event_types)?,
     };
     Ok(ReceivedEvent {
         name: name.into(),
@@ -117,8 +118,10 @@ async fn publish(
 
     let mut subscribers =
         Subscribers::find(connection, &events.external, &publisher, &name, &call.path)?;
-    events.shed(connection, &mut subscribers)?;
+    events.shed_overloaded(connection, &mut subscribers)?;
     let memory = events.reserve(&head, &received.payload, subscribers.deliveries())?;
+
+    // Warns if private subscribers seem to be reached through an undeclared proxy.
     for function in subscribers.private(&name, &call.path) {
         gateway
             .proxy_warnings
@@ -126,9 +129,7 @@ async fn publish(
     }
 
     let preferences = Preferences::of(&head.headers);
-    outbound::prepare(&mut head, call.path_offset, connection.peer_header(), &[]);
-    // Subscribers are not offered a protocol upgrade.
-    head.extensions.clear();
+    rewrite_for_subscribers(&mut head, call, connection);
     let span = trace::begin_send(trace, &name);
     if let Some(traceparent) = span.traceparent {
         head.headers.insert(TRACEPARENT, traceparent);
@@ -149,7 +150,18 @@ async fn publish(
     let reports = fan_out(connection, event, subscribers);
     trace::end_send(trace, None);
 
-    Ok(report::answer(gateway, &name, &publisher, preferences, reports).await)
+    Ok(report::respond(gateway, &name, &publisher, preferences, reports).await)
+}
+
+/// Rewrites the publisher's head for subscribers, which are not offered a protocol upgrade.
+fn rewrite_for_subscribers(
+    head: &mut request::Parts,
+    call: &EventCall<'_>,
+    connection: &Connection,
+) {
+    outbound::prepare(head, call.path_offset, connection.peer_header(), &[]);
+    // A requested WebSocket upgrade is kept in the extensions.
+    head.extensions.clear();
 }
 
 /// Starts all deliveries of an event. The channel closes after the last one.
@@ -158,7 +170,7 @@ fn fan_out(
     event: PublishedEvent,
     subscribers: Subscribers,
 ) -> mpsc::UnboundedReceiver<DeliveryRecord> {
-    let kib = event.memory.num_permits();
+    let event_kib = event.memory.num_permits();
     let (sender, reports) = mpsc::unbounded_channel();
     let task = DeliveryTask {
         core: Rc::clone(&connection.core),
@@ -169,11 +181,14 @@ fn fan_out(
 
     let backlogs = &task.event.events.backlogs;
     for subscriber in subscribers.functions {
-        let pending = Rc::new(backlogs.add(&subscriber.function().id, kib));
+        // The event stays in the function's backlog until the last of these tasks ends.
+        let backlog_entry = Rc::new(backlogs.add(&subscriber.function().id, event_kib));
         for target in DeliveryTarget::all_of(subscriber) {
-            task.spawn(target, Some(Rc::clone(&pending)));
+            task.spawn(target, Some(Rc::clone(&backlog_entry)));
         }
     }
+
+    // These targets get no backlog entry. The task of an overloaded one only reports the miss.
     for subscriber in subscribers.overloaded {
         task.spawn(DeliveryTarget::Overloaded(subscriber), None);
     }

@@ -16,7 +16,8 @@ use crate::context::gateway::Gateway;
 use crate::rejection::Rejection;
 use crate::upstream::offer::ForwardFailure;
 
-/// The event's name, if the head has it. Validates binary CloudEvents in any case.
+/// Returns the event's name from the path `segment`, or else from the type of a binary CloudEvent,
+/// whose headers are validated in either case. Returns `None` if the name is in a structured body.
 pub(super) fn name_in_head(
     segment: Option<&str>,
     mode: Mode,
@@ -37,7 +38,10 @@ pub(super) fn name_in_head(
     if mode.is_structured() {
         return Ok(None);
     }
+    Err(not_a_cloud_event(headers))
+}
 
+fn not_a_cloud_event(headers: &HeaderMap) -> Rejection {
     let content_type = headers
         .get(header::CONTENT_TYPE)
         .map_or("none", |value| value.to_str().unwrap_or("?"));
@@ -45,7 +49,7 @@ pub(super) fn name_in_head(
         "this route takes CloudEvents: with ce-… headers, or as application/cloudevents+json or \
          application/cloudevents-batch+json; the content type is {content_type}"
     );
-    Err(Rejection::InvalidEvent(reason.into()))
+    Rejection::InvalidEvent(reason.into())
 }
 
 /// Returns the type of the events in a body as their name. A batch must have only one type.
@@ -123,7 +127,7 @@ pub(super) async fn check_body(
         Payload::File(file) => file.open().map_err(SpoolError::Disk)?,
     };
 
-    let _permit = events.checking.acquire().await;
+    let _permit = events.parse_permits.acquire().await;
     let check = tokio::task::spawn_blocking(move || {
         cloud_event::read_structured(mode, io::BufReader::new(file))
     });

@@ -107,16 +107,19 @@ impl DeliveryRecord {
     }
 }
 
-/// Waits for deliveries as long as the publisher asks for, and reports them on request.
-pub(super) async fn answer(
+/// Builds the publisher's response after waiting for the deliveries, at most for `Prefer: wait`.
+/// The status is 202 if some are still running. `Prefer: return=representation` adds their reports.
+pub(super) async fn respond(
     gateway: &Gateway,
     event: &str,
     publisher: &Caller,
     preferences: Preferences,
     mut reports: mpsc::UnboundedReceiver<DeliveryRecord>,
 ) -> Response<Body> {
-    let mut deliveries = Vec::new();
-    let complete = collect(&mut deliveries, &mut reports, preferences.wait).await;
+    let CollectedReports {
+        mut deliveries,
+        complete,
+    } = collect(&mut reports, preferences.wait).await;
 
     let mut response = Response::new(Body::empty());
     *response.status_mut() = if !complete {
@@ -160,25 +163,41 @@ fn set_representation(response: &mut Response<Body>, report: &PublishReport) {
     );
 }
 
-/// Collects reports, and returns whether all deliveries ended within `wait`.
+struct CollectedReports {
+    deliveries: Vec<DeliveryRecord>,
+    /// All deliveries have ended.
+    complete: bool,
+}
+
+/// Collects reports until all deliveries have ended, or at most for `wait`.
 async fn collect(
-    deliveries: &mut Vec<DeliveryRecord>,
     reports: &mut mpsc::UnboundedReceiver<DeliveryRecord>,
     wait: Option<Duration>,
-) -> bool {
-    let all = async {
-        while let Some(report) = reports.recv().await {
-            deliveries.push(report);
-        }
-    };
-
-    match wait {
+) -> CollectedReports {
+    let mut deliveries = Vec::new();
+    let complete = match wait {
         None => {
-            all.await;
+            receive_all(reports, &mut deliveries).await;
             true
         }
         // A timer would wait for up to a millisecond, in which some may end.
         Some(Duration::ZERO) => false,
-        Some(wait) => tokio::time::timeout(wait, all).await.is_ok(),
+        Some(wait) => tokio::time::timeout(wait, receive_all(reports, &mut deliveries))
+            .await
+            .is_ok(),
+    };
+    CollectedReports {
+        deliveries,
+        complete,
+    }
+}
+
+/// Appends to `deliveries`, so that the reports received so far survive a timeout.
+async fn receive_all(
+    reports: &mut mpsc::UnboundedReceiver<DeliveryRecord>,
+    deliveries: &mut Vec<DeliveryRecord>,
+) {
+    while let Some(report) = reports.recv().await {
+        deliveries.push(report);
     }
 }

@@ -93,8 +93,9 @@ impl Spool {
         self.budget.state()
     }
 
-    /// Creates a file for the body with this buffer.
+    /// Creates an empty file for a body, charged to the client that owns `buffer`.
     pub(crate) async fn write(&self, buffer: &Buffer) -> Result<SpoolWriter<'_>, SpoolError> {
+        // The grant starts at zero bytes, and grows as the body is written.
         let grant = buffer
             .share_of(&self.budget, 0)
             .map_err(|full| SpoolError::Full(full.limit))?;

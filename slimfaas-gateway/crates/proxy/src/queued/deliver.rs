@@ -125,32 +125,30 @@ async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch
     let timeout = delivery.timeout;
     let mut trace = trace::begin_delivery(gateway, function, &mut delivery.head.headers);
 
-    let sending = async {
+    let body = delivery.body;
+    let head = delivery.head;
+    let attempt = async {
         if function.is_part(StoredPart::Callbacks) {
             // Boxed to keep the future of other deliveries small.
-            return Box::pin(send_callback(
-                gateway,
-                delivery.head,
-                delivery.body,
+            Box::pin(send_callback(gateway, head, body, timeout)).await
+        } else {
+            let sink = delivery
+                .response
+                .map(|parts| result_sink(gateway, function, parts));
+            let call = QueuedAttempt {
+                function,
+                outbound: Outbound::new(head, body.into_request_body()),
+                is_internal: delivery.is_internal,
                 timeout,
-            ))
-            .await;
+                sink,
+            };
+            call.send(&core, &mut trace).await
         }
-        let sink = delivery
-            .response
-            .map(|parts| result_sink(gateway, function, parts));
-        let attempt = QueuedAttempt {
-            function,
-            outbound: Outbound::new(delivery.head, delivery.body.into_request_body()),
-            is_internal: delivery.is_internal,
-            timeout,
-            sink,
-        };
-        attempt.send(&core, &mut trace).await
     };
+
     let delivered = tokio::select! {
         biased; // a finished attempt is reported even at the drain deadline
-        delivered = sending => delivered,
+        delivered = attempt => delivered,
         // Not the function's failure: without a report the attempt is repeated, and does not count.
         () = drain.forced() => return,
     };
@@ -212,7 +210,7 @@ impl QueuedAttempt<'_> {
         let slot_deadline = clock::now() + gateway.limits.slot_timeout.min(SLOT_WAIT_MAX);
         let placement = self.apply_web_options(gateway);
 
-        for refusals in 0..CONNECT_ATTEMPTS_MAX {
+        for failed_connects in 0..CONNECT_ATTEMPTS_MAX {
             let function = match gateway.registry.view().function(self.function) {
                 Some(function) if function.is_serving => Arc::clone(function),
                 _ => return Delivered::Unsent,
@@ -221,10 +219,11 @@ impl QueuedAttempt<'_> {
             let now = Tick::of(clock::now());
             function.live.calls.note_call(now);
             let slot_timeout = slot_deadline.saturating_duration_since(clock::now());
-            let slot = placement
-                .acquire(gateway, &function, now, refusals, slot_timeout)
+            let acquired = placement
+                .acquire(gateway, &function, now, failed_connects, slot_timeout)
                 .await;
-            let Ok(Some(slot)) = slot else {
+            let Ok(Some(slot)) = acquired else {
+                // No slot became free in time, or no endpoint is left.
                 return Delivered::Unsent;
             };
             if let Some(trace) = trace {

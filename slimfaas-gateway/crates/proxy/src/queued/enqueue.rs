@@ -162,13 +162,7 @@ pub(crate) async fn serve(
         || connection.is_proxied(is_forwarded(&head.headers));
     let is_internal = may_reach_private_paths(&connection, function, &head).await;
 
-    outbound::prepare(&mut head, path_offset, connection.peer_header(), &[]);
-    if let Some(traceparent) = trace::begin_send(&mut outcome.trace, &function.id.name).traceparent
-    {
-        head.headers.insert(TRACEPARENT, traceparent);
-    }
-    // Each attempt sets the endpoint's host.
-    head.headers.remove(header::HOST);
+    rewrite_for_queue(&mut head, path_offset, &function.id, &mut outcome);
 
     let headers: Vec<_> = head
         .headers
@@ -192,6 +186,23 @@ pub(crate) async fn serve(
     let body = RequestBody::new(body, prepared.limits);
     let stored = prepared.store(connection.gateway(), client, body).await;
     answer(stored, outcome)
+}
+
+/// Rewrites the client's head into the one that is stored, and starts the span of the enqueue.
+fn rewrite_for_queue(
+    head: &mut request::Parts,
+    path_offset: usize,
+    function: &FunctionId,
+    outcome: &mut RequestOutcome,
+) {
+    outbound::prepare(head, path_offset, outcome.connection.peer_header(), &[]);
+
+    let span = trace::begin_send(&mut outcome.trace, &function.name);
+    if let Some(traceparent) = span.traceparent {
+        head.headers.insert(TRACEPARENT, traceparent);
+    }
+    // Each attempt sets the endpoint's host.
+    head.headers.remove(header::HOST);
 }
 
 fn requested_host(head: &request::Parts) -> &[u8] {
@@ -236,18 +247,16 @@ pub(crate) async fn prepare<'a>(
     outcome.set_passive(&function);
     let intake = intake.ok_or(Rejection::QueueUnavailable)?;
 
-    let limits = BodyLimits::of(&outcome.connection.gateway().limits);
-    let limit = limits.bytes.min(intake.body_bytes_max());
-    if call.length.is_some_and(|length| length > limit) {
-        return Err(Rejection::BodyTooLarge { limit });
-    }
+    let limits = check_body_size(outcome.connection.gateway(), intake, call)?;
 
     let has_callbacks = !function.spec.durable.callback_urls.is_empty();
     let option_headers = CallHeaders::parse(call.headers, has_callbacks, clock::utc)?;
-    // The function starts while the call is stored, unless it may sleep through a delay.
+    // Count the call as activity, so that the function starts while the call is being stored. A
+    // delayed call does not need the function yet.
     if option_headers.delay.is_none() {
         outcome.set_function(&function);
     }
+
     // A request with an idempotency key may repeat a stored one, which needs no room. That is known
     // only once its body is read, so a full queue rejects it early only if the body is large.
     if option_headers.key.is_none() || needs_file(call.length) {
@@ -259,6 +268,7 @@ pub(crate) async fn prepare<'a>(
     } else {
         Some(authorize_options(&outcome.connection, &function, call, option_headers).await?)
     };
+
     let head = PayloadHead::new(call.method, call.target, call.headers).internal(call.is_internal);
     let request = Accepted {
         function,
@@ -270,8 +280,23 @@ pub(crate) async fn prepare<'a>(
         intake,
         request,
         length: call.length,
-        limits: limits.with_size(limit),
+        limits,
     })
+}
+
+/// Rejects a declared length above the limit of the gateway or of the store. Returns the limits for
+/// reading the body.
+fn check_body_size(
+    gateway: &Gateway,
+    intake: &dyn Intake,
+    call: &CallHead<'_>,
+) -> Result<BodyLimits, Rejection> {
+    let gateway_limits = BodyLimits::of(&gateway.limits);
+    let limit = gateway_limits.bytes.min(intake.body_bytes_max());
+    if call.length.is_some_and(|length| length > limit) {
+        return Err(Rejection::BodyTooLarge { limit });
+    }
+    Ok(gateway_limits.with_size(limit))
 }
 
 /// Returns whether a body of this declared length is too large for the log.
@@ -289,6 +314,7 @@ async fn authorize_options(
     let gateway = connection.gateway();
     // Identifying a caller may take milliseconds, so it is skipped unless an option depends on it.
     let needs_identity = option_headers.key.is_some() || option_headers.callback.is_some();
+    // A call from a browser or through a proxy does not get the connecting workload's identity.
     let caller = if needs_identity && !call.is_indirect {
         connection.workload().await
     } else {
@@ -395,7 +421,8 @@ impl PreparedCall<'_> {
         let mut buffer = gateway.body_memory.buffer(client, purpose).await?;
         let arrival = Arc::clone(buffer.arrival());
 
-        let storing = async {
+        // The budget may revoke the buffer of a body that is still arriving, which aborts this.
+        let read_and_store = async {
             // A body that is declared large is not read before the upload has been accepted.
             let buffered = if needs_file(self.length) {
                 Buffered::Larger(Box::new(body))
@@ -405,6 +432,7 @@ impl PreparedCall<'_> {
             };
             match buffered {
                 Buffered::Whole(bytes) => {
+                    // Storing cannot be aborted, so the buffer must no longer be revoked.
                     buffer.arrival().hand_on();
                     self.request.body = bytes;
                     Ok(self.intake.store(self.request).await?)
@@ -413,7 +441,7 @@ impl PreparedCall<'_> {
                 Buffered::Larger(body) => Box::pin(self.upload(body, buffer)).await,
             }
         };
-        arrival.unless_revoked(storing).await?
+        arrival.unless_revoked(read_and_store).await?
     }
 
     /// Stores a request with its body in a file.

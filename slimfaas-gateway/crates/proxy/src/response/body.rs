@@ -119,7 +119,7 @@ impl Body {
 
     /// Starts measuring how fast the client reads it.
     pub(crate) fn offer_on(&mut self, stream: Rc<Stream>) {
-        stream.offer(HEADER_FRAME_BYTES);
+        stream.set_unread(HEADER_FRAME_BYTES);
         self.stream = Some(stream);
     }
 }
@@ -144,12 +144,13 @@ impl HttpBody for Body {
         };
 
         if let Some(stream) = &this.stream {
-            // hyper polls again once the client has room for more.
-            let offered = match &frame {
+            // Detects slow HTTP/2 readers: hyper polls again only once the client has room for
+            // more, so this frame counts as unread until then.
+            let unread_bytes = match &frame {
                 Poll::Ready(Some(Ok(frame))) => frame_bytes(frame),
                 _ => 0,
             };
-            stream.offer(offered);
+            stream.set_unread(unread_bytes);
         }
         frame
     }
@@ -202,6 +203,8 @@ impl ResponseBody {
         }
     }
 
+    /// Relays the next frame from the function, and records the outcome when the body ends or
+    /// fails.
     fn poll_frame(
         &mut self,
         cx: &mut Context<'_>,
@@ -214,7 +217,7 @@ impl ResponseBody {
         match &mut frame {
             Poll::Ready(Some(Err(fault))) => match self.outcome.take() {
                 // The client is gone: dropping the outcome records that.
-                Some(outcome) if incoming.is_cut_by_client(fault) => drop(outcome),
+                Some(outcome) if incoming.is_aborted_by_client(fault) => drop(outcome),
                 Some(outcome) => outcome.response_cut(fault),
                 None => {}
             },

@@ -21,7 +21,7 @@ use crate::upstream::h1::ResponseFault;
 /// Status that is logged and counted when the client closed the connection, as in nginx.
 const CLIENT_GONE: u16 = 499;
 
-/// A guard that logs and counts one request. If it is dropped unsettled, the client has closed the
+/// A guard that logs and counts one request. If it is dropped unrecorded, the client has closed the
 /// connection: hyper drops a request's future for no other reason.
 pub(crate) struct RequestOutcome {
     pub(crate) connection: Rc<Connection>,
@@ -34,7 +34,7 @@ pub(crate) struct RequestOutcome {
     pub(crate) started: Instant,
     pub(crate) trace: Trace,
     pub(crate) status: u16,
-    settled: bool,
+    is_recorded: bool,
     /// The request does not count as activity of its function.
     is_passive: bool,
 }
@@ -63,27 +63,27 @@ enum RequestEnd<'a> {
     Rejected(&'a Rejection),
     ClientGone,
     /// The function closed the connection within its response body.
-    Cut(&'a ResponseFault),
+    Aborted(&'a ResponseFault),
 }
 
 impl RequestOutcome {
-    /// Starts tracking a request. `parent` is the value of `traceparent`.
+    /// Starts tracking a request. `path` is evaluated only for a trace or the access log.
     pub(crate) fn begin<'p>(
         connection: &Rc<Connection>,
         method: &Method,
         version: Version,
         path: impl Fn() -> &'p str,
-        parent: Option<&HeaderValue>,
+        traceparent: Option<&HeaderValue>,
     ) -> Self {
         let stats = &connection.gateway().stats;
         stats.in_progress.fetch_add(1, Ordering::Relaxed);
         connection.activity.request_began();
         if version != Version::HTTP_2 {
-            connection.release_windows();
+            connection.release_h2_window_permit();
         }
 
         let started = clock::now();
-        let trace = trace::begin(connection, parent, &path, started);
+        let trace = trace::begin(connection, traceparent, &path, started);
         let is_logged =
             trace.is_some() || tracing::enabled!(target: "access", tracing::Level::DEBUG);
         let logged_path = if is_logged {
@@ -100,8 +100,9 @@ impl RequestOutcome {
             path: logged_path,
             started,
             trace,
+            // Replaced by the status of the response, unless the client disconnects first.
             status: CLIENT_GONE,
-            settled: false,
+            is_recorded: false,
             is_passive: false,
         }
     }
@@ -135,16 +136,16 @@ impl RequestOutcome {
     /// Records that the gateway rejected the request.
     pub(crate) fn rejected(mut self, rejection: &Rejection) {
         self.set_status(rejection.status());
-        self.settle(RequestEnd::Rejected(rejection));
+        self.record_end(RequestEnd::Rejected(rejection));
     }
 
     /// Records that the response was sent completely, and returns the current time.
     pub(crate) fn complete(mut self) -> Instant {
-        self.settle(RequestEnd::Complete)
+        self.record_end(RequestEnd::Complete)
     }
 
     pub(crate) fn response_cut(mut self, error: &ResponseFault) {
-        self.settle(RequestEnd::Cut(error));
+        self.record_end(RequestEnd::Aborted(error));
     }
 
     pub(crate) fn tunnel_ended(mut self, ended: std::io::Result<()>) {
@@ -152,13 +153,13 @@ impl RequestOutcome {
         if let Err(error) = &ended {
             tracing::debug!(%error, "upgraded connection ended");
         }
-        self.settle(RequestEnd::Complete);
+        self.record_end(RequestEnd::Complete);
     }
 
     /// Records the end of the request in the metrics, the access log and the trace. Returns the
     /// current time, which saves the caller from reading the clock again.
-    fn settle(&mut self, end: RequestEnd<'_>) -> Instant {
-        self.settled = true;
+    fn record_end(&mut self, end: RequestEnd<'_>) -> Instant {
+        self.is_recorded = true;
         let now = clock::now();
         let took = now.duration_since(self.started);
         self.connection
@@ -167,19 +168,21 @@ impl RequestOutcome {
 
         let stats = &self.connection.core.gateway.stats;
         stats.in_progress.fetch_sub(1, Ordering::Relaxed);
-        stats.ended(self.function.as_deref(), &self.method, self.status, took);
+        stats.record_request(self.function.as_deref(), &self.method, self.status, took);
         if let Some(function) = &self.function {
+            // A passive call does not reset the function's idle timer.
             if !self.is_passive {
                 function.live.calls.note_call(Tick::of(now));
             }
             self.connection
                 .count_call(function, self.status, Tick::of(now));
         }
+
         match end {
             RequestEnd::Complete => {}
             RequestEnd::Rejected(rejection) => stats.rejected(rejection.name()),
             RequestEnd::ClientGone => stats.clients_gone.add(1, &[]),
-            RequestEnd::Cut(_) => stats.responses_aborted.add(1, &[]),
+            RequestEnd::Aborted(_) => stats.responses_aborted.add(1, &[]),
         }
 
         self.log(end, took);
@@ -196,7 +199,7 @@ impl RequestOutcome {
                 (Some(rejection.name()), rejection.side() != Side::Client)
             }
             RequestEnd::ClientGone => (Some("client-gone"), false),
-            RequestEnd::Cut(_) => (Some("response-cut"), true),
+            RequestEnd::Aborted(_) => (Some("response-cut"), true),
         };
 
         RequestSummary {
@@ -229,7 +232,7 @@ impl RequestOutcome {
                 reason = rejection.name(), side = ?rejection.side(),
                 "rejected a request"
             ),
-            RequestEnd::Cut(error) => tracing::warn!(
+            RequestEnd::Aborted(error) => tracing::warn!(
                 target: "access",
                 %method, status, %peer, ?took, trace_id, span_id, function, %error,
                 "upstream closed the connection before the response was complete"
@@ -260,9 +263,9 @@ impl RequestOutcome {
 
 impl Drop for RequestOutcome {
     fn drop(&mut self) {
-        if !self.settled {
+        if !self.is_recorded {
             self.status = CLIENT_GONE;
-            self.settle(RequestEnd::ClientGone);
+            self.record_end(RequestEnd::ClientGone);
         }
     }
 }

@@ -70,28 +70,27 @@ pub(crate) async fn send<R: H1Request>(
     endpoint: &Arc<Endpoint>,
     request: &mut R,
 ) -> Result<(R::Head, H1Body), H1Failure> {
-    // Set once the request is sent again although the function may have received it.
-    let mut is_repeated = false;
+    let mut may_have_been_received = false;
 
     loop {
-        let (mut connection, is_new) = match pool.take(endpoint.id) {
-            Some(pooled) => (pooled, false),
+        let pooled = take_usable(pool, endpoint);
+        let is_reused = pooled.is_some();
+        let mut connection = match pooled {
+            Some(connection) => connection,
             // Boxed to keep the future of calls on pooled connections small.
             None => match Box::pin(pool.connect(endpoint)).await {
-                Ok(stream) => (Box::new(H1::new(pool, stream, endpoint)), true),
+                Ok(stream) => Box::new(H1::new(pool, stream, endpoint)),
                 // The request may have crashed this replica, so others do not get it.
-                Err(_) if is_repeated => return Err(H1Failure::NoResponse),
+                Err(_) if may_have_been_received => return Err(H1Failure::NoResponse),
                 Err(_) => return Err(H1Failure::Unsent),
             },
         };
-        if !is_new && !connection.is_usable() {
-            continue;
-        }
 
-        let may_repeat = !is_new && !is_repeated && request.is_repeatable();
+        let may_resend = is_reused && !may_have_been_received && request.is_repeatable();
         let mut upload = request.upload(endpoint);
-        let closes = upload.has_body() && may_ignore_body(endpoint, request.method());
-        if closes {
+        // On a persistent connection, an unread body could be parsed as the next request.
+        let must_close = upload.has_body() && may_ignore_body(endpoint, request.method());
+        if must_close {
             upload.announce_close();
         }
 
@@ -102,26 +101,46 @@ pub(crate) async fn send<R: H1Request>(
             Ok(response) => {
                 let body = H1Body {
                     connection: PooledConnection::new(pool, endpoint.id, connection),
-                    upload: upload.into_rest(),
+                    upload: upload.into_unfinished(),
                     framing: response.framing,
-                    keeps_open: response.keeps_open && !closes,
+                    keeps_open: response.keeps_open && !must_close,
                 };
                 return Ok((response.head, body));
             }
-            Err(ExchangeFailure::Unsent) => {
-                request.take_back(upload);
-                if is_new {
-                    return Err(H1Failure::Unsent);
-                }
-            }
-            // The server may close a pooled connection just before it is used, which is not caused
-            // by the request.
-            Err(ExchangeFailure::Closed) if may_repeat => is_repeated = true,
-            Err(ExchangeFailure::Closed | ExchangeFailure::Malformed) => {
-                return Err(H1Failure::NoResponse);
-            }
-            Err(ExchangeFailure::Body(fault)) => return Err(H1Failure::Body(fault)),
+            // In these two cases the pooled connection was stale: retry on the next one.
+            Err(ExchangeFailure::Unsent) if is_reused => request.take_back(upload),
+            Err(ExchangeFailure::Closed) if may_resend => may_have_been_received = true,
+            Err(failure) => return Err(final_failure(failure, request, upload)),
         }
+    }
+}
+
+/// Takes a connection from the pool, and discards those that are no longer usable.
+#[inline]
+fn take_usable(pool: &Rc<Pool>, endpoint: &Endpoint) -> Option<Box<H1>> {
+    while let Some(mut connection) = pool.take(endpoint.id) {
+        if connection.is_usable() {
+            return Some(connection);
+        }
+    }
+    None
+}
+
+/// Converts a failure that is not retried on this endpoint. An unsent request gets its body back,
+/// so that it can be sent to another one.
+#[inline]
+fn final_failure(
+    failure: ExchangeFailure,
+    request: &mut impl H1Request,
+    upload: H1Upload,
+) -> H1Failure {
+    match failure {
+        ExchangeFailure::Unsent => {
+            request.take_back(upload);
+            H1Failure::Unsent
+        }
+        ExchangeFailure::Closed | ExchangeFailure::Malformed => H1Failure::NoResponse,
+        ExchangeFailure::Body(fault) => H1Failure::Body(fault),
     }
 }
 
@@ -165,28 +184,48 @@ impl H1 {
         let mut interim_heads = 0;
         poll_fn(|cx| {
             // The response may come before all of the request was sent.
-            match upload.poll_send(&mut self.stream, cx) {
-                Poll::Ready(Err(UploadFault::Body(fault))) => {
-                    return Poll::Ready(Err(ExchangeFailure::Body(fault)));
-                }
-                Poll::Ready(Err(UploadFault::Connection)) if !upload.is_begun => {
-                    return Poll::Ready(Err(ExchangeFailure::Unsent));
-                }
-                // A server that has stopped reading may still have sent a response.
-                Poll::Ready(Ok(()) | Err(UploadFault::Connection)) | Poll::Pending => {}
-            }
-
-            loop {
-                ready!(self.poll_head_bytes(pool, cx))?;
-                if let Some(head) = self.take_final_head(endpoint, request, &mut interim_heads)? {
-                    return Poll::Ready(Ok(head));
-                }
-                if self.input.len() > pool.head_bytes_max() {
-                    return Poll::Ready(Err(ExchangeFailure::Malformed));
-                }
-            }
+            self.drive_upload(upload, cx)?;
+            self.poll_final_head(pool, endpoint, request, &mut interim_heads, cx)
         })
         .await
+    }
+
+    /// Sends as much of `upload` as possible. Fails only if no response can be expected.
+    #[inline]
+    fn drive_upload(
+        &mut self,
+        upload: &mut H1Upload,
+        cx: &mut Context<'_>,
+    ) -> Result<(), ExchangeFailure> {
+        match upload.poll_send(&mut self.stream, cx) {
+            Poll::Ready(Err(UploadFault::Body(fault))) => Err(ExchangeFailure::Body(fault)),
+            Poll::Ready(Err(UploadFault::Connection)) if !upload.is_begun => {
+                Err(ExchangeFailure::Unsent)
+            }
+            // A server that has stopped reading may still have sent a response.
+            Poll::Ready(Ok(()) | Err(UploadFault::Connection)) | Poll::Pending => Ok(()),
+        }
+    }
+
+    /// Reads until the head of the final response is complete or exceeds the size limit.
+    #[inline]
+    fn poll_final_head<R: H1Request>(
+        &mut self,
+        pool: &Pool,
+        endpoint: &Endpoint,
+        request: &R,
+        interim_heads: &mut u8,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<FinalHead<R::Head>, ExchangeFailure>> {
+        loop {
+            ready!(self.poll_head_bytes(pool, cx))?;
+            if let Some(head) = self.take_final_head(endpoint, request, interim_heads)? {
+                return Poll::Ready(Ok(head));
+            }
+            if self.input.len() > pool.head_bytes_max() {
+                return Poll::Ready(Err(ExchangeFailure::Malformed));
+            }
+        }
     }
 
     /// Receives more of a response's head.
@@ -204,6 +243,7 @@ impl H1 {
     }
 
     /// Consumes the received heads up to the final one. Returns `None` if that is incomplete.
+    /// `interim_heads` counts the skipped 1xx responses across calls, to limit their number.
     #[inline]
     fn take_final_head<R: H1Request>(
         &mut self,
@@ -216,7 +256,7 @@ impl H1 {
                 read_if_final(request, head, endpoint)
             })?;
             let Some((length, final_head)) = parsed else {
-                break;
+                return Ok(None);
             };
             self.input.advance(length);
             if final_head.is_some() {
@@ -339,7 +379,7 @@ impl H1Upload {
 
     /// Returns the upload unless all of it was sent.
     #[inline]
-    fn into_rest(self) -> Option<Box<Self>> {
+    fn into_unfinished(self) -> Option<Box<Self>> {
         if self.is_last && !self.has_pending() {
             return None;
         }
@@ -378,7 +418,7 @@ impl H1Upload {
         }
 
         match Pin::new(&mut body.frames).poll_frame(cx) {
-            Poll::Ready(Some(Ok(frame))) => Poll::Ready(self.add(frame)),
+            Poll::Ready(Some(Ok(frame))) => Poll::Ready(self.buffer_frame(frame)),
             Poll::Ready(Some(Err(fault))) => Poll::Ready(Err(UploadFault::Body(fault))),
             Poll::Ready(None) => Poll::Ready(self.finish(HeaderMap::new())),
             Poll::Pending if self.has_pending() => Poll::Ready(Ok(())),
@@ -409,32 +449,34 @@ impl H1Upload {
         flushed
     }
 
-    /// Makes a frame of the body pending, with its framing.
-    fn add(&mut self, frame: Frame<Bytes>) -> Result<(), UploadFault> {
+    /// Buffers a frame of the body for the next write. Trailers end the body.
+    fn buffer_frame(&mut self, frame: Frame<Bytes>) -> Result<(), UploadFault> {
+        match frame.into_data() {
+            Ok(data) => {
+                self.buffer_data(data);
+                Ok(())
+            }
+            Err(frame) => self.finish(frame.into_trailers().unwrap_or_default()),
+        }
+    }
+
+    /// Buffers `data` up to the `Content-Length`, or as a chunk if the body has no length.
+    fn buffer_data(&mut self, mut data: Bytes) {
         let Some(body) = &mut self.body else {
-            return Ok(());
-        };
-        let mut data = match frame.into_data() {
-            Ok(data) => data,
-            Err(frame) => return self.finish(frame.into_trailers().unwrap_or_default()),
+            return;
         };
 
-        match &mut body.left {
-            Some(left) => {
-                data.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
-                *left -= data.len() as u64;
-                self.is_last = *left == 0;
-            }
-            // An empty chunk would end the body.
-            None if data.is_empty() => {}
-            None => {
-                self.start
-                    .extend_from_slice(format!("{:x}\r\n", data.len()).as_bytes());
-                self.end = b"\r\n";
-            }
+        if let Some(bytes_left) = &mut body.left {
+            data.truncate(usize::try_from(*bytes_left).unwrap_or(usize::MAX));
+            *bytes_left -= data.len() as u64;
+            self.is_last = *bytes_left == 0;
+        } else if !data.is_empty() {
+            // Empty data is skipped, since an empty chunk would end the body.
+            let size_line = format!("{:x}\r\n", data.len());
+            self.start.extend_from_slice(size_line.as_bytes());
+            self.end = b"\r\n";
         }
         self.data = data;
-        Ok(())
     }
 
     /// Ends the body, with the last chunk and trailers if it is chunked.

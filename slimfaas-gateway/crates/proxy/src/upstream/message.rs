@@ -70,27 +70,27 @@ pub enum BodyPart {
     End,
 }
 
-/// Parses the head of a response to `method`, and returns its length and what `read` makes of it.
-/// `None`: it is incomplete.
+/// Parses the head of a response to `method`, and returns its length in bytes and the result of
+/// `convert`, or `None` if the head is incomplete. The parsed headers live on this function's
+/// stack, hence the callback.
 ///
 /// # Errors
 ///
-/// Fails if the head is invalid, its framing is ambiguous, or `read` fails.
+/// Fails if the head is invalid, its framing is ambiguous, or `convert` fails.
 pub fn read_response<T>(
     input: &[u8],
     method: &Method,
-    read: impl FnOnce(&ResponseHead<'_, '_>) -> Result<T, Malformed>,
+    convert: impl FnOnce(&ResponseHead<'_, '_>) -> Result<T, Malformed>,
 ) -> Result<Option<(usize, T)>, Malformed> {
     let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
     let mut parsed = httparse::Response::new(&mut []);
-    let parsing = ParserConfig::default().parse_response_with_uninit_headers(
-        &mut parsed,
-        input,
-        &mut headers,
-    );
-    let Status::Complete(length) = parsing.map_err(|_invalid| Malformed)? else {
+    let progress = ParserConfig::default()
+        .parse_response_with_uninit_headers(&mut parsed, input, &mut headers)
+        .map_err(|_invalid| Malformed)?;
+    let Status::Complete(head_length) = progress else {
         return Ok(None);
     };
+
     let code = parsed.code.ok_or(Malformed)?;
     let reason = parsed.reason.ok_or(Malformed)?;
     let version = parsed.version.ok_or(Malformed)?;
@@ -107,7 +107,7 @@ pub fn read_response<T>(
         keeps_open: scan.keeps_open(body),
         lists_headers: scan.lists_headers,
     };
-    Ok(Some((length, read(&head)?)))
+    Ok(Some((head_length, convert(&head)?)))
 }
 
 /// The connection options and framing that a response's headers declare.

@@ -126,7 +126,8 @@ impl Outbound {
         limit: usize,
         buffer: &mut Buffer,
     ) -> Result<bool, BodyFault> {
-        self.body.read_ahead(limit, buffer).await
+        self.body.read_ahead(limit, buffer).await?;
+        Ok(self.body.is_fully_buffered())
     }
 
     pub(crate) fn has_body(&self) -> bool {
@@ -162,6 +163,25 @@ impl Outbound {
         }
         Ok(())
     }
+
+    /// Returns the length of the body in bytes, or `None` if it is unknown and must be chunked.
+    fn body_length(&self) -> Option<u64> {
+        if self.body.is_end_stream() {
+            return Some(0);
+        }
+        let content_length = self.head.headers.get(header::CONTENT_LENGTH);
+        let declared = content_length.and_then(|value| message::parse_length(value.as_bytes()));
+        declared.or(self.body.size_hint().exact())
+    }
+
+    /// Converts the failure of an HTTP/1.1 exchange, and hands the request back if it is unsent.
+    fn into_failure(self: Box<Self>, failure: H1Failure) -> OutboundFailure {
+        match failure {
+            H1Failure::Unsent => ForwardFailure::Unsent(self),
+            H1Failure::NoResponse => Rejection::ResponseFailed.into(),
+            H1Failure::Body(fault) => fault.into(),
+        }
+    }
 }
 
 fn is_valid_host(host: &HeaderValue) -> bool {
@@ -179,6 +199,7 @@ impl Offer for Box<Outbound> {
         self.is_untimed
     }
 
+    /// Sends the request in the endpoint's protocol. A 101 over HTTP/1.1 opens a tunnel.
     async fn send(
         mut self,
         pool: &Rc<Pool>,
@@ -194,18 +215,15 @@ impl Offer for Box<Outbound> {
             return Ok(UpstreamResponse { response, body });
         }
 
-        let protocol = upgrade::announce(&mut self.head);
+        let requested_upgrade = upgrade::announce(&mut self.head);
         let (response, body) = match h1::send(pool, endpoint, &mut *self).await {
-            Ok(answer) => answer,
-            Err(H1Failure::Unsent) => return Err(ForwardFailure::Unsent(self)),
-            Err(H1Failure::NoResponse) => return Err(Rejection::ResponseFailed.into()),
-            Err(H1Failure::Body(fault)) => return Err(fault.into()),
+            Ok(head_and_body) => head_and_body,
+            Err(failure) => return Err(self.into_failure(failure)),
         };
 
         let body = if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            // Without a tunnel, the client would take the bytes of the other protocol for a
-            // response.
-            let protocol = protocol.ok_or(Rejection::ResponseFailed)?;
+            // A client that requested no upgrade would parse the other protocol as a response.
+            let protocol = requested_upgrade.ok_or(Rejection::ResponseFailed)?;
             let tunnel = Tunnel::new(&mut self.head, &response, protocol, body);
             UpstreamBody::Tunnel(tunnel.ok_or(Rejection::ResponseFailed)?)
         } else {
@@ -231,16 +249,7 @@ impl H1Request for Outbound {
     }
 
     fn upload(&mut self, endpoint: &Endpoint) -> H1Upload {
-        let headers = &self.head.headers;
-        let declared = headers
-            .get(header::CONTENT_LENGTH)
-            .and_then(|value| message::parse_length(value.as_bytes()));
-        let length = if self.body.is_end_stream() {
-            Some(0)
-        } else {
-            declared.or(self.body.size_hint().exact())
-        };
-
+        let length = self.body_length();
         let host = self.host.as_ref().unwrap_or(&endpoint.authority);
         let head = write_request(&self.head, host, length);
         if length == Some(0) {
@@ -249,7 +258,7 @@ impl H1Request for Outbound {
 
         // Only a chunked body can have trailers.
         let trailers = if length.is_none() {
-            headers::announced_trailers(headers)
+            headers::announced_trailers(&self.head.headers)
         } else {
             Vec::new()
         };
@@ -292,23 +301,28 @@ pub fn write_request(head: &request::Parts, host: &HeaderValue, length: Option<u
         output.extend_from_slice(part.as_bytes());
     }
     write_header(&mut output, "host", host.as_bytes());
-
-    // The client's framing headers are replaced by those of the body as it is sent.
-    for (name, value) in &head.headers {
-        match (name, length) {
-            (&header::HOST | &header::TRANSFER_ENCODING, _) | (&header::CONTENT_LENGTH, None) => {}
-            (&header::CONTENT_LENGTH, Some(length)) => message::write_length(&mut output, length),
-            _ => write_header(&mut output, name.as_str(), value.as_bytes()),
-        }
-    }
-    match length {
-        None => write_header(&mut output, "transfer-encoding", b"chunked"),
-        // Without a body most methods need no length.
-        Some(0) => {}
-        Some(_) if head.headers.contains_key(header::CONTENT_LENGTH) => {}
-        Some(length) => message::write_length(&mut output, length),
-    }
-
+    write_headers(&mut output, &head.headers, length);
     output.extend_from_slice(b"\r\n");
     output
+}
+
+/// Writes all headers but `Host`, and replaces the client's framing by that for `body_length`.
+fn write_headers(output: &mut BytesMut, headers: &http::HeaderMap, body_length: Option<u64>) {
+    for (name, value) in headers {
+        if name == header::CONTENT_LENGTH {
+            if let Some(length) = body_length {
+                message::write_length(output, length);
+            }
+        } else if name != header::HOST && name != header::TRANSFER_ENCODING {
+            write_header(output, name.as_str(), value.as_bytes());
+        }
+    }
+
+    match body_length {
+        None => write_header(output, "transfer-encoding", b"chunked"),
+        // Without a body most methods need no length.
+        Some(0) => {}
+        Some(_) if headers.contains_key(header::CONTENT_LENGTH) => {}
+        Some(length) => message::write_length(output, length),
+    }
 }

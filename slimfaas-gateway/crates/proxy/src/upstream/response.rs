@@ -84,7 +84,7 @@ impl FunctionBody {
     }
 
     /// Returns whether the response ended because the client did not send its whole request.
-    pub(crate) fn is_cut_by_client(&self, fault: &ResponseFault) -> bool {
+    pub(crate) fn is_aborted_by_client(&self, fault: &ResponseFault) -> bool {
         match (self, fault) {
             (_, ResponseFault::Request(_)) => true,
             (Self::Http2(_, note), ResponseFault::Http2(error)) => {
@@ -149,17 +149,19 @@ pub(super) async fn consume(
     status: u16,
     sink: Option<&ResponseSink>,
 ) -> Result<(), ResponseFault> {
-    let mut allowance = DISCARD_BURST_BYTES;
+    // Reading is throttled after a first burst, so that an endless body cannot saturate the core.
+    let mut bytes_until_pause = DISCARD_BURST_BYTES;
     while let Some(frame) = poll_fn(|cx| incoming.poll_frame(cx)).await.transpose()? {
         let data = frame.into_data().unwrap_or_default();
-        allowance = allowance.saturating_sub(data.len().max(FRAME_BYTES_MIN));
+        let charged_bytes = data.len().max(FRAME_BYTES_MIN);
         if let Some(sink) = sink {
             let _ = sink.send(ResponsePart::Data(data)).await;
         }
 
-        if allowance == 0 {
+        bytes_until_pause = bytes_until_pause.saturating_sub(charged_bytes);
+        if bytes_until_pause == 0 {
             tokio::time::sleep(DISCARD_PAUSE).await;
-            allowance = DISCARD_STEP_BYTES;
+            bytes_until_pause = DISCARD_STEP_BYTES;
         }
         // One read can yield thousands of tiny chunks, which must not starve the core's other
         // tasks.

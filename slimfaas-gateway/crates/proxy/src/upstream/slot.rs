@@ -138,26 +138,44 @@ async fn wait_at(
     }
 
     loop {
-        let waiter = function.live.permits.queue.join();
-        let (endpoint_freed, _awaiting) = endpoint.deliveries.await_slot();
-        registry.note_shortage(&function);
-        tokio::pin!(endpoint_freed);
-        loop {
-            waiter.notified().await;
-            // Subscribe before the attempt, so that no release is missed.
-            endpoint_freed.as_mut().enable();
-            match take_at(registry, id, endpoint, kind)? {
-                Ok(slot) => return Ok(Some(slot)),
-                Err(NoSlot::Gone) => return Ok(None),
-                Err(NoSlot::FunctionBusy) => {}
-                Err(NoSlot::EndpointBusy) => break,
-            }
+        match queue_once_at(registry, &function, endpoint, kind).await? {
+            Ok(slot) => return Ok(Some(slot)),
+            Err(NoSlot::Gone) => return Ok(None),
+            Err(NoSlot::FunctionBusy | NoSlot::EndpointBusy) => {}
         }
+    }
+}
 
+/// Waits in the function's queue until the function is below its limit, and tries to take a slot of
+/// `endpoint`. [`NoSlot::EndpointBusy`] is returned only after the endpoint has freed a slot, so
+/// the caller can retry at once.
+async fn queue_once_at(
+    registry: &Registry,
+    function: &Function,
+    endpoint: &Arc<Endpoint>,
+    kind: SlotUse,
+) -> Result<Result<Slot, NoSlot>, Rejection> {
+    let queue_entry = function.live.permits.queue.join();
+    let (endpoint_freed, _wait_guard) = endpoint.deliveries.await_slot();
+    registry.note_shortage(function);
+    tokio::pin!(endpoint_freed);
+
+    let attempt = loop {
+        queue_entry.notified().await;
+        // Subscribe before the attempt, so that no release is missed.
+        endpoint_freed.as_mut().enable();
+        let attempt = take_at(registry, &function.id, endpoint, kind)?;
+        if !matches!(attempt, Err(NoSlot::FunctionBusy)) {
+            break attempt;
+        }
+    };
+
+    if matches!(attempt, Err(NoSlot::EndpointBusy)) {
         // Requests for other endpoints may pass while this one is busy.
-        drop(waiter);
+        drop(queue_entry);
         endpoint_freed.await;
     }
+    Ok(attempt)
 }
 
 /// Tries to take a slot of `endpoint`, under the limits of the current view.
@@ -207,20 +225,20 @@ pub async fn acquire(
 /// Each attempt reads the current view, since endpoints and limits change during the wait.
 async fn wait_for_any(
     registry: &Registry,
-    function: &Function,
+    function_at_arrival: &Function,
     kind: SlotUse,
-    now: Tick,
+    arrived_at: Tick,
 ) -> Result<Option<Slot>, Rejection> {
-    let waiter = function.live.permits.queue.join();
-    registry.note_shortage(function);
+    let queue_entry = function_at_arrival.live.permits.queue.join();
+    registry.note_shortage(function_at_arrival);
 
     loop {
-        waiter.notified().await;
+        queue_entry.notified().await;
         let view = registry.view();
-        let Some(current) = view.function(&function.id) else {
+        let Some(latest_function) = view.function(&function_at_arrival.id) else {
             return Err(Rejection::FunctionRemoved);
         };
-        match take_any(registry, current, kind, now) {
+        match take_any(registry, latest_function, kind, arrived_at) {
             Ok(mut slot) => {
                 slot.was_queued = true;
                 return Ok(Some(slot));
@@ -253,6 +271,7 @@ fn take(
         take_permits(registry, function, endpoint)?;
     }
 
+    // Dropping the slot reverts these counts and releases the permits.
     let live = Arc::clone(&function.live);
     let endpoint = Arc::clone(endpoint);
     kind.counter(&live).enter();

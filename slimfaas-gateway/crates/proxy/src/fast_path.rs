@@ -54,6 +54,18 @@ struct FastPathCall {
     authorized: AuthorizedCall,
 }
 
+/// The unconsumed input of a request that does not qualify for the fast path.
+struct NeedsHyper(BytesMut);
+
+/// The state of the client's connection after a response.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Persistence {
+    /// The connection can carry another request.
+    KeepAlive,
+    /// The connection must be shut down.
+    Close,
+}
+
 /// Serves requests until one needs hyper to own the connection. Then returns the stream with that
 /// request unread, or `None` if the connection is closed.
 pub(crate) async fn serve(
@@ -62,7 +74,7 @@ pub(crate) async fn serve(
     client: ClientStream,
 ) -> Option<ClientStream> {
     let client = Rc::new(RefCell::new(client));
-    let mut output = BytesMut::new();
+    let mut scratch = BytesMut::new();
 
     loop {
         let buffers = &connection.core.buffers;
@@ -72,9 +84,12 @@ pub(crate) async fn serve(
             Ok(_) | Err(_) => return None,
         };
 
-        let keeps_open = match parse_call(connection, handlers, &client, input, &mut output) {
-            Ok(call) => serve_call(connection, handlers, &client, call, &mut output).await,
-            Err(input) => {
+        let persistence = match parse_call(connection, handlers, &client, input, &mut scratch) {
+            Ok(call) if call.offer.request.is_async => {
+                serve_async_call(connection, handlers, &client, call, &mut scratch).await
+            }
+            Ok(call) => serve_sync_call(connection, &client, call, &mut scratch).await,
+            Err(NeedsHyper(input)) => {
                 // hyper can hand the connection back only after a request of known length.
                 let header_bytes = connection.gateway().limits.header_bytes;
                 let Some(length) = single::length(&input, header_bytes) else {
@@ -91,7 +106,7 @@ pub(crate) async fn serve(
             connection.activity.body_left_unread();
             break;
         }
-        if !keeps_open || connection.drain.is_draining() {
+        if persistence == Persistence::Close || connection.drain.is_draining() {
             break;
         }
     }
@@ -112,18 +127,17 @@ fn leave_to_hyper(
     Rc::into_inner(client).map(RefCell::into_inner)
 }
 
-/// Parses and authorizes a call. Returns the input unchanged if it does not qualify for the fast
-/// path.
+/// Parses and authorizes the call at the start of `input`. `scratch` is a reused buffer.
 fn parse_call(
     connection: &Connection,
     handlers: &Handlers,
     client: &Client,
     mut input: BytesMut,
-    output: &mut BytesMut,
-) -> Result<FastPathCall, BytesMut> {
+    scratch: &mut BytesMut,
+) -> Result<FastPathCall, NeedsHyper> {
     let gateway = connection.gateway();
     let view = gateway.registry.view();
-    // `serve_request` accounts for larger heads.
+    // Larger heads count against a memory budget, which only the hyper path applies.
     let head_bytes_max = gateway.limits.header_bytes.min(SMALL_HEAD_BYTES);
     let parsed = FastPathRequest::read(
         &input,
@@ -131,18 +145,18 @@ fn parse_call(
         head_bytes_max,
         view.host_rules(),
         |value| handlers.api.is_api_token(value),
-        output,
+        scratch,
     );
     let Some((mut request, head_length)) = parsed else {
-        return Err(input);
+        return Err(NeedsHyper(input));
     };
 
     let Some(authorized) = authorize(connection, &view, &request) else {
-        return Err(input);
+        return Err(NeedsHyper(input));
     };
     let function = authorized.function();
     if !qualifies_for_fast_path(&request, function, &gateway.limits) {
-        return Err(input);
+        return Err(NeedsHyper(input));
     }
     if function.spec.web.preserves_host {
         request.preserves_host = true;
@@ -150,13 +164,13 @@ fn parse_call(
 
     input.advance(head_length);
     let buffers = &connection.core.buffers;
-    let body = client
+    let received_body = client
         .borrow_mut()
         .take_arrived(buffers, input, request.length);
     let offer = Box::new(FastPathOffer {
         request,
-        body,
-        rest: None,
+        received_body,
+        unread_body: None,
     });
     Ok(FastPathCall { offer, authorized })
 }
@@ -219,54 +233,62 @@ fn authorize(
     AuthorizedCall::internal(function, &caller).ok()
 }
 
-/// Stores or forwards a call. Returns whether the connection can be used again.
+/// Enqueues an asynchronous call, and sends the client the 202 or the rejection.
 ///
 /// If the client disconnects, dropping the outcome records that.
-async fn serve_call(
+async fn serve_async_call(
     connection: &Rc<Connection>,
     handlers: &Handlers,
     client: &Client,
     call: FastPathCall,
-    output: &mut BytesMut,
-) -> bool {
+    scratch: &mut BytesMut,
+) -> Persistence {
+    let FastPathCall { offer, authorized } = call;
+    let outcome = begin_outcome(connection, &offer.request);
+    let reply = FastPathReply::new(&offer.request, authorized.function());
+
+    // Boxed to keep the connection's future small.
+    let storing = Box::pin(store(
+        connection, handlers, client, *offer, authorized, outcome,
+    ));
+    let response = tokio::select! {
+        biased; // a finished response takes precedence over a disconnect
+        response = storing => response,
+        () = client_closed(client) => return Persistence::Close,
+    };
+    reply
+        .send_local(connection, client, response, scratch)
+        .await
+}
+
+/// Forwards a synchronous call, and sends the client the function's response or the rejection.
+///
+/// If the client disconnects, dropping the outcome records that.
+async fn serve_sync_call(
+    connection: &Rc<Connection>,
+    client: &Client,
+    call: FastPathCall,
+    scratch: &mut BytesMut,
+) -> Persistence {
     let FastPathCall {
         mut offer,
         authorized,
     } = call;
-    let request = &offer.request;
-    let mut outcome = RequestOutcome::begin(
-        connection,
-        &request.method,
-        Version::HTTP_11,
-        || request.path(),
-        request.traceparent.as_ref(),
-    );
-    let mut reply = FastPathReply::new(request, authorized.function());
-
-    if request.is_async {
-        // Boxed to keep the future of other calls small.
-        let storing = Box::pin(store(
-            connection, handlers, client, *offer, authorized, outcome,
-        ));
-        let response = tokio::select! {
-            biased; // a finished response takes precedence over a disconnect
-            response = storing => response,
-            () = client_closed(client) => return false,
-        };
-        return reply.answer(connection, client, response, output).await;
-    }
-
+    let mut outcome = begin_outcome(connection, &offer.request);
+    let mut reply = FastPathReply::new(&offer.request, authorized.function());
     outcome.set_function(authorized.function());
+
     let core = &connection.core;
-    let now = Tick::of(outcome.started);
-    offer.rest = unread_body(connection, client, BodyLimits::of(&core.gateway.limits));
-    let forwarded = tokio::select! {
+    let received_at = Tick::of(outcome.started);
+    let trace = &mut outcome.trace;
+    offer.unread_body = unread_body(connection, client, BodyLimits::of(&core.gateway.limits));
+    let result = tokio::select! {
         biased; // a finished response takes precedence over a disconnect
-        sent = forward(core, authorized, offer, Placement::ANY, now, &mut outcome.trace) => sent,
-        () = client_closed(client) => return false,
+        result = forward(core, authorized, offer, Placement::ANY, received_at, trace) => result,
+        () = client_closed(client) => return Persistence::Close,
     };
 
-    let rejection = match forwarded {
+    match result {
         Ok(Forwarded {
             response: FastPathResponse { mut head, body },
             slot,
@@ -276,14 +298,35 @@ async fn serve_call(
             let timing = server_timing(cold_start.as_deref(), was_frozen, outcome.started);
             reply.finish_head(connection, &mut head, timing);
             outcome.set_status(head.status);
-            return reply.relay(client, head.bytes, body, slot, outcome).await;
+            let relayed = reply.relay(client, head.bytes, body, slot, outcome).await;
+            relayed.unwrap_or(Persistence::Close)
         }
-        Err(ForwardFailure::Final(rejection)) => rejection,
-        Err(ForwardFailure::Unsent(_)) => Rejection::ConnectFailed,
-        Err(ForwardFailure::ClientGone) => return false,
-    };
-    let response = outcome.reject(rejection);
-    reply.answer(connection, client, response, output).await
+        Err(ForwardFailure::Final(rejection)) => {
+            let response = outcome.reject(rejection);
+            reply
+                .send_local(connection, client, response, scratch)
+                .await
+        }
+        Err(ForwardFailure::Unsent(_)) => {
+            let response = outcome.reject(Rejection::ConnectFailed);
+            reply
+                .send_local(connection, client, response, scratch)
+                .await
+        }
+        Err(ForwardFailure::ClientGone) => Persistence::Close,
+    }
+}
+
+/// Starts the log entry, metrics and trace of a request.
+#[inline]
+fn begin_outcome(connection: &Rc<Connection>, request: &FastPathRequest) -> RequestOutcome {
+    RequestOutcome::begin(
+        connection,
+        &request.method,
+        Version::HTTP_11,
+        || request.path(),
+        request.traceparent.as_ref(),
+    )
 }
 
 /// Resolves when the client closes the connection.
@@ -311,7 +354,7 @@ fn unread_body(
     ))
 }
 
-/// Stores an asynchronous call.
+/// Stores an asynchronous call in its function's queue, and returns the 202 or the rejection.
 async fn store(
     connection: &Connection,
     handlers: &Handlers,
@@ -322,16 +365,20 @@ async fn store(
 ) -> Response<Body> {
     let mut request = offer.request;
     let function = authorized.function();
+
+    // The delivery continues the trace from the producer span.
     if let Some(traceparent) = trace::begin_send(&mut outcome.trace, &function.id.name).traceparent
     {
         request.traceparent = Some(traceparent);
     }
 
+    // A call made for a web page or through a proxy never counts as internal.
     let is_indirect = request.origin.is_some() || connection.is_proxied(request.is_forwarded);
     // Identifying a caller may take milliseconds, and only matters for redirects to private paths.
     let is_internal = function.spec.has_private_paths()
         && !is_indirect
         && visibility::is_internal(&connection.workload().await, &function.id, &function.spec);
+
     let (target, headers) = request.target_and_headers();
     let call = CallHead {
         method: request.method.as_str(),
@@ -350,10 +397,10 @@ async fn store(
 
     // The body starts with the bytes that arrived together with the head.
     let body = match unread_body(connection, client, prepared.limits) {
-        None => RequestBody::of(offer.body),
-        Some(mut rest) => {
-            rest.put_back(offer.body);
-            rest
+        None => RequestBody::of(offer.received_body),
+        Some(mut unread) => {
+            unread.put_back(offer.received_body);
+            unread
         }
     };
     let sender = connection.client_behind(|| request.forwarded_for());

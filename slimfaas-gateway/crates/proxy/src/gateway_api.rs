@@ -153,10 +153,11 @@ impl ApiRequest<'_> {
             .body_memory
             .buffer(self.client(), Purpose::GatewayApi(workload))
             .await?;
-        let arrival = Arc::clone(buffer.arrival());
+        // Under memory pressure the budget may revoke the grant, which cancels the read.
+        let memory_grant = Arc::clone(buffer.arrival());
 
         let reading = body.whole_within(usize::try_from(limit).unwrap_or(usize::MAX), &mut buffer);
-        match arrival.unless_revoked(reading).await? {
+        match memory_grant.unless_revoked(reading).await? {
             Ok(Buffered::Whole(bytes)) => Ok(bytes),
             Ok(Buffered::Larger(_)) => Err(Rejection::BodyTooLarge { limit }.into()),
             Err(fault) => match fault.rejection() {

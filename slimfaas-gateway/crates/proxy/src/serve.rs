@@ -67,19 +67,24 @@ pub(crate) async fn serve_request(
     let version = head.version;
     let target = router::target_of(&head.uri);
     let body = ClientBody::new(body, version, &connection.activity);
-    let parent = head.headers.get(TRACEPARENT);
-    let outcome =
-        RequestOutcome::begin(&connection, &head.method, version, || target.path(), parent);
+    let traceparent = head.headers.get(TRACEPARENT);
+    let outcome = RequestOutcome::begin(
+        &connection,
+        &head.method,
+        version,
+        || target.path(),
+        traceparent,
+    );
 
     // Route.
-    let host = match check_host(&connection, &head) {
-        Ok(host) => host,
+    let function_host = match check_host(&connection, &head) {
+        Ok(function_host) => function_host,
         Err(rejection) => return outcome.reject(rejection),
     };
-    let route = find_route(&connection, &mut head, host.as_deref(), &target);
+    let route = find_route(&connection, &mut head, function_host.as_deref(), &target);
     remove_api_token(api, &route, &mut head.headers);
 
-    // Admit.
+    // Admit. The grant accounts for the memory of the head until this function returns.
     let route = admit(&connection, stream.as_deref(), route);
     let admission = &connection.gateway().admission;
     let Ok(_head_grant) = admission.head(&connection.admitted, &head) else {
@@ -90,7 +95,7 @@ pub(crate) async fn serve_request(
     let route = authorize(&connection, route, &head).await;
 
     // Apply CORS.
-    let cors = GatewayCors::new(&connection, api, &head, host.as_deref(), &route);
+    let cors = GatewayCors::new(&connection, api, &head, function_host.as_deref(), &route);
     if cors.answers_preflight {
         return outcome.answer(cors.preflight(&head));
     }
@@ -129,6 +134,7 @@ pub(crate) async fn serve_request(
     }
     announce_close(&connection, &mut response, version);
     if let Some(stream) = stream {
+        // Lets the connection abort this stream if the client reads it too slowly.
         response.body_mut().offer_on(stream);
     }
     response

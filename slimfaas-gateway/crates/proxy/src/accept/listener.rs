@@ -1,6 +1,7 @@
 //! Accepts the connections of one port, and serves each until it ends or times out.
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -121,19 +122,19 @@ pub(super) async fn accept(
 ) {
     // Only the local mode identifies callers by the exact address that they connect to, which takes
     // a system call.
-    let listener_address = if core.gateway.origin_policy.is_local_mode() {
+    let cached_local_address = if core.gateway.origin_policy.is_local_mode() {
         None
     } else {
         listener.local_addr().ok()
     };
 
     loop {
-        let accepted = tokio::select! {
+        let accept_result = tokio::select! {
             biased; // a drained core must not take another connection
             () = drain.signaled() => return,
-            accepted = listener.accept() => accepted,
+            result = listener.accept() => result,
         };
-        let (stream, peer) = match accepted {
+        let (stream, peer) = match accept_result {
             Ok(accepted) => accepted,
             Err(error) => {
                 // The usual cause is a lack of file descriptors, so give connections time to close.
@@ -142,34 +143,35 @@ pub(super) async fn accept(
                 continue;
             }
         };
-        // Each `continue` below drops the stream, which closes the connection: its socket has
-        // failed, even the reserve of the budget is exhausted, or the Service denies its caller.
-        let Some(local) = listener_address.or_else(|| stream.local_addr().ok()) else {
-            continue;
-        };
 
-        let activity = ConnectionActivity::accepted(Tick::of(clock::now()));
-        let Ok(admitted) = core.gateway.admission.connection(peer.ip(), &activity) else {
-            continue;
-        };
-        let mut connection = Connection::new(
-            &core,
-            &stream,
-            peer,
-            local,
-            drain.clone(),
-            activity,
-            admitted,
-        );
-
-        if let Some(function) = &service {
-            let Some(client) = connection.authorize_service(&stream, function) else {
-                continue;
-            };
-            connection.service = Some(client);
+        // Dropping the stream closes a connection that has already failed or is not admitted.
+        if let Some(local) = cached_local_address.or_else(|| stream.local_addr().ok())
+            && let Some(connection) = admit(&core, &stream, peer, local, service.as_ref(), &drain)
+        {
+            spawn_connection(stream, connection, &servers, drain.clone());
         }
-        spawn_connection(stream, Rc::new(connection), &servers, drain.clone());
     }
+}
+
+/// Creates the state of an accepted connection. Returns `None` if the connection budget and its
+/// reserve are exhausted, or the Service denies the caller.
+fn admit(
+    core: &Rc<Core>,
+    stream: &TcpStream,
+    peer: SocketAddr,
+    local: SocketAddr,
+    service: Option<&FunctionId>,
+    drain: &drain::Watch,
+) -> Option<Rc<Connection>> {
+    let activity = ConnectionActivity::accepted(Tick::of(clock::now()));
+    let admission = &core.gateway.admission;
+    let grant = admission.connection(peer.ip(), &activity).ok()?;
+    let mut connection = Connection::new(core, stream, peer, local, drain.clone(), activity, grant);
+
+    if let Some(function) = service {
+        connection.service = Some(connection.authorize_service(stream, function)?);
+    }
+    Some(Rc::new(connection))
 }
 
 #[expect(
@@ -215,9 +217,11 @@ async fn serve_connection(
     let io = ClientStream::new(stream, &connection.activity, rate);
     let left_for_hyper = if connection.allows_fast_path() {
         let serving = pin!(fast_path::serve(&connection, &server.handlers, io));
-        let activity = &connection.activity;
-        let output = supervise(&connection, &mut drain, serving, |_| activity.is_in_use()).await;
-        output.flatten()
+        let on_drain = |_: Pin<&mut _>| DrainAction::for_activity(&connection.activity);
+        // The fast path returns the stream when a request needs hyper, unless it is aborted first.
+        supervise(&connection, &mut drain, serving, on_drain)
+            .await
+            .flatten()
     } else {
         Some(io)
     };
@@ -251,15 +255,15 @@ async fn serve_with_hyper(
         .map(Ok::<_, Infallible>)
     });
     let io = TokioIo::new(LimitedHttp2::from_client(TokioIo::new(io)));
-    let serving = pin!(server.http.serve_connection_with_upgrades(io, service));
+    let hyper_connection = pin!(server.http.serve_connection_with_upgrades(io, service));
 
-    let output = supervise(connection, drain, serving, |serving| {
+    let result = supervise(connection, drain, hyper_connection, |hyper_connection| {
         // hyper ends the connection itself after its last request.
-        serving.graceful_shutdown();
-        true
+        hyper_connection.graceful_shutdown();
+        DrainAction::FinishRequests
     })
     .await;
-    if let Some(Err(error)) = output {
+    if let Some(Err(error)) = result {
         tracing::debug!(peer = %connection.peer, error, "connection ended");
     }
 }
@@ -276,21 +280,39 @@ fn open_stream(connection: &Connection, version: Version) -> Option<Rc<Stream>> 
     Some(stream)
 }
 
-/// Serves the connection until it ends, the client times out, or the drain starts. On drain,
-/// `begin_shutdown` is called and returns whether requests are still in flight.
+/// The treatment of a connection when the drain starts.
+enum DrainAction {
+    Close,
+    FinishRequests,
+}
+
+impl DrainAction {
+    /// Closes an idle connection, and lets a busy one finish.
+    fn for_activity(activity: &ConnectionActivity) -> Self {
+        if activity.is_in_use() {
+            Self::FinishRequests
+        } else {
+            Self::Close
+        }
+    }
+}
+
+/// Drives `serving` and returns its output, or `None` if a client timeout or the drain aborts it.
+/// `on_drain` is called when the drain starts.
 async fn supervise<F: Future>(
     connection: &Connection,
     drain: &mut drain::Watch,
     mut serving: Pin<&mut F>,
-    begin_shutdown: impl FnOnce(Pin<&mut F>) -> bool,
+    on_drain: impl FnOnce(Pin<&mut F>) -> DrainAction,
 ) -> Option<F::Output> {
+    // The block ends the borrow of `drain`.
     {
         // `FuturesUnordered` polls this future only when it was woken itself, not on each request.
-        let mut interruptions = FuturesUnordered::from_iter([interruption(connection, drain)]);
+        let mut watchdog = FuturesUnordered::from_iter([timeout_or_drain(connection, drain)]);
         let interruption = tokio::select! {
             biased; // timeouts are checked only when the connection has nothing to do
             output = serving.as_mut() => return Some(output),
-            interruption = interruptions.next() => interruption,
+            interruption = watchdog.next() => interruption,
         };
         if let Some(Interruption::Timeout(too_slow)) = interruption {
             tracing::debug!(peer = %connection.peer, ?too_slow, "closing a connection");
@@ -298,9 +320,18 @@ async fn supervise<F: Future>(
         }
     }
 
-    if !begin_shutdown(serving.as_mut()) {
-        return None;
+    match on_drain(serving.as_mut()) {
+        DrainAction::Close => None,
+        DrainAction::FinishRequests => finish_requests(connection, drain, serving).await,
     }
+}
+
+/// Drives a draining connection. Returns `None` if the client or the drain times out first.
+async fn finish_requests<F: Future>(
+    connection: &Connection,
+    drain: &mut drain::Watch,
+    serving: Pin<&mut F>,
+) -> Option<F::Output> {
     tokio::select! {
         biased; // a finished connection takes precedence over a timeout
         output = serving => Some(output),
@@ -316,7 +347,7 @@ enum Interruption {
     Drain,
 }
 
-async fn interruption(connection: &Connection, drain: &mut drain::Watch) -> Interruption {
+async fn timeout_or_drain(connection: &Connection, drain: &mut drain::Watch) -> Interruption {
     tokio::select! {
         biased; // the order does not matter
         too_slow = watch_timeouts(connection) => Interruption::Timeout(too_slow),

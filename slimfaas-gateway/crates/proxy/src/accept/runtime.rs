@@ -60,8 +60,8 @@ pub fn run_core(
         tasks.spawn_local(services);
         tasks.spawn_local(deliver::run(Rc::clone(&core), deliveries, drain.clone()));
 
-        while let Some(ended) = tasks.join_next().await {
-            ended.map_err(io::Error::other)?;
+        while let Some(task_result) = tasks.join_next().await {
+            task_result.map_err(io::Error::other)?;
         }
 
         // Connections hold their own watch; this core's runtime must outlive them.

@@ -43,24 +43,24 @@ pub(super) async fn listen(
     servers: Servers,
     mut drain: drain::Watch,
 ) {
-    let mut ports = core.gateway.registry.service_ports();
+    let mut port_updates = core.gateway.registry.service_ports();
     let mut tasks = JoinSet::new();
-    let mut open = BTreeMap::<u16, OpenPort>::new();
+    let mut open_ports = BTreeMap::<u16, OpenPort>::new();
 
     loop {
-        let mut desired_ports = ports.borrow_and_update().clone();
+        let mut desired_ports = port_updates.borrow_and_update().clone();
         desired_ports.retain(|port, _| usize::from(*port) % share.cores == share.core);
 
         // A port that now belongs to another function is closed here, and reopened below.
-        let obsolete = open.extract_if(.., |port, open| {
-            desired_ports.get(port) != Some(&open.function)
+        let obsolete = open_ports.extract_if(.., |port, open_port| {
+            desired_ports.get(port) != Some(&open_port.function)
         });
-        for (_, port) in obsolete {
-            port.task.abort();
+        for (_, open_port) in obsolete {
+            open_port.task.abort();
         }
 
         for (port, function) in desired_ports {
-            if open.contains_key(&port) {
+            if open_ports.contains_key(&port) {
                 continue;
             }
             let address = SocketAddr::new(share.address, port);
@@ -72,7 +72,7 @@ pub(super) async fn listen(
                 drain.clone(),
             );
             let task = tasks.spawn_local(serving);
-            open.insert(port, OpenPort { function, task });
+            open_ports.insert(port, OpenPort { function, task });
         }
 
         // Reap the tasks of closed ports.
@@ -80,7 +80,7 @@ pub(super) async fn listen(
         tokio::select! {
             biased; // a drained core must not take another port
             () = drain.signaled() => return,
-            Ok(()) = ports.changed() => {}
+            Ok(()) = port_updates.changed() => {}
         }
     }
 }

@@ -70,9 +70,10 @@ impl CallbackPolicy<'_> {
         lookup: impl FnOnce(&str) -> Option<Arc<Function>>,
     ) -> Result<CallbackReceiver, CallbackDenied> {
         let target = router::target_of(&url.uri);
-        let is_gateway = self.names_gateway(url);
-        let is_listed_path = is_gateway && self.lists_path(&target);
-        if !is_listed_path && !self.lists(url) {
+        let is_gateway = self.points_to_gateway(url);
+        let is_allowed =
+            (is_gateway && self.allowlist_has_path(&target)) || self.allowlist_has_url(url);
+        if !is_allowed {
             return Err(CallbackDenied::NotListed);
         }
 
@@ -82,7 +83,8 @@ impl CallbackPolicy<'_> {
             return self.authorize_function(function, &call, &target);
         }
 
-        // A host name is checked later, each time it is resolved.
+        // Any other receiver needs an absolute URL. An IP address is checked here, and a host name
+        // each time it is resolved.
         let origin = url
             .origin
             .as_ref()
@@ -120,7 +122,7 @@ impl CallbackPolicy<'_> {
         })
     }
 
-    fn names_gateway(&self, url: &CallbackUrl) -> bool {
+    fn points_to_gateway(&self, url: &CallbackUrl) -> bool {
         match url.uri.authority() {
             Some(authority) => self
                 .host
@@ -129,12 +131,12 @@ impl CallbackPolicy<'_> {
         }
     }
 
-    fn lists(&self, url: &CallbackUrl) -> bool {
+    fn allowlist_has_url(&self, url: &CallbackUrl) -> bool {
         self.prefixes.iter().any(|prefix| url.is_below(prefix))
     }
 
-    fn lists_path(&self, target: &PathAndQuery) -> bool {
-        CallbackUrl::parse(target.as_str()).is_some_and(|path| self.lists(&path))
+    fn allowlist_has_path(&self, target: &PathAndQuery) -> bool {
+        CallbackUrl::parse(target.as_str()).is_some_and(|path| self.allowlist_has_url(&path))
     }
 }
 

@@ -67,7 +67,7 @@ impl FastPathRequest {
     pub fn read(
         input: &[u8],
         peer: &HeaderValue,
-        header_bytes: usize,
+        head_bytes_max: usize,
         hosts: &HostRules,
         is_api_token: impl Fn(&[u8]) -> bool,
         output: &mut BytesMut,
@@ -82,7 +82,7 @@ impl FastPathRequest {
         let method = Method::from_bytes(parsed.method?.as_bytes()).ok()?;
         let target = parsed.path?;
         let is_http11 = parsed.version == Some(1);
-        if !is_http11 || head_length > header_bytes || !is_common_target(target) {
+        if !is_http11 || head_length > head_bytes_max || !is_common_target(target) {
             return None;
         }
 
@@ -90,7 +90,7 @@ impl FastPathRequest {
         output.clear();
         output.reserve(head_length + ADDED_HEADER_BYTES);
         output.extend_from_slice(target.as_bytes());
-        let (scan, host) = rewrite(parsed.headers, peer, is_api_token, output)?;
+        let (scan, host) = rewrite_request_headers(parsed.headers, peer, is_api_token, output)?;
         if scan.origin.is_some() && method == Method::OPTIONS {
             // This may be a CORS preflight request.
             return None;
@@ -102,21 +102,25 @@ impl FastPathRequest {
         let route = FastRoute::find(&method, path, host, headers_end, hosts)?;
         let request = Self {
             method,
+            length: scan.length.unwrap_or(0),
+            traceparent: scan.traceparent,
+            origin: scan.origin,
+            closes: scan.closes,
+            is_forwarded: scan.is_forwarded,
+
+            // The route. A function with its own host name always receives the client's `Host`.
             is_async: route.is_async,
             is_by_host: route.is_by_host,
             preserves_host: route.is_by_host,
+            is_plain: route.is_plain,
+
+            // The buffer, and offsets into it.
             bytes: output.split().freeze(),
             name: route.name,
             prefix_end: route.prefix_end,
             path_end: path.len(),
             target_end: target.len(),
             headers_end,
-            is_plain: route.is_plain,
-            traceparent: scan.traceparent,
-            origin: scan.origin,
-            closes: scan.closes,
-            is_forwarded: scan.is_forwarded,
-            length: scan.length.unwrap_or(0),
         };
         Some((request, head_length))
     }
@@ -214,40 +218,42 @@ impl FastPathRequest {
             })
     }
 
-    /// Writes the head for an endpoint with this `host` and `base_path`.
-    pub fn write_head(&self, host: &HeaderValue, base_path: &str, output: &mut BytesMut) {
-        let inner = &self.bytes[self.prefix_end..self.target_end];
-        // `/function/name` or `/function/name?query`
-        let slash: &[u8] = if inner.starts_with(b"/") { b"" } else { b"/" };
-        let line = [
-            self.method.as_str().as_bytes(),
-            b" ",
-            base_path.as_bytes(),
-            slash,
-            inner,
-            b" HTTP/1.1\r\nhost: ",
-        ];
-        for part in &line {
-            output.extend_from_slice(part);
-        }
-        if self.preserves_host && !self.host().is_empty() {
-            output.extend_from_slice(self.host());
-        } else {
-            output.extend_from_slice(host.as_bytes());
-        }
-        output.extend_from_slice(b"\r\n");
+    /// Writes the request head for an endpoint. Its `base_path` replaces the `/function/name`
+    /// prefix.
+    pub fn write_head(&self, endpoint_host: &HeaderValue, base_path: &str, output: &mut BytesMut) {
+        self.write_request_line(base_path, output);
 
+        let client_host = self.host();
+        let host = if self.preserves_host && !client_host.is_empty() {
+            client_host
+        } else {
+            endpoint_host.as_bytes()
+        };
+        write_header(output, "host", host);
         if let Some(traceparent) = &self.traceparent {
             write_header(output, "traceparent", traceparent.as_bytes());
         }
 
         output.extend_from_slice(&self.bytes[self.target_end..self.headers_end]);
         if !self.is_by_host && !self.is_async {
-            output.extend_from_slice(b"x-forwarded-prefix: ");
-            output.extend_from_slice(&self.bytes[..self.prefix_end]);
-            output.extend_from_slice(b"\r\n");
+            write_header(output, "x-forwarded-prefix", &self.bytes[..self.prefix_end]);
         }
         output.extend_from_slice(b"\r\n");
+    }
+
+    #[inline]
+    fn write_request_line(&self, base_path: &str, output: &mut BytesMut) {
+        output.extend_from_slice(self.method.as_str().as_bytes());
+        output.extend_from_slice(b" ");
+        output.extend_from_slice(base_path.as_bytes());
+
+        let target = &self.bytes[self.prefix_end..self.target_end];
+        // No slash follows the prefix in `/function/name` and `/function/name?query`.
+        if !target.starts_with(b"/") {
+            output.extend_from_slice(b"/");
+        }
+        output.extend_from_slice(target);
+        output.extend_from_slice(b" HTTP/1.1\r\n");
     }
 }
 
@@ -262,6 +268,7 @@ struct FastRoute {
 
 impl FastRoute {
     /// Routes like [`router::route`]. `host` starts at `host_start` in the request's bytes.
+    /// Returns `None` if the request needs hyper, as all but valid function calls do.
     #[inline]
     fn find(
         method: &Method,
@@ -270,11 +277,12 @@ impl FastRoute {
         host_start: usize,
         hosts: &HostRules,
     ) -> Option<Self> {
+        let host = Host::parse(std::str::from_utf8(host).ok()?)?;
         // A name that had to be normalized is not among the request's bytes.
-        let Cow::Borrowed(host) = Host::parse(std::str::from_utf8(host).ok()?)?.name else {
+        let Cow::Borrowed(host_name) = host.name else {
             return None;
         };
-        let is_by_host = hosts.function_labels(host).is_some();
+        let is_by_host = hosts.function_labels(host_name).is_some();
         let is_plain = path::is_plain(path);
         if !is_plain && router::leaves_function(path, is_by_host) {
             return None;
@@ -283,7 +291,7 @@ impl FastRoute {
         if is_by_host {
             router::check_host_call(method, path).ok()?;
             return Some(Self {
-                name: host_start..host_start + host.len(),
+                name: host_start..host_start + host_name.len(),
                 prefix_end: 0,
                 is_async: false,
                 is_by_host,
@@ -291,12 +299,12 @@ impl FastRoute {
             });
         }
 
-        let (rest, is_async) = match path.strip_prefix(FUNCTION_PREFIX) {
-            Some(rest) => (rest, false),
+        let (after_prefix, is_async) = match path.strip_prefix(FUNCTION_PREFIX) {
+            Some(after_prefix) => (after_prefix, false),
             None => (path.strip_prefix(ASYNC_PREFIX)?, true),
         };
-        let name_start = path.len() - rest.len();
-        let name_end = name_start + router::called_name(method, rest).ok()?.len();
+        let name_start = path.len() - after_prefix.len();
+        let name_end = name_start + router::called_name(method, after_prefix).ok()?.len();
         Some(Self {
             name: name_start..name_end,
             prefix_end: name_end,
@@ -413,7 +421,7 @@ impl<'b> RequestScan<'b> {
 
 /// Writes the headers for the function, and returns `Host` separately. Returns `None` if the
 /// request needs hyper.
-fn rewrite<'b>(
+fn rewrite_request_headers<'b>(
     headers: &[Header<'b>],
     peer: &HeaderValue,
     is_api_token: impl Fn(&[u8]) -> bool,
@@ -421,6 +429,7 @@ fn rewrite<'b>(
 ) -> Option<(RequestScan<'b>, &'b [u8])> {
     let mut scan = RequestScan::default();
     for Header { name, value } in headers {
+        // The name is lowercased in place to avoid a copy, and truncated if the header is removed.
         let start = output.len();
         output.extend_from_slice(name.as_bytes());
         output[start..].make_ascii_lowercase();
@@ -529,12 +538,14 @@ pub(crate) fn write_status(output: &mut BytesMut, status: StatusCode, reason: &s
 /// Writes the end-to-end headers. Returns `None` if a URL or a hop-by-hop header needs the full
 /// rewrite.
 fn write_headers(head: &ResponseHead<'_, '_>, output: &mut BytesMut) -> Option<FoundHeaders> {
+    // `Connection` names further hop-by-hop headers.
     if head.lists_headers {
         return None;
     }
 
     let mut found = FoundHeaders::default();
     for Header { name, value } in head.headers {
+        // The name is lowercased in place to avoid a copy, and truncated if the header is removed.
         let start = output.len();
         output.extend_from_slice(name.as_bytes());
         output[start..].make_ascii_lowercase();

@@ -24,9 +24,10 @@ const RESPONSE_HEAD_BYTES: usize = 1024;
 /// A fast-path request that can be offered to endpoints.
 pub(super) struct FastPathOffer {
     pub(super) request: FastPathRequest,
-    /// The body, or its beginning.
-    pub(super) body: Bytes,
-    pub(super) rest: Option<RequestBody>,
+    /// The part of the body that arrived together with the head.
+    pub(super) received_body: Bytes,
+    /// The remainder of the body, if the client is still sending it.
+    pub(super) unread_body: Option<RequestBody>,
 }
 
 pub(crate) struct FastPathResponse {
@@ -90,17 +91,17 @@ impl H1Request for FastPathOffer {
             &mut head,
         );
 
-        match self.rest.take() {
-            None => H1Upload::whole(head, self.body.clone()),
-            Some(mut rest) => {
-                rest.put_back(self.body.clone());
-                H1Upload::streamed(head, rest, Some(self.request.length), Vec::new())
+        match self.unread_body.take() {
+            None => H1Upload::whole(head, self.received_body.clone()),
+            Some(mut body) => {
+                body.put_back(self.received_body.clone());
+                H1Upload::streamed(head, body, Some(self.request.length), Vec::new())
             }
         }
     }
 
     fn take_back(&mut self, unsent: H1Upload) {
-        self.rest = unsent.into_body();
+        self.unread_body = unsent.into_body();
     }
 
     fn read(

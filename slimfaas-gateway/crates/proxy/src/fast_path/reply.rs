@@ -2,7 +2,7 @@
 
 use std::future::poll_fn;
 use std::io;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
 use http::{HeaderMap, HeaderValue, Method, Response, header};
@@ -11,6 +11,7 @@ use hyper_util::rt::TokioIo;
 use slimfaas_platform::clock;
 use slimfaas_registry::view::Function;
 
+use super::Persistence;
 use super::codec::{self, FastPathRequest};
 use super::fast_offer::RewrittenHead;
 use crate::client::timeouts::Client;
@@ -34,8 +35,7 @@ pub(super) struct FastPathReply {
     /// The page that sent the request, if the gateway adds the CORS headers.
     origin: Option<HeaderValue>,
     is_head: bool,
-    /// The connection closes after the response.
-    closes: bool,
+    persistence: Persistence,
 }
 
 impl FastPathReply {
@@ -48,24 +48,29 @@ impl FastPathReply {
         } else {
             request.origin.clone()
         };
+        let persistence = if request.closes {
+            Persistence::Close
+        } else {
+            Persistence::KeepAlive
+        };
         Self {
             origin,
             is_head: request.method == Method::HEAD,
-            closes: request.closes,
+            persistence,
         }
     }
 
-    /// Sends a response of the gateway itself. Returns whether the connection can be used again.
-    pub(super) async fn answer(
+    /// Sends a response that the gateway has generated. `output` is a reused buffer.
+    pub(super) async fn send_local(
         &self,
         connection: &Connection,
         client: &Client,
         response: Response<Body>,
         output: &mut BytesMut,
-    ) -> bool {
+    ) -> Persistence {
         let (mut head, body) = response.into_parts();
         let Ok(body) = body.collect().await else {
-            return false;
+            return Persistence::Close;
         };
         let body = body.to_bytes();
 
@@ -73,13 +78,15 @@ impl FastPathReply {
         if let Some(origin) = &self.origin {
             headers.extend(cors_headers(connection, origin));
         }
-        // The connection cannot be reused behind an unread request body.
-        let is_sending = client.borrow().body_left() > 0;
-        let closes = self.closes
-            || is_sending
+
+        // The connection cannot be reused behind an unread request body. The gateway sets
+        // `Connection` on its own responses only to close it.
+        let has_unread_body = client.borrow().body_left() > 0;
+        let must_close = self.persistence == Persistence::Close
+            || has_unread_body
             || connection.is_last()
             || headers.contains_key(header::CONNECTION);
-        if closes {
+        if must_close {
             headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
 
@@ -94,7 +101,12 @@ impl FastPathReply {
             output.extend_from_slice(&body);
         }
 
-        write(client, output).await.is_ok() && !closes
+        let written = write(client, output).await;
+        if must_close || written.is_err() {
+            Persistence::Close
+        } else {
+            Persistence::KeepAlive
+        }
     }
 
     /// Appends the gateway's headers and the empty line to the head of a function's response.
@@ -118,15 +130,16 @@ impl FastPathReply {
             connection.core.date.write(output);
         }
 
-        if self.closes || connection.is_last() {
-            self.closes = true;
+        if self.persistence == Persistence::Close || connection.is_last() {
+            self.persistence = Persistence::Close;
             write_header(output, "connection", b"close");
         }
         output.extend_from_slice(b"\r\n");
     }
 
-    /// Sends the client what the function sends. `output` starts with the response's head. Returns
-    /// whether the connection can be used again; otherwise the caller must shut it down.
+    /// Streams the function's response to the client. `output` already holds the response's head.
+    ///
+    /// Fails if a write to the client fails. Dropping `outcome` then records the disconnect.
     pub(super) async fn relay(
         &self,
         client: &Client,
@@ -134,75 +147,99 @@ impl FastPathReply {
         mut body: H1Body,
         slot: Slot,
         outcome: RequestOutcome,
-    ) -> bool {
-        let is_chunked = !matches!(body.framing(), BodyFraming::Length(_));
+    ) -> io::Result<Persistence> {
+        let encoding = BodyEncoding::of(&body);
         loop {
-            let length = match poll_fn(|cx| poll_step(client, &output, &mut body, cx)).await {
-                RelayStep::Part(Ok(BodyPart::Data(length))) => length,
-                RelayStep::Part(Ok(BodyPart::End)) => break,
-                // Clients that ask for trailers are served by hyper.
-                RelayStep::Part(Ok(BodyPart::Trailers(_))) => continue,
-                // Dropping the outcome records that the client has disconnected.
-                RelayStep::Part(Err(ResponseFault::Request(_))) | RelayStep::ClientGone => {
-                    return false;
-                }
-                RelayStep::Part(Err(fault)) => {
-                    outcome.response_cut(&fault);
-                    return false;
-                }
-                RelayStep::Flush => {
-                    if write_beside_upload(client, &mut output, &mut body)
-                        .await
-                        .is_err()
-                    {
-                        return false;
+            match poll_fn(|cx| poll_step(client, &output, &mut body, cx)).await {
+                RelayStep::Data(length) => {
+                    if encoding == BodyEncoding::Chunked {
+                        // One read can yield thousands of tiny chunks; let other tasks run.
+                        tokio::task::coop::consume_budget().await;
                     }
-                    continue;
+                    encoding.begin_chunk(length, &mut output);
+                    if should_coalesce(length, &output) {
+                        encoding.append_data(body.data(length), &mut output);
+                    } else {
+                        write_data(client, &mut output, &mut body, length, encoding).await?;
+                    }
+                    body.skip(length);
                 }
-            };
-
-            let mut chunk_end: &[u8] = b"";
-            if is_chunked {
-                // One read can yield thousands of tiny chunks, which must not starve the core's
-                // other tasks.
-                tokio::task::coop::consume_budget().await;
-                output.extend_from_slice(format!("{length:x}\r\n").as_bytes());
-                chunk_end = b"\r\n";
-            }
-
-            if is_coalesced(length, &output) {
-                output.extend_from_slice(body.data(length));
-                output.extend_from_slice(chunk_end);
-            } else {
-                let written = write_data(client, &mut output, &mut body, length, chunk_end).await;
-                if written.is_err() {
-                    return false;
+                RelayStep::Flush => write_while_uploading(client, &mut output, &mut body).await?,
+                RelayStep::End => break,
+                RelayStep::ClientGone => return Ok(Persistence::Close),
+                RelayStep::UpstreamFailed(fault) => {
+                    outcome.response_cut(&fault);
+                    return Ok(Persistence::Close);
                 }
             }
-            body.skip(length);
         }
-        if is_chunked {
-            output.extend_from_slice(b"0\r\n\r\n");
-        }
+        encoding.end_body(&mut output);
 
         if body.expects_upload(outcome.status) {
-            // Boxed to keep the future of other calls small.
-            let finished = Box::pin(finish_early(client, output, body, slot, outcome)).await;
-            return finished.is_ok() && !self.closes;
+            // The function responded before it read the whole request. Boxed because this is rare.
+            Box::pin(finish_early_response(client, output, body, slot, outcome)).await?;
+            return Ok(self.persistence);
         }
 
         // Release the slot and the upstream connection before the last write, so that other
         // requests need not wait for a slow client.
         drop(slot);
         body.give_back(clock::now());
-        if self.closes {
+
+        if self.persistence == Persistence::Close {
+            // Lets the kernel send the last bytes and the FIN in one packet.
             client.borrow().queue_last(&mut output);
         }
-        if write(client, &mut output).await.is_err() {
-            return false;
-        }
+        write(client, &mut output).await?;
         outcome.complete();
-        !self.closes
+        Ok(self.persistence)
+    }
+}
+
+/// The transfer coding of a response body that is sent to the client.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BodyEncoding {
+    /// The length is known, so the data needs no framing.
+    Identity,
+    Chunked,
+}
+
+impl BodyEncoding {
+    #[inline]
+    fn of(body: &H1Body) -> Self {
+        match body.framing() {
+            BodyFraming::Length(_) => Self::Identity,
+            BodyFraming::Chunks(_) | BodyFraming::UntilClose => Self::Chunked,
+        }
+    }
+
+    #[inline]
+    fn begin_chunk(self, length: usize, output: &mut BytesMut) {
+        if self == Self::Chunked {
+            output.extend_from_slice(format!("{length:x}\r\n").as_bytes());
+        }
+    }
+
+    /// Appends the data of a chunk, and ends the chunk.
+    #[inline]
+    fn append_data(self, data: &[u8], output: &mut BytesMut) {
+        output.extend_from_slice(data);
+        output.extend_from_slice(self.chunk_end());
+    }
+
+    #[inline]
+    fn chunk_end(self) -> &'static [u8] {
+        match self {
+            Self::Identity => b"",
+            Self::Chunked => b"\r\n",
+        }
+    }
+
+    #[inline]
+    fn end_body(self, output: &mut BytesMut) {
+        if self == Self::Chunked {
+            output.extend_from_slice(b"0\r\n\r\n");
+        }
     }
 }
 
@@ -211,12 +248,16 @@ fn cors_headers(connection: &Connection, origin: &HeaderValue) -> HeaderMap {
 }
 
 enum RelayStep {
-    Part(Result<BodyPart, ResponseFault>),
+    /// This many bytes of the body are available.
+    Data(usize),
     /// Buffered output is written before waiting for more.
     Flush,
+    End,
     ClientGone,
+    UpstreamFailed(ResponseFault),
 }
 
+/// Polls the response body. While it is pending and `output` is flushed, watches for a disconnect.
 #[inline]
 fn poll_step(
     client: &Client,
@@ -224,47 +265,55 @@ fn poll_step(
     body: &mut H1Body,
     cx: &mut Context<'_>,
 ) -> Poll<RelayStep> {
-    match body.poll_part(cx) {
-        Poll::Ready(part) => Poll::Ready(RelayStep::Part(part)),
-        Poll::Pending if !output.is_empty() => Poll::Ready(RelayStep::Flush),
-        Poll::Pending => client
-            .borrow_mut()
-            .poll_closed(cx)
-            .map(|()| RelayStep::ClientGone),
+    while let Poll::Ready(part) = body.poll_part(cx) {
+        match part {
+            Ok(BodyPart::Data(length)) => return Poll::Ready(RelayStep::Data(length)),
+            Ok(BodyPart::End) => return Poll::Ready(RelayStep::End),
+            // Clients that ask for trailers are served by hyper.
+            Ok(BodyPart::Trailers(_)) => {}
+            Err(ResponseFault::Request(_)) => return Poll::Ready(RelayStep::ClientGone),
+            Err(fault) => return Poll::Ready(RelayStep::UpstreamFailed(fault)),
+        }
     }
+
+    if !output.is_empty() {
+        return Poll::Ready(RelayStep::Flush);
+    }
+    ready!(client.borrow_mut().poll_closed(cx));
+    Poll::Ready(RelayStep::ClientGone)
 }
 
 /// Returns whether `length` bytes of data are appended to `output`, to be written later.
-fn is_coalesced(length: usize, output: &BytesMut) -> bool {
+fn should_coalesce(length: usize, output: &BytesMut) -> bool {
     length <= COPIED_BYTES_MAX && output.len() < JOINED_BYTES_MAX
 }
 
-/// Writes `output`, the next `length` bytes of the body, and `chunk_end`.
+/// Writes `output`, the next `length` bytes of the body, and the end of their chunk.
 async fn write_data(
     client: &Client,
     output: &mut BytesMut,
     body: &mut H1Body,
     length: usize,
-    chunk_end: &[u8],
+    encoding: BodyEncoding,
 ) -> io::Result<()> {
     if !body.is_uploading() {
+        let chunk_end = encoding.chunk_end();
         return write(client, output.chain(body.data(length)).chain(chunk_end)).await;
     }
 
-    output.extend_from_slice(body.data(length));
-    output.extend_from_slice(chunk_end);
-    write_beside_upload(client, output, body).await
+    encoding.append_data(body.data(length), output);
+    write_while_uploading(client, output, body).await
 }
 
 /// Writes the end of a response that is complete before its request, and then finishes the upload.
-async fn finish_early(
+async fn finish_early_response(
     client: &Client,
     mut output: BytesMut,
     mut body: H1Body,
     slot: Slot,
     outcome: RequestOutcome,
 ) -> io::Result<()> {
-    write_beside_upload(client, &mut output, &mut body).await?;
+    write_while_uploading(client, &mut output, &mut body).await?;
     early_response::finish_upload(FunctionBody::Http1(body), slot, outcome).await;
     Ok(())
 }
@@ -275,7 +324,7 @@ async fn write(client: &Client, mut pieces: impl Buf) -> io::Result<()> {
 
 /// Writes to the client while the upload continues, since a client may send its whole request
 /// before it reads.
-async fn write_beside_upload(
+async fn write_while_uploading(
     client: &Client,
     output: &mut BytesMut,
     body: &mut H1Body,

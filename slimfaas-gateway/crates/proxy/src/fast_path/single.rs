@@ -19,6 +19,7 @@ use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 
+use super::Persistence;
 use super::codec::HEADERS_MAX;
 use crate::client::timeouts::Client;
 use crate::context::connection::Connection;
@@ -62,71 +63,85 @@ fn needs_whole_connection(name: &str, value: &[u8]) -> bool {
     FRAMING.iter().any(|other| name.eq_ignore_ascii_case(other))
 }
 
-/// Serves the request of this `length` at the start of `input`. Returns whether the connection can
-/// be used again.
+/// Serves one request with hyper. It starts in `input`, and has `length` bytes including its body.
 pub(super) async fn serve(
     connection: &Rc<Connection>,
     handlers: &Rc<Handlers>,
     client: &Client,
     input: BytesMut,
     length: u64,
-) -> bool {
+) -> Persistence {
     let buffers = Rc::clone(&connection.core.buffers);
-    let ahead = client.borrow_mut().take_arrived(&buffers, input, length);
-    let is_written = Rc::new(Cell::new(false));
-    let request = SingleRequest {
-        ahead,
+    let buffered = client.borrow_mut().take_arrived(&buffers, input, length);
+    let is_flushed = Rc::new(Cell::new(false));
+    let io = SingleRequestIo {
+        buffered,
         client: Rc::clone(client),
         buffers,
-        is_written: Rc::clone(&is_written),
+        is_flushed: Rc::clone(&is_flushed),
     };
 
     let service = service_fn(|request| {
-        let serving = serve_request(Rc::clone(connection), Rc::clone(handlers), request, None);
-        Box::pin(serving).map(Ok::<_, Infallible>)
+        let responding = serve_request(Rc::clone(connection), Rc::clone(handlers), request, None);
+        Box::pin(responding).map(Ok::<_, Infallible>)
     });
-    let mut server = http1::Builder::new();
-    server
+    let mut hyper_connection = http1::Builder::new()
         .header_read_timeout(None)
-        .max_buf_size(connection.core.gateway.limits.header_bytes);
-    let mut serving = server.serve_connection(request, service);
+        .max_buf_size(connection.core.gateway.limits.header_bytes)
+        .serve_connection(io, service);
 
     // hyper finishes only if the connection must close. Otherwise it would wait for another
-    // request, so it is stopped once this one is read, answered and flushed.
-    let is_open = poll_fn(|cx| {
-        if serving.poll_without_shutdown(cx).is_ready() {
-            return Poll::Ready(false);
+    // request, so it is polled only until this one is complete.
+    let persistence = poll_fn(|cx| {
+        if hyper_connection.poll_without_shutdown(cx).is_ready() {
+            return Poll::Ready(Persistence::Close);
         }
-        let is_read = client.borrow().body_left() == 0;
-        if is_read && is_written.get() && !connection.activity.is_in_use() {
-            return Poll::Ready(true);
-        }
-        // An upload that outlives its response ends in another task.
-        connection.upload_waker.set(Some(cx.waker().clone()));
-        Poll::Pending
+        ready!(poll_request_complete(connection, client, &is_flushed, cx));
+        Poll::Ready(Persistence::KeepAlive)
     })
     .await;
 
     // Leftover bytes mean that hyper parsed a shorter request than `length`.
-    is_open && serving.into_parts().read_buf.is_empty()
+    if persistence == Persistence::KeepAlive && !hyper_connection.into_parts().read_buf.is_empty() {
+        return Persistence::Close;
+    }
+    persistence
+}
+
+/// Resolves once the request is read, and its whole response is flushed. hyper must be polled
+/// first, since it registers the task for I/O.
+fn poll_request_complete(
+    connection: &Connection,
+    client: &Client,
+    is_flushed: &Cell<bool>,
+    cx: &Context<'_>,
+) -> Poll<()> {
+    let is_read = client.borrow().body_left() == 0;
+    if is_read && is_flushed.get() && !connection.activity.is_in_use() {
+        return Poll::Ready(());
+    }
+
+    // An upload that outlives its response ends in another task.
+    connection.upload_waker.set(Some(cx.waker().clone()));
+    Poll::Pending
 }
 
 /// A view of the client's connection that is limited to one request.
-struct SingleRequest {
-    ahead: Bytes,
+struct SingleRequestIo {
+    buffered: Bytes,
     client: Client,
     buffers: Rc<ReadBuffers>,
     /// True if all written data has been flushed.
-    is_written: Rc<Cell<bool>>,
+    is_flushed: Rc<Cell<bool>>,
 }
 
-impl Read for SingleRequest {
+impl Read for SingleRequestIo {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         mut buf: ReadBufCursor<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.ahead.is_empty() {
+        if self.buffered.is_empty() {
             let mut client = self.client.borrow_mut();
             if client.body_left() == 0 {
                 // An empty read is the end of the stream.
@@ -134,22 +149,22 @@ impl Read for SingleRequest {
             }
             let data = ready!(client.poll_body(&self.buffers, cx))?;
             drop(client);
-            self.ahead = data;
+            self.buffered = data;
         }
 
-        let length = buf.remaining().min(self.ahead.len());
-        buf.put_slice(&self.ahead.split_to(length));
+        let length = buf.remaining().min(self.buffered.len());
+        buf.put_slice(&self.buffered.split_to(length));
         Poll::Ready(Ok(()))
     }
 }
 
-impl Write for SingleRequest {
+impl Write for SingleRequestIo {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.is_written.set(false);
+        self.is_flushed.set(false);
         Pin::new(&mut *self.client.borrow_mut()).poll_write(cx, bytes)
     }
 
@@ -158,7 +173,7 @@ impl Write for SingleRequest {
         cx: &mut Context<'_>,
         pieces: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.is_written.set(false);
+        self.is_flushed.set(false);
         Pin::new(&mut *self.client.borrow_mut()).poll_write_vectored(cx, pieces)
     }
 
@@ -169,7 +184,7 @@ impl Write for SingleRequest {
     /// hyper calls this when it has written all that it has.
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut *self.client.borrow_mut()).poll_flush(cx))?;
-        self.is_written.set(true);
+        self.is_flushed.set(true);
         Poll::Ready(Ok(()))
     }
 

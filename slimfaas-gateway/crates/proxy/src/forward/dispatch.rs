@@ -39,18 +39,18 @@ pub(crate) struct Forwarded<R = UpstreamResponse> {
 }
 
 /// Waits for an endpoint and a slot, then sends the request. Retries with another endpoint while
-/// nothing was sent.
+/// nothing was sent. A sleeping function is woken first.
 pub(crate) async fn forward<R: Offer>(
     core: &Core,
     authorized: AuthorizedCall,
     mut request: R,
     placement: Placement,
-    now: Tick,
+    received_at: Tick,
     trace: &mut Trace,
 ) -> Result<Forwarded<R::Response>, ForwardFailure<R>> {
     let gateway = &*core.gateway;
     let mut function = authorized.into_function();
-    let mut refusals = 0;
+    let mut failed_connects = 0;
     let mut cold_start = None;
 
     loop {
@@ -69,7 +69,13 @@ pub(crate) async fn forward<R: Offer>(
 
         let slot_timeout = gateway.limits.slot_timeout;
         let Some(slot) = placement
-            .acquire(gateway, &function, now, refusals, slot_timeout)
+            .acquire(
+                gateway,
+                &function,
+                received_at,
+                failed_connects,
+                slot_timeout,
+            )
             .await?
         else {
             // The endpoints have left the view, so the function may have to be woken again.
@@ -78,12 +84,14 @@ pub(crate) async fn forward<R: Offer>(
         };
 
         let timeout = response_timeout(&function, &request);
-        let was_frozen = is_frozen(&function, &slot, now);
+        let was_frozen = is_frozen(&function, &slot, received_at);
         trace::begin_attempt(trace, &slot, &mut request);
         let result = offer::send(&core.pool, placement.endpoint(&slot), request, timeout).await;
         trace::end_attempt(trace, &result);
+
         match result {
             Ok(response) => {
+                // Connecting to a frozen pod thaws it.
                 if was_frozen {
                     function.live.freezing.thawed(&slot.endpoint.pod);
                 }
@@ -94,16 +102,18 @@ pub(crate) async fn forward<R: Offer>(
                     was_frozen,
                 });
             }
-            Err(ForwardFailure::Unsent(unsent)) => request = unsent,
+            // The endpoint has received nothing, so it is safe to send the request again.
+            Err(ForwardFailure::Unsent(unsent)) => {
+                request = unsent;
+                failed_connects += 1;
+                // A Service may take as long to route to a new pod as a wake may take.
+                let deadline = received_at + gateway.limits.wake_timeout.unwrap_or(timeout);
+                match back_off(gateway, &function, slot, failed_connects, deadline).await? {
+                    AfterRefusal::Retry => function = reload(gateway, &function)?,
+                    AfterRefusal::GiveUp => return Err(ForwardFailure::Unsent(request)),
+                }
+            }
             Err(failure) => return Err(failure),
-        }
-
-        // The endpoint has received nothing, so it is safe to send the request again.
-        refusals += 1;
-        let deadline = now + gateway.limits.wake_timeout.unwrap_or(timeout);
-        match back_off(gateway, &function, slot, refusals, deadline).await? {
-            AfterRefusal::Retry => function = reload(gateway, &function)?,
-            AfterRefusal::GiveUp => return Err(ForwardFailure::Unsent(request)),
         }
     }
 }
@@ -119,26 +129,26 @@ async fn back_off(
     gateway: &Gateway,
     function: &Function,
     slot: Slot,
-    refusals: u32,
+    failed_connects: u32,
     deadline: Tick,
 ) -> Result<AfterRefusal, Rejection> {
     // Waiting for a Service may take as long as a cold start, so the same limit of waiting requests
     // applies.
-    let is_lagging = slot.endpoint.is_lagging();
+    let is_service_lagging = slot.endpoint.is_lagging();
     let waiting_max = gateway.limits.waiting_per_function;
-    let _waiting = if is_lagging {
+    let _waiting = if is_service_lagging {
         Some(WaitingRequest::enter(function, waiting_max)?)
     } else {
         None
     };
     drop(slot);
 
-    if refusals >= CONNECT_ATTEMPTS_MAX {
-        if !is_lagging || Tick::of(clock::now()) >= deadline {
+    if failed_connects >= CONNECT_ATTEMPTS_MAX {
+        if !is_service_lagging || Tick::of(clock::now()) >= deadline {
             return Ok(AfterRefusal::GiveUp);
         }
         tokio::time::sleep(SERVICE_PAUSE).await;
-    } else if refusals as usize >= function.endpoints.len() {
+    } else if failed_connects as usize >= function.endpoints.len() {
         // All endpoints refused: the view is about to change, or the function is overloaded.
         let _ = tokio::time::timeout(CONNECT_PAUSE, function.live.changed()).await;
     }

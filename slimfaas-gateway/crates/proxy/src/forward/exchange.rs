@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderValue, Response, StatusCode, Uri, header};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri, header};
 use slimfaas_model::delivery::{self, CompleteResponse};
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_registry::view::Endpoint;
@@ -31,8 +31,16 @@ pub(crate) struct ResultSink {
     pub(crate) mount: Mount,
 }
 
-/// Makes one attempt, which may take `timeout` including its redirects. The caller holds a slot of
-/// the endpoint.
+impl ResultSink {
+    fn send_head(&self, headers: &mut HeaderMap, endpoint: &Endpoint) {
+        self.mount.relocate(headers, &endpoint.url);
+        // The receiver may have been dropped.
+        let _ = self.parts.try_send(ResponsePart::head(headers));
+    }
+}
+
+/// Makes one delivery attempt, which may take `timeout` including its redirects. The caller holds a
+/// slot of the endpoint.
 pub(crate) async fn send(
     pool: &Rc<Pool>,
     authorized: AuthorizedDelivery<'_>,
@@ -44,15 +52,16 @@ pub(crate) async fn send(
     let deadline = clock::now() + timeout;
     let mut response = round_trip(pool, endpoint, request.again(), deadline, sink).await?;
 
-    let mut followed = Vec::new();
+    let mut earlier_redirects = Vec::new();
     while is_redirect(response.status()) {
-        let target = match redirect_target(authorized, endpoint, request, &response, &followed) {
-            Ok(target) => target,
-            Err(error) => {
-                let message = format!("{error}; Location: {:.256}", location_of(&response));
-                return Ok(summarize(&response, Some(message)));
-            }
-        };
+        let target =
+            match redirect_target(authorized, endpoint, request, &response, &earlier_redirects) {
+                Ok(target) => target,
+                Err(error) => {
+                    let message = format!("{error}; Location: {:.256}", location_of(&response));
+                    return Ok(summarize(&response, Some(message)));
+                }
+            };
 
         let redirected = request.redirected(target.clone());
         response = match round_trip(pool, endpoint, redirected, deadline, sink).await {
@@ -60,25 +69,26 @@ pub(crate) async fn send(
             Err(ForwardFailure::Unsent(_)) => return Err(Rejection::ConnectFailed.into()),
             result => result?,
         };
-        followed.push(target);
+        earlier_redirects.push(target);
     }
 
     Ok(summarize(&response, None))
 }
 
-/// Resolves and authorizes the redirect in `response`. `followed` has the attempt's earlier ones.
+/// Resolves and authorizes the redirect in `response`. A relative `Location` refers to the last
+/// requested path.
 fn redirect_target(
     authorized: AuthorizedDelivery<'_>,
     endpoint: &Endpoint,
     request: &Outbound,
     response: &Response<()>,
-    followed: &[Uri],
+    earlier_redirects: &[Uri],
 ) -> Result<Uri, RedirectError> {
     let head = &request.head;
     if !delivery::is_repeatable_redirect(response.status().as_u16(), &head.method) {
         return Err(RedirectError::NotRepeatable);
     }
-    if followed.len() == REDIRECTS_MAX {
+    if earlier_redirects.len() == REDIRECTS_MAX {
         return Err(RedirectError::TooMany);
     }
 
@@ -92,8 +102,10 @@ fn redirect_target(
     };
 
     let first_path = format!("{base_path}{}", head.uri.path());
-    let requested = followed.last().map_or(first_path.as_str(), Uri::path);
-    scope.resolve(requested, &location_of(response))
+    let last_path = earlier_redirects
+        .last()
+        .map_or(first_path.as_str(), Uri::path);
+    scope.resolve(last_path, &location_of(response))
 }
 
 fn location_of(response: &Response<()>) -> Cow<'_, str> {
@@ -117,7 +129,7 @@ pub(crate) fn is_redirect(status: StatusCode) -> bool {
 }
 
 /// Keeps only the headers that decide the outcome, since the body may take until the timeout.
-fn trim(head: &mut Response<()>) {
+fn retain_outcome_headers(head: &mut Response<()>) {
     let received = std::mem::take(head);
     *head.status_mut() = received.status();
     for name in [header::LOCATION, header::RETRY_AFTER, header::DATE] {
@@ -131,7 +143,8 @@ fn trim(head: &mut Response<()>) {
     }
 }
 
-/// Sends one request, and returns the head of its response once both bodies have ended.
+/// Sends one request, and returns the head of its response once both bodies have ended. A
+/// response other than a redirect is also streamed to `sink`.
 async fn round_trip(
     pool: &Rc<Pool>,
     endpoint: &Arc<Endpoint>,
@@ -140,22 +153,18 @@ async fn round_trip(
     sink: Option<&ResultSink>,
 ) -> Result<Response<()>, OutboundFailure> {
     let timeout = deadline.saturating_duration_since(clock::now());
-    let mut response = offer::send(pool, endpoint, request, timeout).await?;
+    let mut upstream = offer::send(pool, endpoint, request, timeout).await?;
 
-    // Only one response of an attempt is not a redirect.
-    let mut body_sink = None;
-    if let Some(sink) = sink
-        && !is_redirect(response.status())
-    {
-        let headers = response.response.headers_mut();
-        sink.mount.relocate(headers, &endpoint.url);
-        // The receiver may have lost interest.
-        let _ = sink.parts.try_send(ResponsePart::head(headers));
-        body_sink = Some(&sink.parts);
-    }
-    trim(&mut response.response);
+    let body_sink = match sink {
+        Some(sink) if !is_redirect(upstream.status()) => {
+            sink.send_head(upstream.response.headers_mut(), endpoint);
+            Some(&sink.parts)
+        }
+        _ => None,
+    };
+    retain_outcome_headers(&mut upstream.response);
 
-    match tokio::time::timeout_at(deadline, response.consume_body(body_sink)).await {
+    match tokio::time::timeout_at(deadline, upstream.consume_body(body_sink)).await {
         Ok(Ok(head)) => Ok(head),
         Ok(Err(error)) => {
             tracing::debug!(

@@ -28,7 +28,8 @@ const BUFFERED_BYTES_MAX: usize = 64 * 1024;
 /// response.
 const CLIENT_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Forwards the request, and retries after each delay of the policy while attempts fail.
+/// Forwards the request, and retries after each delay of the policy while attempts fail. The
+/// body is buffered for that, and its memory is accounted to `client`.
 pub(super) async fn forward(
     core: &Core,
     client: IpAddr,
@@ -48,25 +49,29 @@ pub(super) async fn forward(
 
     let purpose = Purpose::Call(authorized.function().id.clone());
     let mut buffer = core.gateway.body_memory.buffer(client, purpose).await?;
-    let arrival = Arc::clone(buffer.arrival());
+    // Under memory pressure the budget may revoke the grant, which cancels the call.
+    let memory_grant = Arc::clone(buffer.arrival());
 
     // Boxed to keep the future of requests without a body small.
     let forwarding = Box::pin(async {
-        let is_whole = outbound
+        let is_fully_buffered = outbound
             .buffer_body(BUFFERED_BYTES_MAX, &mut buffer)
             .await?;
-        arrival.keep();
+        // From here on, a lack of progress does not count as a stalled upload.
+        memory_grant.keep();
+
         // A body that exceeds the buffer is streamed, and gets a single attempt.
-        if is_whole {
+        if is_fully_buffered {
             retry_buffered(core, authorized, outbound, placement, now, trace).await
         } else {
             dispatch::forward(core, authorized, outbound, placement, now, trace).await
         }
     });
-    arrival.unless_revoked(forwarding).await?
+    memory_grant.unless_revoked(forwarding).await?
 }
 
-/// Sends copies of a request whose body is empty or completely buffered.
+/// Sends a request whose body is empty or fully buffered, until a result is final or the retries
+/// are exhausted.
 async fn retry_buffered(
     core: &Core,
     authorized: AuthorizedCall,
@@ -77,15 +82,15 @@ async fn retry_buffered(
 ) -> Result<Forwarded, OutboundFailure> {
     let function = authorized.function();
     let policy = &function.spec.sync_calls;
-    for delay in &policy.retry_delays {
+    for policy_delay in &policy.retry_delays {
         let attempt = outbound.again();
         let result =
             dispatch::forward(core, authorized.clone(), attempt, placement, now, trace).await;
-        let Some(delay) = retry_delay(&result, &policy.retry_statuses, *delay) else {
+        let Some(delay) = retry_delay(&result, &policy.retry_statuses, *policy_delay) else {
             return result;
         };
 
-        // The function chooses the delay, during which the call holds a client's connection.
+        // A call that waits for a retry holds a connection, so it counts as a waiting request.
         let waiting_max = core.gateway.limits.waiting_per_function;
         let Ok(_waiting) = WaitingRequest::enter(function, waiting_max) else {
             return result;
@@ -97,6 +102,7 @@ async fn retry_buffered(
         tokio::time::sleep(delay).await;
     }
 
+    // The result of the last attempt is always final.
     dispatch::forward(core, authorized, outbound, placement, now, trace).await
 }
 

@@ -48,11 +48,12 @@ pub(crate) async fn serve(
     let gateway = connection.gateway();
     let function = authorized.function();
 
+    // A passive call, such as a health check, must not wake the function or keep it awake.
     let passive = passive_reason(&connection, function, &call, &head);
     if let Some(reason) = passive {
         outcome.set_passive(function);
-        if let Some(answer) = no_wake::answer(function, reason) {
-            return outcome.answer_or_reject(answer);
+        if let Some(response) = no_wake::dormant_response(function, reason) {
+            return outcome.answer_or_reject(response);
         }
     } else {
         outcome.set_function(function);
@@ -75,25 +76,26 @@ pub(crate) async fn serve(
     let mut cold_start = None;
     if waiting_page::applies(function) && web::is_navigation(&head) {
         // Boxed to keep the future of other calls small.
-        let ready = match Box::pin(waiting_page::wait(gateway, function, &mut outcome.trace)).await
-        {
-            Ok(ready) => ready,
-            Err(rejection) => {
-                return outcome.answer_or_reject(waiting_page::answer(function, rejection));
+        match Box::pin(waiting_page::wait(gateway, function, &mut outcome.trace)).await {
+            Ok(ready) => {
+                authorized.refresh(ready.function);
+                cold_start = ready.cold_start;
             }
-        };
-        authorized.refresh(ready.function);
-        cold_start = ready.cold_start;
+            Err(rejection) => {
+                return outcome.answer_or_reject(waiting_page::from_rejection(function, rejection));
+            }
+        }
     }
 
-    let call = SyncCall {
+    let sync_call = SyncCall {
         authorized,
         path_offset: call.path_offset,
         mount,
         passive,
         cold_start,
     };
-    call.forward(&connection, Outbound::new(head, body), outcome)
+    sync_call
+        .forward(&connection, Outbound::new(head, body), outcome)
         .await
 }
 
@@ -108,6 +110,14 @@ struct SyncCall {
     cold_start: Option<Box<ColdStart>>,
 }
 
+enum RetryMode {
+    Disabled,
+    /// The body is buffered, and its memory is accounted to `client`.
+    Enabled {
+        client: IpAddr,
+    },
+}
+
 impl SyncCall {
     /// Rewrites the request, sends it with retries if the function has any, and relays the
     /// response.
@@ -117,7 +127,7 @@ impl SyncCall {
         mut outbound: Box<Outbound>,
         mut outcome: RequestOutcome,
     ) -> Response<Body> {
-        let retry_client = self.retry_client(connection, &outbound.head.headers);
+        let retry_mode = self.retry_mode(connection, &outbound.head.headers);
         self.rewrite_request(connection, &mut outbound);
         let session = Session::extract(self.authorized.function(), &mut outbound.head.headers);
         let placement = self.placement(session.as_ref());
@@ -126,9 +136,11 @@ impl SyncCall {
         let authorized = self.authorized.clone();
         let now = Tick::of(outcome.started);
         let trace = &mut outcome.trace;
-        let forwarded = match retry_client {
-            None => dispatch::forward(core, authorized, outbound, placement, now, trace).await,
-            Some(client) => {
+        let result = match retry_mode {
+            RetryMode::Disabled => {
+                dispatch::forward(core, authorized, outbound, placement, now, trace).await
+            }
+            RetryMode::Enabled { client } => {
                 // Boxed to keep the future of calls without retries small.
                 let retrying =
                     retry::forward(core, client, authorized, outbound, placement, now, trace);
@@ -136,25 +148,25 @@ impl SyncCall {
             }
         };
 
-        match forwarded {
+        match result {
             Ok(forwarded) => self.respond(forwarded, session.as_ref(), outcome),
             Err(ForwardFailure::Final(rejection)) => outcome.reject(rejection),
             Err(ForwardFailure::Unsent(_)) => {
-                outcome.answer_or_reject(self.answer_unsent(connection.gateway()))
+                outcome.answer_or_reject(self.unreachable_response(connection.gateway()))
             }
             Err(ForwardFailure::ClientGone) => outcome.abandon(),
         }
     }
 
-    /// Returns the client that the buffered body is accounted to, or `None` if the call is not
-    /// retried.
-    fn retry_client(&self, connection: &Connection, headers: &HeaderMap) -> Option<IpAddr> {
+    fn retry_mode(&self, connection: &Connection, headers: &HeaderMap) -> RetryMode {
         let policy = &self.authorized.function().spec.sync_calls;
         // Waiting for a retry would count as activity of the function.
         if policy.retry_delays.is_empty() || self.passive.is_some() {
-            return None;
+            return RetryMode::Disabled;
         }
-        Some(connection.client(headers))
+        RetryMode::Enabled {
+            client: connection.client(headers),
+        }
     }
 
     fn rewrite_request(&self, connection: &Connection, outbound: &mut Outbound) {
@@ -189,13 +201,13 @@ impl SyncCall {
         outcome: RequestOutcome,
     ) -> Response<Body> {
         let Forwarded {
-            mut response,
+            response: mut upstream,
             slot,
             cold_start,
             was_frozen,
         } = forwarded;
 
-        let headers = response.response.headers_mut();
+        let headers = upstream.response.headers_mut();
         headers::prepare_response(headers);
         let endpoint = self.placement(session).endpoint(&slot);
         self.mount.relocate(headers, &endpoint.url);
@@ -210,18 +222,18 @@ impl SyncCall {
             headers.append(HeaderName::from_static("server-timing"), timing);
         }
 
-        respond::relay(response, slot, outcome)
+        respond::relay(upstream, slot, outcome)
     }
 
     /// Answers a call that reached no endpoint. A passive call may have let its function go to
     /// sleep.
-    fn answer_unsent(&self, gateway: &Gateway) -> Result<Response<Body>, Rejection> {
+    fn unreachable_response(&self, gateway: &Gateway) -> Result<Response<Body>, Rejection> {
         let id = &self.authorized.function().id;
         if let Some(reason) = self.passive
             && let Some(current) = gateway.registry.view().function(id)
-            && let Some(answer) = no_wake::answer(current, reason)
+            && let Some(response) = no_wake::dormant_response(current, reason)
         {
-            return answer;
+            return response;
         }
         Err(Rejection::ConnectFailed)
     }

@@ -81,7 +81,8 @@ pub(crate) async fn relay(
     // The whole connection is logged and counted as one `CONNECT` request.
     let mut outcome =
         RequestOutcome::begin(connection, &Method::CONNECT, Version::HTTP_11, || "/", None);
-    if connection.admit(None).is_err() || !connection.admits_call(&function, || 0) {
+    let no_pending_events = || 0;
+    if connection.admit(None).is_err() || !connection.admits_call(&function, no_pending_events) {
         return outcome.rejected(&Rejection::TooManyConnections);
     }
     let Some(authorized) = service.any_request(&function) else {
@@ -98,6 +99,7 @@ pub(crate) async fn relay(
     };
 
     let mut drain = connection.drain.clone();
+    // The outer result is that of connecting, and the inner one that of copying.
     let relay_result = tokio::select! {
         biased; // received data is forwarded first
         result = connect_and_copy(&mut client, authorized, kind, &mut outcome) => result,

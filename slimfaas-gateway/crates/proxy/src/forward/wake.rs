@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_config::Limits;
-use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_registry::Registry;
 use slimfaas_registry::start::{ColdStart, StartReceipt};
 use slimfaas_registry::view::Function;
@@ -53,45 +53,47 @@ impl Ready {
     }
 }
 
-/// Wakes a function that is not serving, and waits until it is.
+/// Wakes a function that is not serving, waits until it is, and returns its updated state.
 pub(crate) async fn ready(
     gateway: &Gateway,
     function: &Function,
     policy: WakePolicy,
 ) -> Result<Ready, Rejection> {
-    let started = clock::now();
-    let waiting = WaitingRequest::enter(function, policy.waiting_max)?;
-    gateway.wake.wake(function, Tick::of(started));
+    let had_endpoints = !function.endpoints.is_empty();
+    let wait_started = clock::now();
+    let waiting_guard = WaitingRequest::enter(function, policy.waiting_max)?;
+    gateway.wake.wake(function, Tick::of(wait_started));
 
-    let serving = until_serving(&gateway.registry, function, policy);
-    let ready = match tokio::time::timeout_at(started + policy.timeout, serving).await {
-        Ok(ready) => ready?,
-        Err(_elapsed) => {
-            return Err(Rejection::WakeTimeout {
+    let deadline = wait_started + policy.timeout;
+    let wait = until_serving(&gateway.registry, function, policy);
+    let updated_function =
+        tokio::time::timeout_at(deadline, wait)
+            .await
+            .map_err(|_elapsed| Rejection::WakeTimeout {
                 after: policy.timeout,
-            });
-        }
+            })??;
+    drop(waiting_guard);
+
+    // A function that already had endpoints was only waiting for a dependency.
+    let cold_start = if had_endpoints {
+        None
+    } else {
+        Some(Box::new(record_cold_start(function, wait_started)))
     };
-    drop(waiting);
+    Ok(Ready {
+        function: updated_function,
+        cold_start,
+    })
+}
 
-    if !function.endpoints.is_empty() {
-        // The request waited for a dependency only.
-        return Ok(Ready {
-            function: ready,
-            cold_start: None,
-        });
-    }
-
-    let now = clock::now();
-    let waited = function.live.start.receipt(started, now);
+/// Splits the wait that ends now into the phases of a cold start, and records it for the function.
+fn record_cold_start(function: &Function, wait_started: Instant) -> ColdStart {
+    let cold_start = function.live.start.receipt(wait_started, clock::now());
     function.live.start.record_receipt(StartReceipt {
         at: clock::unix_millis(),
-        waited,
+        waited: cold_start,
     });
-    Ok(Ready {
-        function: ready,
-        cold_start: Some(Box::new(waited)),
-    })
+    cold_start
 }
 
 async fn until_serving(

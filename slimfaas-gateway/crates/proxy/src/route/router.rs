@@ -156,7 +156,8 @@ pub fn route<'a>(
     target: &'a PathAndQuery,
 ) -> Result<Route<'a>, Rejection> {
     let path = target.path();
-    // Most paths are plain, and so are all their parts: one scan is enough.
+    // Most paths are plain, meaning that they need no normalization. Their suffixes are too, so
+    // `parse_path` need not scan them again.
     let is_plain = path::is_plain(path);
     if !is_plain && leaves_function(path, host.is_some()) {
         return Err(Rejection::NotFound);
@@ -196,6 +197,7 @@ pub fn route<'a>(
         }));
     }
     if path == "/events" {
+        // The name of the event is in the headers or the body.
         allow(method, "POST")?;
         return Ok(Route::Event(EventCall {
             event: None,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use slimfaas_model::spec::AffinityKey;
-use slimfaas_platform::clock::Tick;
+use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::Registry;
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::view::{Endpoint, Function, stable_hash};
@@ -43,13 +43,13 @@ pub(crate) struct Session {
     /// The tag in the request's cookie.
     cookie: Option<u64>,
     /// Values that the client has chosen. A response that echoes one gets no tag.
-    chosen: Vec<(HeaderName, HeaderValue)>,
+    client_values: Vec<(HeaderName, HeaderValue)>,
     is_https: bool,
 }
 
 impl Session {
-    /// Reads the session from the headers for the function, and removes their tags. `None`: it has
-    /// no affinity.
+    /// Reads the session from the request headers, and strips the replica tags that the gateway
+    /// appended to their values. Returns `None` if the function has no session affinity.
     pub(crate) fn extract(function: &Function, headers: &mut HeaderMap) -> Option<Self> {
         let keys = &function.spec.web.affinity;
         if keys.is_empty() {
@@ -61,12 +61,12 @@ impl Session {
         let mut session = Self {
             affinity: Affinity::default(),
             cookie: None,
-            chosen: Vec::new(),
+            client_values: Vec::new(),
             is_https,
         };
 
         // The first key that the request has decides, but the tags of all must be removed.
-        let mut first = None;
+        let mut first_match = None;
         for key in keys {
             let found = match key {
                 AffinityKey::Cookie => session.read_cookie(function, headers),
@@ -76,10 +76,10 @@ impl Session {
                 }),
                 AffinityKey::Header(name) => session.read_header(name, headers),
             };
-            first = first.or(found);
+            first_match = first_match.or(found);
         }
 
-        session.affinity = first.unwrap_or_default();
+        session.affinity = first_match.unwrap_or_default();
         Some(session)
     }
 
@@ -96,7 +96,7 @@ impl Session {
         let value = headers.get_mut(name).filter(|value| !value.is_empty())?;
         let tag = remove_tag(value);
         if tag.is_none() {
-            self.chosen.push((name.clone(), value.clone()));
+            self.client_values.push((name.clone(), value.clone()));
         }
         Some(Affinity {
             tag,
@@ -146,7 +146,7 @@ impl Session {
             return;
         };
         let is_echo = self
-            .chosen
+            .client_values
             .iter()
             .any(|(header, chosen)| header == name && *chosen == *value);
         if value.is_empty() || is_echo {
@@ -189,9 +189,10 @@ impl Placement {
 
         match self.affinity {
             None => slot::acquire(registry, function, self.kind, now, waiting_max, timeout).await,
-            // Boxed to keep the future of other calls small.
             Some(affinity) => {
-                Box::pin(affinity.acquire(gateway, function, self.kind, now, refusals, timeout))
+                let attempt = ConnectAttempt::after(refusals);
+                // Boxed to keep the future of other calls small.
+                Box::pin(affinity.acquire(gateway, function, self.kind, now, attempt, timeout))
                     .await
             }
         }
@@ -207,65 +208,104 @@ impl Placement {
     }
 }
 
+/// An attempt to connect a request to a replica.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ConnectAttempt {
+    First,
+    Retry,
+}
+
+impl ConnectAttempt {
+    fn after(refusals: u32) -> Self {
+        if refusals == 0 {
+            Self::First
+        } else {
+            Self::Retry
+        }
+    }
+
+    /// Returns the endpoints to choose from. A retry avoids those that recently refused a
+    /// connection.
+    fn candidates(
+        self,
+        function: &Function,
+        now: Tick,
+    ) -> impl Iterator<Item = &Arc<Endpoint>> + Clone {
+        function
+            .endpoints
+            .iter()
+            .filter(move |endpoint| match self {
+                Self::First => true,
+                Self::Retry => endpoint.direct().avoided_until() <= now,
+            })
+    }
+}
+
 impl Affinity {
-    /// Takes a slot at the session's replica, or at any replica if the request names none. A retry
-    /// avoids the replicas that have recently refused a connection.
+    /// Takes a slot at the session's replica, or at any replica if the request names none.
+    ///
+    /// Returns `Ok(None)` if the endpoint was removed during the wait; the caller then reloads the
+    /// function and tries again.
     async fn acquire(
         self,
         gateway: &Gateway,
         function: &Arc<Function>,
         kind: SlotUse,
         now: Tick,
-        refusals: u32,
+        attempt: ConnectAttempt,
         timeout: Duration,
     ) -> Result<Option<Slot>, Rejection> {
         let registry = &gateway.registry;
         let waiting_max = gateway.limits.waiting_per_function;
-        let is_retry = refusals > 0;
 
-        let mut current = Arc::clone(function);
-        if !is_retry && self.is_starting(function) {
+        // Another gateway may have bound the session to a replica that is not ready here yet.
+        let refreshed = if attempt == ConnectAttempt::First && self.is_replica_starting(function) {
             let _waiting = WaitingRequest::enter(function, waiting_max)?;
-            // If the replica takes longer, the session moves to another one.
-            let starting = self.wait_for_start(registry, &mut current);
-            let _ = tokio::time::timeout(READINESS_LAG_MAX, starting).await;
-        }
-
-        let usable = current
-            .endpoints
-            .iter()
-            .filter(|endpoint| !is_retry || endpoint.direct().avoided_until() <= now);
-        let Some(endpoint) = self.choose(usable) else {
-            return slot::acquire(registry, &current, kind, now, waiting_max, timeout).await;
-        };
-
-        // Only a request that needs a permit can queue, and `acquire_at` does not count it as
-        // waiting.
-        let _waiting = if kind.needs_permit(&current) {
-            Some(WaitingRequest::enter(function, waiting_max)?)
+            self.wait_for_replica(registry, function).await
         } else {
-            None
+            Arc::clone(function)
         };
-        slot::acquire_at(registry, &function.id, endpoint, kind, timeout).await
+
+        match self.choose(attempt.candidates(&refreshed, now)) {
+            Some(endpoint) => {
+                // Unlike `acquire`, `acquire_at` does not limit the requests that wait for a
+                // permit.
+                let _waiting = if kind.needs_permit(&refreshed) {
+                    Some(WaitingRequest::enter(function, waiting_max)?)
+                } else {
+                    None
+                };
+                slot::acquire_at(registry, &function.id, endpoint, kind, timeout).await
+            }
+            None => slot::acquire(registry, &refreshed, kind, now, waiting_max, timeout).await,
+        }
     }
 
-    /// Updates `function` from the registry until the session's replica is no longer starting.
-    async fn wait_for_start(self, registry: &Registry, function: &mut Arc<Function>) {
-        let live = Arc::clone(&function.live);
+    /// Waits up to [`READINESS_LAG_MAX`] while the session's replica is starting, and returns the
+    /// last seen state of the function. If the replica takes longer, the session moves.
+    async fn wait_for_replica(
+        self,
+        registry: &Registry,
+        function: &Arc<Function>,
+    ) -> Arc<Function> {
+        let deadline = clock::now() + READINESS_LAG_MAX;
+        let mut last_seen = Arc::clone(function);
         loop {
             // Subscribe before reading the view, so that no change is missed.
-            let changed = live.changed();
+            let changed = function.live.changed();
             tokio::pin!(changed);
             changed.as_mut().enable();
 
-            let Some(latest) = registry.view().function(&function.id).cloned() else {
-                return;
+            let Some(updated) = registry.view().function(&function.id).cloned() else {
+                return last_seen;
             };
-            *function = latest;
-            if !self.is_starting(function) {
-                return;
+            last_seen = updated;
+            if !self.is_replica_starting(&last_seen) {
+                return last_seen;
             }
-            changed.await;
+            if tokio::time::timeout_at(deadline, changed).await.is_err() {
+                return last_seen;
+            }
         }
     }
 
@@ -286,7 +326,7 @@ impl Affinity {
     }
 
     /// Returns whether the session's replica exists, but is not ready as far as this gateway knows.
-    fn is_starting(self, function: &Function) -> bool {
+    fn is_replica_starting(self, function: &Function) -> bool {
         let Some(tag) = self.tag else { return false };
         if function.endpoints.iter().any(|ready| ready.tag == tag) {
             return false;

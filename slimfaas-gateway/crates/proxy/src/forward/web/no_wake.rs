@@ -19,8 +19,8 @@ pub(crate) enum PassiveReason {
     ExemptCaller,
 }
 
-/// Returns whether the function's annotations exempt the request. The closures run only if they
-/// name anything.
+/// Returns whether the request matches the function's no-wake paths or user agents. `path` and
+/// `user_agent` are lazy, since most functions configure neither.
 pub(crate) fn applies<'a>(
     spec: &WebSpec,
     method: &Method,
@@ -35,8 +35,8 @@ pub(crate) fn applies<'a>(
     }
 
     if !paths.is_empty() {
-        let path = path();
-        if paths.iter().any(|prefix| path.is_below(prefix)) {
+        let request_path = path();
+        if paths.iter().any(|prefix| request_path.is_below(prefix)) {
             return true;
         }
     }
@@ -59,7 +59,7 @@ fn contains_ignoring_case(text: &[u8], part: &[u8]) -> bool {
 }
 
 /// Answers for a function that is not awake. Returns `None` if the request can be forwarded.
-pub(crate) fn answer(
+pub(crate) fn dormant_response(
     function: &Function,
     reason: PassiveReason,
 ) -> Option<Result<Response<Body>, Rejection>> {

@@ -31,7 +31,7 @@ pub(crate) fn applies(function: &Function) -> bool {
     function.spec.web.has_waiting_page && !function.is_serving
 }
 
-/// Wakes the function and waits briefly for it. [`answer`] turns a failure into the page.
+/// Wakes the function and waits briefly for it. [`from_rejection`] turns a failure into the page.
 pub(crate) async fn wait(
     gateway: &Gateway,
     function: &Function,
@@ -48,22 +48,24 @@ pub(crate) async fn wait(
 
 /// Returns the page for a function that is starting or has failed to, and passes on other
 /// rejections.
-pub(crate) fn answer(
+pub(crate) fn from_rejection(
     function: &Function,
     rejection: Rejection,
 ) -> Result<Response<Body>, Rejection> {
     let StartProgress {
-        since, previous, ..
+        since: started_at,
+        previous: previous_duration,
+        ..
     } = function.live.start.progress();
-    let elapsed = since
-        .map(|since| clock::now().duration_since(since))
+    let elapsed = started_at
+        .map(|started_at| clock::now().duration_since(started_at))
         .unwrap_or_default();
 
     let content = match rejection {
         Rejection::WakeTimeout { .. } | Rejection::TooManyWaiting { .. } => PageContent {
             state: "starting",
             title: "Starting the application",
-            text: describe(elapsed, previous),
+            text: describe(elapsed, previous_duration),
             reload_secs: 1,
         },
         Rejection::StartFailed => PageContent {
@@ -74,7 +76,10 @@ pub(crate) fn answer(
         },
         _ => return Err(rejection),
     };
-    Ok(render(&content, &progress_attributes(elapsed, previous)))
+    Ok(render(
+        &content,
+        &progress_attributes(elapsed, previous_duration),
+    ))
 }
 
 struct PageContent {

@@ -97,11 +97,11 @@ fn redirect(
     let port_field = unsafe { read_volatile(&raw const (*call).user_port) };
     let port = u16::from_be(port_field as u16).into();
     // SAFETY: the agent replaces the whole element.
-    let redirect = unsafe { maps::REDIRECTS.get(Destination { address, port }) }?;
+    let rule = unsafe { maps::REDIRECTS.get(Destination { address, port }) }?;
 
     let now = maps::now();
-    let entry = maps::known(TagCheck::Valid(caller));
-    if !policy::is_redirected(redirect, now, caller, entry) {
+    let caller_entry = maps::known(TagCheck::Valid(caller));
+    if !policy::is_redirected(rule, now, caller, caller_entry) {
         return None;
     }
 
@@ -110,8 +110,8 @@ fn redirect(
         unsafe { *count += 1 };
     }
 
-    let new_port = (redirect.to.port as u16).to_be();
+    let new_port = (rule.to.port as u16).to_be();
     // SAFETY: the kernel allows this field to be written.
     unsafe { write_volatile(&raw mut (*call).user_port, new_port.into()) };
-    Some(&redirect.to.address)
+    Some(&rule.to.address)
 }

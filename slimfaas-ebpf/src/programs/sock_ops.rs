@@ -128,8 +128,8 @@ fn write_tag(ops: *mut bpf_sock_ops) {
     // The initial sequence number, also for a retransmitted SYN.
     // SAFETY: the kernel gives the context, and allows this field to be read.
     let isn = unsafe { (*ops).snd_una };
-    let identity = tag::on_wire(identity, last_word_of_remote_address(ops));
-    let Some(option) = tag::option_for(identity, isn, keys) else {
+    let wire_identity = tag::on_wire(identity, last_word_of_remote_address(ops));
+    let Some(option) = tag::option_for(wire_identity, isn, keys) else {
         return;
     };
 

@@ -211,20 +211,7 @@ impl AuthorityCache {
         is_guarded: impl Fn(&str) -> bool,
         now: Instant,
     ) {
-        for name in &needed.all {
-            // Namespaces with pods on this node are always reviewed. The others are only
-            // prefetched, while the cache has room.
-            let has_room = self.namespaces.len() * self.installations.len() < PREFETCH_MAX;
-            let may_add = has_room || needed.local.contains(name);
-            if may_add && !self.namespaces.contains_key(name) {
-                let namespace = NamespaceReviews {
-                    // Guards that an earlier agent left stay until the reviews have decided.
-                    inherited_at: is_guarded(name).then_some(now),
-                    ..NamespaceReviews::default()
-                };
-                self.namespaces.insert(Arc::clone(name), namespace);
-            }
-        }
+        self.add_namespaces(needed, is_guarded, now);
 
         for (name, namespace) in &mut self.namespaces {
             namespace.is_local = needed.local.contains(name);
@@ -239,6 +226,28 @@ impl AuthorityCache {
         // Unneeded reviews are kept for a while, in case the pods come back.
         self.namespaces
             .retain(|_, namespace| namespace.idle_since.is_none_or(|since| now < since + GRACE));
+    }
+
+    /// Starts tracking the needed namespaces. Those with pods on this node are always added; the
+    /// others are only prefetched, while the cache has room.
+    fn add_namespaces(
+        &mut self,
+        needed: &NeededNamespaces,
+        is_guarded: impl Fn(&str) -> bool,
+        now: Instant,
+    ) {
+        for name in &needed.all {
+            let cached_reviews = self.namespaces.len() * self.installations.len();
+            let may_add = cached_reviews < PREFETCH_MAX || needed.local.contains(name);
+            if may_add && !self.namespaces.contains_key(name) {
+                let namespace = NamespaceReviews {
+                    // Guards that an earlier agent left stay until the reviews have decided.
+                    inherited_at: is_guarded(name).then_some(now),
+                    ..NamespaceReviews::default()
+                };
+                self.namespaces.insert(Arc::clone(name), namespace);
+            }
+        }
     }
 
     /// Returns the next review and its time. Reviews that a pod of this node is waiting for come

@@ -233,7 +233,8 @@ fn user_namespace(facts: &Facts) -> Requirement {
 fn cgroup_hierarchy(facts: &Facts) -> Requirement {
     let reason =
         "the programs attach to the root of its hierarchy and so see every process of the node";
-    let requirement = Requirement::new("cgroup v2", FindingState::Missing, reason);
+    let state_if_unmet = FindingState::Missing;
+    let requirement = Requirement::new("cgroup v2", state_if_unmet, reason);
     let mounts = match &facts.mounts {
         Ok(mounts) => mounts,
         Err(error) => return requirement.unknown(error),

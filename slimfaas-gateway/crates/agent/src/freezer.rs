@@ -134,16 +134,14 @@ impl Freezer {
             tracing::warn!(containers = thawed, "thawed containers of an earlier agent");
         }
 
-        let candidates = watch::Sender::default();
+        let (candidate_sender, candidates) = watch::channel(Arc::default());
+        let (permission_sender, permissions) = watch::channel(Uids::default());
         let (report_sender, reports) = watch::channel(Arc::default());
-        let channels = FreezerChannels {
-            reports,
-            allowed: watch::Sender::default(),
-        };
+
         let worker = FreezerWorker {
             counters,
-            candidates: candidates.subscribe(),
-            permissions: channels.allowed.subscribe(),
+            candidates,
+            permissions,
             allowed: Uids::default(),
             reports: report_sender,
             watchdog: WatchdogState::new(dir),
@@ -151,9 +149,17 @@ impl Freezer {
             pods: BTreeMap::new(),
             next_poll: clock::now() + POLL_INTERVAL,
         };
+        let thread = worker.spawn(thaws, lock)?;
 
-        let thread = Some(worker.spawn(thaws, lock)?);
-        Ok((Self { candidates, thread }, channels))
+        let freezer = Self {
+            candidates: candidate_sender,
+            thread: Some(thread),
+        };
+        let channels = FreezerChannels {
+            reports,
+            allowed: permission_sender,
+        };
+        Ok((freezer, channels))
     }
 
     pub(crate) fn set_candidates(&self, candidates: Candidates) {

@@ -333,6 +333,7 @@ impl Reporter {
         let mut next_heartbeat = clock::now();
 
         loop {
+            // These snapshots are kept to detect the next change that must be reported.
             let pods = gateway.visible_pods(&self.freezer.reports.borrow());
             let urgent_traffic = self.traffic.borrow().urgent(&gateway);
             let report = self.take_report(&gateway, &pods);
@@ -402,6 +403,7 @@ impl Reporter {
         }
     }
 
+    /// Records the gateway's reply to a report of `pods`; `None` if the exchange failed.
     fn record_reply(&self, gateway: &KnownGateway, pods: &PodReports, reply: Option<&ReportReply>) {
         if let Some(recipient) = self.state.lock().recipients.get_mut(gateway) {
             recipient.record_reply(pods, reply);

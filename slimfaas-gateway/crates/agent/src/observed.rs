@@ -69,6 +69,24 @@ pub(crate) struct ObservedState {
     pub(crate) agent_objects: AgentObjects,
 }
 
+/// The effect of a watch event on the node's policy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PolicyImpact {
+    Unaffected,
+    /// The policy must be planned again, although the result may be the same.
+    Outdated,
+}
+
+impl PolicyImpact {
+    fn outdated_if(has_changed: bool) -> Self {
+        if has_changed {
+            Self::Outdated
+        } else {
+            Self::Unaffected
+        }
+    }
+}
+
 impl ObservedState {
     pub(crate) fn new(node: &str) -> Self {
         Self {
@@ -78,26 +96,29 @@ impl ObservedState {
     }
 
     /// Applies a watch event, and returns whether the policy may have changed.
-    pub(crate) fn apply(&mut self, change: NodeChange) -> bool {
+    pub(crate) fn apply(&mut self, change: NodeChange) -> PolicyImpact {
         self.update_staleness(&change);
 
         match change {
-            NodeChange::Pod(pod) => self.put_pod(pod),
-            NodeChange::Gone(watch, uid) => self.remove(watch, uid),
-            // A slice matters only if its namespace is new, and needs access reviews.
-            NodeChange::Slice(uid, slice) => self.services.put_slice(uid, *slice),
-            // Services only affect the redirects, which are planned periodically.
+            NodeChange::Pod(pod) => PolicyImpact::outdated_if(self.put_pod(pod)),
+            NodeChange::Gone(watch, uid) => PolicyImpact::outdated_if(self.remove(watch, uid)),
+            NodeChange::Slice(uid, slice) => {
+                // A new namespace needs access reviews.
+                let is_new_namespace = self.services.put_slice(uid, *slice);
+                PolicyImpact::outdated_if(is_new_namespace)
+            }
             NodeChange::Service(uid, service) => {
+                // Services only affect the redirects, which are planned periodically.
                 self.services.put_service(uid, *service);
-                false
+                PolicyImpact::Unaffected
             }
             NodeChange::Installation(uid, installation) => {
                 self.authority.put(uid, installation);
-                true
+                PolicyImpact::Outdated
             }
             NodeChange::Secret(uid, secret) => {
                 self.secret.put(uid, secret);
-                true
+                PolicyImpact::Outdated
             }
             NodeChange::Own {
                 watch,
@@ -108,14 +129,14 @@ impl ObservedState {
                 if watch == AgentWatch::DaemonSet {
                     self.is_kernel_log_enabled = enables_log;
                 }
-                true
+                PolicyImpact::Outdated
             }
             NodeChange::Listed(watch) => {
                 self.synced_watches.insert(watch);
-                true
+                PolicyImpact::Outdated
             }
-            // The list of pods may just have become stale.
-            NodeChange::Failed(..) => true,
+            // `update_staleness` may just have marked the list of pods as stale.
+            NodeChange::Failed(..) => PolicyImpact::Outdated,
         }
     }
 
@@ -337,7 +358,7 @@ impl ObservedState {
 
     /// Counts the pods whose cgroup was not found: it is about to be created, or the pod runs under
     /// another kernel.
-    pub(crate) fn awaited(&self) -> usize {
+    pub(crate) fn pods_without_cgroup(&self) -> usize {
         self.local_pods()
             .filter(|(pod, cgroup)| cgroup.is_none() && pod.mirror_of.is_none())
             .count()

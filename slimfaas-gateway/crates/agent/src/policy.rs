@@ -79,17 +79,17 @@ impl NodePolicy {
         salt: Key,
     ) {
         // Workloads whose identities collide get none, so that neither gains the other's access.
-        let function = if self.contested.contains(&pod.owner) {
+        let pod_identity = if self.contested.contains(&pod.owner) {
             Identity::NONE
         } else {
             identity(salt, &pod.owner)
         };
-        self.maps.cgroups.insert(cgroup, function);
+        self.maps.cgroups.insert(cgroup, pod_identity);
 
         // A pod stays open in a namespace that no gateway serves, whatever it asks for.
         let namespace = &*pod.owner.namespace;
         let mut guard = GuardEntry {
-            function,
+            function: pod_identity,
             namespace: namespace_digest(namespace),
             flags: GuardFlags::OPEN,
         };

@@ -30,8 +30,13 @@ pub(crate) struct ObservedServices {
     names: BTreeMap<Arc<str>, ServiceName>,
     services: ByService<NodeService>,
     slices: ByService<ServiceSlice>,
-    /// Addresses of the pods of redirected functions, with the time at which they were last seen.
-    addresses: BTreeMap<IpAddr, (PodOwner, Instant)>,
+    /// Addresses of the pods of redirected functions.
+    addresses: BTreeMap<IpAddr, RedirectedPod>,
+}
+
+struct RedirectedPod {
+    owner: PodOwner,
+    last_seen: Instant,
 }
 
 struct ServiceName {
@@ -69,7 +74,7 @@ pub(crate) struct ConfirmedClosing {
 
 impl RedirectPlan {
     /// Adds all redirects of a slice, or none if the plan would have more than `limit`.
-    fn add(
+    fn add_if_within(
         &mut self,
         slice: &ServiceSlice,
         redirects: Vec<(SocketAddr, PlannedRedirect)>,
@@ -190,7 +195,7 @@ impl ObservedServices {
                 if let Some(gateway) = choose_gateway(slice, |ip| may_use(namespace, ip), seed)
                     && let Some(redirects) = self.redirects_of(slice, gateway, &addresses)
                 {
-                    plan.add(slice, redirects, limit);
+                    plan.add_if_within(slice, redirects, limit);
                 }
             }
         }
@@ -204,17 +209,22 @@ impl ObservedServices {
             self.addresses.clear();
             return;
         }
+
         // An address stays redirected for a while after its pod is gone, since clients may have
         // cached it.
         self.addresses
-            .retain(|_, (_, last_seen)| now < *last_seen + ADDRESS_LINGER);
+            .retain(|_, pod| now < pod.last_seen + ADDRESS_LINGER);
 
         let mut released = Vec::new();
         for pod in pods {
             let Some(ip) = pod.ip else { continue };
             match functions.decide_address(pod) {
                 AddressAction::Redirect => {
-                    self.addresses.insert(ip, (pod.owner.clone(), now));
+                    let redirected = RedirectedPod {
+                        owner: pod.owner.clone(),
+                        last_seen: now,
+                    };
+                    self.addresses.insert(ip, redirected);
                 }
                 AddressAction::KeepAsIs => {}
                 AddressAction::Release => released.push(ip),
@@ -229,7 +239,7 @@ impl ObservedServices {
 
     fn addresses_by_function(&self) -> PodAddresses<'_> {
         let mut addresses = PodAddresses::new();
-        for (ip, (owner, _)) in &self.addresses {
+        for (ip, RedirectedPod { owner, .. }) in &self.addresses {
             let function = FunctionId::new(&owner.namespace, &owner.name);
             addresses.entry(function).or_default().push((*ip, owner));
         }
@@ -244,7 +254,7 @@ impl ObservedServices {
         addresses: &PodAddresses<'_>,
     ) -> Option<Vec<(SocketAddr, PlannedRedirect)>> {
         let services = self.services.get(&slice.function.namespace)?;
-        let (_, service) = services.get(&slice.service)?;
+        let (_uid, service) = services.get(&slice.service)?;
         let pod_port = slice.pod_port?;
 
         let mut redirects = Vec::new();

@@ -29,7 +29,7 @@ use super::gateways::{GatewayLink, NodeTraffic};
 use super::kernel::{
     self, CallerCounts, Kernel, KernelDenial, KernelError, KernelRedirect, LoadOptions,
 };
-use super::observed::{CgroupId, ObservedState};
+use super::observed::{CgroupId, ObservedState, PolicyImpact};
 use super::paths::{AgentPaths, AgentPathsError, read_object};
 use super::pins::{Pins, PinsError};
 use super::policy::{self, NodePolicy, PolicySettings};
@@ -251,6 +251,29 @@ async fn write_secret(api: NodeApi, secret: AgentSecret) {
     tokio::time::sleep(SECRET_PAUSE).await;
 }
 
+/// Logs the watch events that matter to an operator.
+fn log_change(change: &NodeChange) {
+    match change {
+        NodeChange::Gone(
+            kind @ (AgentWatch::DaemonSet | AgentWatch::ServiceAccount | AgentWatch::Namespace),
+            _,
+        ) => {
+            tracing::info!(
+                ?kind,
+                "an object of the agents was deleted; this may be an uninstall"
+            );
+        }
+        NodeChange::Failed(watch, error) => {
+            tracing::warn!(
+                ?watch,
+                %error,
+                "a watch failed; keeping the last known policy, and will retry"
+            );
+        }
+        _ => {}
+    }
+}
+
 /// The times at which the periodic work was last done.
 struct LastRuns {
     scan: Instant,
@@ -270,7 +293,7 @@ impl LastRuns {
 
 struct Agent {
     freezer: Option<Freezer>,
-    link: GatewayLink,
+    gateways: GatewayLink,
     kernel: Kernel,
     pins: Option<Pins>,
     root: PathBuf,
@@ -303,29 +326,37 @@ impl Agent {
         let root = options.cgroup.clone().unwrap_or(paths.cgroups);
 
         let mut kernel = load_kernel(options, pins.clone())?;
-        let (freezer, channels) = start_freezer(&options.freezing, &root, &mut kernel)?.unzip();
-        let inherited = NodePolicy {
+        let (freezer, freezer_channels) =
+            start_freezer(&options.freezing, &root, &mut kernel)?.unzip();
+        let inherited_policy = NodePolicy {
             maps: kernel.read()?,
             ..NodePolicy::default()
         };
 
         Ok(Self {
+            // Background workers.
             freezer,
-            link: GatewayLink::start(options.node.clone(), channels),
+            gateways: GatewayLink::start(options.node.clone(), freezer_channels),
+
+            // Configuration.
             pins,
             root,
             settings: options.policy_settings(),
             hold: Duration::from_secs(options.hold_seconds.into()),
+
+            // The last known state of the cluster and the kernel.
             observed: ObservedState::new(&options.node),
-            enforced: inherited,
+            enforced: inherited_policy,
             denials: kernel.denials()?,
             callers: CallerCounts::new(),
+            kernel,
+
+            // Progress of the reconciliation.
             status: Arc::default(),
             is_attached: false,
             needs_reconcile: true,
             failed_updates: 0,
             fast_scan_until: clock::now(),
-            kernel,
         })
     }
 
@@ -344,10 +375,10 @@ impl Agent {
         let mut signaled_at = None;
 
         loop {
-            let next_review = self.start_access_review(api, &mut reviews);
+            let next_review_at = self.start_access_review(api, &mut reviews);
             self.repair_secret(api, &mut secret_writes);
-            let next_timer =
-                (last_runs.scan + self.scan_period()).min(last_runs.traffic + TRAFFIC_PERIOD);
+            let next_scan_at = last_runs.scan + self.scan_period();
+            let next_traffic_update_at = last_runs.traffic + TRAFFIC_PERIOD;
 
             tokio::select! {
                 biased; // termination first, and timers only after all events
@@ -358,20 +389,22 @@ impl Agent {
                     self.record_access_review(&request, result);
                 }
                 // The task logs its result; reaping it allows the next repair.
-                Some(_ended) = secret_writes.join_next() => {}
+                Some(_) = secret_writes.join_next() => {}
                 Some(batch) = changes.next() => {
                     for change in batch {
                         self.observe(change, node);
                     }
                 }
-                () = clock::until(next_review) => {}
-                () = tokio::time::sleep_until(next_timer) => {}
+                () = clock::until(next_review_at) => {}
+                () = tokio::time::sleep_until(next_scan_at.min(next_traffic_update_at)) => {}
             }
 
             let now = clock::now();
             // After a signal the watches run a little longer: only the deletion of the agent's
             // Kubernetes objects tells an uninstall from a restart.
-            if signaled_at.is_some_and(|at| self.observed.agent_objects.may_exit(now - at)) {
+            if let Some(signaled_at) = signaled_at
+                && self.observed.agent_objects.may_exit(now - signaled_at)
+            {
                 return Ok(());
             }
             self.run_due_work(&mut last_runs, now).await?;
@@ -415,7 +448,7 @@ impl Agent {
     }
 
     async fn uninstall(mut self) -> Result<(), AgentError> {
-        self.link.leave().await;
+        self.gateways.leave().await;
 
         let pins = self.pins.take();
         // Thaws all pods, and closes the links that are not pinned.
@@ -438,32 +471,15 @@ impl Agent {
 
     /// Records a watch event, and requests a reconciliation if it may affect the policy.
     fn observe(&mut self, change: NodeChange, node: &str) {
-        match &change {
-            // The pod's cgroup may appear soon, and must be found before its first connection.
-            NodeChange::Pod(pod) if *pod.node == *node => {
-                self.fast_scan_until = clock::now() + FAST_SCAN_TIMEOUT;
-            }
-            NodeChange::Gone(
-                kind @ (AgentWatch::DaemonSet | AgentWatch::ServiceAccount | AgentWatch::Namespace),
-                _,
-            ) => {
-                tracing::info!(
-                    ?kind,
-                    "an object of the agents was deleted; this may be an uninstall"
-                );
-            }
-            NodeChange::Failed(watch, error) => {
-                tracing::warn!(
-                    ?watch,
-                    %error,
-                    "a watch failed; keeping the last known policy, and will retry"
-                );
-            }
-            _ => {}
+        // A local pod's cgroup may appear soon, and must be found before its first connection.
+        if let NodeChange::Pod(pod) = &change
+            && *pod.node == *node
+        {
+            self.fast_scan_until = clock::now() + FAST_SCAN_TIMEOUT;
         }
+        log_change(&change);
 
-        let affects_policy = self.observed.apply(change);
-        if affects_policy {
+        if self.observed.apply(change) == PolicyImpact::Outdated {
             self.needs_reconcile = true;
         }
     }
@@ -500,7 +516,7 @@ impl Agent {
     }
 
     fn scan_period(&self) -> Duration {
-        if clock::now() < self.fast_scan_until && self.observed.awaited() > 0 {
+        if clock::now() < self.fast_scan_until && self.observed.pods_without_cgroup() > 0 {
             FAST_SCAN_PERIOD
         } else {
             SCAN_PERIOD
@@ -615,7 +631,7 @@ impl Agent {
 
     fn publish_node_facts(&self) {
         let facts = policy::node_facts(&self.observed, &self.settings);
-        self.link.publish(facts);
+        self.gateways.publish(facts);
     }
 
     /// Writes the maps, and stays behind if the kernel rejects a change.
@@ -686,7 +702,7 @@ impl Agent {
             .filter_map(|(pod, cgroup)| self.sample_connections(pod, cgroup))
             .collect();
 
-        self.link.publish_traffic(NodeTraffic {
+        self.gateways.publish_traffic(NodeTraffic {
             connections,
             closings,
         });
@@ -705,15 +721,13 @@ impl Agent {
     /// Writes the redirects to the kernel. Returns confirmations for the gateways, which wait until
     /// a function's traffic is redirected before they stop its pods.
     fn update_redirects(&mut self) -> Result<Vec<ConfirmedClosing>, KernelError> {
-        let gateways = self.link.working_gateways();
-        let plan = self.observed.plan_redirects(
-            |namespace, ip| {
-                gateways
-                    .get(&ip)
-                    .is_some_and(|authority| authority.contains(namespace))
-            },
-            clock::now(),
-        );
+        let namespaces_by_gateway = self.gateways.working_gateways();
+        let gateway_serves = |namespace: &str, gateway_ip| {
+            namespaces_by_gateway
+                .get(&gateway_ip)
+                .is_some_and(|namespaces| namespaces.contains(namespace))
+        };
+        let plan = self.observed.plan_redirects(gateway_serves, clock::now());
 
         // The keyring is present here: no redirect is written before a policy was planned.
         let keyring = self.observed.secret.keyring;
@@ -760,7 +774,7 @@ impl Agent {
 
         let current = self.kernel.denials()?;
         for denial in denials::between(&self.denials, &current, &self.enforced.workloads) {
-            self.link.report_denial(&denial);
+            self.gateways.report_denial(&denial);
         }
         self.denials = current;
         Ok(())
@@ -783,7 +797,7 @@ impl Agent {
     /// empty, so that they do not affect readiness.
     fn publish_status(&self) {
         let maps = &self.enforced.maps;
-        let guards = maps
+        let guarded_pods = maps
             .guards
             .values()
             .filter(|guard| !guard.flags.has(GuardFlags::OPEN))
@@ -791,19 +805,22 @@ impl Agent {
 
         *self.status.lock() = AgentStatus {
             pending: self.pending(),
+
+            cgroups: maps.cgroups.len(),
+            known_workloads: maps.known.len(),
+            guarded_pods,
+            contested_workloads: self.enforced.contested.len(),
+            key_generation: maps.keys.generation,
+            failed_updates: self.failed_updates,
+
+            installations: self.observed.authority.installations().len(),
+            evicted: self.observed.evicted,
+            pods_without_cgroup: self.observed.pods_without_cgroup(),
+
             counters: self.kernel.counters().unwrap_or_default(),
             forgers: self.kernel.forgers().unwrap_or_default(),
-            cgroups: maps.cgroups.len(),
-            known: maps.known.len(),
-            guards,
-            installations: self.observed.authority.installations().len(),
-            contested: self.enforced.contested.len(),
-            evicted: self.observed.evicted,
-            awaited: self.observed.awaited(),
-            refused: self.failed_updates,
-            redirects: self.kernel.redirects.destinations(),
-            redirected: self.kernel.redirects.connections(),
-            key_generation: maps.keys.generation,
+            redirected_addresses: self.kernel.redirects.destinations(),
+            redirected_connections: self.kernel.redirects.connections(),
         };
     }
 }

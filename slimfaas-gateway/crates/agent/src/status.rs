@@ -13,16 +13,15 @@ pub(crate) struct AgentStatus {
     pub(crate) counters: KernelCounters,
     pub(crate) forgers: Vec<Forger>,
     pub(crate) cgroups: usize,
-    pub(crate) known: usize,
-    pub(crate) guards: usize,
+    pub(crate) known_workloads: usize,
+    pub(crate) guarded_pods: usize,
     pub(crate) installations: usize,
-    pub(crate) contested: usize,
+    pub(crate) contested_workloads: usize,
     pub(crate) evicted: u64,
-    /// Pods without a known cgroup.
-    pub(crate) awaited: usize,
-    pub(crate) refused: u64,
-    pub(crate) redirects: usize,
-    pub(crate) redirected: u64,
+    pub(crate) pods_without_cgroup: usize,
+    pub(crate) failed_updates: u64,
+    pub(crate) redirected_addresses: usize,
+    pub(crate) redirected_connections: u64,
     pub(crate) key_generation: u32,
 }
 
@@ -121,34 +120,39 @@ fn register_totals(registry: &Registry, status: &AgentStatus) -> prometheus::Res
         registry,
         "redirected_total",
         "Connections that the kernel sent to a gateway.",
-        status.redirected,
+        status.redirected_connections,
     )?;
     counter(
         registry,
         "refusals_total",
         "Updates that the kernel rejected.",
-        status.refused,
+        status.failed_updates,
     )
 }
 
+/// Registers the gauges of `status`, each given by its name, help text and value.
 fn register_gauges(registry: &Registry, status: &AgentStatus) -> prometheus::Result<()> {
     let gauges = [
         ("cgroups", "Cgroups with an identity.", status.cgroups),
         (
             "pods_awaited",
             "Pods without a known cgroup.",
-            status.awaited,
+            status.pods_without_cgroup,
         ),
         (
             "known_workloads",
             "Workloads that the kernel knows.",
-            status.known,
+            status.known_workloads,
         ),
-        ("guarded_pods", "Guarded pods of this node.", status.guards),
+        (
+            "guarded_pods",
+            "Guarded pods of this node.",
+            status.guarded_pods,
+        ),
         (
             "redirects",
             "Addresses of Services and pods that lead to a gateway.",
-            status.redirects,
+            status.redirected_addresses,
         ),
         (
             "installations",
@@ -158,7 +162,7 @@ fn register_gauges(registry: &Registry, status: &AgentStatus) -> prometheus::Res
         (
             "contested_workloads",
             "Workloads without an identity because of a collision.",
-            status.contested,
+            status.contested_workloads,
         ),
         (
             "key_generation",
@@ -202,7 +206,7 @@ mod tests {
     #[test]
     fn metrics_have_names_and_labels() {
         let mut status = AgentStatus {
-            guards: 3,
+            guarded_pods: 3,
             ..AgentStatus::default()
         };
         status

@@ -101,7 +101,7 @@ impl ClientSettings {
     }
 
     /// Records a successful operation, so that the next error is logged immediately.
-    pub(crate) fn recovered(&self) {
+    pub(crate) fn record_recovery(&self) {
         let mut errors = self.error_log.errors.lock();
         if !errors.is_empty() {
             errors.clear();

@@ -55,14 +55,15 @@ pub(crate) async fn run(
             // Resumes paused partitions that have room for records again.
             _ = resume_timer.tick() => assignment.resume()?,
             received = consumer.recv() => {
-                // Errors are reported by the client's context.
-                let Ok(message) = received else { continue };
-                settings.recovered();
+                // The client's context has already logged any error.
+                if let Ok(message) = received {
+                    settings.record_recovery();
 
-                let request = RecordRequest::new(&message, &settings.binding);
-                // Frees librdkafka's buffer before the wait for permits.
-                drop(message);
-                assignment.accept(request).await?;
+                    let request = RecordRequest::new(&message, &settings.binding);
+                    // Frees librdkafka's buffer before the wait for permits.
+                    drop(message);
+                    assignment.accept(request).await?;
+                }
             }
         }
     }

@@ -231,10 +231,10 @@ impl GatewayClient {
     /// Delivers a record as an asynchronous call or an event, and retries for as long as the
     /// gateway accepts no records.
     async fn enqueue_or_publish(&self, record: &RecordRequest) -> RecordOutcome {
-        // Kept during backoff: the holder of `retry_lock` must not wait for a blocked record's
-        // permit.
+        // The permit is held across retries. Otherwise the holder of `retry_lock` could wait for a
+        // permit, while all permits belong to records that wait for the lock.
         let _permit = self.acquire_permit().await;
-        let mut retry_lock = None;
+        let mut retry_guard = None;
         let mut backoffs = 0;
 
         loop {
@@ -252,9 +252,10 @@ impl GatewayClient {
 
             // A queue that refuses this record refuses all others too, so only the holder of the
             // lock retries. Events take no lock, since subscribers may respond differently to each.
-            if leads_to_queue(&self.route) && retry_lock.is_none() {
+            let needs_retry_lock = is_queue_route(&self.route) && retry_guard.is_none();
+            if needs_retry_lock {
                 // No backoff here: the previous holder of the lock may have succeeded.
-                retry_lock = Some(self.retry_lock.lock().await);
+                retry_guard = Some(self.retry_lock.lock().await);
             } else {
                 sleep(backoff(backoffs)).await;
                 backoffs += 1;
@@ -394,7 +395,7 @@ impl GatewayClient {
 
     /// Sends a record, with its idempotency key if the route leads to the queue.
     async fn send(&self, route: &str, kind: RouteKind, record: &RecordRequest) -> GatewayResult {
-        if leads_to_queue(route) {
+        if is_queue_route(route) {
             let mut headers = record.headers.clone();
             headers.insert("idempotency-key", record.key.clone());
             headers.insert("slimfaas-idempotency-ttl", KEY_RETENTION_SECS.into());
@@ -417,7 +418,7 @@ impl GatewayClient {
         headers: HeaderMap,
         body: &Bytes,
     ) -> GatewayResult {
-        let limit = if leads_to_queue(route) {
+        let limit = if is_queue_route(route) {
             self.http_timeout
         } else {
             CALL_TIMEOUT
@@ -487,6 +488,6 @@ impl GatewayClient {
 }
 
 /// Returns whether the gateway responds on this route as soon as it has queued the request.
-fn leads_to_queue(route: &str) -> bool {
+fn is_queue_route(route: &str) -> bool {
     route.starts_with("/async-function/")
 }

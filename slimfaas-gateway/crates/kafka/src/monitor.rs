@@ -9,8 +9,8 @@ use rdkafka::error::KafkaError;
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain::Watch;
-use tokio::task::JoinHandle;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::task::JoinError;
+use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use crate::client::{ClientSettings, ConnectorContext};
 use crate::gateway::GatewayClient;
@@ -35,14 +35,10 @@ pub(crate) async fn run(
     let mut monitor = LagMonitor::connect(settings, gateway)?;
 
     loop {
-        tokio::select! {
-            () = stop.signaled() => return Ok(()),
-            _ = checks.tick() => {}
-        }
         // A measurement blocks while the brokers are unreachable, which must not delay the drain.
         let measurement = tokio::select! {
             () = stop.signaled() => return Ok(()),
-            measurement = monitor.spawn_measurement() => measurement.map_err(io::Error::other)?,
+            joined = monitor.next_measurement(&mut checks) => joined.map_err(io::Error::other)?,
         };
 
         match measurement {
@@ -74,10 +70,16 @@ impl LagMonitor {
         })
     }
 
-    fn spawn_measurement(&self) -> JoinHandle<Result<Lag, KafkaError>> {
+    /// Waits for the next check, and measures the lag on a blocking thread.
+    async fn next_measurement(
+        &self,
+        checks: &mut Interval,
+    ) -> Result<Result<Lag, KafkaError>, JoinError> {
+        checks.tick().await;
+
         let consumer = Arc::clone(&self.consumer);
         let settings = self.settings.clone();
-        tokio::task::spawn_blocking(move || measure(&consumer, &settings))
+        tokio::task::spawn_blocking(move || measure(&consumer, &settings)).await
     }
 
     fn record(&mut self, lag: &Lag) {
@@ -107,8 +109,8 @@ impl LagMonitor {
         let DeliveryMode::Wake(rule) = &binding.delivery else {
             return;
         };
-        // This binding has no consumer that would notice the end of an outage.
-        self.settings.recovered();
+        // The measurement has reached the brokers. In the other modes, the consumer records that.
+        self.settings.record_recovery();
 
         let now = Tick::of(clock::now());
         let Some(reason) = self.wake_state.check(rule, lag.pending, lag.committed, now) else {
@@ -130,7 +132,7 @@ impl LagMonitor {
                     "failed to wake the function; will retry"
                 );
                 // Cancels the cooldown, so that the next check tries again.
-                self.wake_state.forget_wake();
+                self.wake_state.cancel_cooldown();
             }
         }
     }

@@ -63,7 +63,7 @@ impl WakeState {
     }
 
     /// Clears the cooldown after a failed wake, so that the next check retries.
-    pub(crate) fn forget_wake(&mut self) {
+    pub(crate) fn cancel_cooldown(&mut self) {
         self.woken_at = None;
     }
 }

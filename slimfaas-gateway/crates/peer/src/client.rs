@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use slimfaas_model::backoff::Backoff;
-use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::clock::Instant;
 use tokio::sync::mpsc;
 
 use crate::limits::{BACKOFF_MAX, BACKOFF_MIN, CONNECTIONS_MAX, bulk_bytes};
@@ -100,15 +100,14 @@ impl PeerClient {
         }
 
         let mut next_backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-        if let Some(link) = links.get(&(address, class)) {
-            match &*link.state.borrow() {
-                LinkState::Retired => {}
-                LinkState::Failed { until, backoff, .. } if *until <= clock::now() => {
-                    // The new link inherits the backoff, so that delays grow with each failure.
-                    next_backoff = backoff.clone();
-                }
-                // This includes a link that is backing off, whose calls fail immediately.
-                _ => return Ok(Arc::clone(link)),
+        if let Some(existing) = links.get(&(address, class)) {
+            let state = existing.state.borrow();
+            if !state.needs_replacement() {
+                return Ok(Arc::clone(existing));
+            }
+            // The new link inherits the backoff, so that delays grow with each failure.
+            if let LinkState::Failed { backoff, .. } = &*state {
+                next_backoff = backoff.clone();
             }
         }
 
@@ -122,7 +121,7 @@ impl PeerClient {
         self.0
             .new_links
             .send(Arc::clone(&link))
-            .map_err(|_ended| NotDone::Closing)?;
+            .map_err(|_closed| NotDone::Closing)?;
         links.insert((address, class), Arc::clone(&link));
         Ok(link)
     }

@@ -5,8 +5,9 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures::StreamExt as _;
+use futures::future::Either;
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt as _, StreamExt as _};
 use h2::client::Builder;
 use slimfaas_model::address::Address;
 use slimfaas_platform::metrics::InProgress;
@@ -128,16 +129,17 @@ impl Dialer {
 
         let pings = connection.ping_pong().expect("taken once");
         let retirement = self.retire_when_stale(link, &negotiated.key);
-        // This task wakes for every call, and `FuturesUnordered` avoids polling the timers each
-        // time. Only the keep-alive can resolve: a retired connection runs until its calls end.
-        let mut timers = FuturesUnordered::from_iter([
-            wire::keep_alive(pings).left_future(),
-            retirement.right_future(),
+        // This task wakes for every call; `FuturesUnordered` polls the two watchers only when they
+        // were woken themselves. `retirement` never resolves, so any output is a keep-alive error.
+        let mut watchers = FuturesUnordered::from_iter([
+            Either::Left(wire::keep_alive(pings)),
+            Either::Right(retirement),
         ]);
+
         tokio::select! {
             biased; // a reply that has arrived counts, whatever happens to the connection
             result = connection => Ok(result?),
-            Some(error) = timers.next() => Err(error),
+            Some(keep_alive_error) = watchers.next() => Err(keep_alive_error),
         }
     }
 

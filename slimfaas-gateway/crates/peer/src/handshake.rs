@@ -25,8 +25,8 @@ pub(crate) const NAME_BYTES_MAX: usize = 253;
 
 const VERSIONS_BYTES: usize = 4;
 const WELCOME_BYTES: usize = 2 + VERSIONS_BYTES;
-const FIRST_BYTES_MAX: usize = HANDSHAKE_OVERHEAD + VERSIONS_BYTES + NAME_BYTES_MAX;
-const SECOND_BYTES: usize = HANDSHAKE_OVERHEAD + WELCOME_BYTES;
+const SEALED_HELLO_BYTES_MAX: usize = HANDSHAKE_OVERHEAD + VERSIONS_BYTES + NAME_BYTES_MAX;
+const SEALED_WELCOME_BYTES: usize = HANDSHAKE_OVERHEAD + WELCOME_BYTES;
 
 const NO_COMMON_VERSION: u16 = 0;
 
@@ -115,13 +115,7 @@ pub(crate) async fn initiate(
     let (mut handshake, sealed_hello) = Handshake::initiate(key.bytes(), &hello);
     send(stream, &sealed_hello).await?;
 
-    let sealed_welcome = match receive(stream, SECOND_BYTES).await {
-        // A peer that cannot decrypt the first message closes the connection without a reply.
-        Err(HandshakeError::Io(error)) if is_close(&error) => {
-            return Err(HandshakeError::KeyRejected);
-        }
-        result => result?,
-    };
+    let sealed_welcome = receive_welcome(stream).await?;
     let welcome = handshake
         .read(&sealed_welcome)
         .map_err(|_forged| HandshakeError::NotAuthentic)?;
@@ -139,6 +133,15 @@ pub(crate) async fn initiate(
     })
 }
 
+/// Receives the responder's message, still encrypted.
+async fn receive_welcome(stream: &mut TcpStream) -> Result<Vec<u8>, HandshakeError> {
+    match receive(stream, SEALED_WELCOME_BYTES).await {
+        // A peer that cannot decrypt the hello closes the connection without a reply.
+        Err(HandshakeError::Io(error)) if is_close(&error) => Err(HandshakeError::KeyRejected),
+        result => result,
+    }
+}
+
 /// Performs the responder's side of the handshake. The initiator is authenticated only by its first
 /// record.
 pub(crate) async fn respond(
@@ -146,7 +149,7 @@ pub(crate) async fn respond(
     keys: &Keys,
     ours: Versions,
 ) -> Result<Negotiated, HandshakeError> {
-    let sealed_hello = receive(stream, FIRST_BYTES_MAX).await?;
+    let sealed_hello = receive(stream, SEALED_HELLO_BYTES_MAX).await?;
     // During a key rotation, the initiator may use any of the accepted keys.
     let decrypted = keys.all().iter().find_map(|key| {
         let (handshake, hello) = Handshake::respond(key.bytes(), &sealed_hello).ok()?;

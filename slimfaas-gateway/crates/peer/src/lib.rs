@@ -180,10 +180,11 @@ impl PeerNetwork {
 
         let incoming = server.run(listener, drain.clone());
         let outgoing = run_links(dialer, &self.client, self.links, membership, drain);
+        let reload_keys = self.source.follow(self.keys);
         tokio::select! {
             biased; // keys are reloaded until the last connection has ended
-            _ended = join(incoming, outgoing) => {}
-            () = self.source.follow(self.keys) => {}
+            ((), ()) = join(incoming, outgoing) => {}
+            () = reload_keys => {}
         }
         Ok(())
     }
@@ -207,7 +208,7 @@ async fn run_links(
     mut drain: drain::Watch,
 ) {
     let mut link_tasks = JoinSet::new();
-    let mut members = BTreeSet::new();
+    let mut known_members = BTreeSet::new();
     // Makes the loop read the initial members.
     membership.mark_changed();
 
@@ -219,11 +220,11 @@ async fn run_links(
                 workers::unless_panicked(task_result);
             }
             Ok(()) = membership.changed() => {
-                let current = addresses(&membership.borrow_and_update());
-                for former_member in members.difference(&current) {
+                let new_members = addresses(&membership.borrow_and_update());
+                for former_member in known_members.difference(&new_members) {
                     client.leave(*former_member);
                 }
-                members = current;
+                known_members = new_members;
             }
             Some(link) = new_links.recv() => {
                 link_tasks.spawn(dialer.clone().run(link));
@@ -233,9 +234,15 @@ async fn run_links(
 
     // Retires every link; each ends once its running calls have been answered.
     client.close();
+    join_until_deadline(&mut link_tasks, &mut drain).await;
+}
+
+/// Waits until all `tasks` have ended, or the drain's deadline has passed.
+async fn join_until_deadline(tasks: &mut JoinSet<()>, drain: &mut drain::Watch) {
+    let all_joined = async { while tasks.join_next().await.is_some() {} };
     tokio::select! {
         biased; // prefer an orderly end
-        () = async { while link_tasks.join_next().await.is_some() {} } => {}
+        () = all_joined => {}
         () = drain.forced() => {}
     }
 }

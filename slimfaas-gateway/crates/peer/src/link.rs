@@ -42,6 +42,18 @@ pub(crate) enum LinkState {
     Retired,
 }
 
+impl LinkState {
+    /// Returns whether the next call needs a new link. A link that is backing off is kept, so that
+    /// its calls fail immediately.
+    pub(crate) fn needs_replacement(&self) -> bool {
+        match self {
+            Self::Connecting | Self::Open(_) => false,
+            Self::Failed { until, .. } => *until <= clock::now(),
+            Self::Retired => true,
+        }
+    }
+}
+
 /// The failure of a call on one link.
 pub(crate) enum LinkError {
     /// The link is retired, and no service has seen the request: retry on a new link.

@@ -75,12 +75,12 @@ impl PeerServer {
 
         loop {
             tokio::select! {
-                biased; // the drain first, then what frees a connection
+                biased; // the drain first, then reaping, which makes room under the limit
                 () = drain.signaled() => break,
                 Some(_) = connections.join_next() => {}
                 Some(handshake_result) = handshakes.tasks.join_next() => {
-                    // Failed handshakes are already recorded. A peer beyond the limit is
-                    // disconnected, and dials again.
+                    // `Ok(None)` is a failed handshake, which its task has recorded. A peer beyond
+                    // the limit is disconnected, and dials again.
                     if let Ok(Some(peer)) = handshake_result
                         && connections.len() < CONNECTIONS_MAX
                     {
@@ -181,14 +181,15 @@ impl PeerServer {
         loop {
             tokio::select! {
                 biased; // requests that have arrived are handled even if the connection ends
-                accepted = connection.accept() => {
-                    let Some((request, respond)) = accepted.transpose()? else {
-                        return Ok(());
-                    };
-                    // Reaps finished calls, so that the set stays bounded.
-                    while calls.try_join_next().is_some() {}
-                    calls.spawn(Arc::clone(&incoming).serve(request, respond));
-                }
+                accepted = connection.accept() => match accepted {
+                    Some(Ok((request, respond))) => {
+                        // Reaps finished calls, so that the set stays bounded.
+                        while calls.try_join_next().is_some() {}
+                        calls.spawn(Arc::clone(&incoming).serve(request, respond));
+                    }
+                    Some(Err(error)) => return Err(error.into()),
+                    None => return Ok(()),
+                },
                 Some(event) = close_events.next() => match event {
                     // The loop keeps driving the connection until `accept` returns `None`.
                     ConnectionEnd::Graceful => connection.graceful_shutdown(),

@@ -53,6 +53,8 @@ impl Telemetry {
         backlog_bytes: usize,
         function_exists: impl Fn(&FunctionId) -> bool + Send + Sync + 'static,
     ) -> Result<Self, TargetError> {
+        // Each exported signal adds its statistics to `exports`, and its shutdown hook to
+        // `flushes`.
         let mut exports = Vec::new();
         let mut flushes: Vec<Flush> = Vec::new();
 
@@ -66,15 +68,17 @@ impl Telemetry {
             Metrics::new(memory_limit, function_exists)
         };
 
-        let mut tracer = None;
-        if let Some(target) = &config.otlp.traces {
+        let tracer = if let Some(target) = &config.otlp.traces {
             // Spans get half of the backlog; logs take their share in `log::start_exported`.
-            let spans = Arc::new(SpanQueue::start(config, target, backlog_bytes / 2)?);
-            let queue = Arc::clone(&spans);
-            tracer = Some(Tracer::new(&config.otlp, move |span| queue.push(span)));
-            exports.push(Arc::clone(&spans.export));
-            flushes.push(Box::new(move || spans.shutdown()));
-        }
+            let queue = Arc::new(SpanQueue::start(config, target, backlog_bytes / 2)?);
+            let tracer_queue = Arc::clone(&queue);
+            let tracer = Tracer::new(&config.otlp, move |span| tracer_queue.push(span));
+            exports.push(Arc::clone(&queue.export));
+            flushes.push(Box::new(move || queue.shutdown()));
+            Some(tracer)
+        } else {
+            None
+        };
 
         if let Some(logs) = log::EXPORTED.get() {
             exports.push(Arc::clone(&logs.export));

@@ -147,36 +147,35 @@ impl Tracer {
         }
     }
 
-    /// Begins the trace of a request, unless its path is excluded. `parent` is the value of
-    /// `traceparent`, and `is_inside` tells whether the caller is a known workload.
+    /// Begins the trace of a request. Returns `None` if its path is excluded from tracing.
     pub fn begin(
         &self,
-        parent: Option<&HeaderValue>,
+        traceparent: Option<&HeaderValue>,
         path: &str,
         started: Instant,
-        is_inside: impl FnOnce() -> bool,
+        is_known_workload: impl FnOnce() -> bool,
     ) -> Option<Box<RequestTrace>> {
         if self.is_excluded(path) {
             return None;
         }
 
-        let caller = parent.and_then(|header| TraceContext::parse(header.as_bytes()));
-        let trace = caller.map_or_else(new_trace, |caller| caller.trace);
-        let sampling = match caller {
+        let parent = traceparent.and_then(|header| TraceContext::parse(header.as_bytes()));
+        let trace_id = parent.map_or_else(new_trace, |parent| parent.trace);
+        let sampling = match parent {
             None => CallerSampling::Absent,
-            Some(caller) if !caller.is_sampled => CallerSampling::Unsampled,
-            Some(_) if is_inside() => CallerSampling::SampledInside,
+            Some(parent) if !parent.is_sampled => CallerSampling::Unsampled,
+            Some(_) if is_known_workload() => CallerSampling::SampledInside,
             Some(_) => CallerSampling::SampledOutside,
         };
         let context = TraceContext {
-            trace,
+            trace: trace_id,
             span: new_span(),
-            is_sampled: self.sampler.decide(trace, sampling, Tick::of(started)),
+            is_sampled: self.sampler.decide(trace_id, sampling, Tick::of(started)),
         };
 
         Some(Box::new(RequestTrace {
             context,
-            parent: caller.map(|caller| caller.span),
+            parent: parent.map(|parent| parent.span),
             started,
             cold_start: None,
             ready: started,
@@ -307,6 +306,7 @@ impl Tracer {
         let trace = DeliveryTrace {
             context,
             parent: sender,
+            // Unused: the span's times are passed explicitly below.
             started: clock::now(),
             message,
             replica: None,

@@ -117,10 +117,19 @@ pub(crate) struct ActivitySample {
 pub(crate) enum FreezeStep {
     /// Sample again after this time.
     Wait(Duration),
-    /// Freeze the pod, and call [`FreezePlan::frozen`] or [`FreezePlan::aborted`].
+    /// Freeze the pod, and call [`FreezePlan::record_frozen`] or [`FreezePlan::record_abort`].
     Freeze,
     Thaw,
     PageOut,
+}
+
+/// The reason why a [`FreezeStep::Freeze`] did not leave the pod frozen.
+#[derive(Clone, Copy)]
+pub(crate) enum FreezeAbort {
+    /// A packet arrived, or a scrape is being answered. The next sample accounts for it.
+    Activity,
+    /// A condition that makes the pod unfit if it lasts.
+    Blocked(FreezeBlocker),
 }
 
 impl FreezePlan {
@@ -181,34 +190,36 @@ impl FreezePlan {
         step
     }
 
-    /// Freezes the pod after a full period without traffic or CPU usage. `quiet` is the sample that
-    /// began the current period, and `since` is when the first period began.
+    /// Freezes the pod after a full period without traffic or CPU usage. `baseline` is the sample
+    /// that began the current period.
     fn step_quieting(
         &mut self,
-        quiet: ActivitySample,
-        since: Instant,
+        baseline: ActivitySample,
+        first_period_start: Instant,
         sample: ActivitySample,
         times: FreezeTimes,
     ) -> FreezeStep {
         let now = sample.at;
-        let new_period = FreezePhase::Quieting {
+        // The first start is kept, so that `postpone` can give up on a pod that is never quiet.
+        let restarted_period = FreezePhase::Quieting {
             quiet: sample,
-            since,
+            since: first_period_start,
         };
-        if is_used(quiet.arrivals, sample.arrivals) {
-            self.phase = new_period;
+
+        if has_new_traffic(baseline.arrivals, sample.arrivals) {
+            self.phase = restarted_period;
             return FreezeStep::Wait(self.postpone(now, times, FreezeBlocker::Traffic));
         }
 
-        let quiet_for = now - quiet.at;
+        let quiet_for = now - baseline.at;
         if quiet_for < times.quiet {
             return FreezeStep::Wait(SAMPLE_INTERVAL.min(times.quiet - quiet_for));
         }
 
         // CPU usage is averaged over the whole period, so a brief spike does not restart it.
-        let cpu_time = sample.cpu_time.saturating_sub(quiet.cpu_time);
+        let cpu_time = sample.cpu_time.saturating_sub(baseline.cpu_time);
         if cpu_time > quiet_for / IDLE_CPU_DIVISOR {
-            self.phase = new_period;
+            self.phase = restarted_period;
             return FreezeStep::Wait(self.postpone(now, times, FreezeBlocker::CpuUsage));
         }
 
@@ -219,24 +230,23 @@ impl FreezePlan {
         FreezeStep::Freeze
     }
 
-    /// Thaws a frozen pod on any activity, and otherwise pages it out when that is due. `arrivals`
-    /// are the pod's packet counts at the time of the freeze.
+    /// Thaws a frozen pod on any activity, and otherwise pages it out when that is due.
     fn step_frozen(
         &mut self,
-        arrivals: Arrivals,
+        arrivals_at_freeze: Arrivals,
         memory: PodMemory,
         sample: ActivitySample,
         times: FreezeTimes,
     ) -> FreezeStep {
         let now = sample.at;
-        if is_used(arrivals, sample.arrivals) {
+        if has_new_traffic(arrivals_at_freeze, sample.arrivals) {
             self.begin_quiet_period(sample);
             return FreezeStep::Thaw;
         }
 
         // After a visit (a probe, a scrape or an exec command) the pod is frozen again without a
         // new quiet period.
-        if is_visited(arrivals, sample) {
+        if has_new_visit(arrivals_at_freeze, sample) {
             self.phase = FreezePhase::Visited(Visit {
                 arrivals: sample.arrivals,
                 began: now,
@@ -251,7 +261,7 @@ impl FreezePlan {
                 // Schedules a retry in case the page-out fails.
                 let retry_at = now + times.page_out.max(PAGE_OUT_RETRY_DELAY);
                 self.phase = FreezePhase::Frozen {
-                    arrivals,
+                    arrivals: arrivals_at_freeze,
                     memory: PodMemory::Resident { until: retry_at },
                 };
                 FreezeStep::PageOut
@@ -270,12 +280,12 @@ impl FreezePlan {
     ) -> FreezeStep {
         let now = sample.at;
         let is_too_long = now - visit.began > VISIT_MAX;
-        if is_too_long || is_used(visit.arrivals, sample.arrivals) {
+        if is_too_long || has_new_traffic(visit.arrivals, sample.arrivals) {
             self.begin_quiet_period(sample);
             return FreezeStep::Wait(times.sample_interval());
         }
 
-        if is_visited(visit.arrivals, sample) {
+        if has_new_visit(visit.arrivals, sample) {
             visit.arrivals = sample.arrivals;
             visit.last_activity = now;
             self.phase = FreezePhase::Visited(visit);
@@ -297,7 +307,7 @@ impl FreezePlan {
     }
 
     /// Records that the pod is frozen, and that nothing has arrived since `arrivals` were read.
-    pub(crate) fn frozen(&mut self, now: Instant, arrivals: Arrivals, times: FreezeTimes) {
+    pub(crate) fn record_frozen(&mut self, now: Instant, arrivals: Arrivals, times: FreezeTimes) {
         let memory = match self.phase {
             FreezePhase::Visited(visit) => visit.memory,
             _ => PodMemory::Resident {
@@ -316,18 +326,18 @@ impl FreezePlan {
         }
     }
 
-    /// Records that a freeze was aborted, by an arrival or for a transient `reason`. Returns the
-    /// delay until the next sample.
-    pub(crate) fn aborted(
+    /// Records that a freeze was aborted. Returns the delay until the next sample.
+    pub(crate) fn record_abort(
         &mut self,
         sample: ActivitySample,
         times: FreezeTimes,
-        reason: Option<FreezeBlocker>,
+        reason: FreezeAbort,
     ) -> Duration {
         match (&mut self.phase, reason) {
-            (FreezePhase::Quieting { .. }, Some(reason)) => self.postpone(sample.at, times, reason),
-            // The next sample accounts for the arrival.
-            (FreezePhase::Quieting { .. }, None) => Duration::ZERO,
+            (FreezePhase::Quieting { .. }, FreezeAbort::Blocked(blocker)) => {
+                self.postpone(sample.at, times, blocker)
+            }
+            (FreezePhase::Quieting { .. }, FreezeAbort::Activity) => Duration::ZERO,
             (FreezePhase::Visited(visit), _) => {
                 visit.last_activity = sample.at;
                 VISIT_LINGER
@@ -359,12 +369,12 @@ impl FreezePlan {
 }
 
 /// Returns whether traffic other than visits has arrived.
-fn is_used(before: Arrivals, now: Arrivals) -> bool {
+fn has_new_traffic(before: Arrivals, now: Arrivals) -> bool {
     before.calls != now.calls || before.data != now.data
 }
 
 /// Returns whether a visit has arrived, or an exec command is running.
-fn is_visited(before: Arrivals, sample: ActivitySample) -> bool {
+fn has_new_visit(before: Arrivals, sample: ActivitySample) -> bool {
     before.visits != sample.arrivals.visits || sample.has_command
 }
 

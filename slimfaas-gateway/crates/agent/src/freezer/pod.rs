@@ -16,7 +16,9 @@ use tokio::task::JoinHandle;
 
 use super::clients::{ClientPresence, Clients};
 use super::containers::{self, Containers};
-use super::plan::{ActivitySample, FreezeBlocker, FreezePlan, FreezeStep, FreezeTimes};
+use super::plan::{
+    ActivitySample, FreezeAbort, FreezeBlocker, FreezePlan, FreezeStep, FreezeTimes,
+};
 use crate::connections;
 use crate::kernel::{ArrivalCounters, KernelError};
 use crate::observed::PodCgroup;
@@ -240,7 +242,7 @@ impl ManagedPod {
         &mut self,
         containers: &Containers,
         counters: &mut ArrivalCounters,
-        before: ActivitySample,
+        idle_sample: ActivitySample,
         settings: &FreezerSettings,
     ) -> Result<Duration, FreezeError> {
         // Any process will do, since all share the pod's network namespace.
@@ -250,24 +252,37 @@ impl ManagedPod {
         let counts = counters.connections.read(self.candidate.cgroup.id)?;
 
         match self.check_clients(&settings.proc, process, counts)? {
-            ClientPresence::Pending => return Ok(COUNT_POLL_INTERVAL),
+            ClientPresence::Pending => Ok(COUNT_POLL_INTERVAL),
             ClientPresence::Connected => {
-                let blocker = Some(FreezeBlocker::OpenConnections);
-                return Ok(self.plan.aborted(before, settings.times, blocker));
+                let reason = FreezeAbort::Blocked(FreezeBlocker::OpenConnections);
+                Ok(self.plan.record_abort(idle_sample, settings.times, reason))
             }
-            ClientPresence::Absent => {}
-        }
-
-        // Collectors never disconnect, so only CPU usage shows that a scrape is being answered.
-        if connections::open(counts.scrapes) > 0 {
-            let previous_cpu_time = self.cpu_time;
-            self.cpu_time = containers.cpu_time()?;
-            if self.cpu_time > previous_cpu_time + SCRAPE_CPU_TIME {
-                return Ok(self.plan.aborted(before, settings.times, None));
+            ClientPresence::Absent => {
+                if self.detect_running_scrape(containers, counts)? {
+                    let reason = FreezeAbort::Activity;
+                    Ok(self.plan.record_abort(idle_sample, settings.times, reason))
+                } else {
+                    self.freeze(containers, counters, idle_sample, settings)
+                }
             }
         }
+    }
 
-        self.freeze(containers, counters, before, settings)
+    /// Returns whether the pod may be answering a scrape. Collectors never disconnect, so only the
+    /// CPU usage since the previous call shows that.
+    fn detect_running_scrape(
+        &mut self,
+        containers: &Containers,
+        counts: Connections,
+    ) -> Result<bool, FreezeError> {
+        let has_collector = connections::open(counts.scrapes) > 0;
+        if !has_collector {
+            return Ok(false);
+        }
+
+        let previous_cpu_time = self.cpu_time;
+        self.cpu_time = containers.cpu_time()?;
+        Ok(self.cpu_time > previous_cpu_time + SCRAPE_CPU_TIME)
     }
 
     fn check_clients(
@@ -282,36 +297,46 @@ impl ManagedPod {
         })
     }
 
-    /// Freezes the pod, and thaws it again if a packet has arrived since `before`. Returns the
-    /// delay until the next sample.
+    /// Freezes the pod, and thaws it again if a process does not stop or a packet has arrived since
+    /// `idle_sample`. Returns the delay until the next sample.
     fn freeze(
         &mut self,
         containers: &Containers,
         counters: &mut ArrivalCounters,
-        before: ActivitySample,
+        idle_sample: ActivitySample,
         settings: &FreezerSettings,
     ) -> Result<Duration, FreezeError> {
         // In this order, every packet either shows in the counters or causes a thaw report.
         counters.report_next(self.candidate.cgroup.id)?;
-        let has_stopped = containers.freeze()?;
+        let all_processes_stopped = containers.freeze()?;
         let arrivals = counters.read(self.candidate.cgroup.id)?;
-        if has_stopped && arrivals == before.arrivals {
-            self.plan.frozen(clock::now(), arrivals, settings.times);
-            return Ok(Duration::ZERO);
+
+        if !all_processes_stopped {
+            let reason = FreezeAbort::Blocked(FreezeBlocker::UnstoppableProcess);
+            self.undo_freeze(containers, counters, settings, reason)?;
+            // Longer than the plan's delay, since each attempt stalls the pod's other processes.
+            return Ok(RETRY_DELAY);
+        }
+        if arrivals != idle_sample.arrivals {
+            return self.undo_freeze(containers, counters, settings, FreezeAbort::Activity);
         }
 
+        self.plan
+            .record_frozen(clock::now(), arrivals, settings.times);
+        Ok(Duration::ZERO)
+    }
+
+    /// Thaws the pod after an unsuccessful freeze. Returns the delay until the next sample.
+    fn undo_freeze(
+        &mut self,
+        containers: &Containers,
+        counters: &ArrivalCounters,
+        settings: &FreezerSettings,
+        reason: FreezeAbort,
+    ) -> Result<Duration, FreezeError> {
         containers.thaw()?;
         let sample = self.sample(containers, counters, &settings.proc)?;
-        if has_stopped {
-            // A packet raced with the freeze, which is no lasting reason against freezing.
-            return Ok(self.plan.aborted(sample, settings.times, None));
-        }
-
-        // A process did not stop in time. Each attempt stalls the pod's other processes, so the
-        // plan's delay is replaced by a longer one.
-        let blocker = Some(FreezeBlocker::UnstoppableProcess);
-        self.plan.aborted(sample, settings.times, blocker);
-        Ok(RETRY_DELAY)
+        Ok(self.plan.record_abort(sample, settings.times, reason))
     }
 
     /// Reads the pod's packet counts and CPU time, and whether an exec command runs in it.
@@ -328,19 +353,7 @@ impl ManagedPod {
         } else {
             containers.cpu_time()?
         };
-
-        let processes = containers.processes();
-        if processes.len() > PROCESSES_MAX {
-            return Err(FreezeError::TooManyProcesses);
-        }
-
-        // Looking for exec commands reads a file per process, so it is skipped while the processes
-        // are those of the last sample without a command.
-        let has_command =
-            processes != self.regular_processes && containers.has_command(proc, &processes);
-        if !has_command {
-            self.regular_processes = processes;
-        }
+        let has_command = self.detect_exec_command(containers, proc)?;
 
         Ok(ActivitySample {
             at: clock::now(),
@@ -348,6 +361,29 @@ impl ManagedPod {
             cpu_time,
             has_command,
         })
+    }
+
+    /// Returns whether an exec command runs in the pod.
+    fn detect_exec_command(
+        &mut self,
+        containers: &Containers,
+        proc: &Path,
+    ) -> Result<bool, FreezeError> {
+        let processes = containers.processes();
+        if processes.len() > PROCESSES_MAX {
+            return Err(FreezeError::TooManyProcesses);
+        }
+
+        // The search reads a file per process, so its last negative result is cached.
+        if processes == self.regular_processes {
+            return Ok(false);
+        }
+
+        let has_command = containers.has_command(proc, &processes);
+        if !has_command {
+            self.regular_processes = processes;
+        }
+        Ok(has_command)
     }
 
     /// Thaws the pod and resets its plan.

@@ -30,17 +30,20 @@ pub fn kernel_caller(socket: &impl AsFd) -> io::Result<Option<CallerReply>> {
             &raw mut len,
         )
     };
-    if result == 0 {
-        // Another length means an incompatible agent.
-        return Ok((len as usize == REPLY_LEN).then(|| CallerReply::from_bytes(&reply)));
+    if result != 0 {
+        let error = io::Error::last_os_error();
+        return match error.raw_os_error() {
+            // The errors of TCP sockets for an unknown level: no eBPF program handles the option.
+            Some(libc::ENOPROTOOPT | libc::EOPNOTSUPP | libc::EINVAL) => Ok(None),
+            _ => Err(error),
+        };
     }
 
-    let error = io::Error::last_os_error();
-    match error.raw_os_error() {
-        // The errors of TCP sockets for an unknown level.
-        Some(libc::ENOPROTOOPT | libc::EOPNOTSUPP | libc::EINVAL) => Ok(None),
-        _ => Err(error),
+    // Another length means an incompatible agent.
+    if len as usize != REPLY_LEN {
+        return Ok(None);
     }
+    Ok(Some(CallerReply::from_bytes(&reply)))
 }
 
 /// Makes the kernel save the SYN of accepted connections, from which the eBPF programs read the

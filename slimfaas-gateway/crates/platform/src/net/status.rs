@@ -21,13 +21,13 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Retry delay after a failed accept, for example when file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Serves until it is dropped. `answer` returns the status and the text for a path.
+/// Serves until it is dropped. `handler` returns the status and the text for a path.
 pub async fn serve(
     listener: TcpListener,
-    answer: impl Fn(&str) -> (StatusCode, String) + Clone + Send + 'static,
+    handler: impl Fn(&str) -> (StatusCode, String) + Clone + Send + 'static,
 ) {
     let service = service_fn(move |request: Request<_>| {
-        let (status, text) = answer(request.uri().path());
+        let (status, text) = handler(request.uri().path());
         std::future::ready(Ok::<_, Infallible>(text_response(status, text)))
     });
     let mut server = http1::Builder::new();
@@ -37,19 +37,19 @@ pub async fn serve(
 
     let mut connections = JoinSet::new();
     loop {
-        let accepted = tokio::select! {
-            biased; // reaping comes first, since ended connections still count against the limit
-            Some(_ended) = connections.join_next() => continue,
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => accepted,
-        };
-        let Ok((stream, _)) = accepted else {
-            // Usually a lack of file descriptors; an immediate retry would spin.
-            sleep(ACCEPT_RETRY_DELAY).await;
-            continue;
-        };
-
-        let connection = server.serve_connection(TokioIo::new(stream), service.clone());
-        connections.spawn(timeout(CONNECTION_TIMEOUT, connection));
+        tokio::select! {
+            biased; // reaping comes first, since closed connections still count against the limit
+            Some(_) = connections.join_next() => {}
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                Ok((stream, _address)) => {
+                    let io = TokioIo::new(stream);
+                    let connection = server.serve_connection(io, service.clone());
+                    connections.spawn(timeout(CONNECTION_TIMEOUT, connection));
+                }
+                // Usually a lack of file descriptors; an immediate retry would spin.
+                Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
+            },
+        }
     }
 }
 

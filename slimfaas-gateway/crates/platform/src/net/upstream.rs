@@ -95,6 +95,7 @@ impl UpstreamConnector {
         address: &Address,
         is_http2: bool,
     ) -> Result<UpstreamStream, Box<dyn Error + Send + Sync>> {
+        // `H2c` only selects HTTP/2 in ALPN here; the connection is encrypted either way.
         let (connector_cell, protocol) = if is_http2 {
             (&self.http2, UpstreamProtocol::H2c)
         } else {

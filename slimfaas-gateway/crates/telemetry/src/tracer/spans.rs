@@ -156,7 +156,7 @@ impl RequestSpans<'_> {
             // The last response is relayed to the caller, so its attempt lasts until the request
             // ends. Other attempts end with their response head or error.
             Some((_, result @ AttemptResult::Status(_))) if is_last => (self.end_instant, result),
-            Some(outcome) => outcome,
+            Some((outcome_at, result)) => (outcome_at, result),
             None => (self.end_instant, AttemptResult::Failed("cancelled")),
         };
 
@@ -172,8 +172,8 @@ impl RequestSpans<'_> {
         if index > 0 {
             span.set("http.request.resend_count", index as i64);
         }
-        if let Some((answered_at, _)) = attempt.outcome {
-            span.add_event("response head", self.time(answered_at));
+        if let Some((outcome_at, _result)) = attempt.outcome {
+            span.add_event("response head", self.time(outcome_at));
         }
 
         (self.export)(span.data);

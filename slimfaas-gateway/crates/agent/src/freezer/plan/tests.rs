@@ -47,9 +47,10 @@ impl SimulatedPod {
                 FreezeStep::Wait(time) => {
                     self.sample.at += time.min(end - self.sample.at).max(Duration::from_millis(1))
                 }
-                FreezeStep::Freeze => self
-                    .plan
-                    .frozen(self.sample.at, self.sample.arrivals, TIMES),
+                FreezeStep::Freeze => {
+                    self.plan
+                        .record_frozen(self.sample.at, self.sample.arrivals, TIMES);
+                }
                 FreezeStep::PageOut => self.plan.paged_out(),
                 FreezeStep::Thaw => {}
             }
@@ -157,15 +158,21 @@ fn arrival_during_a_freeze_restarts_the_quiet_period() {
     assert_eq!(pod.plan.step(sample, TIMES), FreezeStep::Freeze);
 
     sample.arrivals.calls += 1;
-    assert_eq!(pod.plan.aborted(sample, TIMES, None), Duration::ZERO);
+    assert_eq!(
+        pod.plan.record_abort(sample, TIMES, FreezeAbort::Activity),
+        Duration::ZERO
+    );
     assert_eq!(pod.plan.step(sample, TIMES), FreezeStep::Wait(secs(1)));
     sample.at += secs(30);
     assert_eq!(pod.plan.step(sample, TIMES), FreezeStep::Freeze);
 
     // A client that keeps a connection open without using it.
     for _ in 0..400 {
-        pod.plan
-            .aborted(sample, TIMES, Some(FreezeBlocker::OpenConnections));
+        pod.plan.record_abort(
+            sample,
+            TIMES,
+            FreezeAbort::Blocked(FreezeBlocker::OpenConnections),
+        );
         sample.at += secs(1);
     }
     assert_eq!(

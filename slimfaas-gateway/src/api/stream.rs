@@ -252,7 +252,7 @@ struct StatusUpdate {
 impl Broadcast {
     /// Runs [`Self::step`], which reads the store's files, and returns the updated state. Returns
     /// `None` if the runtime shuts down first.
-    async fn step_on_blocking_thread(mut self, cause: StepCause) -> Option<Self> {
+    async fn step_on_blocking_thread(mut self: Box<Self>, cause: StepCause) -> Option<Box<Self>> {
         let task = tokio::task::spawn_blocking(move || {
             self.step(cause);
             self

@@ -227,7 +227,7 @@ fn record_calls(registry: &Registry, stats: &TrafficStats) {
     let took = Duration::from_millis(3);
     for function in (0..ACTIVE_FUNCTIONS).filter_map(|number| view.route(&name(number))) {
         let cold_start = function.live.start.receipt(clock::now(), clock::now());
-        stats.ended(Some(function), &http::Method::GET, 200, took);
+        stats.record_request(Some(function), &http::Method::GET, 200, took);
         stats.started_cold(function, &cold_start);
     }
 }

@@ -48,7 +48,7 @@ fn setup(memory: u64, count: usize, used: usize, statuses: &[u16]) -> (Arc<Regis
         stats.started_cold(function, &receipt);
 
         for status in statuses {
-            stats.ended(Some(function), &http::Method::GET, *status, CALL_DURATION);
+            stats.record_request(Some(function), &http::Method::GET, *status, CALL_DURATION);
         }
     }
     (registry, metrics)

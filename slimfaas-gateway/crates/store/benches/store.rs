@@ -32,6 +32,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+const CLUSTER_START_TIMEOUT: Duration = Duration::from_secs(60);
+const MICROS_PER_SECOND: f64 = 1e6;
 const BODY_BYTES: usize = 1024;
 
 /// Requests between two lines of output while a million are stored or delivered.
@@ -65,10 +67,11 @@ struct Cluster {
     tasks: JoinSet<()>,
 }
 
-/// Starts `count` nodes in this process, and waits until all of them vote and know a leader.
-async fn start_cluster(dir: &Path, count: u16) -> Result<Cluster> {
+/// Starts `node_count` nodes in this process, and waits until all of them vote and know a leader.
+async fn start_cluster(dir: &Path, node_count: u16) -> Result<Cluster> {
     let net = Arc::new(Net::default());
-    let peers: Arc<[Peer]> = (1..=count)
+    // The network is in memory, so a port only identifies its node.
+    let peers: Arc<[Peer]> = (1..=node_count)
         .map(|port| Peer {
             name: format!("node-{port}").into(),
             address: SocketAddr::from((Ipv4Addr::LOCALHOST, port)),
@@ -101,8 +104,8 @@ async fn start_cluster(dir: &Path, count: u16) -> Result<Cluster> {
     for store in &cluster.stores {
         let mut role = store.role();
         let ready =
-            role.wait_for(|role| role.voters == usize::from(count) && role.leader.is_some());
-        tokio::time::timeout(Duration::from_secs(60), ready).await??;
+            role.wait_for(|role| role.voters == usize::from(node_count) && role.leader.is_some());
+        tokio::time::timeout(CLUSTER_START_TIMEOUT, ready).await??;
     }
     Ok(cluster)
 }
@@ -138,7 +141,7 @@ fn new_id(number: u64) -> RequestId {
 }
 
 /// The disk's own time for one write and sync.
-fn disk(dir: &Path) -> io::Result<Histogram<u64>> {
+fn measure_disk(dir: &Path) -> io::Result<Histogram<u64>> {
     let file = std::fs::File::create(dir.join("sync"))?;
     file.set_len(16 << 20)?;
     file.write_all_at(&vec![0; 16 << 20], 0)?;
@@ -167,7 +170,7 @@ fn record(times: &mut Histogram<u64>, began: clock::Instant) {
 
 /// Runs closed-loop callers, spread over the nodes. Returns proposals per second and latencies in
 /// microseconds.
-async fn load(
+async fn run_load(
     stores: &[Store],
     callers: usize,
     lasts: Duration,
@@ -211,7 +214,7 @@ async fn run_caller(
     Ok(times)
 }
 
-fn line(
+fn print_row(
     out: &mut impl Write,
     what: &str,
     rate: Option<f64>,
@@ -272,7 +275,7 @@ async fn print_latency_table(dir: &Path) -> Result<()> {
         out,
         "| | per second | p50 ms | p99 ms | max ms |\n|---|---|---|---|---|"
     )?;
-    line(&mut out, DISK_LABEL, None, &disk(dir)?)?;
+    print_row(&mut out, DISK_LABEL, None, &measure_disk(dir)?)?;
 
     let selection = Selection::from_arguments();
     for nodes in selection.nodes {
@@ -283,10 +286,12 @@ async fn print_latency_table(dir: &Path) -> Result<()> {
         for &callers in &selection.callers {
             let cpu_before = cpu_seconds()?;
             let (rate, latencies) =
-                load(&cluster.stores, callers, selection.duration, &next_id).await?;
-            let micros = (cpu_seconds()? - cpu_before) * 1e6 / latencies.len() as f64;
-            let label = format!("{nodes} node(s), {callers} callers ({micros:.0} µs of CPU each)");
-            line(&mut out, &label, Some(rate), &latencies)?;
+                run_load(&cluster.stores, callers, selection.duration, &next_id).await?;
+            let cpu_micros = (cpu_seconds()? - cpu_before) * MICROS_PER_SECOND;
+            let micros_per_call = cpu_micros / latencies.len() as f64;
+            let label =
+                format!("{nodes} node(s), {callers} callers ({micros_per_call:.0} µs of CPU each)");
+            print_row(&mut out, &label, Some(rate), &latencies)?;
         }
 
         for store in &cluster.stores {
@@ -294,7 +299,7 @@ async fn print_latency_table(dir: &Path) -> Result<()> {
         }
     }
 
-    line(&mut out, DISK_LABEL, None, &disk(dir)?)?;
+    print_row(&mut out, DISK_LABEL, None, &measure_disk(dir)?)?;
     Ok(())
 }
 
@@ -312,7 +317,7 @@ fn print_syncs(out: &mut impl Write, store: &Store) -> io::Result<()> {
 }
 
 /// Resident memory of this process, in MiB.
-fn resident() -> Result<u64> {
+fn resident_mib() -> Result<u64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let line = status
         .lines()
@@ -350,7 +355,7 @@ async fn million(dir: &Path) -> Result<()> {
     let state_bytes = std::fs::metadata(node_dir.join("store.redb"))?.len();
     let log_bytes = std::fs::metadata(node_dir.join("log.redb"))?.len();
     let size = (state_bytes + log_bytes) >> 20;
-    writeln!(out, "\nfile: {size} MiB; resident: {} MiB", resident()?)?;
+    writeln!(out, "\nfile: {size} MiB; resident: {} MiB", resident_mib()?)?;
 
     drain(&mut out, &cluster.stores[0], &mut cluster.effects[0]).await
 }
@@ -362,37 +367,39 @@ async fn fill(out: &mut impl Write, stores: &[Store]) -> Result<()> {
         out,
         "| requests | per second | p50 ms | p99 ms | max ms |\n|---|---|---|---|---|"
     )?;
-    let (rate, times) = load(stores, 1, Duration::from_secs(3), &next).await?;
-    line(out, "one caller at the start", Some(rate), &times)?;
+    let (rate, times) = run_load(stores, 1, Duration::from_secs(3), &next).await?;
+    print_row(out, "one caller at the start", Some(rate), &times)?;
 
     let mut reports = 0;
     while next.load(Ordering::Relaxed) < 1_000_000 {
-        let (rate, times) = load(stores, 256, Duration::from_secs(2), &next).await?;
+        let (rate, times) = run_load(stores, 256, Duration::from_secs(2), &next).await?;
         let stored = next.load(Ordering::Relaxed);
         if stored / REPORT_EVERY > reports {
             reports = stored / REPORT_EVERY;
-            let label = format!("{stored} ({} MiB resident)", resident()?);
-            line(out, &label, Some(rate), &times)?;
+            let label = format!("{stored} ({} MiB resident)", resident_mib()?);
+            print_row(out, &label, Some(rate), &times)?;
         }
     }
 
-    let (rate, times) = load(stores, 1, Duration::from_secs(3), &next).await?;
-    line(out, "one caller at the end", Some(rate), &times)?;
+    let (rate, times) = run_load(stores, 1, Duration::from_secs(3), &next).await?;
+    print_row(out, "one caller at the end", Some(rate), &times)?;
     Ok(())
 }
 
 /// Completes all queued requests as fast as they are assigned.
 async fn drain(out: &mut impl Write, store: &Store, effects: &mut Effects) -> Result<()> {
+    const CONCURRENT_DELIVERIES: u32 = 256;
+
     let began = clock::now();
     let budget = Command::Budget {
         function: FunctionId::new("default", "fibonacci"),
-        slots: 256,
+        slots: CONCURRENT_DELIVERIES,
     };
     store.propose(budget, TIMEOUT).await?;
 
     let mut tasks = JoinSet::new();
     let (total, _bytes) = store.totals();
-    for done in 1..=total {
+    for drained in 1..=total {
         let Some(Effect::Deliver(delivery)) = effects.recv().await else {
             return Err("no delivery".into());
         };
@@ -406,12 +413,13 @@ async fn drain(out: &mut impl Write, store: &Store, effects: &mut Effects) -> Re
         // Reaps finished tasks, so that they do not count as resident memory.
         while tasks.try_join_next().is_some() {}
 
-        if done % REPORT_EVERY == 0 {
-            let rate = done as f64 / clock::now().saturating_duration_since(began).as_secs_f64();
-            let mib = resident()?;
+        if drained % REPORT_EVERY == 0 {
+            let elapsed = clock::now().saturating_duration_since(began);
+            let rate = drained as f64 / elapsed.as_secs_f64();
+            let mib = resident_mib()?;
             writeln!(
                 out,
-                "drained {done}: {rate:.0} per second, {mib} MiB resident"
+                "drained {drained}: {rate:.0} per second, {mib} MiB resident"
             )?;
         }
     }

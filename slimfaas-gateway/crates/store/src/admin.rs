@@ -118,7 +118,7 @@ impl StoreAdmin {
     /// Fails without a change if the backup is unusable or does not fit; and, unless `force` is
     /// set, if the store holds work.
     pub fn restore(&self, input: impl Read, force: bool) -> Result<(), AdminError> {
-        let _permit = self.begin()?;
+        let _permit = self.begin_exclusive()?;
         let mut reader = BackupReader::new(input)?;
 
         // The check runs before the transfer, to fail early, and again after it, because requests
@@ -158,7 +158,7 @@ impl StoreAdmin {
     /// Fails if the files are unusable; and, unless `force` is set, if the cluster works or a peer
     /// has a better copy.
     pub fn recover(&self, force: bool) -> Result<(), AdminError> {
-        let _permit = self.begin()?;
+        let _permit = self.begin_exclusive()?;
         let approval = self.approve(checks::recover, force)?;
 
         let replaced = self.known_clusters(&approval.survey);
@@ -179,7 +179,7 @@ impl StoreAdmin {
     /// Fails if the files cannot be deleted; and, unless `force` is set, if work or the quorum
     /// would be lost.
     pub fn reset(&self, force: bool) -> Result<(), AdminError> {
-        let _permit = self.begin()?;
+        let _permit = self.begin_exclusive()?;
         let mut approval = self.approve(checks::reset, force)?;
 
         // The peers may lack bodies that only this member has. The wait outdates the approval.
@@ -207,7 +207,7 @@ impl StoreAdmin {
         &self.store.inner.options
     }
 
-    fn begin(&self) -> Result<OwnedSemaphorePermit, AdminError> {
+    fn begin_exclusive(&self) -> Result<OwnedSemaphorePermit, AdminError> {
         // The operation would take effect whenever the disk returns, long after its checks.
         if self.store.check_responsive().is_err() {
             return Err(AdminError::DiskStalled);
@@ -259,13 +259,14 @@ impl StoreAdmin {
 
         // Unreadable files are a finding of the survey, since `--force` may still replace them.
         let partial_survey = survey.clone();
-        match self.read_files(move |admin, source| {
+        let read_result = self.read_files(move |admin, source| {
             Ok(admin.complete_survey(&source.files, partial_survey)?)
-        }) {
+        });
+        match read_result {
             Ok(full_survey) => full_survey,
             Err(error) => {
-                if let AdminError::Files(error) = &error {
-                    survey.status.me.problems.push(error.into());
+                if let AdminError::Files(files_error) = &error {
+                    survey.status.me.problems.push(files_error.into());
                 }
                 survey.content = StoreContent::Unreadable(error.to_string());
                 survey
@@ -290,7 +291,7 @@ impl StoreAdmin {
             *me = self.store.status();
         } else {
             // A closed store reports nothing about its content, so that is read here.
-            if let Some(problem) = files::marked(&self.volume.dir)? {
+            if let Some(problem) = files::recorded_problem(&self.volume.dir)? {
                 me.problems.push(problem);
             }
             files.describe_log(&progress, me)?;

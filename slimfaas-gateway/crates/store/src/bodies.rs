@@ -129,6 +129,7 @@ impl Bodies {
     /// Creates the handle and its worker, without touching the disk.
     pub fn new(options: BodiesOptions) -> (Self, BodiesWorker) {
         let dir = Arc::new(Directory::new(options.dir, options.quota));
+        // Each queued upload holds one of the `upload_permits`, which bounds this channel.
         let (uploads, uploads_rx) = mpsc::unbounded_channel();
         let (releases, releases_rx) = mpsc::unbounded_channel();
 
@@ -323,7 +324,7 @@ async fn supervise(
 
 impl BodiesShared {
     /// The listed peers.
-    fn others(&self) -> Vec<Peer> {
+    fn other_peers(&self) -> Vec<Peer> {
         let listed = self.peers.borrow().clone();
         listed
             .iter()
@@ -427,7 +428,7 @@ struct BodyStats {
 
 impl BodyStats {
     fn count(&self, failure: UploadFailure) {
-        add(&self.failures[failure as usize]);
+        increment(&self.failures[failure as usize]);
     }
 
     fn set_missing(&self, count: usize) {
@@ -446,7 +447,7 @@ fn read(count: &AtomicU64) -> u64 {
     count.load(Ordering::Relaxed)
 }
 
-fn add(count: &AtomicU64) {
+fn increment(count: &AtomicU64) {
     count.fetch_add(1, Ordering::Relaxed);
 }
 

@@ -259,26 +259,26 @@ impl Store {
         Ok(rows.first().map(|row| row.record.queued.due_ms()))
     }
 
-    /// Lists up to `max` requests of one function in the order of the index `table`, starting at
-    /// the sequence number `from`.
+    /// Lists up to `rows_max` requests of one function in the order of the index `table`, starting
+    /// at the sequence number `first_order`.
     fn scan_index(
         &self,
         image: &impl TableReader,
         table: StateTable,
-        function: u64,
-        from: u64,
-        max: usize,
+        function_number: u64,
+        first_order: u64,
+        rows_max: usize,
     ) -> Result<Vec<IndexedRequest>, TableError> {
-        let start = pair(function, from);
-        let mut index = image.scan(table, &start);
-        let mut rows = Vec::new();
+        let start_key = pair(function_number, first_order);
+        let mut index_rows = image.scan(table, &start_key);
+        let mut requests = Vec::new();
 
-        while rows.len() < max
-            && let Some(row) = index.next()
+        while requests.len() < rows_max
+            && let Some(row) = index_rows.next()
         {
             let (key, value) = row?;
             let order = match unpair(&key) {
-                Some((owner, order)) if owner == function => order,
+                Some((owner, order)) if owner == function_number => order,
                 // Keys begin with the function's number, so its rows end here.
                 _ => break,
             };
@@ -290,10 +290,10 @@ impl Store {
             if let Some(queued) = plan::queued_request(image, id)?
                 && let Some(record) = self.with_function(id, queued)
             {
-                rows.push(IndexedRequest { order, record });
+                requests.push(IndexedRequest { order, record });
             }
         }
-        Ok(rows)
+        Ok(requests)
     }
 
     fn with_function(&self, id: RequestId, queued: QueuedRequest) -> Option<RequestRecord> {

@@ -119,12 +119,12 @@ impl ReplicatedState {
                 enqueue.position.entry = index;
             }
 
-            let first_effect = effects.len();
+            let effects_before_batch = effects.len();
             let reply = self.apply_batch(batch, tables, effects)?;
             replies.push(reply);
 
             // A process that the batch has removed will not ask for its replies again.
-            for effect in &effects[first_effect..] {
+            for effect in &effects[effects_before_batch..] {
                 if let StateEffect::PeerGone(run) = effect {
                     self.end_session(tables, run.node)?;
                 }
@@ -155,8 +155,7 @@ impl ReplicatedState {
         tables: &mut T,
         effects: &mut Vec<StateEffect>,
     ) -> Result<BatchReply> {
-        // Batches without a number are not deduplicated.
-        if batch.number == 0 {
+        if batch.number == Batch::NOT_DEDUPLICATED {
             let replies = self.apply_commands(batch, tables, effects)?;
             return Ok(BatchReply::Applied(replies));
         }
@@ -167,23 +166,24 @@ impl ReplicatedState {
         let node = batch.from.node;
         let number = batch.number;
         let settled = batch.settled;
+        self.begin_session(tables, &batch)?;
+
         // The sender has declared batches below `session.settled` finished, and their replies are
         // deleted. Such a batch is a late duplicate, and must not be applied again.
-        self.begin_session(tables, &batch)?;
         if let Some(session) = self.sessions.get(&node)
             && number < session.settled
         {
             return Ok(BatchReply::Settled);
         }
 
-        let key = pair(node, number);
-        if let Some(replies) = tables.decoded(StateTable::Replies, &key)? {
+        let replies_key = pair(node, number);
+        if let Some(replies) = tables.decoded(StateTable::Replies, &replies_key)? {
             cov_mark::hit!(batch_is_not_applied_twice);
             return Ok(BatchReply::Applied(replies));
         }
 
         let replies = self.apply_commands(batch, tables, effects)?;
-        tables.put(StateTable::Replies, &key, &replies.to_row())?;
+        tables.put(StateTable::Replies, &replies_key, &replies.to_row())?;
         self.drop_settled_replies(tables, node, settled)?;
         Ok(BatchReply::Applied(replies))
     }
@@ -238,6 +238,7 @@ impl ReplicatedState {
                 };
                 self.tick(tick, tables, effects)
             }
+            // All other commands belong to the queue.
             command => self.queue.apply(command, tables, effects),
         }
     }

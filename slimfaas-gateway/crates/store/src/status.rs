@@ -232,6 +232,7 @@ pub(crate) fn other_cluster(local: &MemberStatus, peers: &[MemberStatus]) -> Opt
     }
 
     // Members of a replaced cluster report that themselves, so they do not count as unrelated.
+    // A peer with `UNSET` reports no cluster at all.
     let mut related_clusters = BTreeSet::from([UNSET, local.cluster]);
     related_clusters.extend(
         peers
@@ -239,7 +240,9 @@ pub(crate) fn other_cluster(local: &MemberStatus, peers: &[MemberStatus]) -> Opt
             .chain([local])
             .flat_map(|member| &member.replaces),
     );
-    let unrelated_peers = names_where(peers, |peer| !related_clusters.contains(&peer.cluster))?;
+    let unrelated_peers =
+        join_names_where(peers, |peer| !related_clusters.contains(&peer.cluster))?;
+
     let message = format!(
         "another store is in use by {unrelated_peers}. Both deliver what they hold, and \
          reject new requests. Compare them with `slimfaas store status`, and run \
@@ -270,7 +273,7 @@ pub(crate) fn missing_peers(
     // outnumber the missing peers that are running.
     let running_missing_peers = peers.iter().filter(|peer| missing.contains(&peer.name));
     let is_minority = voter_count <= running_missing_peers.count();
-    let required_peers = names_where(peers, |peer| {
+    let required_peers = join_names_where(peers, |peer| {
         let is_needed_for_majority = is_minority && missing.contains(&peer.name);
         is_needed_for_majority || local.replaces.contains(&peer.cluster)
     });
@@ -285,7 +288,7 @@ pub(crate) fn missing_peers(
     }
 
     // The other missing gateways only reduce the number of copies.
-    let absent = names(missing.iter())?;
+    let absent = join_names(missing.iter())?;
     let message = format!(
         "the restored or recovered store accepts requests without a copy on {absent}: start or \
          repair these gateways, or scale down"
@@ -337,16 +340,19 @@ pub(crate) fn no_leader(
             lost_voters.push(name);
         }
     }
+    // A majority needs more than half of the voters.
     let is_quorum_lost = lost_voters.len() * 2 >= voters.len();
 
+    // The most specific cause is reported. `join_names` returns `None` for an empty list.
     let cause = if local.successor_among(peers).is_some() {
         NoLeaderCause::Replaced
-    } else if let Some(copies) = names_where(peers, |peer| peer.node == local.node) {
-        NoLeaderCause::CopiedFiles(copies)
-    } else if is_quorum_lost && let Some(lost) = names(lost_voters.into_iter()) {
+    } else if let Some(peers_with_same_id) = join_names_where(peers, |peer| peer.node == local.node)
+    {
+        NoLeaderCause::CopiedFiles(peers_with_same_id)
+    } else if is_quorum_lost && let Some(lost) = join_names(lost_voters.into_iter()) {
         NoLeaderCause::LostVolumes(lost)
-    } else if let Some(voters) = names(voters.values()) {
-        NoLeaderCause::NoMajority(voters)
+    } else if let Some(voter_names) = join_names(voters.values()) {
+        NoLeaderCause::NoMajority(voter_names)
     } else {
         NoLeaderCause::NotMember
     };
@@ -367,13 +373,13 @@ pub(crate) fn diverged<'a>(peers: impl Iterator<Item = &'a String>) -> Option<St
     let message = format!(
         "the state differs from that of {} at the same log index. Take a backup on each gateway, \
          run `slimfaas store reset` on the one that differs from the majority, and report a bug",
-        names(peers)?
+        join_names(peers)?
     );
     Some(StoreProblem::new(ProblemKind::Diverged, message))
 }
 
 /// Joins names in alphabetical order. Returns `None` if there are none.
-fn names<'a>(names: impl Iterator<Item = &'a String>) -> Option<String> {
+fn join_names<'a>(names: impl Iterator<Item = &'a String>) -> Option<String> {
     let names: BTreeSet<&str> = names.map(String::as_str).collect();
     if names.is_empty() {
         return None;
@@ -381,9 +387,12 @@ fn names<'a>(names: impl Iterator<Item = &'a String>) -> Option<String> {
     Some(Vec::from_iter(names).join(", "))
 }
 
-fn names_where(peers: &[MemberStatus], matches: impl Fn(&MemberStatus) -> bool) -> Option<String> {
+fn join_names_where(
+    peers: &[MemberStatus],
+    matches: impl Fn(&MemberStatus) -> bool,
+) -> Option<String> {
     let matching = peers.iter().filter(|peer| matches(peer));
-    names(matching.map(|peer| &peer.name))
+    join_names(matching.map(|peer| &peer.name))
 }
 
 /// Returns the version to which the cluster can be raised. `members` has `None` for each one that

@@ -156,6 +156,7 @@ pub(super) fn recover(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
     if let Some(successor) = me.successor_among(peers) {
         return Err(UnsafeOperation::AlreadyReplaced(successor.name.clone()));
     }
+    // A cluster that has a leader, or enough other members to elect one, needs no recovery.
     if survey.has_leader || survey.has_other_majority(MemberStatus::can_store) {
         return Err(UnsafeOperation::HasLeader);
     }
@@ -166,8 +167,11 @@ pub(super) fn recover(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
     {
         return Err(UnsafeOperation::LongerLog(longest.name.clone()));
     }
-    if let Some(fuller) = survey.replicas().find(|peer| is_fuller(peer, me)) {
-        return Err(UnsafeOperation::FullerCopy(fuller.name.clone()));
+    if let Some(peer) = survey
+        .replicas()
+        .find(|peer| has_more_complete_copy(peer, me))
+    {
+        return Err(UnsafeOperation::FullerCopy(peer.name.clone()));
     }
     Ok(())
 }
@@ -179,7 +183,7 @@ fn log_rank(member: &MemberStatus) -> (u64, u64) {
 
 /// Returns whether `peer` has caught up further than `me`. Voters that have restarted without a
 /// leader are all catching up, and none is better than another.
-fn is_fuller(peer: &MemberStatus, me: &MemberStatus) -> bool {
+fn has_more_complete_copy(peer: &MemberStatus, me: &MemberStatus) -> bool {
     (peer.votes, peer.is_full_copy()) > (me.votes, me.is_full_copy())
 }
 

@@ -105,7 +105,7 @@ impl StoreAdmin {
     /// Fails if another operation is in progress, the member has no readable log, or the volume has
     /// no room for a copy of the state.
     pub fn backup(&self) -> Result<Backup, AdminError> {
-        let _permit = self.begin()?;
+        let _permit = self.begin_exclusive()?;
 
         // Held before the state is read, so that none of its bodies is removed.
         let hold = BodyHold::all(&self.bodies);
@@ -171,18 +171,21 @@ impl StoreAdmin {
         };
 
         let mut spool = source.copy_rows(&image)?;
-        let mut entries = 0;
-        for entry in unapplied_entries.into_iter().flatten() {
-            let (index, content) = entry?;
-            bodies.add_entry(index, content.clone())?;
-            spool.push(&content)?;
-            entries += 1;
+        let mut entry_count = 0;
+        if let Some(unapplied_entries) = unapplied_entries {
+            for entry in unapplied_entries {
+                let (index, content) = entry?;
+                bodies.add_entry(index, content.clone())?;
+                spool.push(&content)?;
+                entry_count += 1;
+            }
         }
 
+        let spooled = spool.finish()?;
         Ok(StoreCopy {
             header,
-            spooled: spool.finish()?,
-            entries,
+            spooled,
+            entries: entry_count,
             bodies,
         })
     }

@@ -59,7 +59,8 @@ pub(super) fn stage(
         import_record(record, reader, &mut builder, dir.path())?;
 
         // The header does not tell how many pages the rows take, so the space is measured again.
-        if reader.summary.bytes >= synced_bytes + options.budget.checkpoint() {
+        let next_sync_bytes = synced_bytes + options.budget.checkpoint();
+        if reader.summary.bytes >= next_sync_bytes {
             synced_bytes = reader.summary.bytes;
             builder.sync()?;
             room.require_reserve()?;

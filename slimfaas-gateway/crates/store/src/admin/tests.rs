@@ -262,7 +262,7 @@ fn completes_a_restore_that_was_interrupted_at_any_step() {
         files::finish_restore(dir).unwrap();
 
         assert_eq!(open_or_create(dir).log.identity().unwrap(), restored);
-        assert_eq!(files::marked(dir).unwrap(), None);
+        assert_eq!(files::recorded_problem(dir).unwrap(), None);
         assert!(!ready.try_exists().unwrap());
     }
 }

@@ -27,8 +27,8 @@ const SYNC_EVERY: u64 = 16 << 20;
 
 const READ_BYTES: usize = 64 << 10;
 
-const PART: &str = "part";
-const FETCH: &str = "fetch";
+const PART_SUFFIX: &str = "part";
+const FETCH_SUFFIX: &str = "fetch";
 const CORRUPT: &str = "damaged";
 
 pub(super) struct Directory {
@@ -129,7 +129,7 @@ impl Directory {
 
         for entry in std::fs::read_dir(&self.path)? {
             let path = entry?.path();
-            if let Some(PART | FETCH) = path.extension().and_then(OsStr::to_str) {
+            if let Some(PART_SUFFIX | FETCH_SUFFIX) = path.extension().and_then(OsStr::to_str) {
                 filesystem::if_exists(std::fs::remove_file(path))?;
             } else {
                 filesystem::restrict(&path)?;
@@ -367,19 +367,21 @@ impl PartialBody {
         id: RequestId,
         transfer: Transfer,
     ) -> io::Result<Self> {
+        const OWNER_READ_WRITE: u32 = 0o600;
+
         // An abandoned file of an earlier transfer may still have the name.
         dir.clean()?;
 
         // The suffixes differ, so that a fetch can run beside a stalled push of the same body.
         let suffix = match transfer {
-            Transfer::Pushed => PART,
-            Transfer::Fetched => FETCH,
+            Transfer::Pushed => PART_SUFFIX,
+            Transfer::Fetched => FETCH_SUFFIX,
         };
         let path = dir.path_with_suffix(id, suffix);
         let file = OpenOptions::new()
             .write(true)
             .create_new(true)
-            .mode(0o600)
+            .mode(OWNER_READ_WRITE)
             .open(&path)?;
 
         Ok(Self {

@@ -13,7 +13,7 @@ use slimfaas_platform::clock;
 
 use super::dir::{FileCheck, PartialBody, Transfer, is_full};
 use super::wire::{PART_BYTES, ReadCall, ReadReply};
-use super::{BodiesShared, add};
+use super::{BodiesShared, increment};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -77,7 +77,7 @@ pub(super) async fn open(
 
 /// Renames a corrupt file, so that the body is fetched again.
 pub(super) async fn set_aside(shared: &Arc<BodiesShared>, id: RequestId) -> io::Result<()> {
-    add(&shared.stats.corrupt);
+    increment(&shared.stats.corrupt);
     tracing::warn!(
         request = %id,
         "the body of a queued request is corrupt on this node's disk; fetching it from a peer"
@@ -139,12 +139,12 @@ async fn fetch(shared: &Arc<BodiesShared>, id: RequestId, file: BodyFile) -> Res
 
     // The nodes that are known to have no intact copy.
     let mut without_copy = BTreeSet::from([Arc::clone(&shared.name)]);
-    for peer in in_fetch_order(shared.others(), id) {
+    for peer in in_fetch_order(shared.other_peers(), id) {
         // A node without a peer port cannot call anyone.
         let Some(client) = &shared.client else { break };
         match fetch_from(shared, client, &peer, id, file).await? {
             FetchOutcome::Fetched => {
-                add(&shared.stats.repaired);
+                increment(&shared.stats.repaired);
                 tracing::debug!(
                     request = %id,
                     from = %peer.name,
@@ -156,7 +156,7 @@ async fn fetch(shared: &Arc<BodiesShared>, id: RequestId, file: BodyFile) -> Res
                 without_copy.insert(peer.name);
             }
             FetchOutcome::Corrupt => {
-                add(&shared.stats.corrupt);
+                increment(&shared.stats.corrupt);
                 report_corruption(client, &peer, id, file).await;
                 without_copy.insert(peer.name);
             }
@@ -224,11 +224,13 @@ async fn fetch_from(
             return Ok(FetchOutcome::Corrupt);
         }
 
+        // The file moves to the blocking thread and back.
         partial_body = shared
             .on_disk(move |_| partial_body.append(&data).map(|()| partial_body))
             .await?;
     }
 
+    // `content` is the length and the digest of the bytes that were written.
     if partial_body.content() != file {
         return Ok(FetchOutcome::Corrupt);
     }

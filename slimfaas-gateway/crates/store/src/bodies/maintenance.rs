@@ -16,7 +16,7 @@ use slimfaas_platform::clock::{self, Instant};
 use super::dir::Directory;
 use super::fetch::{self, Missing};
 use super::wire::{ReadCall, ReadReply};
-use super::{BodiesShared, add};
+use super::{BodiesShared, increment};
 use crate::raft::Store;
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
@@ -201,7 +201,7 @@ pub(super) async fn sweep(shared: &Arc<BodiesShared>, old: Vec<RequestId>) {
     for id in old {
         if shared.named(id).await == Ok(None) {
             tracing::info!(request = %id, "removing a request body without a queued request");
-            add(&shared.stats.swept);
+            increment(&shared.stats.swept);
             shared.release(id).await;
         }
     }
@@ -304,7 +304,7 @@ pub(super) async fn missing(shared: &Arc<BodiesShared>) -> io::Result<u64> {
 pub(super) async fn hand_over(shared: &Arc<BodiesShared>) {
     let Some(client) = &shared.client else { return };
     while shared.dir.file_count() > 0 {
-        let others = shared.others();
+        let others = shared.other_peers();
         let asked = others.iter().map(|peer| lacks(client, peer));
         if !futures::future::join_all(asked).await.contains(&true) {
             return;

@@ -40,6 +40,7 @@ pub(super) struct BodyReads(pub(super) Arc<BodiesShared>);
 
 /// The write continues if the caller times out; a repeated call returns the same result.
 impl PeerService for BodyWrites {
+    /// Executes a peer's call to write, finish or discard this node's copy of a body.
     fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
         Box::pin(async move {
             let call = WriteCall::decode(request)
@@ -98,8 +99,10 @@ impl IncomingBody {
         declared_bytes: u64,
         data: &[u8],
     ) -> io::Result<WriteReply> {
-        shared.check_room(declared_bytes.saturating_sub(offset))?;
+        let remaining_bytes = declared_bytes.saturating_sub(offset);
+        shared.check_room(remaining_bytes)?;
 
+        // Only the first part creates the file.
         let mut slot = self.part.lock();
         if slot.is_none() && offset == 0 {
             *slot = Some(PartialBody::create(&shared.dir, id, Transfer::Pushed)?);
@@ -114,6 +117,7 @@ impl IncomingBody {
             return Ok(shared.success_reply());
         }
         if offset != body.written() {
+            // The part would leave a gap, or overlaps the end of the file.
             return Ok(WriteReply::Unknown);
         }
 

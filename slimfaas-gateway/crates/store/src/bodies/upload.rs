@@ -19,7 +19,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::dir::{PartialBody, Transfer, is_full, is_over_quota};
 use super::wire::{self, PART_BYTES, PART_HEAD_BYTES, WriteCall, WriteReply};
-use super::{BodiesShared, UploadFailure, add};
+use super::{BodiesShared, UploadFailure, increment};
 
 /// Maximum wait for one of the `UPLOADS_MAX` permits.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -193,6 +193,7 @@ async fn try_begin(
         .await
         .map_err(disk_error)?;
 
+    // A capacity of one piece passes backpressure from the disks on to the client.
     let (pieces, pieces_rx) = mpsc::channel(1);
     let (done, done_rx) = oneshot::channel();
     let task = UploadTask {
@@ -224,11 +225,12 @@ pub(super) async fn run(shared: Arc<BodiesShared>, task: UploadTask) {
         _permit,
     } = task;
     let mut copies = BodyCopies::begin(&shared);
+    let start_offset = 0;
     let writer = UploadWriter {
         copies: &mut copies,
         id,
         declared_bytes,
-        buffer: WriteCall::part(id, 0, declared_bytes),
+        buffer: WriteCall::begin_part(id, start_offset, declared_bytes),
     };
 
     // The client may be gone, so sending it an error may fail.
@@ -246,7 +248,7 @@ pub(super) async fn run(shared: Arc<BodiesShared>, task: UploadTask) {
 
     match outcome {
         Ok(()) => {
-            add(&shared.stats.stored);
+            increment(&shared.stats.stored);
             // A majority has the body. Slower peers get some more time to store their copies.
             copies.finish_laggards().await;
         }
@@ -353,7 +355,7 @@ impl UploadWriter<'_> {
             return Err(self.copies.failure);
         }
 
-        self.buffer = WriteCall::part(self.id, part.written(), self.declared_bytes);
+        self.buffer = WriteCall::begin_part(self.id, part.written(), self.declared_bytes);
         Ok(part)
     }
 
@@ -436,7 +438,7 @@ fn majority(
 fn is_majority_possible(shared: &BodiesShared) -> bool {
     let mut candidates = BTreeSet::from([Arc::clone(&shared.name)]);
     if shared.client.is_some() {
-        candidates.extend(shared.others().into_iter().map(|peer| peer.name));
+        candidates.extend(shared.other_peers().into_iter().map(|peer| peer.name));
     }
     majority(&shared.store.voters(), &BTreeSet::new(), &candidates) != Majority::Impossible
 }
@@ -473,7 +475,7 @@ impl BodyCopies {
         };
 
         if let Some(client) = &shared.client {
-            for peer in shared.others() {
+            for peer in shared.other_peers() {
                 copies.add(client.clone(), peer);
             }
         }
@@ -503,9 +505,10 @@ impl BodyCopies {
 
     /// Queues an encoded call for each peer. A peer whose queue stays full is dropped from the
     /// upload.
-    async fn send(&mut self, payload: &Bytes) {
+    async fn send(&mut self, encoded_call: &Bytes) {
         self.collect_replies();
 
+        // The addresses are copied, because the loop removes peers from `open`.
         let addresses: Vec<_> = self.open.keys().copied().collect();
         for address in addresses {
             let Some(copy) = self.open.get(&address) else {
@@ -522,8 +525,10 @@ impl BodyCopies {
                 SILENT_LAG_MAX
             };
 
-            let send_result = tokio::time::timeout(timeout, copy.parts.send(payload.clone())).await;
-            if !matches!(send_result, Ok(Ok(()))) {
+            let send_result =
+                tokio::time::timeout(timeout, copy.parts.send(encoded_call.clone())).await;
+            let is_queued = matches!(send_result, Ok(Ok(())));
+            if !is_queued {
                 tracing::debug!(
                     peer = %copy.name,
                     "peer is too slow for an upload; it will fetch the body later"

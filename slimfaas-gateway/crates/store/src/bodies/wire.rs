@@ -72,7 +72,7 @@ impl WriteCall {
     const DISCARD: u8 = 3;
 
     /// The head of a part, with room for its data.
-    pub(super) fn part(id: RequestId, offset: u64, expected: u64) -> BytesMut {
+    pub(super) fn begin_part(id: RequestId, offset: u64, expected: u64) -> BytesMut {
         let mut writer = Writer::with_capacity(PART_HEAD_BYTES + PART_BYTES);
         writer.byte(Self::PART);
         writer.raw(&id.0);
@@ -91,7 +91,7 @@ impl WriteCall {
                 data,
             } => {
                 // Uploads build parts in place, so a part has its own encoder and buffer.
-                let mut part = Self::part(*id, *offset, *expected);
+                let mut part = Self::begin_part(*id, *offset, *expected);
                 part.extend_from_slice(data);
                 part.freeze()
             }

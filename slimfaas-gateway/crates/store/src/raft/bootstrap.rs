@@ -68,23 +68,23 @@ enum BootstrapWait {
     Peers { names: String },
 }
 
-/// Returns the peers that keep the node `name` from bootstrapping a cluster: those that may have a
-/// store already, and those whose turn it is to create one.
-fn blocked_by<'a>(
-    name: &str,
+/// Returns the peers that keep the node `local_name` from bootstrapping a cluster: those that may
+/// have a store already, and those whose turn it is to create one.
+fn blocking_peers<'a>(
+    local_name: &str,
     peers: &'a BTreeMap<String, BootstrapPeer>,
     desired: &'a DesiredNodes,
 ) -> Vec<&'a str> {
     let mut blocking = Vec::new();
     for (peer, state) in peers {
         // Among nodes without a log, only the one with the lowest name bootstraps.
-        let goes_first = peer.as_str() < name;
+        let has_lower_name = peer.as_str() < local_name;
         let blocks = match state {
             BootstrapPeer::HasLog | BootstrapPeer::Silent => true,
-            BootstrapPeer::HasNone => goes_first,
+            BootstrapPeer::HasNone => has_lower_name,
             // A former voter that does not run may still have the store on its volume.
             BootstrapPeer::Absent => {
-                goes_first || desired.recorded_voters().any(|voter| voter == peer)
+                has_lower_name || desired.recorded_voters().any(|voter| voter == peer)
             }
         };
         if blocks {
@@ -92,8 +92,9 @@ fn blocked_by<'a>(
         }
     }
 
+    // A former voter may have the store even if discovery does not list it.
     for voter in desired.recorded_voters() {
-        let is_unlisted = voter != name && !peers.contains_key(voter);
+        let is_unlisted = voter != local_name && !peers.contains_key(voter);
         // Waiting for a voter that cannot return with its volume would block a new installation
         // forever.
         let may_return = !desired.are_ephemeral && !desired.exclude(voter);
@@ -120,7 +121,7 @@ fn reason_to_wait(
         return Some(BootstrapWait::RecordUnknown);
     }
 
-    let names = blocked_by(name, peers, desired).join(", ");
+    let names = blocking_peers(name, peers, desired).join(", ");
     if names.is_empty() {
         return None;
     }
@@ -268,7 +269,7 @@ mod tests {
             .map(|(name, peer)| ((*name).to_owned(), *peer))
             .collect();
         assert_eq!(
-            blocked_by("b", &peers, &DesiredNodes::default()),
+            blocking_peers("b", &peers, &DesiredNodes::default()),
             expected,
             "{peers:?}"
         );
@@ -299,7 +300,7 @@ mod tests {
         let names = NAMES.into_iter().skip(1).map(str::to_owned);
         let peers = names.zip(peers.iter().copied()).collect();
         assert_eq!(
-            blocked_by("a", &peers, &desired),
+            blocking_peers("a", &peers, &desired),
             expected,
             "{peers:?} {desired:?}"
         );

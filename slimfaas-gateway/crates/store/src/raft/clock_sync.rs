@@ -127,7 +127,8 @@ impl ClockSync {
         }
     }
 
-    /// Proposes to move the log time from `log_ms` to `now_ms`.
+    /// Proposes to move the log time from `log_ms` to `now_ms`, the time that the voters confirm.
+    /// `off_secs` is the offset of this node's clock from the log time, and is only logged.
     async fn correct(&mut self, now_ms: u64, log_ms: u64, off_secs: i64) {
         // A backward correction repeats while the difference lasts, so only the first is logged.
         let is_backwards = now_ms < log_ms;

@@ -197,8 +197,10 @@ pub(super) async fn run(
         };
 
         let action = timer.restart(wakeup, eligibility);
-        if action == TimerAction::Elect && raft.trigger().elect().await.is_err() {
-            return;
+        if action == TimerAction::Elect {
+            let Ok(()) = raft.trigger().elect().await else {
+                return;
+            };
         }
     }
 }
@@ -246,8 +248,10 @@ impl ElectionTimer {
         }
     }
 
-    /// Draws a timeout, and waits for its end.
+    /// Waits for a random election timeout. A candidate with an older log than this node's ends the
+    /// wait early.
     async fn wait(&mut self) -> Wakeup {
+        // A new contact ends the series of failed elections, on which the timeout depends.
         let contact = self.state.last_contact();
         if contact != self.last_contact {
             self.last_contact = contact;

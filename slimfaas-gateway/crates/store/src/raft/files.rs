@@ -219,7 +219,7 @@ pub(crate) fn mark(dir: &Path, problem: &StoreProblem) -> io::Result<()> {
 }
 
 /// Returns the recorded problem of the present files.
-pub(crate) fn marked(dir: &Path) -> io::Result<Option<StoreProblem>> {
+pub(crate) fn recorded_problem(dir: &Path) -> io::Result<Option<StoreProblem>> {
     if existing(dir, [STATE_FILE, LOG_FILE])?.is_empty() {
         unmark(dir)?;
     }
@@ -245,12 +245,12 @@ pub(super) fn set_aside(dir: &Path) -> io::Result<()> {
 
 /// Lists the corrupt files that were set aside. While there are any, the node does not bootstrap a
 /// cluster, which would replace their content by an empty store.
-pub(super) fn aside_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn list_set_aside(dir: &Path) -> io::Result<Vec<PathBuf>> {
     existing(dir, ASIDE.map(|(_, aside)| aside))
 }
 
 pub(super) fn delete_aside(dir: &Path) -> io::Result<()> {
-    for file in aside_in(dir)? {
+    for file in list_set_aside(dir)? {
         std::fs::remove_file(&file)?;
         tracing::info!(file = %file.display(), "deleted a corrupt file that was set aside");
     }

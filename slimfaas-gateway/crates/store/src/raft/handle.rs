@@ -104,6 +104,7 @@ impl StoreInner {
         let last_entry = *shared.log.durable.borrow();
         let (requests, request_bytes) = shared.totals();
         let applied = shared.applied.lock();
+        // Indexes and terms are reported as zero while there is no entry.
         let (applied_index, digest) = applied.digests.back().copied().unwrap_or_default();
 
         MemberStatus {

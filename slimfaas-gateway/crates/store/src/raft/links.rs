@@ -242,7 +242,8 @@ impl PeerLinks {
         Some(peer.address)
     }
 
-    /// Calls the node at an address, which rejects the call if it is not `node`.
+    /// Calls the node at an address, which rejects the call if it is not `node`. `kind` is one of
+    /// the constants in the `kind` module. Returns the response without its status byte.
     pub(super) async fn call_at(
         &self,
         address: SocketAddr,

@@ -80,22 +80,22 @@ impl RaftLog {
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, StorageError> {
         // The cache is consulted first: an entry that it has evicted is certain to be on the disk.
-        let (on_disk, cached) = self.memory.lock().lookup(from..below);
-        let mut entries = self.read_disk(on_disk.clone(), bytes_max).await?;
+        let (disk_range, cached) = self.memory.lock().lookup(from..below);
+        let mut entries = self.read_disk(disk_range.clone(), bytes_max).await?;
 
         // If the read from the disk ended early, adding the cached entries would leave a gap.
         if let Some(last) = entries.last()
-            && last.log_id.index + 1 < on_disk.end
+            && last.log_id.index + 1 < disk_range.end
         {
             return Ok(entries);
         }
 
-        let mut bytes: usize = entries.iter().map(wire::entry_size).sum();
+        let mut total_bytes: usize = entries.iter().map(wire::entry_size).sum();
         for entry in cached {
-            if bytes >= bytes_max {
+            if total_bytes >= bytes_max {
                 break;
             }
-            bytes += wire::entry_size(&entry);
+            total_bytes += wire::entry_size(&entry);
             entries.push(entry);
         }
         Ok(entries)

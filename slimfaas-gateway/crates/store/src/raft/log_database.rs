@@ -234,20 +234,22 @@ impl LogDatabase {
     }
 }
 
-/// Checks that the entries from `first` on have no gap, and returns the index after the last one. A
-/// large entry has several rows; `on_row` gets the entry's index and the size of each row.
+/// Checks that the entries from `first_index` on have no gap, and returns the index after the last
+/// one. A large entry has several rows; `on_row` gets the entry's index and the size of each row.
 fn scan_entries(
     table: &impl ReadTable,
-    first: u64,
+    first_index: u64,
     mut on_row: impl FnMut(u64, usize),
 ) -> Result<u64> {
-    let start = first.to_be_bytes();
-    let mut next_index = first;
+    let start_key = first_index.to_be_bytes();
+    let mut next_index = first_index;
 
-    for row in table.range::<&[u8]>(&start[..]..)? {
+    for row in table.range::<&[u8]>(&start_key[..]..)? {
         let (key, part) = row?;
-        // A key that is too short counts as a gap.
-        let index = match key.value().first_chunk().copied().map(u64::from_be_bytes) {
+        // A key starts with its entry's index, which further rows of the same entry repeat. A key
+        // that is too short counts as a gap.
+        let key_index = key.value().first_chunk().copied().map(u64::from_be_bytes);
+        let index = match key_index {
             Some(index) if index <= next_index => index,
             _ => {
                 return Err(TableError::CorruptLog {

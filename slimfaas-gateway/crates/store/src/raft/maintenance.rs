@@ -92,6 +92,7 @@ pub(super) async fn run_timers(context: StoreContext) {
             Some(due_ms) if context.is_leader() => {
                 Duration::from_millis(due_ms.saturating_sub(context.shared.time_ms()))
             }
+            // No timer is set, or this node is not the leader.
             _ => IDLE_WAIT,
         };
 

@@ -173,6 +173,7 @@ fn plan_learner(view: &MembershipView) -> Option<MembershipChange> {
 }
 
 /// Gives the vote to learners that have caught up, and takes it from the nodes that they replace.
+/// Returns `None` if the voters should stay as they are for now.
 fn plan_promotion(view: &MembershipView) -> Option<MembershipChange> {
     let mut next_voters = view.voters.clone();
     next_voters.retain(|node| !view.is_replaced(*node));

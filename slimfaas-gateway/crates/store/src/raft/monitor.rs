@@ -66,7 +66,7 @@ async fn poll_peers(inner: &StoreInner) {
     // A hello needs no node or cluster id, so polling also works while the files are closed.
     let links = PeerLinks::new(&inner.options, UNSET, UNSET);
     let mut peers = links.peers.clone();
-    let mut node = inner.node.subscribe();
+    let mut node_state = inner.node.subscribe();
 
     loop {
         let discovered_peers = peers.borrow_and_update().clone();
@@ -77,6 +77,7 @@ async fn poll_peers(inner: &StoreInner) {
         let responses = join_all(others.map(|peer| links.hello(peer, has_log))).await;
 
         let is_alone = responses.is_empty();
+        // Peers that did not answer have no report.
         let reports = responses.into_iter().flatten().collect();
         inner.shared.health.reports.send_replace(Some(reports));
 
@@ -89,7 +90,7 @@ async fn poll_peers(inner: &StoreInner) {
         tokio::select! {
             biased;
             () = changed_or_pending(&mut peers) => {}
-            () = changed_or_pending(&mut node) => {}
+            () = changed_or_pending(&mut node_state) => {}
             () = tokio::time::sleep(interval) => {}
         }
     }
@@ -305,9 +306,12 @@ impl DigestComparison {
                 self.differing.remove(&peer.name);
             }
 
+            // Members of one cluster must have the same state after the same log entry.
             let is_comparable = peer.cluster == local.cluster && peer.applied > 0;
-            if is_comparable && digest_at(peer.applied).is_some_and(|digest| digest != peer.digest)
-            {
+            if !is_comparable {
+                continue;
+            }
+            if digest_at(peer.applied).is_some_and(|digest| digest != peer.digest) {
                 self.differing.insert(peer.name.clone(), peer.node);
             }
         }
@@ -320,6 +324,7 @@ async fn watch_volume(inner: &StoreInner) {
     let shared = &inner.shared;
 
     loop {
+        // Corrupt files are deleted first, so that the measurement counts their space as free.
         if shared.is_below_reserve() {
             delete_corrupt_files(shared, volume).await;
         }

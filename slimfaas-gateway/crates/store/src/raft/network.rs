@@ -223,13 +223,15 @@ impl RaftNetwork<Types> for PeerConnection {
             return Ok(response);
         }
 
+        // The peer's log matches up to the last entry sent or, for a heartbeat, to `prev_log_id`.
         let last_sent = rpc.entries.last().map(|entry| entry.log_id);
         let matched = last_sent.or(rpc.prev_log_id);
         self.record_progress(matched);
 
         // The peer needs purged entries. After a success, openraft would ask for them again; after
         // an error it sends a snapshot.
-        if rpc.entries.is_empty() && matched < *shared.log.purged.borrow() {
+        let is_heartbeat = rpc.entries.is_empty();
+        if is_heartbeat && matched < *shared.log.purged.borrow() {
             let error = AnyError::error("the entries that the peer lacks were purged");
             return Err(NetworkError::new(&error).into());
         }
@@ -355,6 +357,7 @@ impl PeerConnection {
     }
 
     /// Sends the chunks of a snapshot until the last one or a higher vote. Returns the peer's vote.
+    /// `resume_after` is the entry after which replication continues from the log.
     async fn send_chunks(
         &self,
         vote: Vote,
@@ -389,6 +392,7 @@ impl PeerConnection {
             let response = links
                 .call(self.node, &self.name, kind::SNAPSHOT, &writer.0, timeout)
                 .await?;
+            // Renewing the peer's progress keeps the entries after the snapshot in the log.
             self.record_progress(resume_after);
 
             let peer_vote = wire::read_vote(&mut Reader::new(response))?;

@@ -103,7 +103,7 @@ impl OpenedFiles {
         check_size(volume)?;
         files::finish_restore(&volume.dir)?;
 
-        let opened = match files::marked(&volume.dir)? {
+        let opened = match files::recorded_problem(&volume.dir)? {
             Some(problem) => Err(problem),
             None => Self::open_dir(volume, options, shared),
         };
@@ -136,7 +136,7 @@ impl OpenedFiles {
         let purged_index = progress.purged.map_or(0, |purged| purged.index);
         let mut retention = LogRetention::new(shared.budget, purged_index);
         let saved_log = files.log.load(progress.purged, |index, bytes| {
-            retention.wrote(index, bytes)
+            retention.record_write(index, bytes)
         })?;
 
         // The log is synced before the state, so a state that is ahead means lost entries.
@@ -147,11 +147,11 @@ impl OpenedFiles {
             });
         }
         let corrupt_files = match &volume {
-            Some(volume) => files::aside_in(&volume.dir)?,
+            Some(volume) => files::list_set_aside(&volume.dir)?,
             None => Vec::new(),
         };
 
-        shared.opened(&saved_log, retention);
+        shared.mark_opened(&saved_log, retention);
         let (writer, closed) = StoreWriter::new(Arc::clone(&files), Arc::clone(shared))?;
         let disk = Arc::new(WriterHandle::start(writer, shared.writer.clone())?);
         Ok(Self {
@@ -241,7 +241,7 @@ fn set_corrupt_files_aside(
     files::set_aside(dir)?;
     tracing::error!(
         corruption,
-        aside = %files::listed(&files::aside_in(dir)?),
+        aside = %files::listed(&files::list_set_aside(dir)?),
         "the store is corrupt; its files were set aside, and its content will be restored from \
          peers"
     );
@@ -339,7 +339,7 @@ impl RunningNode {
         let _ = raft.shutdown().await;
         let _ = disk.submit(Job::Close);
         let _ = self.closed.await;
-        shared.closed();
+        shared.mark_closed();
     }
 }
 

@@ -226,12 +226,12 @@ impl StoreContext {
         deadline: Instant,
     ) -> Result<BatchReply, StoreError> {
         // The error to give up with. It becomes `Unknown` once an attempt has gone unanswered.
-        let mut error = StoreError::NotAccepted;
-        let mut timeout = ATTEMPT_TIMEOUT;
+        let mut final_error = StoreError::NotAccepted;
+        let mut allowed_time = ATTEMPT_TIMEOUT;
 
         loop {
             let until_deadline = deadline.saturating_duration_since(clock::now());
-            let attempt_timeout = until_deadline.min(timeout);
+            let attempt_timeout = until_deadline.min(allowed_time);
             let outcome = self
                 .attempt_with_current_leader(batch, attempt_timeout)
                 .await;
@@ -240,24 +240,24 @@ impl StoreContext {
                 // An earlier attempt without an answer may have been applied before this process
                 // was declared dead.
                 ProposeAttempt::Answered(BatchReply::NotUp)
-                    if matches!(error, StoreError::Unknown) =>
+                    if matches!(final_error, StoreError::Unknown) =>
                 {
-                    return Err(error);
+                    return Err(final_error);
                 }
                 ProposeAttempt::Answered(reply) => return Ok(reply),
                 // The leader's release cannot decode the batch, so a retry would not help.
-                ProposeAttempt::Unsupported => return Err(error),
+                ProposeAttempt::Unsupported => return Err(final_error),
                 // Nothing was stored, so the batch is simply sent again.
                 ProposeAttempt::NotAccepted => {}
                 ProposeAttempt::Unknown => {
-                    error = StoreError::Unknown;
+                    final_error = StoreError::Unknown;
                     // The disks may be slow, so the next attempt gets more time.
-                    timeout = (2 * timeout).min(ATTEMPT_TIMEOUT_MAX);
+                    allowed_time = (2 * allowed_time).min(ATTEMPT_TIMEOUT_MAX);
                 }
             }
 
             if clock::now() >= deadline {
-                return Err(error);
+                return Err(final_error);
             }
             // A new leader ends the pause early.
             let _ = tokio::time::timeout(RETRY_INTERVAL, self.leader_changed()).await;
@@ -332,7 +332,7 @@ impl StoreContext {
         let from = *self.shared.process.id.borrow();
         let batch = Batch {
             from,
-            number: 0,
+            number: Batch::NOT_DEDUPLICATED,
             settled: 0,
             commands: vec![command],
         };
@@ -364,14 +364,16 @@ struct BatchId {
 pub(super) async fn run(context: StoreContext, mut proposals_rx: mpsc::Receiver<Proposal>) {
     let mut peers = context.shared.peers.subscribe();
     let mut session = ProposerSession::new(*context.shared.process.id.borrow());
-    let mut batches: JoinSet<BatchId> = JoinSet::new();
+    let mut batches_in_flight: JoinSet<BatchId> = JoinSet::new();
 
     loop {
-        while batches.len() >= BATCHES_IN_FLIGHT {
-            session.complete_batch(batches.join_next().await);
+        while batches_in_flight.len() >= BATCHES_IN_FLIGHT {
+            session.complete_batch(batches_in_flight.join_next().await);
         }
 
-        let Some(first) = next_proposal(&mut proposals_rx, &mut batches, &mut session).await else {
+        let Some(first) =
+            next_proposal(&mut proposals_rx, &mut batches_in_flight, &mut session).await
+        else {
             return;
         };
 
@@ -387,7 +389,7 @@ pub(super) async fn run(context: StoreContext, mut proposals_rx: mpsc::Receiver<
             continue;
         }
         let (batch, waiters) = session.begin_batch(*context.shared.process.id.borrow(), proposals);
-        batches.spawn(send(context.clone(), batch, waiters));
+        batches_in_flight.spawn(send(context.clone(), batch, waiters));
     }
 }
 
@@ -537,7 +539,7 @@ pub(super) async fn run_sequencer(
     mut submissions_rx: mpsc::Receiver<Submission>,
 ) {
     let mut entries_in_flight: JoinSet<()> = JoinSet::new();
-    let mut last_entry_batches = 0;
+    let mut previous_batch_count = 0;
 
     loop {
         // Waits before receiving, so that what arrives meanwhile joins the next entry.
@@ -546,7 +548,7 @@ pub(super) async fn run_sequencer(
         }
 
         // The proposers that were just answered probably submit again within the delay.
-        let expected_batches = last_entry_batches + submissions_rx.len();
+        let expected_batches = previous_batch_count + submissions_rx.len();
         let deadline = clock::now() + COMMIT_DELAY;
         let Some(first) = submissions_rx.recv().await else {
             return;
@@ -562,7 +564,7 @@ pub(super) async fn run_sequencer(
             deadline,
         )
         .await;
-        last_entry_batches = submissions.len();
+        previous_batch_count = submissions.len();
         if submissions.is_empty() {
             // All proposers have stopped waiting.
             continue;
@@ -610,6 +612,7 @@ async fn append_entry(
             return;
         };
 
+        // There is one reply for each batch, in order. A proposer may have stopped waiting.
         let EntryReplies(replies) = response.data;
         for (proposer, reply) in proposers.into_iter().zip(replies) {
             let _ = proposer.send(reply);
@@ -626,17 +629,17 @@ async fn gather_submissions(
     expected_batches: usize,
     deadline: Instant,
 ) -> Vec<Submission> {
-    let mut size = 0;
+    let mut total_bytes = 0;
     let mut submissions = Vec::new();
     let mut next = Some(first);
     while let Some(submission) = next {
         // A proposer that timed out submits the batch again.
         if !submission.done.is_closed() {
-            size += submission.batch.len();
+            total_bytes += submission.batch.len();
             submissions.push(submission);
         }
 
-        if size >= bytes_max {
+        if total_bytes >= bytes_max {
             break;
         }
 

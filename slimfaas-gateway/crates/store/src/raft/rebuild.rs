@@ -25,7 +25,7 @@ pub(crate) fn bootstrap_successor(
     replaced_clusters: BTreeSet<u64>,
 ) -> tables::Result<()> {
     let purged = files.image()?.progress()?.purged;
-    let saved_log = files.log.load(purged, |_, _| {})?;
+    let saved_log = files.log.load(purged, |_index, _bytes| {})?;
 
     let identity = NodeIdentity {
         cluster: Entropy::cluster_id(),

@@ -66,7 +66,7 @@ impl LogRetention {
         }
     }
 
-    pub(super) fn wrote(&mut self, index: u64, bytes: usize) {
+    pub(super) fn record_write(&mut self, index: u64, bytes: usize) {
         // The log was truncated, or this is another part of the entry.
         while self.marks.back().is_some_and(|mark| mark.index >= index) {
             self.marks.pop_back();
@@ -104,7 +104,7 @@ impl LogRetention {
     }
 
     /// Returns the last entry of the slowest follower that can catch up from the log.
-    pub(super) fn slowest(&self, now: Instant) -> Option<u64> {
+    pub(super) fn slowest_follower_index(&self, now: Instant) -> Option<u64> {
         self.followers
             .values()
             .filter(|follower| follower.is_active(now) && follower.index >= self.purged.index)
@@ -129,7 +129,9 @@ impl LogRetention {
         }
 
         let is_within_budget = self.total - step.total < self.budget.log;
-        let follower_needs_it = self.slowest(now).is_some_and(|index| index < step.index);
+        let follower_needs_it = self
+            .slowest_follower_index(now)
+            .is_some_and(|index| index < step.index);
         if is_within_budget || follower_needs_it {
             return None;
         }
@@ -138,7 +140,7 @@ impl LogRetention {
 
     /// Returns whether a follower is about to fall behind the retained log.
     pub(super) fn is_congested(&self, now: Instant) -> bool {
-        self.slowest(now)
+        self.slowest_follower_index(now)
             .is_some_and(|index| self.bytes_after(index) > self.budget.log_max / 2)
     }
 }
@@ -158,7 +160,7 @@ mod tests {
         };
         let mut log = LogRetention::new(budget, 0);
         for index in 1..=entries {
-            log.wrote(index, 100);
+            log.record_write(index, 100);
         }
         log
     }

@@ -84,13 +84,13 @@ impl StoreServer {
         None
     }
 
-    /// Checks a leader's call before it is passed to Raft, and records the contact. `entries` are
-    /// known to be in the leader's log. If they show that it lacks an entry that this node has
-    /// committed, the store is closed and the call is refused.
+    /// Checks a leader's call before it is passed to Raft, and records the contact.
+    /// `leader_entries` are known to be in the leader's log. If they show that it lacks an entry
+    /// that this node has committed, the store is closed and the call is refused.
     fn check_leader(
         &self,
-        leader: Vote,
-        mut entries: impl Iterator<Item = LogId>,
+        leader_vote: Vote,
+        mut leader_entries: impl Iterator<Item = LogId>,
     ) -> Result<(), CallRefusal> {
         let StoreContext { links, shared, .. } = &self.context;
         // The committed entry is read before the vote, so it cannot stem from a later leader than
@@ -99,7 +99,8 @@ impl StoreServer {
 
         // A former leader may rightly lack committed entries. Its call is passed on, since Raft
         // rejects it and so tells it that its term is over.
-        if Some(leader) < *shared.log.vote.lock() {
+        let is_former_leader = Some(leader_vote) < *shared.log.vote.lock();
+        if is_former_leader {
             return Ok(());
         }
         links.elections.heard_from_leader();
@@ -107,7 +108,8 @@ impl StoreServer {
         let Some(committed) = committed else {
             return Ok(());
         };
-        if !entries.any(|entry| conflict::excludes(&entry, &committed)) {
+        let has_conflict = leader_entries.any(|entry| conflict::excludes(&entry, &committed));
+        if !has_conflict {
             return Ok(());
         }
 
@@ -227,7 +229,7 @@ impl StoreServer {
     async fn store_chunk(&self, from: u64, chunk: SnapshotChunk) -> Result<Vote, CallRefusal> {
         let StoreContext { raft, disk, .. } = &self.context;
         let is_first = chunk.number == 0;
-        let mut position = IncomingSnapshot {
+        let position = IncomingSnapshot {
             from,
             id: chunk.meta.snapshot_id.clone(),
             next: chunk.number,
@@ -238,8 +240,10 @@ impl StoreServer {
         if !is_first && incoming.as_ref() != Some(&position) {
             return Err(CallRefusal::Failed);
         }
-        position.next += 1;
-        *incoming = Some(position);
+        *incoming = Some(IncomingSnapshot {
+            next: chunk.number + 1,
+            ..position
+        });
 
         let receive = StateChange::Receive {
             rows: chunk.rows,

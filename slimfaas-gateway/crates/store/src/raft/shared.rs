@@ -331,6 +331,9 @@ impl StoreShared {
         version_max: u32,
         effects: mpsc::UnboundedSender<Effect>,
     ) -> Self {
+        // Opening the files replaces the retention by one with the real index.
+        let purged_index = 0;
+
         Self {
             budget,
             writer,
@@ -345,7 +348,7 @@ impl StoreShared {
 
             // The log and the disk.
             log: LogProgress::default(),
-            retention: Mutex::new(LogRetention::new(budget, 0)),
+            retention: Mutex::new(LogRetention::new(budget, purged_index)),
             time: Mutex::new(LogTime::new(clock::now())),
             disk: DiskActivity::default(),
             counters: StoreCounters::default(),
@@ -385,7 +388,9 @@ impl StoreShared {
     pub(super) fn record_written(&self, entries: &[LogEntry]) {
         for entry in entries {
             let bytes = wire::entry_size(entry);
-            self.retention.lock().wrote(entry.log_id.index, bytes);
+            self.retention
+                .lock()
+                .record_write(entry.log_id.index, bytes);
         }
     }
 
@@ -482,7 +487,7 @@ impl StoreShared {
 /// Updates by the writer.
 impl StoreShared {
     /// Replaces all that is known of formerly opened files.
-    pub(super) fn opened(&self, log: &SavedLog, retention: LogRetention) {
+    pub(super) fn mark_opened(&self, log: &SavedLog, retention: LogRetention) {
         self.health.failure.send_replace(None);
         self.log.durable.send_replace(log.last);
         self.process.id.send_replace(PeerRun {
@@ -504,7 +509,7 @@ impl StoreShared {
     }
 
     /// Withdraws what would become outdated while the files are closed.
-    pub(super) fn closed(&self) {
+    pub(super) fn mark_closed(&self) {
         self.change_incarnation();
         self.publish_queues(&Queue::default());
         self.role.send_replace(Role::default());

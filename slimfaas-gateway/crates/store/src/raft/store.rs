@@ -106,6 +106,7 @@ impl Store {
             readers: Arc::new(Semaphore::new(READERS_MAX)),
         });
 
+        // A store without a volume has no directory to lock.
         let lock = match inner.volume() {
             Some(volume) => Some(filesystem::lock_dir(&volume.dir)?),
             None => None,

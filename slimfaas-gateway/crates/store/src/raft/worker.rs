@@ -89,12 +89,12 @@ impl StoreWorker {
         let mut backoff = ReopenBackoff::new();
 
         loop {
-            let began = clock::now();
+            let attempt_start = clock::now();
             let reason = self.open_and_serve(&mut stop).await;
 
             // A store that has worked for a while starts its backoff anew.
             let was_open = !matches!(reason, CloseReason::NotOpened(_));
-            if was_open && clock::now() > began + REOPEN_MAX {
+            if was_open && clock::now() > attempt_start + REOPEN_MAX {
                 backoff = ReopenBackoff::new();
             }
 
@@ -148,7 +148,7 @@ impl StoreWorker {
         let mut running = match RunningNode::start(&inner.options, &inner.shared).await {
             Ok(running) => running,
             Err(problem) => {
-                inner.shared.closed();
+                inner.shared.mark_closed();
                 return CloseReason::NotOpened(problem);
             }
         };

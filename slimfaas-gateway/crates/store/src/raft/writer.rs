@@ -159,7 +159,7 @@ impl StoreWriter {
                 None => jobs.recv().map_err(Into::into),
             };
             let group = match first {
-                Ok(first) => self.group(first, || jobs.try_recv().ok()),
+                Ok(first) => self.gather_jobs(first, || jobs.try_recv().ok()),
                 Err(mpsc::RecvTimeoutError::Timeout) => Vec::new(),
                 Err(mpsc::RecvTimeoutError::Disconnected) => return,
             };
@@ -182,7 +182,7 @@ impl StoreWriter {
                 None => Ok(jobs.recv().await),
             };
             let group = match received {
-                Ok(Some(first)) => self.group(first, || jobs.try_recv().ok()),
+                Ok(Some(first)) => self.gather_jobs(first, || jobs.try_recv().ok()),
                 Ok(None) => return,
                 // An empty group makes `write` do the commit or the checkpoint that is due.
                 Err(_elapsed) => Vec::new(),
@@ -209,7 +209,7 @@ impl StoreWriter {
         }
     }
 
-    fn group(&self, first: Job, mut next: impl FnMut() -> Option<Job>) -> Vec<Job> {
+    fn gather_jobs(&self, first: Job, mut next: impl FnMut() -> Option<Job>) -> Vec<Job> {
         let mut size = first.size();
         let mut group = vec![first];
         while size < GROUP_ENTRIES * self.shared.budget.entry {
@@ -262,8 +262,8 @@ impl StoreWriter {
                 Job::Apply { entries, done } => {
                     // An entry must be durable before it is applied. Entries that already are do
                     // not wait for the sync of later ones.
-                    let last = entries.last().map(|entry| entry.log_id);
-                    if last > *self.shared.log.durable.borrow() {
+                    let last_to_apply = entries.last().map(|entry| entry.log_id);
+                    if last_to_apply > *self.shared.log.durable.borrow() {
                         self.flush_log(&mut log_changes)?;
                     }
                     let replies = self.change(|writer, state| writer.apply(state, entries))?;
@@ -470,12 +470,19 @@ impl StoreWriter {
             return Ok(());
         }
 
-        let has_room = queued_bytes < self.shared.free_bytes().unwrap_or(0) / PURGE_ROOM_FACTOR;
-        if has_room && let Some(applied) = self.current.progress.applied {
+        // Free space that could not be measured counts as none.
+        let free_bytes = self.shared.free_bytes().unwrap_or(0);
+        let can_purge = queued_bytes < free_bytes / PURGE_ROOM_FACTOR;
+        if can_purge && let Some(applied) = self.current.progress.applied {
             // Entries that a follower still needs are kept.
-            let slowest_follower = self.shared.retention.lock().slowest(clock::now());
-            let upto = slowest_follower.map_or(applied.index, |index| index.min(applied.index));
-            self.purge(upto)?;
+            let slowest_follower = self
+                .shared
+                .retention
+                .lock()
+                .slowest_follower_index(clock::now());
+            let last_index_to_purge =
+                slowest_follower.map_or(applied.index, |index| index.min(applied.index));
+            self.purge(last_index_to_purge)?;
         }
 
         // The checkpoint releases the purged entries, and the next commit of the log deletes them.

@@ -30,6 +30,9 @@ record! {
 }
 
 impl Batch {
+    /// The `number` of a batch whose commands may be applied twice.
+    pub(crate) const NOT_DEDUPLICATED: u64 = 0;
+
     /// Returns the bytes that are sent to the leader and stored in the log.
     pub fn encode(&self) -> Bytes {
         let size: usize = self.commands.iter().map(Command::size_hint).sum();

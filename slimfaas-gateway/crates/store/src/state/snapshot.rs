@@ -66,8 +66,8 @@ fn write_rows(
 ) -> Result<Option<SnapshotPosition>> {
     // `Requests` has only the payloads whose log entries were purged. The receiver has no log, so a
     // row is made for every queued request instead.
-    let is_payloads = table == StateTable::Requests;
-    let source_table = if is_payloads {
+    let is_payload_table = table == StateTable::Requests;
+    let source_table = if is_payload_table {
         StateTable::QueuedRequests
     } else {
         table
@@ -75,7 +75,7 @@ fn write_rows(
 
     for row in tables.scan(source_table, from) {
         let (mut key, mut value) = row?;
-        if is_payloads {
+        if is_payload_table {
             value = payload_of(tables, &key, value)?;
         }
 

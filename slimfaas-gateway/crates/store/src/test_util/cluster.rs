@@ -135,15 +135,15 @@ impl StoreCluster {
 
     /// Starts or restarts a node with adjusted options, and waits until it has opened its files.
     pub async fn start_with(&mut self, name: &str, configure: impl FnOnce(&mut StoreOptions)) {
-        // Like a pod, it returns with another address.
-        let at = SocketAddr::from((Ipv4Addr::LOCALHOST, self.next_port));
+        // Like a pod, a restarted node gets a new address.
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.next_port));
         self.next_port += 1;
-        self.list(name, Some(at));
+        self.list(name, Some(address));
 
-        let mut options = self.options(name, at);
+        let mut options = self.options(name, address);
         configure(&mut options);
         let (store, worker, effects) = Store::new(options).unwrap();
-        self.net.served.lock().insert(at, store.clone());
+        self.net.served.lock().insert(address, store.clone());
 
         let (stop, stopped) = oneshot::channel();
         let mut tasks = JoinSet::new();
@@ -155,7 +155,7 @@ impl StoreCluster {
         let node = TestNode {
             store,
             effects,
-            at,
+            at: address,
             stop,
             tasks,
         };

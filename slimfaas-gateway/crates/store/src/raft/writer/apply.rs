@@ -125,7 +125,7 @@ impl StoreWriter {
         // incarnation has the cluster assign them again.
         self.shared.change_incarnation();
 
-        let last = meta.last_log_id;
+        let last_log_id = meta.last_log_id;
         let old_bodies = self.bodies()?;
         self.switch_to_incoming(meta)?;
         let new_bodies = self.bodies()?;
@@ -143,12 +143,13 @@ impl StoreWriter {
         self.log_needs_compaction = true;
 
         // The snapshot stands for the log up to its last entry, which is now purged and durable.
-        let last_index = last.map_or(0, |last| last.index);
+        let last_index = last_log_id.map_or(0, |id| id.index);
         self.shared.retention.lock().purged(last_index);
         self.shared
             .log
             .durable
-            .send_modify(|durable| *durable = last.max(*durable));
+            .send_modify(|durable| *durable = last_log_id.max(*durable));
+
         for done in self.awaiting_install.drain(..) {
             let _ = done.send(());
         }

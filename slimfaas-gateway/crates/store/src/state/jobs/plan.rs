@@ -240,7 +240,8 @@ impl JobRegistry {
             // `See` registers a schedule from a definition. Only requested ones store a spec.
             JobCommand::See { id, .. } if self.schedules.contains_key(&id) => Reply::Stale,
             JobCommand::See { id, job } => {
-                let schedule = JobSchedule::new(job, Bytes::new(), now_ms);
+                let no_spec = Bytes::new();
+                let schedule = JobSchedule::new(job, no_spec, now_ms);
                 self.put_schedule(id, schedule, tables)?
             }
             JobCommand::Unschedule { id } => self.unschedule(id, tables)?,

@@ -100,6 +100,7 @@ impl<T: Tables> Txn<'_, T> {
 impl Queue {
     /// Loads the part of the queue that is kept in memory: its totals, functions and peers.
     pub(crate) fn load(tables: &impl TableReader) -> Result<Self> {
+        // A new store has no such row yet.
         let meta = tables
             .decoded(StateTable::Meta, META_KEY)?
             .unwrap_or_default();
@@ -292,6 +293,7 @@ impl Queue {
     }
 
     /// Stores a new request without checking the limits, and returns the number of its function.
+    /// `bytes` is the size that counts against the limits. A plain call has no `extras`.
     fn insert(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -299,7 +301,7 @@ impl Queue {
         bytes: u64,
         extras: Option<Box<CallExtras>>,
     ) -> Result<u64> {
-        let function = self.number_for(enqueue.function);
+        let function = self.ensure_function(enqueue.function);
         self.function_mut(function)?.totals.enqueued += 1;
         self.meta.requests += 1;
         self.meta.bytes += bytes;
@@ -378,6 +380,7 @@ impl Queue {
                 return Ok(Reply::Changed { count, more: false });
             }
 
+            // A timer belongs either to an idempotency key or result, or to a request.
             if is_expiry(&value) {
                 txn.tables.remove(StateTable::Timers, &key)?;
                 let expiry = decode(StateTable::Timers, &key, value)?;
@@ -405,6 +408,7 @@ impl Queue {
         let mut queued = index::queued_request(txn.tables, id, StateTable::Timers, timer_key)?;
 
         match queued.phase {
+            // The delay before a retry, or before the first attempt, is over.
             RequestPhase::Waiting | RequestPhase::Delayed => {
                 self.leave_phase(txn, &mut queued)?;
                 self.enter_phase(txn, id, &mut queued, RequestPhase::Ready, None)?;
@@ -415,6 +419,7 @@ impl Queue {
                 txn.revoke_attempt(id, &queued);
                 self.end_attempt(txn, id, queued, AttemptEnd::TimedOut, None)
             }
+            // The function has answered 202, but has not reported the outcome in time.
             RequestPhase::Accepted { .. } => {
                 self.end_attempt(txn, id, queued, AttemptEnd::ReportTimedOut, None)
             }
@@ -516,14 +521,14 @@ impl Queue {
         function: FunctionId,
         update: impl FnOnce(&mut FunctionQueue),
     ) -> Result<Reply> {
-        let number = self.number_for(function);
+        let number = self.ensure_function(function);
         update(self.function_mut(number)?);
         self.dispatch(txn, number)?;
         Ok(Reply::Done)
     }
 
     /// Returns the number of a function's queue, which is created if it does not exist.
-    fn number_for(&mut self, id: FunctionId) -> u64 {
+    fn ensure_function(&mut self, id: FunctionId) -> u64 {
         if let Some(number) = self.numbers.get(&id) {
             return *number;
         }

@@ -157,7 +157,7 @@ impl QueuedRequest {
         matches!(self.phase, RequestPhase::Dead { .. })
     }
 
-    pub(crate) fn remember(&mut self, attempt: AttemptRecord) {
+    pub(crate) fn record_attempt(&mut self, attempt: AttemptRecord) {
         if self.history.len() >= ATTEMPTS_KEPT {
             self.history.remove(0);
         }
@@ -176,7 +176,7 @@ mod tests {
         let mut queued = QueuedRequest::default();
         for status in 0..=u16::try_from(ATTEMPTS_KEPT).unwrap() {
             let end = AttemptEnd::Status(status);
-            queued.remember(AttemptRecord {
+            queued.record_attempt(AttemptRecord {
                 try_number: 1,
                 node: 7,
                 started_ms: 1,

@@ -76,6 +76,7 @@ impl Queue {
 
         let started_ms = self.meta.clock_ms;
         let deadline_ms = started_ms.saturating_add(queued.policy.timeout_ms);
+        // The lease outlasts the attempt, so that the peer has time to report a timeout itself.
         let lease_end_ms = deadline_ms.saturating_add(LEASE_GRACE_MS);
         let phase = RequestPhase::Running { by, started_ms };
         self.enter_phase(txn, id, queued, phase, Some(lease_end_ms))?;
@@ -89,6 +90,7 @@ impl Queue {
             is_last_try: retry::is_last(&queued.policy, queued.tries),
             function,
             timeout_ms: queued.policy.timeout_ms,
+            // A delayed request counts as enqueued at its start time.
             enqueued_ms: queued.due_ms(),
             receivers: queued.receivers(),
         }));
@@ -149,6 +151,7 @@ impl Queue {
                 self.end_attempt(txn, id, queued, report, None)?;
                 Ok(Reply::Done)
             }
+            // A late success saves the next attempt. A late failure changes nothing.
             (RequestPhase::Ready | RequestPhase::Waiting, _) if succeeded => {
                 self.apply_late_success(txn, id, queued)
             }
@@ -210,10 +213,11 @@ impl Queue {
         };
         let action = self.decide_next_action(&mut queued, &end)?;
 
+        // The history lists only attempts that were sent and have a final outcome.
         let is_finished = action != NextAction::AwaitReport;
         let was_sent = end != AttemptEnd::Returned;
         if is_finished && was_sent {
-            queued.remember(AttemptRecord {
+            queued.record_attempt(AttemptRecord {
                 try_number: queued.tries,
                 node: attempt.node,
                 started_ms: attempt.started_ms,
@@ -279,20 +283,20 @@ impl Queue {
         }
 
         let queue = self.function_mut(queued.function)?;
-        let next = match retry::decide(&queued.policy, queued.tries, queued.losses, end) {
+        let action = match retry::decide(&queued.policy, queued.tries, queued.losses, end) {
             // The target of a callback sends no completion report, so its 202 is final.
             NextAction::AwaitReport if queue.id.is_part(StoredPart::Callbacks) => NextAction::Done,
-            next => next,
+            action => action,
         };
 
-        match next {
+        match action {
             NextAction::Done => queue.totals.succeeded += 1,
             NextAction::Retry(_) | NextAction::Dead => queue.totals.failed_attempts += 1,
             NextAction::Repeat(_) if is_lost => queue.totals.failed_attempts += 1,
             // An attempt that was returned unsent, or still awaits its report, has not failed.
             NextAction::Repeat(_) | NextAction::AwaitReport => {}
         }
-        Ok(next)
+        Ok(action)
     }
 
     fn schedule_retry(

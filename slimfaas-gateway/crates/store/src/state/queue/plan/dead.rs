@@ -10,8 +10,8 @@ use crate::state::queue::request::{QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, Tables};
 
 impl Queue {
-    /// Makes a detached request a dead letter. Above the limits, the oldest dead letters are
-    /// deleted.
+    /// Turns a request that is in no phase into a dead letter. `response` is that of its last
+    /// attempt, if it was kept. Above the limits, the oldest dead letters are deleted.
     pub(super) fn dead_letter(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -64,28 +64,29 @@ impl Queue {
         self.dead_letter(txn, id, &mut queued, None)
     }
 
-    /// Returns the function that must drop a dead letter after `function` got one. The dead letters
-    /// of all functions may fill half of the queue, so that they never block it.
-    fn function_over_dead_limit(&self, function: u64) -> Option<u64> {
+    /// Returns the function that must drop a dead letter after `function_number` got one. The dead
+    /// letters of all functions may fill half of the queue, so that they never block it.
+    fn function_over_dead_limit(&self, function_number: u64) -> Option<u64> {
         let limits = &self.meta.limits;
-        if let Some(queue) = self.functions.get(&function) {
+        if let Some(queue) = self.functions.get(&function_number) {
             // A single dead letter above the limit of bytes is kept until there is another one.
             let exceeds_bytes = queue.dead > 1 && queue.dead_bytes > limits.dead_bytes;
             if exceeds_bytes || queue.dead > limits.dead_letters {
-                return Some(function);
+                return Some(function_number);
             }
         }
 
         // Dead letters are a part of all queued bytes. While those are within the limit, there is
         // no need to add up the dead letters of all functions.
-        let shared_limit = limits.total_bytes / 2;
-        if self.meta.bytes <= shared_limit {
+        let total_dead_bytes_max = limits.total_bytes / 2;
+        if self.meta.bytes <= total_dead_bytes_max {
             return None;
         }
 
         let dead_count: u64 = self.functions().map(|queue| queue.dead).sum();
         let dead_bytes: u64 = self.functions().map(|queue| queue.dead_bytes).sum();
-        if dead_count <= 1 || dead_bytes <= shared_limit {
+        // As for one function, the only dead letter is kept whatever its size.
+        if dead_count <= 1 || dead_bytes <= total_dead_bytes_max {
             return None;
         }
 
@@ -156,7 +157,7 @@ impl Queue {
         function: &FunctionId,
         max: u32,
     ) -> Result<Reply> {
-        let Some(number) = self.number_of(function) else {
+        let Some(function_number) = self.number_of(function) else {
             return Ok(Reply::Changed {
                 count: 0,
                 more: false,
@@ -164,18 +165,18 @@ impl Queue {
         };
 
         let mut count = 0;
-        let mut next = next_to_purge(txn.tables, number)?;
+        let mut next = next_to_purge(txn.tables, function_number)?;
         while count < max
             && let Some((id, queued)) = next
         {
             self.remove(txn, id, queued)?;
             count += 1;
-            next = next_to_purge(txn.tables, number)?;
+            next = next_to_purge(txn.tables, function_number)?;
         }
         let more = next.is_some();
 
         // The last deleted request may have unblocked its successor.
-        self.dispatch(txn, number)?;
+        self.dispatch(txn, function_number)?;
         Ok(Reply::Changed { count, more })
     }
 
@@ -189,7 +190,7 @@ impl Queue {
         table: StateTable,
         action: impl Fn(&mut Self, &mut Txn<'_, T>, RequestId, QueuedRequest) -> Result<()>,
     ) -> Result<Reply> {
-        let Some(number) = self.number_of(function) else {
+        let Some(function_number) = self.number_of(function) else {
             return Ok(Reply::Changed {
                 count: 0,
                 more: false,
@@ -197,13 +198,13 @@ impl Queue {
         };
 
         for count in 0..max {
-            match index::first_under(txn.tables, table, number)? {
+            match index::first_under(txn.tables, table, function_number)? {
                 Some((id, queued)) => action(self, txn, id, queued)?,
                 None => return Ok(Reply::Changed { count, more: false }),
             }
         }
 
-        let more = index::first_under(txn.tables, table, number)?.is_some();
+        let more = index::first_under(txn.tables, table, function_number)?.is_some();
         Ok(Reply::Changed { count: max, more })
     }
 }

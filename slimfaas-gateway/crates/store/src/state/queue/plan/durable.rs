@@ -45,6 +45,7 @@ impl Queue {
         enqueue: Enqueue,
         options: CallOptions,
     ) -> Result<Reply> {
+        // The idempotency key may decide the reply, for example for a repeated call.
         if let Some(key) = &options.key
             && let Some(reply) = self.check_key(txn.tables, key, &enqueue.function)?
         {
@@ -56,7 +57,8 @@ impl Queue {
             return Ok(Reply::Done);
         }
 
-        let bytes = stored_bytes(&enqueue).saturating_add(options.to_row().len() as u64);
+        let options_bytes = options.to_row().len() as u64;
+        let bytes = stored_bytes(&enqueue).saturating_add(options_bytes);
         let reached_limit =
             self.durable_limit_reached(txn.tables, &enqueue.function, &options, bytes)?;
         if let Some(limit) = reached_limit {
@@ -91,6 +93,7 @@ impl Queue {
         options: &CallOptions,
         bytes: u64,
     ) -> Result<Option<Limit>> {
+        // A deferred call waits for its start time, or for an earlier call with its ordering key.
         let is_deferred = would_defer(tables, options)?;
         let deferred_count = self.function(function).map_or(0, FunctionQueue::deferred);
         if is_deferred && deferred_count >= self.meta.limits.function_requests {
@@ -112,6 +115,7 @@ impl Queue {
             return Ok(Some(Limit::FunctionRetained));
         }
 
+        // The limits of plain calls apply too.
         if let Some(limit) = self.limit_reached(function, bytes.saturating_add(key_bytes)) {
             return Ok(Some(limit));
         }
@@ -204,7 +208,7 @@ impl Queue {
         job: &FunctionId,
         id: [u8; 16],
     ) -> Result<()> {
-        let function = self.number_for(job_keys(job));
+        let function = self.ensure_function(job_keys(job));
         let record = KeyRecord {
             function,
             fingerprint: key.fingerprint,
@@ -337,16 +341,18 @@ impl Queue {
         txn: &mut Txn<'_, impl Tables>,
         queued: &QueuedRequest,
     ) -> Result<()> {
-        let Some(key) = queued.ordering() else {
+        let Some(ordering_key) = queued.ordering() else {
             return Ok(());
         };
-        txn.tables
-            .remove(StateTable::Ordered, &ordered_row_key(key, queued.order))?;
+        txn.tables.remove(
+            StateTable::Ordered,
+            &ordered_row_key(ordering_key, queued.order),
+        )?;
 
-        let Some(id) = oldest_with_key(txn.tables, key)? else {
+        let Some(id) = oldest_with_key(txn.tables, ordering_key)? else {
             return Ok(());
         };
-        let mut oldest = index::queued_request(txn.tables, id, StateTable::Ordered, &key)?;
+        let mut oldest = index::queued_request(txn.tables, id, StateTable::Ordered, &ordering_key)?;
         // If the removed request was not the oldest, the oldest is under way already.
         if oldest.phase != RequestPhase::Blocked {
             return Ok(());
@@ -443,9 +449,10 @@ impl Queue {
         if let Some(callback) = callback {
             // The response lists one body file per receiver: first the result's, if there is a
             // result, and then the callback's.
-            let file_index = match retention {
-                Some(_) => RESULT_FILE_INDEX + 1,
-                None => 0,
+            let file_index = if retention.is_some() {
+                RESULT_FILE_INDEX + 1
+            } else {
+                0
             };
             self.enqueue_callback(txn, &function, end, callback, file_index)?;
         }
@@ -461,8 +468,8 @@ impl Queue {
         retention: ResultRetention,
     ) -> Result<()> {
         let queued = end.queued;
-        let room = self.retained_room(function, Retention::Bulk);
-        let response = self.response_for_receiver(end, RESULT_FILE_INDEX, room)?;
+        let available_bytes = self.retained_room(function, Retention::Bulk);
+        let response = self.response_for_receiver(end, RESULT_FILE_INDEX, available_bytes)?;
         // A row in `Bodies` keeps the response's file from being removed.
         if let Some(response) = &response {
             for (id, file) in response.body.files() {
@@ -505,9 +512,10 @@ impl Queue {
         // Queued callbacks hold responses too, so their bytes reduce the room for this one.
         let queue = self.function(&callback.queue);
         let queued_bytes = queue.map_or(0, |queue| queue.bytes);
-        let room = self.retained_room(&callback.queue, Retention::Bulk);
-        let response =
-            self.response_for_receiver(end, file_index, room.saturating_sub(queued_bytes))?;
+        let available_bytes = self
+            .retained_room(&callback.queue, Retention::Bulk)
+            .saturating_sub(queued_bytes);
+        let response = self.response_for_receiver(end, file_index, available_bytes)?;
 
         // No log entry contains this request, so it needs a row.
         let enqueue = callback_request(callback, function, end, response.as_ref());
@@ -524,20 +532,20 @@ impl Queue {
     }
 
     /// Returns the copy of a call's response for one receiver: its result or its callback. Each has
-    /// its own body file, at the index `file_index`. A body above `room` bytes is dropped, and
-    /// counted.
+    /// its own body file, at the index `file_index`. A body above `available_bytes` is
+    /// dropped, and counted.
     fn response_for_receiver(
         &mut self,
         end: CallEnd<'_>,
         file_index: usize,
-        room: u64,
+        available_bytes: u64,
     ) -> Result<Option<CallResponse>> {
         let Some(response) = end.response else {
             return Ok(None);
         };
 
         let body = match &response.body {
-            body if body.bytes() > room => ResponseContent::Dropped(DropReason::Quota),
+            body if body.bytes() > available_bytes => ResponseContent::Dropped(DropReason::Quota),
             ResponseContent::Files { ids, file } => match ids.get(file_index) {
                 Some(id) => ResponseContent::Files {
                     ids: vec![*id],
@@ -640,8 +648,8 @@ fn callback_request(
         QueuedBody::Inline(_) => None,
     };
 
-    let headers = callback_headers(&callback, function, end, response);
-    let headers: Vec<_> = headers
+    let owned_headers = callback_headers(&callback, function, end, response);
+    let headers: Vec<_> = owned_headers
         .iter()
         .map(|(name, value)| (name.as_str(), &value[..]))
         .collect();

@@ -17,7 +17,7 @@ impl Queue {
     ) -> Result<()> {
         self.function_mut(queued.function)?.discount(queued);
         if let RequestPhase::Running { by, .. } = queued.phase {
-            self.count_running(by, -1);
+            self.adjust_running_count(by, -1);
         }
 
         if let Some((table, key)) = index_row(queued) {
@@ -46,15 +46,15 @@ impl Queue {
         self.function_mut(queued.function)?.count(queued);
         if let RequestPhase::Running { by, .. } = phase {
             self.meta.last_assigned = by.node;
-            self.count_running(by, 1);
+            self.adjust_running_count(by, 1);
         }
 
         if let Some((table, key)) = index_row(queued) {
             txn.tables.put(table, &key, &id.0)?;
         }
-        if let Some(time) = timer_ms {
+        if let Some(due_ms) = timer_ms {
             txn.tables
-                .put(StateTable::Timers, &pair(time, queued.order), &id.0)?;
+                .put(StateTable::Timers, &pair(due_ms, queued.order), &id.0)?;
         }
         txn.put_request(id, queued)
     }

@@ -49,7 +49,7 @@ impl Queue {
         })
     }
 
-    pub(super) fn count_running(&mut self, run: PeerRun, change: i64) {
+    pub(super) fn adjust_running_count(&mut self, run: PeerRun, change: i64) {
         if let Some(peer) = self.peers.get_mut(&run.node)
             && peer.incarnation == run.incarnation
         {

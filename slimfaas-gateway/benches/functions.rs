@@ -104,20 +104,21 @@ fn name(number: usize) -> String {
 /// Starts a queue worker on a single-node store in `dir`. It delivers nothing, but handles every
 /// change of the registry, which is part of the measured cost.
 async fn spawn_queue_worker(dir: &Path, registry: &Arc<Registry>) -> Result<()> {
-    let peers = watch::Sender::new(Arc::from([])).subscribe();
+    let no_peers = watch::Sender::new(Arc::from([])).subscribe();
     let name: Arc<str> = "node".into();
     let (store, store_worker, effects) =
         Store::new(StoreOptions::alone(&name, Storage::Volume(Volume::at(dir))))?;
     tokio::spawn(store_worker.run(std::future::pending()));
     store.role().wait_for(|role| role.leads).await?;
 
+    // No request is ever queued, so bodies need neither disk space nor memory.
     let options = bodies::BodiesOptions {
         name,
         dir: dir.join("bodies"),
         quota: 0,
         store: store.clone(),
         client: None,
-        peers,
+        peers: no_peers,
     };
     let (bodies, _) = Bodies::new(options);
 
@@ -234,9 +235,11 @@ fn record_calls(registry: &Registry, stats: &TrafficStats) {
 
 /// Runs all measurements with this many functions, and prints one row of results.
 #[expect(clippy::print_stdout, reason = "a benchmark's result")]
-async fn measure(functions: usize) -> Result<()> {
+async fn measure(function_count: usize) -> Result<()> {
     let registry = Registry::new(NAMESPACE);
-    let reports = (0..functions).map(|number| report(&name(number), 0, &Arc::default()));
+    let replicas = 0;
+    let reports =
+        (0..function_count).map(|number| report(&name(number), replicas, &Arc::default()));
     registry.update(reports.collect(), &[]);
 
     let wake = WakeHandle::default();
@@ -246,23 +249,25 @@ async fn measure(functions: usize) -> Result<()> {
     // The workers' first pass over all functions is not measured.
     tokio::time::sleep(Duration::from_secs(1)).await;
 
-    let change_cpu = measure_change(&registry, functions).await?;
-    let wake_latencies = measure_cold_starts(&registry, &wake, &mut scalings).await?;
+    let change_cpu = measure_change(&registry, function_count).await?;
+    let sorted_latencies = measure_cold_starts(&registry, &wake, &mut scalings).await?;
+    let median_latency = sorted_latencies[COLD_STARTS / 2];
+    let max_latency = sorted_latencies[COLD_STARTS - 1];
 
-    let metrics = Metrics::new(None, |_| true);
+    let memory_limit = None;
+    let metrics = Metrics::new(memory_limit, |_| true);
     let stats = TrafficStats::register(&metrics.instruments());
     slimfaas_registry::metrics::register(&metrics.instruments(), &registry);
     record_calls(&registry, &stats);
 
-    let began = clock::now();
+    let render_start = clock::now();
     let text = metrics.render();
-    let render_time = clock::now().duration_since(began);
+    let render_time = clock::now().duration_since(render_start);
+    let metrics_kib = text.len() / 1024;
 
     println!(
-        "{functions:>9} {change_cpu:>12.1?} {:>12.1?} {:>12.1?} {:>9} KiB {render_time:>10.1?}",
-        wake_latencies[COLD_STARTS / 2],
-        wake_latencies[COLD_STARTS - 1],
-        text.len() >> 10,
+        "{function_count:>9} {change_cpu:>12.1?} {median_latency:>12.1?} {max_latency:>12.1?} \
+         {metrics_kib:>9} KiB {render_time:>10.1?}"
     );
     Ok(())
 }

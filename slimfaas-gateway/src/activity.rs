@@ -75,10 +75,10 @@ struct ActivityState {
     remote: Mutex<RemoteActivity>,
     local: Mutex<LocalActivity>,
     received: Notify,
-    complete: watch::Sender<bool>,
+    all_peers_reported: watch::Sender<bool>,
     unreached: watch::Sender<Arc<[Arc<str>]>>,
     /// A random number that identifies this process among its restarts.
-    run: u64,
+    run_id: u64,
     sequence: AtomicU64,
 }
 
@@ -98,13 +98,13 @@ impl Activity {
             remote: Mutex::default(),
             local: Mutex::default(),
             received: Notify::new(),
-            complete: watch::Sender::new(true),
+            all_peers_reported: watch::Sender::new(true),
             unreached: watch::Sender::new(Arc::from([])),
-            run: rand::random(),
+            run_id: rand::random(),
             sequence: AtomicU64::new(0),
         });
 
-        // The scaler may ask whether all peers have reported before this worker runs.
+        // The scaler may read `all_peers_reported` before this worker runs, so compute it now.
         state.apply_membership(&membership.borrow());
         let mut logged_as_silent = Vec::new();
         state.check_peers(&mut logged_as_silent);
@@ -120,7 +120,7 @@ impl Activity {
     /// Watches whether the activity of every ready peer is known. While it is not, nothing may be
     /// scaled down.
     pub(crate) fn is_complete(&self) -> watch::Receiver<bool> {
-        self.state.complete.subscribe()
+        self.state.all_peers_reported.subscribe()
     }
 
     /// Watches the names of peers that have sent no digest since they got an address.
@@ -210,7 +210,7 @@ impl ActivityState {
 
         send_if_changed(&self.unreached, unreached.into());
         self.stats.set_silent_peers(silent.len());
-        send_if_changed(&self.complete, silent.is_empty());
+        send_if_changed(&self.all_peers_reported, silent.is_empty());
 
         for peer in &silent {
             if !logged_as_silent.contains(peer) {
@@ -286,8 +286,8 @@ impl ActivityState {
         loop {
             let peers = Arc::clone(&membership.borrow_and_update());
             let addresses: BTreeSet<SocketAddr> = peers.iter().map(|peer| peer.address).collect();
-            for (_, task) in task_by_peer.extract_if(.., |address, _| !addresses.contains(address))
-            {
+            let departed = task_by_peer.extract_if(.., |address, _| !addresses.contains(address));
+            for (_, task) in departed {
                 task.abort();
             }
 
@@ -330,13 +330,15 @@ impl ActivityState {
         }
     }
 
-    /// Sends a full report, and then each change until the next full report is due.
+    /// Sends a full report, and then each change until the next full report is due. `versions`
+    /// increases whenever the local activity changes.
     async fn report_for_period(
         &self,
         client: &PeerClient,
         address: SocketAddr,
         versions: &mut watch::Receiver<u64>,
     ) -> Result<(), CallError> {
+        // The version is read first, so that a change during the full report is not missed.
         let mut sent_version = *versions.borrow_and_update();
         let period_end = clock::now() + FULL_PERIOD;
         self.send_full_report(client, address).await?;
@@ -378,7 +380,7 @@ impl ActivityState {
         let parts = self.local.lock().parts(since);
         for (scope, functions) in parts {
             let digest = Digest {
-                run: self.run,
+                run: self.run_id,
                 sequence: self.sequence.fetch_add(1, Ordering::Relaxed) + 1,
                 now: Tick::of(clock::now()),
                 scope,

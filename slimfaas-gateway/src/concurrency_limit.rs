@@ -424,8 +424,9 @@ impl PermitBroker {
             return BorrowOutcome::Refused;
         };
 
-        // The lock is held until the permit is in the ledger, so a concurrent reclaim either finds
-        // the permit there, or has removed the entry. Then the granted permit must be discarded.
+        // A reclaim may have removed the entry since the reply. The peer then counts the permit as
+        // returned, so it is discarded here. Holding the lock until the permit is in the ledger
+        // ensures that a later reclaim finds it there.
         let pending_borrows = self.pending_borrows.lock();
         if pending_borrows.contains_key(&request.number) {
             self.add_borrowed_permit(gateways, peer, &request, pod.as_deref());
@@ -448,11 +449,7 @@ impl PermitBroker {
             return;
         };
 
-        let mut scope = PermitScope {
-            per_function: request.per_function,
-            endpoint: None,
-        };
-        if let Some(pod) = pod {
+        let endpoint_id = if let Some(pod) = pod {
             let endpoint = function
                 .endpoints
                 .iter()
@@ -461,8 +458,14 @@ impl PermitBroker {
                 // The pod has left this gateway's view.
                 return;
             };
-            scope.endpoint = Some(endpoint.id);
-        }
+            Some(endpoint.id)
+        } else {
+            None
+        };
+        let scope = PermitScope {
+            per_function: request.per_function,
+            endpoint: endpoint_id,
+        };
 
         self.to_rebalance.lock().insert(function.id.clone());
         let limits = function.limits();
@@ -504,7 +507,8 @@ impl PermitBroker {
         functions: &[Arc<Function>],
         mode: ReclaimMode,
     ) -> BTreeSet<FunctionId> {
-        // A transfer during the RPCs makes the replies outdated. The counts reveal that afterwards.
+        // A permit that is lent during the RPCs makes the replies outdated. `finish_reclaim`
+        // detects that by comparing the ledger with these counts.
         let mut transfer_counts = Vec::new();
         let mut by_borrower: BTreeMap<Arc<str>, Vec<FunctionId>> = BTreeMap::new();
         for function in functions {
@@ -651,10 +655,14 @@ impl PermitBroker {
                     .relay(&from, &to, request, LONG_POLL_TIMEOUT)
                     .await
             }
-            PermitsRequest::Borrow(request) if self.agrees(&gateways, &request.gateways) => {
+            PermitsRequest::Borrow(request)
+                if self.shares_limits_with(&gateways, &request.gateways) =>
+            {
                 self.lend(&from, &gateways, request).await
             }
-            PermitsRequest::Return(request) if self.agrees(&gateways, &request.gateways) => {
+            PermitsRequest::Return(request)
+                if self.shares_limits_with(&gateways, &request.gateways) =>
+            {
                 self.confirm_return(&from, request).await
             }
             PermitsRequest::Borrow(_) | PermitsRequest::Return(_) => {
@@ -662,14 +670,14 @@ impl PermitBroker {
                 self.mesh.probe_now();
                 PermitsReply::Refused
             }
-            // Routes have at most one relay.
+            // A relayed request was unwrapped above, and routes have at most one relay.
             PermitsRequest::Relayed { .. } => PermitsReply::Refused,
         };
         Ok(reply)
     }
 
     /// Returns whether this gateway holds its lease, and divides the limits as a peer does.
-    fn agrees(&self, gateways: &Gateways, peer_gateways: &str) -> bool {
+    fn shares_limits_with(&self, gateways: &Gateways, peer_gateways: &str) -> bool {
         self.registry.permits.has_lease() && peer_gateways == joined_names(gateways)
     }
 
@@ -765,7 +773,7 @@ impl PermitBroker {
             Reservation::FreeOnly
         };
 
-        let reservation = self.registry.while_shared_by(gateways, || {
+        let outcome = self.registry.while_shared_by(gateways, || {
             let mut ledger = function.limits().lock();
             let scope = ledger.reserve(&shortage, mode)?;
             Some(ReservedPermit {
@@ -773,7 +781,9 @@ impl PermitBroker {
                 reclaim_count: ledger.reclaim_count(),
             })
         });
-        reservation.flatten()
+        // The outer `None` means that the gateways have changed; the inner, that no permit is
+        // spare.
+        outcome.flatten()
     }
 
     /// Waits until the in-flight requests fit the remaining permits.

@@ -45,7 +45,7 @@ struct Records {
     /// Memory limit for all entries and steps, in bytes; the oldest are evicted first.
     bytes_max: usize,
     /// Whether the functions come from a fixed list, so that scaling decisions have no effect.
-    is_fixed: bool,
+    is_scaling_unsupported: bool,
     /// Whether this gateway is the scaling leader.
     is_leader: bool,
 }
@@ -126,7 +126,7 @@ impl History {
     pub(crate) fn refused(&self, id: &FunctionId, error: &ScaleError) {
         let mut records = self.records.lock();
         match error {
-            ScaleError::Unsupported => records.is_fixed = true,
+            ScaleError::Unsupported => records.is_scaling_unsupported = true,
             error => records.change(id, |record| record.refused(error)),
         }
     }

@@ -91,7 +91,7 @@ pub fn receive<T: DeserializeOwned>(stream: impl BufRead) -> io::Result<T> {
 ///
 /// Fails if this user may not open the directory or the socket.
 pub fn connect(dir: &Path) -> io::Result<Option<UnixStream>> {
-    match with_address(dir, |address| UnixStream::connect(address)) {
+    match with_socket_path(dir, |address| UnixStream::connect(address)) {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(None),
         connected => filesystem::if_exists(connected),
     }
@@ -99,7 +99,7 @@ pub fn connect(dir: &Path) -> io::Result<Option<UnixStream>> {
 
 /// Names the socket by a descriptor of its directory if the path exceeds the 108 bytes of an
 /// address (`unix(7)`).
-fn with_address<T>(dir: &Path, open: impl FnOnce(&str) -> io::Result<T>) -> io::Result<T> {
+fn with_socket_path<T>(dir: &Path, open: impl FnOnce(&str) -> io::Result<T>) -> io::Result<T> {
     let path = dir.join(SOCKET_FILE);
     if std::os::unix::net::SocketAddr::from_pathname(&path).is_ok()
         && let Some(path) = path.to_str()
@@ -133,7 +133,7 @@ pub(crate) async fn run(admin: StoreAdmin) {
 /// Binds the admin socket, and serves each connection on a blocking thread that holds a permit.
 async fn listen(admin: &StoreAdmin, permits: &Arc<Semaphore>) -> io::Result<()> {
     let listener = admin
-        .spawn(|admin| with_address(&admin.volume().dir, bind))
+        .spawn(|admin| with_socket_path(&admin.volume().dir, bind))
         .await??;
     let listener = tokio::net::UnixListener::from_std(listener)?;
 
@@ -224,8 +224,8 @@ mod tests {
         std::fs::create_dir(&dir).unwrap();
         assert!(connect(&dir).unwrap().is_none());
 
-        drop(with_address(&dir, bind).unwrap());
-        let _listener = with_address(&dir, bind).unwrap();
+        drop(with_socket_path(&dir, bind).unwrap());
+        let _listener = with_socket_path(&dir, bind).unwrap();
 
         assert!(connect(&dir).unwrap().is_some());
         let socket = std::fs::metadata(dir.join(SOCKET_FILE)).unwrap();

@@ -97,26 +97,29 @@ impl Digest {
             ));
         }
 
-        let mut digest = Self {
-            run: reader.fixed()?,
-            sequence: reader.number()?,
-            now: Tick(reader.number()?),
-            scope: Scope::from_bits(reader.byte()?)?,
-            functions: Vec::new(),
-        };
+        let run = reader.fixed()?;
+        let sequence = reader.number()?;
+        let now = Tick(reader.number()?);
+        let scope = Scope::from_bits(reader.byte()?)?;
 
-        let count: usize = reader.narrow()?;
-        if count > FUNCTIONS_MAX {
+        let function_count: usize = reader.narrow()?;
+        if function_count > FUNCTIONS_MAX {
             return Err(DecodeError("has more than 1500 functions"));
         }
-        digest.functions.reserve(count);
-        for _ in 0..count {
-            let function = FunctionActivity::decode(&mut reader, version, digest.functions.last())?;
-            digest.functions.push(function);
+        let mut functions: Vec<FunctionActivity> = Vec::with_capacity(function_count);
+        for _ in 0..function_count {
+            let function = FunctionActivity::decode(&mut reader, version, functions.last())?;
+            functions.push(function);
         }
 
         reader.end()?;
-        Ok(digest)
+        Ok(Self {
+            run,
+            sequence,
+            now,
+            scope,
+            functions,
+        })
     }
 }
 
@@ -178,18 +181,24 @@ impl FunctionActivity {
             return Err(DecodeError("has an empty name"));
         };
 
-        let mut activity = Self {
-            id: FunctionId { namespace, name },
-            called: Tick(reader.number()?),
-            in_flight: reader.narrow()?,
-            waiting: reader.narrow()?,
-            work: Work::default(),
+        let called = Tick(reader.number()?);
+        let in_flight: u32 = reader.narrow()?;
+        let waiting: u32 = reader.narrow()?;
+        let work = if version == VERSION_WITHOUT_WORK {
+            Work::default()
+        } else {
+            let ended = reader.number()?;
+            let busy_millis = reader.number()?;
+            Work { ended, busy_millis }
         };
-        if version != VERSION_WITHOUT_WORK {
-            activity.work.ended = reader.number()?;
-            activity.work.busy_millis = reader.number()?;
-        }
-        Ok(activity)
+
+        Ok(Self {
+            id: FunctionId { namespace, name },
+            called,
+            in_flight,
+            waiting,
+            work,
+        })
     }
 }
 

@@ -38,7 +38,7 @@ struct RemotePeer {
     /// Time of the last digest; before the first one, the time at which the peer joined.
     last_digest: Instant,
     /// A full report has arrived in this run.
-    complete: bool,
+    has_sent_full_report: bool,
     run: u64,
     sequence: u64,
     functions: BTreeMap<FunctionId, RemoteFunction>,
@@ -103,6 +103,8 @@ impl RemoteActivity {
 
     /// Merges a digest, and returns the functions that it concerns. A full report may span several
     /// digests; its last one removes the functions that none of them has listed.
+    ///
+    /// If the peer reports too many functions, those before the limit stay merged.
     pub(super) fn accept(
         &mut self,
         from: &str,
@@ -214,7 +216,7 @@ impl RemotePeer {
             ready: false,
             reachable: None,
             last_digest: now,
-            complete: false,
+            has_sent_full_report: false,
             run: 0,
             sequence: 0,
             functions: BTreeMap::new(),
@@ -225,7 +227,7 @@ impl RemotePeer {
         if digest.run != self.run {
             // After a restart the earlier reports are void until a full one has arrived.
             self.run = digest.run;
-            self.complete = false;
+            self.has_sent_full_report = false;
         } else if digest.sequence <= self.sequence {
             return Err(DigestRejected::Outdated);
         }
@@ -242,7 +244,7 @@ impl RemotePeer {
 
     /// Removes and returns the functions that the full report did not contain.
     fn finish_full_report(&mut self) -> Vec<FunctionId> {
-        self.complete = true;
+        self.has_sent_full_report = true;
         self.functions
             .extract_if(.., |_, function| !function.is_in_full_report)
             .map(|(id, _)| id)
@@ -254,7 +256,7 @@ impl RemotePeer {
     }
 
     fn is_silent(&self, now: Instant) -> bool {
-        let is_up_to_date = self.complete && now <= self.last_digest + SILENCE_MAX;
+        let is_up_to_date = self.has_sent_full_report && now <= self.last_digest + SILENCE_MAX;
         self.ready && !is_up_to_date
     }
 
@@ -283,14 +285,14 @@ impl RemotePeer {
             _ if reported.called == Tick::NEVER => Tick::NEVER,
             _ => {
                 let age = reported.called.until(reported_at);
-                before(Tick::of(now), age)
+                tick_before(Tick::of(now), age)
             }
         };
 
         // Peers report totals. Those in their first full report are history, not current load.
         let new_work = match previous {
             Some(previous) => reported.work.since(previous.reported.work),
-            None if self.complete => reported.work,
+            None if self.has_sent_full_report => reported.work,
             None => Work::default(),
         };
 
@@ -306,7 +308,7 @@ impl RemotePeer {
 }
 
 /// Subtracts `age` from `tick`; never returns [`Tick::NEVER`].
-fn before(tick: Tick, age: Duration) -> Tick {
+fn tick_before(tick: Tick, age: Duration) -> Tick {
     Tick(tick.0.saturating_sub(millis(age)).max(1))
 }
 

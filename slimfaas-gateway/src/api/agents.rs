@@ -27,7 +27,8 @@ pub(super) async fn serve(
     if !request.is_from_agent() {
         // Recorded rejections raise a warning that this node's agent is not authenticated. A
         // forwarded request must not raise it, since no agent connects through an ingress.
-        if !request.head.headers.contains_key("x-forwarded-for") {
+        let is_forwarded = request.head.headers.contains_key("x-forwarded-for");
+        if !is_forwarded {
             api.registry.agents.record_rejection(now);
         }
         return Err(Rejection::NotFound.into());

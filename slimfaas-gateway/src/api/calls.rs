@@ -102,10 +102,12 @@ pub(super) async fn handle(
     };
 
     let mut response = match (route.action, record) {
+        // An error becomes a response here, so that it gets the headers below too.
         (CallAction::Result, CallRecord::Ended(result)) => stored_response(api, result)
             .await
             .unwrap_or_else(Rejection::into_response),
-        // This is unambiguous: a function's own 202 is never stored as a result.
+        // A 202 always means "not finished", since a function's own 202 is never stored as a
+        // result.
         (CallAction::Result, CallRecord::Queued(_)) => {
             json_with_status(StatusCode::ACCEPTED, &status)
         }

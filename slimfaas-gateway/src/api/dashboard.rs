@@ -97,6 +97,7 @@ impl PortGuard for Dashboard {
         // Authentication comes first, so that only operators learn which routes exist.
         let access = self.authenticate(origin_policy, head)?;
         let route = route?;
+        // A request that the dashboard has confined to one function may only call that function.
         if !is_in_scope(&head.headers, &route) {
             return Err(Rejection::NotFound);
         }
@@ -107,7 +108,8 @@ impl PortGuard for Dashboard {
             return Err(Rejection::AdministratorRequired);
         }
 
-        // The store's routes need the token itself, and so stay closed on this port.
+        // The token must not reach a function. Removing it also closes the store's routes on this
+        // port, since they check the token instead of the `Access` extension.
         head.headers.remove(header::AUTHORIZATION);
         if route != Route::GatewayApi {
             // The dashboard sends the headers that are meant for a function under a prefix.

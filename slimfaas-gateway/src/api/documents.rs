@@ -15,7 +15,8 @@ use super::state::Api;
 use crate::openapi::DocumentsError;
 use crate::queue::rejection::store_rejection;
 
-/// Returns the merged document. Viewers and administrators see all operations.
+/// Returns the functions' OpenAPI documents, merged into one. Viewers and administrators see all
+/// operations.
 pub(super) async fn handle(
     api: &Api,
     request: &ApiRequest<'_>,
@@ -36,7 +37,7 @@ pub(super) async fn handle(
     });
     let document = merging.await?;
 
-    let mut response = if client_has(&request.head.headers, &document.etag) {
+    let mut response = if matches_if_none_match(&request.head.headers, &document.etag) {
         empty(StatusCode::NOT_MODIFIED)
     } else {
         ok("application/json", Body::full(document.text))
@@ -44,7 +45,7 @@ pub(super) async fn handle(
     let etag =
         HeaderValue::from_str(&document.etag).expect("hexadecimal digits are a header value");
     response.headers_mut().insert(header::ETAG, etag);
-    // Other callers get another document.
+    // The document depends on the caller, so shared caches must not store it.
     set_header(&mut response, header::CACHE_CONTROL, "private, no-cache");
     Ok(response)
 }
@@ -62,7 +63,7 @@ fn documents_rejection(error: DocumentsError) -> Rejection {
 }
 
 /// Returns whether `If-None-Match` lists the entity tag, by weak comparison (RFC 9110).
-fn client_has(headers: &HeaderMap, etag: &str) -> bool {
+fn matches_if_none_match(headers: &HeaderMap, etag: &str) -> bool {
     headers
         .get_all(header::IF_NONE_MATCH)
         .iter()

@@ -61,6 +61,7 @@ pub(super) fn runs(
     for (&(id, run), position) in positioned {
         let mut row = run_row(id, run, &observed_runs, position);
         // Explaining a queued run reads the store, so only the head of the queue is explained.
+        // Created runs are always within the limit, since their positions are negative.
         if detail == RunDetail::WithReasons && position < EXPLAINED_QUEUED_MAX {
             row.reason = reason(jobs, id, run, &observed_runs);
         }
@@ -241,12 +242,13 @@ fn schedule_status(
     request: ScheduleRequest,
     definition: &JobDefinition,
 ) -> ScheduleStatus {
+    // A schedule that does not parse is still listed, without a next execution.
     let cron = Cron::parse(&request.schedule, request.time_zone.as_deref()).ok();
     let next_execution = cron.and_then(|cron| cron.next(clock::utc()));
 
     let spec = &definition.spec;
-    let run = request.run;
-    let image = match run.image {
+    let overrides = request.run;
+    let image = match overrides.image {
         Some(image) if !image.is_empty() => image,
         _ => spec.image.clone(),
     };
@@ -257,8 +259,12 @@ fn schedule_status(
         schedule: request.schedule,
         time_zone: request.time_zone,
         image,
-        resources: run.resources.unwrap_or_else(|| spec.resources.clone()),
-        depends_on: run.depends_on.unwrap_or_else(|| spec.depends_on.clone()),
+        resources: overrides
+            .resources
+            .unwrap_or_else(|| spec.resources.clone()),
+        depends_on: overrides
+            .depends_on
+            .unwrap_or_else(|| spec.depends_on.clone()),
     }
 }
 

@@ -243,7 +243,7 @@ impl<'a> JobHandler<'a> {
             request.warn_if_forwarded(&self.caller, &self.job);
         }
 
-        let scoped_key = self.parse_key(request, kind)?;
+        let scoped_key = self.parse_idempotency_key(request, kind)?;
         let bytes_max = self.jobs.limits.request_bytes;
         let body = request.read_body(self.job.clone(), bytes_max).await?;
 
@@ -253,7 +253,9 @@ impl<'a> JobHandler<'a> {
 
     /// Parses the idempotency key, and rejects the other options of asynchronous calls: ignoring a
     /// delay would start the run early.
-    fn parse_key(
+    ///
+    /// `kind` is "run" or "schedule", whose keys are separate. Returns `None` without a key.
+    fn parse_idempotency_key(
         &self,
         request: &ApiRequest<'_>,
         kind: &'static str,
@@ -274,12 +276,14 @@ impl<'a> JobHandler<'a> {
             ));
         }
 
+        // A submission has no path below the job's name, so its target is only the query.
+        let target = format!("?{}", head.uri.query().unwrap_or_default());
         let scope = KeyScope {
             kind,
             workload: &self.job,
             caller: &self.caller,
             method: "POST",
-            target: &format!("?{}", head.uri.query().unwrap_or_default()),
+            target: &target,
             headers: &headers,
             identity_headers: request.identity_headers(),
         };

@@ -24,11 +24,13 @@ pub(super) async fn handle(
         Some(function) => function.id.clone(),
         None => return Err(Rejection::NotFound),
     };
-    let options = parse(query)?;
+    let options = parse_options(query)?;
 
     let orchestrator = Arc::clone(&api.orchestrator);
-    let id = function.clone();
-    let open_log = async move { orchestrator.logs(&id, &options).await };
+    let open_log = {
+        let function = function.clone();
+        async move { orchestrator.logs(&function, &options).await }
+    };
 
     match api.logs.read(open_log).await {
         Ok(chunks) => Ok(ok(PLAIN_TEXT, Body::chunks(chunks))),
@@ -42,7 +44,7 @@ pub(super) async fn handle(
 }
 
 /// Parses `?pod=&container=&previous=&follow=&tail=`.
-fn parse(query: Option<&str>) -> Result<ReplicaLog, Rejection> {
+fn parse_options(query: Option<&str>) -> Result<ReplicaLog, Rejection> {
     let tail = match parameter(query, "tail") {
         Some(lines) => lines
             .parse()
@@ -69,8 +71,11 @@ mod tests {
             tail: Some(TAIL_DEFAULT),
             ..ReplicaLog::default()
         };
-        assert_eq!(parse(Some("")), Ok(defaults.clone()));
-        assert_eq!(parse(Some("pod=&follow=false&other=1")), Ok(defaults));
+        assert_eq!(parse_options(Some("")), Ok(defaults.clone()));
+        assert_eq!(
+            parse_options(Some("pod=&follow=false&other=1")),
+            Ok(defaults)
+        );
 
         let query = "pod=f-0&container=main&previous=true&follow&tail=5";
         let expected = ReplicaLog {
@@ -80,8 +85,8 @@ mod tests {
             follow: true,
             tail: Some(5),
         };
-        assert_eq!(parse(Some(query)), Ok(expected));
+        assert_eq!(parse_options(Some(query)), Ok(expected));
 
-        assert!(parse(Some("tail=many")).is_err());
+        assert!(parse_options(Some("tail=many")).is_err());
     }
 }

@@ -19,7 +19,7 @@ const ROWS_MAX: usize = 200;
 const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; form-action 'self'; \
     base-uri 'none'; frame-ancestors 'none'";
 
-const HEAD: &str = include_str!("page.html");
+const HTML_START: &str = include_str!("page.html");
 
 /// Seconds until the browser loads the page again, while a function starts.
 const REFRESH_SECS: &str = "2";
@@ -43,12 +43,12 @@ pub(super) fn handle(
             api.wake_now(function.ok_or(Rejection::NotFound)?);
             Ok(reload())
         }
-        _ => Ok(show(&view)),
+        _ => Ok(render(&view)),
     }
 }
 
 /// Renders the landing page, which lists the public functions and reloads itself while one starts.
-fn show(view: &View) -> Response<Body> {
+fn render(view: &View) -> Response<Body> {
     let public: Vec<_> = view
         .functions()
         .iter()
@@ -56,7 +56,7 @@ fn show(view: &View) -> Response<Body> {
         .collect();
     let (rows, omitted_rows) = public.split_at(public.len().min(ROWS_MAX));
 
-    let mut html = HEAD.to_owned();
+    let mut html = HTML_START.to_owned();
     for function in rows {
         html += &table_row(&view.name_of(&function.id), function);
     }
@@ -158,7 +158,7 @@ mod tests {
     }
 
     async fn page(registry: &Registry) -> (Option<HeaderValue>, String) {
-        let response = show(&registry.view());
+        let response = render(&registry.view());
         let refresh = response.headers().get(REFRESH).cloned();
         let body = response
             .into_body()

@@ -69,7 +69,7 @@ pub(super) fn route<'a>(
     const READ_OR_DELETE: &str = "GET, HEAD, DELETE";
     let is_delete = method == Method::DELETE;
 
-    let (allowed, action) = match *rest {
+    let (allowed_methods, action) = match *rest {
         ["queue"] if is_delete => (READ_OR_DELETE, QueueAction::Purge),
         ["queue"] => (READ_OR_DELETE, QueueAction::Status),
         ["deferred"] => ("GET, HEAD", QueueAction::Deferred),
@@ -86,7 +86,7 @@ pub(super) fn route<'a>(
         _ => return Err(Rejection::NotFound),
     };
 
-    allow(method, allowed)?;
+    allow(method, allowed_methods)?;
     Ok(QueueRoute { name, action })
 }
 
@@ -223,8 +223,8 @@ struct QueueHandler<'a> {
 }
 
 impl QueueHandler<'_> {
-    /// Performs an authorized action. A request is looked up before it is changed, because the
-    /// store's commands take only an id, which might belong to another function.
+    /// Performs an authorized action. A queued request is looked up before it is changed, because
+    /// the store's commands take only an id, which might belong to another function.
     async fn perform(&self, action: QueueAction<'_>) -> Result<Response<Body>, Rejection> {
         let function = self.function.clone();
         let max = BATCH_SIZE;

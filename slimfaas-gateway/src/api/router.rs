@@ -59,7 +59,7 @@ impl<'a> ApiRoute<'a> {
         let path = target.path().strip_prefix('/').ok_or(Rejection::NotFound)?;
         let segments: Vec<&str> = path.splitn(SEGMENTS_MAX, '/').collect();
 
-        let (allowed, route) = match segments[..] {
+        let (allowed_methods, route) = match segments[..] {
             [""] => ("GET, HEAD, POST", Self::Page),
             ["health"] => (READ, Self::Health),
             ["ready"] => (READ, Self::Ready),
@@ -76,7 +76,7 @@ impl<'a> ApiRoute<'a> {
             ["data", "dead-letters", ref rest @ ..] => {
                 return dead_letters::route(method, rest).map(Self::DeadLetters);
             }
-            // Names are never empty.
+            // The remaining routes must not match an empty name in the second segment.
             [_, "", ..] => return Err(Rejection::NotFound),
             ["status-function", name] => (READ, Self::Status { name }),
             ["status-function", name, "history"] => (READ, Self::History { name }),
@@ -85,6 +85,7 @@ impl<'a> ApiRoute<'a> {
             ["async-calls", call, ref rest @ ..] => {
                 return calls::route(method, call, rest).map(Self::Call);
             }
+            // "-" stands for any function.
             ["async-functions", "-", "elements", id] => (READ, Self::QueuedRequest { id }),
             ["async-functions", name, ref rest @ ..] => {
                 return queue::route(method, name, rest, target.query()).map(Self::Queue);
@@ -92,7 +93,7 @@ impl<'a> ApiRoute<'a> {
             _ => return jobs::route(method, &segments, target.query()).map(Self::Job),
         };
 
-        allow(method, allowed)?;
+        allow(method, allowed_methods)?;
         Ok(route)
     }
 
@@ -197,8 +198,8 @@ async fn call_handler(
     let handler_result = match route {
         ApiRoute::Health => Ok(health::alive()),
         ApiRoute::Ready => {
-            let by_kernel = api.registry.agents.kernel_identifies_callers();
-            Ok(health::ready(&api.readiness, by_kernel))
+            let kernel_identifies_callers = api.registry.agents.kernel_identifies_callers();
+            Ok(health::ready(&api.readiness, kernel_identifies_callers))
         }
         ApiRoute::Metrics => health::metrics(api).await,
         ApiRoute::Page => page::handle(api, &head.method, query),
@@ -210,10 +211,17 @@ async fn call_handler(
             let updates = UpdateMode::requested(query);
             api.stream.open(request.client(), access, updates)
         }
-        ApiRoute::StoreStatus => store::status(store::authorize(api, head)?).await,
-        ApiRoute::StoreBackup => store::backup(store::authorize(api, head)?).await,
+        ApiRoute::StoreStatus => {
+            let store = store::authorize(api, head)?;
+            store::status(store).await
+        }
+        ApiRoute::StoreBackup => {
+            let store = store::authorize(api, head)?;
+            store::backup(store).await
+        }
         ApiRoute::WakeAll => Ok(wake::all(api, &request).await),
         ApiRoute::Wake { name } => wake::one(api, &request, name).await,
+        // `check_token` has already authorized these two routes.
         ApiRoute::Logs { name } => logs::handle(api, name, query).await,
         ApiRoute::QueuedRequest { id } => queue::find_anywhere(api, id).await,
         ApiRoute::History { name } => {

@@ -78,33 +78,27 @@ fn full_status(
     }
 
     let direct = function.direct_connections();
-    let mut status = FunctionStatus {
+
+    // The JSON has the fields of these features only if the function uses them.
+    let scales_by_demand = function.plan.load.demand_max.is_some();
+    let can_freeze = function.spec.freeze_for.is_some();
+    let was_called_directly = function.live.direct.last_use().is_some();
+
+    FunctionStatus {
         number_ready: function.replicas_ready(),
         number_requested: function.replicas_requested,
         pod_type: function.kind.as_str().to_owned(),
         visibility: function.spec.default_visibility,
         name: function.id.name.to_string(),
-        wanted_replicas: None,
-        number_frozen: None,
+        wanted_replicas: scales_by_demand.then(|| function.live.decision().demanded_replicas()),
+        number_frozen: can_freeze.then(|| function.frozen_pods().frozen),
         released_requests: function.resources.released,
         scaled_by: function.autoscaler.as_ref().map(ToString::to_string),
         services: function.services.all.clone(),
-        connections: None,
+        connections: was_called_directly.then_some(direct.open),
         callers: direct.callers,
         problems,
-    };
-
-    // These fields appear in the JSON only for functions that use the feature.
-    if function.plan.load.demand_max.is_some() {
-        status.wanted_replicas = Some(function.live.decision().demanded_replicas());
     }
-    if function.spec.freeze_for.is_some() {
-        status.number_frozen = Some(function.frozen_pods().frozen);
-    }
-    if function.live.direct.last_use().is_some() {
-        status.connections = Some(direct.open);
-    }
-    status
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ use self::reading::StatusReading;
 use super::message::{ok, set_header};
 
 /// Messages that wait for a slow viewer. It then gets the whole state instead of further ones.
-const MESSAGES: usize = 16;
+const BUFFERED_MESSAGES_MAX: usize = 16;
 
 /// A message is a prefix for the viewer's role, and a rest that all viewers share.
 const CHUNKS_PER_MESSAGE: usize = 2;
@@ -119,7 +119,7 @@ pub(crate) fn channel(
     let broadcast = Box::new(Broadcast {
         collector: StatusCollector::new(sources),
         viewers: Vec::new(),
-        last: None,
+        last_reading: None,
     });
     let worker = StatusWorker {
         joining,
@@ -144,7 +144,7 @@ impl StatusStream {
     ) -> Result<Response<Body>, Rejection> {
         let grant = self.admit(client, access)?;
 
-        let (chunks, receiver) = mpsc::channel(CHUNKS_PER_MESSAGE * MESSAGES);
+        let (chunks, receiver) = mpsc::channel(CHUNKS_PER_MESSAGE * BUFFERED_MESSAGES_MAX);
         chunks
             .try_send(Bytes::from_static(GREETING))
             .expect("the channel is empty");
@@ -155,6 +155,7 @@ impl StatusStream {
             chunks,
             access,
             updates,
+            // A new viewer needs the whole state before it can apply changes.
             is_behind: true,
             last_sent: clock::now(),
             grant,
@@ -192,7 +193,7 @@ impl StatusWorker {
     /// Updates the viewers at every interval and whenever one joins, until the drain starts.
     pub(crate) async fn run(mut self, mut end: drain::Watch) {
         let mut broadcast = self.broadcast;
-        let mut next_reading = clock::now();
+        let mut next_reading_at = clock::now();
 
         loop {
             let cause = tokio::select! {
@@ -202,7 +203,7 @@ impl StatusWorker {
                     broadcast.viewers.push(viewer);
                     StepCause::NewViewer
                 }
-                () = tokio::time::sleep_until(next_reading) => StepCause::Interval,
+                () = tokio::time::sleep_until(next_reading_at) => StepCause::Interval,
             };
             // Viewers that join together share one step.
             while let Ok(viewer) = self.joining.try_recv() {
@@ -216,12 +217,12 @@ impl StatusWorker {
             broadcast = updated;
 
             let now = clock::now();
-            next_reading = match cause {
+            next_reading_at = match cause {
                 // Without viewers, a step only samples the traffic counters.
                 StepCause::Interval if broadcast.viewers.is_empty() => now + IDLE_INTERVAL,
                 StepCause::Interval => now + self.interval,
                 // The first viewer shortens the idle interval; later ones must not postpone it.
-                StepCause::NewViewer => next_reading.min(now + self.interval),
+                StepCause::NewViewer => next_reading_at.min(now + self.interval),
             };
         }
     }
@@ -231,7 +232,7 @@ struct Broadcast {
     collector: StatusCollector,
     viewers: Vec<Viewer>,
     /// The reading that was last sent to viewers.
-    last: Option<LastReading>,
+    last_reading: Option<LastReading>,
 }
 
 /// A reading with its messages, which are serialized when the first viewer needs them.
@@ -264,7 +265,7 @@ impl Broadcast {
     fn step(&mut self, cause: StepCause) {
         self.viewers.retain(Viewer::is_connected);
         if self.viewers.is_empty() {
-            self.last = None;
+            self.last_reading = None;
             // The next viewer needs past samples for its request rates.
             self.collector.sample_traffic();
             return;
@@ -275,11 +276,11 @@ impl Broadcast {
         // Only the interval replaces the reading. A new viewer gets the one that the others have,
         // so that the next changes apply to all of them.
         let previous = match cause {
-            StepCause::Interval => self.last.take(),
+            StepCause::Interval => self.last_reading.take(),
             StepCause::NewViewer => None,
         };
         let current = self
-            .last
+            .last_reading
             .get_or_insert_with(|| LastReading::new(self.collector.read()));
         let update = match previous {
             Some(previous) => current.update_since(&previous, &self.viewers),

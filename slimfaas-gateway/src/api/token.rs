@@ -163,7 +163,7 @@ impl RoleToken {
     /// Reloads the file. A changed token ends the responses that the old one authorized. Blocks.
     fn refresh(&self) {
         // An unreadable file yields the empty token. Like any short token, it matches no request.
-        let first_line = self.read();
+        let first_line = self.read_first_line();
         let new_token = first_line.as_deref().unwrap_or_default();
         if **self.token.load() == new_token {
             return;
@@ -188,7 +188,7 @@ impl RoleToken {
         self.changes.send_replace(());
     }
 
-    fn read(&self) -> io::Result<String> {
+    fn read_first_line(&self) -> io::Result<String> {
         let mut text = String::new();
         File::open(&self.file)?
             .take(FILE_BYTES_MAX)

@@ -64,7 +64,7 @@ pub(super) struct Mesh {
     transport: Box<dyn PermitTransport>,
     started: Instant,
     /// Time of the latest request or probe reply from each running peer.
-    heard: Mutex<BTreeMap<Arc<str>, Instant>>,
+    last_contacts: Mutex<BTreeMap<Arc<str>, Instant>>,
     routes: watch::Sender<PeerRoutes>,
     gateways: watch::Sender<Option<Gateways>>,
     probe_due: Notify,
@@ -76,7 +76,7 @@ impl Mesh {
             local_name: Arc::clone(local_name),
             transport: Box::new(transport),
             started: clock::now(),
-            heard: Mutex::default(),
+            last_contacts: Mutex::default(),
             routes: watch::Sender::default(),
             gateways: watch::Sender::default(),
             probe_due: Notify::new(),
@@ -90,7 +90,9 @@ impl Mesh {
 
     /// Records that a peer is running.
     pub(super) fn note_heard(&self, peer: &Arc<str>) {
-        self.heard.lock().insert(Arc::clone(peer), clock::now());
+        self.last_contacts
+            .lock()
+            .insert(Arc::clone(peer), clock::now());
     }
 
     /// Starts the next probes early.
@@ -105,7 +107,9 @@ impl Mesh {
             peers.retain(|peer| peer.address != NOWHERE && peer.name != self.local_name);
 
             let listed: Vec<&Arc<str>> = peers.iter().map(|peer| &peer.name).collect();
-            self.heard.lock().retain(|name, _| listed.contains(&name));
+            self.last_contacts
+                .lock()
+                .retain(|name, _| listed.contains(&name));
             self.routes
                 .send_modify(|routes| routes.retain(|name, _| listed.contains(&name)));
             self.publish(&peers);
@@ -152,20 +156,21 @@ impl Mesh {
     async fn probe(&self, peer: &Arc<str>, peers: &[Peer]) -> PeerRoute {
         let probe_start = clock::now();
         let direct_reply = self.send(peer, &PermitsRequest::Ping, PROBE_TIMEOUT).await;
-        if !matches!(
+        let direct_probe_failed = matches!(
             direct_reply,
             PermitsReply::NoReply | PermitsReply::NotRunning
-        ) {
+        );
+        if !direct_probe_failed {
             self.note_heard(peer);
             return PeerRoute::Direct;
         }
 
-        // Relays are tried after a refusal too, since it may come from a firewall.
+        // Relays are tried even after `NotRunning`, since a firewall may refuse connections too.
         let relays: Vec<&Peer> = peers.iter().filter(|relay| relay.name != *peer).collect();
-        let ping = PermitsRequest::Ping.relayed_to(peer);
+        let relayed_ping = PermitsRequest::Ping.relayed_to(peer);
         let pings = relays
             .iter()
-            .map(|relay| self.send(&relay.name, &ping, PROBE_TIMEOUT));
+            .map(|relay| self.send(&relay.name, &relayed_ping, PROBE_TIMEOUT));
         let relayed_replies = join_all(pings).await;
 
         for (relay, reply) in relays.iter().zip(&relayed_replies) {
@@ -187,8 +192,8 @@ impl Mesh {
         relayed_replies: &[PermitsReply],
         probe_start: Instant,
     ) -> PeerRoute {
-        let was_gone = matches!(self.route(peer), PeerRoute::Stopped | PeerRoute::Lost);
-        let mut last_contacts = self.heard.lock();
+        let was_stopped_or_lost = matches!(self.route(peer), PeerRoute::Stopped | PeerRoute::Lost);
+        let mut last_contacts = self.last_contacts.lock();
         let last_contact = last_contacts.get(peer).copied();
 
         // A refused connection shows that the process has ended. But the client repeats its last
@@ -204,10 +209,11 @@ impl Mesh {
 
         // A silent peer is lost once its lease must have expired. Without a last contact to count
         // from, an earlier verdict of this gateway or of a relay applies too.
-        let was_declared_gone = was_gone || relayed_replies.contains(&PermitsReply::TargetLost);
+        let has_earlier_verdict =
+            was_stopped_or_lost || relayed_replies.contains(&PermitsReply::TargetLost);
         let is_lost = match last_contact {
             Some(at) => at + LOST_AFTER <= probe_start,
-            None => was_declared_gone || self.started + LOST_AFTER <= probe_start,
+            None => has_earlier_verdict || self.started + LOST_AFTER <= probe_start,
         };
         if is_lost {
             PeerRoute::Lost
@@ -289,7 +295,8 @@ fn route_in(routes: &PeerRoutes, peer: &str) -> PeerRoute {
 }
 
 /// Returns the gateways that share the limits, or `None` if this gateway reaches no majority of
-/// those that may be serving. Between two halves, the one with the first name wins.
+/// those that may be serving. If a partition splits them evenly, the half with the smallest name
+/// counts as the majority, so that exactly one half continues.
 fn decide_gateways(local_name: &Arc<str>, peers: &[Peer], routes: &PeerRoutes) -> Option<Gateways> {
     let mut reached = vec![local_name];
     let mut unreached = Vec::new();

@@ -45,6 +45,7 @@ impl History {
             .stop_blocker
             .as_ref()
             .map(ToString::to_string);
+        let can_freeze = function.spec.freeze_for.is_some();
 
         let mut input = ExplainInput {
             now: clock::unix_millis(),
@@ -54,7 +55,7 @@ impl History {
             replicas_ready: function.replicas_ready(),
             start_step: function.live.start.reached().and_then(next_step),
             last_call: last_call(calls.last_call, last_caller.as_deref(), Tick::of(now)),
-            frozen: function.spec.freeze_for.map(|_| function.frozen_pods()),
+            frozen: can_freeze.then(|| function.frozen_pods()),
             in_flight: calls.in_flight,
             waiting: calls.waiting,
             direct,
@@ -72,8 +73,9 @@ impl History {
         if let Some(record) = records.functions.get(&function.id) {
             record.add_facts(&mut input, now);
         }
-        if records.is_fixed {
-            // A decision that has no effect explains nothing.
+        if records.is_scaling_unsupported {
+            // The orchestrator cannot scale, so the scaler's decision does not explain the
+            // replicas.
             input.decision = None;
         }
         explain::explain(&input)

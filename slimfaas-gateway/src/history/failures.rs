@@ -52,7 +52,7 @@ impl History {
         if !refusal.is_denied || function.replicas_requested > 0 {
             return None;
         }
-        Some(broken("ScaleDenied", &refusal.message))
+        Some(broken_start("ScaleDenied", &refusal.message))
     }
 
     /// Returns why the dependency that blocks `function` fails to start, if a failure is known.
@@ -67,19 +67,20 @@ impl History {
             return None;
         }
         if blocker.kind == BlockerKind::Unknown {
-            return Some(broken("DependencyNotFound", &blocker.to_string()));
+            return Some(broken_start("DependencyNotFound", &blocker.to_string()));
         }
 
         let (Dependency::Workload(name) | Dependency::Process(name)) = &blocker.dependency;
-        let dependency = FunctionId::new(&function.id.namespace, name);
+        let dependency_id = FunctionId::new(&function.id.namespace, name);
         // The history tracks the failures of functions; only the orchestrator knows the others.
         let cause = if blocker.kind == BlockerKind::Function {
-            let observation = self.last_observation(&dependency)?;
-            observation.failure?.cause
+            let observation = self.last_observation(&dependency_id)?;
+            let failure = observation.failure?;
+            failure.cause
         } else if matches!(blocker.dependency, Dependency::Process(_)) {
             orchestrator.process_failure(name)?
         } else {
-            orchestrator.start_failure(&dependency)?
+            orchestrator.start_failure(&dependency_id)?
         };
 
         let message = format!("{name}: {cause}");
@@ -96,6 +97,6 @@ impl History {
     }
 }
 
-fn broken(reason: &str, message: &str) -> StartFailure {
+fn broken_start(reason: &str, message: &str) -> StartFailure {
     StartFailure::new(FailureSeverity::Broken, reason, message)
 }

@@ -503,26 +503,28 @@ impl FunctionRecord {
         &mut self,
         cause: StartFailure,
         previous: Option<ObservedFailure>,
-        now: u64,
+        now_ms: u64,
     ) -> ObservedFailure {
-        // A slow start and a failing one are timed separately.
+        // A slow start and a failing one are timed separately, so a change from one to the other
+        // begins a new failure.
         let ongoing = previous.filter(|previous| is_slow(&previous.cause) == is_slow(&cause));
-        let failure = ObservedFailure::new(cause, ongoing.as_ref(), now);
+        let failure = ObservedFailure::new(cause, ongoing.as_ref(), now_ms);
 
         // Messages change with every attempt, so only reasons are compared.
         if ongoing.is_some_and(|previous| previous.cause.reason == failure.cause.reason) {
             return failure;
         }
 
-        // The new reason has not been reported yet.
+        // Forget the report of the old reason, so that the new one is reported too.
         if self.reported == Some(Concern::StartFailure) {
             self.reported = None;
         }
 
         // A slow start gets no entry, because most starts are slow for a moment.
         if !is_slow(&failure.cause) {
-            let text = explain::capitalized(&failure.at(now).describe());
-            self.add(now, HistoryKind::Replica, &text, None);
+            let text = explain::capitalized(&failure.at(now_ms).describe());
+            let details = None;
+            self.add(now_ms, HistoryKind::Replica, &text, details);
         }
         failure
     }

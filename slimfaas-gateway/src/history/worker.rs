@@ -55,7 +55,7 @@ impl History {
         saver.restore(&self).await;
 
         let mut scanner = QueueScanner::new(store);
-        let mut ticks = 0_u32;
+        let mut tick_count = 0_u32;
         let mut next_tick = clock::now() + TICK;
         loop {
             tokio::select! {
@@ -63,8 +63,8 @@ impl History {
                 () = end.signaled() => break,
                 () = clock::until(Some(next_tick)) => {
                     next_tick = clock::now() + TICK;
-                    ticks = ticks.wrapping_add(1);
-                    self.tick(ticks, &*orchestrator, &mut saver).await;
+                    tick_count = tick_count.wrapping_add(1);
+                    self.tick(tick_count, &*orchestrator, &mut saver).await;
                 }
                 () = scanner.due() => scanner.scan(&self),
             }
@@ -74,16 +74,21 @@ impl History {
         saver.save(&self).await;
     }
 
-    async fn tick(&self, ticks: u32, orchestrator: &dyn Orchestrator, saver: &mut HistorySaver) {
+    async fn tick(
+        &self,
+        tick_count: u32,
+        orchestrator: &dyn Orchestrator,
+        saver: &mut HistorySaver,
+    ) {
         self.report_attention(orchestrator);
         if orchestrator.supports_guards() {
             self.update_protection(orchestrator);
         }
 
-        if ticks.is_multiple_of(SWEEP_TICKS) {
+        if tick_count.is_multiple_of(SWEEP_TICKS) {
             self.sweep();
         }
-        if ticks.is_multiple_of(SAVE_TICKS) {
+        if tick_count.is_multiple_of(SAVE_TICKS) {
             saver.save(self).await;
         }
     }
@@ -118,17 +123,21 @@ impl History {
         let sends_events = is_leader || agents == AgentPresence::Unauthenticated;
 
         for function in view.iter() {
-            let pods_to_guard = function.spec.is_guarded().then_some(&function.pods[..]);
+            let pods_to_guard = if function.spec.is_guarded() {
+                Some(&function.pods[..])
+            } else {
+                None
+            };
             let change = function.live.protection.update(pods_to_guard, agents, now);
             let Some(ProtectionStatus { state, message }) = change else {
                 continue;
             };
 
-            let is_guarded = state == ProtectionState::Guarded;
+            let is_protected = state == ProtectionState::Guarded;
             if sends_events {
-                orchestrator.report_protection(&function.id, is_guarded, &message);
+                orchestrator.report_protection(&function.id, is_protected, &message);
             }
-            let text = if is_guarded {
+            let text = if is_protected {
                 "Protected"
             } else {
                 "Unprotected"
@@ -284,6 +293,8 @@ impl HistorySaver {
         self.writing
             .spawn_blocking(move || file::write(&path, functions));
 
+        // A blocking write cannot be cancelled. After a timeout it stays in `writing`, where the
+        // next save finds it.
         let result = match timeout(FILE_TIMEOUT, self.writing.join_next()).await {
             Ok(Some(Ok(write_result))) => write_result,
             // The task panicked or was cancelled, so there is no I/O error to report.

@@ -110,15 +110,18 @@ impl DeadLetterReader {
         let mut items = Vec::new();
         for record in records.iter().take(limit) {
             let payload = read::payload(&self.store, record)?;
-            items.push(self.describe(record, payload.as_ref().map(listed_request)));
+            let request = payload.as_ref().map(listed_request);
+            items.push(self.describe(record, request));
         }
 
         // The next page starts at the first match that did not fit, or else where the scan ended.
-        let next = match records.get(limit).map(|record| record.queued.phase) {
+        // A cursor is the `order` of a dead letter.
+        let first_omitted = records.get(limit);
+        let next_cursor = match first_omitted.map(|record| record.queued.phase) {
             Some(RequestPhase::Dead { order, .. }) => Some(order),
             _ => cursor_after_scan,
         };
-        Ok(self.page(items, next.map(|cursor| cursor.to_string())))
+        Ok(self.page(items, next_cursor.map(|cursor| cursor.to_string())))
     }
 
     pub(super) fn message(

@@ -64,7 +64,7 @@ pub(crate) struct StatusSources {
 pub(super) struct StatusCollector {
     sources: StatusSources,
     traffic: RecentTraffic,
-    unmet: Cached<Vec<(FunctionId, Problem)>>,
+    unmet_dependencies: Cached<Vec<(FunctionId, Problem)>>,
     jobs: Cached<Arc<[JobStatus]>>,
     /// The inputs of `jobs`: the store's node id and generation, and the orchestrator's runs.
     jobs_version: Option<(u64, u64)>,
@@ -97,7 +97,7 @@ impl StatusCollector {
         Self {
             sources,
             traffic: RecentTraffic::new(),
-            unmet: Cached::default(),
+            unmet_dependencies: Cached::default(),
             jobs: Cached::default(),
             jobs_version: None,
             jobs_runs: None,
@@ -138,9 +138,12 @@ impl StatusCollector {
     }
 
     fn refresh_dependencies(&mut self, view: &View, now: Instant) {
-        if self.unmet.is_older_than(DEPENDENCIES_EVERY, now) {
+        if self
+            .unmet_dependencies
+            .is_older_than(DEPENDENCIES_EVERY, now)
+        {
             let problems = dependency_problems(view.functions(), &*self.sources.orchestrator);
-            self.unmet.set(problems, now);
+            self.unmet_dependencies.set(problems, now);
         }
     }
 
@@ -171,14 +174,18 @@ impl StatusCollector {
         let id = &function.id;
         let history = &self.sources.history;
         let calls = function.live.calls.total();
-        let unmet = self.unmet.value.iter().filter(|(owner, _)| owner == id);
+        let unmet = self
+            .unmet_dependencies
+            .value
+            .iter()
+            .filter(|(owner, _)| owner == id);
 
         FunctionRow {
             function: Arc::clone(function),
             now_ms: clock::unix_millis(),
             protection: function.live.protection.generation(),
             explanation: history.explain(function),
-            unmet: unmet.map(|(_, problem)| problem.clone()).collect(),
+            unmet_dependencies: unmet.map(|(_, problem)| problem.clone()).collect(),
             in_flight: calls.in_flight,
             waiting: calls.waiting,
             rates: self.traffic.function_rates(id),
@@ -284,7 +291,8 @@ impl StatusSources {
                 None => GatewayRole::Unknown,
             };
 
-            // This gateway reads its own store; of its peers, it knows only lags and reports.
+            // A gateway's `behind` counts log entries: for this one, those it has yet to apply; for
+            // a peer, its replication lag. A peer's problems come from its last report.
             if overview.is_self {
                 overview.log = Some(local_role.last_log);
                 overview.behind = Some(local_role.last_log.saturating_sub(local_role.last_applied));

@@ -124,7 +124,7 @@ pub(super) struct FunctionRow {
     pub(super) now_ms: u64,
     pub(super) explanation: Explanation,
     /// Problems with its dependencies.
-    pub(super) unmet: Vec<Problem>,
+    pub(super) unmet_dependencies: Vec<Problem>,
     /// Generation of the protection status and the denials. A changed row makes the dashboard load
     /// them again.
     pub(super) protection: u64,
@@ -175,7 +175,7 @@ impl FunctionRow {
     /// Returns all fields, for viewers with a token.
     fn overview(&self) -> FunctionOverview {
         let function = &self.function;
-        let problems = function.problems.iter().chain(&self.unmet);
+        let problems = function.problems.iter().chain(&self.unmet_dependencies);
 
         FunctionOverview {
             settings: function_settings(&function.spec),
@@ -224,7 +224,7 @@ impl PartialEq for FunctionRow {
         // The registry replaces a function when it changes.
         Arc::ptr_eq(&self.function, &other.function)
             && is_same_explanation(&self.explanation, &other.explanation)
-            && self.unmet == other.unmet
+            && self.unmet_dependencies == other.unmet_dependencies
             && self.protection == other.protection
             && self.in_flight == other.in_flight
             && self.waiting == other.waiting

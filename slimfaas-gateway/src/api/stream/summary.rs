@@ -13,6 +13,8 @@ const MINUTE_SECS: f64 = 60.0;
 const HOUR_SECS: f64 = 3600.0;
 const DAY_SECS: u64 = 24 * 3600;
 
+const POD_HOURS_DECIMALS: i32 = 1;
+
 /// Computes the totals over all functions.
 pub(super) fn summarize(
     rows: &[FunctionRow],
@@ -28,6 +30,7 @@ pub(super) fn summarize(
     let errors_per_minute = rates.per_second * rates.error_ratio * MINUTE_SECS;
     let queues = all_queues(rows);
     let sleep = SleepTime::total(rows);
+    let saved_pod_hours = sleep.saved_secs as f64 / HOUR_SECS;
 
     StatusSummary {
         functions: rows.len(),
@@ -40,9 +43,9 @@ pub(super) fn summarize(
         errors: errors_per_minute.round() as u64,
         cold_starts: traffic.cold_starts_last_hour(),
         queued: queues.iter().map(|queue| queue.length()).sum(),
-        oldest_seconds: oldest_request(&queues),
+        oldest_seconds: oldest_request_age(&queues),
         dead_letters: queues.iter().map(|queue| queue.dead).sum(),
-        saved_pod_hours: rounded(sleep.saved_secs as f64 / HOUR_SECS, 1),
+        saved_pod_hours: rounded(saved_pod_hours, POD_HOURS_DECIMALS),
         saved_requests: rows.iter().map(|row| row.function.saved_requests()).sum(),
         asleep_ratio: ratio(sleep.asleep_secs as f64, sleep.total_secs as f64),
         requests: traffic.rates_last_hour(now),
@@ -61,7 +64,7 @@ fn all_queues(rows: &[FunctionRow]) -> Vec<&QueueOverview> {
     queues
 }
 
-fn oldest_request(queues: &[&QueueOverview]) -> Option<Age> {
+fn oldest_request_age(queues: &[&QueueOverview]) -> Option<Age> {
     queues
         .iter()
         .filter_map(|queue| queue.oldest_seconds)

@@ -84,7 +84,7 @@ fn function_row(report: FunctionReport, state: FunctionState, text: &str) -> Fun
             since: Some(NOW - 60_000),
             until: None,
         },
-        unmet: vec![Problem::new("SlimFaas/DependsOn", "there is no stock")],
+        unmet_dependencies: vec![Problem::new("SlimFaas/DependsOn", "there is no stock")],
         protection: 0,
         in_flight: 5,
         waiting: 0,
@@ -386,7 +386,11 @@ async fn slow_viewer_gets_the_whole_state_once_it_reads_again() {
         scene.change("f0000", replicas);
     }
     let missed = events(&unread(&mut viewer).await);
-    assert_eq!(missed.len(), MESSAGES - 1, "the greeting uses capacity too");
+    assert_eq!(
+        missed.len(),
+        BUFFERED_MESSAGES_MAX - 1,
+        "the greeting uses capacity too"
+    );
 
     scene.change("f0001", 7);
     scene.change("f0001", 8);
@@ -442,6 +446,6 @@ async fn nothing_is_serialized_without_viewers() {
 
     scene.tick();
 
-    assert!(scene.broadcast.last.is_none());
+    assert!(scene.broadcast.last_reading.is_none());
     assert!(scene.broadcast.viewers.is_empty());
 }

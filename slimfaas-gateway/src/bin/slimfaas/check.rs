@@ -67,12 +67,12 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
             "found no gateway; install one, or ask for permission to list StatefulSets"
         );
     }
-    let failures = if arguments.strict {
+    let failure_count = if arguments.strict {
         report.findings.len()
     } else {
-        count(&report, Severity::Error)
+        count_findings(&report, Severity::Error)
     };
-    ensure!(failures == 0, "the check has failed");
+    ensure!(failure_count == 0, "the check has failed");
     Ok(())
 }
 
@@ -87,6 +87,7 @@ async fn check_cluster(options: &ClusterOptions) -> Result<CheckReport> {
         ));
     }
 
+    // The empty namespace selects the gateways of all namespaces.
     let namespace = options.namespace.as_deref().unwrap_or_default();
     let examination = Examination::new(listing.objects, Origin::Cluster, namespace);
 
@@ -170,7 +171,7 @@ fn needs_rendering(dir: &Path) -> bool {
     TEMPLATE_MARKERS.iter().any(|name| dir.join(name).is_file())
 }
 
-fn count(report: &CheckReport, severity: Severity) -> usize {
+fn count_findings(report: &CheckReport, severity: Severity) -> usize {
     report
         .findings
         .iter()
@@ -183,8 +184,8 @@ fn describe_report(report: &CheckReport) -> String {
     let totals = [
         pluralize(report.installations, "installation"),
         pluralize(report.functions, "function"),
-        pluralize(count(report, Severity::Error), "error"),
-        pluralize(count(report, Severity::Warning), "warning"),
+        pluralize(count_findings(report, Severity::Error), "error"),
+        pluralize(count_findings(report, Severity::Warning), "warning"),
     ];
     format!("{findings}{}\n", totals.join(", "))
 }

@@ -91,12 +91,13 @@ impl GatewayOptions {
         LocalEndpoint::find()
     }
 
-    /// Selects the gateway: by `--namespace` or `--context`, by `--url`, the local one, or that of
-    /// the kubeconfig. On Kubernetes, `port` names the pod's port.
-    pub(super) async fn connect_to(&self, port: &'static str) -> Result<GatewayConnection> {
+    /// Connects to the first of these gateways: the one that `--namespace` or `--context` selects,
+    /// the one at `--url`, the local one, the one in the kubeconfig's cluster, or the one at the
+    /// default URL. On Kubernetes, `port_name` selects the pod's port.
+    pub(super) async fn connect_to(&self, port_name: &'static str) -> Result<GatewayConnection> {
         if self.cluster.is_given() {
             let cluster = self.cluster.connect().await?;
-            return self.forward_port(cluster, port).await;
+            return self.forward_port(cluster, port_name).await;
         }
 
         if let Some(url) = self.url.clone().or_else(local_url) {
@@ -112,7 +113,7 @@ impl GatewayOptions {
         );
 
         match self.cluster.connect().await {
-            Ok(cluster) => self.forward_port(cluster, port).await,
+            Ok(cluster) => self.forward_port(cluster, port_name).await,
             // There is no usable kubeconfig.
             Err(RemoteError::Config(_)) => self.connect_directly(Uri::from_static(DEFAULT_URL)),
             Err(error) => Err(error.into()),
@@ -128,11 +129,11 @@ impl GatewayOptions {
         })
     }
 
-    /// Forwards a free local port to `port` of a gateway's pod.
+    /// Forwards a free local port to the named port of a gateway's pod.
     async fn forward_port(
         &self,
         cluster: RemoteCluster,
-        port: &'static str,
+        port_name: &'static str,
     ) -> Result<GatewayConnection> {
         let gateway = timeout(TIMEOUT, cluster.gateway())
             .await
@@ -149,7 +150,7 @@ impl GatewayOptions {
 
         // The connection owns this set, so that dropping it stops the forwarding.
         let mut forwarding = JoinSet::new();
-        forwarding.spawn(gateway.forward(port, listener, |error| {
+        forwarding.spawn(gateway.forward(port_name, listener, |error| {
             note(&format!("port-forward failed: {error}"))
         }));
 

@@ -87,8 +87,9 @@ pub(super) fn serve(
     result
 }
 
-/// Starts the gateways from last to first. They stop in that order too, because the others depend
-/// on the first. `on_started` is called with the first gateway, once all have started.
+/// Starts the gateways in reverse order, and calls `on_started` with gateway 0 once all have
+/// started. Each stops only after the one that started before it, so gateway 0, on which the others
+/// depend, stops last.
 async fn start_all(
     gateways: Vec<(Config, FunctionSource)>,
     mut on_started: impl FnMut(&App),
@@ -105,7 +106,7 @@ async fn start_all(
         }
         log_addresses(&app);
 
-        // Dropping the sender tells the gateway that starts next that this one has stopped.
+        // The next iteration's gateway waits for this sender to be dropped before it stops.
         let (stopped_sender, stopped) = oneshot::channel();
         running.spawn(async move {
             let result = run_until_terminated(app, termination, previous_stopped).await;

@@ -292,6 +292,7 @@ fn serve(
     let mut endpoint = LocalEndpoint {
         urls,
         token_file: admin_token_file(&gateways).unwrap_or_default(),
+        // The link is known only once the gateway has started.
         dashboard: None,
     };
 

@@ -121,7 +121,7 @@ pub(super) fn run(runtime: &Runtime, command: StoreCommand) -> Result<(), CliFai
             report_backup(&summary, io::stderr())?;
         }
         StoreCommand::Verify { file } => {
-            let summary = backup::copy(backup::open(&file)?, io::sink())?;
+            let summary = backup::copy_and_verify(backup::open(&file)?, io::sink())?;
             report_backup(&summary, io::stdout())?;
         }
         StoreCommand::Restore { file, repair } => {
@@ -188,7 +188,7 @@ fn restore(runtime: &Runtime, repair: &RepairArguments, file: &Path) -> Result<(
     let request = repair.request(AdminOperation::Restore);
     let stream = repair.target.send(runtime, &request)?;
 
-    let copied = backup::copy(input, &stream);
+    let copied = backup::copy_and_verify(input, &stream);
     let _ = stream.shutdown(Shutdown::Write);
 
     // The gateway's error comes first: a refusal also breaks the transfer.

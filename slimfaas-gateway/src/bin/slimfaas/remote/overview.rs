@@ -66,6 +66,7 @@ pub(super) async fn list_queues(gateway: &GatewayConnection, output: &OutputOpti
             name.clone(),
             queue.ready.to_string(),
             queue.running.to_string(),
+            // These requests wait for a retry.
             queue.waiting.to_string(),
             queue.delayed.to_string(),
             queue.dead.to_string(),

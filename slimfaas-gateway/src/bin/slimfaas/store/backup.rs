@@ -31,10 +31,11 @@ pub(super) fn save(runtime: &Runtime, target: &StoreTarget, file: &Path) -> Resu
          without -t"
     );
     let backup = target.read(runtime, AdminOperation::Backup)?;
-    copy(backup, io::stdout().lock())
+    copy_and_verify(backup, io::stdout().lock())
 }
 
-/// Replaces `file` once the new backup is verified and on disk.
+/// Replaces `file` once the new backup is verified and on disk. An existing backup that is better,
+/// or of another cluster, is kept under another name.
 fn save_to_file(runtime: &Runtime, target: &StoreTarget, file: &Path) -> Result<BackupSummary> {
     // The final rename would replace a link or a device instead of writing through it.
     if let Ok(metadata) = file.symlink_metadata() {
@@ -48,11 +49,11 @@ fn save_to_file(runtime: &Runtime, target: &StoreTarget, file: &Path) -> Result<
     // A backup contains credentials; temporary files are created with mode 0600.
     let dir = parent_directory(file);
     let mut temp_file = NamedTempFile::new_in(dir).with_context(|| cannot_write(file))?;
-    let existing_backup =
-        former_backup(file).with_context(|| format!("refusing to replace {}", file.display()))?;
+    let existing_backup = read_existing_backup(file)
+        .with_context(|| format!("refusing to replace {}", file.display()))?;
 
     let backup = target.read(runtime, AdminOperation::Backup)?;
-    let summary = copy(backup, &mut temp_file)?;
+    let summary = copy_and_verify(backup, &mut temp_file)?;
     temp_file
         .as_file()
         .sync_all()
@@ -61,7 +62,7 @@ fn save_to_file(runtime: &Runtime, target: &StoreTarget, file: &Path) -> Result<
     if let Some(existing_backup) = existing_backup
         && let Some(reason) = reason_to_keep(&existing_backup, &summary)
     {
-        keep_former(file, &existing_backup, reason)?;
+        rename_existing_backup(file, &existing_backup, reason)?;
     }
 
     temp_file
@@ -87,7 +88,7 @@ fn cannot_write(file: &Path) -> String {
 
 /// Describes the backup in `file`; `None` if it is missing, empty or unusable. Fails for any other
 /// content.
-fn former_backup(file: &Path) -> Result<Option<BackupSummary>> {
+fn read_existing_backup(file: &Path) -> Result<Option<BackupSummary>> {
     let Some(input) = filesystem::if_exists(File::open(file))? else {
         return Ok(None);
     };
@@ -117,7 +118,7 @@ fn reason_to_keep(former: &BackupSummary, new: &BackupSummary) -> Option<&'stati
 
 /// Renames the former backup in `file`. There is one name for each cluster and quality, so that the
 /// number of files is bounded and a good backup is never overwritten by a worse one.
-fn keep_former(file: &Path, former: &BackupSummary, reason: &str) -> Result<()> {
+fn rename_existing_backup(file: &Path, former: &BackupSummary, reason: &str) -> Result<()> {
     let quality = if former.missing_bodies > 0 {
         ".incomplete"
     } else if !former.header.is_linearizable {
@@ -156,7 +157,7 @@ pub(super) fn open(file: &Path) -> Result<Box<dyn Read>> {
 }
 
 /// Copies a backup, verifies it on the way, and reports the progress on standard error.
-pub(super) fn copy(input: impl Read, output: impl Write) -> Result<BackupSummary> {
+pub(super) fn copy_and_verify(input: impl Read, output: impl Write) -> Result<BackupSummary> {
     let mut tee = Tee { input, output };
     let mut last_report = clock::now();
 
@@ -190,7 +191,8 @@ impl<R: Read, W: Write> Read for Tee<R, W> {
 pub(super) fn describe(summary: &BackupSummary, mut out: impl Write) -> Result<()> {
     let header = &summary.header;
     let size = format_bytes(summary.bytes);
-    let time = DateTime::from_timestamp_millis(header.created_ms.cast_signed()).unwrap_or_default();
+    let created_at =
+        DateTime::from_timestamp_millis(header.created_ms.cast_signed()).unwrap_or_default();
 
     writeln!(
         out,
@@ -199,7 +201,7 @@ pub(super) fn describe(summary: &BackupSummary, mut out: impl Write) -> Result<(
     )?;
     writeln!(
         out,
-        "Taken on {} at {time}: cluster {:016x}, version {}, log index {}.",
+        "Taken on {} at {created_at}: cluster {:016x}, version {}, log index {}.",
         header.name, header.cluster, header.version, header.index
     )?;
 

@@ -60,7 +60,7 @@ pub fn build(binary: &str) -> Result<PathBuf> {
     let gateway = build_optimized(DIST, &[GATEWAY], &flags)?;
 
     // The compiler silently ignores a profile of other symbols, such as those of another version.
-    let mut show = Command::new(profdata()?);
+    let mut show = Command::new(find_llvm_profdata()?);
     let hottest = output(show.args(["show", "--topn=1000"]).arg(&profile))?;
     let symbols = output(Command::new("nm").arg(&gateway))?;
     ensure!(
@@ -88,11 +88,14 @@ fn profile_file() -> PathBuf {
     target_dir().join("training/gateway.profdata")
 }
 
-/// Records `profile` by running [`TRAINING`] against an instrumented gateway.
+/// Records the `profile` for profile-guided optimization, by running [`TRAINING`] against an
+/// instrumented gateway.
 fn train(profile: &Path) -> Result<()> {
     // A missing tool should fail now, not after the long build.
-    let llvm_profdata = profdata()?;
+    let llvm_profdata = find_llvm_profdata()?;
     let dir = profile.parent().context("the profile is in a directory")?;
+
+    // Counts from an earlier run would be merged into the new profile.
     let counts_dir = dir.join("counts");
     if counts_dir.is_dir() {
         std::fs::remove_dir_all(&counts_dir)?;
@@ -102,11 +105,16 @@ fn train(profile: &Path) -> Result<()> {
 
     let gateway = build_instrumented_gateway(dir)?;
 
+    // LLVM expands `%p` to the process id and `%m` to the binary's signature.
+    let counts_pattern = counts_dir.join("%p-%m.profraw");
     for load in TRAINING {
         progress(&format!("profiling: bench {load}"));
         let mut bench = run_package("slimfaas-bench");
-        bench.args(load.split(' ')).env(BINARY, &gateway);
-        run(bench.env("LLVM_PROFILE_FILE", counts_dir.join("%p-%m.profraw")))?;
+        bench
+            .args(load.split(' '))
+            .env(BINARY, &gateway)
+            .env("LLVM_PROFILE_FILE", &counts_pattern);
+        run(&mut bench)?;
     }
 
     run(Command::new(llvm_profdata)
@@ -132,7 +140,7 @@ fn build_instrumented_gateway(dir: &Path) -> Result<PathBuf> {
 }
 
 /// Finds `llvm-profdata`, which must not be older than the compiler's LLVM.
-fn profdata() -> Result<PathBuf> {
+fn find_llvm_profdata() -> Result<PathBuf> {
     let sysroot = output(Command::new("rustc").args(["--print", "sysroot"]))?;
     let host = output(Command::new("rustc").args(["--print", "host-tuple"]))?;
     let host_tools = Path::new(sysroot.trim())

@@ -72,10 +72,11 @@ pub fn build() -> Result<PathBuf> {
     line(&format!("building eBPF programs with {toolchain}"));
     let linker = install_linker(toolchain.llvm)?;
 
-    let dir = target_dir().join("kernel-programs");
-    // The linker derives the BTF type information from the debug information.
-    let flags = [
+    let build_dir = target_dir().join("kernel-programs");
+    let rustflags = [
+        // Selects the architecture of aya's kernel bindings.
         "--cfg=bpf_target_arch=\"x86_64\"",
+        // The linker derives the BTF type information from the debug information.
         "-Cdebuginfo=2",
         "-Clink-arg=--btf",
     ];
@@ -85,15 +86,15 @@ pub fn build() -> Result<PathBuf> {
         .args(["--package", "slimfaas-ebpf", "--features", "programs"])
         .args(["--bin", "slimfaas-programs"])
         .arg("--target-dir")
-        .arg(&dir)
+        .arg(&build_dir)
         // Cargo splits this variable at the ASCII unit separator.
-        .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"))
+        .env("CARGO_ENCODED_RUSTFLAGS", rustflags.join("\x1f"))
         .env("CARGO_TARGET_BPFEL_UNKNOWN_NONE_LINKER", &linker)
         .current_dir(repository());
     run(&mut command)?;
 
-    let unstripped_object = dir.join(TARGET).join("kernel/slimfaas-programs");
-    let object = dir.join(OBJECT);
+    let unstripped_object = build_dir.join(TARGET).join("kernel/slimfaas-programs");
+    let object = build_dir.join(OBJECT);
     strip(&toolchain, &unstripped_object, &object)?;
     Ok(object)
 }
@@ -114,8 +115,8 @@ fn strip(toolchain: &Toolchain, built: &Path, object: &Path) -> Result<()> {
     fs::rename(&partial, object).with_context(|| format!("cannot write {}", object.display()))
 }
 
-/// Installs the linker, which must be built against the compiler's version of LLVM to read its
-/// output.
+/// Installs bpf-linker if it is missing, and returns its path. `llvm` is the major version of the
+/// compiler's LLVM, which the linker must share to read the compiler's output.
 fn install_linker(llvm: u32) -> Result<PathBuf> {
     const VERSION: &str = "0.13.0";
     let root = tools::dir()?.join(format!("bpf-linker-{VERSION}-llvm-{llvm}"));
@@ -127,7 +128,7 @@ fn install_linker(llvm: u32) -> Result<PathBuf> {
     progress(&format!(
         "installing bpf-linker {VERSION} for LLVM {llvm}; takes about a minute"
     ));
-    let build = root.join("build");
+    let build_dir = root.join("build");
     let mut command = cargo(&["install", "bpf-linker", "--locked", "--version", VERSION]);
     // A debug build is enough: the linker spends its time in LLVM, which is prebuilt.
     command
@@ -136,7 +137,7 @@ fn install_linker(llvm: u32) -> Result<PathBuf> {
         .arg("--root")
         .arg(&root)
         .env("LLVM_PREFIX", toolchain::llvm_prefix(llvm))
-        .env("CARGO_TARGET_DIR", &build);
+        .env("CARGO_TARGET_DIR", &build_dir);
     run(&mut command).with_context(|| {
         format!(
             "cannot build bpf-linker: it needs LLVM {llvm} with its headers (Debian: \
@@ -144,6 +145,6 @@ fn install_linker(llvm: u32) -> Result<PathBuf> {
         )
     })?;
 
-    fs::remove_dir_all(build).context("cannot remove the linker's build directory")?;
+    fs::remove_dir_all(build_dir).context("cannot remove the linker's build directory")?;
     Ok(linker)
 }

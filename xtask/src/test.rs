@@ -11,7 +11,7 @@ mod steps;
 mod suites;
 mod targets;
 
-use std::cell::LazyCell;
+use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -291,27 +291,46 @@ fn run_soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> 
     };
 
     let runner = SuiteRunner::new()?;
-    // The slow build runs on first use. If it fails, the parts that need it are skipped.
-    let gateway = LazyCell::new(|| steps.run("dist build", |_| build_dist_binaries()));
+    let dist_build = OnceCell::new();
 
     // `steps` records each result for the summary, so a failed part does not stop the others.
     for part in parts {
         match part {
-            SoakPart::Advisories => steps.run("advisories", |step| deny(step, &["advisories"])),
-            SoakPart::Docker => steps.run("Dockerfile", docker_images),
-            SoakPart::Fuzzing => steps.run("fuzzing", |step| fuzz(step, &targets.fuzz_targets)),
-            SoakPart::Simulation => steps.run("simulation", |step| {
-                step.check(simulation().args(["--seeds", SOAK_SEEDS]))
-            }),
-            SoakPart::Suites => gateway
-                .as_ref()
-                .and_then(|binary| steps.run("long suites", |step| runner.run_long(step, binary))),
-            SoakPart::Ignored => gateway.as_ref().and_then(|binary| {
-                steps.run("ignored tests", |step| runner.run_ignored(step, binary))
-            }),
-        };
+            SoakPart::Advisories => {
+                steps.run("advisories", |step| deny(step, &["advisories"]));
+            }
+            SoakPart::Docker => {
+                steps.run("Dockerfile", docker_images);
+            }
+            SoakPart::Fuzzing => {
+                steps.run("fuzzing", |step| fuzz(step, &targets.fuzz_targets));
+            }
+            SoakPart::Simulation => {
+                steps.run("simulation", |step| {
+                    step.check(simulation().args(["--seeds", SOAK_SEEDS]))
+                });
+            }
+            SoakPart::Suites => {
+                if let Some(gateway) = build_dist_once(steps, &dist_build) {
+                    steps.run("long suites", |step| runner.run_long(step, gateway));
+                }
+            }
+            SoakPart::Ignored => {
+                if let Some(gateway) = build_dist_once(steps, &dist_build) {
+                    steps.run("ignored tests", |step| runner.run_ignored(step, gateway));
+                }
+            }
+        }
     }
     Ok(())
+}
+
+/// Runs the slow distribution build as a step, unless `cache` has its outcome. Returns the
+/// gateway's path, or `None` if the build failed.
+fn build_dist_once<'a>(steps: &Steps, cache: &'a OnceCell<Option<PathBuf>>) -> Option<&'a Path> {
+    cache
+        .get_or_init(|| steps.run("dist build", |_| build_dist_binaries()))
+        .as_deref()
 }
 
 /// Builds the agent, the connector and the gateway for distribution. Returns the gateway's path.

@@ -96,7 +96,7 @@ pub fn install_go_tools() -> Result<()> {
 
 /// Installs the tools that package managers provide, if they are missing or outdated.
 pub fn install_packages() -> Result<()> {
-    // Only root can install packages. Without them, the tests that need them report what is
+    // Only root can install Debian packages. Without them, the tests that need them report what is
     // missing.
     if rustix::process::geteuid().is_root() {
         packages::install(
@@ -106,7 +106,9 @@ pub fn install_packages() -> Result<()> {
     }
 
     for (name, ..) in prebuilt::TOOLS {
-        line(&format!("{name}: {}", prebuilt(name)?.display()));
+        // Downloads the tool if it is missing.
+        let binary = prebuilt(name)?;
+        line(&format!("{name}: {}", binary.display()));
     }
 
     let sources = repository().join("xtask/tools");
@@ -228,11 +230,11 @@ fn concatenate_files(dir: &Path) -> Result<String> {
 }
 
 /// Installs the `requirements.txt` of `sources` into an empty directory for the tool `name`, and
-/// returns it.
+/// returns that directory. The file must list all transitive dependencies.
 fn pip_install(python: &Path, sources: &Path, name: &str) -> Result<PathBuf> {
-    let packages = dir()?.join(format!("{name}.build/packages"));
-    if packages.is_dir() {
-        fs::remove_dir_all(&packages)?;
+    let packages_dir = dir()?.join(format!("{name}.build/packages"));
+    if packages_dir.is_dir() {
+        fs::remove_dir_all(&packages_dir)?;
     }
 
     let mut pip = Command::new(python);
@@ -247,12 +249,12 @@ fn pip_install(python: &Path, sources: &Path, name: &str) -> Result<PathBuf> {
     ]);
     pip.arg(sources.join("requirements.txt"))
         .arg("--target")
-        .arg(&packages);
+        .arg(&packages_dir);
     // Silences the end-of-support warnings of Python 2.
     pip.env("PYTHONWARNINGS", "ignore")
         .env("PIP_NO_PYTHON_VERSION_WARNING", "1");
     run(&mut pip)?;
-    Ok(packages)
+    Ok(packages_dir)
 }
 
 /// Installs `binary`, which runs Python with the web applications and their clients on its module

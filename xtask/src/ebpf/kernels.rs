@@ -63,25 +63,26 @@ fn download(dir: &Path, release: &str, version: &str) -> Result<()> {
     let package = download_package(&work_dir, version)?;
 
     let package_root = work_dir.join("tree");
-    output(
-        Command::new("dpkg-deb")
-            .arg("-x")
-            .arg(package)
-            .arg(&package_root),
-    )?;
-    for entry in fs::read_dir(package_root.join("boot"))?.flatten() {
-        if entry.file_name().to_string_lossy().starts_with("vmlinuz-") {
-            fs::rename(entry.path(), dir.join(entry.file_name()))?;
+    let mut extract = Command::new("dpkg-deb");
+    extract.arg("-x").arg(package).arg(&package_root);
+    output(&mut extract)?;
+
+    let boot_files = fs::read_dir(package_root.join("boot"))?;
+    for entry in boot_files.filter_map(Result::ok) {
+        let file_name = entry.file_name();
+        let is_kernel_image = file_name.to_string_lossy().starts_with("vmlinuz-");
+        if is_kernel_image {
+            fs::rename(entry.path(), dir.join(file_name))?;
         }
     }
 
     // Newer releases keep the modules below `/usr`.
     for parent in ["lib/modules", "usr/lib/modules"] {
-        let Ok(versions) = fs::read_dir(package_root.join(parent)) else {
+        let Ok(version_dirs) = fs::read_dir(package_root.join(parent)) else {
             continue;
         };
-        for modules in versions.flatten() {
-            extract_modules(&modules, dir)?;
+        for version_dir in version_dirs.filter_map(Result::ok) {
+            extract_modules(&version_dir, dir)?;
         }
     }
 

@@ -26,13 +26,14 @@ pub(super) fn check(mut executed_tests: Vec<String>) -> Result<()> {
             .with_context(|| format!("cannot read {file}"))?;
 
         for (name, depth) in test_functions(&text) {
-            let execution = executed_tests
+            // The scan does not know a function's module, so only the last segment is compared.
+            let executed_index = executed_tests
                 .iter()
                 .position(|path| path.rsplit("::").next() == Some(name));
 
             if depth == Depth::Soak {
                 line(&format!("left to --soak: {name} in {file}"));
-            } else if let Some(index) = execution {
+            } else if let Some(index) = executed_index {
                 // One execution accounts for one function, even if several have this name.
                 executed_tests.swap_remove(index);
             } else {
@@ -60,6 +61,7 @@ fn test_functions(text: &str) -> Vec<(&str, Depth)> {
         if line.starts_with("#[test]") || line.starts_with("#[tokio::test") {
             is_test = true;
         }
+        // A long test names `--soak` in the reason of its `ignore` attribute.
         if line.starts_with("#[ignore") && line.contains("--soak") {
             depth = Depth::Soak;
         }

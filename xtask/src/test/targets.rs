@@ -131,21 +131,23 @@ impl Targets {
     pub(super) fn read(members: Members) -> Result<Self> {
         let metadata = Metadata::read()?;
         let mut targets = Self::default();
-        let mut orphans = metadata.missing_members()?;
+        let mut unassigned = metadata.missing_members()?;
 
         for package in &metadata.packages {
             let is_selected =
                 members == Members::All || metadata.workspace_default_members.contains(&package.id);
 
             for target in &package.targets {
-                match owner(&package.name, target, has_tests(&target.src_path)?) {
+                let contains_tests = has_tests(&target.src_path)?;
+                match owner(&package.name, target, contains_tests) {
                     Some(Owner::IntegrationTests) if is_selected => {
                         targets.integration_tests.push(target.name.clone())
                     }
                     Some(Owner::Fuzzing) => targets.fuzz_targets.push(target.name.clone()),
-                    // The other steps find their targets without a list of names.
+                    // Unselected integration tests are left out, and the other steps find their
+                    // targets without a list of names.
                     Some(_) => {}
-                    None => orphans.push(format!(
+                    None => unassigned.push(format!(
                         "{} `{}` of {}",
                         target.kind.join(" "),
                         target.name,
@@ -156,10 +158,10 @@ impl Targets {
         }
 
         ensure!(
-            orphans.is_empty(),
+            unassigned.is_empty(),
             "no step runs these targets; assign them in {}:\n  {}",
             file!(),
-            orphans.join("\n  ")
+            unassigned.join("\n  ")
         );
         Ok(targets)
     }

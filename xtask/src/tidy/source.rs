@@ -52,7 +52,8 @@ fn flatten(stream: TokenStream, tests: TestItems, tokens: &mut Vec<Token>) {
     let mut trees = stream.into_iter().peekable();
 
     while let Some(tree) = trees.next() {
-        if tests == TestItems::Skip && is_punct(Some(&tree), '#') && marks_test(trees.peek()) {
+        let is_test_attribute = is_punct(Some(&tree), '#') && marks_test(trees.peek());
+        if tests == TestItems::Skip && is_test_attribute {
             skip_item(&mut trees);
             continue;
         }
@@ -154,10 +155,12 @@ fn read_tree(
     let mut index = start;
     let mut expects_segment = true;
 
+    // Read `a::b::*`. A name that does not follow `::`, such as `as`, ends the path.
     while let Some(token) = tokens.get(index) {
+        let is_separator_or_glob = matches!(&*token.text, "::" | "*");
         if expects_segment && is_name(token) {
             segments.push(token.text.clone());
-        } else if !matches!(&*token.text, "::" | "*") {
+        } else if !is_separator_or_glob {
             break;
         }
         expects_segment = token.text == "::";

@@ -67,6 +67,7 @@ fn find_or_download(dir: &Path, name: &str) -> Result<PathBuf> {
         .find(|(tool, ..)| *tool == name)
         .with_context(|| format!("unknown tool {name}"))?;
 
+    // `package` is `name=version`, so each pinned version gets a separate environment.
     let prefix = dir.join("conda").join(package.replace('=', "-"));
     let conda_binary = prefix.join("bin").join(binary);
     if conda_binary.is_file() {

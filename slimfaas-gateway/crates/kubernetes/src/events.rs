@@ -133,17 +133,17 @@ impl EventSender {
 }
 
 impl EventQueue {
-    /// Publishes queued Events until the drain. `instance` is the name of this gateway's pod.
+    /// Publishes queued Events until the drain, with this gateway's `pod_name` as their reporter.
     pub(crate) async fn run(
         mut self,
         client: Client,
-        instance: String,
+        pod_name: String,
         permissions: MissingPermissions,
         mut end: drain::Watch,
     ) {
         let reporter = Reporter {
             controller: "slimfaas".to_owned(),
-            instance: Some(instance),
+            instance: Some(pod_name),
         };
         let recorder = Recorder::new(client, reporter);
 
@@ -157,7 +157,8 @@ impl EventQueue {
                 return;
             };
 
-            // Events are informational, so a failure is logged and not retried.
+            // Events are informational, so a failure is logged and not retried. An RBAC denial has
+            // a separate log line, which names the missing rule.
             if let Err(error) = recorder.publish(&event, &about).await
                 && !permissions.report_if_denied(&error)
             {

@@ -88,6 +88,7 @@ fn container_failure(container: &ContainerStatus, role: ContainerRole) -> Option
     }
 
     let state = container.state.as_ref()?;
+    // Once the kubelet restarts a container, its exit moves from `state` to `last_state`.
     let last_exit = state
         .terminated
         .as_ref()
@@ -107,6 +108,7 @@ fn container_failure(container: &ContainerStatus, role: ContainerRole) -> Option
     };
 
     match (text(&waiting.reason), last_exit) {
+        // A missing reason (read as empty) and these two are part of a normal start.
         ("" | "ContainerCreating" | "PodInitializing", _) => None,
         // The back-off's message only has its duration, whereas the last exit has the cause.
         ("CrashLoopBackOff", Some(exit)) => Some(exit_failure(&subject, container, exit)),
@@ -199,25 +201,25 @@ impl PendingStep {
     /// Describes this step as the cause of a slow start.
     pub(crate) fn explain(&self) -> StartFailure {
         let (reason, message) = match self {
-            Self::Scheduling(name) => (
+            Self::Scheduling(scheduler) => (
                 "NotScheduled",
-                format!("scheduler {name} has not chosen a node"),
+                format!("scheduler {scheduler} has not chosen a node"),
             ),
-            Self::Admission(name) => (
+            Self::Admission(node) => (
                 "NotAdmitted",
-                format!("node {name} has not reported the pod"),
+                format!("node {node} has not reported the pod"),
             ),
-            Self::Creation(name) => (
+            Self::Creation(container) => (
                 "ContainerCreating",
-                format!("container {name} waits for its image, volumes or postStart hook"),
+                format!("container {container} waits for its image, volumes or postStart hook"),
             ),
-            Self::Initialization(name) => (
+            Self::Initialization(container) => (
                 "PodInitializing",
-                format!("init container {name} is still running"),
+                format!("init container {container} is still running"),
             ),
-            Self::Probes(name) => (
+            Self::Probes(container) => (
                 "ContainersNotReady",
-                format!("container {name} has not passed its probes"),
+                format!("container {container} has not passed its probes"),
             ),
             Self::Node => (
                 "PodNotReady",
@@ -253,21 +255,21 @@ pub(crate) fn deployment_failure(deployment: &Deployment) -> Option<StartFailure
         .status
         .iter()
         .flat_map(|status| status.conditions.iter().flatten());
-    let failed = conditions.find(|condition| {
+    // The API server rejected a pod or the ReplicaSet, for example because of a quota.
+    let failed_creation = conditions.find(|condition| {
         matches!(
             text(&condition.reason),
             "FailedCreate" | "ReplicaSetCreateError"
         )
     });
-    if let Some(failed) = failed {
-        return Some(StartFailure::new(
-            Broken,
-            text(&failed.reason),
-            text(&failed.message),
-        ));
+    if let Some(condition) = failed_creation {
+        let reason = text(&condition.reason);
+        let message = text(&condition.message);
+        return Some(StartFailure::new(Broken, reason, message));
     }
 
-    if deployment.spec.as_ref()?.paused == Some(true) {
+    let spec = deployment.spec.as_ref()?;
+    if spec.paused == Some(true) {
         let message = "Deployment is paused; run `kubectl rollout resume`";
         return Some(StartFailure::new(Broken, "DeploymentPaused", message));
     }

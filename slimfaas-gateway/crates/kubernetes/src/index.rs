@@ -117,19 +117,21 @@ impl Index {
         let affected = Affected::workload(workload.id.clone());
 
         if let Some(tracked) = self.workloads.get_mut(&workload.uid) {
-            let former = &tracked.workload;
-            // An unchanged generation means a status-only update. Its spec may predate a scale
-            // request that is already stored here, so the stored replicas are kept.
-            if former.generation.is_some() && former.generation == workload.generation {
-                workload.replicas_requested = former.replicas_requested;
-                workload.replicas_manager = former.replicas_manager.clone();
+            let stored = &tracked.workload;
+            // The spec in a status-only update may predate a scale request that is already stored
+            // here, so the stored replicas are kept.
+            let is_status_update =
+                stored.generation.is_some() && stored.generation == workload.generation;
+            if is_status_update {
+                workload.replicas_requested = stored.replicas_requested;
+                workload.replicas_manager = stored.replicas_manager.clone();
             }
 
-            if *former == workload {
+            if *stored == workload {
                 return Affected::default();
             }
             // Most updates only change the replicas, which needs no parsing.
-            if former.is_same_function(&workload) {
+            if stored.is_same_function(&workload) {
                 tracked.workload = workload;
                 return affected;
             }

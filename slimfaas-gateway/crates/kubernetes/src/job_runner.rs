@@ -24,13 +24,13 @@ use crate::object::JOB;
 use crate::state::KubeOrchestrator;
 
 /// Maximum number of watch events that are applied together.
-const BATCH: usize = 256;
+const WATCH_BATCH_MAX: usize = 256;
 
 impl KubeOrchestrator {
     /// Watches the jobs of all namespaces until the drain.
     pub(crate) async fn watch_jobs(self: Arc<Self>, mut end: drain::Watch) {
         let changes = self.jobs.watch(&self.client, self.namespaces());
-        let mut changes = changes.ready_chunks(BATCH);
+        let mut changes = changes.ready_chunks(WATCH_BATCH_MAX);
         let mut pods = self.jobs.pods.subscribe();
 
         loop {

@@ -82,6 +82,7 @@ impl KubeJobs {
                 move |notice| JobEvent::Notice(cron_job_watch, notice),
             ));
 
+            // Only the Jobs that SlimFaas created have a run id label.
             let job_watch = self.register_watch(JobResource::Jobs, namespace_index);
             events.push(watches::follow(
                 Api::namespaced(client.clone(), namespace),

@@ -23,7 +23,7 @@ impl KubeOrchestrator {
         function: &FunctionId,
         query: &ReplicaLog,
     ) -> Result<LogStream, LogError> {
-        let name = self
+        let pod_name = self
             .replica_name(function, query)
             .ok_or(LogError::Unknown)?;
         let pods: Api<Pod> = Api::namespaced(self.client.clone(), &function.namespace);
@@ -35,8 +35,8 @@ impl KubeOrchestrator {
             ..LogParams::default()
         };
 
-        let log = self.request(pods.log_stream(&name, &params)).await;
-        log.map(in_chunks).map_err(|error| match error.code() {
+        let response = self.request(pods.log_stream(&pod_name, &params)).await;
+        response.map(in_chunks).map_err(|error| match error.code() {
             Some(NOT_FOUND) => LogError::Unknown,
             // The server's message names the containers, or says that there is no earlier run.
             Some(BAD_REQUEST) => LogError::Refused(error.message()),

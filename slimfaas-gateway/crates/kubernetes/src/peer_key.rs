@@ -24,7 +24,7 @@ use crate::client::CONFLICT;
 use crate::rbac::MissingPermissions;
 
 /// Name of the Secret. It is fixed, since the gateways of one namespace form one cluster.
-const NAME: &str = "slimfaas-peer";
+const SECRET_NAME: &str = "slimfaas-peer";
 const ENTRY: &str = "key";
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -97,6 +97,7 @@ impl SharedKey {
                     last_error = None;
                     POLL_INTERVAL
                 }
+                // The guard logs an RBAC denial, together with the missing rule.
                 Err(PeerSecretError::Api(error)) if permissions.report_if_denied(&error) => {
                     RETRY_AFTER
                 }
@@ -105,7 +106,7 @@ impl SharedKey {
                     if last_error.as_ref() != Some(&error) {
                         tracing::warn!(
                             error,
-                            secret = NAME,
+                            secret = SECRET_NAME,
                             "failed to read the peer key; will retry"
                         );
                     }
@@ -133,13 +134,13 @@ impl SharedKey {
 /// Returns the text of the Secret; if it does not exist, creates it with `text`.
 async fn read_or_create(api: &Api<Secret>, text: &str) -> Result<String, PeerSecretError> {
     loop {
-        if let Some(secret) = api.get_opt(NAME).await? {
+        if let Some(secret) = api.get_opt(SECRET_NAME).await? {
             return text_of(secret).ok_or(PeerSecretError::NoEntry);
         }
 
         match api.create(&PostParams::default(), &secret_with(text)).await {
             Ok(_) => {
-                tracing::info!(secret = NAME, "created the Secret with the peer key");
+                tracing::info!(secret = SECRET_NAME, "created the Secret with the peer key");
                 return Ok(text.to_owned());
             }
             // Another gateway was faster.
@@ -158,7 +159,7 @@ fn secret_with(text: &str) -> Secret {
     let data = BTreeMap::from([(ENTRY.to_owned(), ByteString(text.into()))]);
     Secret {
         metadata: ObjectMeta {
-            name: Some(NAME.to_owned()),
+            name: Some(SECRET_NAME.to_owned()),
             ..ObjectMeta::default()
         },
         data: Some(data),

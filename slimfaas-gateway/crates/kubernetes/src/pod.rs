@@ -68,21 +68,24 @@ pub(crate) enum Stage {
 impl PodFacts {
     /// Extracts the facts, or returns `None` if the object lacks a required field.
     pub(crate) fn of(object: &PodObject) -> Option<Self> {
+        let uid = object.uid()?;
+        let namespace = object.namespace()?;
+        let owner = owner(object)?;
         let spec = object.spec.as_ref()?;
         let status = object.status.clone().unwrap_or_default();
         let container = serving::container(spec, object.annotations())?;
 
         // The sum changes with every restart of a container, which invalidates earlier probes.
-        let instance = container_statuses(&status)
+        let total_restarts = container_statuses(&status)
             .map(|container| container.restart_count)
             .fold(0, i32::wrapping_add);
 
         Some(Self {
             // Identity.
-            uid: object.uid()?.into(),
-            namespace: object.namespace()?.into(),
+            uid: uid.into(),
+            namespace: namespace.into(),
             name: object.name_any().into(),
-            owner: owner(object)?,
+            owner,
             trust: pod_trust(object.labels(), object.annotations()),
 
             // Placement, networking and resources.
@@ -94,7 +97,7 @@ impl PodFacts {
             requests: PodRequests::of(object).map(Box::new),
 
             // Lifecycle.
-            instance,
+            instance: total_restarts,
             stage: stage(object, &status, container),
             step: PendingStep::of(spec, &status),
             failure: pod_failure(object),

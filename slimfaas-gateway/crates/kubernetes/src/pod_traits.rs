@@ -51,7 +51,7 @@ fn container_ports(spec: &PodSpec, annotations: &BTreeMap<String, String>) -> Ve
         let in_main_container = main_containers
             .iter()
             .any(|main| main.name == container.name);
-        let probed: Vec<u16> = serving::probed_ports(container).collect();
+        let probed_ports: Vec<u16> = serving::probed_ports(container).collect();
 
         for (number, name) in declared_ports(container) {
             ports.push(ContainerPort {
@@ -59,12 +59,15 @@ fn container_ports(spec: &PodSpec, annotations: &BTreeMap<String, String>) -> Ve
                 name: name.map(str::to_owned),
                 in_main_container,
                 is_declared: true,
-                is_probed: probed.contains(&number),
+                is_probed: probed_ports.contains(&number),
             });
         }
 
         // Declaring ports is optional, so a probe may be the only sign of one.
-        if let Some(&number) = probed.iter().find(|number| !is_declared(spec, **number)) {
+        let first_undeclared = probed_ports
+            .iter()
+            .find(|number| !is_declared(spec, **number));
+        if let Some(&number) = first_undeclared {
             ports.push(ContainerPort {
                 number,
                 name: None,

@@ -29,6 +29,7 @@ pub(crate) async fn review_access(
     name: &str,
     access: ResourceAttributes,
 ) -> kube::Result<Option<bool>> {
+    // A review does not derive the user's groups, and a role may be bound to any of them.
     let groups = vec![
         "system:authenticated".to_owned(),
         "system:serviceaccounts".to_owned(),
@@ -125,6 +126,7 @@ impl MissingPermission {
             return None;
         }
 
+        // The verb and the namespace appear only in the message, not in a field of the status.
         let (_, rest) = status.message.split_once(" cannot ")?;
         let (verb, rest) = rest.split_once(" resource \"")?;
         let (resource, rest) = rest.split_once("\" in API group \"")?;
@@ -141,11 +143,12 @@ impl MissingPermission {
         } else {
             verb
         };
-        let name = status.details.as_ref().map_or("", |details| &details.name);
+        // An empty name yields a rule for all objects of the resource.
+        let object_name = status.details.as_ref().map_or("", |details| &details.name);
 
         Some(Self {
             namespace: namespace.to_owned(),
-            rule: format_rule(group, resource, name, verbs),
+            rule: format_rule(group, resource, object_name, verbs),
         })
     }
 }

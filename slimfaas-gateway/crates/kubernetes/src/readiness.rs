@@ -126,8 +126,9 @@ impl RunningProbes {
 /// pod ends.
 async fn probe_pod(pod: ProbeTarget, results: ResultSender) {
     // The container started before this instant, so initial delays are never cut short.
-    let began = clock::now();
+    let probing_since = clock::now();
 
+    // The first report says that the port is open, although the pod's checks have not passed yet.
     until_ready(&pod.address(pod.port), &Probe::Tcp).await;
     let listening = ProbeResult {
         instance: pod.instance,
@@ -139,8 +140,8 @@ async fn probe_pod(pod: ProbeTarget, results: ResultSender) {
     // If the gateway cannot run the pod's checks, only the kubelet can report it as ready.
     let Some(checks) = &pod.checks else { return };
     for check in checks {
-        if let Some(delay) = check.initial_delay.checked_sub(began.elapsed()) {
-            tokio::time::sleep(delay).await;
+        if let Some(remaining_delay) = check.initial_delay.checked_sub(probing_since.elapsed()) {
+            tokio::time::sleep(remaining_delay).await;
         }
         let (address, probe) = pod.probe_for(check);
         until_ready(&address, &probe).await;

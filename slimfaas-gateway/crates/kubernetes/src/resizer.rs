@@ -110,14 +110,14 @@ impl Resizer {
         let live = &function.live;
         let mut states = BTreeMap::new();
         // One pod drains at a time, since there is one extra replica.
-        let mut is_one_draining = false;
+        let mut has_draining_pod = false;
 
         for (pod, requests) in index.resizable(&function.id) {
             let input = ResizeInput {
                 requests,
                 freezer_report: live.freezing.of_pod(&pod.name, now),
                 release_percent: function.plan.sleep.release_percent,
-                may_drain: !is_one_draining && can_spare(function, &pod.name),
+                may_drain: !has_draining_pod && can_spare(function, &pod.name),
                 is_drained_since: &|since| live.direct.is_drained(&pod.name, since, DIRECT_PAUSE),
             };
             let Some(tracked) = self.pod_mut(&function.id, &pod.uid) else {
@@ -132,7 +132,7 @@ impl Resizer {
                 self.execute(&function.id, pod, action);
             }
             if step.state.replacement == Some(Replacement::Draining) {
-                is_one_draining = true;
+                has_draining_pod = true;
             }
             states.insert(Uid::clone(&pod.uid), step.state);
         }

@@ -26,7 +26,7 @@ use crate::serving;
 /// separated by commas.
 const ORIGINALS: &str = "slimfaas originals=";
 /// The API server's limit on the name of a field manager, in bytes.
-const MANAGER_MAX: usize = 128;
+const MANAGER_NAME_MAX: usize = 128;
 
 /// Quantities are parsed to billionths of their unit.
 const NANOS_PER_MILLI: u128 = 1_000_000;
@@ -100,16 +100,19 @@ impl PodRequests {
         // The original requests are recorded in the name of the resize's field manager. The API
         // server limits its length, and tracks no managers for an object whose `managedFields` were
         // cleared.
+        let tracks_managers = !managed_fields.is_empty();
         let mut traits = running_resize_traits(spec, status);
         traits.cannot_record_originals =
-            managed_fields.is_empty() || recording_manager(&containers).len() > MANAGER_MAX;
+            !tracks_managers || recording_manager(&containers).len() > MANAGER_NAME_MAX;
 
         let mut conditions = status.conditions.iter().flatten();
+        let is_pending = conditions.any(|condition| condition.type_ == "PodResizePending");
+
         Some(Self {
             containers,
             was_resized,
             conflict: traits.conflict(),
-            is_pending: conditions.any(|condition| condition.type_ == "PodResizePending"),
+            is_pending,
         })
     }
 
@@ -225,7 +228,7 @@ impl ContainerRequests {
         let allocated = statuses
             .find(|status| status.name == container.name)
             .and_then(|status| status.allocated_resources.as_ref())
-            .map_or(desired, |list| amounts(&[list]));
+            .map_or(desired, |quantities| amounts(&[quantities]));
 
         ContainerRequests {
             name: container.name.as_str().into(),

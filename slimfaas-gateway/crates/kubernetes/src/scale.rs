@@ -38,6 +38,7 @@ impl KubeOrchestrator {
             return Err(ScaleError::Unknown(function.clone()));
         };
 
+        // These phases time a cold start; the registry ignores them if the function has endpoints.
         self.registry
             .note_start(function, StartPhase::Requested, clock::now());
         if let Err(error) = self.send_scale(target.kind, scaling).await {

@@ -80,7 +80,9 @@ impl ServiceSlice {
 
     /// Returns the object for server-side apply, given the UID of the RoleBinding [`OWNER`].
     pub(crate) fn manifest(&self, owner_uid: &str) -> Value {
+        // The label comes from the watches' selector, so that they always match the slice.
         let (managed_by_label, manager) = SELECTOR.split_once('=').expect("a label and its value");
+        // Kubernetes garbage-collects the slice when the RoleBinding is deleted.
         let owner = json!({
             "apiVersion": "rbac.authorization.k8s.io/v1",
             "kind": "RoleBinding",
@@ -164,7 +166,7 @@ fn mode_of(object: &EndpointSlice) -> SliceMode {
 /// Returns the function of each port in the slices. A port that several functions claim stays with
 /// its `current` owner; without one, none gets it, since a tenant may have forged its slice to
 /// receive the connections of another.
-pub(crate) fn ports<'a>(
+pub(crate) fn port_owners<'a>(
     slices: impl Iterator<Item = &'a ServiceSlice>,
     current: &BTreeMap<u16, FunctionId>,
 ) -> BTreeMap<u16, FunctionId> {
@@ -220,13 +222,16 @@ mod tests {
     fn a_forged_slice_takes_no_port() {
         let slices = ["shop", "evil"].map(|namespace| slice(namespace, SliceMode::Active));
 
-        let current = ports(slices[..1].iter(), &BTreeMap::new());
+        let current = port_owners(slices[..1].iter(), &BTreeMap::new());
         assert_eq!(
             current,
             [(20_017, FunctionId::new("shop", "orders"))].into()
         );
-        assert_eq!(ports(slices.iter(), &current), current);
-        assert_eq!(ports(slices.iter(), &BTreeMap::new()), BTreeMap::new());
+        assert_eq!(port_owners(slices.iter(), &current), current);
+        assert_eq!(
+            port_owners(slices.iter(), &BTreeMap::new()),
+            BTreeMap::new()
+        );
     }
 
     #[test]

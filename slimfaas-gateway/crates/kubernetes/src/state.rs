@@ -124,6 +124,7 @@ impl KubeOrchestrator {
             led_store: watch::Sender::default(),
             is_synced: watch::Sender::new(false),
             is_leader: watch::Sender::new(false),
+            // Matches the empty list of `peers`.
             is_only_gateway: watch::Sender::new(true),
         }))
     }

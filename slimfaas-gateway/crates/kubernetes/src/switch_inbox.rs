@@ -85,6 +85,7 @@ impl SwitchInbox {
         match reply_receiver.await {
             Ok(Ok(())) => Ok(permit),
             Ok(Err(refusal)) => Err(refusal),
+            // The worker discarded the request without deciding it.
             Err(_request_dropped) => Err(ScaleError::NotLeader),
         }
     }

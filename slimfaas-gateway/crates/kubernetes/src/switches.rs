@@ -47,7 +47,7 @@ const REWRITE_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of functions whose slices are written at once.
 const WRITES_MAX: usize = 8;
 /// Maximum number of watch events that are applied together.
-const BATCH: usize = 512;
+const WATCH_BATCH_MAX: usize = 512;
 
 /// An event of the watch of EndpointSlices.
 enum SliceChange {
@@ -88,7 +88,7 @@ pub(crate) async fn run(
         .unlisted_namespaces
         .iter()
         .map(|namespace| watch_slices(&kube.client, namespace.clone()));
-    let mut changes = stream::select_all(watches).ready_chunks(BATCH);
+    let mut changes = stream::select_all(watches).ready_chunks(WATCH_BATCH_MAX);
     let mut readiness_blocker = Some(readiness_blocker);
 
     loop {
@@ -226,7 +226,7 @@ impl SwitchWorker {
             .values()
             .flat_map(|state| state.slices.values())
             .filter(|slice| range.contains(&slice.gateway_port));
-        let ports = slice::ports(slices, &registry.service_ports().borrow());
+        let ports = slice::port_owners(slices, &registry.service_ports().borrow());
         registry.set_service_ports(ports);
     }
 
@@ -413,12 +413,13 @@ impl SwitchWorker {
         let now = Tick::of(clock::now());
         let stop_id = self.admit_stop(&function.id, services);
 
-        // The agents must confirm a stop. A blocker only delays it, and is reported if it times
-        // out.
-        let confirmation = stop_id.map(|id| self.confirmed_until(function, state, id, now));
-        let (confirmed_until, blocker) = match confirmation {
-            Some(Ok(time)) => (Some(time), None),
-            Some(Err(blocker)) => (None, Some(blocker)),
+        // Before the last pod stops, all agents must confirm that they redirect its connections.
+        // A missing confirmation only delays the stop, and is given as the reason if it times out.
+        let (confirmed_until, blocker) = match stop_id {
+            Some(id) => match self.confirmed_until(function, state, id, now) {
+                Ok(time) => (Some(time), None),
+                Err(blocker) => (None, Some(blocker)),
+            },
             None => (None, None),
         };
 

@@ -189,7 +189,10 @@ impl Listing {
                 Vec::from_iter(self.apply_object(object, read, wrap_notice))
             }
             Ok(Event::Delete(object)) => {
-                let notice = object.uid().and_then(|uid| self.report_gone(&uid));
+                let Some(uid) = object.uid() else {
+                    return Vec::new();
+                };
+                let notice = self.report_gone(&uid);
                 Vec::from_iter(notice.map(wrap_notice))
             }
             Ok(Event::InitDone) => {

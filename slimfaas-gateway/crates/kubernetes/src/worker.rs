@@ -31,7 +31,7 @@ use crate::watches::{self, Change, StartEventChange, WatchNotice, WatchedKind};
 
 /// Changes that are applied together, so that a first list costs a few views of the registry
 /// instead of one for each object.
-const BATCH: usize = 512;
+const WATCH_BATCH_MAX: usize = 512;
 
 /// The Lease's name where the gateway is not run by a workload.
 const LEASE: &str = "slimfaas";
@@ -83,7 +83,7 @@ impl KubeOrchestrator {
         let mut is_leader = self.leads();
         let mut worker = KubeWorker::new(self, probes, readiness_blocker, end);
 
-        let mut changes = worker.watch().ready_chunks(BATCH);
+        let mut changes = worker.watch().ready_chunks(WATCH_BATCH_MAX);
         worker.start_tasks();
         let mut resize_timer = tokio::time::interval(resizer::PERIOD);
         resize_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -225,6 +225,7 @@ impl KubeWorker {
             self.publish_gateways_and_jobs();
             self.finish_listing(blocker);
         } else if pods_changed {
+            // This includes the desired gateways, so it covers changed workloads too.
             self.publish_gateways_and_jobs();
         } else if workloads_changed {
             self.publish_desired_gateways();

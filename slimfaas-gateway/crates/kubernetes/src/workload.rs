@@ -112,37 +112,45 @@ impl Workload {
     fn new(
         metadata: ObjectMeta,
         kind: WorkloadKind,
-        replicas: Option<i32>,
-        ready: Option<i32>,
+        spec_replicas: Option<i32>,
+        ready_replicas: Option<i32>,
         template: &PodTemplateSpec,
     ) -> Option<Self> {
         if metadata.deletion_timestamp.is_some() {
             return None;
         }
 
-        let id = FunctionId::new(metadata.namespace.as_deref()?, metadata.name.as_deref()?);
-        let created = metadata.creation_timestamp.map(|time| time.0.as_second());
+        let uid = metadata.uid?;
+        let namespace = metadata.namespace.as_deref()?;
+        let name = metadata.name.as_deref()?;
+
+        // Only a manifest that was never applied lacks a creation time.
+        let created_unix_seconds = metadata
+            .creation_timestamp
+            .map_or(0, |time| time.0.as_second());
         let managed_fields = metadata.managed_fields.unwrap_or_default();
-        let labels = template
+        let pod_labels = template
             .metadata
             .as_ref()
             .and_then(|metadata| metadata.labels.clone());
 
         Some(Self {
-            uid: metadata.uid?.into(),
-            id,
+            uid: uid.into(),
+            id: FunctionId::new(namespace, name),
             kind,
-            created: created.unwrap_or(0),
+            created: created_unix_seconds,
             generation: metadata.generation,
             replicas_manager: replicas_manager(&managed_fields),
             // The API server's default is one replica.
-            replicas_requested: replicas.map_or(1, unsigned),
-            replicas_ready: ready.map_or(0, unsigned),
+            replicas_requested: spec_replicas.map_or(1, unsigned),
+            replicas_ready: ready_replicas.map_or(0, unsigned),
+            labels: pod_labels.unwrap_or_default(),
+            function: function_parts(template),
+
+            // Defaults of the parts that are specific to a kind.
             failure: None,
             can_surge: false,
             first_ordinal: 0,
-            labels: labels.unwrap_or_default(),
-            function: function_parts(template),
         })
     }
 

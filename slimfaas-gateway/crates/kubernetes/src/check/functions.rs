@@ -35,7 +35,8 @@ pub struct ScalerRules {
 
 type DependencyRule = fn(&[Arc<Function>], &dyn Orchestrator) -> Vec<(FunctionId, Problem)>;
 
-/// Examines all jobs and functions, and returns the number of functions.
+/// Adds the problems of all jobs, proxied Services and functions to `findings`. Returns the number
+/// of functions that a gateway would register.
 pub(super) fn examine(
     inventory: &Inventory,
     rules: ScalerRules,
@@ -54,13 +55,13 @@ pub(super) fn examine(
         .filter(|object| is_function(object));
     let namespaces: BTreeSet<&str> = functions.map(namespace).collect();
 
-    let mut count = 0;
+    let mut function_count = 0;
     for namespace in namespaces {
         let gateway = SimulatedGateway::new(inventory, namespace);
         gateway.examine(rules, findings);
-        count += gateway.registry.view().functions().len();
+        function_count += gateway.registry.view().functions().len();
     }
-    count
+    function_count
 }
 
 fn examine_job(cron_job: &Value, findings: &mut Vec<Finding>) {
@@ -135,7 +136,8 @@ impl<'a> SimulatedGateway<'a> {
                 continue;
             };
 
-            for problem in (rules.triggers)(function) {
+            let trigger_problems = (rules.triggers)(function);
+            for problem in trigger_problems {
                 findings.push(Finding::error(object, problem));
             }
             for (dependent, problem) in &unmet_dependencies {
@@ -189,10 +191,11 @@ impl<'a> SimulatedGateway<'a> {
     /// Warns of named target ports that the template lacks. An injected sidecar, or another
     /// workload of the Service, may still declare them.
     fn examine_target_ports(&self, object: &Value, findings: &mut Vec<Finding>) {
-        let Some(parts) = Workload::of_manifest(object).and_then(|workload| workload.function)
+        let Some(function) = Workload::of_manifest(object).and_then(|workload| workload.function)
         else {
             return;
         };
+        let pod_ports = &function.pod.ports;
         let services = self
             .inventory
             .services_of(object)
@@ -202,7 +205,7 @@ impl<'a> SimulatedGateway<'a> {
         for ServiceFacts { traits, .. } in services {
             for port in &traits.ports {
                 if let TargetPort::Name(target) = &port.target
-                    && parts.pod.ports.named(target).is_none()
+                    && pod_ports.named(target).is_none()
                 {
                     let message = format!(
                         "no container declares the targetPort {target} of the Service {}; check \

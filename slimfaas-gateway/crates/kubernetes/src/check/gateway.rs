@@ -76,6 +76,7 @@ fn load_config(
     findings: &mut Vec<Finding>,
 ) -> Option<Config> {
     let mut variables = literal_variables(container);
+    // Unless a literal value says otherwise, assume the namespace of the gateway's workload.
     variables
         .entry("SlimFaas__Namespace".to_owned())
         .or_insert_with(|| namespace(object).to_owned());

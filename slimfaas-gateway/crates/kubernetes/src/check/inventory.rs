@@ -27,7 +27,8 @@ pub(super) struct Inventory {
 }
 
 impl Inventory {
-    /// Prepares the objects, and reports those that Kubernetes or a gateway would reject.
+    /// Normalizes the objects, and reports those that Kubernetes or a gateway would reject.
+    /// `namespace` is the namespace to check, or empty for all.
     pub(super) fn new(
         mut objects: Vec<Value>,
         origin: Origin,
@@ -39,8 +40,8 @@ impl Inventory {
         }
 
         // A check of one namespace ignores the gateways that do not serve it, and their findings.
-        // An empty name stands for all namespaces.
-        if origin == Origin::Cluster && !namespace.is_empty() {
+        let checks_one_namespace = !namespace.is_empty();
+        if origin == Origin::Cluster && checks_one_namespace {
             objects.retain(|object| {
                 let mut ignored_findings = Vec::new();
                 let gateway = Gateway::of(object, &mut ignored_findings);

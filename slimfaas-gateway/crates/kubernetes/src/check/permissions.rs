@@ -11,8 +11,11 @@ use crate::kinds::KINDS;
 use crate::node::objects::Installation;
 use crate::rbac::format_rule;
 
+/// RBAC's name for the API group of pods, Services and Secrets.
+const CORE_GROUP: &str = "";
+
 /// Resources without which functions are still served and scaled.
-const OPTIONAL: [&str; 6] = [
+const OPTIONAL_RESOURCES: [&str; 6] = [
     "services",
     "horizontalpodautoscalers",
     "cronjobs",
@@ -64,13 +67,13 @@ impl Rule {
 /// Returns the rules that every gateway needs in each namespace that it serves.
 fn common_rules() -> Vec<Rule> {
     let mut rules = vec![
-        Rule::new("", "pods", "list watch"),
-        Rule::new("", "services", "list watch"),
+        Rule::new(CORE_GROUP, "pods", "list watch"),
+        Rule::new(CORE_GROUP, "services", "list watch"),
         Rule::new("autoscaling", "horizontalpodautoscalers", "list watch"),
         Rule::new("batch", "cronjobs", "list watch"),
         Rule::new("batch", "jobs", "get list watch create patch delete"),
-        Rule::new("", "pods/log", "get"),
-        Rule::new("", "events", "list watch"),
+        Rule::new(CORE_GROUP, "pods/log", "get"),
+        Rule::new(CORE_GROUP, "events", "list watch"),
         Rule::new("events.k8s.io", "events", "create patch"),
     ];
 
@@ -87,6 +90,7 @@ fn rules_in(namespace: &str, gateway: &Gateway) -> Vec<Rule> {
     let is_gateway_namespace = namespace == config.namespace;
     let mut rules = common_rules();
 
+    // RBAC cannot restrict `create` to an object's name, so that verb has separate rules.
     if is_gateway_namespace {
         rules.extend([
             Rule::new("coordination.k8s.io", "leases", "create"),
@@ -96,10 +100,11 @@ fn rules_in(namespace: &str, gateway: &Gateway) -> Vec<Rule> {
     }
     // Without a key file, the gateways share their peer key through a Secret.
     if is_gateway_namespace && config.peer.key_file.is_none() {
-        rules.push(Rule::new("", "secrets", "create"));
-        rules.push(Rule::new("", "secrets", "get").only("slimfaas-peer"));
+        rules.push(Rule::new(CORE_GROUP, "secrets", "create"));
+        rules.push(Rule::new(CORE_GROUP, "secrets", "get").only("slimfaas-peer"));
     }
 
+    // Services wake functions through EndpointSlices, whose owner is this RoleBinding.
     if config.service_ports.is_some() {
         let slice_verbs = "list watch create patch delete";
         rules.extend([
@@ -107,9 +112,10 @@ fn rules_in(namespace: &str, gateway: &Gateway) -> Vec<Rule> {
             Rule::new("rbac.authorization.k8s.io", "rolebindings", "get").only("slimfaas-services"),
         ]);
     }
+    // Frozen pods release their resource requests, and are evicted if they cannot regain them.
     if config.release_percent > 0 {
-        rules.push(Rule::new("", "pods/resize", "patch"));
-        rules.push(Rule::new("", "pods/eviction", "create"));
+        rules.push(Rule::new(CORE_GROUP, "pods/resize", "patch"));
+        rules.push(Rule::new(CORE_GROUP, "pods/eviction", "create"));
     }
     rules
 }
@@ -216,6 +222,7 @@ fn role_findings(
     namespace: &str,
     missing: &MissingVerbs<'_>,
 ) -> Vec<Finding> {
+    // A gap in every common rule suggests that no Role is bound at all.
     let lacks_role = common_rules()
         .iter()
         .all(|rule| missing.contains_key(&rule.target));
@@ -229,7 +236,7 @@ fn role_findings(
 
     let mut findings = Vec::new();
     for (target, verbs) in missing {
-        let severity = if OPTIONAL.contains(&&*target.resource) {
+        let severity = if OPTIONAL_RESOURCES.contains(&target.resource.as_str()) {
             Severity::Warning
         } else {
             Severity::Error

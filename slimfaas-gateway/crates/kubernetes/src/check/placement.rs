@@ -141,12 +141,16 @@ fn check_workload(
         return Ok(());
     }
 
+    // Annotations on any other workload suggest a forgotten marker, unless it is explicitly false.
     let opts_out = pod_annotations
         .get("SlimFaas/Function")
         .is_some_and(|value| value.trim().eq_ignore_ascii_case("false"));
+    if opts_out {
+        return Ok(());
+    }
     match pod_annotations.keys().next() {
-        Some(key) if !opts_out => Err(Misplacement::NotAFunction(key.clone())),
-        _ => Ok(()),
+        Some(key) => Err(Misplacement::NotAFunction(key.clone())),
+        None => Ok(()),
     }
 }
 

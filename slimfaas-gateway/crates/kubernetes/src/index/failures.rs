@@ -19,27 +19,28 @@ const REJECTIONS_BROKEN: u32 = 3;
 impl Index {
     /// Remembers the eviction of a pod, if this update is the first to show it.
     pub(super) fn note_eviction(&mut self, pod: &PodFacts) {
-        let (Some(at), Some(failure)) = (pod.evicted_at, &pod.failure) else {
+        let (Some(evicted_at), Some(failure)) = (pod.evicted_at, &pod.failure) else {
             return;
         };
-        let former = self.pods.get(&pod.uid);
-        if former.is_some_and(|former| former.facts.evicted_at.is_some()) {
+        let stored_pod = self.pods.get(&pod.uid);
+        let is_already_noted = stored_pod.is_some_and(|stored| stored.facts.evicted_at.is_some());
+        if is_already_noted {
             return;
         }
         let Some(TrackedWorkload { workload, .. }) = self.workload_of(&pod.owner) else {
             return;
         };
 
-        let previous_eviction = self.recent_eviction(workload, at);
+        let previous_eviction = self.recent_eviction(workload, evicted_at);
         // A list reports evicted pods in any order, and only the latest eviction is kept.
-        if previous_eviction.is_some_and(|previous| previous.at > at) {
+        if previous_eviction.is_some_and(|previous| previous.at > evicted_at) {
             return;
         }
         let count = previous_eviction.map_or(1, |previous| previous.count.saturating_add(1));
 
         let eviction = Eviction {
             failure: failure.clone(),
-            at,
+            at: evicted_at,
             count,
         };
         self.evictions.insert(Uid::clone(&workload.uid), eviction);
@@ -136,14 +137,14 @@ impl Index {
             return pod.failure.clone();
         };
 
-        let kills_container = matches!(&*event.reason, "Unhealthy" | "FailedPostStartHook");
+        let is_probe_or_hook_event = matches!(&*event.reason, "Unhealthy" | "FailedPostStartHook");
         // An IP proves that the volumes and the sandbox are set up, unless it is the node's IP.
         let may_lack_sandbox =
             pod.ip.is_none() || (pod.host_network && pod.stage == Stage::Scheduled);
 
         match &pod.failure {
             // The status only has the exit code; the Event says why the container was killed.
-            Some(failure) if kills_container => {
+            Some(failure) if is_probe_or_hook_event => {
                 let message = format!("{}; {event}", failure.message);
                 Some(StartFailure::new(
                     failure.severity,
@@ -152,8 +153,9 @@ impl Index {
                 ))
             }
             Some(failure) => Some(failure.clone()),
+            None if is_probe_or_hook_event => Some(event.clone()),
             // Other Events concern volumes or the sandbox, and are outdated once the pod has those.
-            None if kills_container || may_lack_sandbox => Some(event.clone()),
+            None if may_lack_sandbox => Some(event.clone()),
             None => None,
         }
     }

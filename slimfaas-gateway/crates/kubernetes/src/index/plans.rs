@@ -88,9 +88,11 @@ impl Index {
 
         let mut bound = Vec::new();
         for facts in parsed.services.iter().chain(annotated_services) {
+            let selects_several_workloads =
+                self.shared_selector_cache.get(&facts.uid) == Some(&true);
             let binding = if facts.function.is_some() {
                 ServiceBinding::Annotation
-            } else if self.shared_selector_cache.get(&facts.uid) == Some(&true) {
+            } else if selects_several_workloads {
                 ServiceBinding::SharedSelector
             } else {
                 ServiceBinding::Selector
@@ -139,8 +141,9 @@ impl Index {
         }
 
         // Try the URL template on an example pod, so that a mistake shows before the first start.
+        let example_name = "pod";
         let example_ip = Ipv4Addr::LOCALHOST.into();
-        let urls = self.pod_urls(&workload.id, "pod", example_ip, port.number, ports);
+        let urls = self.pod_urls(&workload.id, example_name, example_ip, port.number, ports);
         if let Err(error) = &urls {
             let message = format!("its pods cannot be reached: {error}");
             problems.push(Problem::new("SlimFaas__BaseFunctionUrl", message));

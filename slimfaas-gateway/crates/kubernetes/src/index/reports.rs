@@ -50,12 +50,13 @@ impl Index {
             .map(|ip| self.pod_urls(id, &facts.name, ip, pod.port, &facts.ports));
         let (url, direct_url) = match urls {
             Some(Ok(urls)) => (Some(urls.calls), urls.direct),
+            // An invalid URL template is reported once, when the function is parsed.
             Some(Err(_)) | None => (None, None),
         };
 
         let is_draining = pod.resize.replacement == Some(Replacement::Draining);
-        // A Service routes only to pods that the kubelet calls ready, and DNS would cache an
-        // earlier lookup.
+        // The gateway's probe may pass before the kubelet's. A pod that is called through a Service
+        // must wait for the kubelet: until then it is no endpoint, and DNS would cache its absence.
         let awaits_kubelet = !facts.ready && url.as_ref().is_some_and(|url| url.is_service);
         let state = match pod.state() {
             PodState::Ready if is_draining => PodState::Terminating,

@@ -61,8 +61,11 @@ pub(crate) fn definition(object: CronJob) -> Option<CronJobDefinition> {
         return None;
     }
 
-    let id = FunctionId::new(&metadata.namespace?, &metadata.name?);
+    let namespace = metadata.namespace?;
+    let name = metadata.name?;
+    let id = FunctionId::new(&namespace, &name);
     let spec = object.spec?;
+
     // Kubernetes would start runs of its own from a CronJob that is not suspended.
     if spec.suspend != Some(true) {
         tracing::warn!(
@@ -97,6 +100,7 @@ fn read_job(
     let mut spec = read_spec(template, pod, container);
     let mut problems = jobs::annotate(&id.name, &mut spec, annotations);
 
+    // Without a command or an ENTRYPOINT, the first argument of a run is the binary to execute.
     let lacks_command = container.command.as_ref().is_none_or(Vec::is_empty);
     if spec.visibility == Visibility::Public && lacks_command {
         tracing::warn!(
@@ -127,7 +131,7 @@ fn read_spec(template: &KubeJobSpec, pod: &PodSpec, container: &Container) -> Jo
     let defaults = JobSpec::default();
     JobSpec {
         image: container.image.clone().unwrap_or_default(),
-        environments: variables.filter_map(variable).collect(),
+        environments: variables.filter_map(read_variable).collect(),
         last_option: container.command.as_deref().and_then(last_option),
         backoff_limit: unsigned(template.backoff_limit).unwrap_or(BACKOFF_LIMIT_DEFAULT),
         ttl_seconds: unsigned(template.ttl_seconds_after_finished).unwrap_or(TTL_SECONDS_DEFAULT),
@@ -181,16 +185,18 @@ fn signed(value: u32) -> i32 {
 
 /// Converts an environment variable. Returns `None` for sources that runs cannot request; the
 /// template keeps those.
-fn variable(object: &KubeEnvVar) -> Option<EnvVar> {
+fn read_variable(object: &KubeEnvVar) -> Option<EnvVar> {
     let mut variable = EnvVar {
         name: object.name.clone(),
         ..EnvVar::default()
     };
     let Some(source) = object.value_from.clone() else {
+        // Kubernetes treats a variable with neither a value nor a source as empty.
         variable.value = Some(object.value.clone().unwrap_or_default());
         return Some(variable);
     };
 
+    // `valueFrom` is a union: the API server accepts only one of these fields.
     if let Some(SecretKeySelector { name, key, .. }) = source.secret_key_ref {
         variable.secret_ref = Some(KeyRef { name, key });
     }
@@ -227,7 +233,8 @@ fn kube_variable(variable: &EnvVar) -> KubeEnvVar {
     }
 }
 
-/// Converts the reference of an environment variable to its `valueFrom`.
+/// Converts the reference of an environment variable to its `valueFrom`. Both types are unions, so
+/// a valid variable sets at most one of the fields.
 fn kube_source(variable: EnvVar) -> EnvVarSource {
     let mut source = EnvVarSource::default();
 

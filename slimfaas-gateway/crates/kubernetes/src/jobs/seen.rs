@@ -27,7 +27,11 @@ impl ObservedRun {
     /// Reads a run from its Job, or returns `None` if SlimFaas did not create the Job.
     pub(super) fn of(job: &Job) -> Option<Self> {
         let namespace = job.metadata.namespace.as_deref()?;
+        let object_name = job.metadata.name.as_deref()?;
         let labels = job.labels();
+        let definition_name = labels.get(object::JOB_NAME)?;
+        let run_id_label = labels.get(object::RUN_ID)?;
+        let id = RunId::parse(run_id_label)?;
 
         // A held Job is suspended until the Raft log confirms its run.
         let held_uid = if job.annotations().contains_key(object::HELD) {
@@ -37,7 +41,7 @@ impl ObservedRun {
         };
 
         let seen = SeenRun {
-            job: FunctionId::new(namespace, labels.get(object::JOB_NAME)?),
+            job: FunctionId::new(namespace, definition_name),
             state: state(job),
             failure: None,
             queued_ms: label_millis(job, object::QUEUED),
@@ -48,8 +52,8 @@ impl ObservedRun {
         };
 
         Some(Self {
-            id: RunId::parse(labels.get(object::RUN_ID)?)?,
-            owner: PodOwner::new(namespace, JOB, job.metadata.name.as_deref()?),
+            id,
+            owner: PodOwner::new(namespace, JOB, object_name),
             seen,
         })
     }

@@ -23,7 +23,7 @@ use crate::services::ServiceFacts;
 
 /// Annotation of the API object that the kubelet creates for a static pod; its value is the static
 /// pod's UID.
-const MIRROR: &str = "kubernetes.io/config.mirror";
+const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 /// Maximum exclusions and scrape ports of a pod, so that they fit its share of the eBPF maps.
 const EXCLUSIONS_MAX: usize = 64;
 const SCRAPE_PORTS_MAX: usize = 8;
@@ -105,7 +105,7 @@ impl PodAccess {
         let open_ports = function
             .open_ports
             .iter()
-            .filter_map(|text| facts.ports.lookup(text));
+            .filter_map(|name_or_number| facts.ports.lookup(name_or_number));
 
         let mut access = Self {
             is_guarded: function.is_guarded(),
@@ -116,7 +116,7 @@ impl PodAccess {
             passive: resolve_callers(&function.passive_callers, &facts.namespace),
             open_ports: open_ports.collect(),
             scrape_ports: scrape_ports(object, &facts.ports),
-            // They depend on the Services, so `LocalFunctionPod::replan` sets them.
+            // The call ports depend on the Services, so `LocalFunctionPod::replan` sets them.
             call_ports: Vec::new(),
         };
         access.limit_exclusions(&facts.namespace);
@@ -166,10 +166,13 @@ impl NodePod {
     /// Reads the parts of a pod that the agents of all nodes need. Returns `None` if the pod is not
     /// scheduled yet.
     fn without_local_details(object: &PodObject, spec: &PodSpec, facts: &PodFacts) -> Option<Self> {
-        // The pod's author controls this annotation, so its length is limited.
+        let node = facts.node.clone()?;
+
+        // A mirror pod names the UID of its static pod. Any pod's author can set this annotation,
+        // so its length is limited.
         let mirror_of = object
             .annotations()
-            .get(MIRROR)
+            .get(MIRROR_ANNOTATION)
             .filter(|uid| uid.len() <= NAME_MAX);
         let service_account = spec.service_account_name.as_deref().unwrap_or("default");
 
@@ -181,6 +184,7 @@ impl NodePod {
             _ => None,
         };
 
+        // Without a readiness probe, a pod counts as ready before it listens.
         let may_refuse_connections =
             facts.stage == Stage::Terminating || !facts.serving.has_readiness_probe;
 
@@ -189,7 +193,7 @@ impl NodePod {
             mirror_of: mirror_of.map(|uid| uid.as_str().into()),
             name: Arc::clone(&facts.name),
             owner: bounded_owner(facts),
-            node: facts.node.clone()?,
+            node,
             service_account: service_account.into(),
             trust: facts.trust,
             is_function: annotations::is_function(object.annotations()),

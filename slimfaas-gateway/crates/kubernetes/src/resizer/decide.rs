@@ -118,11 +118,13 @@ impl ResizedPod {
             return None;
         }
 
+        // The kubelet gets some time to restore the requests in place.
         let reduced_since = *self.reduced_since.get_or_insert(now);
         if reduced_since.until(now) < STARVED_AFTER {
             return None;
         }
 
+        // The node has no room for the full requests. The pod keeps serving until it can be spared.
         if input.may_drain {
             self.draining_since.get_or_insert(now);
             Some(Replacement::Draining)

@@ -184,31 +184,41 @@ impl SwitchedFunction {
         })
     }
 
-    /// Returns the slice that a route should have, or `None` if the route is ineligible, or the
-    /// leader has not given the function a port and a switch yet.
+    /// Returns the EndpointSlice that adds the gateways to a route's Service. Returns `None` if the
+    /// route is ineligible, or the leader has not given the function a port yet, or a switched
+    /// route has no switch yet.
     fn desired_slice(
         &self,
         id: &FunctionId,
         route: &ServiceRoute,
         gateways: &ReadyGateways,
     ) -> Option<ServiceSlice> {
-        let ports = route.eligibility.as_ref().ok()?;
-        let (pod_port, mut mode) = match route.path {
-            RoutePath::Switched { pod_port } => (Some(pod_port), self.switch?.mode()),
+        let wake_ports = route.eligibility.as_ref().ok()?;
+        let gateway_port = self.port?;
+
+        let (pod_port, route_mode) = match route.path {
+            // Connections go to the pods or to the gateways, as the switch decides.
+            RoutePath::Switched { pod_port } => {
+                let switch = self.switch?;
+                (Some(pod_port), switch.mode())
+            }
+            // Connections always go through the gateways.
             RoutePath::Proxied => (None, SliceMode::Active),
         };
 
-        // A slice without endpoints is read back as `Standby`, so any other mode would be
-        // rewritten forever.
-        if gateways.endpoints.is_empty() {
-            mode = SliceMode::Standby;
-        }
+        // A slice without endpoints is read back as `Standby`. With any other desired mode, it
+        // would never look up to date, and would be rewritten forever.
+        let mode = if gateways.endpoints.is_empty() {
+            SliceMode::Standby
+        } else {
+            route_mode
+        };
 
         Some(ServiceSlice {
             function: id.clone(),
             service: route.service.clone(),
-            port_names: ports.names.clone(),
-            gateway_port: self.port?,
+            port_names: wake_ports.names.clone(),
+            gateway_port,
             pod_port,
             is_ipv6: gateways.is_ipv6,
             gateways: gateways.endpoints.clone(),

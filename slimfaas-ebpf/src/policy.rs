@@ -306,6 +306,8 @@ pub fn decide_guard(
         return GuardOutcome::SamePod;
     }
 
+    // A peer port carries the traffic between gateways, so it admits only gateways of the pod's own
+    // installation.
     let entry = trusted_entry(sender.check, sender.entry);
     let is_peer_port = port.has(PortFlags::PEER);
     match (entry, is_peer_port) {

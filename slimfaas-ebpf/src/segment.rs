@@ -60,6 +60,7 @@ pub fn read_segment(
     byte: impl Fn(u32) -> Option<u8>,
     word: impl Fn(u32) -> Option<u32>,
 ) -> Option<Segment> {
+    // Both IP headers begin with the version, in four bits.
     let ip_version = byte(0)? >> 4;
     let at = match ip_version {
         4 => tcp_after_ipv4(&byte)?,

@@ -77,7 +77,8 @@ fn classify_syn(
     }
 
     let arrival = policy::arrival_of_connection(&sender, port_flags);
-    // Losing an entry makes a visit count as data, or the other way round; both thaw the pod.
+    // `VISITS` is a set, so its value is unused; flags 0 is `BPF_ANY`. Errors are ignored: a visit
+    // then counts as data, or the other way round, and both thaw the pod.
     let _ = match arrival {
         Arrival::Visit => maps::VISITS.insert(connection, 1_u8, 0),
         _ => maps::VISITS.remove(connection),

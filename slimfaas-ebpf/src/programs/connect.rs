@@ -95,6 +95,7 @@ fn redirect(
 ) -> Option<&'static SourceAddress> {
     // SAFETY: the kernel gives the context, and allows this field to be read.
     let port_field = unsafe { read_volatile(&raw const (*call).user_port) };
+    // The 32-bit field holds a 16-bit port in network byte order.
     let port = u16::from_be(port_field as u16).into();
     // SAFETY: the agent replaces the whole element.
     let rule = unsafe { maps::REDIRECTS.get(Destination { address, port }) }?;
@@ -105,6 +106,7 @@ fn redirect(
         return None;
     }
 
+    // The array's only element counts the redirected connections.
     if let Some(count) = maps::REDIRECTED.get_ptr_mut(0) {
         // SAFETY: the value belongs to this CPU.
         unsafe { *count += 1 };

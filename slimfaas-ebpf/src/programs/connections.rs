@@ -71,6 +71,7 @@ pub(super) fn opened(socket: *mut bpf_sock, source: SourceAddress, ports: u64) -
         source,
         ports,
     };
+    // The guard has recorded the caller when it saw the SYN.
     // SAFETY: the value is read once.
     if let Some(&ConnectionOrigin { caller, kind, .. }) =
         unsafe { maps::HANDSHAKES.get(connection) }
@@ -81,6 +82,7 @@ pub(super) fn opened(socket: *mut bpf_sock, source: SourceAddress, ports: u64) -
     socket_state.is_open = 1;
 
     let origin = socket_state.origin;
+    // Direct connections are also counted per caller, which needs an entry.
     if origin.kind == ConnectionKind::DIRECT && maps::CALLERS.get_ptr(origin).is_none() {
         // Fails if another CPU has just added the entry.
         let _ = maps::CALLERS.insert(origin, Connections::default(), BPF_NOEXIST.into());

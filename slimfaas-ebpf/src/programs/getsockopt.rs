@@ -30,6 +30,7 @@ pub(crate) fn answer_caller(context: SockoptContext) -> i32 {
             return PROCEED;
         }
 
+        // The verifier requires this bounds check before a write to the caller's buffer.
         let socket = (*option).__bindgen_anon_1.sk;
         let start = (*option).__bindgen_anon_2.optval as usize;
         let end = (*option).__bindgen_anon_3.optval_end as usize;
@@ -39,6 +40,7 @@ pub(crate) fn answer_caller(context: SockoptContext) -> i32 {
 
         let check = maps::socket_tag(socket).map_or(TagCheck::Untagged, TagCheck::load);
         *(start as *mut CallerReply) = policy::answer_caller(check, maps::known(check));
+        // Replaces the kernel's error for the unknown option with success.
         ptr::write_volatile(&raw mut (*option).retval, 0);
         // Last, as in the other branch: the compiler merges the last two stores into one, and the
         // verifier accepts that only at a single place.

@@ -99,12 +99,14 @@ fn guard_syn(context: &SkBuffContext, pod: u64, port: u16, segment: Segment) -> 
             return DROP;
         }
 
-        // The caller retransmits a SYN that could not be recorded.
+        // `ADMITTED` is a set, so its value is unused; flags 0 is `BPF_ANY`. The caller retransmits
+        // a SYN that could not be recorded.
         if maps::ADMITTED.insert(connection, 1_u8, 0).is_err() {
             return DROP;
         }
     }
 
+    // The port is looked up again: a result kept across the checks multiplies the verifier's work.
     connections::begin_handshake(&connection, &sender, maps::port(pod, port));
     PASS
 }

@@ -133,6 +133,7 @@ fn write_tag(ops: *mut bpf_sock_ops) {
         return;
     };
 
+    // The helper's flags must be 0. It fails if the header has no room, or has the option already.
     // SAFETY: the context pointer is valid, and the buffer has the given length.
     let status = unsafe { bpf_store_hdr_opt(ops, option.as_ptr().cast(), OPTION_LEN as u32, 0) };
     let counter = if status == 0 {

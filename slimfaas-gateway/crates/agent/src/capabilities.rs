@@ -73,6 +73,8 @@ impl CapabilityReport {
             unprivileged_bpf(facts),
             swap_space(facts),
         ]);
+
+        // A `Limited` finding only restricts in-kernel identity.
         let identity_can_run = findings
             .iter()
             .all(|finding| finding.state != FindingState::Missing);
@@ -244,6 +246,7 @@ fn cgroup_hierarchy(facts: &Facts) -> Requirement {
         return requirement.met(format!("whole hierarchy at {}", root.display()));
     }
 
+    // No mount shows the root, so any cgroup v2 mount is a subtree.
     let subtree_mounts: Vec<String> = mounts
         .iter()
         .filter(|mount| mount.is_cgroup2())
@@ -258,10 +261,8 @@ fn cgroup_hierarchy(facts: &Facts) -> Requirement {
             "only a part of the hierarchy at {}",
             subtree_mounts.join(", ")
         );
-        requirement.unmet(
-            found,
-            "mount the node's cgroup directory into the agent's container (hostPath)",
-        )
+        let next_step = "mount the node's cgroup directory into the agent's container (hostPath)";
+        requirement.unmet(found, next_step)
     }
 }
 

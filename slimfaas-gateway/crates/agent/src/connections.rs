@@ -16,7 +16,7 @@ const RECENT: Duration = Duration::from_secs(60);
 
 /// Returns the number of open connections in a counter, which is negative if its entry is younger
 /// than they are.
-pub(crate) fn open(counter: u64) -> u32 {
+pub(crate) fn open_count(counter: u64) -> u32 {
     counter.cast_signed().max(0).try_into().unwrap_or(u32::MAX)
 }
 
@@ -37,8 +37,8 @@ pub(crate) fn report(
         namespace: pod.owner.namespace.to_string(),
         function: pod.owner.name.to_string(),
         pod: pod.name.to_string(),
-        open: open(counts.direct),
-        passive: Some(open(counts.passive)),
+        open: open_count(counts.direct),
+        passive: Some(open_count(counts.passive)),
         version: counts.used_at,
         idle_ms: millis(now.saturating_sub(used_at)),
         callers,
@@ -53,9 +53,11 @@ fn main_callers(
     let mut callers = callers.to_vec();
     callers.retain(|(_, counts)| {
         let is_recent = Duration::from_nanos(counts.used_at) + RECENT >= pod_used_at;
-        open(counts.direct) > 0 || is_recent
+        open_count(counts.direct) > 0 || is_recent
     });
-    callers.sort_unstable_by_key(|(_, counts)| Reverse((open(counts.direct) > 0, counts.used_at)));
+    callers.sort_unstable_by_key(|(_, counts)| {
+        Reverse((open_count(counts.direct) > 0, counts.used_at))
+    });
 
     callers
         .into_iter()

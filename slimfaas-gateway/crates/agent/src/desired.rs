@@ -54,15 +54,17 @@ pub enum MapChange {
 }
 
 impl MapContents {
-    /// The changes from `self` to `to`. Those that revoke access come first, so an interrupted
-    /// update grants no workload more than both versions do, except for changes of the workload's
-    /// own entry.
+    /// Returns the map updates that turn `self` into `to`, in the order in which to apply them.
+    ///
+    /// The kernel sees each update on its own, so those that revoke access come first. At no point
+    /// does a workload have more access than both versions grant, unless its own entry changes.
     pub fn changes(&self, to: &Self) -> Vec<MapChange> {
         use MapChange::*;
 
         let strict_ports = strictest(&self.ports, &to.ports, stricter_port);
         let strict_rules = strictest(&self.rules, &to.rules, stricter_rule);
 
+        // Remove the pods and workloads that are gone.
         let mut changes = Vec::new();
         changes.extend(removals(&self.cgroups, &to.cgroups, RemoveCgroup));
         changes.extend(removals(&self.known, &to.known, RemoveWorkload));

@@ -63,7 +63,7 @@ pub(crate) struct FreezeOptions {
 impl FreezeOptions {
     fn settings(&self) -> FreezerSettings {
         FreezerSettings {
-            proc: PathBuf::from("/proc"),
+            procfs: PathBuf::from("/proc"),
             times: FreezeTimes {
                 quiet: self.freeze_quiet_seconds,
                 page_out: self.page_out_seconds,
@@ -118,20 +118,22 @@ impl FreezerChannels {
 }
 
 impl Freezer {
-    /// Thaws the pods of an earlier agent and starts the thread. `dir` is the directory shared with
-    /// the watchdog.
+    /// Thaws the pods of an earlier agent and starts the freezer's thread.
     pub(crate) fn start(
-        root: &Path,
-        dir: &Path,
+        cgroup_root: &Path,
+        watchdog_dir: &Path,
         options: &FreezeOptions,
         counters: ArrivalCounters,
         thaws: ThawReports,
     ) -> io::Result<(Self, FreezerChannels)> {
         // The watchdog thaws all pods as soon as this lock is released, even by a crash.
-        let lock = watchdog::lock_as_agent(dir)?;
-        let thawed = containers::thaw_all(root)?;
-        if thawed > 0 {
-            tracing::warn!(containers = thawed, "thawed containers of an earlier agent");
+        let lock = watchdog::lock_as_agent(watchdog_dir)?;
+        let thawed_count = containers::thaw_all(cgroup_root)?;
+        if thawed_count > 0 {
+            tracing::warn!(
+                containers = thawed_count,
+                "thawed containers of an earlier agent"
+            );
         }
 
         let (candidate_sender, candidates) = watch::channel(Arc::default());
@@ -144,7 +146,7 @@ impl Freezer {
             permissions,
             allowed: Uids::default(),
             reports: report_sender,
-            watchdog: WatchdogState::new(dir),
+            watchdog: WatchdogState::new(watchdog_dir),
             settings: options.settings(),
             pods: BTreeMap::new(),
             next_poll: clock::now() + POLL_INTERVAL,
@@ -369,7 +371,7 @@ impl FreezerWorker {
 
         self.watchdog.poll(now);
         for pod in self.pods.values_mut() {
-            pod.poll(&self.settings.proc);
+            pod.poll(&self.settings.procfs);
         }
     }
 

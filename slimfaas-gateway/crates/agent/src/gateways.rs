@@ -329,7 +329,7 @@ impl Reporter {
     /// Reports to one gateway until the task is aborted. Empty reports are sent only as heartbeats.
     /// After a failure, a fresh report is built without waiting for a change.
     async fn run(self: Arc<Self>, gateway: KnownGateway) {
-        let mut failures = 0;
+        let mut consecutive_failures = 0;
         let mut next_heartbeat = clock::now();
 
         loop {
@@ -342,13 +342,13 @@ impl Reporter {
                 let reply = exchange(gateway.address, &report).await;
                 self.record_reply(&gateway, &pods, reply.as_ref().ok());
                 if let Err(error) = reply {
-                    failures += 1;
-                    log_if_persistent(&gateway, &error, failures);
+                    consecutive_failures += 1;
+                    log_if_persistent(&gateway, &error, consecutive_failures);
                     sleep(RETRY_DELAY).await;
                     continue;
                 }
 
-                failures = 0;
+                consecutive_failures = 0;
                 next_heartbeat = clock::now() + IDLE_PERIOD;
             }
 

@@ -143,8 +143,9 @@ impl Kernel {
         Ok(())
     }
 
-    /// Attaches the guard to exactly these parents of pods, by inode number; skips those that no
-    /// longer exist.
+    /// Attaches the guard program to the cgroups in `parents`, and detaches it from all others.
+    /// `parents` maps the inode number of each parent cgroup of pods to its path. Cgroups that no
+    /// longer exist are skipped.
     ///
     /// # Errors
     /// Returns the first failure to attach or detach, after attempting every cgroup.
@@ -153,7 +154,7 @@ impl Kernel {
         let prefix = format!("{}-", GUARD.name);
         let desired_links: BTreeMap<String, &Path> = parents
             .iter()
-            .map(|(id, path)| (format!("{prefix}{id}"), path.as_path()))
+            .map(|(inode, path)| (format!("{prefix}{inode}"), path.as_path()))
             .collect();
 
         let mut first_error = None;
@@ -177,7 +178,10 @@ impl Kernel {
             }
         }
 
-        first_error.map_or(Ok(()), Err)
+        match first_error {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// Takes the maps and the program that the freezer needs. Call it only once.

@@ -100,8 +100,14 @@ impl ObservedState {
         self.update_staleness(&change);
 
         match change {
-            NodeChange::Pod(pod) => PolicyImpact::outdated_if(self.put_pod(pod)),
-            NodeChange::Gone(watch, uid) => PolicyImpact::outdated_if(self.remove(watch, uid)),
+            NodeChange::Pod(pod) => {
+                let affects_policy = self.put_pod(pod);
+                PolicyImpact::outdated_if(affects_policy)
+            }
+            NodeChange::Gone(watch, uid) => {
+                let affects_policy = self.remove(watch, uid);
+                PolicyImpact::outdated_if(affects_policy)
+            }
             NodeChange::Slice(uid, slice) => {
                 // A new namespace needs access reviews.
                 let is_new_namespace = self.services.put_slice(uid, *slice);
@@ -120,6 +126,7 @@ impl ObservedState {
                 self.secret.put(uid, secret);
                 PolicyImpact::Outdated
             }
+            // The agent's own DaemonSet, ServiceAccount or namespace.
             NodeChange::Own {
                 watch,
                 uid,

@@ -86,20 +86,23 @@ impl NodePolicy {
         };
         self.maps.cgroups.insert(cgroup, pod_identity);
 
-        // A pod stays open in a namespace that no gateway serves, whatever it asks for.
         let namespace = &*pod.owner.namespace;
-        let mut guard = GuardEntry {
-            function: pod_identity,
-            namespace: namespace_digest(namespace),
-            flags: GuardFlags::OPEN,
-        };
-        if let Some(access) = &pod.access
+        let flags = if let Some(access) = &pod.access
             && observed.authority.guards(namespace)
         {
-            guard.flags = guard_flags(access);
             self.add_ports(cgroup, access);
-            self.add_rules(cgroup, rules(observed, settings, namespace, access));
-        }
+            self.add_rules(cgroup, pod_rules(observed, settings, namespace, access));
+            guard_flags(access)
+        } else {
+            // A pod stays open if it has no access settings, or no gateway serves its namespace.
+            GuardFlags::OPEN
+        };
+
+        let guard = GuardEntry {
+            function: pod_identity,
+            namespace: namespace_digest(namespace),
+            flags,
+        };
         self.maps.guards.insert(cgroup, guard);
     }
 
@@ -239,7 +242,7 @@ fn guard_flags(access: &PodAccess) -> GuardFlags {
 
 /// Returns the rules of a function's pod. Exclusions come first, because the list is truncated to a
 /// limit per pod, which must drop grants rather than exclusions.
-fn rules(
+fn pod_rules(
     observed: &ObservedState,
     settings: &PolicySettings,
     namespace: &str,
@@ -250,6 +253,7 @@ fn rules(
         rules.push((name_digest(namespace, name), RuleFlags::EXCLUDED));
     }
 
+    // The gateways of every installation that has authority over the namespace.
     for installation in observed.authority.over(namespace) {
         rules.push((digest_of(installation), RuleFlags::GATEWAY));
     }

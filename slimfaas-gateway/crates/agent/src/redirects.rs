@@ -109,7 +109,7 @@ enum AddressAction {
 impl<'a> RedirectedFunctions<'a> {
     fn of(slices: &'a ByService<ServiceSlice>) -> Self {
         let mut functions = Self::default();
-        for slice in slices.values().flat_map(redirecting) {
+        for slice in slices.values().flat_map(redirecting_slices) {
             let name = (&*slice.function.namespace, &*slice.function.name);
             functions.all.insert(name);
             if matches!(slice.mode, SliceMode::Closing(_)) {
@@ -174,12 +174,12 @@ impl ObservedServices {
         self.slices.keys().cloned()
     }
 
-    /// Plans the redirects. `may_use` says whether an address is that of a working gateway with
-    /// authority over a namespace, and `seed` spreads the nodes over the gateways.
+    /// Plans the redirects. `gateway_serves` says whether an address is that of a working gateway
+    /// with authority over a namespace, and `seed` spreads the nodes over the gateways.
     pub(crate) fn plan<'a>(
         &mut self,
         pods: impl Iterator<Item = &'a NodePod>,
-        may_use: impl Fn(&str, IpAddr) -> bool,
+        gateway_serves: impl Fn(&str, IpAddr) -> bool,
         seed: usize,
         now: Instant,
     ) -> RedirectPlan {
@@ -189,13 +189,15 @@ impl ObservedServices {
         let mut plan = RedirectPlan::default();
         for (namespace, slices) in &self.slices {
             // A namespace may use half of the remaining entries, so it cannot starve later ones.
-            let limit = plan.redirects.len().midpoint(REDIRECTS_MAX as usize);
+            let max_plan_len = plan.redirects.len().midpoint(REDIRECTS_MAX as usize);
 
-            for slice in redirecting(slices) {
-                if let Some(gateway) = choose_gateway(slice, |ip| may_use(namespace, ip), seed)
-                    && let Some(redirects) = self.redirects_of(slice, gateway, &addresses)
-                {
-                    plan.add_if_within(slice, redirects, limit);
+            for slice in redirecting_slices(slices) {
+                let is_usable = |ip: IpAddr| gateway_serves(namespace, ip);
+                let Some(gateway) = choose_gateway(slice, is_usable, seed) else {
+                    continue;
+                };
+                if let Some(redirects) = self.redirects_of(slice, gateway, &addresses) {
+                    plan.add_if_within(slice, redirects, max_plan_len);
                 }
             }
         }
@@ -213,7 +215,7 @@ impl ObservedServices {
         // An address stays redirected for a while after its pod is gone, since clients may have
         // cached it.
         self.addresses
-            .retain(|_, pod| now < pod.last_seen + ADDRESS_LINGER);
+            .retain(|_, redirected| now < redirected.last_seen + ADDRESS_LINGER);
 
         let mut released = Vec::new();
         for pod in pods {
@@ -246,7 +248,8 @@ impl ObservedServices {
         addresses
     }
 
-    /// Returns the redirects of a slice's Service and pods, or `None` if they would be incomplete.
+    /// Returns the redirects of a slice's Service and pods, by destination. Returns `None` while
+    /// the Service, one of its ports or the pods' port is unknown.
     fn redirects_of(
         &self,
         slice: &ServiceSlice,
@@ -256,22 +259,26 @@ impl ObservedServices {
         let services = self.services.get(&slice.function.namespace)?;
         let (_uid, service) = services.get(&slice.service)?;
         let pod_port = slice.pod_port?;
+        let service_addresses = service_destinations(service, &slice.port_names)?;
 
         let mut redirects = Vec::new();
         // The addresses of the Service belong to no pod, so their redirects name no function.
-        for destination in service_destinations(service, &slice.port_names)? {
+        for destination in service_addresses {
             let redirect = PlannedRedirect {
                 gateway,
                 function: None,
             };
             redirects.push((destination, redirect));
         }
-        for &(ip, owner) in addresses.get(&slice.function).into_iter().flatten() {
-            let redirect = PlannedRedirect {
-                gateway,
-                function: Some(owner.clone()),
-            };
-            redirects.push((SocketAddr::new(ip, pod_port), redirect));
+
+        if let Some(pod_addresses) = addresses.get(&slice.function) {
+            for &(ip, owner) in pod_addresses {
+                let redirect = PlannedRedirect {
+                    gateway,
+                    function: Some(owner.clone()),
+                };
+                redirects.push((SocketAddr::new(ip, pod_port), redirect));
+            }
         }
 
         // A redirect cannot change the address family of a socket.
@@ -281,7 +288,7 @@ impl ObservedServices {
 }
 
 /// Returns the slices of a namespace that ask for redirects.
-fn redirecting(
+fn redirecting_slices(
     slices: &BTreeMap<String, (Arc<str>, ServiceSlice)>,
 ) -> impl Iterator<Item = &ServiceSlice> {
     slices

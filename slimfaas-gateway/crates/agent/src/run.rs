@@ -41,8 +41,10 @@ use super::{cgroups, connections, denials};
 /// Scan period while a new pod's cgroup is missing: shorter than its containers take to connect
 /// anywhere, since a process without a known cgroup has no identity.
 const FAST_SCAN_PERIOD: Duration = Duration::from_millis(10);
-/// Default period of cgroup scans, and of metric updates.
+/// Default period of cgroup scans.
 const SCAN_PERIOD: Duration = Duration::from_secs(1);
+/// Interval at which the kernel's settings are renewed and the status is published.
+const STATUS_PERIOD: Duration = Duration::from_secs(1);
 /// Period at which connections are sampled and redirects are planned.
 const TRAFFIC_PERIOD: Duration = Duration::from_millis(250);
 /// Time after an event of a local pod for which the short scan period applies: a pod's cgroup may
@@ -296,10 +298,10 @@ struct Agent {
     gateways: GatewayLink,
     kernel: Kernel,
     pins: Option<Pins>,
-    root: PathBuf,
+    cgroup_root: PathBuf,
     settings: PolicySettings,
     /// The value of `--hold-seconds`.
-    hold: Duration,
+    unclassified_hold: Duration,
     observed: ObservedState,
     /// The policy that the kernel holds.
     enforced: NodePolicy,
@@ -321,13 +323,19 @@ struct Agent {
 impl Agent {
     /// Loads the programs with the maps of an earlier agent, if there was one.
     fn load(options: &RunOptions) -> Result<Self, AgentError> {
-        let paths = AgentPaths::find()?;
-        let pins = options.pins.as_deref().map(Pins::new).or(paths.pins);
-        let root = options.cgroup.clone().unwrap_or(paths.cgroups);
+        let default_paths = AgentPaths::find()?;
+        let pins = options
+            .pins
+            .as_deref()
+            .map(Pins::new)
+            .or(default_paths.pins);
+        let cgroup_root = options.cgroup.clone().unwrap_or(default_paths.cgroups);
 
         let mut kernel = load_kernel(options, pins.clone())?;
+        // Both are `None` if no watchdog is configured, which disables freezing.
         let (freezer, freezer_channels) =
-            start_freezer(&options.freezing, &root, &mut kernel)?.unzip();
+            start_freezer(&options.freezing, &cgroup_root, &mut kernel)?.unzip();
+
         let inherited_policy = NodePolicy {
             maps: kernel.read()?,
             ..NodePolicy::default()
@@ -340,9 +348,9 @@ impl Agent {
 
             // Configuration.
             pins,
-            root,
+            cgroup_root,
             settings: options.policy_settings(),
-            hold: Duration::from_secs(options.hold_seconds.into()),
+            unclassified_hold: Duration::from_secs(options.hold_seconds.into()),
 
             // The last known state of the cluster and the kernel.
             observed: ObservedState::new(&options.node),
@@ -437,14 +445,19 @@ impl Agent {
             }
         }
 
-        if now >= last_runs.status + SCAN_PERIOD {
+        if now >= last_runs.status + STATUS_PERIOD {
             last_runs.status = now;
-            if let Err(error) = self.renew_settings().and_then(|()| self.read_callers()) {
+            if let Err(error) = self.renew_settings_and_read_callers() {
                 tracing::error!(%error, "failed to access BPF maps; will retry");
             }
             self.publish_status();
         }
         Ok(())
+    }
+
+    fn renew_settings_and_read_callers(&mut self) -> Result<(), KernelError> {
+        self.renew_settings()?;
+        self.read_callers()
     }
 
     async fn uninstall(mut self) -> Result<(), AgentError> {
@@ -524,14 +537,14 @@ impl Agent {
     }
 
     async fn scan_cgroups(&mut self) -> Result<(), AgentError> {
-        let root = self.root.clone();
+        let root = self.cgroup_root.clone();
         // A full node has hundreds of directories.
         let found = tokio::task::spawn_blocking(move || cgroups::find(&root))
             .await
             .map_err(io::Error::other)
             .flatten()
             .map_err(|source| AgentError::Cgroups {
-                path: self.root.clone(),
+                path: self.cgroup_root.clone(),
                 source,
             })?;
 
@@ -623,7 +636,7 @@ impl Agent {
         self.update_redirects()?;
 
         self.kernel
-            .attach(&self.root, &self.observed.local_parents())?;
+            .attach(&self.cgroup_root, &self.observed.local_parents())?;
         tracing::info!(pinned = self.pins.is_some(), "enforcing identity");
         self.publish_status();
         Ok(())
@@ -670,7 +683,7 @@ impl Agent {
     /// switches the log.
     fn renew_settings(&mut self) -> Result<(), KernelError> {
         if self.is_attached && !self.observed.is_stale {
-            self.kernel.hold_unclassified(self.hold)?;
+            self.kernel.hold_unclassified(self.unclassified_hold)?;
         }
         self.kernel.set_logging(self.observed.is_kernel_log_enabled)
     }
@@ -729,9 +742,11 @@ impl Agent {
         };
         let plan = self.observed.plan_redirects(gateway_serves, clock::now());
 
-        // The keyring is present here: no redirect is written before a policy was planned.
+        // The default salt is never used: redirects are written only after a policy was planned,
+        // which requires the keyring.
         let keyring = self.observed.secret.keyring;
         let salt = keyring.map(|keyring| keyring.salt()).unwrap_or_default();
+
         let mut entries = BTreeMap::new();
         for (destination, redirect) in plan.redirects {
             let gateway = redirect.gateway;

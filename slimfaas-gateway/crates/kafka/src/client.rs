@@ -214,7 +214,7 @@ impl ErrorLog {
         let key = code.map_or_else(|| error.to_string(), |code| format!("{code:?}"));
         if self.may_log(key) {
             let Binding { topic, group, .. } = &*self.binding;
-            tracing::warn!(topic, group, %error, reason, "{}; will retry", describe(code));
+            tracing::warn!(topic, group, %error, reason, "{}; will retry", describe_error(code));
         }
     }
 
@@ -234,7 +234,7 @@ impl ErrorLog {
 }
 
 /// Explains an error code and what to check.
-fn describe(code: Option<RDKafkaErrorCode>) -> &'static str {
+fn describe_error(code: Option<RDKafkaErrorCode>) -> &'static str {
     use RDKafkaErrorCode as Code;
 
     match code {

@@ -65,13 +65,13 @@ async fn serve(options: &KafkaOptions) -> anyhow::Result<()> {
     let mut status_server = JoinSet::new();
     status_server.spawn(serve_status(listener, Arc::clone(&metrics)));
 
-    let (trigger, watch) = drain::channel();
+    let (drain_trigger, drain_watch) = drain::channel();
     let mut workers = Workers::default();
     for binding in &options.bindings {
-        start_binding(&mut workers, options, binding, &metrics, &watch);
+        start_binding(&mut workers, options, binding, &metrics, &drain_watch);
     }
     // The drain waits until every watch is dropped, including this one.
-    drop(watch);
+    drop(drain_watch);
 
     tokio::select! {
         biased; // a failure must not be mistaken for a clean stop
@@ -79,7 +79,7 @@ async fn serve(options: &KafkaOptions) -> anyhow::Result<()> {
         signal = termination.wait() => tracing::info!(signal, "stopping"),
     }
 
-    trigger.drain(DRAIN_TIMEOUT).await;
+    drain_trigger.drain(DRAIN_TIMEOUT).await;
     match workers.join(JOIN_TIMEOUT).await {
         Some(failure) => Err(failure.into()),
         None => Ok(()),
@@ -101,17 +101,19 @@ fn start_binding(
     options: &KafkaOptions,
     binding: &Binding,
     metrics: &Arc<ConnectorMetrics>,
-    watch: &Watch,
+    drain_watch: &Watch,
 ) {
     let name = format!("{} to {}", binding.topic, binding.target);
     let binding = Arc::new(binding.clone());
     let settings = client::ClientSettings::new(options, &binding);
     let gateway = Arc::new(GatewayClient::new(options, &binding, metrics));
-    let stop = watch.named(&name);
+    let stop = drain_watch.named(&name);
 
     let monitor = monitor::run(settings.clone(), Arc::clone(&gateway), stop.clone());
     workers.spawn(format!("monitor of {name}"), monitor);
-    if !matches!(binding.delivery, DeliveryMode::Wake(_)) {
+
+    let function_reads_topic = matches!(binding.delivery, DeliveryMode::Wake(_));
+    if !function_reads_topic {
         let consumer = consumer::run(settings, gateway, stop);
         workers.spawn(format!("consumer of {name}"), consumer);
     }

@@ -235,7 +235,7 @@ impl GatewayClient {
         // permit, while all permits belong to records that wait for the lock.
         let _permit = self.acquire_permit().await;
         let mut retry_guard = None;
-        let mut backoffs = 0;
+        let mut backoff_count = 0;
 
         loop {
             let result = self.send(&self.route, RouteKind::Async, record).await;
@@ -257,8 +257,8 @@ impl GatewayClient {
                 // No backoff here: the previous holder of the lock may have succeeded.
                 retry_guard = Some(self.retry_lock.lock().await);
             } else {
-                sleep(backoff(backoffs)).await;
-                backoffs += 1;
+                sleep(backoff(backoff_count)).await;
+                backoff_count += 1;
             }
         }
     }

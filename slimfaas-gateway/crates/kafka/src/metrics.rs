@@ -8,7 +8,8 @@ use prometheus::{
 
 use crate::options::Binding;
 
-const VALID: &str = "names and labels are valid constants";
+const METRIC_PREFIX: &str = "slimfaaskafka";
+const NAMES_ARE_VALID: &str = "names and labels are valid constants";
 
 /// The metrics. Their labels are those of [`labels`], and counters have one more.
 pub(crate) struct ConnectorMetrics {
@@ -23,7 +24,9 @@ pub(crate) struct ConnectorMetrics {
 
 impl Default for ConnectorMetrics {
     fn default() -> Self {
-        let registry = Registry::new_custom(Some("slimfaaskafka".to_owned()), None).expect(VALID);
+        let common_labels = None;
+        let registry = Registry::new_custom(Some(METRIC_PREFIX.to_owned()), common_labels)
+            .expect(NAMES_ARE_VALID);
 
         Self {
             pending: gauge(
@@ -66,12 +69,12 @@ impl Default for ConnectorMetrics {
 
 fn gauge(registry: &Registry, name: &str, help: &str) -> IntGaugeVec {
     let labels = ["topic", "group", "function"];
-    register_int_gauge_vec_with_registry!(name, help, &labels, registry).expect(VALID)
+    register_int_gauge_vec_with_registry!(name, help, &labels, registry).expect(NAMES_ARE_VALID)
 }
 
 fn counter(registry: &Registry, name: &str, extra_label: &str, help: &str) -> IntCounterVec {
     let labels = ["topic", "group", "function", extra_label];
-    register_int_counter_vec_with_registry!(name, help, &labels, registry).expect(VALID)
+    register_int_counter_vec_with_registry!(name, help, &labels, registry).expect(NAMES_ARE_VALID)
 }
 
 impl ConnectorMetrics {

@@ -20,8 +20,9 @@ use crate::wake::WakeState;
 
 /// A consumer group's lag and committed offsets, summed over all partitions.
 struct Lag {
-    pending: i64,
-    committed: i64,
+    pending_records: i64,
+    /// Only its changes are meaningful: they show that the group is consuming.
+    offset_sum: i64,
 }
 
 /// Checks the lag of a binding periodically, until the drain.
@@ -30,15 +31,15 @@ pub(crate) async fn run(
     gateway: Arc<GatewayClient>,
     mut stop: Watch,
 ) -> io::Result<()> {
-    let mut checks = interval(settings.check_interval);
-    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timer = interval(settings.check_interval);
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut monitor = LagMonitor::connect(settings, gateway)?;
 
     loop {
         // A measurement blocks while the brokers are unreachable, which must not delay the drain.
         let measurement = tokio::select! {
             () = stop.signaled() => return Ok(()),
-            joined = monitor.next_measurement(&mut checks) => joined.map_err(io::Error::other)?,
+            joined = monitor.next_measurement(&mut timer) => joined.map_err(io::Error::other)?,
         };
 
         match measurement {
@@ -56,7 +57,7 @@ struct LagMonitor {
     settings: ClientSettings,
     gateway: Arc<GatewayClient>,
     wake_state: WakeState,
-    last_committed: Option<i64>,
+    last_offset_sum: Option<i64>,
 }
 
 impl LagMonitor {
@@ -66,16 +67,16 @@ impl LagMonitor {
             settings,
             gateway,
             wake_state: WakeState::default(),
-            last_committed: None,
+            last_offset_sum: None,
         })
     }
 
     /// Waits for the next check, and measures the lag on a blocking thread.
     async fn next_measurement(
         &self,
-        checks: &mut Interval,
+        timer: &mut Interval,
     ) -> Result<Result<Lag, KafkaError>, JoinError> {
-        checks.tick().await;
+        timer.tick().await;
 
         let consumer = Arc::clone(&self.consumer);
         let settings = self.settings.clone();
@@ -85,10 +86,13 @@ impl LagMonitor {
     fn record(&mut self, lag: &Lag) {
         let metrics = &self.gateway.metrics;
         let labels = labels(&self.settings.binding);
-        metrics.pending.with_label_values(&labels).set(lag.pending);
+        metrics
+            .pending
+            .with_label_values(&labels)
+            .set(lag.pending_records);
 
-        let previous = self.last_committed.replace(lag.committed);
-        if previous.is_some_and(|previous| previous != lag.committed) {
+        let previous = self.last_offset_sum.replace(lag.offset_sum);
+        if previous.is_some_and(|previous| previous != lag.offset_sum) {
             let now = clock::utc().timestamp();
             metrics.last_activity.with_label_values(&labels).set(now);
         }
@@ -109,11 +113,15 @@ impl LagMonitor {
         let DeliveryMode::Wake(rule) = &binding.delivery else {
             return;
         };
-        // The measurement has reached the brokers. In the other modes, the consumer records that.
+        // A successful measurement shows that the brokers are reachable. The other delivery modes
+        // learn that from their consumer, which this mode does not have.
         self.settings.record_recovery();
 
         let now = Tick::of(clock::now());
-        let Some(reason) = self.wake_state.check(rule, lag.pending, lag.committed, now) else {
+        let wake_reason = self
+            .wake_state
+            .check(rule, lag.pending_records, lag.offset_sum, now);
+        let Some(reason) = wake_reason else {
             return;
         };
 
@@ -121,7 +129,12 @@ impl LagMonitor {
         let reason: &str = reason.into();
         match self.gateway.wake().await {
             Ok(()) => {
-                tracing::info!(function, reason, pending = lag.pending, "woke the function");
+                tracing::info!(
+                    function,
+                    reason,
+                    pending = lag.pending_records,
+                    "woke the function"
+                );
                 metrics::count(&self.gateway.metrics.wakeups, binding, reason);
             }
             Err(error) => {
@@ -152,21 +165,24 @@ fn measure(
     let committed = consumer.committed_offsets(partitions, timeout)?;
 
     let mut lag = Lag {
-        pending: 0,
-        committed: 0,
+        pending_records: 0,
+        offset_sum: 0,
     };
     for position in committed.elements() {
+        // The request can succeed as a whole and still fail for one partition.
         position.error()?;
-        let (low, high) = consumer.fetch_watermarks(topic, position.partition(), timeout)?;
+
+        let (log_start, log_end) =
+            consumer.fetch_watermarks(topic, position.partition(), timeout)?;
         let next_offset = match position.offset() {
             // Retention or truncation may have removed the committed offset from the log.
-            Offset::Offset(next_offset) => next_offset.clamp(low, high),
+            Offset::Offset(committed_offset) => committed_offset.clamp(log_start, log_end),
             // Without a committed offset the group begins where its binding says.
-            _ if settings.binding.starts_at_end => high,
-            _ => low,
+            _ if settings.binding.starts_at_end => log_end,
+            _ => log_start,
         };
-        lag.pending += high - next_offset;
-        lag.committed += next_offset;
+        lag.pending_records += log_end - next_offset;
+        lag.offset_sum += next_offset;
     }
     Ok(lag)
 }

@@ -353,6 +353,7 @@ impl<'v> OptionReader<'v> {
     /// placeholders, so that all problems are reported together.
     fn binding(&mut self, number: u32) -> Binding {
         let mode = self.keyword_or(&field_name(number, DELIVER), "wake");
+        // The target is an event in event mode, and a function in all other modes.
         let is_event = mode == "event";
         let target_option = field_name(number, if is_event { EVENT } else { FUNCTION });
 

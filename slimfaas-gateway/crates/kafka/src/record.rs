@@ -6,13 +6,15 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use ring::digest::{Context, SHA256};
 use slimfaas_model::percent;
 
+const CLOUD_EVENTS_VERSION: &str = "1.0";
+
 /// A Kafka record without its value, which becomes the request body.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RecordHead<'a> {
     pub(crate) topic: &'a str,
     pub(crate) partition: i32,
     pub(crate) offset: i64,
-    pub(crate) millis: Option<i64>,
+    pub(crate) timestamp_ms: Option<i64>,
     pub(crate) key: Option<&'a [u8]>,
     pub(crate) headers: Vec<(&'a str, &'a [u8])>,
 }
@@ -27,11 +29,11 @@ pub(crate) fn headers(record: &RecordHead<'_>, event_type: &str) -> HeaderMap {
         copy_header(&mut headers, &name.to_ascii_lowercase(), value);
     }
 
-    insert(&mut headers, "kafka-topic", record.topic.as_bytes());
+    insert_encoded(&mut headers, "kafka-topic", record.topic.as_bytes());
     headers.insert("kafka-partition", HeaderValue::from(record.partition));
     headers.insert("kafka-offset", HeaderValue::from(record.offset));
     if let Some(key) = record.key {
-        insert(&mut headers, "kafka-key", key);
+        insert_encoded(&mut headers, "kafka-key", key);
     }
 
     let is_event = record
@@ -47,15 +49,15 @@ pub(crate) fn headers(record: &RecordHead<'_>, event_type: &str) -> HeaderMap {
 /// Adds a header of a record under its HTTP name. `name` is in lower case.
 fn copy_header(headers: &mut HeaderMap, name: &str, value: &[u8]) {
     if let Some(attribute) = name.strip_prefix("ce_") {
-        insert(headers, &format!("ce-{attribute}"), value);
+        insert_encoded(headers, &format!("ce-{attribute}"), value);
     } else if name == "content-type" {
         if let Ok(value) = HeaderValue::from_bytes(value) {
             headers.append(header::CONTENT_TYPE, value);
         }
     } else if name == "traceparent" || name == "tracestate" {
-        insert(headers, name, value);
+        insert_encoded(headers, name, value);
     } else {
-        insert(headers, &format!("kafka-header-{name}"), value);
+        insert_encoded(headers, &format!("kafka-header-{name}"), value);
     }
 }
 
@@ -76,11 +78,11 @@ pub(crate) fn idempotency_key(record: &RecordHead<'_>, value: &[u8], group: &str
         topic,
         partition,
         offset,
-        millis,
+        timestamp_ms,
         key,
         ..
     } = record;
-    let head = format!("{group:?} {topic:?} {partition} {offset} {millis:?} {key:?}\n");
+    let head = format!("{group:?} {topic:?} {partition} {offset} {timestamp_ms:?} {key:?}\n");
 
     let mut context = Context::new(&SHA256);
     context.update(head.as_bytes());
@@ -104,27 +106,35 @@ fn add_cloud_event_headers(headers: &mut HeaderMap, record: &RecordHead<'_>, eve
     let id = format!("{topic}/{partition}/{offset}");
     let subject = format!("partition:{partition}#{offset}");
 
-    headers.insert("ce-specversion", HeaderValue::from_static("1.0"));
-    insert(headers, "ce-type", event_type.as_bytes());
-    insert(headers, "ce-source", format!("/kafka/{topic}").as_bytes());
-    insert(headers, "ce-id", id.as_bytes());
-    insert(headers, "ce-subject", subject.as_bytes());
+    headers.insert(
+        "ce-specversion",
+        HeaderValue::from_static(CLOUD_EVENTS_VERSION),
+    );
+    insert_encoded(headers, "ce-type", event_type.as_bytes());
+    insert_encoded(headers, "ce-source", format!("/kafka/{topic}").as_bytes());
+    insert_encoded(headers, "ce-id", id.as_bytes());
+    insert_encoded(headers, "ce-subject", subject.as_bytes());
 
-    if let Some(time) = record.millis.and_then(DateTime::from_timestamp_millis) {
-        let time = time.to_rfc3339_opts(SecondsFormat::Millis, true);
-        insert(headers, "ce-time", time.as_bytes());
+    if let Some(time) = record
+        .timestamp_ms
+        .and_then(DateTime::from_timestamp_millis)
+    {
+        let use_z_suffix = true;
+        let rfc3339 = time.to_rfc3339_opts(SecondsFormat::Millis, use_z_suffix);
+        insert_encoded(headers, "ce-time", rfc3339.as_bytes());
     }
+
     // Attributes must be text, so binary keys appear only in `Kafka-Key`.
     if let Some(key) = record.key
         && !key.is_empty()
         && std::str::from_utf8(key).is_ok()
     {
-        insert(headers, "ce-partitionkey", key);
+        insert_encoded(headers, "ce-partitionkey", key);
     }
 }
 
 /// Inserts a percent-encoded header; ignores names that HTTP does not allow.
-fn insert(headers: &mut HeaderMap, name: &str, value: &[u8]) {
+fn insert_encoded(headers: &mut HeaderMap, name: &str, value: &[u8]) {
     if let Ok(name) = HeaderName::try_from(name) {
         let value =
             HeaderValue::try_from(percent::encode(value)).expect("encoded text is printable");
@@ -158,7 +168,7 @@ mod tests {
             topic: "orders",
             partition: 2,
             offset: 5,
-            millis: Some(1_700_000_000_123),
+            timestamp_ms: Some(1_700_000_000_123),
             key: Some(b"a b"),
             headers,
         };

@@ -64,7 +64,7 @@ fn head_of<'a>(message: &'a BorrowedMessage<'_>) -> RecordHead<'a> {
         topic: message.topic(),
         partition: message.partition(),
         offset: message.offset(),
-        millis: message.timestamp().to_millis(),
+        timestamp_ms: message.timestamp().to_millis(),
         key: message.key(),
         headers,
     }

@@ -25,24 +25,26 @@ pub(crate) enum TopicWakeReason {
 /// The last observed activity of a consumer group, and the time of the last wake.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WakeState {
-    committed: Option<i64>,
+    last_offset_sum: Option<i64>,
     active_at: Option<Tick>,
     woken_at: Option<Tick>,
 }
 
 impl WakeState {
     /// Records the group's progress, and returns the reason to wake the function now, if any; a
-    /// wake starts the cooldown. `committed` is the sum of the offsets of all partitions.
+    /// wake starts the cooldown. `offset_sum` adds up the committed offsets of all partitions.
     pub(crate) fn check(
         &mut self,
         rule: &WakeRule,
-        pending: i64,
-        committed: i64,
+        pending_records: i64,
+        offset_sum: i64,
         now: Tick,
     ) -> Option<TopicWakeReason> {
-        let consumed = self.committed.map_or(0, |previous| committed - previous);
-        self.committed = Some(committed);
-        if consumed >= rule.min_consumed {
+        let consumed_records = self
+            .last_offset_sum
+            .map_or(0, |previous| offset_sum - previous);
+        self.last_offset_sum = Some(offset_sum);
+        if consumed_records >= rule.min_consumed {
             self.active_at = Some(now);
         }
 
@@ -50,7 +52,8 @@ impl WakeState {
             return None;
         }
 
-        let has_pending = pending >= rule.min_pending;
+        let has_pending = pending_records >= rule.min_pending;
+        // A function that keeps up has no lag, but must stay awake while it consumes.
         let is_active = is_recent(self.active_at, rule.keep_alive, now);
         let reason = match (has_pending, is_active) {
             (true, true) => TopicWakeReason::PendingAndActivity,

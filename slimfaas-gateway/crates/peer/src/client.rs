@@ -111,6 +111,7 @@ impl PeerClient {
             }
         }
 
+        // Neither the replaced link nor obsolete ones count against the limit.
         links.remove(&(address, class));
         links.retain(|_, link| !link.is_obsolete());
         if links.len() >= CONNECTIONS_MAX {

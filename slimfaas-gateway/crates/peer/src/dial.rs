@@ -61,20 +61,23 @@ impl Dialer {
                 .handshakes_failed_outgoing
                 .fetch_add(1, Ordering::Relaxed);
         }
-        // An outage is logged once. A missing key is already logged where the keys are read.
+
+        // An outage is logged once: the delay grows with each failure, so only the first has the
+        // minimum. A missing key is already logged where the keys are read.
         let is_first_failure = delay == BACKOFF_MIN;
         if is_first_failure && !matches!(reason, HandshakeError::NoKey) {
             tracing::warn!(peer = %link.address, %reason, "failed to connect to peer; will retry");
         }
 
-        let error = match reason {
+        let call_error = match reason {
+            // The host is reachable, but nothing listens on the peer port.
             HandshakeError::Io(error) if error.kind() == ErrorKind::ConnectionRefused => {
                 NotDone::NotRunning
             }
             _ => NotDone::Unreachable(reason.to_string().into()),
         };
         link.state.send_replace(LinkState::Failed {
-            error,
+            error: call_error,
             until: clock::now() + delay,
             backoff,
         });

@@ -22,6 +22,8 @@ use crate::noise::{HANDSHAKE_OVERHEAD, Handshake, NoiseSession};
 
 /// The longest name of a pod.
 pub(crate) const NAME_BYTES_MAX: usize = 253;
+/// The caller's name on the initiator's side, which learns none: only the initiator sends its name.
+const NO_CALLER: &str = "";
 
 const VERSIONS_BYTES: usize = 4;
 const WELCOME_BYTES: usize = 2 + VERSIONS_BYTES;
@@ -121,6 +123,7 @@ pub(crate) async fn initiate(
         .map_err(|_forged| HandshakeError::NotAuthentic)?;
 
     let (version, theirs) = parse_welcome(&welcome).ok_or(HandshakeError::NotAuthentic)?;
+    // The responder must have chosen the version that this side derives from the same two ranges.
     if version == NO_COMMON_VERSION || ours.agree(theirs) != Some(version) {
         return Err(HandshakeError::Version { ours, theirs });
     }
@@ -128,8 +131,7 @@ pub(crate) async fn initiate(
     Ok(Negotiated {
         session: handshake.finish(),
         key: key.clone(),
-        // Only the initiator sends its name, so this side learns none.
-        caller: "".into(),
+        caller: NO_CALLER.into(),
     })
 }
 
@@ -142,8 +144,8 @@ async fn receive_welcome(stream: &mut TcpStream) -> Result<Vec<u8>, HandshakeErr
     }
 }
 
-/// Performs the responder's side of the handshake. The initiator is authenticated only by its first
-/// record.
+/// Performs the responder's side of the handshake. The hello could be a replay, so the initiator is
+/// authenticated only once its first encrypted record has been read.
 pub(crate) async fn respond(
     stream: &mut TcpStream,
     keys: &Keys,
@@ -161,7 +163,8 @@ pub(crate) async fn respond(
     // The reply is also sent without a common version, so that the initiator can report the
     // mismatch.
     let version = ours.agree(theirs);
-    let mut welcome = version.unwrap_or(NO_COMMON_VERSION).to_be_bytes().to_vec();
+    let wire_version = version.unwrap_or(NO_COMMON_VERSION);
+    let mut welcome = wire_version.to_be_bytes().to_vec();
     ours.write(&mut welcome);
     let sealed_welcome = handshake.write(&welcome);
     send(stream, &sealed_welcome).await?;

@@ -86,11 +86,11 @@ pub struct PeerNetwork {
     services: Arc<Services>,
     name: Arc<str>,
     versions: Versions,
-    source: KeySource,
+    key_source: KeySource,
     keys: watch::Sender<Arc<Keys>>,
     stats: Arc<PeerStats>,
     client: PeerClient,
-    links: mpsc::UnboundedReceiver<Arc<PeerLink>>,
+    new_links: mpsc::UnboundedReceiver<Arc<PeerLink>>,
 }
 
 impl PeerNetwork {
@@ -113,18 +113,18 @@ impl PeerNetwork {
             })?;
 
         let stats = Arc::default();
-        let (client, links) = PeerClient::new(&stats);
+        let (client, new_links) = PeerClient::new(&stats);
         Ok(Self {
             listener,
             address,
             services: Arc::default(),
             name: options.name,
             versions: VERSIONS,
-            source: options.keys,
+            key_source: options.keys,
             keys: watch::Sender::new(Arc::new(keys)),
             stats,
             client,
-            links,
+            new_links,
         })
     }
 
@@ -179,8 +179,8 @@ impl PeerNetwork {
         };
 
         let incoming = server.run(listener, drain.clone());
-        let outgoing = run_links(dialer, &self.client, self.links, membership, drain);
-        let reload_keys = self.source.follow(self.keys);
+        let outgoing = run_links(dialer, &self.client, self.new_links, membership, drain);
+        let reload_keys = self.key_source.follow(self.keys);
         tokio::select! {
             biased; // keys are reloaded until the last connection has ended
             ((), ()) = join(incoming, outgoing) => {}
@@ -220,11 +220,11 @@ async fn run_links(
                 workers::unless_panicked(task_result);
             }
             Ok(()) = membership.changed() => {
-                let new_members = addresses(&membership.borrow_and_update());
-                for former_member in known_members.difference(&new_members) {
+                let current_members = addresses(&membership.borrow_and_update());
+                for former_member in known_members.difference(&current_members) {
                     client.leave(*former_member);
                 }
-                known_members = new_members;
+                known_members = current_members;
             }
             Some(link) = new_links.recv() => {
                 link_tasks.spawn(dialer.clone().run(link));

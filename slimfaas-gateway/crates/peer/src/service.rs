@@ -38,6 +38,11 @@ pub struct PayloadLimits {
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
+/// Size of the parts into which a snapshot or a body is split.
+const PART_BYTES: usize = MIB;
+/// Room for the fields that describe, request or acknowledge a part.
+const METADATA_BYTES: usize = 4 * KIB;
+const ACTIVITY_REPLY_BYTES: usize = 64;
 
 impl CallKind {
     /// All kinds, in the order of their numbers.
@@ -55,23 +60,23 @@ impl CallKind {
     /// connection.
     pub fn limits(self) -> PayloadLimits {
         match self {
-            // About ten thousand functions; more are split.
+            // Fits the activity of about ten thousand functions; larger reports are split.
             Self::Activity => PayloadLimits {
                 request: MIB,
-                reply: 64,
+                reply: ACTIVITY_REPLY_BYTES,
             },
-            // An entry contains every proposal that waited for a disk sync.
+            // Large, since one log entry batches every proposal that waited for a disk sync.
             Self::Raft => PayloadLimits {
                 request: 8 * MIB,
                 reply: 16 * KIB,
             },
             Self::Snapshot | Self::BodyWrite => PayloadLimits {
-                request: MIB + 4 * KIB,
-                reply: 4 * KIB,
+                request: PART_BYTES + METADATA_BYTES,
+                reply: METADATA_BYTES,
             },
             Self::BodyRead => PayloadLimits {
-                request: 4 * KIB,
-                reply: MIB + 4 * KIB,
+                request: METADATA_BYTES,
+                reply: PART_BYTES + METADATA_BYTES,
             },
             // Small: these calls wait for others to end, and must not delay transfers.
             Self::Permits => PayloadLimits {

@@ -93,13 +93,14 @@ impl Instruments {
         }
     }
 
-    /// Declares the series of a budget that clients share.
+    /// Declares the series of a budget that clients share. Each series calls `state` whenever the
+    /// metrics are collected.
     pub fn budget(
         &self,
-        budget: &'static str,
+        name: &'static str,
         state: impl Fn() -> BudgetState + Send + Sync + 'static,
     ) {
-        let labels = [KeyValue::new("budget", budget)];
+        let labels = [KeyValue::new("budget", name)];
 
         self.observe((labels, state))
             .gauge(

@@ -37,13 +37,15 @@ pub struct Telemetry {
     pub metrics: Arc<Metrics>,
     /// The tracer; `None` unless traces are exported.
     pub tracer: Option<Arc<Tracer>>,
-    flushes: Vec<Flush>,
+    shutdown_hooks: Vec<Flush>,
 }
 
 impl Telemetry {
-    /// Starts the configured exports, on threads of the SDK. Up to `backlog_bytes` wait for an
-    /// unreachable collector. `memory_limit` bounds the number of series, and `function_exists`
-    /// hides the histograms of deleted functions.
+    /// Starts the configured exports, on threads of the OpenTelemetry SDK.
+    ///
+    /// `backlog_bytes` limits the data that is buffered while the collector is unreachable.
+    /// `memory_limit` bounds the number of series, and `function_exists` hides the histograms of
+    /// deleted functions.
     ///
     /// # Errors
     /// Fails if an exporter cannot be set up.
@@ -53,50 +55,50 @@ impl Telemetry {
         backlog_bytes: usize,
         function_exists: impl Fn(&FunctionId) -> bool + Send + Sync + 'static,
     ) -> Result<Self, TargetError> {
-        // Each exported signal adds its statistics to `exports`, and its shutdown hook to
-        // `flushes`.
-        let mut exports = Vec::new();
-        let mut flushes: Vec<Flush> = Vec::new();
+        let mut export_stats = Vec::new();
+        let mut shutdown_hooks: Vec<Flush> = Vec::new();
 
         let metrics = if let Some(target) = &config.otlp.metrics {
             let (provider, export) = otlp::meter_provider(config, target)?;
             let metrics = Metrics::exported(provider, memory_limit, Box::new(function_exists));
-            exports.push(export);
-            flushes.push(Box::new(metrics.shutdown_hook()));
+            export_stats.push(export);
+            shutdown_hooks.push(Box::new(metrics.shutdown_hook()));
             metrics
         } else {
             Metrics::new(memory_limit, function_exists)
         };
 
         let tracer = if let Some(target) = &config.otlp.traces {
-            // Spans get half of the backlog; logs take their share in `log::start_exported`.
-            let queue = Arc::new(SpanQueue::start(config, target, backlog_bytes / 2)?);
+            // Logs take another quarter of the backlog, in `log::start_exported`.
+            let span_backlog_bytes = backlog_bytes / 2;
+            let queue = Arc::new(SpanQueue::start(config, target, span_backlog_bytes)?);
             let tracer_queue = Arc::clone(&queue);
             let tracer = Tracer::new(&config.otlp, move |span| tracer_queue.push(span));
-            exports.push(Arc::clone(&queue.export));
-            flushes.push(Box::new(move || queue.shutdown()));
+            export_stats.push(Arc::clone(&queue.export));
+            shutdown_hooks.push(Box::new(move || queue.shutdown()));
             Some(tracer)
         } else {
             None
         };
 
         if let Some(logs) = log::EXPORTED.get() {
-            exports.push(Arc::clone(&logs.export));
+            export_stats.push(Arc::clone(&logs.export));
             // Not shut down, since other gateways in this process may still log.
-            flushes.push(Box::new(|| logs.flush()));
+            shutdown_hooks.push(Box::new(|| logs.flush()));
         }
 
-        otlp::register(&metrics.instruments(), exports);
+        otlp::register(&metrics.instruments(), export_stats);
         Ok(Self {
             metrics: Arc::new(metrics),
             tracer: tracer.map(Arc::new),
-            flushes,
+            shutdown_hooks,
         })
     }
 
     /// Exports what remains, for at most two seconds.
     pub async fn flush(self) {
-        let all_flushed = futures::future::join_all(self.flushes.into_iter().map(spawn_flush));
+        let all_flushed =
+            futures::future::join_all(self.shutdown_hooks.into_iter().map(spawn_flush));
         if timeout(FLUSH_TIMEOUT, all_flushed).await.is_err() {
             tracing::warn!("the collector did not accept the last telemetry in time; it is lost");
         }

@@ -10,6 +10,9 @@ use rustix::process::{Resource, getrlimit};
 use slimfaas_platform::clock;
 use slimfaas_platform::metrics::Instruments;
 
+const MILLIS_PER_SECOND: f64 = 1000.0;
+
+/// Declares the process metrics. The time of this call is reported as the start of the process.
 pub(crate) fn register(instruments: &Instruments) {
     let started_ms = clock::unix_millis();
 
@@ -21,13 +24,13 @@ pub(crate) fn register(instruments: &Instruments) {
             |_| cpu_seconds(),
         )
         .value("process_resident_memory_bytes", "Resident memory.", |_| {
-            stat().map(|stat| stat.rss * page_size() as u64)
+            read_stat().map(|stat| stat.rss * page_size() as u64)
         })
         .value("process_virtual_memory_bytes", "Virtual memory.", |_| {
-            stat().map(|stat| stat.vsize)
+            read_stat().map(|stat| stat.vsize)
         })
         .value("process_threads", "Threads.", |_| {
-            stat().map(|stat| stat.num_threads)
+            read_stat().map(|stat| stat.num_threads)
         })
         .value("process_open_fds", "Open file descriptors.", |_| {
             read_dir("/proc/self/fd").ok().map(Iterator::count)
@@ -38,15 +41,15 @@ pub(crate) fn register(instruments: &Instruments) {
         .value(
             "process_start_time_seconds",
             "Unix time of the start.",
-            |started_ms| *started_ms as f64 / 1000.0,
+            |started_ms| *started_ms as f64 / MILLIS_PER_SECOND,
         );
 }
 
 fn cpu_seconds() -> Option<f64> {
-    let stat = stat()?;
+    let stat = read_stat()?;
     Some((stat.utime + stat.stime) as f64 / clock_ticks_per_second() as f64)
 }
 
-fn stat() -> Option<Stat> {
+fn read_stat() -> Option<Stat> {
     Stat::from_file("/proc/self/stat").ok()
 }

@@ -61,7 +61,7 @@ pub struct RequestTrace {
     started: Instant,
     cold_start: Option<TracedColdStart>,
     /// Time at which a replica was ready for the next attempt.
-    ready: Instant,
+    replica_ready_at: Instant,
     attempts: Vec<Attempt>,
     sent: Option<Box<SentMessage>>,
 }
@@ -148,6 +148,9 @@ impl Tracer {
     }
 
     /// Begins the trace of a request. Returns `None` if its path is excluded from tracing.
+    ///
+    /// `is_known_workload` says whether the caller is a known workload, whose decision to sample
+    /// may bypass the rate limit. It is called only if `traceparent` is sampled.
     pub fn begin(
         &self,
         traceparent: Option<&HeaderValue>,
@@ -178,7 +181,7 @@ impl Tracer {
             parent: parent.map(|parent| parent.span),
             started,
             cold_start: None,
-            ready: started,
+            replica_ready_at: started,
             attempts: Vec::new(),
             sent: None,
         }))
@@ -289,8 +292,8 @@ impl Tracer {
         }
     }
 
-    /// Ends the trace of a run. Its start and end are Unix milliseconds; `sender` is `None` for a
-    /// schedule.
+    /// Exports the span of a finished job run. Its start and end are Unix milliseconds. `sender` is
+    /// the span that requested the run, or `None` if a schedule started it.
     pub fn end_run(
         &self,
         context: TraceContext,
@@ -342,7 +345,7 @@ impl RequestTrace {
 
     /// Records that a replica is ready for the next attempt.
     pub fn ready(&mut self) {
-        self.ready = clock::now();
+        self.replica_ready_at = clock::now();
     }
 
     /// Begins an attempt on `replica`; `was_queued` is true if it waited for a slot. Returns the
@@ -353,7 +356,7 @@ impl RequestTrace {
             self.attempts.push(Attempt {
                 span,
                 replica,
-                queued: was_queued.then_some(self.ready),
+                queued: was_queued.then_some(self.replica_ready_at),
                 started: clock::now(),
                 outcome: None,
             });

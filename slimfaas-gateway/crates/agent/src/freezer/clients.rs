@@ -13,7 +13,7 @@ use slimfaas_ebpf::contract::Connections;
 use slimfaas_platform::net::connections::to_servers_of;
 use tokio::task::JoinHandle;
 
-use crate::connections::open;
+use crate::connections::open_count;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClientPresence {
@@ -25,22 +25,24 @@ pub(super) enum ClientPresence {
 
 #[derive(Default)]
 pub(super) struct Clients {
+    /// The pod has no client that is older than the kernel's count, so the count alone decides.
     is_count_complete: bool,
     /// The running read of the table of sockets.
     search: Option<JoinHandle<io::Result<Vec<u16>>>>,
 }
 
 impl Clients {
-    /// Checks for connected clients. `process` is any PID in the pod, and `proc` is the node's
-    /// procfs.
+    /// Checks whether clients other than metrics collectors are connected to the pod, without
+    /// blocking. `pid` is any process in the pod, and `counts` are the kernel's counters for it.
     pub(super) fn check(
         &mut self,
-        proc: &Path,
-        process: u32,
+        procfs: &Path,
+        pid: u32,
         counts: Connections,
-        only_serves_metrics: impl Fn(u16) -> bool,
+        is_metrics_only_port: impl Fn(u16) -> bool,
     ) -> io::Result<ClientPresence> {
-        if open(counts.direct) > 0 || open(counts.passive) > 0 {
+        let has_counted_clients = open_count(counts.direct) > 0 || open_count(counts.passive) > 0;
+        if has_counted_clients {
             // The result of a running search would be outdated by the next check.
             self.search = None;
             return Ok(ClientPresence::Connected);
@@ -51,22 +53,24 @@ impl Clients {
 
         // The kernel's counts miss connections that were opened before counting began, so the pod's
         // sockets are searched until none of those is left.
-        let Some(ports) = self.poll_search(proc, process)? else {
+        let Some(connected_ports) = self.poll_search(procfs, pid)? else {
             return Ok(ClientPresence::Pending);
         };
-        if !are_all_scrapes(&ports, open(counts.scrapes), only_serves_metrics) {
+        let counted_scrapes = open_count(counts.scrapes);
+        if !are_all_scrapes(&connected_ports, counted_scrapes, is_metrics_only_port) {
             return Ok(ClientPresence::Connected);
         }
 
+        // Every later connection is counted, so no further search is needed.
         self.is_count_complete = true;
         Ok(ClientPresence::Absent)
     }
 
     /// Returns the local port of each inbound connection, or `None` until the search has ended.
-    fn poll_search(&mut self, proc: &Path, process: u32) -> io::Result<Option<Vec<u16>>> {
+    fn poll_search(&mut self, procfs: &Path, pid: u32) -> io::Result<Option<Vec<u16>>> {
         let Some(search) = &mut self.search else {
-            let proc = proc.to_owned();
-            let search = tokio::task::spawn_blocking(move || to_servers_of(&proc, process));
+            let procfs = procfs.to_owned();
+            let search = tokio::task::spawn_blocking(move || to_servers_of(&procfs, pid));
             self.search = Some(search);
             return Ok(None);
         };

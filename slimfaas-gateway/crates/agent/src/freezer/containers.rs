@@ -138,7 +138,7 @@ impl Containers {
     /// Returns whether the runtime has started more of these processes than the containers' own
     /// first ones: `kubectl exec`, a probe or a hook. The parent of such a process is not in the
     /// pod.
-    pub(super) fn has_command(&self, proc: &Path, processes: &[u32]) -> bool {
+    pub(super) fn has_exec_command(&self, procfs: &Path, processes: &[u32]) -> bool {
         // Orphans are adopted by the sandbox if the containers share its PID namespace.
         let mut in_pod: BTreeSet<u32> = processes.iter().copied().collect();
         for sandbox in entries(&self.pod).filter(|path| self.is_sandbox(path)) {
@@ -147,7 +147,7 @@ impl Containers {
 
         let started_outside = processes
             .iter()
-            .filter_map(|process| parent(proc, *process))
+            .filter_map(|pid| parent(procfs, *pid))
             .filter(|parent| !in_pod.contains(parent))
             .count();
         started_outside > self.cgroups.len()
@@ -160,14 +160,14 @@ impl Containers {
     }
 
     /// Pages out the memory of the frozen containers until `end` is set. Returns whether all
-    /// reclaimable memory was paged out. `proc` is the node's procfs.
+    /// reclaimable memory was paged out.
     ///
     /// # Errors
     /// Fails if the memory controller's files are missing or cannot be read or written.
-    pub fn page_out(&self, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
+    pub fn page_out(&self, procfs: &Path, end: &AtomicBool) -> io::Result<bool> {
         let mut is_complete = true;
         for cgroup in &self.cgroups {
-            let is_paged_out = page_out(cgroup, proc, end)?;
+            let is_paged_out = page_out(cgroup, procfs, end)?;
             is_complete = is_complete && is_paged_out;
         }
         Ok(is_complete)
@@ -265,18 +265,18 @@ fn processes_below(cgroup: &Path) -> Vec<u32> {
         .collect()
 }
 
-fn parent(proc: &Path, process: u32) -> Option<u32> {
-    let text = fs::read_to_string(proc.join(format!("{process}/stat"))).ok()?;
+fn parent(procfs: &Path, pid: u32) -> Option<u32> {
+    let text = fs::read_to_string(procfs.join(format!("{pid}/stat"))).ok()?;
     // The format is `PID (NAME) STATE PPID …`, and the name may contain anything.
     let (_, after_name) = text.rsplit_once(')')?;
     after_name.split_whitespace().nth(1)?.parse().ok()
 }
 
 /// Returns whether a process has a pending stop signal, which it can handle only after a thaw.
-pub(super) fn has_pending_stop_signal(proc: &Path, process: u32) -> bool {
+pub(super) fn has_pending_stop_signal(procfs: &Path, pid: u32) -> bool {
     /// Mask of common stop signals: SIGINT, SIGQUIT, SIGTERM, SIGWINCH and systemd's SIGRTMIN+3.
     const STOP_SIGNALS: u64 = 1 << 1 | 1 << 2 | 1 << 14 | 1 << 27 | 1 << 36;
-    let text = fs::read_to_string(proc.join(format!("{process}/status"))).unwrap_or_default();
+    let text = fs::read_to_string(procfs.join(format!("{pid}/status"))).unwrap_or_default();
     let sets = text.lines().filter_map(|line| {
         line.strip_prefix("ShdPnd:")
             .or_else(|| line.strip_prefix("SigPnd:"))
@@ -285,7 +285,7 @@ pub(super) fn has_pending_stop_signal(proc: &Path, process: u32) -> bool {
         .any(|set| set & STOP_SIGNALS != 0)
 }
 
-fn page_out(cgroup: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
+fn page_out(cgroup: &Path, procfs: &Path, end: &AtomicBool) -> io::Result<bool> {
     let reclaim = cgroup.join("memory.reclaim");
     if !reclaim.try_exists()? {
         return page_out_v1(cgroup);
@@ -302,7 +302,7 @@ fn page_out(cgroup: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
     let result = files
         .iter()
         .try_for_each(|file| fs::write(file, "max"))
-        .and_then(|()| reclaim_all(&reclaim, proc, end));
+        .and_then(|()| reclaim_all(&reclaim, procfs, end));
 
     for (file, limit) in files.iter().zip(former_limits) {
         fs::write(file, limit.trim())?;
@@ -319,14 +319,14 @@ fn swap_limits(cgroup: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-fn reclaim_all(reclaim: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
+fn reclaim_all(reclaim: &Path, procfs: &Path, end: &AtomicBool) -> io::Result<bool> {
     // Reclaim anonymous memory only (Linux 6.16 and later): evicted binaries would have to be read
     // again.
     let mut option = " swappiness=max";
     let mut step = STEP_MAX;
 
     while step >= STEP_MIN {
-        if end.load(Ordering::Relaxed) || !has_swap_space(proc)? {
+        if end.load(Ordering::Relaxed) || !has_swap_space(procfs)? {
             return Ok(false);
         }
         match fs::write(reclaim, format!("{step}{option}")) {
@@ -367,9 +367,9 @@ fn memory_file_v1(cgroup: &Path, name: &str) -> Option<PathBuf> {
     })
 }
 
-/// Returns whether the node has free swap space above the reserve. `proc` is the node's procfs.
-pub(super) fn has_swap_space(proc: &Path) -> io::Result<bool> {
-    let text = fs::read_to_string(proc.join("meminfo"))?;
+/// Returns whether the node has free swap space above the reserve.
+pub(super) fn has_swap_space(procfs: &Path) -> io::Result<bool> {
+    let text = fs::read_to_string(procfs.join("meminfo"))?;
     let total = number_after(&text, "SwapTotal:").unwrap_or(0);
     let free = number_after(&text, "SwapFree:").unwrap_or(0);
     Ok(free > total / SWAP_RESERVE_DIVISOR)
@@ -403,26 +403,26 @@ mod tests {
     fn commands_of_the_runtime_are_noticed() {
         let dir = tempfile::tempdir().expect("a directory");
         let pod = dir.path().join("pod");
-        let proc = dir.path().join("proc");
+        let procfs = dir.path().join("proc");
         write(&pod, "sandbox/cgroup.procs", "10\n");
         write(&pod, "main/cgroup.procs", "20\n21\n22\n");
         write(&pod, "side/cgroup.procs", "30\n");
         // 21 is a child, and 22 an orphan.
-        for (process, parent) in [(10, 5), (20, 5), (21, 20), (22, 10), (30, 5)] {
-            let stat = format!("{process} (a ) b) S {parent} 1 1");
-            write(&proc, &format!("{process}/stat"), &stat);
+        for (pid, parent) in [(10, 5), (20, 5), (21, 20), (22, 10), (30, 5)] {
+            let stat = format!("{pid} (a ) b) S {parent} 1 1");
+            write(&procfs, &format!("{pid}/stat"), &stat);
         }
 
         let containers = Containers::find(&pod, &["main".into(), "side".into()]).expect("found");
-        assert!(!containers.has_command(&proc, &containers.processes()));
+        assert!(!containers.has_exec_command(&procfs, &containers.processes()));
 
         write(&pod, "main/cgroup.procs", "20\n21\n22\n23\n");
-        write(&proc, "23/stat", "23 (runc:[2:INIT]) S 6 1 1");
-        assert!(containers.has_command(&proc, &containers.processes()));
+        write(&procfs, "23/stat", "23 (runc:[2:INIT]) S 6 1 1");
+        assert!(containers.has_exec_command(&procfs, &containers.processes()));
 
         // CRI-O's monitors may be in the pod.
         write(&pod, "crio-conmon-main.scope/cgroup.procs", "5\n6\n");
-        assert!(containers.has_command(&proc, &containers.processes()));
+        assert!(containers.has_exec_command(&procfs, &containers.processes()));
     }
 
     #[test]
@@ -445,8 +445,8 @@ mod tests {
 
     #[test]
     fn pending_signals_are_seen() {
-        let proc = tempfile::tempdir().expect("a directory");
-        fs::create_dir(proc.path().join("7")).expect("a directory");
+        let procfs = tempfile::tempdir().expect("a directory");
+        fs::create_dir(procfs.path().join("7")).expect("a directory");
 
         for (pending, expected) in [
             ("0000000000004000", true),
@@ -454,20 +454,20 @@ mod tests {
             ("0000000000010000", false),
         ] {
             let text = format!("Name:\tjava\nSigPnd:\t0000000000000000\nShdPnd:\t{pending}\n");
-            fs::write(proc.path().join("7/status"), text).expect("written");
-            assert_eq!(has_pending_stop_signal(proc.path(), 7), expected);
+            fs::write(procfs.path().join("7/status"), text).expect("written");
+            assert_eq!(has_pending_stop_signal(procfs.path(), 7), expected);
         }
-        assert!(!has_pending_stop_signal(proc.path(), 8));
+        assert!(!has_pending_stop_signal(procfs.path(), 8));
     }
 
     #[test]
     fn some_swap_space_stays_free() {
-        let proc = tempfile::tempdir().expect("a directory");
+        let procfs = tempfile::tempdir().expect("a directory");
         for (total, free, expected) in [(0, 0, false), (1000, 101, true), (1000, 100, false)] {
             let text = format!("MemTotal: 9 kB\nSwapTotal:   {total} kB\nSwapFree:    {free} kB\n");
-            fs::write(proc.path().join("meminfo"), text).expect("written");
+            fs::write(procfs.path().join("meminfo"), text).expect("written");
             assert_eq!(
-                has_swap_space(proc.path()).expect("readable"),
+                has_swap_space(procfs.path()).expect("readable"),
                 expected,
                 "{free} of {total}"
             );

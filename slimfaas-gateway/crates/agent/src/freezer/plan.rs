@@ -71,9 +71,9 @@ enum FreezePhase {
     /// The pod may be frozen after its quiet period.
     Quieting {
         /// The last sample with an arrival other than a visit, or with too much CPU usage.
-        quiet: ActivitySample,
+        baseline: ActivitySample,
         /// Time at which freezing was allowed or the pod was last thawed.
-        since: Instant,
+        first_period_start: Instant,
     },
     Frozen {
         arrivals: Arrivals,
@@ -110,7 +110,7 @@ pub(crate) struct ActivitySample {
     /// Cumulative CPU time of the pod's processes.
     pub(crate) cpu_time: Duration,
     /// An exec command, such as a probe, is running in a container. It would hang in a frozen one.
-    pub(crate) has_command: bool,
+    pub(crate) has_exec_command: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,9 +167,10 @@ impl FreezePlan {
                 self.begin_quiet_period(sample);
                 FreezeStep::Wait(times.sample_interval())
             }
-            FreezePhase::Quieting { quiet, since } => {
-                self.step_quieting(quiet, since, sample, times)
-            }
+            FreezePhase::Quieting {
+                baseline,
+                first_period_start,
+            } => self.step_quieting(baseline, first_period_start, sample, times),
             FreezePhase::Frozen { arrivals, memory } => {
                 self.step_frozen(arrivals, memory, sample, times)
             }
@@ -202,8 +203,8 @@ impl FreezePlan {
         let now = sample.at;
         // The first start is kept, so that `postpone` can give up on a pod that is never quiet.
         let restarted_period = FreezePhase::Quieting {
-            quiet: sample,
-            since: first_period_start,
+            baseline: sample,
+            first_period_start,
         };
 
         if has_new_traffic(baseline.arrivals, sample.arrivals) {
@@ -213,18 +214,20 @@ impl FreezePlan {
 
         let quiet_for = now - baseline.at;
         if quiet_for < times.quiet {
-            return FreezeStep::Wait(SAMPLE_INTERVAL.min(times.quiet - quiet_for));
+            let remaining = times.quiet - quiet_for;
+            return FreezeStep::Wait(SAMPLE_INTERVAL.min(remaining));
         }
 
         // CPU usage is averaged over the whole period, so a brief spike does not restart it.
         let cpu_time = sample.cpu_time.saturating_sub(baseline.cpu_time);
-        if cpu_time > quiet_for / IDLE_CPU_DIVISOR {
+        let max_idle_cpu_time = quiet_for / IDLE_CPU_DIVISOR;
+        if cpu_time > max_idle_cpu_time {
             self.phase = restarted_period;
             return FreezeStep::Wait(self.postpone(now, times, FreezeBlocker::CpuUsage));
         }
 
         // An exec command only delays the freeze; it does not restart the period.
-        if sample.has_command {
+        if sample.has_exec_command {
             return FreezeStep::Wait(self.postpone(now, times, FreezeBlocker::ExecCommand));
         }
         FreezeStep::Freeze
@@ -257,7 +260,7 @@ impl FreezePlan {
         }
 
         match memory {
-            PodMemory::Resident { until } if until <= now => {
+            PodMemory::Resident { until: page_out_at } if page_out_at <= now => {
                 // Schedules a retry in case the page-out fails.
                 let retry_at = now + times.page_out.max(PAGE_OUT_RETRY_DELAY);
                 self.phase = FreezePhase::Frozen {
@@ -285,6 +288,7 @@ impl FreezePlan {
             return FreezeStep::Wait(times.sample_interval());
         }
 
+        // Another probe, scrape or command extends the visit.
         if has_new_visit(visit.arrivals, sample) {
             visit.arrivals = sample.arrivals;
             visit.last_activity = now;
@@ -348,16 +352,18 @@ impl FreezePlan {
 
     fn begin_quiet_period(&mut self, sample: ActivitySample) {
         self.phase = FreezePhase::Quieting {
-            quiet: sample,
-            since: sample.at,
+            baseline: sample,
+            first_period_start: sample.at,
         };
     }
 
     /// Makes the pod unfit if it has been blocked for too long. Returns the delay until the next
     /// sample.
     fn postpone(&mut self, now: Instant, times: FreezeTimes, reason: FreezeBlocker) -> Duration {
-        if let FreezePhase::Quieting { since, .. } = self.phase
-            && now - since > times.quiet + UNFIT_AFTER
+        if let FreezePhase::Quieting {
+            first_period_start, ..
+        } = self.phase
+            && now - first_period_start > times.quiet + UNFIT_AFTER
         {
             self.phase = FreezePhase::Unfit {
                 reason,
@@ -375,7 +381,7 @@ fn has_new_traffic(before: Arrivals, now: Arrivals) -> bool {
 
 /// Returns whether a visit has arrived, or an exec command is running.
 fn has_new_visit(before: Arrivals, sample: ActivitySample) -> bool {
-    before.visits != sample.arrivals.visits || sample.has_command
+    before.visits != sample.arrivals.visits || sample.has_exec_command
 }
 
 #[cfg(test)]

@@ -47,7 +47,7 @@ pub(crate) struct FreezeCandidate {
 
 pub(super) struct FreezerSettings {
     /// The node's procfs.
-    pub(super) proc: PathBuf,
+    pub(super) procfs: PathBuf,
     pub(super) times: FreezeTimes,
 }
 
@@ -176,7 +176,7 @@ impl ManagedPod {
         }
 
         loop {
-            let sample = self.sample(&containers, counters, &settings.proc)?;
+            let sample = self.sample(&containers, counters, &settings.procfs)?;
             let step = match permission {
                 FreezePermission::Granted => self.plan.step(sample, settings.times),
                 FreezePermission::Withheld => self.plan.keep_awake(sample.at),
@@ -192,7 +192,7 @@ impl ManagedPod {
                     containers.thaw()?;
                     self.cancel_page_out();
                 }
-                FreezeStep::PageOut => self.begin_page_out(&containers, &settings.proc),
+                FreezeStep::PageOut => self.begin_page_out(&containers, &settings.procfs),
             }
         }
     }
@@ -246,12 +246,12 @@ impl ManagedPod {
         settings: &FreezerSettings,
     ) -> Result<Duration, FreezeError> {
         // Any process will do, since all share the pod's network namespace.
-        let Some(&process) = containers.first_processes().first() else {
+        let Some(&pid) = containers.first_processes().first() else {
             return Err(FreezeError::ProcessesHidden);
         };
         let counts = counters.connections.read(self.candidate.cgroup.id)?;
 
-        match self.check_clients(&settings.proc, process, counts)? {
+        match self.check_clients(&settings.procfs, pid, counts)? {
             ClientPresence::Pending => Ok(COUNT_POLL_INTERVAL),
             ClientPresence::Connected => {
                 let reason = FreezeAbort::Blocked(FreezeBlocker::OpenConnections);
@@ -275,7 +275,7 @@ impl ManagedPod {
         containers: &Containers,
         counts: Connections,
     ) -> Result<bool, FreezeError> {
-        let has_collector = connections::open(counts.scrapes) > 0;
+        let has_collector = connections::open_count(counts.scrapes) > 0;
         if !has_collector {
             return Ok(false);
         }
@@ -287,12 +287,12 @@ impl ManagedPod {
 
     fn check_clients(
         &mut self,
-        proc: &Path,
-        process: u32,
+        procfs: &Path,
+        pid: u32,
         counts: Connections,
     ) -> io::Result<ClientPresence> {
         let access = self.candidate.pod.access.as_ref();
-        self.clients.check(proc, process, counts, |port| {
+        self.clients.check(procfs, pid, counts, |port| {
             access.is_some_and(|access| access.only_serves_metrics(port))
         })
     }
@@ -307,7 +307,7 @@ impl ManagedPod {
         settings: &FreezerSettings,
     ) -> Result<Duration, FreezeError> {
         // In this order, every packet either shows in the counters or causes a thaw report.
-        counters.report_next(self.candidate.cgroup.id)?;
+        counters.report_next_arrival(self.candidate.cgroup.id)?;
         let all_processes_stopped = containers.freeze()?;
         let arrivals = counters.read(self.candidate.cgroup.id)?;
 
@@ -323,6 +323,7 @@ impl ManagedPod {
 
         self.plan
             .record_frozen(clock::now(), arrivals, settings.times);
+        // The next sample is due at once; the plan then sets the interval for the frozen pod.
         Ok(Duration::ZERO)
     }
 
@@ -335,7 +336,7 @@ impl ManagedPod {
         reason: FreezeAbort,
     ) -> Result<Duration, FreezeError> {
         containers.thaw()?;
-        let sample = self.sample(containers, counters, &settings.proc)?;
+        let sample = self.sample(containers, counters, &settings.procfs)?;
         Ok(self.plan.record_abort(sample, settings.times, reason))
     }
 
@@ -344,7 +345,7 @@ impl ManagedPod {
         &mut self,
         containers: &Containers,
         counters: &ArrivalCounters,
-        proc: &Path,
+        procfs: &Path,
     ) -> Result<ActivitySample, FreezeError> {
         let arrivals = counters.read(self.candidate.cgroup.id)?;
         // The CPU time of a frozen pod is not needed, and reading it would delay a thaw.
@@ -353,13 +354,13 @@ impl ManagedPod {
         } else {
             containers.cpu_time()?
         };
-        let has_command = self.detect_exec_command(containers, proc)?;
+        let has_exec_command = self.detect_exec_command(containers, procfs)?;
 
         Ok(ActivitySample {
             at: clock::now(),
             arrivals,
             cpu_time,
-            has_command,
+            has_exec_command,
         })
     }
 
@@ -367,7 +368,7 @@ impl ManagedPod {
     fn detect_exec_command(
         &mut self,
         containers: &Containers,
-        proc: &Path,
+        procfs: &Path,
     ) -> Result<bool, FreezeError> {
         let processes = containers.processes();
         if processes.len() > PROCESSES_MAX {
@@ -379,11 +380,11 @@ impl ManagedPod {
             return Ok(false);
         }
 
-        let has_command = containers.has_command(proc, &processes);
-        if !has_command {
+        let has_exec_command = containers.has_exec_command(procfs, &processes);
+        if !has_exec_command {
             self.regular_processes = processes;
         }
-        Ok(has_command)
+        Ok(has_exec_command)
     }
 
     /// Thaws the pod and resets its plan.
@@ -402,7 +403,7 @@ impl ManagedPod {
     }
 
     /// Handles what no packet reports: a failed thaw, the memory usage, and stop signals.
-    pub(super) fn poll(&mut self, proc: &Path) {
+    pub(super) fn poll(&mut self, procfs: &Path) {
         if self.is_stuck {
             self.thaw();
         }
@@ -412,7 +413,7 @@ impl ManagedPod {
             _ => None,
         };
 
-        if self.plan.is_frozen() && self.has_stop_signal(proc) {
+        if self.plan.is_frozen() && self.has_stop_signal(procfs) {
             tracing::info!(
                 pod = %self.name(),
                 "thawed the pod so that it can handle its stop signal"
@@ -422,17 +423,17 @@ impl ManagedPod {
         }
     }
 
-    fn has_stop_signal(&self, proc: &Path) -> bool {
+    fn has_stop_signal(&self, procfs: &Path) -> bool {
         let Some(containers) = &self.containers else {
             return false;
         };
         containers
             .first_processes()
             .into_iter()
-            .any(|process| containers::has_pending_stop_signal(proc, process))
+            .any(|pid| containers::has_pending_stop_signal(procfs, pid))
     }
 
-    fn begin_page_out(&mut self, containers: &Arc<Containers>, proc: &Path) {
+    fn begin_page_out(&mut self, containers: &Arc<Containers>, procfs: &Path) {
         if self.page_out.is_some() {
             return;
         }
@@ -440,8 +441,8 @@ impl ManagedPod {
         let cancel = Arc::new(AtomicBool::new(false));
         let is_cancelled = Arc::clone(&cancel);
         let containers = Arc::clone(containers);
-        let proc = proc.to_owned();
-        let task = tokio::task::spawn_blocking(move || containers.page_out(&proc, &is_cancelled));
+        let procfs = procfs.to_owned();
+        let task = tokio::task::spawn_blocking(move || containers.page_out(&procfs, &is_cancelled));
         self.page_out = Some(PageOut { cancel, task });
     }
 

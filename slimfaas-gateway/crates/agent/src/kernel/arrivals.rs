@@ -84,7 +84,7 @@ impl ArrivalCounters {
     }
 
     /// Requests a thaw report for the pod's next arrival.
-    pub(crate) fn report_next(&mut self, pod: u64) -> Result<(), KernelError> {
+    pub(crate) fn report_next_arrival(&mut self, pod: u64) -> Result<(), KernelError> {
         self.frozen.insert(&pod, &1)
     }
 }

@@ -198,9 +198,9 @@ impl Maps {
         let now = now();
         let mut denials = Vec::new();
 
-        for (key, entry) in self.denials.sample(DENIALS_MAX)? {
-            let key = DenialKey::from_bytes(&key);
-            let entry = DenialEntry::from_bytes(&entry);
+        for (key_bytes, entry_bytes) in self.denials.sample(DENIALS_MAX)? {
+            let key = DenialKey::from_bytes(&key_bytes);
+            let entry = DenialEntry::from_bytes(&entry_bytes);
             // The pinned map may have outcomes that only another version knows.
             let Some(&outcome) = GuardOutcome::ALL.get(usize::from(key.outcome)) else {
                 continue;

@@ -38,7 +38,8 @@ pub struct OpenResponse {
 }
 
 /// Sends `request` on `stream`, and waits for the head of the response. The caller sets the
-/// timeout.
+/// timeout. `buffer_bytes` limits the connection's buffer in HTTP/1, and the stream's receive
+/// window in HTTP/2.
 ///
 /// # Errors
 ///
@@ -54,7 +55,8 @@ where
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     let io = TokioIo::new(stream);
-    let mut tasks = JoinSet::new();
+    // The response owns this task, so that dropping the response closes the connection.
+    let mut connection_task = JoinSet::new();
 
     let response = match protocol {
         UpstreamProtocol::Http1 => {
@@ -62,7 +64,7 @@ where
                 .max_buf_size(buffer_bytes.into())
                 .handshake(io)
                 .await?;
-            tasks.spawn(connection);
+            connection_task.spawn(connection);
             sender.send_request(request).await?
         }
         UpstreamProtocol::H2c => {
@@ -70,7 +72,7 @@ where
                 .initial_stream_window_size(u32::from(buffer_bytes))
                 .handshake(io)
                 .await?;
-            tasks.spawn(connection);
+            connection_task.spawn(connection);
             sender.send_request(request).await?
         }
     };
@@ -80,7 +82,7 @@ where
         status: head.status,
         headers: head.headers,
         body,
-        _connection: tasks,
+        _connection: connection_task,
     })
 }
 

@@ -67,11 +67,11 @@ pub fn connector(
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
     connector.set_nodelay(true);
-    Ok((connector, tls(roots, protocol)?).into())
+    Ok((connector, tls_config(roots, protocol)?).into())
 }
 
 /// Builds a client configuration that trusts `roots`, and offers only `protocol` in ALPN.
-pub(super) fn tls(
+pub(super) fn tls_config(
     roots: TrustRoots<'_>,
     protocol: UpstreamProtocol,
 ) -> Result<ClientConfig, TrustRootsError> {
@@ -98,6 +98,7 @@ pub(super) fn tls(
 
     let alpn = match protocol {
         UpstreamProtocol::Http1 => "http/1.1",
+        // Despite its name, `H2c` selects HTTP/2 over TLS here.
         UpstreamProtocol::H2c => "h2",
     };
     let mut config = builder.with_no_client_auth();

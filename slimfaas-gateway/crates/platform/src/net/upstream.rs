@@ -84,7 +84,8 @@ impl UpstreamConnector {
         handshake.await.map_err(UpstreamConnectError::Tls)
     }
 
-    /// Negotiates TLS on an open connection to the server named by `address`.
+    /// Negotiates TLS on an open connection to the server named by `address`. Offers only HTTP/2 in
+    /// ALPN if `is_http2`, and otherwise only HTTP/1.1.
     ///
     /// # Errors
     ///
@@ -126,7 +127,7 @@ async fn load_connector(
     roots: TrustRoots<'static>,
     protocol: UpstreamProtocol,
 ) -> io::Result<TlsConnector> {
-    let config = tokio::task::spawn_blocking(move || https::tls(roots, protocol))
+    let config = tokio::task::spawn_blocking(move || https::tls_config(roots, protocol))
         .await?
         .map_err(io::Error::other)?;
     Ok(TlsConnector::from(Arc::new(config)))

@@ -27,8 +27,8 @@ const PATH_BYTES_MAX: usize = 512;
 /// Number of attributes for which a span has room from the start.
 const USUAL_ATTRIBUTES: usize = 9;
 
-const FIRST_CLIENT_ERROR: u16 = 400;
-const FIRST_SERVER_ERROR: u16 = 500;
+const FIRST_CLIENT_ERROR_STATUS: u16 = 400;
+const FIRST_SERVER_ERROR_STATUS: u16 = 500;
 
 static SCOPE: LazyLock<InstrumentationScope> = LazyLock::new(|| metrics::scope(metrics::SCOPE));
 
@@ -95,7 +95,7 @@ impl RequestSpans<'_> {
             span.set("slimfaas.late", true);
         }
 
-        let is_server_error = self.summary.status >= FIRST_SERVER_ERROR;
+        let is_server_error = self.summary.status >= FIRST_SERVER_ERROR_STATUS;
         match self.summary.error {
             Some(error) if is_server_error => span.fail(error),
             Some(error) => span.set("error.type", error),
@@ -149,7 +149,8 @@ impl RequestSpans<'_> {
         }
     }
 
-    /// Exports the client span of one attempt to forward the request to a replica.
+    /// Exports the client span of one attempt to forward the request to a replica. `index` is the
+    /// number of earlier attempts.
     fn export_attempt(&self, index: usize, attempt: &Attempt) {
         let is_last = index + 1 == self.trace.attempts.len();
         let (ended_at, result) = match attempt.outcome {
@@ -165,7 +166,8 @@ impl RequestSpans<'_> {
         let mut span = self.child_span(method, SpanKind::Client, attempt.span, times);
         span.set("http.request.method", method);
         span.set_replica(&attempt.replica);
-        span.set_result(result, FIRST_CLIENT_ERROR);
+        // OpenTelemetry's HTTP conventions count 4xx as an error for client spans only.
+        span.set_result(result, FIRST_CLIENT_ERROR_STATUS);
         if let Some(function) = self.summary.function {
             span.set("faas.invoked_name", Arc::clone(&function.name));
         }
@@ -243,14 +245,15 @@ pub(super) fn delivery_span(
     let name = format!("process {}", message.destination);
     let mut span = Span::new(name, SpanKind::Consumer, trace.context, trace.parent, times);
 
-    // The sender is both the parent and a link, since tools show messages in either way.
+    // The sender is both the parent and a link: some tracing backends connect a consumer to its
+    // producer by the parent, others by links.
     if let Some(sender) = trace.parent {
         span.add_link(trace.context.with_span(sender));
     }
 
     span.set_messaging("process", &message.destination, message.id.as_deref());
     span.set("slimfaas.attempt", i64::from(message.attempt));
-    span.set_result(result, FIRST_SERVER_ERROR);
+    span.set_result(result, FIRST_SERVER_ERROR_STATUS);
     if let Some(function) = &message.function {
         span.set("faas.invoked_name", Arc::clone(&function.name));
     }
@@ -270,6 +273,7 @@ struct Span {
 }
 
 impl Span {
+    /// Creates a span without attributes. `parent` is `None` for the root of a trace.
     fn new(
         name: impl Into<Cow<'static, str>>,
         kind: SpanKind,
@@ -277,7 +281,9 @@ impl Span {
         parent: Option<SpanId>,
         times: Range<SystemTime>,
     ) -> Self {
+        // These spans take their parent from a request or message; all others have a local one.
         let is_entry_point = matches!(kind, SpanKind::Server | SpanKind::Consumer);
+        // Internal spans get no attributes, so nothing is allocated for them.
         let attributes = match kind {
             SpanKind::Internal => Vec::new(),
             _ => Vec::with_capacity(USUAL_ATTRIBUTES),

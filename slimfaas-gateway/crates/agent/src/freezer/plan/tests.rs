@@ -23,7 +23,7 @@ impl SimulatedPod {
             at: clock::now(),
             arrivals: Arrivals::default(),
             cpu_time: Duration::ZERO,
-            has_command: false,
+            has_exec_command: false,
         };
         Self {
             plan: FreezePlan::default(),
@@ -197,14 +197,14 @@ fn pods_with_continuous_traffic_become_unfit() {
 #[test]
 fn commands_in_a_container_are_visits() {
     let mut pod = SimulatedPod::new();
-    pod.sample.has_command = true;
+    pod.sample.has_exec_command = true;
     assert_eq!(pod.steps(secs(40)), [], "it would hang");
-    pod.sample.has_command = false;
+    pod.sample.has_exec_command = false;
     assert_eq!(pod.steps(secs(2)), [FreezeStep::Freeze]);
 
-    pod.sample.has_command = true;
+    pod.sample.has_exec_command = true;
     assert_eq!(pod.steps(secs(1)), [FreezeStep::Thaw]);
     assert_eq!(pod.plan.state(), FreezeState::Frozen);
-    pod.sample.has_command = false;
+    pod.sample.has_exec_command = false;
     assert_eq!(pod.steps(secs(1)), [FreezeStep::Freeze]);
 }

@@ -79,15 +79,15 @@ pub fn parse(annotations: &BTreeMap<String, String>) -> (FunctionSpec, Vec<Probl
     parse_with_last_good(annotations, None)
 }
 
-/// Parses the annotations of a function. Invalid values keep those of `last`; absent ones get their
-/// defaults.
+/// Parses the annotations of a function. Invalid values keep those of `last`, the function's
+/// previous spec if it has one; absent ones get their defaults.
 pub fn parse_with_last_good(
     annotations: &BTreeMap<String, String>,
     last: Option<&FunctionSpec>,
 ) -> (FunctionSpec, Vec<Problem>) {
     let annotations = &relevant(annotations);
-    let default = FunctionSpec::default();
-    let last = last.unwrap_or(&default);
+    let default_spec = FunctionSpec::default();
+    let last = last.unwrap_or(&default_spec);
     let mut draft = SpecDraft {
         spec: FunctionSpec::default(),
         last,
@@ -108,6 +108,7 @@ pub fn parse_with_last_good(
     if draft.spec.is_guarded() && draft.spec.excluded_callers.contains(ALL_WORKLOADS) {
         draft.spec.direct_access = DirectAccess::Guarded;
     }
+
     // Only scaling triggers use the `prometheus.io` annotations.
     if draft.spec.has_triggers() {
         draft.spec.metrics = scale::pod_metrics(&mut draft.problems, annotations);

@@ -157,6 +157,7 @@ fn load_onto(
     earlier_problems: Vec<Problem>,
 ) -> Result<Loaded, Invalid> {
     draft.problems = earlier_problems;
+
     // An empty value counts as absent.
     let mut vars: BTreeMap<String, String> = vars
         .into_iter()

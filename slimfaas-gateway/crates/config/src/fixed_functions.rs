@@ -69,7 +69,7 @@ struct FixedEntry {
 const ENTRY_FIELDS: [&str; 4] = ["Name", "NumberParallelRequest", "Annotations", "Url"];
 
 /// Annotations that have no effect on a fixed list.
-const SCALING: [&str; 6] = [
+const SCALING_ANNOTATIONS: [&str; 6] = [
     "SlimFaas/ReplicasMin",
     "SlimFaas/MinIdleReplicas",
     "SlimFaas/ReplicasAtStart",
@@ -111,10 +111,10 @@ pub fn parse(
 
     let mut functions = Vec::with_capacity(document.functions.len());
     let mut errors = Vec::new();
-    let mut names = BTreeSet::new();
+    let mut seen_names = BTreeSet::new();
     for entry in document.functions {
-        let is_new = names.insert(entry.name.clone());
-        if !is_new {
+        let is_unique = seen_names.insert(entry.name.clone());
+        if !is_unique {
             let message = format!("there is more than one function {:?}", entry.name);
             errors.push(Problem::new(KEY, message));
         }
@@ -167,7 +167,7 @@ impl FixedEntry {
             }
         };
 
-        for key in SCALING {
+        for key in SCALING_ANNOTATIONS {
             if self.annotations.contains_key(key) {
                 let message = "ignored: a fixed list of functions is not scaled";
                 problems.push(Problem::new(key, message));

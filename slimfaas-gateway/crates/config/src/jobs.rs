@@ -164,12 +164,16 @@ enum JobScheduleError {
 /// Describes the first syntax error, invalid job name, invalid value or invalid schedule.
 pub fn parse(text: &str) -> Result<(JobsConfiguration, Vec<Problem>), JobsConfigError> {
     let document: JobsDocument = serde_json::from_str(text).map_err(JobsConfigError::Json)?;
-    let mut warnings = unknown_fields("", &document.unknown, &DOCUMENT_FIELDS);
+    let root_path = "";
+    let mut warnings = unknown_fields(root_path, &document.unknown, &DOCUMENT_FIELDS);
+
+    let mut defaults = document.legacy_defaults()?;
+
+    // Jobs may be defined in either of two sections.
+    let definitions = document.jobs.into_iter().chain(document.configurations);
+    let mut entries = by_lower_case_name(definitions)?;
 
     // The entry `Default` is not a job, but supplies the defaults of all jobs.
-    let mut defaults = document.legacy_defaults()?;
-    // Jobs may be defined in either of two sections.
-    let mut entries = by_lower_case_name(document.jobs.into_iter().chain(document.configurations))?;
     if let Some(entry) = entries.remove(DEFAULT_JOB) {
         defaults = entry.into_spec(DEFAULT_JOB, defaults, &mut warnings)?;
     }
@@ -179,8 +183,8 @@ pub fn parse(text: &str) -> Result<(JobsConfiguration, Vec<Problem>), JobsConfig
         let spec = entry.into_spec(&name, defaults.clone(), &mut warnings)?;
         specs.insert(name, spec);
     }
-    for (name, requests) in document.schedules {
-        add_schedules(&mut specs, name, requests)?;
+    for (name, schedules) in document.schedules {
+        add_schedules(&mut specs, name, schedules)?;
     }
 
     let jobs = specs
@@ -262,7 +266,7 @@ impl ConfiguredJob {
             None => defaults.concurrency,
         };
         let ttl_seconds = match self.ttl_seconds_after_finished {
-            Some(seconds @ ..=TTL_SECONDS_MAX) => seconds,
+            Some(seconds) if seconds <= TTL_SECONDS_MAX => seconds,
             Some(seconds) => return Err(JobsConfigError::Ttl(name.to_owned(), seconds)),
             None => defaults.ttl_seconds,
         };
@@ -272,10 +276,10 @@ impl ConfiguredJob {
         };
 
         // An invalid name is only a warning, since skipping it allows callers less, not more.
-        let variables = self
+        let listed_names = self
             .environments_whitelist
             .unwrap_or(defaults.environments_whitelist);
-        let (environments_whitelist, invalid_names) = split_variables(&variables);
+        let (environments_whitelist, invalid_names) = split_variables(&listed_names);
         for variable in invalid_names {
             let reason = invalid_variable_message(&variable);
             let message = format!("{name}.EnvironmentsWhitelist: {reason}");
@@ -296,6 +300,7 @@ impl ConfiguredJob {
             concurrency,
             ttl_seconds,
             restart_policy: self.restart_policy.unwrap_or(defaults.restart_policy),
+            // Schedules have their own section of the document, and are added later.
             schedules: Vec::new(),
         })
     }
@@ -399,7 +404,8 @@ pub fn is_job(annotations: &BTreeMap<String, String>) -> bool {
         .is_some_and(|text| text.trim().eq_ignore_ascii_case("true"))
 }
 
-/// Applies a job's annotations to its spec. Invalid values change nothing.
+/// Applies the annotations of the job `name` to its spec. Invalid values change nothing, and are
+/// returned as problems.
 pub fn annotate(
     name: &str,
     spec: &mut JobSpec,

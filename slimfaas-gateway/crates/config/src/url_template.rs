@@ -137,7 +137,7 @@ pub(crate) const PLACEHOLDERS: &str = "{function_name}, {namespace}, {service_na
                                        {pod_ip}, {pod_port} or {pod_port_N}";
 
 /// Sample values for validating a template.
-const SAMPLE: UrlValues<'_> = UrlValues {
+const SAMPLE_VALUES: UrlValues<'_> = UrlValues {
     function_name: "f",
     namespace: "n",
     service_name: Some("s"),
@@ -183,7 +183,7 @@ impl UrlTemplate {
         };
 
         // Expanding the template once finds unknown placeholders and malformed parts.
-        template.target(&SAMPLE)?;
+        template.target(&SAMPLE_VALUES)?;
         Ok(template)
     }
 

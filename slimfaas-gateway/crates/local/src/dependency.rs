@@ -56,6 +56,7 @@ pub(crate) struct DependencyTask {
 impl DependencyTask {
     /// Runs the process, with restarts according to its policy, until it is stopped.
     pub(crate) async fn run(self) {
+        // A dependency has a single process, so its name is also the label of its output.
         let output = self.orchestrator.source(&self.name, &self.name);
         let mut backoff = restart_backoff();
         self.clear_failure();
@@ -116,37 +117,38 @@ impl DependencyTask {
     }
 
     /// Starts the process once, and reports its readiness until it exits or the task is stopped.
+    /// `port` is `None` for a process without a port.
     async fn run_process(&self, port: Option<u16>, output: &OutputSource) -> DependencyEnd {
-        let began = clock::now();
+        let started_at = clock::now();
         let mut process = match self.start(port, output) {
             Ok(process) => process,
             Err(error) => {
                 let program = self.entry.launch.binary();
                 tracing::error!(process = self.name, program, %error, "failed to start process");
                 return DependencyEnd::Exited(DependencyExit {
-                    uptime: began.elapsed(),
+                    uptime: started_at.elapsed(),
                     is_success: false,
                     status: error.to_string(),
                 });
             }
         };
 
-        let outcome = tokio::select! {
+        let wait_result = tokio::select! {
             // An exit after a request to stop is not a crash.
             biased;
             () = self.stopped() => {
                 process.terminate().await;
                 return DependencyEnd::Stopped;
             }
-            outcome = process.wait() => outcome,
+            wait_result = process.wait() => wait_result,
             never = self.watch_readiness(port) => match never {},
         };
 
-        let status = status_text(&outcome);
+        let status = status_text(&wait_result);
         tracing::warn!(process = self.name, status, "process exited");
         DependencyEnd::Exited(DependencyExit {
-            uptime: began.elapsed(),
-            is_success: outcome.as_ref().is_ok_and(ExitStatus::success),
+            uptime: started_at.elapsed(),
+            is_success: wait_result.as_ref().is_ok_and(ExitStatus::success),
             status,
         })
     }

@@ -20,6 +20,7 @@ enum ExpandError {
 }
 
 /// Expands every text below `node`. The first of the `layers` that defines a variable wins.
+/// A text that fails to expand is marked invalid, and reported under its `path` in the manifest.
 pub(crate) fn expand_all(
     node: &mut YamlNode,
     layers: &[&BTreeMap<String, String>],
@@ -35,8 +36,8 @@ pub(crate) fn expand_all(
             }
         },
         YamlValue::List(nodes) => {
-            for (i, item) in nodes.iter_mut().enumerate() {
-                expand_all(item, layers, &format!("{path}[{i}]"), report);
+            for (index, item) in nodes.iter_mut().enumerate() {
+                expand_all(item, layers, &format!("{path}[{index}]"), report);
             }
         }
         YamlValue::Map(entries) => {

@@ -27,16 +27,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) async fn while_unused<W: Future<Output = Infallible>>(
     orchestrator: &LocalOrchestrator,
     replica: &Replica,
-    process: Pid,
+    pid: Pid,
     port: u16,
     watch_health: impl Fn() -> W,
 ) -> Infallible {
     loop {
-        let idle_result = tokio::select! {
+        let wait_result = tokio::select! {
             never = watch_health() => match never {},
-            idle_result = until_unused(orchestrator, replica, port) => idle_result,
+            wait_result = until_unused(orchestrator, replica, port) => wait_result,
         };
-        if let Err(error) = idle_result {
+        if let Err(error) = wait_result {
             // Freezing could stall connections that cannot be seen, so the process stays thawed.
             let reason = format!("connections cannot be counted: {error}");
             report(orchestrator, replica, FreezeState::Unfit(reason));
@@ -44,11 +44,11 @@ pub(crate) async fn while_unused<W: Future<Output = Infallible>>(
         }
 
         report(orchestrator, replica, FreezeState::Frozen);
-        let frozen_process = FrozenProcess::new(process);
+        let freeze_guard = FrozenProcess::new(pid);
         until_used(orchestrator, replica, port).await;
 
         // Dropping the guard thaws the process.
-        drop(frozen_process);
+        drop(freeze_guard);
         report(orchestrator, replica, FreezeState::Awake);
     }
 }

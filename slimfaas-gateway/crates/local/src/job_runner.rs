@@ -24,7 +24,7 @@ use tokio::time::sleep;
 use crate::expand::Placeholders;
 use crate::jobs::LocalRun;
 use crate::manifest::{JobEntry, Launch};
-use crate::process::{ChildProcess, NOT_STARTED};
+use crate::process::{ChildProcess, EXIT_NOT_STARTED};
 use crate::supervisor::LocalOrchestrator;
 
 /// Delays between the attempts of a run. Kubernetes begins with ten seconds.
@@ -149,6 +149,8 @@ async fn run_attempts(
 
         let RunName { job, id, .. } = &run.name;
         tracing::info!(%job, run = %id, attempts, reason, "job run attempt failed");
+
+        // As in a Kubernetes Job, the limit counts retries, which exclude the first attempt.
         if attempts > run.spec.backoff_limit || run.is_stopped() {
             return RunState::Failed(format!("{reason}, after {attempts} attempts"));
         }
@@ -165,14 +167,15 @@ async fn run_attempts(
     }
 }
 
-/// Runs one process. Dropping the future kills its process group.
+/// Runs the job's command once, and succeeds if it exits with code 0. Dropping the future kills its
+/// process group.
 async fn run_attempt(
     orchestrator: &Arc<LocalOrchestrator>,
     run: &LocalRun,
     launch: &Launch,
 ) -> Result<(), RunAttemptError> {
     let binary = launch.binary().to_owned();
-    let began = clock::now();
+    let started_at = clock::now();
     let mut process = match start_process(orchestrator, run, launch) {
         Ok(process) => process,
         Err(error) => return Err(RunAttemptError::Spawn { binary, error }),
@@ -193,10 +196,10 @@ async fn run_attempt(
 
     match status.code() {
         Some(0) => Ok(()),
-        Some(NOT_STARTED) => Err(RunAttemptError::NotStarted { status, binary }),
+        Some(EXIT_NOT_STARTED) => Err(RunAttemptError::NotStarted { status, binary }),
         _ => Err(RunAttemptError::Exited {
             status,
-            uptime: began.elapsed(),
+            uptime: started_at.elapsed(),
         }),
     }
 }

@@ -30,13 +30,17 @@ const EXE_VARIABLE: &str = "SLIMFAAS_EXE";
 /// Maximum size of a file, in bytes; protects against a wrong `-f`.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
+/// Path of the manifest's top level in problem reports.
+const ROOT_PATH: &str = "";
+
+const DEFAULT_NODE_COUNT: u16 = 1;
 const DEFAULT_ENTRYPOINT_PORT: u16 = 30020;
 const DEFAULT_NODE_HTTP_PORT: u16 = 30021;
 const DEFAULT_RAFT_PORT: u16 = 3262;
 const DEFAULT_POOL: RangeInclusive<u16> = 5000..=5999;
 
 /// Allowed numbers of gateways.
-const NODES: RangeInclusive<u16> = 1..=3;
+const ALLOWED_NODE_COUNTS: RangeInclusive<u16> = 1..=3;
 
 const SCHEMA_VERSION: u32 = 1;
 
@@ -249,16 +253,20 @@ fn combine(
     base: &Path,
     report: ManifestReport,
 ) -> Result<(Manifest, Vec<Problem>), Vec<Problem>> {
-    let mut root = YamlNode::empty_map(SourcePosition { file: 0, line: 1 });
+    let start_of_first_file = SourcePosition { file: 0, line: 1 };
+    let mut root = YamlNode::empty_map(start_of_first_file);
     for (file, source) in sources.iter().enumerate() {
         // An unreadable file has been reported. It keeps its index, by which messages name files.
         let Some(source) = source else {
             continue;
         };
         match document::parse(source, file) {
-            Ok(node) => merge(&mut root, conform(node, &ROOT, "", &report)),
+            Ok(node) => {
+                let checked_node = conform(node, &ROOT, ROOT_PATH, &report);
+                merge(&mut root, checked_node);
+            }
             Err(YamlError { line, kind }) => {
-                report.problem(SourcePosition { file, line }, "", kind.to_string());
+                report.problem(SourcePosition { file, line }, ROOT_PATH, kind.to_string());
             }
         }
     }
@@ -266,7 +274,7 @@ fn combine(
     let built_in = built_in_variables();
     let mut layers = variables.to_vec();
     layers.push(&built_in);
-    expand_all(&mut root, &layers, "", &report);
+    expand_all(&mut root, &layers, ROOT_PATH, &report);
 
     let manifest = read_manifest(&Cursor::root(&root, &report), base);
     report.finish(manifest)
@@ -337,7 +345,9 @@ fn read_manifest(root: &Cursor<'_>, base: &Path) -> Manifest {
     let manifest = Manifest {
         name,
         state,
-        nodes: cluster.child("nodes").number(&NODES, 1),
+        nodes: cluster
+            .child("nodes")
+            .number(&ALLOWED_NODE_COUNTS, DEFAULT_NODE_COUNT),
         entrypoint_port: read_port(&cluster.child("entrypointPort"), DEFAULT_ENTRYPOINT_PORT),
         node_http_port: read_port(&cluster.child("nodeHttpPortBase"), DEFAULT_NODE_HTTP_PORT),
         raft_port: read_port(&cluster.child("raftPortBase"), DEFAULT_RAFT_PORT),
@@ -539,13 +549,13 @@ fn read_function(name: &str, cursor: &Cursor<'_>, base: &Path) -> FunctionEntry 
         None => FunctionRuntime::Processes(read_launch(cursor, base)),
     };
 
-    let section = cursor.child("annotations");
-    let texts = section.text_map();
-    if !annotations::is_function(&texts) {
-        section.problem("SlimFaas/Function: \"true\" is required");
+    let annotations_cursor = cursor.child("annotations");
+    let annotation_texts = annotations_cursor.text_map();
+    if !annotations::is_function(&annotation_texts) {
+        annotations_cursor.problem("SlimFaas/Function: \"true\" is required");
     }
-    let (spec, problems) = annotations::parse(&texts);
-    warn_about_annotations(&section, &problems);
+    let (spec, problems) = annotations::parse(&annotation_texts);
+    warn_about_annotations(&annotations_cursor, &problems);
 
     FunctionEntry {
         watch: read_watch(&cursor.child("watch"), &runtime),

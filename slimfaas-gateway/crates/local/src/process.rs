@@ -36,7 +36,10 @@ const SHUTDOWN_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The exit code of a command that cannot be started, as in shells.
-pub(crate) const NOT_STARTED: i32 = 127;
+pub(crate) const EXIT_NOT_STARTED: i32 = 127;
+
+/// The process group id that makes a child the leader of a new group; see setpgid(2).
+const NEW_PROCESS_GROUP: i32 = 0;
 
 /// Describes the result of [`ChildProcess::wait`].
 pub(crate) fn status_text(outcome: &io::Result<ExitStatus>) -> String {
@@ -133,7 +136,7 @@ impl Launcher {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            .process_group(0)
+            .process_group(NEW_PROCESS_GROUP)
             .kill_on_drop(true)
             .spawn()?;
 

@@ -19,7 +19,9 @@ use crate::expand::Placeholders;
 use crate::function::Replica;
 use crate::manifest::{FunctionRuntime, Launch};
 use crate::ports::PortLease;
-use crate::process::{ChildProcess, NOT_STARTED, ShutdownRequest, restart_backoff, status_text};
+use crate::process::{
+    ChildProcess, EXIT_NOT_STARTED, ShutdownRequest, restart_backoff, status_text,
+};
 use crate::readiness::{ReplicaProber, ipv4_loopback};
 use crate::supervisor::LocalOrchestrator;
 
@@ -91,10 +93,10 @@ impl ReplicaTask<'_> {
         };
         let port = lease.port();
 
-        let began = clock::now();
+        let started_at = clock::now();
         let mut process = match self.start(port) {
             Ok(process) => process,
-            Err(error) => return self.report_start_failure(&error, began.elapsed()),
+            Err(error) => return self.report_start_failure(&error, started_at.elapsed()),
         };
 
         let pid = process.pid();
@@ -106,7 +108,7 @@ impl ReplicaTask<'_> {
                 self.stop(process, prober.address(port)).await;
                 ReplicaEnd::Stopped
             }
-            outcome = process.wait() => self.report_crash(&outcome, began.elapsed()),
+            wait_result = process.wait() => self.report_crash(&wait_result, started_at.elapsed()),
             Err(error) = prober.watch_process(pid, port) => {
                 self.stop_unready(process, error).await
             }
@@ -223,7 +225,7 @@ impl ReplicaTask<'_> {
 /// Explains why a process exited, and what to check.
 fn describe(status: ExitStatus, binary: &str) -> String {
     match (status.code(), status.signal()) {
-        (Some(NOT_STARTED), _) => {
+        (Some(EXIT_NOT_STARTED), _) => {
             format!("{binary} cannot be started; check that it exists and may be executed")
         }
         (Some(code), _) => format!("its process ended with exit code {code}; see its output"),

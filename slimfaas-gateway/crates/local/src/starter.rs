@@ -31,11 +31,12 @@ impl Starter {
         let name = quote(&self.name);
         let watch = list(&self.watch);
         let command = if self.command.is_empty() {
+            // Without a command, the manifest runs the example that is built into this binary.
             r#"["${SLIMFAAS_EXE}", example-function]"#.to_owned()
         } else {
             list(&self.command)
         };
-        let health = match &self.health {
+        let health_line = match &self.health {
             Some(path) => format!("health: {{path: {}}}", quote(path)),
             None => "# health: {path: /health}".to_owned(),
         };
@@ -54,7 +55,7 @@ functions:
     # A change of these files restarts it.
     watch: {watch}
     # Without a health check, it is ready once it listens.
-    {health}
+    {health_line}
     # The same annotations as on Kubernetes.
     annotations:
       SlimFaas/Function: \"true\"

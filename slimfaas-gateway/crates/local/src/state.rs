@@ -113,11 +113,13 @@ impl StateDirectory {
             return Err(StateError::NotOurs(path));
         }
 
+        let lock = acquire_lock(&path)?;
+        let changes = spawn_writer().map_err(io_error(&path))?;
         let directory = Self {
             path: path.clone(),
             persistent: manifest.state.persistent,
-            lock: acquire_lock(&path)?,
-            changes: spawn_writer().map_err(io_error(&path))?,
+            lock,
+            changes,
         };
 
         // The records of processes are part of the contents, so they are used before any cleaning.
@@ -128,6 +130,7 @@ impl StateDirectory {
                 "killed processes of a previous run"
             );
         }
+
         if clean || !directory.persistent {
             Self::remove_contents(&path).map_err(io_error(&path))?;
         }

@@ -107,6 +107,7 @@ impl LocalOrchestrator {
             reload: options.reload,
         });
 
+        // The first manifest registers its functions like a reloaded one.
         orchestrator.apply(manifest);
         orchestrator
     }

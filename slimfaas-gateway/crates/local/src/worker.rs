@@ -69,8 +69,8 @@ impl LocalOrchestrator {
         let mut processes = BTreeMap::new();
 
         // The first manifest starts its processes like a changed one.
-        let mut manifest = self.manifest.subscribe();
-        manifest.mark_changed();
+        let mut manifest_changes = self.manifest.subscribe();
+        manifest_changes.mark_changed();
 
         let mut stop = std::pin::pin!(stop);
         let mut reloading = std::pin::pin!(reload::run(self, self.reload.as_ref()));
@@ -79,7 +79,9 @@ impl LocalOrchestrator {
                 // Nothing starts after the stop.
                 biased;
                 () = &mut stop => break,
-                Ok(()) = manifest.changed() => self.reconcile_processes(&mut processes, tasks),
+                Ok(()) = manifest_changes.changed() => {
+                    self.reconcile_processes(&mut processes, tasks);
+                }
                 never = &mut reloading => match never {},
                 Some(replica) = replica_queue.recv() => {
                     tasks.spawn(replica::run(Arc::clone(self), replica));

@@ -16,6 +16,9 @@ use crate::path::{PathPrefix, RequestPath};
 /// Maximum length of a callback's URL in bytes.
 pub const URL_BYTES_MAX: usize = 2048;
 
+const HTTP_PORT: u16 = 80;
+const HTTPS_PORT: u16 = 443;
+
 /// An `http` or `https` URL, or a path on the gateway.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallbackUrl {
@@ -64,12 +67,17 @@ fn parse_origin(scheme: &str, authority: &Authority) -> Option<BaseUrl> {
     }
 
     // Requiring exactly `host` or `host:port` also rejects user information.
-    let port = match authority.as_str().strip_prefix(host)? {
-        "" if is_https => 443,
-        "" => 80,
-        after_host => after_host.strip_prefix(':')?.parse().ok()?,
+    let port_suffix = authority.as_str().strip_prefix(host)?;
+    let port = match port_suffix {
+        "" if is_https => HTTPS_PORT,
+        "" => HTTP_PORT,
+        _ => {
+            let digits = port_suffix.strip_prefix(':')?;
+            digits.parse().ok()?
+        }
     };
 
+    // URLs enclose IPv6 addresses in brackets.
     let address = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(ip) => Address::Socket(SocketAddr::new(ip, port)),
         Err(_) => Address::Host(host.to_ascii_lowercase().into(), port),

@@ -53,7 +53,10 @@ impl<'a> Host<'a> {
         // An empty port is valid. The first digit is checked because `parse` would accept a `+`.
         let port = match port_suffix.as_bytes() {
             [] | [b':'] => None,
-            [b':', b'0'..=b'9', ..] => Some(port_suffix[1..].parse().ok()?),
+            [b':', b'0'..=b'9', ..] => {
+                let number = port_suffix[1..].parse().ok()?;
+                Some(number)
+            }
             _ => return None,
         };
 
@@ -62,6 +65,7 @@ impl<'a> Host<'a> {
         if name.len() > NAME_BYTES_MAX {
             return None;
         }
+
         let name = if scan.may_have_upper_case {
             Cow::Owned(name.to_ascii_lowercase())
         } else {
@@ -123,7 +127,8 @@ fn scan_name(bytes: &[u8]) -> Option<ScannedName> {
         length += 1;
     }
 
-    if repeated_classes & DOT != 0 {
+    let has_empty_label = repeated_classes & DOT != 0;
+    if has_empty_label {
         return None;
     }
     Some(ScannedName {

@@ -153,7 +153,8 @@ fn normalize(path: &str) -> Option<String> {
     let decoded = decode_repeatedly(path);
 
     // Some servers take what follows two slashes for a host (RFC 3986, section 4.2).
-    if matches!(*decoded, [_, b'/' | b'\\', ..]) {
+    let may_name_host = matches!(*decoded, [_leading_slash, b'/' | b'\\', ..]);
+    if may_name_host {
         return None;
     }
 

@@ -185,7 +185,7 @@ impl SwitchPhase {
         }
     }
 
-    /// Returns the successor of any phase but a closing.
+    /// Returns the phase that follows this one. The caller handles the `Closing` phase itself.
     fn next(self, input: &SwitchInput) -> Self {
         let now = input.now;
 
@@ -217,6 +217,7 @@ impl SwitchPhase {
             Self::Active {
                 ready_since: Some(_),
             } => self,
+            // The pods have only now been seen serving, so that time starts here.
             _ => Self::active(input),
         }
     }

@@ -126,15 +126,16 @@ pub async fn wait_ready(
     probe: &Probe,
     policy: StartPolicy,
 ) -> Result<(), NeverReady> {
-    let begin = clock::now();
+    let started_at = clock::now();
     let response_timeout = policy.answer_timeout;
     let connect_timeout = START_CONNECT_TIMEOUT.min(response_timeout);
 
+    // This error is reported if not even the first probe finishes in time.
     let mut last_error = Unhealthy::Timeout;
     let probe_until_ready = async {
         while let Err(error) = attempt(address, probe, connect_timeout, response_timeout).await {
             last_error = error;
-            sleep(probe_interval(begin.elapsed())).await;
+            sleep(probe_interval(started_at.elapsed())).await;
         }
     };
 
@@ -160,8 +161,8 @@ fn probe_interval(elapsed: Duration) -> Duration {
     })
 }
 
-/// Checks a ready pod every period. Calls `set_healthy(false)` after three failures in a row, and
-/// `set_healthy(true)` at the next success.
+/// Checks a ready pod every period. Calls `set_healthy(false)` after `FAILURES_MAX` failures in a
+/// row, and `set_healthy(true)` at the next success.
 pub async fn watch_health(
     address: &Address,
     probe: &Probe,
@@ -182,6 +183,7 @@ pub async fn watch_health(
             Err(error) => {
                 failures = failures.saturating_add(1);
                 tracing::debug!(%address, failures, %error, "health check failed");
+                // Only the transition is reported, not each further failure.
                 if failures == FAILURES_MAX {
                     set_healthy(false);
                 }

@@ -30,6 +30,7 @@ pub fn register(instruments: &Instruments, registry: &Arc<Registry>) {
     register_triggers(&instruments, registry);
 }
 
+/// Registers the per-function metrics of calls and of annotation problems.
 fn register_calls(instruments: &Instruments, registry: &Arc<Registry>) {
     instruments
         .observe(Arc::clone(registry))
@@ -60,6 +61,7 @@ fn register_calls(instruments: &Instruments, registry: &Arc<Registry>) {
         );
 }
 
+/// Registers the per-function metrics of replica counts and scaling decisions.
 fn register_scaling(instruments: &Instruments, registry: &Arc<Registry>) {
     instruments
         .observe(Arc::clone(registry))
@@ -95,6 +97,7 @@ fn register_scaling(instruments: &Instruments, registry: &Arc<Registry>) {
         );
 }
 
+/// Registers the metrics of scaling triggers: their results, and their use of the budget.
 fn register_triggers(instruments: &Instruments, registry: &Arc<Registry>) {
     instruments
         .observe(Arc::clone(registry))
@@ -116,12 +119,16 @@ fn register_triggers(instruments: &Instruments, registry: &Arc<Registry>) {
         .amount(
             "slimfaas_scaler_trigger_sample_bytes",
             "Memory of the stored samples.",
-            each_function(|function| Some(evaluated_triggers(function)?.sample_bytes)),
+            each_function(|function| {
+                evaluated_triggers(function).map(|result| result.sample_bytes)
+            }),
         )
         .amount(
             "slimfaas_scaler_trigger_over_budget",
             "1: the function's triggers exceed their budget of memory or work.",
-            each_function(|function| Some(evaluated_triggers(function)?.is_over_budget)),
+            each_function(|function| {
+                evaluated_triggers(function).map(|result| result.is_over_budget)
+            }),
         );
 }
 

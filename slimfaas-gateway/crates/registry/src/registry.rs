@@ -311,6 +311,7 @@ impl Registry {
 
 impl Entries {
     /// Stores a report, and adds its function to `change` unless the report is unchanged.
+    /// A new function gets `first_call`, through which it signals a call while it is idle.
     fn put(&mut self, report: FunctionReport, first_call: &Arc<Notify>, change: &mut ViewChange) {
         let entry = match self.functions.entry(report.id.clone()) {
             btree_map::Entry::Occupied(occupied) => {
@@ -332,6 +333,7 @@ impl Entries {
             }
         };
 
+        // `assign_hosts` removes former claimants, after it has cleared their problems.
         if entry.lists_hosts() {
             self.claimants.insert(entry.report.id.clone());
         }

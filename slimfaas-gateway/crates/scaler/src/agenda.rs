@@ -78,6 +78,8 @@ impl ScaleAgenda {
         orchestrator: &dyn Orchestrator,
     ) -> bool {
         let id = &function.id;
+
+        // A new function has no previous availability, so it counts as changed.
         let functions = &mut self.functions.by_id;
         let previous_availability = functions.get(id).map(|tracked| tracked.availability(now));
         let tracked = functions
@@ -231,16 +233,19 @@ impl ScaleAgenda {
         let function = Arc::clone(&self.functions.by_id.get(id)?.function);
         let tick = Tick::of(now.at);
 
+        // The input combines the function's own state with that of its dependents and dependencies.
         let usage = function.usage(tick);
         let mut input = self.functions.input(&function, &usage, now)?;
         input.dependents = self.dependents(id, now)?;
         input.blocked_by = self.blocker(id, orchestrator);
 
+        // The demand rule and the change history keep state between decisions.
         let tracked = self.functions.by_id.get_mut(id)?;
         input.demand = tracked.demand(&usage, input.replicas_when_needed(), tick);
         tracked.changes.record_use(input.unused_for(), tick);
 
         let mut decision = decide::decide(&input);
+        // The next decision needs this to remove the extra replica of a finished replacement.
         tracked.was_replacing = decision.reason == Reason::Replacement;
 
         if function.spec.depends_on.is_empty() {

@@ -153,6 +153,8 @@ impl ReplicaChanges {
     ) {
         let new_replicas = function.replicas_requested;
         let direction = Direction::of(old_replicas, new_replicas);
+
+        // The intent covers the decisions since the previous change, so this change resets it.
         let intent = std::mem::take(&mut self.intent);
         let is_other_writer = field_manager.is_some() || intent.rules_out(direction);
         // Changes by the function's autoscaler are expected.
@@ -176,6 +178,7 @@ impl ReplicaChanges {
         if let Some(reverts) = &mut self.reverts {
             reverts.may_be_wake = false;
         }
+
         if is_foreign {
             self.record_foreign_change(old_replicas, new_replicas, field_manager, now);
         } else {
@@ -258,9 +261,9 @@ impl ReplicaChanges {
 
         // A wake outlasts the inactivity timeout while it waits for a dependency that exists.
         let blocker = decision.reason.blocker();
-        let is_blocked = blocker.is_some_and(|blocker| blocker.kind != BlockerKind::Unknown);
+        let awaits_dependency = blocker.is_some_and(|blocker| blocker.kind != BlockerKind::Unknown);
         let is_wake = is_needed && current_replicas == 0;
-        if is_wake && is_blocked && self.pending_wake(now).is_none() {
+        if is_wake && awaits_dependency && self.pending_wake(now).is_none() {
             self.wake_deadline = Some(now + START_MAX);
         }
     }

@@ -151,6 +151,13 @@ impl Target {
     }
 }
 
+/// The times for which a decision holds. `Decision` documents the fields.
+struct Deadlines {
+    next: Option<Duration>,
+    needed_for: Option<Duration>,
+    frozen_for: Option<Duration>,
+}
+
 /// Decides for one function: starts from the replicas that its use calls for, applies each minimum
 /// in turn, and postpones a scale-up that cannot succeed yet.
 pub(crate) fn decide(input: &ScaleInput<'_>) -> Decision {
@@ -164,33 +171,48 @@ pub(crate) fn decide(input: &ScaleInput<'_>) -> Decision {
         target.raise_to(1, Reason::ServiceObstacle);
     }
 
-    // A thawed pod that does not get its CPU and memory back is replaced through one extra replica.
-    // Pods that may be frozen need no replacement, and an autoscaler would remove that replica.
     let may_freeze = input.may_freeze(&target.reason);
-    let has_to_run = target.replicas > 0 && may_freeze == MayFreeze::No;
-    let needs_surge = input.has_starved_pod && has_to_run && input.autoscaler.is_none();
-    if needs_surge {
-        target.raise_to(input.floor_with_surge(), Reason::Replacement);
-    }
+    let has_surge = surge_for_starved_pod(input, may_freeze, &mut target);
 
-    let is_surge_applied = needs_surge && target.replicas == input.replicas_requested;
+    // The decision is revised at the next call or at a deadline.
+    let awaits_call =
+        is_up_for_services || must_notice_call(input, need.as_ref(), &target, may_freeze);
+    let deadlines = deadlines_of(input, &target, may_freeze);
 
-    let mut decision = Decision {
+    let decision = Decision {
         replicas: target.replicas,
         reason: target.reason,
+        next: deadlines.next,
+        awaits_call,
+        needed_for: deadlines.needed_for,
+        frozen_for: deadlines.frozen_for,
         may_freeze,
-        has_surge: is_surge_applied,
+        has_surge,
         idle_timeout: input.idle_timeout(),
         demand: demand_recommendation(input, need.as_ref()),
         scheduled_min: input.schedule.overrides.replicas_min,
         ..Decision::default()
     };
+    postpone_if_blocked(input, decision)
+}
 
-    // The decision is revised at the next call or at a deadline.
-    decision.awaits_call = is_up_for_services || awaits_call(input, need.as_ref(), &decision);
-    set_deadlines(input, target.lasts, &mut decision);
-    postpone_if_blocked(input, &mut decision);
-    decision
+/// Raises `target` to one replica above the floor, so that a thawed pod that does not get its CPU
+/// and memory back can be replaced. Returns whether the workload already requests that replica.
+fn surge_for_starved_pod(
+    input: &ScaleInput<'_>,
+    may_freeze: MayFreeze,
+    target: &mut Target,
+) -> bool {
+    // Pods that may be frozen need no replacement, and an autoscaler would remove the replica.
+    let has_to_run = target.replicas > 0 && may_freeze == MayFreeze::No;
+    if !input.has_starved_pod || !has_to_run || input.autoscaler.is_some() {
+        return false;
+    }
+    target.raise_to(input.floor_with_surge(), Reason::Replacement);
+
+    // The resizer replaces the pod once all other requested replicas are ready. That is safe only
+    // after the workload has been scaled to the target.
+    target.replicas == input.replicas_requested
 }
 
 /// Returns the replicas that the function's use calls for.
@@ -285,47 +307,77 @@ fn demand_recommendation(
 }
 
 /// Returns whether the scaler must learn of the next call at once.
-fn awaits_call(input: &ScaleInput<'_>, need: Option<&Need>, decision: &Decision) -> bool {
+fn must_notice_call(
+    input: &ScaleInput<'_>,
+    need: Option<&Need>,
+    target: &Target,
+    may_freeze: MayFreeze,
+) -> bool {
     // The forecast needs the time of that call, and a paused demand rule resumes with it.
     let is_demand_paused = input.demand.is_some_and(|demand| demand.next.is_none());
-    if decision.reason == Reason::ExpectedCall || is_demand_paused {
+    if target.reason == Reason::ExpectedCall || is_demand_paused {
         return true;
     }
     if need.is_some() {
         return false;
     }
 
-    let would_add_replicas = decision.replicas < input.floor();
-    let would_thaw = decision.may_freeze == MayFreeze::Yes;
-    would_add_replicas || would_thaw || decision.reason == Reason::RecentStart
+    let would_add_replicas = target.replicas < input.floor();
+    let would_thaw = may_freeze == MayFreeze::Yes;
+    would_add_replicas || would_thaw || target.reason == Reason::RecentStart
 }
 
-/// Sets for how long a decision holds, given the time that the function's use `lasts`.
-fn set_deadlines(input: &ScaleInput<'_>, lasts: Option<Duration>, decision: &mut Decision) {
-    let grace = input.grace.map(|grace| grace.left);
-    if decision.reason == Reason::Frozen {
-        decision.frozen_for = lasts;
-    } else {
-        decision.needed_for = lasts.map(|lasts| lasts.max(grace.unwrap_or_default()));
+/// Computes for how long a decision for `target` holds if no call or other event occurs.
+fn deadlines_of(input: &ScaleInput<'_>, target: &Target, may_freeze: MayFreeze) -> Deadlines {
+    let next = next_recheck(input, target, may_freeze);
+    if target.reason == Reason::Frozen {
+        return Deadlines {
+            next,
+            needed_for: None,
+            frozen_for: target.lasts,
+        };
     }
 
-    decision.recheck_within(lasts);
-    decision.recheck_within(grace);
-    decision.recheck_within(input.schedule.change_in);
-    decision.recheck_within(input.demand.and_then(|demand| demand.next));
-    if let Some(ExpectedCall::In(time)) = input.expected {
-        decision.recheck_within(Some(time));
+    let grace_left = input.grace.map_or(Duration::ZERO, |grace| grace.left);
+    Deadlines {
+        next,
+        needed_for: target.lasts.map(|lasts| lasts.max(grace_left)),
+        frozen_for: None,
     }
-    if decision.may_freeze != MayFreeze::No {
-        decision.recheck_within(Some(input.freeze_recheck_interval()));
-    }
+}
+
+/// Returns the time until any rule may give another result; `None` if only an event can cause that.
+fn next_recheck(
+    input: &ScaleInput<'_>,
+    target: &Target,
+    may_freeze: MayFreeze,
+) -> Option<Duration> {
+    let expected_call_in = match input.expected {
+        Some(ExpectedCall::In(time)) => Some(time),
+        _ => None,
+    };
+    let freeze_recheck_in = if may_freeze == MayFreeze::No {
+        None
+    } else {
+        Some(input.freeze_recheck_interval())
+    };
+
+    let delays = [
+        target.lasts,
+        input.grace.map(|grace| grace.left),
+        input.schedule.change_in,
+        input.demand.and_then(|demand| demand.next),
+        expected_call_in,
+        freeze_recheck_in,
+    ];
+    delays.into_iter().flatten().min()
 }
 
 /// Postpones a scale-up while a dependency is not ready or a pod cannot be scheduled.
-fn postpone_if_blocked(input: &ScaleInput<'_>, decision: &mut Decision) {
+fn postpone_if_blocked(input: &ScaleInput<'_>, mut decision: Decision) -> Decision {
     let requested = input.replicas_requested;
     if decision.replicas <= requested {
-        return;
+        return decision;
     }
 
     if let Some(blocker) = &input.blocked_by {
@@ -336,6 +388,7 @@ fn postpone_if_blocked(input: &ScaleInput<'_>, decision: &mut Decision) {
         decision.replicas = requested;
         decision.reason = Reason::Unschedulable;
     }
+    decision
 }
 
 /// Returns the function's own activity, which keeps its dependencies awake.

@@ -23,7 +23,7 @@ const RISE_MAX: Duration = Duration::from_secs(15);
 const RISE_SIGMAS: f64 = 2.0;
 /// Latency objective: at most this fraction of calls waits longer than [`WAIT_TARGET_SECS`], or
 /// than half a call's duration.
-const LATE_MAX: f64 = 0.05;
+const LATE_FRACTION_MAX: f64 = 0.05;
 /// Acceptable wait for a slot, in seconds.
 const WAIT_TARGET_SECS: f64 = 1.0;
 /// Slowdown factor beyond which the bottleneck is assumed not to be the number of replicas.
@@ -160,22 +160,23 @@ pub fn needed(load: &Demand, memory: &mut DemandMemory) -> Needed {
     let estimate = memory.estimate(load);
 
     // The load needs the slots that are busy on average, and spare ones for the latency objective.
-    let for_load = replicas_for(estimate.offered(), estimate.duration, estimate.slots);
+    let load_replicas = replicas_for(estimate.offered(), estimate.duration, estimate.slots);
     let mut target = Recommendation {
-        replicas: for_load,
+        replicas: load_replicas,
         reason: DemandReason::Load,
     };
 
     // Add replicas for a backlog, but only a bounded number: its cause may be another bottleneck.
-    let backlog_max = for_load.saturating_mul(BACKLOG_FACTOR_MAX);
-    let for_backlog = replicas_for_backlog(load, &estimate).clamp(for_load, backlog_max);
-    target.adjust(for_backlog, DemandReason::Waiting);
+    let backlog_replicas_max = load_replicas.saturating_mul(BACKLOG_FACTOR_MAX);
+    let backlog_replicas =
+        replicas_for_backlog(load, &estimate).clamp(load_replicas, backlog_replicas_max);
+    target.adjust(backlog_replicas, DemandReason::Waiting);
 
     // Limit concurrent starts, delay scale-downs, and apply the configured bounds.
     let startable = target.replicas.min(startable_replicas(load));
     target.adjust(startable, DemandReason::Starting);
 
-    let stabilized = memory.stabilize(for_load, target.replicas, now);
+    let stabilized = memory.stabilize(load_replicas, target.replicas, now);
     target.adjust(stabilized, DemandReason::Hold);
 
     let bounded = within_bounds(target.replicas, load, estimate.slots);
@@ -281,15 +282,17 @@ impl DemandMemory {
         self.replicas_requested = load.replicas_requested;
 
         // The rule pauses while there are no calls. Counting such a pause as time in which the
-        // replicas worked would underestimate their throughput.
+        // replicas worked would underestimate their throughput, so the time is capped at the
+        // longest window over which throughput is measured.
         let active_secs = elapsed_secs.min(PEER_WINDOW.as_secs_f64());
+        let added_ready_seconds = f64::from(load.replicas_ready) * active_secs;
         self.push_sample(DemandSample {
             at: now,
             arrived: load.arrived,
             ended: load.ended,
             busy: load.busy,
             in_flight: load.in_flight,
-            ready_seconds: previous.ready_seconds + f64::from(load.replicas_ready) * active_secs,
+            ready_seconds: previous.ready_seconds + added_ready_seconds,
         });
 
         // Reports of peers arrive late or in bursts, which a longer window evens out.
@@ -523,11 +526,12 @@ fn replicas_for(offered_load: f64, duration_secs: f64, slots_per_replica: u32) -
     }
     if offered_load > LOAD_EXACT_MAX {
         // Square-root staffing approximates the loop below, which takes one step per slot.
-        return ceil((offered_load + offered_load.sqrt()) / f64::from(slots_per_replica));
+        let slots = offered_load + offered_load.sqrt();
+        return ceil(slots / f64::from(slots_per_replica));
     }
 
     // The recurrence of Erlang B: the fraction of calls that find all slots busy, if such calls are
-    // dropped.
+    // dropped. It is 1 without slots and falls towards 0 with each one, so the loop ends.
     let mut blocking_probability = 1.0;
     let mut slots = 0_u32;
     loop {
@@ -544,7 +548,7 @@ fn replicas_for(offered_load: f64, duration_secs: f64, slots_per_replica: u32) -
         let is_candidate = capacity > offered_load && slots.is_multiple_of(slots_per_replica);
         if is_candidate
             && late_fraction(offered_load, duration_secs, capacity, blocking_probability)
-                <= LATE_MAX
+                <= LATE_FRACTION_MAX
         {
             return slots / slots_per_replica;
         }

@@ -146,15 +146,18 @@ impl Alert {
 /// Determines the state of a function and explains it.
 pub fn explain(input: &ExplainInput<'_>) -> Explanation {
     let (state, text) = input.normal_state();
+    let since = input.unchanged_for.map(|age| input.unix_millis_ago(age));
+    let until = input
+        .sleeps_in()
+        .map(|delay| input.now.saturating_add(millis(delay)));
     let normal = Explanation {
         state,
         concern: None,
         text,
-        since: input.unchanged_for.map(|age| input.unix_millis_ago(age)),
-        until: input
-            .sleeps_in()
-            .map(|delay| input.now.saturating_add(millis(delay))),
+        since,
+        until,
     };
+
     let Some(alert) = input.alert(&normal.text) else {
         return normal;
     };
@@ -346,7 +349,7 @@ impl ExplainInput<'_> {
         if let Some(text) = self.direct_use() {
             return text;
         }
-        if let Some(text) = self.up_without_timeout(decision) {
+        if let Some(text) = self.describe_up_without_timeout(decision) {
             return text;
         }
 
@@ -384,7 +387,7 @@ impl ExplainInput<'_> {
 
     /// Describes a function whose stop depends on something other than its inactivity timeout.
     /// Returns `None` for any other function.
-    fn up_without_timeout(&self, decision: &Decision) -> Option<String> {
+    fn describe_up_without_timeout(&self, decision: &Decision) -> Option<String> {
         if decision.reason == Reason::ServiceObstacle
             && let Some(cause) = self.stop_blocker
         {
@@ -609,7 +612,8 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
         Reason::FoundRunning => "it was up when this gateway discovered it".to_owned(),
         Reason::Idle => "it is not in use".to_owned(),
         Reason::RecentStart => "it was woken or scaled up recently".to_owned(),
-        Reason::ReplicasMin if spec.minimums().any(|(idle, _)| idle != spec.replicas_min) => {
+        // The schedule overrides `ReplicasMin` at some times, so the annotation may not apply now.
+        Reason::ReplicasMin if spec.minimums().any(|(min, _)| min != spec.replicas_min) => {
             "it has a minimum of replicas at this time of day".to_owned()
         }
         Reason::ReplicasMin => format!("SlimFaas/ReplicasMin is {}", spec.replicas_min),

@@ -95,6 +95,7 @@ impl TrackedFunction {
             self.schedule = None;
         }
 
+        // The plan has this maximum only if demand is measured, which needs a tracker.
         if updated.plan.load.demand_max.is_some() {
             let tracker = self.demand.get_or_insert_default();
             tracker.record_pods(&updated.pods, now);
@@ -104,9 +105,10 @@ impl TrackedFunction {
 
         let previous_replicas = previous.replicas_requested;
         if previous_replicas != updated.replicas_requested {
-            let manager = orchestrator.replicas_manager(&updated.id, updated.replicas_requested);
+            let field_manager =
+                orchestrator.replicas_manager(&updated.id, updated.replicas_requested);
             self.changes
-                .record_scaling(previous_replicas, updated, manager, now);
+                .record_scaling(previous_replicas, updated, field_manager, now);
         }
         self.changes.record_pods(updated, now);
     }
@@ -138,8 +140,11 @@ impl TrackedFunction {
         let tick = Tick::of(now.at);
         let schedule = self.schedule_ages(now.utc);
         let expected_call = self.forecast.expected(usage.calls.last_call, tick);
-        let freezes = function.plan.sleep.freezes;
-        let frozen = freezes.then(|| function.live.freezing.read(&function.pods, tick));
+        let frozen = if function.plan.sleep.freezes {
+            Some(function.live.freezing.read(&function.pods, tick))
+        } else {
+            None
+        };
         let idle_timeout = schedule.idle_timeout(&function.spec);
 
         ScaleInput {

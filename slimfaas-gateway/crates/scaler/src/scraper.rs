@@ -343,6 +343,7 @@ impl Scraper {
         timeout: Duration,
     ) {
         let ScrapeTarget { origin, url } = target;
+        // The permit limits concurrent scrapes. The wait for it does not count towards `timeout`.
         let _permit = self.budget.requests.acquire().await;
 
         let metric_names = memory.lock().metrics(origin.source());

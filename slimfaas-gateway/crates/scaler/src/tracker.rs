@@ -45,6 +45,8 @@ impl DemandTracker {
         let work = self.work_since_creation(&usage.calls);
         let in_flight = usage.calls.in_flight;
         let waiting = waiting_requests(usage, limits);
+        // Arrivals are not counted directly: each call has ended, is in flight, or still waits.
+        let arrived = work.ended + u64::from(in_flight) + u64::from(waiting);
 
         // A limit on asynchronous requests alone must not cap the replicas that synchronous calls
         // need.
@@ -56,7 +58,7 @@ impl DemandTracker {
 
         let demand = Demand {
             at: Duration::from_millis(now.0),
-            arrived: work.ended + u64::from(in_flight) + u64::from(waiting),
+            arrived,
             ended: work.ended,
             busy: Duration::from_millis(work.busy_millis),
             in_flight,
@@ -68,6 +70,7 @@ impl DemandTracker {
             slots_per_function,
             replicas_min: *replica_bounds.start(),
             replicas_max: *replica_bounds.end(),
+            // Other gateways matter only if they have reported work for this function.
             has_peers: usage.calls.peer_work != Work::default(),
         };
         needed(&demand, &mut self.memory)

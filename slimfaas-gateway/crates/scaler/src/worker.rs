@@ -143,9 +143,9 @@ impl Scaler {
             // This precedes the pass, so that a change during the pass causes another one.
             changes.mark_unchanged();
             let debounce_until = clock::now() + PASS_SPACING;
-            let requests_before = self.requests.len();
+            let scale_requests_before = self.requests.len();
             self.run_pass();
-            let has_sent_request = self.requests.len() > requests_before;
+            let has_requested_scaling = self.requests.len() > scale_requests_before;
 
             let next_pass = tokio::select! {
                 biased; // a stream of events must not delay the shutdown
@@ -154,7 +154,7 @@ impl Scaler {
             };
 
             // The events after a scale request may be steps of a cold start, which must not wait.
-            let should_debounce = next_pass == NextPass::Debounced && !has_sent_request;
+            let should_debounce = next_pass == NextPass::Debounced && !has_requested_scaling;
             if should_debounce && clock::now() < debounce_until {
                 tokio::time::sleep_until(debounce_until).await;
             }
@@ -233,7 +233,7 @@ impl Scaler {
             current_ids.chain(self.agenda.ids().cloned()).collect()
         });
 
-        let mut with_new_dependencies = Vec::new();
+        let mut ids_with_new_dependencies = Vec::new();
         for id in changed_ids {
             let Some(function) = view.function(&id) else {
                 // The function was removed.
@@ -244,11 +244,11 @@ impl Scaler {
             };
             let dependencies_changed = self.agenda.put(function, now, &*self.orchestrator);
             if dependencies_changed {
-                with_new_dependencies.push(id);
+                ids_with_new_dependencies.push(id);
             }
         }
 
-        for cycle in self.agenda.cycles(with_new_dependencies.iter()) {
+        for cycle in self.agenda.cycles(ids_with_new_dependencies.iter()) {
             warn!("found a dependency {cycle}");
         }
     }
@@ -355,6 +355,7 @@ impl Scaler {
     }
 
     /// Reports the orchestrator's response, and sets the backoff of the function's next request.
+    /// Fails only if the orchestrator does not support scaling at all.
     fn record_result(&mut self, outcome: &ScaleResult) -> Result<(), ScalingUnsupported> {
         let Scaling { from, to, .. } = outcome.scaling;
         let function = &outcome.scaling.function;

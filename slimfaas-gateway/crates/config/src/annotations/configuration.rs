@@ -37,8 +37,11 @@ pub(super) fn read(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
         ),
     ];
 
-    let fallback = "the last good document, else the defaults";
-    let Some(mut document) = JsonObject::document(problems, annotation, fallback) else {
+    // These texts tell the user what replaces an invalid value.
+    let document_fallback = "the last good document, else the defaults";
+    let section_fallback = "the last good object, else the defaults";
+
+    let Some(mut document) = JsonObject::document(problems, annotation, document_fallback) else {
         for (_, policy, last_policy) in sections {
             policy.clone_from(last_policy);
         }
@@ -46,7 +49,7 @@ pub(super) fn read(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
     };
 
     for (name, policy, last_policy) in sections {
-        match document.object(name, "the last good object, else the defaults") {
+        match document.object(name, section_fallback) {
             JsonField::Absent => {}
             JsonField::Invalid => policy.clone_from(last_policy),
             JsonField::Given(section) => read_policy(section, policy, last_policy),

@@ -149,12 +149,14 @@ impl<'p> JsonObject<'p> {
 
         if let Value::Array(items) = &value
             && items.len() <= count_max
-            && let Some(numbers) = items
+        {
+            let numbers: Option<Vec<u32>> = items
                 .iter()
                 .map(|item| integer_in_range(item, range))
-                .collect()
-        {
-            return JsonField::Given(numbers);
+                .collect();
+            if let Some(numbers) = numbers {
+                return JsonField::Given(numbers);
+            }
         }
 
         let allowed = format!(

@@ -23,6 +23,9 @@ const LAST_OR_NONE: &str = "the last good list, else none";
 
 const PROCESS: &str = "processes:";
 
+/// Describes the fallback for an oversized list.
+const NO_ENTRIES: &str = "none";
+
 /// Maximum length of a port's name (RFC 6335, section 5.1).
 const PORT_NAME_BYTES_MAX: usize = 15;
 
@@ -141,7 +144,7 @@ pub(super) fn short_list<T>(
     parse: fn(&str) -> Option<T>,
 ) -> Vec<T> {
     if annotation.is_oversized() {
-        report_oversized(draft, annotation, "none");
+        report_oversized(draft, annotation, NO_ENTRIES);
         return Vec::new();
     }
 
@@ -163,7 +166,7 @@ pub(super) fn short_list<T>(
 
 pub(super) fn upgrade_protocols(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
     if annotation.is_oversized() {
-        report_oversized(draft, annotation, "none");
+        report_oversized(draft, annotation, NO_ENTRIES);
         return;
     }
 
@@ -186,7 +189,7 @@ pub(super) fn upgrade_protocols(draft: &mut SpecDraft<'_>, annotation: Annotatio
 /// or `Private:` prefix. Invalid and surplus entries are reported and skipped.
 pub(super) fn subscribe_events(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
     if annotation.is_oversized() {
-        report_oversized(draft, annotation, "none");
+        report_oversized(draft, annotation, NO_ENTRIES);
         return;
     }
 

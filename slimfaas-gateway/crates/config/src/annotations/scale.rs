@@ -27,7 +27,7 @@ const POLICIES_MAX: usize = 16;
 const WINDOW_SECS_MAX: u32 = 3600;
 
 /// Allowed scrape intervals, in milliseconds.
-const SCRAPE_INTERVAL: std::ops::RangeInclusive<u32> = 1000..=300_000;
+const SCRAPE_INTERVAL_MILLIS: std::ops::RangeInclusive<u32> = 1000..=300_000;
 
 /// The annotations that [`pod_metrics`] reads.
 pub(super) const POD_METRICS: [&str; 4] = [SCRAPE, SCRAPE_PORT, SCRAPE_PATH, SCRAPE_SCHEME];
@@ -68,13 +68,18 @@ fn read_scale(mut document: JsonObject<'_>, last: ScaleSpec) -> ScaleSpec {
         .map(Some)
         .or_default_or_last(None, last.replicas_max);
     let scrape_interval = document
-        .integer("ScrapeIntervalMilliseconds", &SCRAPE_INTERVAL, LAST_OR_NONE)
+        .integer(
+            "ScrapeIntervalMilliseconds",
+            &SCRAPE_INTERVAL_MILLIS,
+            LAST_OR_NONE,
+        )
         .map(|millis| Some(Duration::from_millis(millis.into())))
         .or_default_or_last(None, last.scrape_interval);
     let from_zero = document
         .flag("ScaleFromZero", LAST_OR_NONE)
         .or_default_or_last(false, last.from_zero);
 
+    // Sources are read first, because triggers refer to them by name.
     let sources = match bounded_list(&mut document, "Sources", SOURCES_MAX, LAST_OR_NONE) {
         JsonField::Absent => Vec::new(),
         JsonField::Invalid => last.sources,
@@ -162,27 +167,31 @@ fn read_behavior(
     default: ScaleBehavior,
     last: ScaleBehavior,
 ) -> ScaleBehavior {
-    let mut direction = match parent.object(name, LAST_OR_DEFAULT) {
+    let mut section = match parent.object(name, LAST_OR_DEFAULT) {
         JsonField::Absent => return default,
         JsonField::Invalid => return last,
-        JsonField::Given(direction) => direction,
+        JsonField::Given(section) => section,
     };
 
     // As in SlimFaas (.NET), the window defaults to zero once the direction is specified.
     let window_range = 0..=WINDOW_SECS_MAX;
-    let last_window = last.stabilization.as_secs().to_string();
-    let stabilization = direction
-        .integer("StabilizationWindowSeconds", &window_range, &last_window)
+    let window_fallback = last.stabilization.as_secs().to_string();
+    let stabilization = section
+        .integer(
+            "StabilizationWindowSeconds",
+            &window_range,
+            &window_fallback,
+        )
         .map(|seconds| Duration::from_secs(seconds.into()))
         .or_default_or_last(Duration::ZERO, last.stabilization);
 
-    let policies = match bounded_list(&mut direction, "Policies", POLICIES_MAX, LAST_OR_DEFAULT) {
+    let policies = match bounded_list(&mut section, "Policies", POLICIES_MAX, LAST_OR_DEFAULT) {
         JsonField::Absent => default.policies,
         JsonField::Invalid => last.policies,
         JsonField::Given(entries) if entries.is_empty() => default.policies,
-        JsonField::Given(entries) => read_policies(&mut direction, entries),
+        JsonField::Given(entries) => read_policies(&mut section, entries),
     };
-    direction.finish();
+    section.finish();
 
     ScaleBehavior {
         stabilization,
@@ -287,6 +296,7 @@ fn read_trigger(mut entry: JsonObject<'_>, sources: &[ScaleSource]) -> ScaleTrig
     let threshold = entry.real("Threshold", "0").unwrap_or(0.0);
     let source = entry.text("Source", "none").given();
 
+    // The fallbacks for the query and the threshold fail these checks too.
     if let Some(name) = &source
         && !sources.iter().any(|defined| defined.name == *name)
     {

@@ -79,6 +79,7 @@ fn listen_options(urls: &str, warnings: &mut Vec<Problem>) -> Vec<ImpliedOption>
             ports.push(port);
         }
     }
+
     let Some(first_host) = hosts.first() else {
         return Vec::new();
     };
@@ -88,6 +89,7 @@ fn listen_options(urls: &str, warnings: &mut Vec<Problem>) -> Vec<ImpliedOption>
         option: PORTS,
         text: ports.join(","),
     }];
+    // A host such as `*` binds all addresses, and implies no option.
     if let Some(address) = listen_address(first_host) {
         options.push(ImpliedOption {
             variable: URLS,
@@ -121,6 +123,7 @@ fn log_filter(
     vars: &mut BTreeMap<String, String>,
     warnings: &mut Vec<Problem>,
 ) -> Option<ImpliedOption> {
+    // The gateway's own target always has a level, from which that of the libraries is derived.
     let mut levels = BTreeMap::from([("slimfaas", "info")]);
     let mut last_variable = None;
     for (variable, target) in LOG_CATEGORIES {

@@ -43,34 +43,38 @@ pub(super) fn resolve(input: &PlanInput<'_>, conflicts: &mut Vec<Conflict>) -> O
 }
 
 impl PodPorts {
-    /// Chooses the port for the function named `function`, whose pods `services` select.
+    /// Chooses the port for the function named `function_name`, whose pods `services` select.
     /// `template_port` is the port in the gateway's URL template.
     ///
     /// This step of the plan is public because the pods of a rollout differ from their template.
     pub fn choose<'a>(
         &self,
-        function: &str,
+        function_name: &str,
         services: impl IntoIterator<Item = &'a ServiceTraits>,
         template_port: Option<u16>,
     ) -> PortChoice {
-        let candidates = self.candidates(function, services.into_iter().collect());
+        let candidates = self.candidates(function_name, services.into_iter().collect());
 
         let annotated_port = self.annotated.as_deref().and_then(|text| self.lookup(text));
-        let is_annotation_invalid = self.annotated.is_some() && annotated_port.is_none();
         // The template's port does not apply to pods with only other ports, such as databases.
         let applicable_template_port = template_port.filter(|number| {
             candidates.is_empty() || candidates.iter().any(|port| port.number == *number)
         });
         let configured_port = annotated_port.or(applicable_template_port);
 
-        let (number, mut ambiguity) = match (configured_port, best(&candidates)) {
+        let (number, choice_ambiguity) = match (configured_port, best(&candidates)) {
             (Some(configured), _) => (configured, None),
             (None, Some(port)) => (port.number, ambiguity_of(port, &candidates)),
             (None, None) => (PORT_ASSUMED, Some(PortAmbiguity::Undeclared)),
         };
-        if is_annotation_invalid {
-            ambiguity = Some(PortAmbiguity::InvalidAnnotation);
-        }
+
+        // An invalid annotation is reported instead of any doubt about the port that replaces it.
+        let is_annotation_invalid = self.annotated.is_some() && annotated_port.is_none();
+        let ambiguity = if is_annotation_invalid {
+            Some(PortAmbiguity::InvalidAnnotation)
+        } else {
+            choice_ambiguity
+        };
 
         let is_h2c = candidates
             .iter()
@@ -83,7 +87,11 @@ impl PodPorts {
     }
 
     /// Lists the pod's own ports, and then the targets of its Services.
-    fn candidates(&self, function: &str, mut services: Vec<&ServiceTraits>) -> Vec<PortCandidate> {
+    fn candidates(
+        &self,
+        function_name: &str,
+        mut services: Vec<&ServiceTraits>,
+    ) -> Vec<PortCandidate> {
         // The order breaks ties, so it must not depend on the caller.
         services.sort_by_key(|service| &service.name);
 
@@ -96,7 +104,7 @@ impl PodPorts {
             let targets = service
                 .ports
                 .iter()
-                .filter_map(|port| self.service_candidate(function, service, port));
+                .filter_map(|port| self.service_candidate(function_name, service, port));
             candidates.extend(targets);
         }
         candidates
@@ -123,18 +131,19 @@ impl PodPorts {
     /// name.
     fn service_candidate(
         &self,
-        function: &str,
+        function_name: &str,
         service: &ServiceTraits,
         service_port: &ServicePort,
     ) -> Option<PortCandidate> {
         let number = self.target_of(service_port)?;
         let container_port = self.all.iter().find(|target| target.number == number);
-        let pod_port = container_port.map(|target| self.pod_candidate(target));
-        let purpose = self.target_purpose(function, service, service_port, pod_port);
+        let pod_candidate = container_port.map(|target| self.pod_candidate(target));
+        let purpose = self.target_purpose(function_name, service, service_port, pod_candidate);
 
+        // These properties rank the candidates, the most significant one first.
         let source = PortSource::Service {
             is_usable: purpose.may_serve_calls(),
-            has_function_name: service.name == function,
+            has_function_name: service.name == function_name,
             has_cluster_ip: !service.is_headless,
             is_plain_http: purpose.may_be_plain_http(),
             is_port_80: service_port.number == 80,
@@ -143,8 +152,8 @@ impl PodPorts {
             number,
             source,
             purpose,
-            is_probed: pod_port.is_some_and(|target| target.is_probed),
-            is_only_scraped: pod_port.is_some_and(|target| target.is_only_scraped),
+            is_probed: pod_candidate.is_some_and(|target| target.is_probed),
+            is_only_scraped: pod_candidate.is_some_and(|target| target.is_only_scraped),
             is_h2c: declares_h2c(service_port),
         })
     }
@@ -152,23 +161,24 @@ impl PodPorts {
     /// Classifies the target of a Service's port by the names of the Service and of both ports.
     fn target_purpose(
         &self,
-        function: &str,
+        function_name: &str,
         service: &ServiceTraits,
         service_port: &ServicePort,
-        pod_port: Option<PortCandidate>,
+        pod_candidate: Option<PortCandidate>,
     ) -> Purpose {
         let by_port_name = self
             .purpose_of(&[&service_port.name, &service_port.app_protocol])
-            .or(pod_port.map(|target| target.purpose))
+            .or(pod_candidate.map(|target| target.purpose))
             .unwrap_or(Purpose::Unknown);
 
         // A Service with a name like `<function>-metrics` outweighs the names of its ports.
-        let suffix = service_suffix(&service.name, function);
+        let suffix = service_suffix(&service.name, function_name);
         if suffix == Some("metrics") {
             return Purpose::Auxiliary;
         }
         let by_suffix = suffix.and_then(Purpose::of_word);
         if by_suffix.is_some_and(Purpose::is_secondary) {
+            // Purposes are ordered by preference, so this caps the port's rank.
             return by_port_name.min(Purpose::Management);
         }
 
@@ -177,8 +187,9 @@ impl PodPorts {
             return Purpose::OtherHttp;
         }
 
-        // Loki, Mimir and Tempo serve their API on this port.
-        let is_probed = pod_port.is_some_and(|target| target.is_probed);
+        // Loki, Mimir and Tempo serve their API on a probed port named `http-metrics`, beside
+        // other ports. It must rank above ports that only serve metrics.
+        let is_probed = pod_candidate.is_some_and(|target| target.is_probed);
         if service_port.name == "http-metrics" && is_probed && service.ports.len() > 1 {
             return Purpose::Management;
         }
@@ -362,6 +373,7 @@ fn ambiguity_of(chosen: &PortCandidate, candidates: &[PortCandidate]) -> Option<
         .filter(|port| port.number != chosen.number)
         .collect();
 
+    // Another port is about as plausible as the chosen one.
     let rival = others
         .iter()
         .find(|port| is_rival(port, chosen, candidates));
@@ -369,6 +381,7 @@ fn ambiguity_of(chosen: &PortCandidate, candidates: &[PortCandidate]) -> Option<
         return Some(PortAmbiguity::Rival(rival.number));
     }
 
+    // The port's names suggest that it does not serve HTTP calls.
     if chosen.purpose == Purpose::Auxiliary {
         return Some(PortAmbiguity::OnlyAuxiliary);
     }
@@ -377,6 +390,7 @@ fn ambiguity_of(chosen: &PortCandidate, candidates: &[PortCandidate]) -> Option<
         return Some(PortAmbiguity::NotHttp);
     }
 
+    // A port taken from the pod is a clear choice only if the main container declares it.
     match chosen.source {
         PortSource::Pod {
             in_main_container: true,

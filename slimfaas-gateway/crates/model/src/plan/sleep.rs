@@ -70,8 +70,8 @@ fn resolve_freezing(input: &PlanInput<'_>, pod: &PodTraits, conflicts: &mut Vec<
     false
 }
 
-/// Returns the percentage of their resource requests that frozen pods release. Anything that
-/// prevents the release is added to `conflicts`.
+/// Returns the percentage of their resource requests that frozen pods release; 0 if they keep all.
+/// Anything that prevents the release is added to `conflicts`.
 fn resolve_release(
     input: &PlanInput<'_>,
     workload: WorkloadTraits<'_>,
@@ -81,6 +81,8 @@ fn resolve_release(
         return 0;
     }
 
+    // A thawed pod that does not get its requests back is replaced through an extra replica. The
+    // owner must accept that replica, and an autoscaler would remove it.
     let workload_conflict = if input.gateway.release_percent == 0 {
         Some(ReleaseConflict::FeatureDisabled)
     } else if !workload.can_surge {

@@ -153,9 +153,11 @@ pub(super) fn resolve(
             eligibility: eligibility(input, bound, path, &workload.pod.ports),
         });
     }
-    traffic.routes.sort_by(|a, b| a.service.cmp(&b.service));
 
+    // Sorting first makes the limit independent of the order in which Services were listed.
+    traffic.routes.sort_by(|a, b| a.service.cmp(&b.service));
     traffic.limit_eligible(SERVICES_MAX, Ineligible::TooManyServices);
+
     match input.gateway.services {
         ServiceSupport::Available => {}
         ServiceSupport::Disabled => traffic.mark_all_ineligible(Ineligible::FeatureDisabled),

@@ -102,6 +102,7 @@ impl MetricsClient {
         let mut response = tokio::select! {
             biased;
             () = interim_response.notified() => {
+                // The signal carries no status, so 100 stands for any 1xx response.
                 return Err(MetricsFetchError::Status(StatusCode::CONTINUE));
             }
             result = sending => result?,
@@ -110,6 +111,7 @@ impl MetricsClient {
             return Err(MetricsFetchError::Status(response.status));
         }
 
+        // Each chunk is charged to the budget, which slows down the scrape of a large response.
         while let Some(chunk) = response.chunk().await? {
             let work_before = parser.work();
             parser = parser.push(&chunk)?;

@@ -137,6 +137,7 @@ impl TriggerMemory {
     pub(super) fn new(function: &FunctionId, scale: &ScaleSpec, interval: Duration) -> Self {
         let look_back = interval * INTERVALS_KEPT;
         let mut sources = BTreeMap::new();
+        // One entry for each trigger, in order; `None` if its query is valid.
         let mut syntax_errors = Vec::new();
 
         for trigger in &scale.triggers {
@@ -290,9 +291,10 @@ impl TriggerMemory {
             return Err(SamplesFull.into());
         }
         if source.is_stale(now, self.look_back) {
+            let reads_unscraped_pods = trigger.source.is_none() && !function.spec.metrics.is_on;
             let problem = match &source.problem {
                 Some(problem) => problem,
-                None if trigger.source.is_none() && !function.spec.metrics.is_on => NOT_SCRAPED,
+                None if reads_unscraped_pods => NOT_SCRAPED,
                 None => "no metrics were read yet",
             };
             return Err(TriggerError::Unavailable(problem.to_owned()));

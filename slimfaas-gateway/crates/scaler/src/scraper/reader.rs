@@ -121,7 +121,7 @@ impl SampleReader {
         let mut samples = Samples::new(query.range);
         samples.set_limit(COPIED_BYTES_MAX);
         let mut look_back = Duration::ZERO;
-        let mut is_scraped = false;
+        let mut is_source_known = false;
 
         for memory in functions.iter().filter_map(|id| self.memory(id)) {
             let memory = memory.lock();
@@ -132,11 +132,11 @@ impl SampleReader {
                 .copy_from(&scraped.samples, &query.metrics)
                 .map_err(|_full| SampleQueryError::TooManySamples)?;
             look_back = look_back.max(memory.look_back);
-            is_scraped = true;
+            is_source_known = true;
         }
 
         // A name that no function uses is a mistake, whereas pods may just have no samples.
-        if source.is_some() && !is_scraped {
+        if source.is_some() && !is_source_known {
             return Err(SampleQueryError::UnknownSource);
         }
         Ok((samples, look_back))

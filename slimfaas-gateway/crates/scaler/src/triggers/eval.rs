@@ -258,7 +258,8 @@ impl Evaluation<'_> {
         Ok(Value::Number(reduce(aggregation, numbers)))
     }
 
-    /// Computes one value for each series that matches and has enough samples in the range.
+    /// Computes one value for each series that matches. `value_of` receives its samples in `range`,
+    /// and returns `None` to skip a series with too few. Fails if no series remains.
     fn select(
         &mut self,
         selector: &Selector,
@@ -511,14 +512,15 @@ fn bucket_quantile(quantile: f64, mut buckets: Vec<Bucket>) -> f64 {
 
     // A histogram needs a finite bucket, the +Inf bucket, and at least one observation.
     normalize(&mut buckets);
-    let [.., highest_finite, total] = *buckets else {
+    let [.., highest_finite, infinite_bucket] = *buckets else {
         return f64::NAN;
     };
-    if total.upper_bound != f64::INFINITY || total.count == 0.0 {
+    if infinite_bucket.upper_bound != f64::INFINITY || infinite_bucket.count == 0.0 {
         return f64::NAN;
     }
 
-    let rank = quantile * total.count;
+    // Counts are cumulative, so the +Inf bucket holds the number of all observations.
+    let rank = quantile * infinite_bucket.count;
     let index = buckets.partition_point(|bucket| bucket.count < rank);
     if index >= buckets.len() - 1 {
         // The +Inf bucket has no upper bound to interpolate to.
@@ -527,13 +529,13 @@ fn bucket_quantile(quantile: f64, mut buckets: Vec<Bucket>) -> f64 {
 
     // Observations are assumed to be spread evenly in their bucket. The first one starts at zero.
     let bucket = buckets[index];
-    let below = match index {
+    let previous = match index {
         0 if bucket.upper_bound <= 0.0 => return bucket.upper_bound,
         0 => Bucket::default(),
         _ => buckets[index - 1],
     };
-    let fraction = (rank - below.count) / (bucket.count - below.count);
-    below.upper_bound + (bucket.upper_bound - below.upper_bound) * fraction
+    let fraction = (rank - previous.count) / (bucket.count - previous.count);
+    previous.upper_bound + (bucket.upper_bound - previous.upper_bound) * fraction
 }
 
 /// Sorts buckets, and makes their bounds unique and their counts monotonic.

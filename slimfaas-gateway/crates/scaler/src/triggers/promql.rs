@@ -483,6 +483,7 @@ impl<'a> Parser<'a> {
     fn over_time(&mut self, function: RangeFunction) -> Parsed<Expression> {
         self.expect('(')?;
         let metric = self.word();
+        // A parenthesis after the name would make it a nested function call.
         if metric.is_empty() || self.peek() == Some('(') {
             return Err(self.error("expected a selector with a range, like x[5m]"));
         }
@@ -498,6 +499,7 @@ impl<'a> Parser<'a> {
         self.expect(']')?;
         self.expect(')')?;
 
+        // The query's longest range determines how long samples are kept.
         self.range = self.range.max(range);
         Ok(Expression::OverTime {
             function,
@@ -532,8 +534,8 @@ impl<'a> Parser<'a> {
         Ok(operand)
     }
 
-    /// Parses the rest of the aggregation whose name is at offset `start`. Its grouping may precede
-    /// or follow the arguments.
+    /// Parses the rest of the aggregation whose name is at offset `start`. `grouping` is the `by`
+    /// or `without` clause before the arguments; if there was none, one may follow them.
     fn aggregate(
         &mut self,
         start: usize,
@@ -547,7 +549,8 @@ impl<'a> Parser<'a> {
 
         // `min(a, b)` and `max(a, b)` compare their arguments instead of aggregating series.
         if arguments.len() > 1 {
-            if grouping.is_some() || !matches!(aggregation, Aggregation::Min | Aggregation::Max) {
+            let is_min_or_max = matches!(aggregation, Aggregation::Min | Aggregation::Max);
+            if grouping.is_some() || !is_min_or_max {
                 let problem =
                     "only min and max, without `by` and `without`, have several arguments";
                 return Err(self.error_at(start, problem));
@@ -558,6 +561,7 @@ impl<'a> Parser<'a> {
             });
         }
 
+        // An argument list is never empty, so there is exactly one argument.
         let operand = arguments.remove(0);
         if operand.is_number() {
             return Err(self.error_at(start, "an aggregation needs series, found a number"));
@@ -681,14 +685,15 @@ impl<'a> Parser<'a> {
             return Err(self.unexpected("a text in quotes"));
         };
         let start = self.at;
+        let content_start = start + quote.len_utf8();
         let is_raw = quote == '`';
 
         let mut literal = String::new();
-        let mut characters = self.text[start + 1..].char_indices();
+        let mut characters = self.text[content_start..].char_indices();
         while let Some((index, character)) = characters.next() {
-            let offset = start + 1 + index;
+            let offset = content_start + index;
             if character == quote {
-                self.at = offset + 1;
+                self.at = offset + quote.len_utf8();
                 return Ok(literal);
             }
             if character == '\n' && !is_raw {

@@ -327,13 +327,13 @@ fn read_labels(text: &str) -> Result<(Labels, &str), LineError> {
     let mut pairs = Vec::new();
     let mut rest = inner.trim_start();
     while !rest.starts_with('}') {
-        let (name, after_name) = rest.split_once('=').ok_or(LineError::MissingEquals)?;
-        let (value, after_value) = read_label_value(after_name.trim_start())?;
+        let (name, after_equals) = rest.split_once('=').ok_or(LineError::MissingEquals)?;
+        let (value, after_value) = read_label_value(after_equals.trim_start())?;
         pairs.push((name.trim_end(), value));
 
         rest = after_value.trim_start();
-        if let Some(next) = rest.strip_prefix(',') {
-            rest = next.trim_start();
+        if let Some(after_comma) = rest.strip_prefix(',') {
+            rest = after_comma.trim_start();
         } else if !rest.starts_with('}') {
             return Err(LineError::MissingSeparator);
         }
@@ -343,7 +343,8 @@ fn read_labels(text: &str) -> Result<(Labels, &str), LineError> {
         return Err(LineError::InvalidLabelName);
     }
     let labels = Labels::new(pairs).ok_or(LineError::InvalidLabelSet)?;
-    Ok((labels, &rest[1..]))
+    let after_closing_brace = &rest[1..];
+    Ok((labels, after_closing_brace))
 }
 
 fn is_label_name(name: &str) -> bool {
@@ -452,6 +453,7 @@ impl Samples {
         instance: Option<&str>,
         mut readings: Vec<MetricValue>,
     ) -> Result<(), SamplesFull> {
+        // Expiry visits every series, so it runs only a few times per window.
         if at >= self.expire_at {
             self.expire(at);
             self.expire_at = at + self.window / EXPIRIES_PER_WINDOW;

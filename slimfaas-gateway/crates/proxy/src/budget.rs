@@ -201,7 +201,7 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
         }
 
         while accounts.used().saturating_add(amount) > limit {
-            let Some(victim) = accounts.victim(client, function, amount, limit) else {
+            let Some(victim) = accounts.choose_victim(client, function, amount, limit) else {
                 return Err(Exhausted { limit });
             };
             if let Some(holding) = accounts.close(&victim) {

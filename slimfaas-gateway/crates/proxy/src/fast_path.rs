@@ -111,6 +111,7 @@ pub(crate) async fn serve(
         }
     }
 
+    // The connection ends whether or not the shutdown succeeds.
     let _ = poll_fn(|cx| Pin::new(&mut *client.borrow_mut()).poll_shutdown(cx)).await;
     None
 }
@@ -158,6 +159,7 @@ fn parse_call(
     if !qualifies_for_fast_path(&request, function, &gateway.limits) {
         return Err(NeedsHyper(input));
     }
+    // Never cleared here: a call by host name already preserves its host.
     if function.spec.web.preserves_host {
         request.preserves_host = true;
     }
@@ -298,8 +300,9 @@ async fn serve_sync_call(
             let timing = server_timing(cold_start.as_deref(), was_frozen, outcome.started);
             reply.finish_head(connection, &mut head, timing);
             outcome.set_status(head.status);
-            let relayed = reply.relay(client, head.bytes, body, slot, outcome).await;
-            relayed.unwrap_or(Persistence::Close)
+            let write_result = reply.relay(client, head.bytes, body, slot, outcome).await;
+            // A failed write means that the client is gone, which `relay` has recorded.
+            write_result.unwrap_or(Persistence::Close)
         }
         Err(ForwardFailure::Final(rejection)) => {
             let response = outcome.reject(rejection);
@@ -403,7 +406,9 @@ async fn store(
             unread
         }
     };
-    let sender = connection.client_behind(|| request.forwarded_for());
-    let stored = prepared.store(connection.gateway(), sender, body).await;
+    let client_address = connection.client_behind(|| request.forwarded_for());
+    let stored = prepared
+        .store(connection.gateway(), client_address, body)
+        .await;
     enqueue::answer(stored, outcome)
 }

@@ -156,7 +156,7 @@ impl ApiRequest<'_> {
         // Under memory pressure the budget may revoke the grant, which cancels the read.
         let memory_grant = Arc::clone(buffer.arrival());
 
-        let reading = body.whole_within(usize::try_from(limit).unwrap_or(usize::MAX), &mut buffer);
+        let reading = body.buffer_up_to(usize::try_from(limit).unwrap_or(usize::MAX), &mut buffer);
         match memory_grant.unless_revoked(reading).await? {
             Ok(Buffered::Whole(bytes)) => Ok(bytes),
             Ok(Buffered::Larger(_)) => Err(Rejection::BodyTooLarge { limit }.into()),

@@ -14,6 +14,15 @@ const NO_TOKEN_EXISTS: &str = "\
     SlimFaas__AdminTokenFile names; on Kubernetes, that is the entry token of the Secret \
     slimfaas-admin";
 
+/// `Retry-After` for a failure that the next request may not encounter.
+const TRANSIENT_RETRY_SECS: u64 = 1;
+/// `Retry-After` while other work has to finish first, such as a cold start or a backlog.
+const BUSY_RETRY_SECS: u64 = 5;
+/// `Retry-After` for a function that has failed to start.
+const START_FAILED_RETRY_SECS: u64 = 10;
+/// `Retry-After` while the storage is full.
+const STORAGE_FULL_RETRY_SECS: u64 = 30;
+
 /// The reason why the gateway did not serve a request. Responses of functions are never one of
 /// these. Its message is the `detail` of the response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -343,7 +352,7 @@ impl Rejection {
             | Self::WakeTimeout { .. }
             | Self::SlotTimeout { .. }
             | Self::QueueFull { .. }
-            | Self::TooManyViewers { .. } => Some(5),
+            | Self::TooManyViewers { .. } => Some(BUSY_RETRY_SECS),
             Self::TooManyConnections
             | Self::TooManyAsyncConnections
             | Self::BuffersFull
@@ -354,9 +363,9 @@ impl Rejection {
             | Self::FunctionRemoved
             | Self::ConnectFailed
             | Self::ResponseTimeout { .. }
-            | Self::ResponseFailed => Some(1),
-            Self::StartFailed => Some(10),
-            Self::StorageFull => Some(30),
+            | Self::ResponseFailed => Some(TRANSIENT_RETRY_SECS),
+            Self::StartFailed => Some(START_FAILED_RETRY_SECS),
+            Self::StorageFull => Some(STORAGE_FULL_RETRY_SECS),
         }
     }
 

@@ -7,6 +7,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version, header, request};
 use hyper::body::Incoming;
 use slimfaas_config::CorsOrigins;
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::path::RequestPath;
 use slimfaas_registry::view::Function;
 use slimfaas_telemetry::tracer::TRACEPARENT;
@@ -51,7 +52,7 @@ enum AuthorizedRoute<'a> {
 }
 
 /// Serves a request up to the head of its response. The body and the outcome outlive this call.
-/// `stream` is set for HTTP/2.
+/// `h2_stream` is `None` for HTTP/1.
 ///
 /// A stage rejects a request by turning `route` into an error, which the later stages pass on, so
 /// that the rejection gets CORS headers too. Only a bad host or origin, and a head that exceeds the
@@ -60,7 +61,7 @@ pub(crate) async fn serve_request(
     connection: Rc<Connection>,
     handlers: Rc<Handlers>,
     request: Request<Incoming>,
-    stream: Option<Rc<Stream>>,
+    h2_stream: Option<Rc<Stream>>,
 ) -> Response<Body> {
     let api = &*handlers.api;
     let (mut head, body) = request.into_parts();
@@ -76,7 +77,7 @@ pub(crate) async fn serve_request(
         traceparent,
     );
 
-    // Route.
+    // Route by host name and path.
     let function_host = match check_host(&connection, &head) {
         Ok(function_host) => function_host,
         Err(rejection) => return outcome.reject(rejection),
@@ -84,18 +85,23 @@ pub(crate) async fn serve_request(
     let route = find_route(&connection, &mut head, function_host.as_deref(), &target);
     remove_api_token(api, &route, &mut head.headers);
 
-    // Admit. The grant accounts for the memory of the head until this function returns.
-    let route = admit(&connection, stream.as_deref(), route);
+    // Charge the request to the connection budget. A large head is charged on top, even for a
+    // rejected route, since it stays in memory until this function returns.
+    let route = admit(&connection, h2_stream.as_deref(), route);
     let admission = &connection.gateway().admission;
-    let Ok(_head_grant) = admission.head(&connection.admitted, &head) else {
+    let Ok(_head_grant) = admission.admit_head(&connection.admitted, &head) else {
         return outcome.reject(overload_rejection(&route));
     };
 
-    // Authorize.
-    let route = authorize(&connection, route, &head).await;
-
-    // Apply CORS.
-    let cors = GatewayCors::new(&connection, api, &head, function_host.as_deref(), &route);
+    // Authorize before CORS, since only authorized callers may see a function's own CORS policy.
+    let authorized_route = authorize(&connection, route, &head).await;
+    let cors = GatewayCors::new(
+        &connection,
+        api,
+        &head,
+        function_host.as_deref(),
+        &authorized_route,
+    );
     if cors.answers_preflight {
         return outcome.answer(cors.preflight(&head));
     }
@@ -103,12 +109,10 @@ pub(crate) async fn serve_request(
     // Forward. Rare routes are boxed, so that they do not enlarge the future of synchronous calls.
     let intake = handlers.intake.as_deref();
     let events = &handlers.events;
-    let mut response = match route {
+    let mut response = match authorized_route {
         Ok(AuthorizedRoute::Call(authorized, call)) => {
-            sync_call::serve(authorized, call, head, body, outcome, |id| {
-                events.backlog(id)
-            })
-            .await
+            let pending_events = |id: &FunctionId| events.backlog(id);
+            sync_call::serve(authorized, call, head, body, outcome, pending_events).await
         }
         Ok(AuthorizedRoute::Enqueue(authorized, call)) => {
             let storing = enqueue::serve(intake, authorized, call.path_offset, head, body, outcome);
@@ -121,21 +125,22 @@ pub(crate) async fn serve_request(
             Box::pin(publish::serve(events, call, head, body, outcome)).await
         }
         Ok(AuthorizedRoute::GatewayApi) => {
-            let serving = gateway_api::serve(api, stream.as_deref(), &head, &target, body, outcome);
+            let serving =
+                gateway_api::serve(api, h2_stream.as_deref(), &head, &target, body, outcome);
             Box::pin(serving).await
         }
         Err(rejection) => outcome.reject(rejection),
     };
 
-    // Respond.
+    // Add the gateway's headers, to responses and rejections alike.
     cors.annotate(response.headers_mut());
-    if let Some(guard) = connection.guard() {
-        guard.protect(target.path(), response.headers_mut());
+    if let Some(port_guard) = connection.guard() {
+        port_guard.protect(target.path(), response.headers_mut());
     }
     announce_close(&connection, &mut response, version);
-    if let Some(stream) = stream {
+    if let Some(stream) = h2_stream {
         // Lets the connection abort this stream if the client reads it too slowly.
-        response.body_mut().offer_on(stream);
+        response.body_mut().track_read_rate(stream);
     }
     response
 }
@@ -255,7 +260,7 @@ async fn authorize_call(
     // if the path is public.
     if let Some(function) = &function {
         if let Some(service) = &connection.service
-            && let Some(authorized) = service.authorization.any_request(function)
+            && let Some(authorized) = service.authorization.authorize_all_paths(function)
         {
             return Ok(authorized);
         }
@@ -413,7 +418,7 @@ fn announce_close(connection: &Connection, response: &mut Response<Body>, versio
     // fail on it.
     let retry_would_fail = connection.activity.is_body_unread()
         && response.headers().contains_key(header::RETRY_AFTER);
-    let closes = should_reconnect || retry_would_fail || connection.is_last();
+    let closes = should_reconnect || retry_would_fail || connection.closes_after_response();
     if closes && response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response
             .headers_mut()

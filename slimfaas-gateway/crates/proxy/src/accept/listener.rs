@@ -204,8 +204,9 @@ async fn serve_connection(
     mut drain: drain::Watch,
 ) {
     let gateway = connection.gateway();
-    let _open = gateway.stats.connection();
+    let _open_connection_guard = gateway.stats.connection();
 
+    // Only the port of a Service can carry protocols other than HTTP.
     if let Some(ServiceClient { authorization, .. }) = connection.service.as_deref()
         && let Some(function) = connection.service_function()
         && Box::pin(tcp::is_relayed(authorization, &function, &stream)).await
@@ -213,22 +214,25 @@ async fn serve_connection(
         return Box::pin(tcp::relay(stream, &connection, authorization, function)).await;
     }
 
-    let rate = client_timeouts(&gateway.limits).response;
-    let io = ClientStream::new(stream, &connection.activity, rate);
-    let left_for_hyper = if connection.allows_fast_path() {
+    let response_rate_min = client_timeouts(&gateway.limits).response;
+    let io = ClientStream::new(stream, &connection.activity, response_rate_min);
+    let io_for_hyper = if connection.allows_fast_path() {
         let serving = pin!(fast_path::serve(&connection, &server.handlers, io));
-        let on_drain = |_: Pin<&mut _>| DrainAction::for_activity(&connection.activity);
-        // The fast path returns the stream when a request needs hyper, unless it is aborted first.
-        supervise(&connection, &mut drain, serving, on_drain)
-            .await
-            .flatten()
+        let on_drain = |_serving: Pin<&mut _>| DrainAction::for_activity(&connection.activity);
+        match supervise(&connection, &mut drain, serving, on_drain).await {
+            // The fast path has handed the stream back, because the next request needs hyper.
+            Some(Some(io)) => Some(io),
+            // The connection has closed, or a timeout or the drain has aborted it.
+            Some(None) | None => None,
+        }
     } else {
         Some(io)
     };
-    if let Some(io) = left_for_hyper {
+    if let Some(io) = io_for_hyper {
         Box::pin(serve_with_hyper(io, &connection, &server, &mut drain)).await;
     }
 
+    // The stream sets this flag when it fails a write because the client reads too slowly.
     if connection.activity.is_stalled() {
         gateway.stats.slow_readers.add(1, &[]);
     }
@@ -254,6 +258,8 @@ async fn serve_with_hyper(
         ))
         .map(Ok::<_, Infallible>)
     });
+
+    // The HTTP/2 limiter uses tokio's I/O traits, while the stream and the server use hyper's.
     let io = TokioIo::new(LimitedHttp2::from_client(TokioIo::new(io)));
     let hyper_connection = pin!(server.http.serve_connection_with_upgrades(io, service));
 
@@ -320,6 +326,7 @@ async fn supervise<F: Future>(
         }
     }
 
+    // No timeout has expired, so the interruption is the start of the drain.
     match on_drain(serving.as_mut()) {
         DrainAction::Close => None,
         DrainAction::FinishRequests => finish_requests(connection, drain, serving).await,

@@ -46,20 +46,23 @@ pub fn run_core(
         let mut tasks = JoinSet::new();
         for socket in listeners {
             let socket = TcpListener::from_std(socket)?;
+            // These listeners serve all functions, unlike the port of a Service.
+            let service = None;
             let accepting = listener::accept(
                 socket,
-                None,
+                service,
                 Rc::clone(&core),
                 servers.clone(),
                 drain.clone(),
             );
             tasks.spawn_local(accepting);
         }
-        let services =
+        let listening =
             service_ports::listen(service_ports, Rc::clone(&core), servers, drain.clone());
-        tasks.spawn_local(services);
+        tasks.spawn_local(listening);
         tasks.spawn_local(deliver::run(Rc::clone(&core), deliveries, drain.clone()));
 
+        // The tasks run until the drain starts. A panic in any of them fails the core.
         while let Some(task_result) = tasks.join_next().await {
             task_result.map_err(io::Error::other)?;
         }

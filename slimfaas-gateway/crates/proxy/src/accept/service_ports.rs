@@ -48,6 +48,7 @@ pub(super) async fn listen(
     let mut open_ports = BTreeMap::<u16, OpenPort>::new();
 
     loop {
+        // Each port belongs to exactly one core, chosen by its number.
         let mut desired_ports = port_updates.borrow_and_update().clone();
         desired_ports.retain(|port, _| usize::from(*port) % share.cores == share.core);
 

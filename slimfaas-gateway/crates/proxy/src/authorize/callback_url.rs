@@ -77,7 +77,9 @@ impl CallbackPolicy<'_> {
             return Err(CallbackDenied::NotListed);
         }
 
-        let route = router::route(&Method::POST, None, &target);
+        // A function behind this gateway is recognized by the path alone.
+        let function_host = None;
+        let route = router::route(&Method::POST, function_host, &target);
         if is_gateway && let Ok(Route::Function(call) | Route::Async(call)) = route {
             let function = lookup(call.name).ok_or(CallbackDenied::UnknownFunction)?;
             return self.authorize_function(function, &call, &target);

@@ -78,7 +78,7 @@ impl ServiceAuthorization {
 
     /// Authorizes anything that the client sends, without reading it. Returns `None` if the
     /// decision depends on the path.
-    pub(crate) fn any_request(&self, function: &Arc<Function>) -> Option<AuthorizedCall> {
+    pub(crate) fn authorize_all_paths(&self, function: &Arc<Function>) -> Option<AuthorizedCall> {
         let is_allowed =
             self.access == ServiceAccess::AllowAll || !function.spec.has_private_paths();
         if !is_allowed || function.id != self.function {

@@ -274,8 +274,12 @@ fn a_service_connection_is_checked_again_once_its_function_is_private() {
     let public = function(FunctionSpec::default());
     let service = ServiceAuthorization::new(&public, Switched, &peer(&Caller::Outside)).unwrap();
 
-    assert!(service.any_request(&public).is_some());
-    assert!(service.any_request(&function(restricted())).is_none());
+    assert!(service.authorize_all_paths(&public).is_some());
+    assert!(
+        service
+            .authorize_all_paths(&function(restricted()))
+            .is_none()
+    );
 }
 
 #[test]

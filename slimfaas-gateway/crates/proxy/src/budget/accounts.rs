@@ -205,7 +205,7 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
     /// 2. an unused grant of `client`, if it exceeds an equal share of `limit`;
     /// 3. a grant in use of the client that holds most;
     /// 4. a grant of `client` that is unused, or whose function holds more than `function`.
-    pub(super) fn victim(
+    pub(super) fn choose_victim(
         &mut self,
         client: IpAddr,
         function: &F,
@@ -217,6 +217,7 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
         let function_total = function_account.map_or(0, |account| account.held) + amount;
         let equal_share = limit / self.clients.len().max(1) as u64;
 
+        // Rule 1. A grant in use is kept as the candidate for rule 3.
         let other_grant = match self.revocable_above(client_total) {
             Some(grant) if grant.priority.is_unused() => return Some(grant.key),
             in_use => in_use.map(|grant| grant.key),
@@ -224,13 +225,18 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
         let Some(own_grant) = self.revocable(client) else {
             return other_grant;
         };
+
+        // Rule 2.
         if own_grant.priority.is_unused() && client_total > equal_share {
             return Some(own_grant.key);
         }
+
+        // Rule 3.
         if other_grant.is_some() {
             return other_grant;
         }
 
+        // Rule 4.
         let may_revoke_own = match own_grant.priority {
             Priority::Unused(_) => true,
             Priority::InUse(_) => own_grant.function_held > function_total,

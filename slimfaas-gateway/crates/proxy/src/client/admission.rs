@@ -111,7 +111,7 @@ impl Admission {
 
     /// Admits a request's head. A large one counts as further connections: it is in memory as
     /// received and as sent.
-    pub(crate) fn head(
+    pub(crate) fn admit_head(
         &self,
         connection: &Admitted,
         head: &request::Parts,

@@ -304,7 +304,7 @@ impl RequestBody {
     }
 
     /// Buffers the whole body if it has at most `limit` bytes.
-    pub(crate) async fn whole_within(
+    pub(crate) async fn buffer_up_to(
         mut self,
         limit: usize,
         buffer: &mut Buffer,
@@ -347,7 +347,7 @@ impl RequestBody {
         Self { note: None, ..self }
     }
 
-    /// Returns whether the client's body was read to its end, so that `again` can copy it.
+    /// Returns whether the client's body was read to its end, so that `duplicate` can copy it.
     pub(crate) fn is_fully_buffered(&self) -> bool {
         self.incoming.is_none()
     }
@@ -359,24 +359,27 @@ impl RequestBody {
         limit: usize,
         buffer: &mut Buffer,
     ) -> Result<(), BodyFault> {
-        let mut length = self.ahead.len();
-        buffer.arrival().received(length);
-        buffer.reserve(length as u64).await?;
+        // `reserve` takes the total so far, and `received` only the new bytes.
+        let mut total_bytes = self.ahead.len();
+        buffer.arrival().received(total_bytes);
+        buffer.reserve(total_bytes as u64).await?;
 
-        // Joined at once: a client may send single bytes, and each piece has an overhead.
+        // Pieces are joined as they arrive: a client may send single bytes, and each piece has an
+        // overhead.
         let mut joined = BytesMut::new();
-        while length <= limit
+        while total_bytes <= limit
             && let Some(data) = poll_fn(|cx| self.poll_data_ahead(cx)).await?
         {
-            let is_first = length == 0;
-            length += data.len();
+            let is_first = total_bytes == 0;
+            total_bytes += data.len();
             buffer.arrival().received(data.len());
-            buffer.reserve(length as u64).await?;
+            buffer.reserve(total_bytes as u64).await?;
 
             // The first piece is not copied until there is a second one.
             if is_first {
                 self.ahead = data;
             } else {
+                // `self.ahead` is empty once the first piece has moved to `joined`.
                 joined.extend_from_slice(&std::mem::take(&mut self.ahead));
                 joined.extend_from_slice(&data);
             }
@@ -407,12 +410,12 @@ impl RequestBody {
     }
 
     /// Copies a body that is empty, completely buffered, or in a file.
-    pub(crate) fn again(&self) -> Self {
+    pub(crate) fn duplicate(&self) -> Self {
         let is_whole = self.incoming.as_ref().is_none_or(HttpBody::is_end_stream);
         debug_assert!(is_whole, "only a whole body can be copied");
 
         Self {
-            stored: self.stored.as_ref().map(|file| Box::new(file.again())),
+            stored: self.stored.as_ref().map(|file| Box::new(file.duplicate())),
             ..Self::of(self.ahead.clone())
         }
     }
@@ -513,7 +516,7 @@ impl FileBody {
         }
     }
 
-    fn again(&self) -> Self {
+    fn duplicate(&self) -> Self {
         Self {
             file: Arc::clone(&self.file),
             reading: None,
@@ -542,7 +545,8 @@ impl FileBody {
         let task_result = ready!(Pin::new(read_task).poll(cx));
         self.reading = None;
 
-        let data = task_result.map_err(io::Error::other)??;
+        let read_result = task_result.map_err(io::Error::other)?;
+        let data = read_result?;
         self.offset += data.len() as u64;
         self.left -= data.len() as u64;
         Poll::Ready(Some(Ok(data)))
@@ -641,7 +645,7 @@ mod tests {
         assert_eq!(body.size_hint().exact(), Some(bytes.len() as u64));
         assert!(!body.is_end_stream());
 
-        assert_eq!(body.again().collect().await.unwrap().to_bytes(), bytes);
+        assert_eq!(body.duplicate().collect().await.unwrap().to_bytes(), bytes);
         assert_eq!(body.collect().await.unwrap().to_bytes(), bytes);
         assert!(RequestBody::stored(file(b""), 0).is_end_stream());
     }

@@ -356,7 +356,8 @@ impl ClientStream {
         written
     }
 
-    /// Measures once per grace period how much the client has read while writes are blocked.
+    /// Measures once per grace period how much the client has read while writes are blocked, and
+    /// fails if that is below the minimum rate.
     fn check_stall(&mut self) -> io::Result<()> {
         let now = clock::now();
         if let Some(stall) = &self.stall
@@ -365,6 +366,7 @@ impl ClientStream {
             return Ok(());
         }
 
+        // The bytes that TCP has acknowledged show the client's progress even without a write.
         let acknowledged = socket_options::acknowledged(self.stream.inner())?;
         if let Some(previous) = &self.stall {
             let bytes_read = acknowledged.saturating_sub(previous.acknowledged);

@@ -44,20 +44,20 @@ pub(crate) struct Connection {
     peer_header: HeaderValue,
     /// The workload that the kernel named at accept time; `NameDigest::NONE` if the caller is
     /// external. Its permissions are looked up per request.
-    kernel: Option<NameDigest>,
+    kernel_workload_digest: Option<NameDigest>,
     /// The kernel has authenticated the client as a node agent.
     pub(crate) is_agent: bool,
     /// The client of a Service, if the connection was accepted on the port of one.
     pub(crate) service: Option<Box<ServiceClient>>,
     /// The caller identified by address, used if the kernel has no answer.
-    by_address: OnceCell<Caller>,
+    caller_by_address: OnceCell<Caller>,
     /// The counters that the last request used.
-    counted: RefCell<Option<CallerCounters>>,
+    cached_counters: RefCell<Option<CallerCounters>>,
     pub(crate) activity: Arc<ConnectionActivity>,
     /// Delays the end of the process while the connection is in use.
     pub(crate) drain: drain::Watch,
     /// Permit for wide HTTP/2 windows, also held until the protocol is known.
-    wide_windows: Cell<Option<OwnedSemaphorePermit>>,
+    h2_window_permit: Cell<Option<OwnedSemaphorePermit>>,
     pub(crate) admitted: Admitted,
     /// HTTP/2 requests.
     pub(crate) streams: Streams,
@@ -90,7 +90,7 @@ impl Connection {
             HeaderValue::from_str(&peer.ip().to_string()).expect("an address is a header value");
 
         let kernel_reply = ask_kernel(core, stream);
-        let kernel_workload = kernel_reply
+        let kernel_workload_digest = kernel_reply
             .as_ref()
             .and_then(|reply| kernel_identity(core, reply, peer.ip()));
         let identity = kernel_reply.as_ref().and_then(authenticated);
@@ -108,19 +108,19 @@ impl Connection {
             peer_header,
 
             // The client's identity.
-            kernel: kernel_workload,
+            kernel_workload_digest,
             is_agent,
             service: None,
-            by_address: OnceCell::new(),
+            caller_by_address: OnceCell::new(),
 
             // Limits and lifetime.
             activity,
             drain,
-            wide_windows: Cell::new(window_permit),
+            h2_window_permit: Cell::new(window_permit),
             admitted,
 
             // Filled in by requests.
-            counted: RefCell::default(),
+            cached_counters: RefCell::default(),
             streams: Streams::default(),
             upload_waker: Cell::default(),
         }
@@ -142,9 +142,8 @@ impl Connection {
 
         // Only the workload's name was kept at accept time, so its full identity is queried again.
         // If that fails, the peer counts as unauthenticated.
-        let is_identified_by_kernel = self.kernel.is_some();
-        let kernel_reply = if is_identified_by_kernel {
-            kernel_caller(stream).ok().flatten()
+        let kernel_reply = if self.kernel_workload_digest.is_some() {
+            kernel_caller(stream).unwrap_or_default()
         } else {
             None
         };
@@ -191,15 +190,15 @@ impl Connection {
     /// Returns whether the connection may use wide HTTP/2 windows. It is called before the first
     /// request.
     pub(crate) fn has_wide_windows(&self) -> bool {
-        let permit = self.wide_windows.take();
+        let permit = self.h2_window_permit.take();
         let is_wide = permit.is_some();
-        self.wide_windows.set(permit);
+        self.h2_window_permit.set(permit);
         is_wide
     }
 
     /// Releases the permit for wide windows, which HTTP/1.1 does not need.
     pub(crate) fn release_h2_window_permit(&self) {
-        drop(self.wide_windows.take());
+        drop(self.h2_window_permit.take());
     }
 
     /// Counts a request against the connection budget, and rejects it if that is exhausted.
@@ -234,7 +233,7 @@ impl Connection {
 
     /// Returns whether the connection closes after the current response. HTTP/2 clients get a
     /// GOAWAY frame instead, which loses no request.
-    pub(crate) fn is_last(&self) -> bool {
+    pub(crate) fn closes_after_response(&self) -> bool {
         self.gateway().shutdown.is_set() || self.admitted.holding().is_reserve()
     }
 
@@ -322,7 +321,7 @@ impl Connection {
         if let Some(caller) = gateway.callers.identify_now(self.peer) {
             return caller;
         }
-        self.by_address
+        self.caller_by_address
             .get_or_init(|| gateway.callers.identify(self.peer, self.local))
             .await
             .clone()
@@ -330,7 +329,7 @@ impl Connection {
 
     /// The caller as the kernel has identified it.
     fn kernel_workload(&self) -> Option<Caller> {
-        let workload = self.kernel?;
+        let workload = self.kernel_workload_digest?;
         Some(self.core.gateway.identities.as_ref()?.caller(workload))
     }
 
@@ -357,12 +356,12 @@ impl Connection {
     pub(crate) fn known_caller(&self) -> Option<Caller> {
         self.kernel_workload()
             .or_else(|| self.gateway().callers.identify_now(self.peer))
-            .or_else(|| self.by_address.get().cloned())
+            .or_else(|| self.caller_by_address.get().cloned())
     }
 
     /// Counts a request for the connection's caller, which is looked up once and without waiting.
     pub(crate) fn count_call(&self, function: &Function, status: u16, at: Tick) {
-        let mut cached = self.counted.borrow_mut();
+        let mut cached = self.cached_counters.borrow_mut();
         if let Some(counters) = &*cached
             && Arc::ptr_eq(&counters.live, &function.live)
         {

@@ -211,6 +211,8 @@ impl<'de> Visitor<'de> for StructuredVisitor {
         f.write_str("an object with the event's attributes")
     }
 
+    /// Collects and validates the attributes of an event. Its data is skipped, and may appear only
+    /// once, as either `data` or `data_base64`.
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Structured, A::Error> {
         let mut attributes = BTreeMap::new();
         let mut data_field = None;

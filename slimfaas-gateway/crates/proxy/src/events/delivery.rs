@@ -117,7 +117,7 @@ impl DeliveryTask {
     fn report_outcome(&self, mut report: DeliveryRecord, outcome: DeliveryOutcome) {
         let stats = &self.event.events.stats;
         let took = self.event.began.elapsed();
-        stats.deliveries.record(took.as_secs_f64(), &[]);
+        stats.delivery_durations.record(took.as_secs_f64(), &[]);
         stats.delivered(&self.event.label, outcome);
         report.end(outcome, took);
         if outcome != DeliveryOutcome::Delivered {
@@ -215,8 +215,8 @@ async fn wake_subscriber(
         _ => DeliveryOutcome::Overloaded,
     })?;
 
-    if let Some(started) = ready.cold_start {
-        gateway.stats.started_cold(&ready.function, &started);
+    if let Some(cold_start) = ready.cold_start {
+        gateway.stats.started_cold(&ready.function, &cold_start);
     }
     Ok(ready.function)
 }
@@ -392,6 +392,7 @@ impl EndpointDelivery<'_> {
 
     /// Sends a copy of the event as attempt `number`, in a span of its own.
     async fn send(&self, number: u32) -> EventAttempt {
+        // An external target has no function.
         let function = self.authorized.function();
         let mut outbound = match self.event.outbound() {
             Ok(outbound) => outbound,
@@ -414,6 +415,7 @@ impl EndpointDelivery<'_> {
             &mut outbound,
         );
         let timeout = self.policy.http_timeout;
+        // Subscribers' response bodies are discarded, so there is no sink.
         let sent = exchange::send(pool, self.authorized, endpoint, &outbound, timeout, None).await;
         let attempt = EventAttempt::of(sent);
 

@@ -37,7 +37,10 @@ const DISK_FAULTS: [io::ErrorKind; 3] = [
 ];
 
 /// Structured bodies in files that are parsed at once: each takes memory for its attributes.
-const CHECKS_AT_ONCE: usize = 4;
+const CONCURRENT_PARSES_MAX: usize = 4;
+
+/// Bytes that one permit of the memory semaphore stands for.
+const BYTES_PER_KIB: u64 = 1024;
 
 /// Memory of one delivery in bytes, without the event's head and body, and of one that streams a
 /// file.
@@ -97,7 +100,9 @@ impl Events {
             .iter()
             .map(|target| ExternalTarget::new(target, &config.namespace))
             .collect();
-        let memory_kib = u32::try_from(budget.event_memory / 1024).unwrap_or(u32::MAX);
+        // Memory is counted in KiB, because a semaphore hands out at most `u32::MAX` permits at
+        // once.
+        let memory_kib = u32::try_from(budget.event_memory / BYTES_PER_KIB).unwrap_or(u32::MAX);
 
         Ok(Self {
             stats: EventStats::register(instruments),
@@ -105,7 +110,7 @@ impl Events {
             external,
             event_permits: Arc::new(Semaphore::new(limits.at_once.min(Semaphore::MAX_PERMITS))),
             attempt_permits: Semaphore::new(limits.deliveries.min(Semaphore::MAX_PERMITS)),
-            parse_permits: Semaphore::new(CHECKS_AT_ONCE),
+            parse_permits: Semaphore::new(CONCURRENT_PARSES_MAX),
             memory: Arc::new(Semaphore::new(memory_kib as usize)),
             memory_kib,
             backlogs: EventBacklogs::default(),
@@ -191,6 +196,7 @@ impl Events {
             return Ok(());
         }
 
+        // External targets have no backlog, so they always count as keeping up.
         let another_keeps_up = !subscribers.external.is_empty()
             || functions.iter().any(|call| self.keeps_up(call.function()));
         if another_keeps_up {

@@ -79,7 +79,8 @@ async fn receive_event(
     // distinguish unknown events from private ones.
     let publisher = connection.caller(head).await;
     if let Some(name) = &name_in_head {
-        // An event without subscribers is rejected before its body is read.
+        // An event without subscribers is rejected before its body is read. Subscribers may change
+        // during the read, so `publish` looks them up again.
         Subscribers::find(connection, &events.external, &publisher, name, &call.path)?;
     }
 
@@ -148,6 +149,7 @@ async fn publish(
         memory,
     };
     let reports = fan_out(connection, event, subscribers);
+    // Events are not stored, so the span has no message id.
     trace::end_send(trace, None);
 
     Ok(report::respond(gateway, &name, &publisher, preferences, reports).await)

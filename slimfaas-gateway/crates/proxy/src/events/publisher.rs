@@ -63,10 +63,10 @@ pub async fn publish(
         headers.insert(header::CONTENT_TYPE, value);
     }
     for (name, value) in event.attributes {
-        let Some((header, encoded)) = attribute_header(&name, &value) else {
+        let Some((header_name, header_value)) = attribute_header(&name, &value) else {
             return Err(PublishError::Attribute(name));
         };
-        headers.insert(header, encoded);
+        headers.insert(header_name, header_value);
     }
 
     Ok(client::send(&address, request, timeout).await?)

@@ -99,12 +99,16 @@ async fn buffer_body(
     mut buffer: Buffer,
 ) -> Result<Payload, ForwardFailure> {
     let limit = events.limits.memory_bytes;
-    let mut body = match body.whole_within(limit, &mut buffer).await? {
+    let mut body = match body.buffer_up_to(limit, &mut buffer).await? {
         Buffered::Whole(bytes) => return Ok(Payload::Memory(bytes)),
         Buffered::Larger(body) => body,
     };
 
-    let mut writer = events.spool.write(&buffer).await.map_err(Rejection::from)?;
+    let mut writer = events
+        .spool
+        .create_file(&buffer)
+        .await
+        .map_err(Rejection::from)?;
     while let Some(data) = body.next_data().await? {
         buffer.arrival().received(data.len());
         writer.write(data).await.map_err(Rejection::from)?;

@@ -94,7 +94,7 @@ impl Spool {
     }
 
     /// Creates an empty file for a body, charged to the client that owns `buffer`.
-    pub(crate) async fn write(&self, buffer: &Buffer) -> Result<SpoolWriter<'_>, SpoolError> {
+    pub(crate) async fn create_file(&self, buffer: &Buffer) -> Result<SpoolWriter<'_>, SpoolError> {
         // The grant starts at zero bytes, and grows as the body is written.
         let grant = buffer
             .share_of(&self.budget, 0)
@@ -376,7 +376,7 @@ mod tests {
             .await
             .expect("room");
 
-        let mut writer = spool.write(&buffer).await?;
+        let mut writer = spool.create_file(&buffer).await?;
         for (number, length) in pieces.iter().enumerate() {
             let piece = vec![u8::try_from(number).expect("few pieces"); *length];
             writer.write(piece.into()).await?;

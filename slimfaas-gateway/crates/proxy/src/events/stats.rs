@@ -21,28 +21,29 @@ pub(super) struct EventStats {
     published: Counter<u64>,
     outcomes: Counter<u64>,
     /// Seconds from receiving the whole body to the end of a delivery.
-    pub(super) deliveries: Histogram<f64>,
+    pub(super) delivery_durations: Histogram<f64>,
     pub(super) retries: Counter<u64>,
     pub(super) publishing: AtomicI64,
     pub(super) delivering: AtomicI64,
 }
 
 impl EventStats {
+    /// Creates the instruments, and exports the gauges of events and deliveries in progress.
     pub(super) fn register(instruments: &Instruments) -> Arc<Self> {
-        let by_name = instruments.per_workload();
+        let per_workload = instruments.per_workload();
         let stats = Arc::new(Self {
             names: Mutex::default(),
-            published: by_name.labelled_counter(
+            published: per_workload.labelled_counter(
                 "slimfaas_events_published_total",
                 "Events that had subscribers.",
                 [],
             ),
-            outcomes: by_name.labelled_counter(
+            outcomes: per_workload.labelled_counter(
                 "slimfaas_event_deliveries_total",
                 "Deliveries of events that have ended, one for each replica, by outcome.",
                 [],
             ),
-            deliveries: instruments.histogram(
+            delivery_durations: instruments.histogram(
                 "slimfaas_event_delivery_duration_seconds",
                 "Time from receiving an event's body to the end of a delivery, including waits \
                  and all attempts.",

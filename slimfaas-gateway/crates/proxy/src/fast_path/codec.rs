@@ -25,6 +25,8 @@ pub(super) const HEADERS_MAX: usize = 64;
 const TARGET_BYTES_MAX: usize = 8 * 1024;
 /// Typical size in bytes of the headers that the gateway adds to a request.
 const ADDED_HEADER_BYTES: usize = 256;
+/// HTTP/1.1 as httparse reports it.
+const HTTP_11_MINOR_VERSION: u8 = 1;
 
 /// The parsed head of a function call.
 pub struct FastPathRequest {
@@ -81,7 +83,7 @@ impl FastPathRequest {
         };
         let method = Method::from_bytes(parsed.method?.as_bytes()).ok()?;
         let target = parsed.path?;
-        let is_http11 = parsed.version == Some(1);
+        let is_http11 = parsed.version == Some(HTTP_11_MINOR_VERSION);
         if !is_http11 || head_length > head_bytes_max || !is_common_target(target) {
             return None;
         }
@@ -277,7 +279,8 @@ impl FastRoute {
         host_start: usize,
         hosts: &HostRules,
     ) -> Option<Self> {
-        let host = Host::parse(std::str::from_utf8(host).ok()?)?;
+        let host_text = std::str::from_utf8(host).ok()?;
+        let host = Host::parse(host_text)?;
         // A name that had to be normalized is not among the request's bytes.
         let Cow::Borrowed(host_name) = host.name else {
             return None;
@@ -292,6 +295,7 @@ impl FastRoute {
             router::check_host_call(method, path).ok()?;
             return Some(Self {
                 name: host_start..host_start + host_name.len(),
+                // The whole path belongs to the function.
                 prefix_end: 0,
                 is_async: false,
                 is_by_host,
@@ -299,12 +303,15 @@ impl FastRoute {
             });
         }
 
-        let (after_prefix, is_async) = match path.strip_prefix(FUNCTION_PREFIX) {
-            Some(after_prefix) => (after_prefix, false),
-            None => (path.strip_prefix(ASYNC_PREFIX)?, true),
+        let (after_prefix, is_async) = if let Some(rest) = path.strip_prefix(FUNCTION_PREFIX) {
+            (rest, false)
+        } else {
+            let rest = path.strip_prefix(ASYNC_PREFIX)?;
+            (rest, true)
         };
+        let name = router::called_name(method, after_prefix).ok()?;
         let name_start = path.len() - after_prefix.len();
-        let name_end = name_start + router::called_name(method, after_prefix).ok()?.len();
+        let name_end = name_start + name.len();
         Some(Self {
             name: name_start..name_end,
             prefix_end: name_end,
@@ -364,6 +371,7 @@ impl<'b> RequestScan<'b> {
         is_api_token: impl Fn(&[u8]) -> bool,
     ) -> Option<HeaderAction> {
         let action = match name {
+            // `Host` and `traceparent` are removed here, and written when the request is sent.
             b"host" if self.host.is_none() => {
                 self.host = Some(value);
                 HeaderAction::Remove
@@ -401,6 +409,7 @@ impl<'b> RequestScan<'b> {
                 self.is_forwarded = true;
                 HeaderAction::Keep
             }
+            // As in `headers::is_forwarded`, the scheme alone does not mark a request as forwarded.
             b"x-forwarded-proto" => {
                 self.has_forwarded_proto = true;
                 HeaderAction::Keep
@@ -443,6 +452,7 @@ fn rewrite_request_headers<'b>(
         }
     }
 
+    // HTTP/1.1 requires `Host`, so a request without it is left to the hyper path.
     let host = scan.host?;
     if !scan.has_forwarded_host {
         write_header(output, "x-forwarded-host", host);
@@ -550,6 +560,7 @@ fn write_headers(head: &ResponseHead<'_, '_>, output: &mut BytesMut) -> Option<F
         output.extend_from_slice(name.as_bytes());
         output[start..].make_ascii_lowercase();
         match &output[start..] {
+            // The gateway decides on framing and persistence towards the client itself.
             b"connection" | b"keep-alive" | b"content-length" | b"transfer-encoding" => {
                 output.truncate(start);
                 continue;

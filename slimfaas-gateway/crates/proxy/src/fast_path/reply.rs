@@ -84,7 +84,7 @@ impl FastPathReply {
         let has_unread_body = client.borrow().body_left() > 0;
         let must_close = self.persistence == Persistence::Close
             || has_unread_body
-            || connection.is_last()
+            || connection.closes_after_response()
             || headers.contains_key(header::CONNECTION);
         if must_close {
             headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -130,7 +130,7 @@ impl FastPathReply {
             connection.core.date.write(output);
         }
 
-        if self.persistence == Persistence::Close || connection.is_last() {
+        if self.persistence == Persistence::Close || connection.closes_after_response() {
             self.persistence = Persistence::Close;
             write_header(output, "connection", b"close");
         }
@@ -168,7 +168,7 @@ impl FastPathReply {
                 RelayStep::End => break,
                 RelayStep::ClientGone => return Ok(Persistence::Close),
                 RelayStep::UpstreamFailed(fault) => {
-                    outcome.response_cut(&fault);
+                    outcome.record_abort(&fault);
                     return Ok(Persistence::Close);
                 }
             }
@@ -184,7 +184,7 @@ impl FastPathReply {
         // Release the slot and the upstream connection before the last write, so that other
         // requests need not wait for a slow client.
         drop(slot);
-        body.give_back(clock::now());
+        body.return_to_pool(clock::now());
 
         if self.persistence == Persistence::Close {
             // Lets the kernel send the last bytes and the FIN in one packet.

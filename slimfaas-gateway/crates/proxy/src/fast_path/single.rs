@@ -85,6 +85,7 @@ pub(super) async fn serve(
         let responding = serve_request(Rc::clone(connection), Rc::clone(handlers), request, None);
         Box::pin(responding).map(Ok::<_, Infallible>)
     });
+    // The head has already arrived, so reading it needs no timeout.
     let mut hyper_connection = http1::Builder::new()
         .header_read_timeout(None)
         .max_buf_size(connection.core.gateway.limits.header_bytes)

@@ -64,6 +64,7 @@ pub(crate) async fn forward<R: Offer>(
             let ready = wake::ready(gateway, &function, policy).await?;
             ready.record(gateway, trace);
             function = ready.function;
+            // A later wait that was no cold start must not erase an earlier one.
             cold_start = ready.cold_start.or(cold_start);
         }
 

@@ -24,6 +24,9 @@ use crate::wire::headers::{self, X_FORWARDED_HOST};
 /// Size in bytes beyond which a response header is ignored.
 const HEADER_BYTES_MAX: usize = 8 << 10;
 
+/// Characters of a rejected `Location` that an error message quotes.
+const QUOTED_LOCATION_CHARS: usize = 256;
+
 /// The receiver of the last response of an attempt, unless that is a redirect.
 pub(crate) struct ResultSink {
     pub(crate) parts: ResponseSink,
@@ -50,7 +53,7 @@ pub(crate) async fn send(
     sink: Option<&ResultSink>,
 ) -> Result<CompleteResponse, OutboundFailure> {
     let deadline = clock::now() + timeout;
-    let mut response = round_trip(pool, endpoint, request.again(), deadline, sink).await?;
+    let mut response = round_trip(pool, endpoint, request.duplicate(), deadline, sink).await?;
 
     let mut earlier_redirects = Vec::new();
     while is_redirect(response.status()) {
@@ -58,7 +61,11 @@ pub(crate) async fn send(
             match redirect_target(authorized, endpoint, request, &response, &earlier_redirects) {
                 Ok(target) => target,
                 Err(error) => {
-                    let message = format!("{error}; Location: {:.256}", location_of(&response));
+                    // A redirect that is not followed is the final response of the attempt.
+                    let message = format!(
+                        "{error}; Location: {:.QUOTED_LOCATION_CHARS$}",
+                        location_of(&response)
+                    );
                     return Ok(summarize(&response, Some(message)));
                 }
             };

@@ -83,7 +83,7 @@ async fn retry_buffered(
     let function = authorized.function();
     let policy = &function.spec.sync_calls;
     for policy_delay in &policy.retry_delays {
-        let attempt = outbound.again();
+        let attempt = outbound.duplicate();
         let result =
             dispatch::forward(core, authorized.clone(), attempt, placement, now, trace).await;
         let Some(delay) = retry_delay(&result, &policy.retry_statuses, *policy_delay) else {

@@ -215,6 +215,7 @@ impl SyncCall {
             session.bind(self.authorized.function(), slot.endpoint.tag, headers);
         }
 
+        // The cold start happened either while forwarding, or earlier while a browser was waiting.
         let cold_start = cold_start.or(self.cold_start);
         if let Some(timing) = server_timing(cold_start.as_deref(), was_frozen, outcome.started)
             && let Ok(timing) = HeaderValue::try_from(timing)

@@ -79,18 +79,26 @@ pub(crate) async fn relay(
     function: Arc<Function>,
 ) {
     // The whole connection is logged and counted as one `CONNECT` request.
-    let mut outcome =
-        RequestOutcome::begin(connection, &Method::CONNECT, Version::HTTP_11, || "/", None);
-    let no_pending_events = || 0;
-    if connection.admit(None).is_err() || !connection.admits_call(&function, no_pending_events) {
-        return outcome.rejected(&Rejection::TooManyConnections);
+    let traceparent = None;
+    let mut outcome = RequestOutcome::begin(
+        connection,
+        &Method::CONNECT,
+        Version::HTTP_11,
+        || "/",
+        traceparent,
+    );
+
+    if !admits_tunnel(connection, &function) {
+        return outcome.record_rejection(&Rejection::TooManyConnections);
     }
-    let Some(authorized) = service.any_request(&function) else {
-        return outcome.rejected(&Rejection::NotFound);
+    // A tunnel hides its paths from the gateway, so the client must be allowed to use all of them.
+    let Some(authorized) = service.authorize_all_paths(&function) else {
+        return outcome.record_rejection(&Rejection::NotFound);
     };
 
     stats::count_service_call(&function);
-    let kind = if service.is_passive() {
+    // A passive connection neither wakes the function nor keeps it awake.
+    let slot_use = if service.is_passive() {
         outcome.set_passive(&function);
         SlotUse::Passive
     } else {
@@ -99,24 +107,36 @@ pub(crate) async fn relay(
     };
 
     let mut drain = connection.drain.clone();
-    // The outer result is that of connecting, and the inner one that of copying.
-    let relay_result = tokio::select! {
+    let result = tokio::select! {
         biased; // received data is forwarded first
-        result = connect_and_copy(&mut client, authorized, kind, &mut outcome) => result,
+        result = connect_and_copy(&mut client, authorized, slot_use, &mut outcome) => result,
         // Closing the tunnel at the drain deadline is not a failure.
-        () = drain.forced() => Ok(Ok(())),
+        () = drain.forced() => Ok(ClosedTunnel { copy_result: Ok(()) }),
     };
 
-    match relay_result {
-        Ok(copy_result) => {
+    match result {
+        Ok(ClosedTunnel { copy_result }) => {
             outcome.set_status(StatusCode::OK);
-            outcome.tunnel_ended(copy_result);
+            outcome.record_tunnel_end(copy_result);
         }
-        Err(ForwardFailure::Final(rejection)) => outcome.rejected(&rejection),
+        Err(ForwardFailure::Final(rejection)) => outcome.record_rejection(&rejection),
+        // Connecting does not read from the client, so only `Unsent` occurs in practice.
         Err(ForwardFailure::Unsent(_) | ForwardFailure::ClientGone) => {
-            outcome.rejected(&Rejection::ConnectFailed);
+            outcome.record_rejection(&Rejection::ConnectFailed);
         }
     }
+}
+
+/// Returns whether the connection budget, and the function's share of it, have room for a tunnel.
+fn admits_tunnel(connection: &Connection, function: &Function) -> bool {
+    let h2_stream = None;
+    let pending_events = || 0;
+    connection.admit(h2_stream).is_ok() && connection.admits_call(function, pending_events)
+}
+
+/// A tunnel that has ended, cleanly or with an I/O error on either side.
+struct ClosedTunnel {
+    copy_result: io::Result<()>,
 }
 
 /// Connects to a pod, and returns the result of copying. The slot is held until then.
@@ -125,7 +145,7 @@ async fn connect_and_copy(
     authorized: AuthorizedCall,
     kind: SlotUse,
     outcome: &mut RequestOutcome,
-) -> Result<io::Result<()>, ForwardFailure<TcpOffer>> {
+) -> Result<ClosedTunnel, ForwardFailure<TcpOffer>> {
     let core = &outcome.connection.core;
     let offer = TcpOffer {
         connect_timeout: core.gateway.limits.connect_timeout,
@@ -139,7 +159,9 @@ async fn connect_and_copy(
         dispatch::forward(core, authorized, offer, placement, now, &mut outcome.trace).await?;
 
     let copied = tokio::io::copy_bidirectional(client, &mut forwarded.response).await;
-    Ok(copied.map(drop))
+    Ok(ClosedTunnel {
+        copy_result: copied.map(drop),
+    })
 }
 
 /// A connection that needs an endpoint.

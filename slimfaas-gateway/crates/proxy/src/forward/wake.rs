@@ -66,12 +66,12 @@ pub(crate) async fn ready(
 
     let deadline = wait_started + policy.timeout;
     let wait = until_serving(&gateway.registry, function, policy);
-    let updated_function =
-        tokio::time::timeout_at(deadline, wait)
-            .await
-            .map_err(|_elapsed| Rejection::WakeTimeout {
-                after: policy.timeout,
-            })??;
+    let Ok(wake_result) = tokio::time::timeout_at(deadline, wait).await else {
+        return Err(Rejection::WakeTimeout {
+            after: policy.timeout,
+        });
+    };
+    let updated_function = wake_result?;
     drop(waiting_guard);
 
     // A function that already had endpoints was only waiting for a dependency.

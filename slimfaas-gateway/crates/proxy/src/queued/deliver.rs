@@ -118,26 +118,33 @@ pub(crate) async fn run(core: Rc<Core>, mut deliveries: Deliveries, mut drain: d
     }
 }
 
-/// Makes one attempt, and reports its outcome.
+/// Makes one attempt to deliver a queued call or a result callback, and reports its outcome to the
+/// queue's worker.
 async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch) {
     let gateway = &core.gateway;
     let function = &delivery.function;
     let timeout = delivery.timeout;
     let mut trace = trace::begin_delivery(gateway, function, &mut delivery.head.headers);
 
-    let body = delivery.body;
-    let head = delivery.head;
     let attempt = async {
+        // A function's result callbacks have a queue of their own. They go to a URL instead of a
+        // replica, so they need no slot.
         if function.is_part(StoredPart::Callbacks) {
             // Boxed to keep the future of other deliveries small.
-            Box::pin(send_callback(gateway, head, body, timeout)).await
+            Box::pin(send_callback(
+                gateway,
+                delivery.head,
+                delivery.body,
+                timeout,
+            ))
+            .await
         } else {
             let sink = delivery
                 .response
-                .map(|parts| result_sink(gateway, function, parts));
+                .map(|sender| result_sink(gateway, function, sender));
             let call = QueuedAttempt {
                 function,
-                outbound: Outbound::new(head, body.into_request_body()),
+                outbound: Outbound::new(delivery.head, delivery.body.into_request_body()),
                 is_internal: delivery.is_internal,
                 timeout,
                 sink,
@@ -146,16 +153,17 @@ async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch
         }
     };
 
-    let delivered = tokio::select! {
+    let outcome = tokio::select! {
         biased; // a finished attempt is reported even at the drain deadline
-        delivered = attempt => delivered,
-        // Not the function's failure: without a report the attempt is repeated, and does not count.
+        outcome = attempt => outcome,
+        // The function has not failed, so nothing is reported. The queue then repeats the attempt
+        // without counting it.
         () = drain.forced() => return,
     };
 
-    trace::end_delivery(gateway, trace, result_of(&delivered));
-    // The queue's worker may have stopped.
-    let _ = delivery.report.send(delivered);
+    trace::end_delivery(gateway, trace, span_result(&outcome));
+    // Sending fails only if the queue's worker has stopped waiting.
+    let _ = delivery.report.send(outcome);
 }
 
 async fn send_callback(
@@ -184,7 +192,7 @@ fn result_sink(gateway: &Gateway, function: &FunctionId, parts: ResponseSink) ->
     }
 }
 
-fn result_of(delivered: &Delivered) -> Option<AttemptResult> {
+fn span_result(delivered: &Delivered) -> Option<AttemptResult> {
     match delivered {
         Delivered::Response(response) => Some(AttemptResult::Status(response.status)),
         Delivered::TimedOut => Some(AttemptResult::Failed("response-timeout")),
@@ -216,6 +224,7 @@ impl QueuedAttempt<'_> {
                 _ => return Delivered::Unsent,
             };
 
+            // Resets the idle timer before the wait for a slot.
             let now = Tick::of(clock::now());
             function.live.calls.note_call(now);
             let slot_timeout = slot_deadline.saturating_duration_since(clock::now());
@@ -230,11 +239,12 @@ impl QueuedAttempt<'_> {
                 trace.sent_to(trace::replica(&slot.endpoint));
             }
 
-            let delivered = self
+            let outcome = self
                 .send_to(core, &function, placement.endpoint(&slot))
                 .await;
-            if delivered != Delivered::Unsent {
-                return delivered;
+            // Another endpoint is tried only if this one has received nothing.
+            if outcome != Delivered::Unsent {
+                return outcome;
             }
         }
         Delivered::Unsent
@@ -282,6 +292,7 @@ impl QueuedAttempt<'_> {
             Err(ForwardFailure::Unsent(_)) => Delivered::Unsent,
             Err(ForwardFailure::Final(Rejection::ResponseTimeout { .. })) => Delivered::TimedOut,
             Err(ForwardFailure::Final(rejection)) => Delivered::Failed(rejection.name().to_owned()),
+            // A queued call has no client: its stored body takes that role.
             Err(ForwardFailure::ClientGone) => {
                 Delivered::Failed("failed to send the request body".to_owned())
             }

@@ -260,9 +260,11 @@ pub(crate) async fn prepare<'a>(
     // A request with an idempotency key may repeat a stored one, which needs no room. That is known
     // only once its body is read, so a full queue rejects it early only if the body is large.
     if option_headers.key.is_none() || needs_file(call.length) {
+        // For a body of unknown length, this checks the room for an empty one.
         intake.has_room(&function.id, call.length.unwrap_or(0))?;
     }
 
+    // Most calls set no option, and skip the allocation and the caller's identification.
     let options = if option_headers == CallHeaders::default() {
         None
     } else {
@@ -273,6 +275,7 @@ pub(crate) async fn prepare<'a>(
     let request = Accepted {
         function,
         head,
+        // `PreparedCall::store` reads the body.
         body: Bytes::new(),
         options,
     };
@@ -323,11 +326,11 @@ async fn authorize_options(
 
     let mut options = Box::<RequestedOptions>::default();
     options.delay = option_headers.delay;
-    if let Some(key) = option_headers.ordering {
-        options.ordering = Some(ordering_digest(&function.id, key));
+    if let Some(ordering_key) = option_headers.ordering {
+        options.ordering = Some(ordering_digest(&function.id, ordering_key));
     }
 
-    if let Some(key) = option_headers.key {
+    if let Some(idempotency_key) = option_headers.key {
         let scope = KeyScope {
             kind: "call",
             workload: &function.id,
@@ -337,7 +340,7 @@ async fn authorize_options(
             headers: call.headers,
             identity_headers: &gateway.identity_headers,
         };
-        options.key = Some(ScopedKey::new(key, &scope));
+        options.key = Some(ScopedKey::new(idempotency_key, &scope));
     }
 
     if let Some(url) = option_headers.callback {
@@ -349,7 +352,8 @@ async fn authorize_options(
         };
         let view = gateway.registry.view();
         let receiver = policy.authorize(&url, |name| {
-            route::find_function(&view, name, false).cloned()
+            let is_by_host = false;
+            route::find_function(&view, name, is_by_host).cloned()
         })?;
         options.callback = Some(receiver);
         options.traceparent = find_traceparent(call.headers);
@@ -419,7 +423,7 @@ impl PreparedCall<'_> {
 
         let purpose = Purpose::Call(self.request.function.id.clone());
         let mut buffer = gateway.body_memory.buffer(client, purpose).await?;
-        let arrival = Arc::clone(buffer.arrival());
+        let memory_grant = Arc::clone(buffer.arrival());
 
         // The budget may revoke the buffer of a body that is still arriving, which aborts this.
         let read_and_store = async {
@@ -427,7 +431,7 @@ impl PreparedCall<'_> {
             let buffered = if needs_file(self.length) {
                 Buffered::Larger(Box::new(body))
             } else {
-                body.whole_within(LOGGED_BODY_BYTES_MAX, &mut buffer)
+                body.buffer_up_to(LOGGED_BODY_BYTES_MAX, &mut buffer)
                     .await?
             };
             match buffered {
@@ -441,7 +445,7 @@ impl PreparedCall<'_> {
                 Buffered::Larger(body) => Box::pin(self.upload(body, buffer)).await,
             }
         };
-        arrival.unless_revoked(read_and_store).await?
+        memory_grant.unless_revoked(read_and_store).await?
     }
 
     /// Stores a request with its body in a file.

@@ -93,6 +93,7 @@ async fn round_trip(
     body: CallbackBody,
 ) -> Result<CompleteResponse, CallbackError> {
     let origin = take_origin(&mut head).ok_or(CallbackError::InvalidUrl)?;
+    // A gateway that receives this header treats the request as external.
     head.headers
         .insert(CALLBACK, HeaderValue::from_static("true"));
 
@@ -101,7 +102,8 @@ async fn round_trip(
     let protocol = UpstreamProtocol::Http1;
     let mut response = client::open(stream, protocol, client::BUFFER_BYTES, request).await?;
 
-    // Closing the connection earlier could cancel the handler.
+    // The body is read although it is unused: closing the connection earlier could cancel the
+    // receiver's handler.
     let mut bytes_left = usize::from(client::BUFFER_BYTES);
     while bytes_left > 0
         && let Some(chunk) = response.chunk().await?

@@ -118,7 +118,7 @@ impl Body {
     }
 
     /// Starts measuring how fast the client reads it.
-    pub(crate) fn offer_on(&mut self, stream: Rc<Stream>) {
+    pub(crate) fn track_read_rate(&mut self, stream: Rc<Stream>) {
         stream.set_unread(HEADER_FRAME_BYTES);
         self.stream = Some(stream);
     }
@@ -133,7 +133,7 @@ impl HttpBody for Body {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, ResponseFault>>> {
         let this = self.get_mut();
-        let frame = match &mut this.kind {
+        let polled = match &mut this.kind {
             BodyKind::Full(full) => Pin::new(full)
                 .poll_frame(cx)
                 .map_err(|never| match never {}),
@@ -146,13 +146,13 @@ impl HttpBody for Body {
         if let Some(stream) = &this.stream {
             // Detects slow HTTP/2 readers: hyper polls again only once the client has room for
             // more, so this frame counts as unread until then.
-            let unread_bytes = match &frame {
+            let unread_bytes = match &polled {
                 Poll::Ready(Some(Ok(frame))) => frame_bytes(frame),
                 _ => 0,
             };
             stream.set_unread(unread_bytes);
         }
-        frame
+        polled
     }
 
     fn is_end_stream(&self) -> bool {
@@ -213,12 +213,12 @@ impl ResponseBody {
             return Poll::Ready(None);
         };
 
-        let mut frame = incoming.poll_frame(cx);
-        match &mut frame {
+        let mut polled = incoming.poll_frame(cx);
+        match &mut polled {
             Poll::Ready(Some(Err(fault))) => match self.outcome.take() {
                 // The client is gone: dropping the outcome records that.
                 Some(outcome) if incoming.is_aborted_by_client(fault) => drop(outcome),
-                Some(outcome) => outcome.response_cut(fault),
+                Some(outcome) => outcome.record_abort(fault),
                 None => {}
             },
             Poll::Ready(None) => self.complete(),
@@ -229,7 +229,7 @@ impl ResponseBody {
             }
             Poll::Pending => {}
         }
-        frame
+        polled
     }
 
     fn complete(&mut self) {

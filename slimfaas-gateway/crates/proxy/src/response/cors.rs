@@ -19,7 +19,8 @@ pub(crate) fn is_preflight(head: &request::Parts) -> bool {
         && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
 }
 
-/// Answers a preflight request, with a denial if there is no `origin` to allow.
+/// Answers a preflight request. If `origin` is absent or not allowed, the response lacks the
+/// `Access-Control-Allow-*` headers, which browsers treat as a denial.
 pub(crate) fn preflight(
     origins: &CorsOrigins,
     head: &request::Parts,

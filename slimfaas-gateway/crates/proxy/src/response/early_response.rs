@@ -40,6 +40,7 @@ pub(crate) async fn finish_upload(body: FunctionBody, slot: Slot, outcome: Reque
         }
     }
 
+    // The client already has its response, so the call is complete even if the upload failed.
     drop(slot);
     outcome.complete();
 }

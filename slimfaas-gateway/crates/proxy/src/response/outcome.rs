@@ -21,6 +21,9 @@ use crate::upstream::h1::ResponseFault;
 /// Status that is logged and counted when the client closed the connection, as in nginx.
 const CLIENT_GONE: u16 = 499;
 
+/// The `tracing` target by which log filters select the access log.
+const ACCESS_LOG: &str = "access";
+
 /// A guard that logs and counts one request. If it is dropped unrecorded, the client has closed the
 /// connection: hyper drops a request's future for no other reason.
 pub(crate) struct RequestOutcome {
@@ -78,15 +81,16 @@ impl RequestOutcome {
         let stats = &connection.gateway().stats;
         stats.in_progress.fetch_add(1, Ordering::Relaxed);
         connection.activity.request_began();
+        // A connection reserves wide HTTP/2 windows until its first request reveals the protocol.
         if version != Version::HTTP_2 {
             connection.release_h2_window_permit();
         }
 
         let started = clock::now();
         let trace = trace::begin(connection, traceparent, &path, started);
-        let is_logged =
-            trace.is_some() || tracing::enabled!(target: "access", tracing::Level::DEBUG);
-        let logged_path = if is_logged {
+        let needs_path =
+            trace.is_some() || tracing::enabled!(target: ACCESS_LOG, tracing::Level::DEBUG);
+        let logged_path = if needs_path {
             Some(call::without_secret(path()).into())
         } else {
             None
@@ -134,7 +138,7 @@ impl RequestOutcome {
     }
 
     /// Records that the gateway rejected the request.
-    pub(crate) fn rejected(mut self, rejection: &Rejection) {
+    pub(crate) fn record_rejection(mut self, rejection: &Rejection) {
         self.set_status(rejection.status());
         self.record_end(RequestEnd::Rejected(rejection));
     }
@@ -144,11 +148,11 @@ impl RequestOutcome {
         self.record_end(RequestEnd::Complete)
     }
 
-    pub(crate) fn response_cut(mut self, error: &ResponseFault) {
+    pub(crate) fn record_abort(mut self, error: &ResponseFault) {
         self.record_end(RequestEnd::Aborted(error));
     }
 
-    pub(crate) fn tunnel_ended(mut self, ended: std::io::Result<()>) {
+    pub(crate) fn record_tunnel_end(mut self, ended: std::io::Result<()>) {
         // Upgraded connections often end by a reset.
         if let Err(error) = &ended {
             tracing::debug!(%error, "upgraded connection ended");
@@ -213,7 +217,11 @@ impl RequestOutcome {
         }
     }
 
-    /// Writes the access log. Only failures of the gateway or the function are warnings.
+    /// Writes the request's line in the access log. Only failures of the gateway or the function
+    /// are warnings.
+    ///
+    /// Each arm lists the common fields again, because `tracing` fixes the level and the field
+    /// names of an event at compile time.
     fn log(&self, end: RequestEnd<'_>, took: Duration) {
         let function = self
             .function
@@ -221,29 +229,31 @@ impl RequestOutcome {
             .map(|function| tracing::field::display(&function.id));
         let Self { method, status, .. } = self;
         let peer = self.connection.peer;
-        let context = self.trace.as_ref().map(|trace| trace.context());
-        let trace_id = context.map(|context| tracing::field::display(context.trace));
-        let span_id = context.map(|context| tracing::field::display(context.span));
+        let trace_context = self.trace.as_ref().map(|trace| trace.context());
+        let trace_id = trace_context.map(|context| tracing::field::display(context.trace));
+        let span_id = trace_context.map(|context| tracing::field::display(context.span));
 
         match end {
             RequestEnd::Rejected(rejection) if rejection.side() != Side::Client => tracing::warn!(
-                target: "access",
+                target: ACCESS_LOG,
                 %method, status, %peer, ?took, trace_id, span_id, function,
                 reason = rejection.name(), side = ?rejection.side(),
                 "rejected a request"
             ),
             RequestEnd::Aborted(error) => tracing::warn!(
-                target: "access",
+                target: ACCESS_LOG,
                 %method, status, %peer, ?took, trace_id, span_id, function, %error,
                 "upstream closed the connection before the response was complete"
             ),
             RequestEnd::ClientGone => tracing::info!(
-                target: "access",
+                target: ACCESS_LOG,
                 %method, status, %peer, ?took, trace_id, span_id, function,
                 "{}", self.disconnect_reason()
             ),
+            // A client error such as a 404 is a regular response, so it is logged as served, with
+            // its status. The field `target` is the HTTP request target without its query.
             RequestEnd::Complete | RequestEnd::Rejected(_) => tracing::debug!(
-                target: "access",
+                target: ACCESS_LOG,
                 %method, target = self.path.as_deref(), status, %peer, ?took, trace_id, span_id,
                 "served"
             ),

@@ -22,7 +22,7 @@ impl RequestOutcome {
 
     /// Ends the request with a rejection.
     pub(crate) fn reject(self, rejection: Rejection) -> Response<Body> {
-        self.rejected(&rejection);
+        self.record_rejection(&rejection);
         rejection.into_response()
     }
 
@@ -107,5 +107,5 @@ async fn run_tunnel(tunnel: Tunnel, _slot: Slot, outcome: RequestOutcome) {
         ended = upgrade::relay(client, tunnel.function, &tunnel.ahead) => ended,
         () = drain.forced() => Ok(()),
     };
-    outcome.tunnel_ended(ended);
+    outcome.record_tunnel_end(ended);
 }

@@ -16,6 +16,8 @@ pub(crate) const FUNCTION_PREFIX: &str = "/function/";
 pub(crate) const ASYNC_PREFIX: &str = "/async-function/";
 const COMPLETION_PREFIX: &str = "/async-function-callback/";
 const EVENT_PREFIX: &str = "/publish-event/";
+/// Path for events that carry their name in the headers or the body.
+const EVENTS_PATH: &str = "/events";
 
 const MALFORMED_HOST: Rejection =
     Rejection::BadRequest("the host is malformed: send a name or an address, and a port");
@@ -91,8 +93,9 @@ pub fn function_host(
         None => None,
     };
 
-    // Among the gateway's own names the target outranks `Host` (RFC 9112 §3.2.2), since both lead
-    // to the same routes.
+    // If the two names differ, an ingress may have checked one while the gateway routes by the
+    // other. That is harmless among the gateway's own names, which all have the same routes, so
+    // there the target outranks `Host` (RFC 9112 §3.2.2).
     if let (Some(header), Some(target)) = (&in_header, &in_target)
         && header.name != target.name
         && (belongs_to_functions(header, rules) || belongs_to_functions(target, rules))
@@ -189,6 +192,7 @@ pub fn route<'a>(
     }
 
     if let Some(rest) = path.strip_prefix(EVENT_PREFIX) {
+        // An event's path has the same form as a call's: a name, and then the path to forward.
         let call = function_call(method, path, rest, parse_path)?;
         return Ok(Route::Event(EventCall {
             event: Some(call.name),
@@ -196,7 +200,7 @@ pub fn route<'a>(
             path_offset: call.path_offset,
         }));
     }
-    if path == "/events" {
+    if path == EVENTS_PATH {
         // The name of the event is in the headers or the body.
         allow(method, "POST")?;
         return Ok(Route::Event(EventCall {

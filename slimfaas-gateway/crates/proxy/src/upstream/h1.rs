@@ -653,10 +653,10 @@ impl H1Body {
     }
 
     /// Returns the connection to the pool, if both sides have finished and keep it open.
-    pub(crate) fn give_back(self, now: clock::Instant) {
+    pub(crate) fn return_to_pool(self, now: clock::Instant) {
         let is_silent = self.connection.connection.input.is_empty();
         if self.framing.is_over() && self.keeps_open && self.upload.is_none() && is_silent {
-            self.connection.give_back(now);
+            self.connection.return_to_pool(now);
         }
     }
 

@@ -93,21 +93,22 @@ pub fn read_response<T>(
 
     let code = parsed.code.ok_or(Malformed)?;
     let reason = parsed.reason.ok_or(Malformed)?;
-    let version = parsed.version.ok_or(Malformed)?;
+    let minor_version = parsed.version.ok_or(Malformed)?;
     let status = StatusCode::from_u16(code).map_err(|_invalid| Malformed)?;
 
-    let scan = ConnectionScan::of(parsed.headers, version)?;
-    let body = scan.framing(method, status);
+    let scan = ConnectionScan::of(parsed.headers, minor_version)?;
+    let framing = scan.framing(method, status);
     let head = ResponseHead {
         status,
         reason,
         headers: parsed.headers,
-        body,
+        body: framing,
         length: scan.length,
-        keeps_open: scan.keeps_open(body),
+        keeps_open: scan.keeps_open(framing),
         lists_headers: scan.lists_headers,
     };
-    Ok(Some((head_length, convert(&head)?)))
+    let converted = convert(&head)?;
+    Ok(Some((head_length, converted)))
 }
 
 /// The connection options and framing that a response's headers declare.

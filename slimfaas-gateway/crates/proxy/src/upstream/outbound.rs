@@ -119,7 +119,7 @@ impl Outbound {
         upgrade::is_requested(&self.head)
     }
 
-    /// Buffers up to `limit` bytes of the body. True: it is complete, and `again` can copy the
+    /// Buffers up to `limit` bytes of the body. True: it is complete, and `duplicate` can copy the
     /// request.
     pub(crate) async fn buffer_body(
         &mut self,
@@ -135,19 +135,19 @@ impl Outbound {
     }
 
     /// Copies a request that is buffered or repeatable.
-    pub(crate) fn again(&self) -> Box<Self> {
+    pub(crate) fn duplicate(&self) -> Box<Self> {
         Box::new(Self {
             head: self.head.clone(),
-            body: self.body.again(),
+            body: self.body.duplicate(),
             inner: self.inner.clone(),
             host: self.host.clone(),
             ..*self
         })
     }
 
-    /// Copies the request like `again`, for a `target` that includes the endpoint's base path.
+    /// Copies the request like `duplicate`, for a `target` that includes the endpoint's base path.
     pub(crate) fn redirected(&self, target: Uri) -> Box<Self> {
-        let mut copy = self.again();
+        let mut copy = self.duplicate();
         copy.head.uri = target;
         copy.is_redirected = true;
         copy

@@ -140,7 +140,7 @@ impl PooledConnection {
     }
 
     /// Returns the connection after a complete exchange.
-    pub(super) fn give_back(mut self, now: Instant) {
+    pub(super) fn return_to_pool(mut self, now: Instant) {
         self.pool.buffers.release(&mut self.connection.input);
         self.pool.put(self.endpoint, self.connection, now);
     }

@@ -137,7 +137,7 @@ impl FunctionBody {
     /// Returns the connection to the pool after a complete response.
     pub(crate) fn release(self, now: clock::Instant) {
         if let Self::Http1(body) = self {
-            body.give_back(now);
+            body.return_to_pool(now);
         }
     }
 }
@@ -152,6 +152,7 @@ pub(super) async fn consume(
     // Reading is throttled after a first burst, so that an endless body cannot saturate the core.
     let mut bytes_until_pause = DISCARD_BURST_BYTES;
     while let Some(frame) = poll_fn(|cx| incoming.poll_frame(cx)).await.transpose()? {
+        // Trailers count as empty data. The minimum charge also throttles a flood of tiny frames.
         let data = frame.into_data().unwrap_or_default();
         let charged_bytes = data.len().max(FRAME_BYTES_MIN);
         if let Some(sink) = sink {

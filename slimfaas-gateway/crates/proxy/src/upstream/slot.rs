@@ -149,6 +149,8 @@ async fn wait_at(
 /// Waits in the function's queue until the function is below its limit, and tries to take a slot of
 /// `endpoint`. [`NoSlot::EndpointBusy`] is returned only after the endpoint has freed a slot, so
 /// the caller can retry at once.
+///
+/// The outer error rejects the request, and the inner one says why this attempt got no slot.
 async fn queue_once_at(
     registry: &Registry,
     function: &Function,
@@ -266,8 +268,8 @@ fn take(
     kind: SlotUse,
     endpoint: &Arc<Endpoint>,
 ) -> Result<Slot, NoSlot> {
-    let is_limited = kind.needs_permit(function);
-    if is_limited {
+    let needs_permits = kind.needs_permit(function);
+    if needs_permits {
         take_permits(registry, function, endpoint)?;
     }
 
@@ -285,7 +287,7 @@ fn take(
         was_queued: false,
         live,
         is_measured,
-        has_permits: is_limited,
+        has_permits: needs_permits,
         kind,
     };
 

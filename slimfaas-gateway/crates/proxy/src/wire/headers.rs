@@ -38,6 +38,9 @@ pub(crate) const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwar
 pub(crate) const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(crate) const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
+/// Number of `X-Forwarded-*` headers that the gateway adds: the three above, and `-Prefix`.
+const FORWARDED_HEADERS_MAX: usize = 4;
+
 /// Returns the first value of a header, if it is ASCII.
 pub(crate) fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
@@ -234,8 +237,9 @@ pub(crate) fn prepare_request(
 /// Adds `X-Forwarded-Host`, `-For` and `-Proto`, and keeps what an outer proxy has set.
 fn add_forwarded(headers: &mut HeaderMap, authority: Option<&Authority>, peer: &HeaderValue) {
     // Grows the map once for all `X-Forwarded-*` headers.
-    headers.reserve(4);
+    headers.reserve(FORWARDED_HEADERS_MAX);
 
+    // The authority of the request's target takes precedence over `Host` (RFC 9112 §3.2.2).
     let host = match authority {
         Some(authority) => HeaderValue::from_str(authority.as_str()).ok(),
         None => headers.get(header::HOST).cloned(),

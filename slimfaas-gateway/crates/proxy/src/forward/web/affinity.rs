@@ -70,9 +70,9 @@ impl Session {
         for key in keys {
             let found = match key {
                 AffinityKey::Cookie => session.read_cookie(function, headers),
-                AffinityKey::ClientIp => client_key(headers).map(|key| Affinity {
+                AffinityKey::ClientIp => client_key(headers).map(|address_key| Affinity {
                     tag: None,
-                    key: Some(key),
+                    key: Some(address_key),
                 }),
                 AffinityKey::Header(name) => session.read_header(name, headers),
             };

@@ -27,29 +27,29 @@ pub(crate) fn applies<'a>(
     path: impl FnOnce() -> RequestPath<'a>,
     user_agent: impl FnOnce() -> Option<&'a [u8]>,
 ) -> bool {
-    let paths = &spec.no_wake_paths;
-    let agents = &spec.no_wake_user_agents;
-
+    // Other methods may change state, so the gateway never answers them in place of the function.
     if !matches!(*method, Method::GET | Method::HEAD) {
         return false;
     }
 
-    if !paths.is_empty() {
+    let prefixes = &spec.no_wake_paths;
+    if !prefixes.is_empty() {
         let request_path = path();
-        if paths.iter().any(|prefix| request_path.is_below(prefix)) {
+        if prefixes.iter().any(|prefix| request_path.is_below(prefix)) {
             return true;
         }
     }
 
-    if agents.is_empty() {
+    let patterns = &spec.no_wake_user_agents;
+    if patterns.is_empty() {
         return false;
     }
     let Some(agent) = user_agent() else {
         return false;
     };
-    agents
+    patterns
         .iter()
-        .any(|part| contains_ignoring_case(agent, part.as_bytes()))
+        .any(|pattern| contains_ignoring_case(agent, pattern.as_bytes()))
 }
 
 /// Searches `text` for a `part` that is not empty.

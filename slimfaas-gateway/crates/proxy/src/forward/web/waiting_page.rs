@@ -19,6 +19,12 @@ use crate::wire::headers::STATE;
 /// Time for which a browser waits before it gets the page, so that quick starts show none.
 const SHOWN_AFTER: Duration = Duration::from_secs(1);
 
+/// Reload interval of the page while the function is starting.
+const STARTING_RELOAD_SECS: u32 = 1;
+
+/// Reload interval of the page after the function has failed to start.
+const FAILED_RELOAD_SECS: u32 = 10;
+
 const TEMPLATE: &str = include_str!("waiting_page.html");
 const POLICY: &str =
     "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; img-src data:";
@@ -66,13 +72,13 @@ pub(crate) fn from_rejection(
             state: "starting",
             title: "Starting the application",
             text: describe(elapsed, previous_duration),
-            reload_secs: 1,
+            reload_secs: STARTING_RELOAD_SECS,
         },
         Rejection::StartFailed => PageContent {
             state: "failed",
             title: "The application could not start",
             text: "This page will try again in a few seconds.".to_owned(),
-            reload_secs: 10,
+            reload_secs: FAILED_RELOAD_SECS,
         },
         _ => return Err(rejection),
     };

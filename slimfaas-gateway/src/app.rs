@@ -138,8 +138,8 @@ impl App {
         let foundation = Foundation::open(config, source).await?;
         let scaler = foundation.scaler();
         let scraper = foundation.scraper();
-        let (api, api_workers) = foundation.api(&scraper);
-        let (gateway, handlers) = foundation.gateway(api, listeners.dashboard)?;
+        let (api, api_workers) = foundation.build_api(&scraper);
+        let (gateway, handlers) = foundation.build_gateway(api, listeners.dashboard)?;
 
         Ok(Self {
             foundation,
@@ -315,14 +315,14 @@ impl Foundation {
 
     /// Creates the state of the routes that the gateway answers itself, and the workers behind
     /// them.
-    fn api(&self, scraper: &Scraper) -> (Api, ApiWorkers) {
+    fn build_api(&self, scraper: &Scraper) -> (Api, ApiWorkers) {
         let Self { config, source, .. } = self;
         let storage = self.storage.as_ref();
         let tracer = self.telemetry.tracer.as_ref();
 
         let jobs = jobs::open(config, source, storage, &self.instruments, tracer);
         let (logs, log_streamer) = logs::channel();
-        let (stream, status) = dashboard::status(self, jobs.as_ref());
+        let (stream, status_worker) = dashboard::status_stream(self, jobs.as_ref());
 
         let api = Api {
             // Functions and their scaling.
@@ -350,25 +350,26 @@ impl Foundation {
             retention: DeadLetterRetention::of(config),
 
             // Each kind of blocking work has its own thread limit, so none can starve the others.
-            scrapes: BlockingWork::new(Handle::current(), 1),
-            reads: BlockingWork::new(Handle::current(), READS_MAX),
-            merges: BlockingWork::new(Handle::current(), 1),
-            queries: BlockingWork::new(Handle::current(), 1),
+            scrapes: BlockingWork::new(Handle::current(), SCRAPE_THREADS_MAX),
+            reads: BlockingWork::new(Handle::current(), READ_THREADS_MAX),
+            merges: BlockingWork::new(Handle::current(), MERGE_THREADS_MAX),
+            queries: BlockingWork::new(Handle::current(), QUERY_THREADS_MAX),
         };
 
         let workers = ApiWorkers {
-            status,
+            status: status_worker,
             logs: log_streamer,
             jobs: jobs.map(|jobs| jobs::JobsWorker::new(jobs, Arc::new(self.wake.clone()))),
         };
         (api, workers)
     }
 
-    /// Creates the state that the traffic threads share.
-    fn gateway(
+    /// Creates the state that the traffic threads share. `dashboard_address` is `None` if there is
+    /// no dashboard.
+    fn build_gateway(
         &self,
         api: Api,
-        dashboard: Option<SocketAddr>,
+        dashboard_address: Option<SocketAddr>,
     ) -> Result<(Gateway, Handlers), BuildError> {
         let Self {
             config,
@@ -380,11 +381,13 @@ impl Foundation {
 
         let (admission, limits) = admission(config, budgets.process.connections, instruments);
         let buffers = BodyBuffers::open(config, budgets, self.storage.as_ref(), instruments)?;
-        let guarded_port =
-            dashboard.map(|address| (address.port(), dashboard::guard(config, &self.tokens)));
+        let guarded_port = dashboard_address
+            .map(|address| (address.port(), dashboard::guard(config, &self.tokens)));
+
+        let is_local = config.orchestrator == OrchestratorConfig::Local;
         let callback_networks = match &config.callback_networks {
             Some(networks) => networks.clone(),
-            None => CallbackNetworks::default_for(config.orchestrator == OrchestratorConfig::Local),
+            None => CallbackNetworks::default_for(is_local),
         };
 
         let gateway = Gateway {
@@ -425,14 +428,15 @@ impl Foundation {
     }
 
     /// Starts the workers of the orchestrator, the peers and the queue. Returns the parts that the
-    /// shutdown needs.
+    /// shutdown needs. `delivery_senders` has one channel for each traffic thread.
     fn spawn(
         self,
         gateway: &Arc<Gateway>,
-        cores: Vec<mpsc::UnboundedSender<Delivery>>,
+        delivery_senders: Vec<mpsc::UnboundedSender<Delivery>>,
         tasks: &mut Tasks,
         signals: &DrainSignals,
     ) -> Shutdown {
+        // These borrow all of `self`, whose fields are moved into the workers below.
         let backlog = self.backlog();
         let store = self.store();
 
@@ -449,7 +453,7 @@ impl Foundation {
             let context = QueueContext {
                 gateway: Arc::clone(gateway),
                 wake: Arc::new(self.wake),
-                cores,
+                cores: delivery_senders,
                 readiness: self.readiness.clone(),
                 blocker: self.readiness.block(readiness::BLOCKER),
                 traffic_drain: signals.traffic.named("queue"),
@@ -670,7 +674,16 @@ fn queue_intake(
 }
 
 /// Threads that read the store for the gateway's own routes.
-const READS_MAX: usize = 2;
+const READ_THREADS_MAX: usize = 2;
+
+/// Threads that encode the gateway's metrics.
+const SCRAPE_THREADS_MAX: usize = 1;
+
+/// Threads that merge API documents. The memory budget covers only one merge.
+const MERGE_THREADS_MAX: usize = 1;
+
+/// Threads that evaluate PromQL queries for the debug routes.
+const QUERY_THREADS_MAX: usize = 1;
 
 impl Listeners {
     fn bind(config: &Config) -> Result<Self, BuildError> {
@@ -726,14 +739,14 @@ fn listen(config: &Config, address: SocketAddr) -> Result<std::net::TcpListener,
 /// which ends with the thread's result.
 fn spawn_cores(
     listeners_by_core: Vec<Vec<std::net::TcpListener>>,
-    address: IpAddr,
+    listen_address: IpAddr,
     deliveries_by_core: Vec<Deliveries>,
     gateway: &Arc<Gateway>,
     handlers: &Handlers,
     drain: &drain::Watch,
 ) -> io::Result<Workers> {
     let cores = listeners_by_core.len();
-    let idle_max = idle_upstream_max(gateway) / cores.max(1);
+    let idle_upstreams_per_core = idle_upstream_max(gateway) / cores.max(1);
     let mut workers = Workers::default();
 
     let inputs_by_core = listeners_by_core.into_iter().zip(deliveries_by_core);
@@ -743,14 +756,20 @@ fn spawn_cores(
         let handlers = handlers.clone();
         let drain = drain.named(&name);
         let ports = ServicePorts {
-            address,
+            address: listen_address,
             core,
             cores,
         };
 
         let result_receiver = spawn_thread(name.clone(), move || {
             run_core(
-                listeners, ports, gateway, handlers, idle_max, deliveries, drain,
+                listeners,
+                ports,
+                gateway,
+                handlers,
+                idle_upstreams_per_core,
+                deliveries,
+                drain,
             )
         })?;
 

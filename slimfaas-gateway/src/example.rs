@@ -76,13 +76,14 @@ pub async fn work(words: &[String], pause: Duration, mut out: impl io::Write) ->
 }
 
 /// Serves the example function on `listener` until `stop`, and then drains its connections.
+/// For the first `loading_time`, most routes answer with 500 to simulate a slow start.
 async fn serve(
     listener: TcpListener,
     name: &str,
-    loading: Duration,
+    loading_time: Duration,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let function = Arc::new(ExampleFunction::new(name, loading));
+    let function = Arc::new(ExampleFunction::new(name, loading_time));
 
     let mut server = auto::Builder::new(TokioExecutor::new());
     server.http1().timer(TokioTimer::new()).pipeline_flush(true);
@@ -105,6 +106,7 @@ async fn serve(
             sleep(ACCEPT_BACKOFF).await;
             continue;
         };
+        // A failure only costs latency, so the connection is served regardless.
         let _ = stream.set_nodelay(true);
 
         let function = Arc::clone(&function);

@@ -62,7 +62,7 @@ pub(crate) struct ApiDocuments {
     cache: Mutex<VecDeque<CacheEntry>>,
     /// A permit for each KiB of merged documents, including those that clients are still
     /// downloading.
-    memory: Arc<Semaphore>,
+    memory_kib: Arc<Semaphore>,
 }
 
 /// A serialized merged document, ready to send.
@@ -144,7 +144,7 @@ impl ApiDocuments {
             completed_refreshes: watch::Sender::new(0),
             failures: Mutex::default(),
             cache: Mutex::default(),
-            memory: Arc::new(Semaphore::new(limits.merged_documents >> 10)),
+            memory_kib: Arc::new(Semaphore::new(limits.merged_documents >> 10)),
         })
     }
 
@@ -191,12 +191,14 @@ impl ApiDocuments {
         text: String,
     ) -> Result<MergedDocument, DocumentsError> {
         let etag = format!("\"{:016x}\"", digest(text.as_bytes()));
+        // A size that overflows exceeds the budget anyway, and is rejected below.
         let size_kib = u32::try_from(text.len().div_ceil(1024)).unwrap_or(u32::MAX);
 
         let mut cache = self.cache.lock();
+        // The most recently used entry is at the front. Leave room for the new one.
         cache.truncate(CACHE_ENTRIES - 1);
         let permit = loop {
-            if let Ok(permit) = Arc::clone(&self.memory).try_acquire_many_owned(size_kib) {
+            if let Ok(permit) = Arc::clone(&self.memory_kib).try_acquire_many_owned(size_kib) {
                 break permit;
             }
             // Evicting a document releases its permits, unless a client is still downloading it.

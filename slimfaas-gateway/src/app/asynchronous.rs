@@ -206,19 +206,19 @@ impl QueueStorage {
     pub(super) async fn run(self, context: QueueContext) {
         let Self { store, bodies, .. } = self;
         let registry = &context.gateway.registry;
-        let (stop, stopped) = watch::channel(false);
+        let (stop_sender, stop_receiver) = watch::channel(false);
 
         // 1. Start the store and the body files, and then the background tasks that use them.
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.bodies_worker.run(wait_for_stop(stopped.clone())));
+        tasks.spawn(self.bodies_worker.run(wait_for_stop(stop_receiver.clone())));
         tasks.spawn(run_store_once_peers_are_known(
             self.store_worker,
             self.is_membership_known,
-            stopped,
+            stop_receiver,
         ));
 
-        let cron = cron::run(store.clone(), Arc::clone(registry), Arc::clone(&self.stats));
-        let readiness = self
+        let cron_task = cron::run(store.clone(), Arc::clone(registry), Arc::clone(&self.stats));
+        let readiness_task = self
             .readiness_worker
             .run(context.readiness, context.blocker);
         let background_tasks = [
@@ -226,9 +226,9 @@ impl QueueStorage {
             tasks.spawn_on(self.documents.collect(), &self.control_runtime),
             tasks.spawn(evictions::run(store.clone())),
             tasks.spawn(removed::run(store.clone(), Arc::clone(registry))),
-            tasks.spawn_on(cron, &self.control_runtime),
+            tasks.spawn_on(cron_task, &self.control_runtime),
             tasks.spawn(log_unreached(self.unreachable_peers)),
-            tasks.spawn(readiness),
+            tasks.spawn(readiness_task),
         ];
 
         // 2. Deliver until the process ends, and store the results of the last deliveries.
@@ -248,7 +248,7 @@ impl QueueStorage {
         supervise_during(&mut tasks, bodies.hand_over(HAND_OVER_TIMEOUT)).await;
 
         // 4. Stop the store gracefully. The background tasks never end by themselves.
-        stop.send_replace(true);
+        stop_sender.send_replace(true);
         for task in background_tasks {
             task.abort();
         }
@@ -265,20 +265,28 @@ fn store_options(
     budgets: &Budgets,
     peer_services: Option<&PeerServices>,
 ) -> StoreOptions {
-    let version_max = config.store_version_max.unwrap_or(VERSION_MAX);
+    // The configuration can hold the cluster version back, but not raise it beyond this release.
+    let version_max = config
+        .store_version_max
+        .unwrap_or(VERSION_MAX)
+        .min(VERSION_MAX);
+    let peers = peer_services.map_or_else(|| always(Arc::from([])), PeerServices::membership);
+    let desired =
+        peer_services.map_or_else(|| always(DesiredNodes::default()), PeerServices::desired);
+
     let mut options = StoreOptions {
-        peers: peer_services.map_or_else(|| always(Arc::from([])), PeerServices::membership),
-        desired: peer_services
-            .map_or_else(|| always(DesiredNodes::default()), PeerServices::desired),
+        peers,
+        desired,
         // In local mode a long downtime is normal, and the clock is synchronized long before the
         // gateway starts.
         trusts_clock_at_start: config.orchestrator == OrchestratorConfig::Local,
         budget: budgets.store,
         quota: Some(budgets.queue),
-        version_max: version_max.min(VERSION_MAX),
+        version_max,
         ..StoreOptions::alone(&config.pod_name, Storage::Volume(volume))
     };
 
+    // A single node bootstraps at once. With peer discovery, it first waits for peers to appear.
     if let Some(peer_services) = peer_services {
         options.transport = Arc::new(peer_services.network().client());
         options.bootstrap_after = ALONE_AFTER;

@@ -127,7 +127,8 @@ impl StoreBacklog {
     /// Logs the remaining work of each function and job, and whether it is lost.
     pub(super) async fn log(&self) {
         let remaining = self.remaining_work().await;
-        let is_lost = self.store.is_ending();
+        // The store ends if this gateway loses its volume, and too few voters remain without it.
+        let will_be_lost = self.store.is_ending();
 
         for (function, work) in remaining {
             let RemainingWork {
@@ -137,7 +138,7 @@ impl StoreBacklog {
                 schedules,
             } = work;
 
-            if is_lost {
+            if will_be_lost {
                 tracing::error!(
                     %function, requests, dead_letters, job_runs, schedules,
                     "unfinished work will be lost with this gateway's ephemeral volume"
@@ -170,9 +171,10 @@ impl StoreBacklog {
         }
 
         for schedule in schedules.into_values() {
-            // A schedule without a spec comes from a job's definition, from which a new store
-            // recreates it.
-            if !schedule.spec.is_empty() {
+            // Only schedules that were created over HTTP store a spec. The others come from a
+            // definition, from which a new store recreates them.
+            let was_created_over_http = !schedule.spec.is_empty();
+            if was_created_over_http {
                 remaining.entry(schedule.job).or_default().schedules += 1;
             }
         }

@@ -64,13 +64,16 @@ pub(super) fn guard(config: &Config, tokens: &RoleTokens) -> Box<dyn PortGuard> 
 }
 
 /// Creates the status stream, and the worker that feeds it.
-pub(super) fn status(foundation: &Foundation, jobs: Option<&Jobs>) -> (StatusStream, StatusWorker) {
+pub(super) fn status_stream(
+    foundation: &Foundation,
+    jobs: Option<&Jobs>,
+) -> (StatusStream, StatusWorker) {
     let Foundation { config, source, .. } = foundation;
     let peer_services = foundation.peer_services.as_ref();
     let storage = foundation.storage.as_ref();
 
     // On Kubernetes, a browser does not reach the gateway on the port that it listens on.
-    let port = match config.orchestrator {
+    let browser_port = match config.orchestrator {
         OrchestratorConfig::Kubernetes => None,
         _ => config.listen.ports.first().copied(),
     };
@@ -85,7 +88,7 @@ pub(super) fn status(foundation: &Foundation, jobs: Option<&Jobs>) -> (StatusStr
         peers: peer_services.map(PeerServices::membership),
         silence: peer_services.and_then(PeerServices::silence),
         callers: caller_identification(&config.orchestrator),
-        port,
+        port: browser_port,
         volume_bytes: storage.map(|storage| storage.volume_bytes),
         has_pages: config.dashboard.is_enabled,
     };

@@ -22,9 +22,9 @@ pub(super) fn open(
     instruments: &Instruments,
     tracer: Option<&Arc<Tracer>>,
 ) -> Option<Jobs> {
-    let configuration = config.jobs_configuration.clone();
+    let jobs_config = config.jobs_configuration.clone();
     let (Some(runner), Some(storage)) = (&source.jobs, storage) else {
-        if !configuration.jobs.is_empty() {
+        if !jobs_config.jobs.is_empty() {
             tracing::warn!(
                 "jobs are not supported by this cluster type or need a store; ignoring their \
                  configuration"
@@ -35,7 +35,7 @@ pub(super) fn open(
 
     let jobs = Jobs {
         store: storage.store.clone(),
-        definitions: Definitions::new(configuration, runner.jobs(), &config.namespace),
+        definitions: Definitions::new(jobs_config, runner.jobs(), &config.namespace),
         runner: Arc::clone(runner),
         registry: Arc::clone(&source.registry),
         orchestrator: Arc::clone(&source.orchestrator),

@@ -118,29 +118,30 @@ impl PeerServices {
         self.peers.is_membership_known.clone()
     }
 
-    /// Serves the peer port, and exchanges activity and permits with the peers until `end`.
-    pub(super) async fn run(self, end: drain::Watch) -> io::Result<()> {
-        let activity_end = end.clone();
+    /// Serves the peer port, and exchanges activity and permits with the peers until `shutdown`.
+    /// Gateways that share a registry need neither exchange. Only serving the port can fail.
+    pub(super) async fn run(self, shutdown: drain::Watch) -> io::Result<()> {
+        let activity_shutdown = shutdown.clone();
         let share_activity = async move {
             if let Some(activity) = self.activity {
-                activity.run(activity_end).await;
+                activity.run(activity_shutdown).await;
             }
             Ok(())
         };
 
         let membership = self.peers.membership.clone();
         let is_membership_known = self.peers.is_membership_known;
-        let limiter_end = end.clone();
+        let limiter_shutdown = shutdown.clone();
         let transfer_permits = async move {
             if let Some(concurrency_limit) = self.concurrency_limit {
                 concurrency_limit
-                    .run(membership, is_membership_known, limiter_end)
+                    .run(membership, is_membership_known, limiter_shutdown)
                     .await;
             }
             Ok(())
         };
 
-        let serve = self.network.run(self.peers.membership, end);
+        let serve = self.network.run(self.peers.membership, shutdown);
         tokio::try_join!(serve, share_activity, transfer_permits)?;
         Ok(())
     }

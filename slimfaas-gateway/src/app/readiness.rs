@@ -176,8 +176,9 @@ impl ReadinessWorker {
                 membership_wait.set(wait_until_member(&self.store));
             }
 
-            let input = self.observe(&status, &mut progress);
+            let input = self.update_progress(&status, &mut progress);
             if is_ready(input) {
+                // Dropping the blocker lets `/ready` succeed. The startup is over from then on.
                 blocker = None;
                 progress.starting_since = None;
             } else if blocker.is_none() {
@@ -201,15 +202,20 @@ impl ReadinessWorker {
 
     /// Updates `progress` from the status of this gateway and of its peers, and returns the inputs
     /// of [`is_ready`].
-    fn observe(&self, status: &MemberStatus, progress: &mut JoinProgress) -> ReadinessInput {
+    fn update_progress(
+        &self,
+        status: &MemberStatus,
+        progress: &mut JoinProgress,
+    ) -> ReadinessInput {
         let now = clock::now();
         let peers = self.peers.borrow().clone();
-        let reports = self.store.peer_statuses();
+        let peer_statuses = self.store.peer_statuses();
 
         progress.complete_join_if_caught_up(status);
 
         // A gateway that cannot store is only behind if a peer would serve its callers better.
-        let is_behind = !status.can_store() && storing_peers(&peers, &reports).next().is_some();
+        let can_a_peer_store = storing_peers(&peers, &peer_statuses).next().is_some();
+        let is_behind = !status.can_store() && can_a_peer_store;
         if is_behind {
             progress.behind_since.get_or_insert(now);
         } else {
@@ -228,8 +234,9 @@ impl ReadinessWorker {
             has_joined: progress.step == JoinStep::Joined && !status.has(SplitBrain),
             has_fault,
             has_peers: !peers.is_empty(),
-            has_ready_peer: self.are_peers_probed && may_a_ready_peer_have_a_log(&peers, &reports),
-            has_joined_peer: storing_peers(&peers, &reports).any(MemberStatus::is_full_copy),
+            has_ready_peer: self.are_peers_probed
+                && may_a_ready_peer_have_a_log(&peers, &peer_statuses),
+            has_joined_peer: storing_peers(&peers, &peer_statuses).any(MemberStatus::is_full_copy),
         }
     }
 }

@@ -82,7 +82,8 @@ pub(crate) struct PeerDiscovery {
 /// Runs functions as child processes. Returns the configuration and the source of each gateway in
 /// the manifest; the first one leads.
 ///
-/// With `clean`, the state directory is emptied first.
+/// With `should_clean_state`, the state directory is emptied first. Without `reload`, later changes
+/// to the manifest are ignored.
 ///
 /// # Errors
 ///
@@ -90,10 +91,10 @@ pub(crate) struct PeerDiscovery {
 pub fn local(
     manifest: Manifest,
     reload: Option<ManifestReload>,
-    clean: bool,
+    should_clean_state: bool,
     config: &Config,
 ) -> Result<Vec<(Config, FunctionSource)>, StateError> {
-    let state = StateDirectory::open(&manifest, clean)?;
+    let state = StateDirectory::open(&manifest, should_clean_state)?;
     let common_config = with_local_state(config, &manifest, &state)?;
     let mut node_configs: Vec<Config> = (0..manifest.nodes)
         .map(|node| local_node(node, &manifest, &common_config))
@@ -207,8 +208,9 @@ pub fn local_node(node: u16, manifest: &Manifest, config: &Config) -> Config {
     let mut config = config.clone();
 
     // Only the first gateway serves the dashboard and the entry point, which may be its own port.
+    let is_first_gateway = node == 0;
     config.listen.ports = vec![manifest.node_http_port + node];
-    if node == 0 {
+    if is_first_gateway {
         config.listen.ports.insert(0, manifest.entrypoint_port);
         config.listen.ports.dedup();
     } else {
@@ -302,14 +304,14 @@ pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem
 }
 
 /// Returns the peers in `SlimFaas__Peer__Nodes`, or `None` if this gateway runs alone.
-fn fixed_peers(config: &Config, nodes: &FixedPeers) -> Option<PeerDiscovery> {
+fn fixed_peers(config: &Config, peer_source: &FixedPeers) -> Option<PeerDiscovery> {
     if config.peer.nodes.is_empty() {
         return None;
     }
 
     // Loading the configuration has already rejected a list of nodes without a key file.
     let key_file = config.peer.key_file.clone()?;
-    let names = config
+    let node_names = config
         .peer
         .nodes
         .iter()
@@ -319,8 +321,8 @@ fn fixed_peers(config: &Config, nodes: &FixedPeers) -> Option<PeerDiscovery> {
         keys: KeySource::File(key_file),
         // Fixed functions are never scaled, so it is harmless that every gateway leads.
         is_scaling_leader: always(true),
-        membership: nodes.peers(),
-        desired_nodes: always(DesiredNodes::named(names)),
+        membership: peer_source.peers(),
+        desired_nodes: always(DesiredNodes::named(node_names)),
         is_membership_known: always(true),
         sees_all_calls: always(false),
         lists_only_running: false,
@@ -336,8 +338,9 @@ async fn resolve_peers(nodes: FixedPeers, mut end: drain::Watch) {
     }
 }
 
-/// Creates the default store directory of a fixed list. If that fails, as on a read-only file
-/// system, the gateway runs without a store.
+/// Creates the temporary directory in which a gateway with a fixed list of functions keeps its
+/// store by default. If that fails, as on a read-only file system, the directory is removed from
+/// `config`, and the gateway runs without a store.
 pub fn create_temporary_store(config: &mut Config) {
     const REMEDY: &str = "mount a volume and set SlimFaas__Store__Directory";
 

@@ -82,12 +82,15 @@ impl ExampleFunction {
     }
 }
 
-/// Answers one of the routes that [`USAGE`] lists. `name` is the function's name in greetings.
-async fn route(request: Request<Incoming>, name: &str) -> ExampleResponse {
+/// Answers one of the routes that [`USAGE`] lists.
+async fn route(request: Request<Incoming>, function_name: &str) -> ExampleResponse {
     let path = request.uri().path();
     if let Some(guest) = path.strip_prefix("/hello/") {
         let guest = percent_encoding::percent_decode_str(guest).decode_utf8_lossy();
-        return text(StatusCode::OK, format!("Hello {guest} from {name}\n"));
+        return text(
+            StatusCode::OK,
+            format!("Hello {guest} from {function_name}\n"),
+        );
     }
     if let Some(code) = path.strip_prefix("/status/") {
         return status(code);
@@ -372,7 +375,7 @@ async fn call(request: &Request<Incoming>) -> ExampleResponse {
         return bad_request("the method is invalid");
     };
 
-    match timeout(CALL_TIMEOUT, send(method, &address, &uri)).await {
+    match timeout(CALL_TIMEOUT, call_upstream(method, &address, &uri)).await {
         Ok(Ok(response)) => response,
         Ok(Err(error)) => text(StatusCode::BAD_GATEWAY, format!("{url}: {error}\n")),
         Err(_elapsed) => text(
@@ -397,7 +400,7 @@ fn target(url: &str) -> Option<(Address, http::Uri)> {
 
 /// Sends a request without a body to `uri`, and relays the status, content type and body of its
 /// response.
-async fn send(
+async fn call_upstream(
     method: Method,
     address: &Address,
     uri: &http::Uri,
@@ -405,6 +408,7 @@ async fn send(
     let stream = net::connect(address, CALL_TIMEOUT).await?;
 
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
+    // `target` accepts only URIs with a host, so the authority is never missing.
     let host = uri.authority().map_or("", |authority| authority.as_str());
     let request = Request::builder()
         .method(method)
@@ -420,7 +424,9 @@ async fn send(
     )
     .await?;
 
-    let mut response = text(upstream.status, upstream.bytes(CALL_BYTES_MAX).await?);
+    let status = upstream.status;
+    let body = upstream.bytes(CALL_BYTES_MAX).await?;
+    let mut response = text(status, body);
     if let Some(content_type) = upstream.headers.remove(header::CONTENT_TYPE) {
         response
             .headers_mut()

@@ -87,6 +87,7 @@ impl RunActions {
             RunPhase::Started { is_created, .. } => match observed_run {
                 Some(observed_run) => self.reconcile_started_run(id, run, observed_run),
                 None if !is_created => self.requests.push((id, RunAction::Create)),
+                // The watch has not shown the run for a grace period, so it is looked up directly.
                 None if input.missing.contains(&id) => self.requests.push((id, RunAction::Check)),
                 // The run was just created, and the orchestrator's watch may not show it yet.
                 None => {}
@@ -265,7 +266,7 @@ pub(crate) fn for_schedules(
         if let Some(&(_, request)) = defined_schedules.get(&id) {
             actions.evaluate_schedule(id, schedule, request.clone(), now);
         } else if was_created_over_http {
-            // An unreadable spec never fires.
+            // An unreadable spec becomes a request without a cron expression, which never fires.
             let request = serde_json::from_slice(&schedule.spec).unwrap_or_default();
             actions.evaluate_schedule(id, schedule, request, now);
         } else if listing == Listing::Complete {

@@ -37,7 +37,8 @@ impl From<StoreError> for RetryLater {
     }
 }
 
-/// Proposes a command to the log, and counts and logs its outcome.
+/// Proposes a command to the log, and counts and logs its outcome. Fails if the store is
+/// unavailable or the queue of runs is full.
 pub(super) async fn propose(jobs: &Jobs, command: Command) -> Result<(), RetryLater> {
     // Applying the end of a run removes its spec, which holds its trace context.
     let run_trace = RunTrace::read(jobs, &command).await;
@@ -276,6 +277,9 @@ impl RunTrace {
     /// Reads the trace of the run that `command` finishes. Returns `None` for other commands and
     /// for runs without a trace. Tracing is best effort, so a failed read is `None` too.
     async fn read(jobs: &Jobs, command: &Command) -> Option<Self> {
+        /// A run is traced as a single attempt, however often the orchestrator restarts it.
+        const ONLY_ATTEMPT: u32 = 1;
+
         let Command::Job(JobCommand::Finish { id, end }) = command else {
             return None;
         };
@@ -288,16 +292,17 @@ impl RunTrace {
         let mut view = jobs.store.read_async(Store::jobs).await.ok()?;
         let run = view.runs.remove(id)?;
         let started_ms = run.started_ms()?;
+        let context = trace::read(&spec)?;
 
         let message = Message {
             destination: run.job.name,
             id: Some(id.to_string()),
-            attempt: 1,
+            attempt: ONLY_ATTEMPT,
             function: None,
         };
         let has_failed = matches!(end, RunEnd::Failed(_));
         Some(Self {
-            context: trace::read(&spec)?,
+            context,
             message,
             span: trace::span_of(*id),
             started_ms,
@@ -322,12 +327,12 @@ impl RunTrace {
             span: self.span,
             ..self.context
         };
-        let period_ms = (self.started_ms, clock::unix_millis());
+        let start_and_end_ms = (self.started_ms, clock::unix_millis());
         tracer.end_run(
             run_context,
             requester_span,
             self.message,
-            period_ms,
+            start_and_end_ms,
             self.has_failed,
         );
     }

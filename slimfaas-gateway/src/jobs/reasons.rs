@@ -108,10 +108,10 @@ fn run_failures(
 
     for (&id, run) in &view.runs {
         let reason = match (&run.phase, dependencies.get(&id)) {
-            (RunPhase::Queued, Some(names)) => {
-                let is_first = checked_dependencies.insert((&run.job, names));
-                if is_first {
-                    dependency_failure(jobs, &run.job, names)
+            (RunPhase::Queued, Some(dependency_names)) => {
+                let is_unchecked = checked_dependencies.insert((&run.job, dependency_names));
+                if is_unchecked {
+                    dependency_failure(jobs, &run.job, dependency_names)
                 } else {
                     None
                 }

@@ -73,20 +73,18 @@ pub(crate) fn resolve(
     check_variables(job, variables, requester)?;
 
     let depends_on = request.depends_on.as_ref().unwrap_or(&job.depends_on);
-    let counts = [
-        request.args.as_ref().map_or(0, Vec::len),
-        variables.len(),
-        depends_on.len(),
-    ];
-    if counts.into_iter().any(|count| count > ENTRIES_MAX) {
+    let argument_count = request.args.as_ref().map_or(0, Vec::len);
+    let list_lengths = [argument_count, variables.len(), depends_on.len()];
+    if list_lengths.into_iter().any(|length| length > ENTRIES_MAX) {
         return Err(RunRefusal::TooMany);
     }
 
+    let resources = cap_resources(&job.resources, request.resources.as_ref())?;
     let run = RunSpec {
         image,
         args: request.args.clone(),
         environments: merge_variables(&job.environments, variables),
-        resources: cap_resources(&job.resources, request.resources.as_ref())?,
+        resources,
         depends_on: depends_on.clone(),
         // These come from the definition, whatever the request contains, as in SlimFaas (.NET).
         backoff_limit: job.backoff_limit,

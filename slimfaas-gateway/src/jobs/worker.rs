@@ -75,7 +75,7 @@ const REQUESTS_MAX: usize = 16;
 pub struct JobsWorker {
     jobs: Jobs,
     wake: Arc<dyn Wake>,
-    causes: ReportedCauses,
+    reported_causes: ReportedCauses,
     /// Dependencies of queued and started runs.
     dependencies: BTreeMap<RunId, Vec<String>>,
     failed_actions: BTreeMap<RunId, FailedAction>,
@@ -136,7 +136,7 @@ impl JobsWorker {
         Self {
             jobs,
             wake,
-            causes: ReportedCauses::default(),
+            reported_causes: ReportedCauses::default(),
             dependencies: BTreeMap::new(),
             failed_actions: BTreeMap::new(),
             recent_actions: BTreeMap::new(),
@@ -206,7 +206,10 @@ impl JobsWorker {
         Ok(pass.sleep.max(SLEEP_MIN))
     }
 
+    /// Adds the commands that store, remove and fire schedules to `pass`, and repeats the pass when
+    /// the next schedule is due.
     fn reconcile_schedules(&self, view: &JobsView, pass: &mut Pass) {
+        // After a start, the log time may still jump, so it cannot tell which instants are due.
         if !self.jobs.store.is_time_settled() {
             pass.repeat_within(RETRY_DELAY);
             return;
@@ -229,7 +232,8 @@ impl JobsWorker {
         pass.commands.extend(changes.chain(firings));
 
         if let Some(next) = actions.next {
-            pass.repeat_within((next - now).to_std().unwrap_or_default());
+            let until_next = (next - now).to_std().unwrap_or(Duration::ZERO);
+            pass.repeat_within(until_next);
         }
     }
 
@@ -240,7 +244,7 @@ impl JobsWorker {
         let Some(observed_runs) = self.jobs.runner.runs().borrow().clone() else {
             return;
         };
-        self.causes
+        self.reported_causes
             .report(&self.jobs, view, &observed_runs, &self.dependencies);
 
         let actions = self.decide_runs(view, &observed_runs);
@@ -254,8 +258,8 @@ impl JobsWorker {
             let remaining_ms = expiry_ms.saturating_sub(self.jobs.store.time_ms());
             pass.repeat_within(Duration::from_millis(remaining_ms));
         }
-        if let Some(time) = self.time_to_next_deadline() {
-            pass.repeat_within(time);
+        if let Some(until_deadline) = self.time_to_next_deadline() {
+            pass.repeat_within(until_deadline);
         }
         // Each pass marks the dependencies of runs as called, which keeps them from scaling down.
         if self.dependencies.values().any(|names| !names.is_empty()) {
@@ -266,9 +270,11 @@ impl JobsWorker {
     /// Advances the timers of all runs, and decides the actions that are due.
     fn decide_runs(&mut self, view: &JobsView, observed_runs: &SeenRuns) -> RunActions {
         let now = clock::now();
-        // Forget the backoff of runs that are gone, and let requests without effect be repeated.
+
+        // Forget the backoff of runs that are gone.
         self.failed_actions
             .retain(|id, _| view.runs.contains_key(id) || observed_runs.contains_key(id));
+        // A request that has had no visible effect by its deadline may be sent again.
         self.recent_actions
             .retain(|_, recent| recent.repeat_at > now);
 
@@ -348,19 +354,21 @@ impl JobsWorker {
         let are_all_jobs_known = definitions.listing() == Listing::Complete;
         let mut waiting = WaitingRuns::default();
 
-        for (id, names) in &self.dependencies {
+        for (id, dependency_names) in &self.dependencies {
             let Some(run) = view.runs.get(id) else {
                 continue;
             };
 
+            // Every dependency is woken before any is checked, so that they start in parallel.
             let mut states = Vec::new();
-            for name in names {
+            for name in dependency_names {
                 states.push(self.wake_dependency(&run.job, name));
             }
             if states.iter().any(|state| *state != RunDependency::Ready) {
                 waiting.blocked.insert(*id);
             }
 
+            // Only a complete list of definitions proves that the job was removed.
             let lacks_job = are_all_jobs_known && definitions.find(&run.job).is_none();
             let lacks_dependency = states.contains(&RunDependency::Absent);
             if run.phase == RunPhase::Queued && (lacks_job || lacks_dependency) {
@@ -413,7 +421,8 @@ impl JobsWorker {
             }
         };
 
-        // During an upgrade, older gateways cannot apply the command that prevents overlaps.
+        // `Tick` can skip the instant while the last run is unfinished. During an upgrade, older
+        // gateways cannot apply that command, so runs may overlap until all are upgraded.
         let forbids_overlap = due.request.concurrency_policy == Some(ConcurrencyPolicy::Forbid);
         if forbids_overlap && self.jobs.store.version() >= VERSION_DURABLE_CALLS {
             Some(Command::Tick {

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
+use super::document::Dialect;
 use super::memory::{GrowthBudget, OBJECT_BYTES};
 use super::parts::{METHODS, Object, Part, walk};
 
@@ -62,9 +63,9 @@ pub(super) fn from_swagger(mut swagger: Value, budget: &GrowthBudget) -> Value {
     let base_path = swagger["basePath"].as_str().unwrap_or("/");
     let servers = json!([{"url": base_path}]);
 
-    // `json!` would copy these values.
+    // Built from pairs, which moves the values; `json!` would copy them.
     Value::from_iter([
-        ("openapi", Value::from("3.0.3")),
+        ("openapi", Value::from(Dialect::V3_0.version())),
         ("info", swagger["info"].take()),
         ("servers", servers),
         ("security", swagger["security"].take()),
@@ -171,6 +172,7 @@ impl SwaggerDefaults<'_> {
 
     /// Adds `parameters` to an operation. Body and form parameters become its `requestBody`.
     fn convert_parameters(&self, operation: &mut Object, parameters: Vec<Value>) {
+        // The operation's media types override the document's.
         let consumes = operation
             .remove("consumes")
             .unwrap_or_else(|| self.budget.copy(&self.consumes));
@@ -217,6 +219,8 @@ impl SwaggerDefaults<'_> {
         body
     }
 
+    /// Converts a response in place. Its schema becomes `content` for the media types in
+    /// `produces`.
     fn convert_response(&self, response: &mut Value, produces: &Value) {
         let Value::Object(response) = response else {
             return;
@@ -226,6 +230,7 @@ impl SwaggerDefaults<'_> {
             return;
         }
 
+        // An OpenAPI 3 response has no `examples` field.
         response.remove("examples");
         if let Some(mut schema) = response.remove("schema") {
             convert_schema(&mut schema);

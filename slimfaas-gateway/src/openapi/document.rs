@@ -101,6 +101,7 @@ impl ApiDocument {
         }
         let dialect = match json["openapi"].as_str() {
             Some(version) if version.starts_with("3.0") => Dialect::V3_0,
+            // Later 3.x versions are read as the newest known dialect.
             Some(version) if version.starts_with("3.") => Dialect::V3_1,
             _ => return Err(InvalidDocument::UnknownVersion),
         };
@@ -115,6 +116,7 @@ impl ApiDocument {
             title,
             paths,
             components,
+            // This depends on the function's settings, and is set before a merge.
             has_results: false,
         };
         document.add_discriminator_mappings(budget);
@@ -167,7 +169,7 @@ impl ApiDocument {
     /// Replaces dangling and external references; other files and hosts are never read.
     fn repair_references(&mut self, budget: &GrowthBudget) {
         let names = ComponentNames::of(&self.components);
-        self.walk(&mut |object, part| repair(object, part, &names, budget));
+        self.walk(&mut |object, part| repair_part(object, part, &names, budget) == Repair::Keep);
     }
 
     /// Calls `visit` for each part, and removes those for which it returns false.
@@ -357,7 +359,7 @@ fn base_path(servers: &Value) -> String {
 fn normalize_path_item(
     item: Value,
     components: &Object,
-    security: &Value,
+    global_security: &Value,
     budget: &GrowthBudget,
 ) -> Value {
     let mut item = object(resolve_path_item(item, components, budget));
@@ -370,10 +372,10 @@ fn normalize_path_item(
     for method in METHODS {
         if let Some(Value::Object(operation)) = item.get_mut(method) {
             operation.remove("servers");
-            if !security.is_null() {
+            if !global_security.is_null() {
                 operation
                     .entry("security")
-                    .or_insert_with(|| budget.copy(security));
+                    .or_insert_with(|| budget.copy(global_security));
             }
         }
     }
@@ -403,21 +405,43 @@ fn has_reference(value: &Value) -> bool {
     }
 }
 
-/// Makes one object valid: removes references to unknown components, and adds required fields.
-/// Returns whether to keep the object, like the predicate of `retain`.
-fn repair(object: &mut Object, part: Part, names: &ComponentNames, budget: &GrowthBudget) -> bool {
+/// The outcome of repairing a part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Repair {
+    /// The part is valid now.
+    Keep,
+    /// The part cannot be made valid, and must be removed from its parent.
+    Remove,
+}
+
+/// Makes one part valid: removes references to unknown components, and adds required fields.
+fn repair_part(
+    object: &mut Object,
+    part: Part,
+    names: &ComponentNames,
+    budget: &GrowthBudget,
+) -> Repair {
     if let Some(reference) = object.get("$ref") {
         if names.resolves(reference, part) {
-            return true;
+            return Repair::Keep;
         }
 
-        // An empty schema allows any value. Other parts have no such neutral form.
+        // A dangling reference to a schema becomes the empty schema, which allows any value. Other
+        // parts have no such neutral form.
         object.clear();
-        return part == Part::Schema;
+        return match part {
+            Part::Schema => Repair::Keep,
+            _ => Repair::Remove,
+        };
     }
 
     // References in unknown fields are not checked, but some tools would still resolve them.
     object.retain(|field, value| part.is_known(field) || !has_reference(value));
+
+    // A link without `operationId` names its target by path, and the merge renames all paths.
+    if part == Part::Link && !object.contains_key("operationId") {
+        return Repair::Remove;
+    }
 
     match part {
         Part::Schema => repair_discriminator(object, names),
@@ -426,13 +450,12 @@ fn repair(object: &mut Object, part: Part, names: &ComponentNames, budget: &Grow
             repair_security(object, names);
         }
         Part::Response => {
+            // OpenAPI requires a description, but allows an empty one.
             object.entry("description").or_insert_with(|| "".into());
         }
-        // Links by `operationRef` are dropped: they name paths, which the merge renames.
-        Part::Link => return object.contains_key("operationId"),
         _ => {}
     }
-    true
+    Repair::Keep
 }
 
 /// Gives a schema's discriminator an explicit mapping whose references all resolve.

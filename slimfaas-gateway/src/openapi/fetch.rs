@@ -115,7 +115,7 @@ async fn fetch_path(
 ) -> Result<Vec<u8>, FetchError> {
     // A parsed document takes many times the size of its text.
     let bytes_max = DOCUMENT_BYTES_MAX.min(memory / 8);
-    let body = get(connector, endpoint, path, bytes_max).await?;
+    let body = get_body(connector, endpoint, path, bytes_max).await?;
     Ok(normalize(&body, bytes_max, memory)?)
 }
 
@@ -135,7 +135,7 @@ fn normalize(text: &[u8], bytes_max: usize, memory: usize) -> Result<Vec<u8>, In
 
 /// Sends a GET request on a dedicated connection, and returns the response body. Fails unless the
 /// status is 200.
-async fn get(
+async fn get_body(
     connector: &UpstreamConnector,
     endpoint: &Endpoint,
     path: &str,
@@ -145,8 +145,10 @@ async fn get(
         .connect(&endpoint.url, endpoint.protocol, TIMEOUT)
         .await
         .map_err(FetchError::Connection)?;
+    // No document can be served at a path that is not a valid URI.
     let request = document_request(endpoint, path).map_err(|_not_a_uri| FetchError::NotFound)?;
 
+    // The arms differ in the type of the stream: HTTP/2 is wrapped to limit its frames.
     let protocol = endpoint.protocol;
     let mut response = match protocol {
         UpstreamProtocol::Http1 => client::open(stream, protocol, BUFFER_BYTES, request).await?,

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::document::{ApiDocument, Dialect};
 use super::durable;
-use super::parts::{Object, Part, references};
+use super::parts::{Object, Part, visit_references};
 
 const FULL: &str = "the merged document is too large: request this function with ?function=";
 
@@ -31,17 +31,18 @@ pub(super) fn merge<E>(
 }
 
 /// Merges the documents in `dialect`. Starts over if one of them has a newer dialect, since
-/// documents can be upgraded but not downgraded.
+/// documents can be upgraded but not downgraded. `read_document` takes an index into
+/// `function_names`.
 fn merge_in_dialect<E>(
     dialect: Dialect,
-    functions: &[&str],
+    function_names: &[&str],
     bytes_max: usize,
-    read: impl Fn(usize) -> Result<MergeInput, E>,
+    read_document: impl Fn(usize) -> Result<MergeInput, E>,
 ) -> Result<String, E> {
     let mut merged = Merged::new(dialect);
 
-    for (index, name) in functions.iter().enumerate() {
-        match read(index)? {
+    for (index, name) in function_names.iter().enumerate() {
+        match read_document(index)? {
             // The caller may use none of this function's paths.
             MergeInput::Document(document) if document.paths.is_empty() => {}
             MergeInput::Document(document) if document.dialect > dialect => {
@@ -49,7 +50,7 @@ fn merge_in_dialect<E>(
                 // The memory budget covers only one merge and one parsed document.
                 drop(merged);
                 drop(document);
-                return merge_in_dialect(newer_dialect, functions, bytes_max, read);
+                return merge_in_dialect(newer_dialect, function_names, bytes_max, read_document);
             }
             MergeInput::Document(document) => merged.add(name, document, bytes_max),
             MergeInput::Missing(reason) => merged.list_as_missing(name, &reason),
@@ -111,6 +112,7 @@ impl Contribution {
         Self {
             name: name.to_owned(),
             title: document.title,
+            // Each element holds JSON members without braces, so commas join them into one list.
             paths: paths.join(","),
             components,
         }
@@ -269,7 +271,7 @@ fn rename(function: &str, document: &mut ApiDocument) {
     let mut operations = BTreeSet::new();
 
     document.walk(&mut |object, part| {
-        references(object, part, &mut |component| {
+        visit_references(object, part, &mut |component| {
             component.name = component_name(function, &component.name)
         });
 

@@ -61,7 +61,8 @@ pub(super) const SECTIONS: [(&str, Part); 10] = [
 ];
 
 impl Part {
-    /// Returns the fields that contain parts; all others are data.
+    /// Returns the fields that contain parts, each as its name, its container and the kind of its
+    /// parts. All other fields are data.
     fn fields(self) -> &'static [(&'static str, Shape, Self)] {
         match self {
             PathItem => &[
@@ -158,15 +159,18 @@ pub(super) fn walk(
     }
 
     if part == Callback && !object.contains_key("$ref") {
-        // Every field of a callback is a path item, except for extensions.
-        object.retain(|name, value| !name.starts_with("x-") && walk(value, PathItem, visit));
+        // Every field of a callback is a path item, except for extensions, which are removed.
+        object.retain(|name, path_item| {
+            let is_extension = name.starts_with("x-");
+            !is_extension && walk(path_item, PathItem, visit)
+        });
     }
 
-    for &(field, shape, child) in part.fields() {
-        let Some(value) = object.get_mut(field) else {
+    for &(field, shape, child_part) in part.fields() {
+        let Some(field_value) = object.get_mut(field) else {
             continue;
         };
-        let is_kept = walk_field(value, shape, child, visit);
+        let is_kept = walk_field(field_value, shape, child_part, visit);
         if !is_kept {
             object.remove(field);
         }
@@ -242,7 +246,7 @@ fn unescape(segment: &str) -> String {
 
 /// Calls `change` with each component that `object` refers to, and writes the changed name back.
 /// Nested parts are not visited.
-pub(super) fn references(
+pub(super) fn visit_references(
     object: &mut Object,
     part: Part,
     change: &mut dyn FnMut(&mut ComponentId),
@@ -319,7 +323,7 @@ pub(super) fn reachable(paths: &mut Object, components: &mut Object) -> BTreeSet
 
 fn collect(value: &mut Value, part: Part, pending: &mut Vec<ComponentId>) {
     walk(value, part, &mut |object, part| {
-        references(object, part, &mut |component| {
+        visit_references(object, part, &mut |component| {
             pending.push(component.clone())
         });
         true

@@ -34,6 +34,9 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failure, and minimum time between two passes for changes of the functions.
 const PASS_SPACING: Duration = Duration::from_secs(1);
 
+/// Maximum wait before a failed proposal is repeated.
+const RETRY_DELAY_MAX: Duration = PROPOSE_TIMEOUT;
+
 /// Maximum number of concurrent proposals.
 const PROPOSALS_MAX: usize = 256;
 
@@ -82,7 +85,7 @@ async fn reconcile(
         .collect()
         .await;
     if outcomes.contains(&Proposal::Retry) {
-        return Ok(sleep.min(PROPOSE_TIMEOUT));
+        return Ok(sleep.min(RETRY_DELAY_MAX));
     }
 
     // The time until the next instant was computed before the proposals.
@@ -107,16 +110,17 @@ fn decide(
     let mut commands = Vec::new();
     let mut sleep = SLEEP_MAX;
 
-    for &id in stored_schedules
+    let removed_ids = stored_schedules
         .keys()
-        .filter(|id| !annotated_schedules.contains_key(id))
-    {
+        .filter(|id| !annotated_schedules.contains_key(id));
+    for &id in removed_ids {
         commands.push(Command::Job(JobCommand::Unschedule { id }));
     }
 
     for (id, (function, call)) in annotated_schedules {
         let Some(schedule) = stored_schedules.get(&id) else {
-            // A new schedule is stored first, and evaluated in the next pass.
+            // `See` stores a new schedule, which the next pass evaluates. The store keeps it with
+            // the schedules of jobs, under an id derived from the function.
             let job = function.id.part(StoredPart::Schedules);
             commands.push(Command::Job(JobCommand::See { id, job }));
             sleep = sleep.min(PASS_SPACING);
@@ -129,7 +133,8 @@ fn decide(
             commands.push(tick_command(id, planned_ms, function, call));
         }
         if let Some(next) = instants.next {
-            sleep = sleep.min((next - now).to_std().unwrap_or_default());
+            let until_next = (next - now).to_std().unwrap_or(Duration::ZERO);
+            sleep = sleep.min(until_next);
         }
     }
 
@@ -205,13 +210,16 @@ fn tick_command(
 ) -> Command {
     let body = call.body.clone().unwrap_or_default();
     let head = request_head(call, &body, planned_ms);
+    let request = head
+        .internal(true)
+        .with_body(&QueuedBody::Inline(body.into()));
+
     let work = ScheduledWork::Call(Enqueue {
         id: new_id(),
         function: function.id.clone(),
         policy: policy(&function.spec.async_calls),
-        request: head
-            .internal(true)
-            .with_body(&QueuedBody::Inline(body.into())),
+        request,
+        // The store sets the position when it reads the command from the log.
         position: LogPosition::default(),
         body_file: None,
     });

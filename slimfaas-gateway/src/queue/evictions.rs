@@ -27,11 +27,8 @@ pub(crate) async fn run(store: Store) {
 
         let current_totals = totals(&store);
         for (function, &total) in &current_totals {
-            warn_of_new_evictions(
-                function,
-                previous_totals.get(function).copied().unwrap_or(0),
-                total,
-            );
+            let previous_total = previous_totals.get(function).copied().unwrap_or(0);
+            warn_of_new_evictions(function, previous_total, total);
         }
         previous_totals = current_totals;
     }

@@ -48,6 +48,9 @@ const UPLOADS_IN_MEMORY: u64 = 48;
 /// Uploads are accounted for received bytes, in steps of this size.
 const UPLOAD_STEP_BYTES: u64 = 256 << 10;
 
+/// Size assumed for a body that does not exist yet.
+const EMPTY_BODY_BYTES: u64 = 0;
+
 #[derive(Clone)]
 pub(crate) struct QueueIntake(Arc<IntakeShared>);
 
@@ -166,34 +169,46 @@ impl IntakeShared {
         room.min(self.body_bytes)
     }
 
-    /// Checks that a body of `bytes` can be admitted, of which `written` are already on the disk.
-    fn has_room(&self, function: &FunctionId, bytes: u64, written: u64) -> Result<(), Rejection> {
+    /// Checks that a request can be admitted whose body is not on the disk yet.
+    fn check_room(&self, function: &FunctionId, body_bytes: u64) -> Result<(), Rejection> {
+        let written_bytes = 0;
+        self.check_room_for_upload(function, body_bytes, written_bytes)
+    }
+
+    /// Checks that a body can be admitted of which `written_bytes` are already on the disk.
+    fn check_room_for_upload(
+        &self,
+        function: &FunctionId,
+        body_bytes: u64,
+        written_bytes: u64,
+    ) -> Result<(), Rejection> {
         self.store.check_accepting().map_err(store_rejection)?;
 
-        let accounted_bytes = bytes.saturating_add(REQUEST_OVERHEAD_BYTES);
+        let accounted_bytes = body_bytes.saturating_add(REQUEST_OVERHEAD_BYTES);
         self.check_limits(&self.proposing.lock(), function, accounted_bytes)?;
 
-        if self.store.has_room(bytes.saturating_sub(written)) {
+        let unwritten_bytes = body_bytes.saturating_sub(written_bytes);
+        if self.store.has_room(unwritten_bytes) {
             Ok(())
         } else {
             Err(Rejection::StorageFull)
         }
     }
 
-    /// Checks that the queue has room for another `bytes` of `function`. The requests that are
+    /// Checks that the queue of `function` has room for another request. The requests that are
     /// still being proposed count as stored.
     fn check_limits(
         &self,
         proposing: &ProposedBytes,
         function: &FunctionId,
-        bytes: u64,
+        request_bytes: u64,
     ) -> Result<(), Rejection> {
         // Proposals wait in memory, so a slow store must push back before they exhaust it.
         if proposing.total > self.memory_bytes {
             return Err(store_rejection(StoreError::Busy));
         }
 
-        let mut usage = match self.store.queue(function) {
+        let mut function_usage = match self.store.queue(function) {
             Some(queue) => FunctionUsage {
                 pending: queue.pending(),
                 requests: queue.pending() + queue.deferred() + queue.dead,
@@ -201,15 +216,15 @@ impl IntakeShared {
             },
             None => FunctionUsage::default(),
         };
-        usage.bytes += proposing.by_function.get(function).copied().unwrap_or(0);
+        function_usage.bytes += proposing.by_function.get(function).copied().unwrap_or(0);
 
         let (requests, stored_bytes) = self.store.totals();
-        let total = TotalUsage {
+        let total_usage = TotalUsage {
             requests,
             bytes: stored_bytes + proposing.total,
         };
 
-        match limit_reached(&self.quota(), total, usage, bytes) {
+        match limit_reached(&self.quota(), total_usage, function_usage, request_bytes) {
             Some(limit) => Err(queue_full(limit)),
             None => Ok(()),
         }
@@ -241,11 +256,11 @@ impl IntakeShared {
 
         // One lock covers the check and the reservation. A body file counts against the limits, but
         // is not reserved here, since its upload has a budget of its own.
-        let bytes = encoded.len() as u64 + REQUEST_OVERHEAD_BYTES;
+        let reserved_bytes = encoded.len() as u64 + REQUEST_OVERHEAD_BYTES;
         let mut proposing = self.proposing.lock();
-        self.check_limits(&proposing, &function, bytes + file_bytes)?;
-        proposing.total += bytes;
-        *proposing.by_function.entry(function.clone()).or_default() += bytes;
+        self.check_limits(&proposing, &function, reserved_bytes + file_bytes)?;
+        proposing.total += reserved_bytes;
+        *proposing.by_function.entry(function.clone()).or_default() += reserved_bytes;
         drop(proposing);
 
         Ok(Bytes::from_owner(ProposedRequest {
@@ -276,24 +291,28 @@ impl IntakeShared {
         let queue = self.store.queue(function).unwrap_or_default();
         let quota = self.quota();
 
+        // Deferred calls are counted apart from pending ones, against the same limit.
         let is_delayed = options.start != Start::Now;
         if is_delayed && queue.deferred() >= quota.function_requests {
             return Err(queue_full(Limit::FunctionDeferred));
         }
 
-        // The size of a result is not known yet, so the call needs room for at least its key.
+        // Delayed calls, idempotency keys and results share the function's quota for retained data.
+        // Their final size is unknown here, so the call needs room for at least a key.
         if let Some(retention) = options.retention(is_delayed) {
             let (_, stored_bytes) = self.store.totals();
-            if queue.retained_room(retention, &quota, stored_bytes) < KEY_BYTES {
+            let free_bytes = queue.retained_room(retention, &quota, stored_bytes);
+            if free_bytes < KEY_BYTES {
                 return Err(queue_full(Limit::FunctionRetained));
             }
         }
 
-        // The callback's size is not known yet either, so its queue is checked for an empty body.
-        match &options.callback {
-            Some(callback) => self.has_room(&callback.queue, 0, 0),
-            None => Ok(()),
+        // The callback will carry the response, whose size is unknown. Its queue must have room for
+        // at least an empty request.
+        if let Some(callback) = &options.callback {
+            self.check_room(&callback.queue, EMPTY_BODY_BYTES)?;
         }
+        Ok(())
     }
 
     /// Returns the options with which a call can be stored, or `None` to store it as a plain
@@ -359,6 +378,7 @@ impl IntakeShared {
                     function: function.id.clone(),
                     policy: policy(&function.spec.async_calls),
                     request: payload,
+                    // The store sets the position when it reads the command from the log.
                     position: LogPosition::default(),
                     body_file: file,
                 };
@@ -409,13 +429,13 @@ impl IntakeShared {
             None => Command::Enqueue(enqueue),
         };
 
-        let began = clock::now();
+        let started_at = clock::now();
         let reply = self.store.propose(command, STORE_TIMEOUT).await?;
         if let Some(receipt) = receipt_if_duplicate(reply)? {
             return Ok(receipt);
         }
 
-        let duration = clock::now().saturating_duration_since(began);
+        let duration = clock::now().saturating_duration_since(started_at);
         self.stats
             .store_duration
             .record(duration.as_secs_f64(), &[]);
@@ -455,7 +475,7 @@ impl Intake for QueueIntake {
     }
 
     fn has_room(&self, function: &FunctionId, bytes: u64) -> Result<(), Rejection> {
-        self.0.has_room(function, bytes, 0)
+        self.0.check_room(function, bytes)
     }
 
     fn store(&self, request: Accepted) -> IntakeFuture<'_, Receipt> {
@@ -481,14 +501,14 @@ impl Intake for QueueIntake {
             intake.limit_uploads();
             let disk_grant = buffer
                 .share_of(&intake.uploading, UPLOAD_STEP_BYTES)
-                .map_err(exhausted)?;
+                .map_err(budget_rejection)?;
 
             let id = intake.next_id();
             let file_upload = intake
                 .bodies
                 .upload(id, declared_bytes)
                 .await
-                .map_err(rejection)?;
+                .map_err(upload_rejection)?;
 
             let intake = Arc::clone(intake);
             let upload: Box<dyn BodyUpload> = Box::new(Uploading {
@@ -591,13 +611,13 @@ impl Uploading {
 
         // Other requests may have been stored meanwhile.
         self.intake
-            .has_room(&self.function, self.written, self.written)?;
+            .check_room_for_upload(&self.function, self.written, self.written)?;
         self.intake.limit_uploads();
 
         let needed = self.written - granted;
         let remaining = self.intake.body_bytes_max(0).saturating_sub(granted);
         let step = UPLOAD_STEP_BYTES.min(remaining);
-        self.grant.grow(needed.max(step)).map_err(exhausted)
+        self.grant.grow(needed.max(step)).map_err(budget_rejection)
     }
 }
 
@@ -608,13 +628,14 @@ impl BodyUpload for Uploading {
             self.written += data.len() as u64;
             self.grow_grant()?;
 
-            self.upload.write(data).await.map_err(rejection)
+            self.upload.write(data).await.map_err(upload_rejection)
         })
     }
 
     /// Completes the body file, and stores the request that refers to it.
     fn finish(self: Box<Self>, request: Accepted) -> IntakeFuture<'static, Receipt> {
         Box::pin(async move {
+            // `_buffer` keeps the memory of the upload reserved until the request is stored.
             let Self {
                 intake,
                 id,
@@ -626,7 +647,7 @@ impl BodyUpload for Uploading {
 
             // The body is complete, so its grant can no longer be revoked for another client.
             grant.holding().hand_on();
-            let body: StoredBody = upload.finish().await.map_err(rejection)?;
+            let body: StoredBody = upload.finish().await.map_err(upload_rejection)?;
 
             let outcome = intake.propose(id, request, Some(body.file)).await;
             match &outcome {
@@ -661,18 +682,18 @@ struct TotalUsage {
     bytes: u64,
 }
 
-/// Returns the limit that another request of this size would exceed.
+/// Returns the limit that another request of `request_bytes` would exceed, or `None` if it fits.
 fn limit_reached(
     limits: &QueueQuota,
     total: TotalUsage,
     function: FunctionUsage,
-    bytes: u64,
+    request_bytes: u64,
 ) -> Option<Limit> {
-    let function_bytes = function.bytes.saturating_add(bytes);
+    let function_bytes_after = function.bytes.saturating_add(request_bytes);
     if function.pending >= limits.function_requests {
         return Some(Limit::FunctionRequests);
     }
-    if function_bytes > limits.function_bytes {
+    if function_bytes_after > limits.function_bytes {
         return Some(Limit::FunctionBytes);
     }
 
@@ -683,7 +704,7 @@ fn limit_reached(
     if function.requests >= free_requests {
         return Some(Limit::TotalRequests);
     }
-    if function_bytes > free_bytes {
+    if function_bytes_after > free_bytes {
         return Some(Limit::TotalBytes);
     }
 
@@ -696,13 +717,13 @@ fn queue_full(limit: Limit) -> Rejection {
     }
 }
 
-fn exhausted(_error: Exhausted) -> Rejection {
+fn budget_rejection(_error: Exhausted) -> Rejection {
     Rejection::QueueFull {
         limit: "bytes being uploaded",
     }
 }
 
-fn rejection(error: UploadError) -> Rejection {
+fn upload_rejection(error: UploadError) -> Rejection {
     match error {
         UploadError::Busy => Rejection::QueueFull { limit: "uploads" },
         UploadError::OverQuota => Rejection::QueueFull {

@@ -77,8 +77,8 @@ pub(super) async fn of_call(
     requested: Option<Box<RequestedOptions>>,
     body: &QueuedBody,
 ) -> Option<Box<CallOptions>> {
-    let result = result_retention(function);
-    if requested.is_none() && result.is_none() {
+    let retention = result_retention(function);
+    if requested.is_none() && retention.is_none() {
         return None;
     }
 
@@ -92,7 +92,7 @@ pub(super) async fn of_call(
         key: requested.key.map(|key| idempotency_key(&key, body)),
         start: start(store, requested.delay).await,
         ordering: requested.ordering,
-        result,
+        result: retention,
         callback,
     }))
 }

@@ -44,12 +44,12 @@ enum RecordedBody {
 
 impl Recorder {
     /// Receives a response until its sender is dropped. The body stays in memory until it exceeds
-    /// the inline limit, and is then streamed to a file for each of the `receivers`: the call's
-    /// result and its callback.
+    /// the inline limit, and is then streamed to `receiver_count` files: one for the call's result
+    /// and one for its callback, if it has them.
     pub(super) async fn record(
         &self,
         function: &FunctionId,
-        receivers: usize,
+        receiver_count: usize,
         mut parts: mpsc::Receiver<ResponsePart>,
     ) -> Recording {
         let mut headers = Vec::new();
@@ -62,12 +62,10 @@ impl Recorder {
             }
 
             if buffered_body.len() > INLINE_RESPONSE_BYTES_MAX {
-                return Recording {
-                    headers,
-                    body: self
-                        .upload(function, receivers, buffered_body.into(), parts)
-                        .await,
-                };
+                let body = self
+                    .upload(function, receiver_count, buffered_body.into(), parts)
+                    .await;
+                return Recording { headers, body };
             }
         }
 
@@ -82,26 +80,28 @@ impl Recorder {
     async fn upload(
         &self,
         function: &FunctionId,
-        receivers: usize,
+        receiver_count: usize,
         first_chunk: Bytes,
         parts: mpsc::Receiver<ResponsePart>,
     ) -> Result<RecordedBody, DropReason> {
         let queue = self.store.queue(function).unwrap_or_default();
         let (_, stored_bytes) = self.store.totals();
-        let quota_bytes = queue.retained_room(Retention::Bulk, &self.store.quota(), stored_bytes);
+        let free_quota_bytes =
+            queue.retained_room(Retention::Bulk, &self.store.quota(), stored_bytes);
 
-        let buffer = self.reserve_memory(function, receivers).await?;
+        let buffer = self.reserve_memory(function, receiver_count).await?;
         let write_files = async {
-            let mut uploads = self.start_uploads(receivers).await?;
-            copy_body(first_chunk, parts, &mut uploads, &buffer, quota_bytes).await?;
+            let mut uploads = self.start_uploads(receiver_count).await?;
+            copy_body(first_chunk, parts, &mut uploads, &buffer, free_quota_bytes).await?;
             Ok(uploads)
         };
         // Under memory pressure the buffer may be revoked, which aborts the writing.
-        let uploads = buffer
+        let write_result = buffer
             .arrival()
             .unless_revoked(write_files)
             .await
-            .map_err(not_stored)??;
+            .map_err(not_stored)?;
+        let uploads = write_result?;
 
         // The body is complete, so the buffer can no longer be revoked.
         buffer.arrival().hand_on();
@@ -138,24 +138,26 @@ impl Recorder {
     }
 }
 
-/// Writes `first_chunk` and the following `parts` to all uploads. Fails beyond `quota_bytes` bytes.
+/// Writes `first_chunk` and the following `parts` to all uploads. Fails if the body exceeds the
+/// limit for responses, or the function's `free_quota_bytes`.
 async fn copy_body(
     first_chunk: Bytes,
     mut parts: mpsc::Receiver<ResponsePart>,
     uploads: &mut [(RequestId, Upload)],
     buffer: &Buffer,
-    quota_bytes: u64,
+    free_quota_bytes: u64,
 ) -> Result<(), DropReason> {
     let mut next_part = Some(ResponsePart::Data(first_chunk));
     let mut total_bytes = 0;
 
+    // The head precedes all data, so the loop ends only when the channel is closed.
     while let Some(ResponsePart::Data(data)) = next_part {
         buffer.arrival().received(data.len());
         total_bytes += data.len() as u64;
         if total_bytes > RESPONSE_BYTES_MAX {
             return Err(DropReason::TooLarge);
         }
-        if total_bytes > quota_bytes {
+        if total_bytes > free_quota_bytes {
             return Err(DropReason::Quota);
         }
 

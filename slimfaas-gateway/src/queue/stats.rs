@@ -12,7 +12,8 @@ pub struct AsyncStats {
 }
 
 impl AsyncStats {
-    /// Declares the metrics.
+    /// Declares the metrics. The labelled counters have no initial series: each outcome appears
+    /// with its first event.
     pub fn new(instruments: &Instruments) -> Self {
         Self {
             store_duration: instruments.histogram(

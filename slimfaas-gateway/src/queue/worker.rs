@@ -65,6 +65,10 @@ const UPDATE_SPACING: Duration = Duration::from_millis(2);
 /// unavailable.
 const KEEP_AWAKE_EVERY: Duration = Duration::from_secs(1);
 
+/// Parts of a response that may wait for the recorder. A slow disk then slows down the response,
+/// instead of filling the memory.
+const RESPONSE_PARTS_MAX: usize = 1;
+
 const LAST_TRY: HeaderName = HeaderName::from_static("slimfaas-last-try");
 
 /// Identifies one attempt to deliver a queued request.
@@ -264,35 +268,40 @@ impl QueueWorker {
     /// Executes the store's `effects` until `shutdown`, and then waits for the running attempts.
     /// `traffic_drain` is signaled earlier: from then on, other nodes get the new deliveries.
     ///
-    /// The loop also keeps the functions' demand current. A busy log changes thousands of times a
-    /// second, so changes only set `needs_update`, and one update covers all of them.
+    /// The loop also updates the functions' demand and concurrency limits. A busy log changes
+    /// thousands of times a second, so a change only schedules an update, and one update per
+    /// `UPDATE_SPACING` covers all changes since the last.
     pub async fn run(
         mut self,
         mut effects: Effects,
         traffic_drain: drain::Watch,
         mut shutdown: drain::Watch,
     ) {
-        let mut watches = DemandWatches {
+        let mut demand_watches = DemandWatches {
             applied: self.store.applied(),
             role: self.store.role(),
             functions: self.registry.changes(),
         };
+        // Becomes `None` once signaled, so that its branch runs only once.
         let mut traffic_drain = Some(traffic_drain);
-        let mut next_update = clock::now() + UPDATE_SPACING;
-        let mut needs_update = true;
-        let mut keep_awake = tokio::time::interval(KEEP_AWAKE_EVERY);
-        keep_awake.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+        // The first update covers the requests that were queued before this start.
+        let mut earliest_update_at = clock::now() + UPDATE_SPACING;
+        let mut is_update_scheduled = true;
+
+        let mut keep_awake_timer = tokio::time::interval(KEEP_AWAKE_EVERY);
+        keep_awake_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         loop {
             tokio::select! {
                 // Deliveries take precedence over updates.
                 biased;
                 () = shutdown.signaled() => break,
-                () = signaled(&mut traffic_drain) => {
-                    // The drain lasts until its last watch is dropped.
+                () = signaled_or_pending(&mut traffic_drain) => {
+                    // Drop the watch, since the drain of the traffic waits for all of them.
                     traffic_drain = None;
                     self.announce_draining();
-                    needs_update = true;
+                    is_update_scheduled = true;
                 }
                 effect = effects.recv() => match effect {
                     Some(effect) => self.execute(effect),
@@ -308,19 +317,24 @@ impl QueueWorker {
                 // The update proposes a concurrency limit again if its proposal has failed.
                 Some(_) = self.proposals.join_next() => {
                     self.collect_finished_proposals();
-                    needs_update = true;
+                    is_update_scheduled = true;
                 }
-                () = tokio::time::sleep_until(next_update), if needs_update => {
-                    needs_update = false;
-                    next_update = clock::now() + UPDATE_SPACING;
-                    self.update();
+                () = tokio::time::sleep_until(earliest_update_at), if is_update_scheduled => {
+                    is_update_scheduled = false;
+                    earliest_update_at = clock::now() + UPDATE_SPACING;
+                    self.update_demand_and_slots();
                 }
-                _ = keep_awake.tick(), if !needs_update && !self.busy_functions.is_empty() => {
+                // An idle log causes no updates, but functions with queued requests must still be
+                // marked as called, which keeps them awake.
+                _ = keep_awake_timer.tick(),
+                    if !is_update_scheduled && !self.busy_functions.is_empty() =>
+                {
                     self.keep_busy_functions_awake();
-                    needs_update = true;
+                    is_update_scheduled = true;
                 }
-                result = watches.changed(), if !needs_update => match result {
-                    Ok(()) => needs_update = true,
+                // A scheduled update covers further changes, so they need not wake the loop.
+                result = demand_watches.changed(), if !is_update_scheduled => match result {
+                    Ok(()) => is_update_scheduled = true,
                     Err(_store_stopped) => break,
                 },
             }
@@ -400,7 +414,7 @@ impl QueueWorker {
             self.fail_unreadable(key);
             return;
         };
-        let (delivery, pending_outcome) = self.prepare(assigned.assignment, request.head);
+        let (delivery, pending_outcome) = self.prepare_delivery(assigned.assignment, request.head);
 
         // The store reserves memory for an attempt until its encoded request is dropped. Reading a
         // body file and recording a response use that memory until the attempt ends.
@@ -411,6 +425,7 @@ impl QueueWorker {
                 delivery.send(Content::Whole(body));
 
                 let records_response = pending_outcome.response.is_some();
+                // Without a recording, the reservation is dropped here.
                 let response_reservation = records_response.then_some(reservation);
                 self.spawn_attempt(key, async move {
                     pending_outcome.propose().await;
@@ -445,17 +460,18 @@ impl QueueWorker {
 
     /// Chooses the core for a delivery round-robin, and creates the channels on which that core
     /// sends back the outcome and the response.
-    fn prepare(
+    fn prepare_delivery(
         &mut self,
         assignment: Assignment,
         head: DecodedHead,
     ) -> (PreparedDelivery, PendingOutcome) {
+        // Without any core, the delivery is dropped unsent, which returns it to the queue.
         self.next_core = (self.next_core + 1) % self.cores.len().max(1);
 
         let (report_sender, report) = oneshot::channel();
         // The response is only needed if the call keeps a result or has a callback.
         let (response_sender, response) = if assignment.receivers > 0 {
-            let (sender, receiver) = mpsc::channel(1);
+            let (sender, receiver) = mpsc::channel(RESPONSE_PARTS_MAX);
             (Some(sender), Some(receiver))
         } else {
             (None, None)
@@ -490,7 +506,7 @@ impl QueueWorker {
 
     /// Publishes the demand of each function whose queue or replicas have changed. The leader also
     /// adjusts the concurrency limits of their queues.
-    fn update(&mut self) {
+    fn update_demand_and_slots(&mut self) {
         let changed_ids = self.take_changed_functions();
         let view = Arc::clone(&self.registry.view());
         let is_partitioned = self.is_partitioned_from_peers();
@@ -511,7 +527,8 @@ impl QueueWorker {
                 self.update_demand(function, demand);
             }
 
-            // Without slots, requests stay queued until the function exists and serves.
+            // Slots are the queue's concurrency limit. With none, requests stay queued until the
+            // function exists and serves.
             let desired_slots = match function {
                 Some(function) if function.is_serving => slots(function),
                 _ => 0,
@@ -698,7 +715,8 @@ async fn propose_outcome(store: &Store, key: AttemptKey, end: AttemptEnd) {
     propose(store, Command::Complete { id, attempt, end }).await;
 }
 
-async fn signaled(watch: &mut Option<drain::Watch>) {
+/// Waits for the drain signal, or forever once the watch has been dropped.
+async fn signaled_or_pending(watch: &mut Option<drain::Watch>) {
     match watch {
         Some(watch) => watch.signaled().await,
         None => std::future::pending().await,
@@ -743,7 +761,7 @@ async fn propose(store: &Store, command: Command) {
     }
 }
 
-/// Proposes without retrying; [`QueueWorker::update`] proposes again if needed.
+/// Proposes without retrying; the worker's next update proposes again if needed.
 async fn propose_once(store: &Store, command: Command) {
     if let Err(error) = store.propose(command, PROPOSE_TIMEOUT).await {
         tracing::debug!(%error, "failed to propose slots; will retry");
@@ -775,19 +793,20 @@ fn decode(assigned: &AssignedRequest) -> Option<DecodedRequest> {
     let headers = request.headers_mut();
     for (name, value) in payload.headers {
         let value = HeaderValue::from_maybe_shared(value).ok()?;
-        headers.append(HeaderName::try_from(name).ok()?, value);
+        let name = HeaderName::try_from(name).ok()?;
+        headers.append(name, value);
     }
 
     let assignment = &assigned.assignment;
     let id = HeaderValue::try_from(assignment.id.to_string()).ok()?;
-    let is_last_try = if assignment.is_last_try {
+    let last_try_value = if assignment.is_last_try {
         "true"
     } else {
         "false"
     };
     headers.insert(ELEMENT_ID, id);
     headers.insert(TRY_NUMBER, HeaderValue::from(assignment.try_number));
-    headers.insert(LAST_TRY, HeaderValue::from_static(is_last_try));
+    headers.insert(LAST_TRY, HeaderValue::from_static(last_try_value));
 
     let (parts, ()) = request.into_parts();
     let head = DecodedHead {

@@ -180,11 +180,11 @@ fn serve(mut stream: TcpStream, state: &Mutex<State>) -> Result<()> {
 
         let target = &request.target;
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let (parent, name) = path.rsplit_once('/').context("a path has a slash")?;
-        let creates_secret = name == "secrets" && request.method == "POST";
+        let (parent, last_segment) = path.rsplit_once('/').context("a path has a slash")?;
+        let creates_secret = last_segment == "secrets" && request.method == "POST";
         let targets_one_secret = creates_secret || parent.ends_with("/secrets");
 
-        if let Some(kind) = listable_resource(name)
+        if let Some(kind) = listable_resource(last_segment)
             && query.contains("watch=true")
             && !targets_one_secret
         {
@@ -192,12 +192,12 @@ fn serve(mut stream: TcpStream, state: &Mutex<State>) -> Result<()> {
             return watch(stream, &mut state, kind, query);
         }
 
-        let response = if name == "subjectaccessreviews" {
+        let response = if last_segment == "subjectaccessreviews" {
             let review = serde_json::from_slice(&request.body)?;
             Response::new(201, state.review(review))
         } else if targets_one_secret {
-            state.serve_secret(&request, name)?
-        } else if let Some(kind) = listable_resource(name) {
+            state.serve_secret(&request, last_segment)?
+        } else if let Some(kind) = listable_resource(last_segment) {
             Response::new(200, state.list(kind, query))
         } else {
             Response::unknown_resource()
@@ -219,24 +219,25 @@ struct Request {
 }
 
 impl Request {
+    /// Reads one request. Only `content-length` bodies are supported.
     fn read(reader: &mut impl BufRead) -> Result<Self> {
         let request_line = read_line(reader)?;
         let mut words = request_line.split(' ');
         let method = words.next().unwrap_or_default().to_owned();
         let target = words.next().unwrap_or_default().to_owned();
 
-        let mut length = 0;
+        let mut body_len = 0;
         loop {
             let header = read_line(reader)?.to_ascii_lowercase();
             if header.is_empty() {
                 break;
             }
             if let Some(value) = header.strip_prefix("content-length:") {
-                length = value.trim().parse()?;
+                body_len = value.trim().parse()?;
             }
         }
 
-        let mut body = vec![0; length];
+        let mut body = vec![0; body_len];
         reader.read_exact(&mut body)?;
         Ok(Self {
             method,

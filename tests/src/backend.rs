@@ -156,9 +156,9 @@ impl Backend {
             for stream in listener.incoming().map_while(Result::ok) {
                 let handler = Arc::clone(&handler);
                 let shared = Arc::clone(&listener_shared);
-                let number = shared.accepted.fetch_add(1, Ordering::SeqCst) + 1;
+                let connection_number = shared.accepted.fetch_add(1, Ordering::SeqCst) + 1;
                 std::thread::spawn(move || {
-                    handler(stream, number, &shared);
+                    handler(stream, connection_number, &shared);
                     shared.closed.fetch_add(1, Ordering::SeqCst);
                 });
             }

@@ -52,31 +52,32 @@ pub fn exchange(
 ) -> Result<Option<Vec<u8>>> {
     let connection = RawConnection::bind(from, to)?;
     let syn_options = [MSS_OPTION, options].concat();
-    let initial = SequenceNumbers {
+    let syn_numbers = SequenceNumbers {
         sequence: isn,
         ack: 0,
     };
-    let syn = segment(from, to, initial, SYN, &syn_options, &[]);
+    let syn = segment(from, to, syn_numbers, SYN, &syn_options, &[]);
     connection.send(&syn).context("cannot send the SYN")?;
 
     let deadline = Instant::now() + timeout;
+    // A SYN consumes one sequence number, in each direction.
     let sequence = isn.wrapping_add(1);
     let syn_ack = connection.receive(deadline, |reply| reply.is_syn_ack && reply.ack == sequence);
     let Some(syn_ack) = syn_ack else {
         return Ok(None);
     };
 
-    let numbers = SequenceNumbers {
+    let established_numbers = SequenceNumbers {
         sequence,
         ack: syn_ack.sequence.wrapping_add(1),
     };
-    let ack = segment(from, to, numbers, ACK, &[], &[]);
+    let ack = segment(from, to, established_numbers, ACK, &[], &[]);
     connection.send(&ack).context("cannot send the ACK")?;
     if request.is_empty() {
         return Ok(Some(Vec::new()));
     }
 
-    let push = segment(from, to, numbers, PUSH | ACK, &[], request);
+    let push = segment(from, to, established_numbers, PUSH | ACK, &[], request);
     connection.send(&push).context("cannot send the request")?;
     let response = connection.receive(deadline, |reply| !reply.data.is_empty());
     Ok(response.map(|reply| reply.data))

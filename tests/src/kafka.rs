@@ -66,7 +66,9 @@ impl Broker {
         Ok(broker)
     }
 
-    /// Returns the content of `server.properties`.
+    /// Returns the `server.properties` of a single node that is both broker and KRaft controller.
+    /// Anonymous clients of the plaintext listener are superusers; the other listener requires
+    /// SCRAM.
     fn configuration(&self, controller: SocketAddr) -> String {
         let listeners = format!("PLAINTEXT://{},SECURE://{}", self.address, self.secure);
         let protocols = "PLAINTEXT:PLAINTEXT,SECURE:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT";
@@ -85,14 +87,14 @@ impl Broker {
              listener.name.secure.scram-sha-256.sasl.jaas.config={login}\n\
              authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer\n\
              super.users=User:ANONYMOUS\n\
-             log.dirs={}\n\
+             log.dirs={data_dir}\n\
              auto.create.topics.enable=false\n\
              offsets.topic.num.partitions=3\n\
              offsets.topic.replication.factor=1\n\
              transaction.state.log.replication.factor=1\n\
              transaction.state.log.min.isr=1\n\
              group.initial.rebalance.delay.ms=0\n",
-            self.scratch.path().join("data").display(),
+            data_dir = self.scratch.path().join("data").display(),
         )
     }
 

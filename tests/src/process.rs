@@ -18,7 +18,7 @@ use crate::ports::{claim_ports, loopback};
 /// minute.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 /// Poll interval for the start and exit of a process.
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Reserves a loopback address until this process exits.
 ///
@@ -108,7 +108,7 @@ impl Server {
                 "{name} does not listen on {address}: {}",
                 server.output()
             );
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(server)
     }
@@ -244,6 +244,6 @@ fn wait_for_exit(child: &mut Child, timeout: Duration) -> Result<Option<ExitStat
         if status.is_some() || Instant::now() >= deadline {
             return Ok(status);
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -73,24 +73,24 @@ pub fn connector_binary() -> Result<PathBuf> {
     beside_gateway("slimfaas-kafka", &["--workspace"])
 }
 
-fn beside_gateway(name: &str, packages: &[&str]) -> Result<PathBuf> {
+fn beside_gateway(name: &str, package_flags: &[&str]) -> Result<PathBuf> {
     match path_variable(BINARY).map(|gateway| gateway.with_file_name(name)) {
         Some(path) if path.is_file() => Ok(path),
-        _ => build(name, packages),
+        _ => build(name, package_flags),
     }
 }
 
 /// Builds the binary `name` and returns its path. The profile `test` shares its compiled
 /// dependencies with the running test.
-fn build(name: &str, packages: &[&str]) -> Result<PathBuf> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"))
+fn build(name: &str, package_flags: &[&str]) -> Result<PathBuf> {
+    let workspace_root = Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
         .context("the package has no parent directory")?;
     let mut cargo = Command::new(path_variable("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo
         .args(["build", "--profile=test", "--bin", name])
-        .args(packages)
-        .current_dir(root);
+        .args(package_flags)
+        .current_dir(workspace_root);
 
     // Cargo describes this package to the test. ring's build script would take that for a change
     // and run again.
@@ -104,8 +104,9 @@ fn build(name: &str, packages: &[&str]) -> Result<PathBuf> {
     let status = cargo.status().context("cannot run cargo")?;
     ensure!(status.success(), "failed to build {name}");
 
+    // Cargo writes the output of the `test` profile to `debug`.
     let target_dir = path_variable("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
-    Ok(root.join(target_dir).join("debug").join(name))
+    Ok(workspace_root.join(target_dir).join("debug").join(name))
 }
 
 fn dir() -> Option<PathBuf> {

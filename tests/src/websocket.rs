@@ -65,18 +65,19 @@ pub fn check(
         "outdir": reports, "servers": server_entries,
         "cases": cases, "exclude-cases": [], "exclude-agent-cases": {},
     });
-    let file = scratch.path().join("cases.json");
-    std::fs::write(&file, specification.to_string())?;
+    let specification_path = scratch.path().join("cases.json");
+    std::fs::write(&specification_path, specification.to_string())?;
 
     let mut command = Command::new(wstest);
     command
         .args(["--mode", "fuzzingclient", "--spec"])
-        .arg(&file)
+        .arg(&specification_path)
         .current_dir(scratch.path());
-    let (_, text) = run("wstest", &mut command, TIMEOUT, scratch.path())?;
+    // The verdicts come from the report, not from the exit status.
+    let (_succeeded, output) = run("wstest", &mut command, TIMEOUT, scratch.path())?;
 
     let index = std::fs::read_to_string(reports.join("index.json"))
-        .with_context(|| format!("Autobahn's client left no verdicts: {text}"))?;
+        .with_context(|| format!("Autobahn's client left no verdicts: {output}"))?;
     parse(&index)
 }
 

@@ -20,7 +20,7 @@ use crate::measure::{latency_row, print_table, quantile};
 use crate::process::{BenchProcess, TIMEOUT, free_port, loopback, request};
 
 /// Interval between connection attempts. A busy loop would take a core from the function.
-const POLL: Duration = Duration::from_micros(50);
+const POLL_INTERVAL: Duration = Duration::from_micros(50);
 
 #[derive(Args)]
 pub(crate) struct ColdstartOptions {
@@ -50,21 +50,21 @@ pub(crate) fn run(options: &ColdstartOptions) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let port = free_port()?;
     let mut gateway = start_gateway(scratch.path(), port, &command, &binary)?;
-    // Loads the binary into the page cache.
-    start_directly(&command)?;
+    // Discard the first start, which loads the binary into the page cache.
+    time_direct_start(&command)?;
 
-    let mut call_millis = Vec::new();
-    let mut start_millis = Vec::new();
+    let mut cold_call_millis = Vec::new();
+    let mut direct_start_millis = Vec::new();
     for number in 1..=options.calls {
         gateway.wait_until(|| is_scaled_to_zero(port))?;
-        start_millis.push(start_directly(&command)?);
+        direct_start_millis.push(time_direct_start(&command)?);
 
         let millis = time_call(port, &options.path)?;
         progress(&format!("call {number}: {millis:.2} ms"));
-        call_millis.push(millis);
+        cold_call_millis.push(millis);
     }
 
-    print_results(&call_millis, &start_millis);
+    print_results(&cold_call_millis, &direct_start_millis);
     Ok(())
 }
 
@@ -102,16 +102,16 @@ fn print_results(calls: &[f64], starts: &[f64]) {
 }
 
 /// Starts the function without the gateway; returns the milliseconds until it accepts a connection.
-fn start_directly(words: &[String]) -> Result<f64> {
+fn time_direct_start(command_template: &[String]) -> Result<f64> {
     interrupts::check()?;
     let port = free_port()?;
-    let words: Vec<String> = words
+    let argv: Vec<String> = command_template
         .iter()
         .map(|word| word.replace("{port}", &port.to_string()))
         .collect();
-    let mut command = Command::new(&words[0]);
+    let mut command = Command::new(&argv[0]);
     command
-        .args(&words[1..])
+        .args(&argv[1..])
         .env("PORT", port.to_string())
         .stdin(Stdio::null())
         .stdout(Stdio::null())
@@ -120,21 +120,27 @@ fn start_directly(words: &[String]) -> Result<f64> {
     let start = Instant::now();
     let mut child = command.spawn().context("cannot start the function")?;
     while TcpStream::connect(loopback(port)).is_err() && start.elapsed() < TIMEOUT {
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
-    let took = start.elapsed();
+    let startup_time = start.elapsed();
 
+    // Stop the function before reporting a timeout, so that no process is left behind.
     child.kill()?;
     child.wait()?;
     ensure!(
-        took < TIMEOUT,
+        startup_time < TIMEOUT,
         "the function does not listen on port {port}"
     );
-    Ok(took.as_secs_f64() * 1e3)
+    Ok(startup_time.as_secs_f64() * 1e3)
 }
 
 /// Starts a local gateway whose function `cold` scales to zero after one idle second.
-fn start_gateway(dir: &Path, port: u16, words: &[String], binary: &Path) -> Result<BenchProcess> {
+fn start_gateway(
+    dir: &Path,
+    port: u16,
+    function_command: &[String],
+    binary: &Path,
+) -> Result<BenchProcess> {
     let manifest = json!({
         "schemaVersion": 1,
         "name": "coldstart",
@@ -146,7 +152,7 @@ fn start_gateway(dir: &Path, port: u16, words: &[String], binary: &Path) -> Resu
         },
         "state": { "mode": "ephemeral" },
         "functions": { "cold": {
-            "command": words,
+            "command": function_command,
             "annotations": {
                 "SlimFaas/Function": "true",
                 "SlimFaas/ReplicasMin": "0",
@@ -156,13 +162,14 @@ fn start_gateway(dir: &Path, port: u16, words: &[String], binary: &Path) -> Resu
         } },
     });
 
-    let file = dir.join("slimfaas.local.yaml");
-    std::fs::write(&file, manifest.to_string())?;
+    // JSON is valid YAML.
+    let manifest_path = dir.join("slimfaas.local.yaml");
+    std::fs::write(&manifest_path, manifest.to_string())?;
 
     let mut command = BenchProcess::command(binary);
     command
         .args(["local", "up", "-f"])
-        .arg(&file)
+        .arg(&manifest_path)
         .current_dir(dir);
     let mut gateway = BenchProcess::start("gateway", dir, &mut command)?;
     gateway.wait_until(|| Ok(request(port, "GET", "/health", "")?.status == 200))?;

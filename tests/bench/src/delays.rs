@@ -11,17 +11,22 @@ use xtask::interrupts;
 use xtask::terminal::progress;
 
 use crate::function;
-use crate::gateways::{BenchGateways, function as function_at, metric};
+use crate::gateways::{ANY_LABEL, BenchGateways, function as function_at, metric};
 use crate::load::{BenchLoad, HttpExchange, Protocol, UNIQUE};
 use crate::measure::{measure, print_table, quantile};
 use crate::process::{TIMEOUT, free_port, request};
 
 const PATH: &str = "/async-function/later/0";
 /// Calls of one measurement.
-const STEP: u64 = 100_000;
+const CALLS_PER_BATCH: u64 = 100_000;
 /// Delay of the timed calls, and the interval at which they are sent.
 const DELAY: Duration = Duration::from_secs(2);
 const INTERVAL: Duration = Duration::from_millis(10);
+/// Delay of the stored calls: a day, so that none falls due during the benchmark.
+const BACKLOG_DELAY_SECONDS: u64 = 86_400;
+const BATCH_TIMEOUT: Duration = Duration::from_secs(600);
+const BODY_BYTES: usize = 256;
+const CONNECTIONS: usize = 256;
 
 #[derive(Args)]
 pub(crate) struct DelayOptions {
@@ -45,8 +50,8 @@ pub(crate) fn run(options: &DelayOptions) -> Result<()> {
     let gateways = BenchGateways::start(&binary, scratch.path(), options.nodes, &function)?;
 
     let mut rows = Vec::new();
-    for _ in 0..options.elements / STEP {
-        rows.push(store_step(&gateways)?);
+    for _ in 0..options.elements / CALLS_PER_BATCH {
+        rows.push(store_batch(&gateways)?);
     }
     let head = ["delayed", "keys", "req/s", "RSS MiB of the largest node"];
     print_table(&format!("{} node(s)", options.nodes), &head, &rows);
@@ -57,30 +62,35 @@ pub(crate) fn run(options: &DelayOptions) -> Result<()> {
     Ok(())
 }
 
-/// Stores [`STEP`] calls that are delayed by a day, and returns a row of the table.
-fn store_step(gateways: &BenchGateways) -> Result<Vec<String>> {
-    let headers = format!("slimfaas-delay: 86400\r\nidempotency-key: {UNIQUE}\r\n");
+/// Stores [`CALLS_PER_BATCH`] delayed calls, each with its own idempotency key. Returns a table
+/// row: the calls and keys stored so far, the request rate, and the memory of the largest node.
+fn store_batch(gateways: &BenchGateways) -> Result<Vec<String>> {
+    let headers =
+        format!("slimfaas-delay: {BACKLOG_DELAY_SECONDS}\r\nidempotency-key: {UNIQUE}\r\n");
     let load = BenchLoad {
         addresses: gateways.addresses(),
-        protocol: Protocol::Http(HttpExchange::enqueue(PATH, &headers, 256)),
-        connections: 256,
+        protocol: Protocol::Http(HttpExchange::enqueue(PATH, &headers, BODY_BYTES)),
+        connections: CONNECTIONS,
         window: 1,
         warmup: Duration::ZERO,
-        period: Duration::from_secs(600),
-        requests: STEP,
+        period: BATCH_TIMEOUT,
+        max_requests: CALLS_PER_BATCH,
     };
     let sample = measure(&load, &gateways.processes)?;
 
+    // The store is replicated, so one node reports the totals.
     let port = gateways.ports[0];
-    let stored = metric(port, "slimfaas_function_queue_delayed_items", "")?;
-    let rate = sample.requests_per_second;
-    progress(&format!("{stored:>8} stored: {rate:>6.0}/s"));
+    let delayed_calls = metric(port, "slimfaas_function_queue_delayed_items", ANY_LABEL)?;
+    let calls_per_second = sample.requests_per_second;
+    progress(&format!(
+        "{delayed_calls:>8} stored: {calls_per_second:>6.0}/s"
+    ));
 
-    let keys = metric(port, "slimfaas_function_idempotency_keys", "")?;
+    let idempotency_keys = metric(port, "slimfaas_function_idempotency_keys", ANY_LABEL)?;
     Ok(vec![
-        stored.to_string(),
-        keys.to_string(),
-        format!("{rate:.0}"),
+        delayed_calls.to_string(),
+        idempotency_keys.to_string(),
+        format!("{calls_per_second:.0}"),
         format_largest(&sample.memory_mib),
     ])
 }

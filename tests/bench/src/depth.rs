@@ -13,19 +13,19 @@ use xtask::terminal::{line, progress};
 
 use crate::gateways::{BenchGateways, function, metric};
 use crate::load::{BenchLoad, HttpExchange, Protocol};
-use crate::measure::{Sample, disk_syncs, measure, print_table, quantile, write_json};
+use crate::measure::{Sample, measure, print_table, quantile, time_disk_syncs, write_json};
 use crate::process::start_function;
 
 const NAME: &str = "deep";
 const BODY_BYTES: usize = 1024;
 /// Calls of one measurement.
-const STEP: u64 = 50_000;
+const CALLS_PER_STEP: u64 = 50_000;
 /// Timeout for storing or delivering the requests of one step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Sampling interval while the queue drains.
-const INTERVAL: Duration = Duration::from_millis(500);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before memory is read, since allocators release it lazily.
-const SETTLE: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Seconds since the function was resumed, and calls delivered until then.
 type DrainProgress = Vec<(f64, u64)>;
@@ -52,31 +52,31 @@ pub(crate) struct DepthOptions {
 /// The measurements of one run.
 #[derive(Serialize)]
 struct DepthResults {
-    delivered: DrainProgress,
+    readings: DrainProgress,
     /// Rows with the memory and the file sizes at each stage.
-    stages: Vec<Vec<String>>,
-    steps: Vec<Sample>,
+    usage_rows: Vec<Vec<String>>,
+    fill_samples: Vec<Sample>,
 }
 
 pub(crate) fn run(options: &DepthOptions) -> Result<()> {
     ensure!(
-        options.elements > 0 && options.elements.is_multiple_of(STEP),
-        "--elements must be a multiple of {STEP}"
+        options.elements > 0 && options.elements.is_multiple_of(CALLS_PER_STEP),
+        "--elements must be a multiple of {CALLS_PER_STEP}"
     );
 
     let binary = gateway_binary(Build::Dist)?;
     let scratch = tempfile::tempdir()?;
-    let disk_ms = quantile(disk_syncs(scratch.path())?, 0.5);
+    let disk_ms = quantile(time_disk_syncs(scratch.path())?, 0.5);
     let (_function, port) = start_function(scratch.path())?;
     let definition = function(NAME, port, options.slots);
     let gateways = BenchGateways::start(&binary, scratch.path(), options.nodes, &definition)?;
 
     let results = fill_and_drain(options, &gateways, scratch.path())?;
 
-    print_steps(options, &results.steps);
+    print_steps(options, &results.fill_samples);
     let head = ["", "RSS MiB of each", "files of all, MiB"];
-    print_table("Nodes", &head, &results.stages);
-    print_delivered(&results.delivered, options.slots);
+    print_table("Nodes", &head, &results.usage_rows);
+    print_delivered(&results.readings, options.slots);
     line(&format!(
         "\nthis disk, 4 KiB and fdatasync: p50 {disk_ms:.2} ms"
     ));
@@ -90,29 +90,29 @@ fn fill_and_drain(
     dir: &Path,
 ) -> Result<DepthResults> {
     gateways.pause(NAME)?;
-    let mut stages = vec![usage_row("before the first call", gateways, dir)?];
+    let mut usage_rows = vec![usage_row("before the first call", gateways, dir)?];
 
-    let steps = fill(options, gateways)?;
-    std::thread::sleep(SETTLE);
-    stages.push(usage_row("all stored", gateways, dir)?);
+    let fill_samples = fill(options, gateways)?;
+    std::thread::sleep(SETTLE_TIME);
+    usage_rows.push(usage_row("all stored", gateways, dir)?);
 
     gateways.resume(NAME)?;
     let DrainResults {
-        delivered,
+        readings,
         peak_memory_mib,
     } = drain(gateways)?;
-    stages.push(peak_usage_row(&peak_memory_mib));
+    usage_rows.push(peak_usage_row(&peak_memory_mib));
 
-    std::thread::sleep(SETTLE);
-    stages.push(usage_row("all delivered", gateways, dir)?);
+    std::thread::sleep(SETTLE_TIME);
+    usage_rows.push(usage_row("all delivered", gateways, dir)?);
     Ok(DepthResults {
-        delivered,
-        stages,
-        steps,
+        readings,
+        usage_rows,
+        fill_samples,
     })
 }
 
-/// Stores all calls, and returns a sample for each [`STEP`] of them.
+/// Stores all calls, and returns a sample for each [`CALLS_PER_STEP`] of them.
 fn fill(options: &DepthOptions, gateways: &BenchGateways) -> Result<Vec<Sample>> {
     let path = format!("/async-function/{NAME}/0");
     let load = BenchLoad {
@@ -122,15 +122,15 @@ fn fill(options: &DepthOptions, gateways: &BenchGateways) -> Result<Vec<Sample>>
         window: 1,
         warmup: Duration::ZERO,
         period: STEP_TIMEOUT,
-        requests: STEP,
+        max_requests: CALLS_PER_STEP,
     };
 
     let mut samples = Vec::new();
-    for step in 1..=options.elements / STEP {
+    for step in 1..=options.elements / CALLS_PER_STEP {
         let sample = measure(&load, &gateways.processes)?;
         progress(&format!(
             "{:>8} stored: {:>6.0}/s",
-            step * STEP,
+            step * CALLS_PER_STEP,
             sample.requests_per_second
         ));
         samples.push(sample);
@@ -143,7 +143,7 @@ fn print_steps(options: &DepthOptions, samples: &[Sample]) {
     let rows: Vec<_> = samples
         .iter()
         .zip(1..)
-        .map(|(sample, step)| step_row(step * STEP, sample))
+        .map(|(sample, step)| step_row(step * CALLS_PER_STEP, sample))
         .collect();
     let title = format!("{nodes} node(s), {callers} callers, {BODY_BYTES} bytes each");
     let head = [
@@ -192,7 +192,7 @@ fn format_list(mebibytes: &[f64]) -> String {
 }
 
 struct DrainResults {
-    delivered: DrainProgress,
+    readings: DrainProgress,
     /// Highest resident memory of each node.
     peak_memory_mib: Vec<f64>,
 }
@@ -204,12 +204,13 @@ fn drain(gateways: &BenchGateways) -> Result<DrainResults> {
     let label = format!("function=\"{NAME}\"");
     let stored_count = metric(port, "slimfaas_async_enqueued_total", &label)?;
 
+    // Each reading holds the elapsed seconds and the calls delivered until then.
     let mut readings = vec![(0.0, 0)];
     let mut peak_memory_mib = vec![0.0; gateways.processes.len()];
     let mut last_milestone = 0;
     let mut deadline = start + STEP_TIMEOUT;
     while last_milestone < stored_count {
-        std::thread::sleep(INTERVAL);
+        std::thread::sleep(SAMPLE_INTERVAL);
         interrupts::check()?;
 
         let delivered_count = metric(port, "slimfaas_async_succeeded_total", &label)?;
@@ -219,7 +220,7 @@ fn drain(gateways: &BenchGateways) -> Result<DrainResults> {
         }
 
         // Each step of deliveries gets a new deadline, so that only a stall times out.
-        if delivered_count >= last_milestone + STEP || delivered_count == stored_count {
+        if delivered_count >= last_milestone + CALLS_PER_STEP || delivered_count == stored_count {
             progress(&format!("{delivered_count:>8} of {stored_count} delivered"));
             last_milestone = delivered_count;
             deadline = Instant::now() + STEP_TIMEOUT;
@@ -231,7 +232,7 @@ fn drain(gateways: &BenchGateways) -> Result<DrainResults> {
     }
 
     Ok(DrainResults {
-        delivered: readings,
+        readings,
         peak_memory_mib,
     })
 }

@@ -34,24 +34,27 @@ pub(crate) struct FanOutOptions {
 pub(crate) fn run(options: &FanOutOptions) -> Result<()> {
     let binary = gateway_binary(Build::Dist)?;
     let scratch = tempfile::tempdir()?;
-    let responsive = (0..options.subscribers)
+    let responsive_subscribers = (0..options.subscribers)
         .map(|_| start_function(scratch.path()))
         .collect::<Result<Vec<_>>>()?;
     // The kernel accepts its connections, and nothing reads them.
-    let silent = TcpListener::bind(loopback(0))?;
+    let hanging_subscriber = TcpListener::bind(loopback(0))?;
 
-    let mut functions = vec![subscriber(silent.local_addr()?.port(), "hanging")];
-    for (_, port) in &responsive {
+    let mut functions = vec![subscriber(
+        hanging_subscriber.local_addr()?.port(),
+        "hanging",
+    )];
+    for (_process, port) in &responsive_subscribers {
         functions.push(subscriber(*port, "baseline,hanging"));
     }
-    let port = free_port()?;
-    let _gateway = start_gateway(&binary, scratch.path(), port, &functions)?;
+    let gateway_port = free_port()?;
+    let _gateway = start_gateway(&binary, scratch.path(), gateway_port, &functions)?;
 
     let mut rows = Vec::new();
     for (event, case) in [("baseline", "all respond"), ("hanging", "one more hangs")] {
         progress(case);
-        let millis = publish_series(options, port, event)?;
-        rows.push(latency_row(case, &millis, &[0.5, 0.99, 1.0]));
+        let delivery_millis = publish_series(options, gateway_port, event)?;
+        rows.push(latency_row(case, &delivery_millis, &[0.5, 0.99, 1.0]));
     }
 
     let title = format!(

@@ -14,6 +14,8 @@ use crate::process::{content_length, loopback};
 
 /// Buffer size in bytes; it fits a 64 KiB body with its head.
 const BUFFER_BYTES: usize = 80 * 1024;
+/// Maximum number of headers in a request.
+const HEADERS_MAX: usize = 32;
 
 /// Serves on a new thread. Returns the times at which requests are complete.
 pub(crate) fn spawn(port: u16) -> mpsc::Receiver<Instant> {
@@ -47,25 +49,25 @@ pub(crate) fn serve(port: u16, on_call: impl Fn(Instant) + Clone + Send + 'stati
 fn serve_connection(mut stream: TcpStream, on_call: impl Fn(Instant)) -> Result<()> {
     stream.set_nodelay(true)?;
     let mut buffer = vec![0; BUFFER_BYTES];
-    let mut filled = 0;
+    let mut buffered_len = 0;
     // The response is rendered again only when a request asks for another body.
     let mut cached_body = RequestedBody::default();
     let mut response = cached_body.response();
 
     loop {
-        match stream.read(&mut buffer[filled..]) {
+        match stream.read(&mut buffer[buffered_len..]) {
             // Clients and proxies may reset connections when they end.
             Ok(0) | Err(_) => return Ok(()),
-            Ok(read) => filled += read,
+            Ok(read_len) => buffered_len += read_len,
         }
 
-        let mut headers = [httparse::EMPTY_HEADER; 32];
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut request = httparse::Request::new(&mut headers);
-        let httparse::Status::Complete(head_len) = request.parse(&buffer[..filled])? else {
+        let httparse::Status::Complete(head_len) = request.parse(&buffer[..buffered_len])? else {
             continue;
         };
         let request_len = head_len + content_length(request.headers)?.unwrap_or(0);
-        if filled < request_len {
+        if buffered_len < request_len {
             // The body is incomplete, and may exceed the buffer if it is a telemetry export.
             buffer.resize(buffer.len().max(request_len), 0);
             continue;
@@ -74,7 +76,7 @@ fn serve_connection(mut stream: TcpStream, on_call: impl Fn(Instant)) -> Result<
         let requested_body = RequestedBody::from_path(request.path.unwrap_or_default());
         on_call(Instant::now());
         // Clients do not pipeline requests, so nothing follows this one in the buffer.
-        filled = 0;
+        buffered_len = 0;
 
         if requested_body != cached_body {
             cached_body = requested_body;

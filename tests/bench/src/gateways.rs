@@ -12,6 +12,8 @@ use crate::process::{BenchProcess, free_ports, loopback, request};
 
 /// Admin token and peer key of the benchmark's nodes.
 const SECRET: &str = "the secret of a benchmark's gateways";
+/// Label filter that matches all series of a metric.
+pub(crate) const ANY_LABEL: &str = "";
 
 /// A function at `port` with `slots` asynchronous calls at once, each of up to an hour.
 pub(crate) fn function(name: &str, port: u16, slots: u32) -> Value {
@@ -33,12 +35,18 @@ pub(crate) struct BenchGateways {
 }
 
 impl BenchGateways {
-    /// Starts `count` nodes with one function, and waits until they form a store.
-    pub(crate) fn start(binary: &Path, dir: &Path, count: usize, function: &Value) -> Result<Self> {
-        let secret = dir.join("secret");
-        std::fs::write(&secret, SECRET)?;
-        let ports = free_ports(count)?;
-        let peer_ports = free_ports(count)?;
+    /// Starts `node_count` nodes with one function, and waits until they form a store.
+    pub(crate) fn start(
+        binary: &Path,
+        dir: &Path,
+        node_count: usize,
+        function: &Value,
+    ) -> Result<Self> {
+        // One secret serves as the admin token and authenticates the peers.
+        let secret_file = dir.join("secret");
+        std::fs::write(&secret_file, SECRET)?;
+        let ports = free_ports(node_count)?;
+        let peer_ports = free_ports(node_count)?;
         let functions = json!({ "Functions": [function] }).to_string();
 
         let mut processes = Vec::new();
@@ -52,16 +60,17 @@ impl BenchGateways {
                 .env("SlimFaas__Listen__Address", "127.0.0.1")
                 .env("SlimFaas__Store__Directory", dir.join(&name))
                 .env("SlimFaas__Hostname", &name)
-                .env("SlimFaas__AdminTokenFile", &secret);
+                .env("SlimFaas__AdminTokenFile", &secret_file);
             lift_queue_limits(&mut command);
-            if count > 1 {
-                configure_peers(&mut command, node, &peer_ports, &secret);
+            if node_count > 1 {
+                configure_peers(&mut command, node, &peer_ports, &secret_file);
             }
             processes.push(BenchProcess::start(&name, dir, &mut command)?);
         }
 
+        // Wait only after all nodes have started, since readiness requires every voter.
         for (process, port) in processes.iter_mut().zip(&ports) {
-            process.wait_until(|| is_ready(*port, count))?;
+            process.wait_until(|| is_ready(*port, node_count))?;
         }
         Ok(Self { processes, ports })
     }
@@ -121,7 +130,7 @@ fn is_ready(port: u16, voters: usize) -> Result<bool> {
     if request(port, "GET", "/ready", "")?.status != 200 {
         return Ok(false);
     }
-    Ok(metric(port, "slimfaas_store_voters", "")? == voters as u64)
+    Ok(metric(port, "slimfaas_store_voters", ANY_LABEL)? == voters as u64)
 }
 
 /// The sum of a metric's series with this label, as the node at `port` reports them.

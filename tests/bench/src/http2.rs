@@ -87,19 +87,22 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Option<(usize, ServerFrame)>> {
     let Some((header, rest)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
         return Ok(None);
     };
-    let [high, middle, low, kind, flags, ..] = *header;
-    let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-    let Some(payload) = rest.get(..length) else {
+    // A frame begins with a 24-bit payload length, its type and its flags (RFC 9113, 4.1).
+    let [high, middle, low, frame_type, flags, ..] = *header;
+    let payload_len = u32::from_be_bytes([0, high, middle, low]) as usize;
+    let Some(payload) = rest.get(..payload_len) else {
         return Ok(None);
     };
 
-    let frame = match kind {
+    let frame = match frame_type {
         SETTINGS if flags & ACK == 0 => ServerFrame::Settings,
         DATA => ServerFrame::Data {
-            bytes: length,
+            bytes: payload_len,
             is_last: flags & END_STREAM != 0,
         },
         HEADERS => {
+            // HPACK encodes `:status: 200` as one byte from its static table, so no decoder is
+            // needed.
             ensure!(
                 payload.first() == Some(&STATUS_200),
                 "expected status 200, received {payload:?}"
@@ -109,5 +112,5 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Option<(usize, ServerFrame)>> {
         RST_STREAM | GOAWAY => bail!("the server ended a stream or the connection: {payload:?}"),
         _ => ServerFrame::Other,
     };
-    Ok(Some((HEADER_BYTES + payload.len(), frame)))
+    Ok(Some((HEADER_BYTES + payload_len, frame)))
 }

@@ -76,7 +76,7 @@ fn send_instrumented_calls(gateway: &BenchProcess, port: u16) -> Result<u64> {
         window: 1,
         warmup: Duration::from_secs(1),
         period: PERIOD,
-        requests: CALLS,
+        max_requests: CALLS,
     };
 
     let latencies = load.run(|| set_instrumentation(gateway, "on"))?;

@@ -32,60 +32,62 @@ pub(crate) const CONNECTION_CLOSE: &str = "connection: close\r\n";
 /// In a request's headers, this is replaced by as many random hexadecimal digits each time it is
 /// sent.
 pub(crate) const UNIQUE: &str = "################################";
+/// Maximum number of headers in a response.
+const HEADERS_MAX: usize = 32;
 
 /// The request to send and the response to expect.
 #[derive(Clone)]
 pub(crate) enum Protocol {
     Http(HttpExchange),
-    /// Sends `GET` over HTTP/2 with prior knowledge; expects status 200 and `download` bytes.
+    /// Sends `GET` over HTTP/2 with prior knowledge; expects status 200 and `download_bytes`.
     Http2 {
         path: String,
-        download: usize,
+        download_bytes: usize,
     },
     /// Publishes to a subject of JetStream, which acknowledges on the reply subject.
     Nats {
         subject: &'static str,
-        upload: usize,
+        upload_bytes: usize,
         is_keyed: bool,
     },
     /// `XADD` to a stream; with `replicated`, also `WAIT` for one replica.
     Redis {
         key: &'static str,
-        upload: usize,
+        upload_bytes: usize,
         replicated: bool,
     },
 }
 
-/// Sends `GET`, or `POST` with `upload` bytes; expects `status` and `download` bytes.
+/// Sends `GET`, or `POST` with `upload_bytes`; expects `status` and `download_bytes`.
 #[derive(Clone)]
 pub(crate) struct HttpExchange {
     pub(crate) path: String,
     /// Complete lines; without `Host`, the server's address is sent.
     pub(crate) headers: String,
-    pub(crate) upload: usize,
+    pub(crate) upload_bytes: usize,
     status: u16,
-    download: usize,
+    download_bytes: usize,
 }
 
 impl HttpExchange {
-    pub(crate) fn get(path: &str, download: usize) -> Self {
+    pub(crate) fn get(path: &str, download_bytes: usize) -> Self {
         Self {
             path: path.to_owned(),
             headers: String::new(),
-            upload: 0,
+            upload_bytes: 0,
             status: 200,
-            download,
+            download_bytes,
         }
     }
 
     /// An asynchronous call.
-    pub(crate) fn enqueue(path: &str, headers: &str, upload: usize) -> Self {
+    pub(crate) fn enqueue(path: &str, headers: &str, upload_bytes: usize) -> Self {
         Self {
             path: path.to_owned(),
             headers: headers.to_owned(),
-            upload,
+            upload_bytes,
             status: 202,
-            download: 0,
+            download_bytes: 0,
         }
     }
 
@@ -97,39 +99,42 @@ impl HttpExchange {
             format!("host: {address}\r\n")
         };
 
-        let head = match self.upload {
+        let head = match self.upload_bytes {
             0 => format!("GET {path} HTTP/1.1\r\n{host}{headers}\r\n"),
             size => {
                 format!("POST {path} HTTP/1.1\r\n{host}{headers}content-length: {size}\r\n\r\n")
             }
         };
-        [head.into_bytes(), filler(self.upload)].concat()
+        [head.into_bytes(), filler(self.upload_bytes)].concat()
     }
 
     /// Verifies the response at the start of `bytes`. Returns it with its length, or `None` while
     /// it is incomplete.
     fn parse(&self, bytes: &[u8]) -> ParseResult {
-        let mut headers = [httparse::EMPTY_HEADER; 32];
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut response = httparse::Response::new(&mut headers);
         let httparse::Status::Complete(head_len) = response.parse(bytes)? else {
             return Ok(None);
         };
 
         let declared_len = content_length(response.headers)?;
-        let Some(body_bytes) = declared_len.or_else(|| chunked_length(&bytes[head_len..])) else {
+        let Some(body_len) = declared_len.or_else(|| chunked_length(&bytes[head_len..])) else {
             return Ok(None);
         };
 
         ensure!(
-            response.code == Some(self.status) && body_bytes == self.download,
+            response.code == Some(self.status) && body_len == self.download_bytes,
             "expected status {} and {} bytes, received {}",
             self.status,
-            self.download,
+            self.download_bytes,
             String::from_utf8_lossy(&bytes[..head_len])
         );
 
         // A chunked body is only recognized when its last chunk ends the buffer.
-        let response_len = declared_len.map_or(bytes.len(), |body_len| head_len + body_len);
+        let response_len = match declared_len {
+            Some(_) => head_len + body_len,
+            None => bytes.len(),
+        };
         if bytes.len() < response_len {
             return Ok(None);
         }
@@ -157,7 +162,7 @@ pub(crate) struct BenchLoad {
     pub(crate) warmup: Duration,
     pub(crate) period: Duration,
     /// Number of requests after which the run ends, even before `period` is over.
-    pub(crate) requests: u64,
+    pub(crate) max_requests: u64,
 }
 
 /// Latencies in nanoseconds, and how long they were recorded.
@@ -175,14 +180,14 @@ impl BenchLoad {
             let mut connection = LoadConnection::open(&self.protocol, *address, number)?;
             connection.register(&epoll, number as u64)?;
             for _ in 0..self.window {
-                connection.begin();
+                connection.begin_request();
             }
             connections.push(connection);
         }
 
         run_for(&epoll, &mut connections, self.warmup, u64::MAX)?;
         on_start()?;
-        run_for(&epoll, &mut connections, self.period, self.requests)
+        run_for(&epoll, &mut connections, self.period, self.max_requests)
     }
 }
 
@@ -201,10 +206,11 @@ fn run_for(
     while start.elapsed() < period && histogram.len() < max_requests {
         wait_for_events(epoll, &mut events)?;
         for event in &events {
-            let number = event.data.u64();
-            let connection = &mut connections[usize::try_from(number)?];
+            // Each socket is registered with its connection's index as the epoll token.
+            let connection_index = event.data.u64();
+            let connection = &mut connections[usize::try_from(connection_index)?];
             connection.advance(|latency| record(&mut histogram, latency, max_requests))?;
-            connection.reconnect_if_closed(epoll, number)?;
+            connection.reconnect_if_closed(epoll, connection_index)?;
         }
     }
 
@@ -265,15 +271,15 @@ struct LoadConnection {
 
 impl LoadConnection {
     /// Connects to `address`, sends the protocol's opening, and renders the request to repeat.
-    fn open(protocol: &Protocol, address: SocketAddr, number: usize) -> Result<Self> {
+    fn open(protocol: &Protocol, address: SocketAddr, connection_index: usize) -> Result<Self> {
         let mut stream = connect(address)?;
         match protocol {
-            Protocol::Nats { .. } => nats_subscribe(&mut stream, &nats_inbox(number))?,
+            Protocol::Nats { .. } => nats_subscribe(&mut stream, &nats_inbox(connection_index))?,
             Protocol::Http2 { .. } => stream.write_all(&http2::preface())?,
             Protocol::Http(_) | Protocol::Redis { .. } => {}
         }
 
-        let request = protocol.request(address, number);
+        let request = protocol.request(address, connection_index);
         let id_placeholder_offset = request
             .windows(UNIQUE.len())
             .position(|bytes| bytes == UNIQUE.as_bytes());
@@ -310,41 +316,43 @@ impl LoadConnection {
     fn reconnect_if_closed(&mut self, epoll: &OwnedFd, number: u64) -> Result<()> {
         if self.closes_after_response && self.request_starts.is_empty() {
             // The handshake counts towards the request's latency.
-            self.begin();
+            self.begin_request();
             self.stream = connect(self.address)?;
             self.register(epoll, number)?;
         }
         Ok(())
     }
 
-    fn begin(&mut self) {
+    fn begin_request(&mut self) {
         self.request_starts.push_back(Instant::now());
         self.unsent_requests += 1;
     }
 
-    /// Sends and receives until the socket would block.
+    /// Sends and receives until the socket would block. `on_response` receives the latency of each
+    /// completed request.
     fn advance(&mut self, mut on_response: impl FnMut(Duration)) -> Result<()> {
         self.send()?;
         loop {
-            let free = self.read_buffer.len() - self.received_bytes;
-            let read = match self
+            let free_bytes = self.read_buffer.len() - self.received_bytes;
+            let read_bytes = match self
                 .stream
                 .read(&mut self.read_buffer[self.received_bytes..])
             {
                 Ok(0) => bail!("the server closed a connection"),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
-                read => read.context("cannot read an answer")?,
+                result => result.context("cannot read an answer")?,
             };
-            self.received_bytes += read;
+            self.received_bytes += read_bytes;
 
             self.consume_messages(&mut on_response)?;
             if self.closes_after_response && self.request_starts.is_empty() {
+                // The only request of this connection is answered; the caller reconnects.
                 return Ok(());
             }
 
             self.send()?;
             // A short read has emptied the socket, which saves the read that would block.
-            if read < free {
+            if read_bytes < free_bytes {
                 return Ok(());
             }
         }
@@ -352,28 +360,33 @@ impl LoadConnection {
 
     /// Handles the complete messages in the buffer, and begins a new request for each answer.
     fn consume_messages(&mut self, on_response: &mut impl FnMut(Duration)) -> Result<()> {
-        let mut start = 0;
-        while let Some((length, message)) = self
+        let mut consumed_bytes = 0;
+        while let Some((message_len, message)) = self
             .protocol
-            .parse(&self.read_buffer[start..self.received_bytes])?
+            .parse(&self.read_buffer[consumed_bytes..self.received_bytes])?
         {
-            start += length;
-            let is_answered = self.handle(message)?;
-            if !is_answered {
+            consumed_bytes += message_len;
+            let completes_request = self.handle(message)?;
+            if !completes_request {
                 continue;
             }
 
-            let began = self.request_starts.pop_front();
-            on_response(began.context("an answer without a request")?.elapsed());
+            let started_at = self
+                .request_starts
+                .pop_front()
+                .context("an answer without a request")?;
+            on_response(started_at.elapsed());
             if self.closes_after_response {
                 self.received_bytes = 0;
                 return Ok(());
             }
-            self.begin();
+            self.begin_request();
         }
 
-        self.read_buffer.copy_within(start..self.received_bytes, 0);
-        self.received_bytes -= start;
+        // Keep the incomplete rest for the next read.
+        self.read_buffer
+            .copy_within(consumed_bytes..self.received_bytes, 0);
+        self.received_bytes -= consumed_bytes;
         Ok(())
     }
 
@@ -458,29 +471,30 @@ enum LoadMessage {
 }
 
 impl Protocol {
-    /// The request of the connection with this number.
-    fn request(&self, address: SocketAddr, connection: usize) -> Vec<u8> {
+    /// Renders the request that a connection repeats. `connection_index` selects its NATS reply
+    /// inbox.
+    fn request(&self, address: SocketAddr, connection_index: usize) -> Vec<u8> {
         match self {
             Self::Http(exchange) => exchange.request(address),
             Self::Http2 { path, .. } => http2::request(&address.to_string(), path),
             Self::Nats {
                 subject,
-                upload,
+                upload_bytes,
                 is_keyed,
             } => {
-                let inbox = nats_inbox(connection);
+                let inbox = nats_inbox(connection_index);
                 if *is_keyed {
-                    nats_publish_keyed(subject, &inbox, &filler(*upload))
+                    nats_publish_keyed(subject, &inbox, &filler(*upload_bytes))
                 } else {
-                    nats_publish(subject, &inbox, &filler(*upload))
+                    nats_publish(subject, &inbox, &filler(*upload_bytes))
                 }
             }
             Self::Redis {
                 key,
-                upload,
+                upload_bytes,
                 replicated,
             } => {
-                let body = filler(*upload);
+                let body = filler(*upload_bytes);
                 let mut commands = redis_command(&[b"XADD", key.as_bytes(), b"*", b"body", &body]);
                 if *replicated {
                     // Wait up to 5000 ms for one replica to acknowledge the entry.
@@ -494,7 +508,7 @@ impl Protocol {
     fn parse(&self, bytes: &[u8]) -> ParseResult {
         match self {
             Self::Http(exchange) => exchange.parse(bytes),
-            Self::Http2 { download, .. } => http2_parse(bytes, *download),
+            Self::Http2 { download_bytes, .. } => http2_parse(bytes, *download_bytes),
             Self::Nats { .. } => nats_parse(bytes),
             Self::Redis { replicated, .. } if *replicated => redis_parse_replicated(bytes),
             Self::Redis { .. } => redis_parse(bytes),
@@ -664,7 +678,7 @@ mod tests {
     fn redis(replicated: bool) -> Protocol {
         Protocol::Redis {
             key: "",
-            upload: 0,
+            upload_bytes: 0,
             replicated,
         }
     }
@@ -690,7 +704,7 @@ mod tests {
 
         let nats = Protocol::Nats {
             subject: "",
-            upload: 0,
+            upload_bytes: 0,
             is_keyed: false,
         };
         check(

@@ -18,6 +18,8 @@ use crate::process::BenchProcess;
 /// Interval of the memory readings under load.
 const SAMPLING_INTERVAL: Duration = Duration::from_millis(50);
 
+const NANOS_PER_MICRO: f64 = 1e3;
+
 /// The result of one load.
 #[derive(Serialize)]
 pub(crate) struct Sample {
@@ -31,30 +33,33 @@ pub(crate) struct Sample {
     pub(crate) memory_mib: Vec<f64>,
 }
 
-/// Runs the load and watches `processes`, each with its child processes.
+/// Runs the load, and measures the CPU time per request and the peak memory of `processes`, each
+/// with its child processes.
 pub(crate) fn measure(load: &BenchLoad, processes: &[BenchProcess]) -> Result<Sample> {
-    let mut cpu_before = 0.0;
-    let done = AtomicBool::new(false);
+    let mut cpu_micros_before = 0.0;
+    let is_load_finished = AtomicBool::new(false);
     let (latencies, memory_mib) = std::thread::scope(|scope| {
-        let sampler = scope.spawn(|| sample_peak_memory(processes, &done));
+        let sampler = scope.spawn(|| sample_peak_memory(processes, &is_load_finished));
         // The callback runs after the warm-up, whose CPU time must not count.
         let latencies = load.run(|| {
-            cpu_before = cpu_micros(processes)?;
+            cpu_micros_before = cpu_micros(processes)?;
             Ok(())
         });
-        done.store(true, Ordering::Relaxed);
+        // Stop the sampler even if the load failed, or the scope would never end.
+        is_load_finished.store(true, Ordering::Relaxed);
         let peaks = sampler.join().expect("the sampler does not panic");
         (latencies, peaks)
     });
 
     let Latencies { histogram, elapsed } = latencies?;
-    let requests = histogram.len() as f64;
+    let request_count = histogram.len() as f64;
+    let cpu_micros_used = cpu_micros(processes)? - cpu_micros_before;
     Ok(Sample {
-        requests_per_second: requests / elapsed.as_secs_f64(),
-        p50_micros: histogram.value_at_quantile(0.5) as f64 / 1e3,
-        p99_micros: histogram.value_at_quantile(0.99) as f64 / 1e3,
-        p999_micros: histogram.value_at_quantile(0.999) as f64 / 1e3,
-        cpu_micros: (cpu_micros(processes)? - cpu_before) / requests,
+        requests_per_second: request_count / elapsed.as_secs_f64(),
+        p50_micros: histogram.value_at_quantile(0.5) as f64 / NANOS_PER_MICRO,
+        p99_micros: histogram.value_at_quantile(0.99) as f64 / NANOS_PER_MICRO,
+        p999_micros: histogram.value_at_quantile(0.999) as f64 / NANOS_PER_MICRO,
+        cpu_micros: cpu_micros_used / request_count,
         memory_mib,
     })
 }
@@ -214,19 +219,19 @@ impl BenchCase {
 /// Measures the targets in alternation, so that other activity on the machine affects all alike.
 /// `load_for` returns the load for a target, or `None` to skip it.
 pub(crate) fn compare<Kind: Copy + Into<&'static str>>(
-    table: &str,
+    table_title: &str,
     rounds: usize,
     targets: &mut [BenchTarget<Kind>],
     load_for: impl Fn(&BenchTarget<Kind>) -> Result<Option<BenchLoad>>,
 ) -> Result<Vec<BenchCase>> {
     let mut cases: Vec<_> = targets
         .iter()
-        .map(|target| BenchCase::new(table, target.kind.into()))
+        .map(|target| BenchCase::new(table_title, target.kind.into()))
         .collect();
 
     for round in 0..rounds {
         for position in 0..targets.len() {
-            // Each round starts with another target: the first finds the machine in another state.
+            // Rotate the order in each round, so that no target always runs first.
             let index = (position + round) % targets.len();
             let target = &mut targets[index];
             for process in &mut target.processes {
@@ -309,22 +314,22 @@ pub(crate) fn quantile(values: impl IntoIterator<Item = f64>, quantile: f64) -> 
         .unwrap_or(f64::NAN)
 }
 
-/// Milliseconds that the disk of `dir` takes for each write of 4 KiB with `fdatasync`: the limit of
-/// everything durable.
-pub(crate) fn disk_syncs(dir: &Path) -> Result<Vec<f64>> {
+/// Times writes of 4 KiB with `fdatasync` on the disk of `dir`, in milliseconds each. This is the
+/// lower bound for the latency of a durable operation.
+pub(crate) fn time_disk_syncs(dir: &Path) -> Result<Vec<f64>> {
     const TMPFS_MAGIC: u64 = 0x0102_1994;
     const FILE_BYTES: u64 = 1 << 20;
     const WRITE_BYTES: usize = 4096;
 
-    let kind = rustix::fs::statfs(dir)?.f_type;
+    let filesystem_type = rustix::fs::statfs(dir)?.f_type;
     ensure!(
-        u64::try_from(kind) != Ok(TMPFS_MAGIC),
+        u64::try_from(filesystem_type) != Ok(TMPFS_MAGIC),
         "{} is in memory: set TMPDIR to a disk",
         dir.display()
     );
 
     let file = File::create(dir.join("disk"))?;
-    // Allocated before, so that only data is synced.
+    // Allocate the blocks first, so that the timed syncs only flush data.
     file.write_all_at(&vec![0; usize::try_from(FILE_BYTES)?], 0)?;
     file.sync_all()?;
 

@@ -19,7 +19,7 @@ use crate::gateways::{BenchGateways, function as function_at};
 use crate::load::{
     BenchLoad, HttpExchange, Protocol, UNIQUE, nats_publish, nats_subscribe, redis_command,
 };
-use crate::measure::{BenchTarget, compare, disk_syncs, latency_row, print_table, write_json};
+use crate::measure::{BenchTarget, compare, latency_row, print_table, time_disk_syncs, write_json};
 use crate::process::{BenchProcess, TIMEOUT, free_port, free_ports, loopback};
 
 const BODY_BYTES: usize = 1024;
@@ -31,6 +31,8 @@ const QUEUE: &str = "queue";
 const WARMUP_CALLS: usize = 10;
 /// Pause after a timed call, in which the gateways finish it.
 const CALL_INTERVAL: Duration = Duration::from_millis(5);
+/// Concurrency limit of the function that receives the timed single calls.
+const TIMED_FUNCTION_SLOTS: u32 = 10;
 
 type RunningQueue = BenchTarget<QueueTarget>;
 
@@ -112,12 +114,12 @@ impl QueueTarget {
             }
             Self::Nats | Self::NatsShared | Self::NatsKeyed => Protocol::Nats {
                 subject: QUEUE,
-                upload: BODY_BYTES,
+                upload_bytes: BODY_BYTES,
                 is_keyed: self == Self::NatsKeyed,
             },
             Self::Redis => Protocol::Redis {
                 key: QUEUE,
-                upload: BODY_BYTES,
+                upload_bytes: BODY_BYTES,
                 replicated: nodes > 1,
             },
         }
@@ -180,15 +182,15 @@ pub(crate) fn run(options: &QueueOptions) -> Result<()> {
     for &nodes in &options.nodes {
         // Removed after each number of nodes: a full disk is slower.
         let scratch = tempfile::tempdir()?;
-        let sync_millis = disk_syncs(scratch.path())?;
+        let sync_millis = time_disk_syncs(scratch.path())?;
         // Accepts connections and never answers, so queued requests stay stored.
         let silent_function = TcpListener::bind(loopback(0))?;
-        let port = silent_function.local_addr()?.port();
+        let function_port = silent_function.local_addr()?.port();
 
-        let mut targets = start_targets(options, &binaries, scratch.path(), nodes, port)?;
+        let mut targets = start_targets(options, &binaries, scratch.path(), nodes, function_port)?;
         for &callers in &options.callers {
-            let table = format!("{nodes} node(s), {callers} caller(s)");
-            let table_cases = compare(&table, rounds, &mut targets, |target| {
+            let table_title = format!("{nodes} node(s), {callers} caller(s)");
+            let table_cases = compare(&table_title, rounds, &mut targets, |target| {
                 prepare_load(target, callers, nodes, period)
             })?;
             cases.extend(table_cases);
@@ -260,7 +262,8 @@ fn prepare_load(
     period: Duration,
 ) -> Result<Option<BenchLoad>> {
     if target.kind == QueueTarget::Redis {
-        // Redis keeps the whole stream in memory.
+        // Redis keeps the whole stream in memory, so delete the entries of the previous
+        // measurement.
         redis(target.addresses[0].port(), &[b"DEL", QUEUE.as_bytes()])?;
     }
 
@@ -284,7 +287,7 @@ fn prepare_load(
         window,
         warmup: WARMUP,
         period,
-        requests: u64::MAX,
+        max_requests: u64::MAX,
     }))
 }
 
@@ -384,36 +387,39 @@ fn read_nats_reply(connection: &mut TcpStream) -> Result<String> {
     Ok(reply)
 }
 
-/// A Redis server and its replicas, which all sync every entry.
+/// Starts a Redis primary and `nodes - 1` replicas, which all sync every entry to disk.
 fn start_redis(binary: &Path, dir: &Path, nodes: usize) -> Result<RunningQueue> {
     let ports = free_ports(nodes)?;
+    let primary_port = ports[0];
     let mut processes = Vec::new();
     for (node, port) in ports.iter().enumerate() {
-        let data = dir.join(node.to_string());
-        std::fs::create_dir(&data)?;
+        let data_dir = dir.join(node.to_string());
+        std::fs::create_dir(&data_dir)?;
 
         let mut command = BenchProcess::command(binary);
         command
             .args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--dir"])
-            .arg(&data);
+            .arg(&data_dir);
         command.args(["--appendonly", "yes", "--appendfsync", "always"]);
+        // Snapshots and rewrites of the append-only file would distort a measurement.
         command.args(["--save", ""]);
-        // A rewrite of the file would distort a measurement.
         command.args(["--auto-aof-rewrite-percentage", "0"]);
         if node > 0 {
-            command.args(["--replicaof", "127.0.0.1", &ports[0].to_string()]);
+            command.args(["--replicaof", "127.0.0.1", &primary_port.to_string()]);
         }
         let name = format!("redis-{node}");
         processes.push(BenchProcess::start(&name, dir, &mut command)?);
     }
 
-    // `WAIT` replies with the number of replicas that have caught up.
+    // `WAIT 0 1` requires no replica and waits at most 1 ms. It replies with the number of replicas
+    // that have caught up.
     let expected_reply = format!(":{}", nodes - 1);
-    processes[0].wait_until(|| Ok(redis(ports[0], &[b"WAIT", b"0", b"1"])? == expected_reply))?;
+    processes[0]
+        .wait_until(|| Ok(redis(primary_port, &[b"WAIT", b"0", b"1"])? == expected_reply))?;
     Ok(BenchTarget {
         kind: QueueTarget::Redis,
         processes,
-        addresses: vec![loopback(ports[0])],
+        addresses: vec![loopback(primary_port)],
     })
 }
 
@@ -442,17 +448,19 @@ struct CallTimes {
 
 /// Sends asynchronous calls one at a time, to each node in turn, and times their acceptance and
 /// delivery.
-fn time_calls(gateway: &Path, dir: &Path, nodes: usize, calls: usize) -> Result<CallTimes> {
+fn time_calls(binary: &Path, dir: &Path, nodes: usize, calls: usize) -> Result<CallTimes> {
+    // The subdirectory is removed together with the caller's scratch directory.
     let dir = tempfile::tempdir_in(dir)?.keep();
-    let port = free_port()?;
-    let deliveries = function::spawn(port);
-    let gateways = BenchGateways::start(gateway, &dir, nodes, &function_at("called", port, 10))?;
+    let function_port = free_port()?;
+    let deliveries = function::spawn(function_port);
+    let function_spec = function_at("called", function_port, TIMED_FUNCTION_SLOTS);
+    let gateways = BenchGateways::start(binary, &dir, nodes, &function_spec)?;
     let mut callers = connect_to_each(&gateways)?;
     let request = timed_request();
 
     let mut times = CallTimes::default();
-    let warmup = nodes * WARMUP_CALLS;
-    for number in 0..warmup + calls {
+    let warmup_calls = nodes * WARMUP_CALLS;
+    for number in 0..warmup_calls + calls {
         interrupts::check()?;
         let start = Instant::now();
         let accepted_at = enqueue(&mut callers[number % nodes], &request)?;
@@ -460,11 +468,11 @@ fn time_calls(gateway: &Path, dir: &Path, nodes: usize, calls: usize) -> Result<
             .recv_timeout(TIMEOUT)
             .context("the function was not called")?;
 
-        if number >= warmup {
-            times
-                .accepted
-                .push((accepted_at - start).as_secs_f64() * 1e3);
-            times.called.push((called_at - start).as_secs_f64() * 1e3);
+        if number >= warmup_calls {
+            let accepted_millis = (accepted_at - start).as_secs_f64() * 1e3;
+            let called_millis = (called_at - start).as_secs_f64() * 1e3;
+            times.accepted.push(accepted_millis);
+            times.called.push(called_millis);
         }
         std::thread::sleep(CALL_INTERVAL);
     }

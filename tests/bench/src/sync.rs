@@ -91,23 +91,28 @@ impl Shape {
     }
 
     fn protocol(self, proxy: Proxy) -> Protocol {
-        let download = if self == Self::Download { LARGE } else { 64 };
-        let path = proxy.path("", download);
+        let download_bytes = if self == Self::Download { LARGE } else { 64 };
+        let path = proxy.path("", download_bytes);
 
-        let mut http = HttpExchange::get(&path, download);
+        let mut http = HttpExchange::get(&path, download_bytes);
         match self {
             Self::Small | Self::Download => {}
-            Self::Upload => http.upload = LARGE,
-            Self::Post => http.upload = 1024,
-            Self::Chunked => http.path = proxy.path("/chunked", download),
-            Self::Encoded => http.path = proxy.path("/annual%20report", download),
+            Self::Upload => http.upload_bytes = LARGE,
+            Self::Post => http.upload_bytes = 1024,
+            Self::Chunked => http.path = proxy.path("/chunked", download_bytes),
+            Self::Encoded => http.path = proxy.path("/annual%20report", download_bytes),
             Self::Host => {
-                http.path = format!("/{download}");
+                http.path = format!("/{download_bytes}");
                 http.headers = format!("host: bench.{DOMAIN}\r\n");
             }
             Self::Browser => http.headers = format!("{BROWSER_HEADERS:c<BROWSER_BYTES$}\r\n"),
             Self::Connect => http.headers = CONNECTION_CLOSE.to_owned(),
-            Self::Http2 | Self::Multiplexed => return Protocol::Http2 { path, download },
+            Self::Http2 | Self::Multiplexed => {
+                return Protocol::Http2 {
+                    path,
+                    download_bytes,
+                };
+            }
         }
         Protocol::Http(http)
     }
@@ -327,7 +332,7 @@ impl<'a> SyncBench<'a> {
             window: shape.window(),
             warmup: WARMUP,
             period: Duration::from_secs_f64(self.options.seconds),
-            requests: u64::MAX,
+            max_requests: u64::MAX,
         })
     }
 }
@@ -347,19 +352,21 @@ fn nginx(bench: &SyncBench<'_>, port: u16) -> Result<Command> {
     Ok(command)
 }
 
+/// Returns the configuration of nginx as a reverse proxy for the function. Its keep-alive limits
+/// are so high that it closes no connection during a measurement.
 fn nginx_config(bench: &SyncBench<'_>, port: u16) -> String {
     // As root, nginx would run its workers as a user that cannot read the directory.
-    let user = if rustix::process::geteuid().is_root() {
+    let user_directive = if rustix::process::geteuid().is_root() {
         "user root;"
     } else {
         ""
     };
 
     format!(
-        "{user}
+        "{user_directive}
 daemon off;
 worker_processes {cores};
-pid {at}/nginx.pid;
+pid {dir}/nginx.pid;
 error_log stderr error;
 events {{ worker_connections 4096; }}
 http {{
@@ -369,20 +376,20 @@ http {{
     keepalive_requests 1000000000;
     client_max_body_size 0;
     client_body_buffer_size 128k;
-    client_body_temp_path {at}/nginx-body;
-    proxy_temp_path {at}/nginx-proxy;
-    fastcgi_temp_path {at}/nginx-fastcgi;
-    uwsgi_temp_path {at}/nginx-uwsgi;
-    scgi_temp_path {at}/nginx-scgi;
+    client_body_temp_path {dir}/nginx-body;
+    proxy_temp_path {dir}/nginx-proxy;
+    fastcgi_temp_path {dir}/nginx-fastcgi;
+    uwsgi_temp_path {dir}/nginx-uwsgi;
+    scgi_temp_path {dir}/nginx-scgi;
     upstream function {{
-        server 127.0.0.1:{function};
+        server 127.0.0.1:{function_port};
         keepalive 256;
         keepalive_requests 1000000000;
         keepalive_timeout 1h;
     }}
     server {{
         listen 127.0.0.1:{port} reuseport;
-        listen 127.0.0.1:{http2} reuseport http2;
+        listen 127.0.0.1:{http2_port} reuseport http2;
         location / {{
             proxy_pass http://function;
             proxy_http_version 1.1;
@@ -392,14 +399,15 @@ http {{
     }}
 }}
 ",
-        at = bench.dir.display(),
+        dir = bench.dir.display(),
         cores = bench.cores,
-        function = bench.function_port,
-        http2 = bench.nginx_http2_port
+        function_port = bench.function_port,
+        http2_port = bench.nginx_http2_port
     )
 }
 
-fn haproxy(dir: &Path, port: u16, function: u16, cores: usize) -> Result<Command> {
+/// Writes HAProxy's configuration to `dir`, and returns the command that runs it.
+fn haproxy(dir: &Path, port: u16, function_port: u16, cores: usize) -> Result<Command> {
     ensure!(
         packages::find("haproxy").is_some(),
         "haproxy is not installed; install it or use --only"
@@ -420,13 +428,14 @@ frontend public
     bind 127.0.0.1:{port}
     default_backend function
 backend function
-    server function 127.0.0.1:{function} pool-max-conn 256
+    server function 127.0.0.1:{function_port} pool-max-conn 256
 "
     );
     let file = dir.join("haproxy.cfg");
     std::fs::write(&file, config)?;
 
     let mut command = BenchProcess::command("haproxy");
+    // `-db` keeps HAProxy in the foreground.
     command.arg("-db").arg("-f").arg(file);
     Ok(command)
 }

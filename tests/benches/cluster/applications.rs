@@ -19,13 +19,14 @@ use super::freezable::{
     wait_frozen,
 };
 
-/// Environment variable with the number of thaws of each application; 50 by default.
-const WAKES: &str = "SLIMFAAS_FREEZE_WAKES";
+/// Environment variable with the number of thaws of each application.
+const THAWS_VARIABLE: &str = "SLIMFAAS_FREEZE_WAKES";
+const DEFAULT_THAWS: usize = 50;
 const COLD_STARTS: usize = 5;
 /// Pods of the same application that are frozen together.
 const MANY_PODS: u64 = 30;
 /// Maximum startup time of a JVM on a busy machine.
-const START: Duration = Duration::from_secs(300);
+const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum time to freeze a pod and page out its memory.
 const PAGE_OUT: Duration = Duration::from_secs(15);
 /// Paging out has ended when at most `SETTLED_MIB` become available within `SETTLE_TIME`.
@@ -113,7 +114,10 @@ fn measure_paged_out() -> Result<()> {
 
 /// Reports how fast each application thaws with the setting `page_out`. `state` labels the rows.
 fn measure(state: &str, page_out: &str) -> Result<()> {
-    let wakes = std::env::var(WAKES).map_or(Ok(50), |text| text.parse::<usize>())?;
+    let thaw_count = match std::env::var(THAWS_VARIABLE) {
+        Ok(text) => text.parse::<usize>()?,
+        Err(_) => DEFAULT_THAWS,
+    };
     let applications = applications()?;
     let test_name = format!("applications-{}", state.replace(' ', "-"));
     let Some(fixture) = install(&test_name, &[QUIET, page_out])? else {
@@ -135,14 +139,14 @@ fn measure(state: &str, page_out: &str) -> Result<()> {
     }
 
     // Round-robin, since each application takes some seconds to be frozen again.
-    for _ in 0..wakes {
-        for thaws in &mut deployments {
-            thaws.measure_one(&fixture, page_out)?;
+    for _ in 0..thaw_count {
+        for deployment in &mut deployments {
+            deployment.measure_one(&fixture, page_out)?;
         }
     }
 
-    for thaws in deployments {
-        thaws.report(&fixture, state)?;
+    for deployment in deployments {
+        deployment.report(&fixture, state)?;
     }
     Ok(())
 }
@@ -246,30 +250,35 @@ fn measure_many_pods() -> Result<()> {
     let Some(fixture) = install("crowd", &[QUIET, PAGE_OUT_AT_ONCE])? else {
         return Ok(());
     };
+    // The first application is Spring Boot.
     let (name, command) = applications()?.swap_remove(0);
     let manifests = many_pods(name, &command)?;
 
-    let before = available_mib()?;
+    // The pods' memory is measured as the drop in the machine's available memory.
+    let available_before_mib = available_mib()?;
     fixture.apply(&manifests.to_string())?;
-    wait("all pods are ready", START * 3, || {
+    wait("all pods are ready", START_TIMEOUT * 3, || {
         let ready = fixture.get("deployment", name)?["status"]["readyReplicas"].as_u64();
         Ok((ready == Some(MANY_PODS)).then_some(()))
     })?;
-    let awake = before.saturating_sub(available_mib()?);
+    let awake_mib = available_before_mib.saturating_sub(available_mib()?);
 
-    wait("all pods are frozen", START, || {
+    wait("all pods are frozen", START_TIMEOUT, || {
         Ok(is_frozen(&fixture, name)?.then_some(()))
     })?;
     wait_until_memory_settles()?;
-    let asleep = before.saturating_sub(available_mib()?);
-    let compressed = zram_used()?;
+    let frozen_mib = available_before_mib.saturating_sub(available_mib()?);
+    let compressed_mib = zram_used()?;
 
-    let times = call_at_once(&fixture.list("pods", &format!("app={name}"))?)?;
-    let slowest = times.iter().max().context("no pod has an address")?;
+    let response_times = call_at_once(&fixture.list("pods", &format!("app={name}"))?)?;
+    let slowest = response_times
+        .iter()
+        .max()
+        .context("no pod has an address")?;
     report::line(format_args!(
-        "{} pods: {awake} MiB awake, {asleep} MiB frozen, of which {compressed} MiB are \
-         compressed memory; called at once, all have answered after {slowest:?}",
-        times.len()
+        "{} pods: {awake_mib} MiB awake, {frozen_mib} MiB frozen, of which {compressed_mib} MiB \
+         are compressed memory; called at once, all have answered after {slowest:?}",
+        response_times.len()
     ));
     Ok(())
 }
@@ -300,7 +309,7 @@ fn available_mib() -> Result<u64> {
 
 fn wait_until_memory_settles() -> Result<()> {
     let mut previous = available_mib()?;
-    wait("their memory is paged out", START, || {
+    wait("their memory is paged out", START_TIMEOUT, || {
         std::thread::sleep(SETTLE_TIME);
         let current = available_mib()?;
         let freed = current.saturating_sub(previous);

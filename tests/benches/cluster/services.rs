@@ -43,6 +43,8 @@ const EXAMPLE_PORT: u16 = 8080;
 const CONTROL_PORT: u16 = 8081;
 const CHART_VALUES: &str = "image.tag=dev,image.pullPolicy=Never,services.enabled=true";
 
+const CPU_REQUEST_MILLICORES: u32 = 500;
+
 /// The samples of each of the [`LOADS`].
 type LoadSamples = [Vec<f64>; 2];
 
@@ -73,6 +75,7 @@ pub(super) fn compare() -> Result<()> {
     for round in 1..=ROUNDS {
         bench.measure(&mut baseline)?;
 
+        // `fixture` already holds exclusive access to the cluster.
         let Some(agents) = Agents::install("throughput", ClusterAccess::Held, &[])? else {
             return Ok(());
         };
@@ -126,23 +129,24 @@ fn start_control(pod: &PodInfo, cluster: &Path, scratch: &Scratch) -> Result<Ser
     Server::start("control", &mut server, pod.at(CONTROL_PORT), scratch.path())
 }
 
-/// Deploys the example with a Service of its name that leads to `port`, and returns its pod.
+/// Deploys the example with a Service of its name that leads to `target_port`, and returns its pod.
 fn deploy(
     fixture: &Fixture,
     name: &str,
     annotations: &[(&str, &str)],
-    port: u16,
+    target_port: u16,
 ) -> Result<PodInfo> {
-    // Probes would take CPU time from one side only.
+    // Probes are disabled, since they would take CPU time from one side of the comparison only.
     let workload = Workload {
         name,
         replicas: 1,
         annotations,
-        cpu_request: 500,
+        cpu_request: CPU_REQUEST_MILLICORES,
         probe_period: None,
         ..Workload::default()
     };
-    let spec = json!({"selector": {"app": name}, "ports": [{"port": 80, "targetPort": port}]});
+    let spec =
+        json!({"selector": {"app": name}, "ports": [{"port": 80, "targetPort": target_port}]});
     let service =
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
     fixture.apply(&format!("{}{service}", workload.yaml()))?;

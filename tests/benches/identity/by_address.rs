@@ -25,7 +25,7 @@ pub(crate) const ARGUMENT: &str = "by-address";
 
 const NAMESPACE: &str = "shop";
 const PODS_PER_DEPLOYMENT: u32 = 10;
-const PODS: [u32; 3] = [100, 1_000, 10_000];
+const POD_COUNTS: [u32; 3] = [100, 1_000, 10_000];
 const ROUNDS: usize = 40;
 const LOOKUPS: u32 = 20_000;
 
@@ -39,8 +39,8 @@ pub(crate) fn report() -> Result<()> {
     println!("| pods | address of a pod | unknown address |");
     println!("|---|---|---|");
 
-    for pods in PODS {
-        let api = cluster_of(pods)?;
+    for pod_count in POD_COUNTS {
+        let api = cluster_of(pod_count)?;
         let dir = Scratch::new("by-address")?;
         let kubeconfig = dir.path().join("kubeconfig");
         std::fs::write(&kubeconfig, api.kubeconfig())?;
@@ -48,14 +48,15 @@ pub(crate) fn report() -> Result<()> {
         let mut command = Command::new(std::env::current_exe()?);
         command
             .arg(ARGUMENT)
-            .arg(pods.to_string())
+            .arg(pod_count.to_string())
             .env("KUBECONFIG", kubeconfig)
             .stderr(Stdio::inherit());
         let output = command.output()?;
         ensure!(
             output.status.success(),
-            "the measurement with {pods} pods failed"
+            "the measurement with {pod_count} pods failed"
         );
+        // The child process prints one row of the table.
         println!("{}", String::from_utf8(output.stdout)?.trim_end());
     }
     Ok(())

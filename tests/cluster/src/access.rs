@@ -40,9 +40,9 @@ pub(crate) fn create(
     dir: &ClusterDir,
     nodes: impl Iterator<Item = ClusterNode> + Clone,
 ) -> Result<()> {
-    create_certificate(dir, nodes.clone()).context("cannot create certificates")?;
+    create_certificates(dir, nodes.clone()).context("cannot create certificates")?;
 
-    let mut tokens = String::new();
+    let mut tokens_csv = String::new();
     let components = [
         ADMINISTRATOR,
         CONTROLLER_MANAGER,
@@ -54,7 +54,7 @@ pub(crate) fn create(
     .map(str::to_owned);
 
     for user in components.into_iter().chain(nodes.map(kubelet)) {
-        // 122 random bits.
+        // Each read yields a new UUID with 122 random bits, which is enough for a token.
         let token = fs::read_to_string("/proc/sys/kernel/random/uuid")?;
         let token = token.trim();
         let group = match &*user {
@@ -65,18 +65,18 @@ pub(crate) fn create(
         };
 
         // The columns are token, user name, UID and groups.
-        tokens.push_str(&format!("{token},{user},{user},\"{group}\"\n"));
+        tokens_csv.push_str(&format!("{token},{user},{user},\"{group}\"\n"));
         let config = kubeconfig(&user, token, &dir.access("ca.crt"));
         write_private(&dir.kubeconfig(&user), &config)?;
     }
 
-    write_private(&dir.access("tokens.csv"), &tokens)
+    write_private(&dir.access("tokens.csv"), &tokens_csv)
 }
 
 /// Writes `ca.crt`, and `cluster.crt` with its key: the API server and the kubelets serve with it,
 /// the API server is a client of the kubelets with it, and the key signs the tokens of service
 /// accounts.
-fn create_certificate(dir: &ClusterDir, nodes: impl Iterator<Item = ClusterNode>) -> Result<()> {
+fn create_certificates(dir: &ClusterDir, nodes: impl Iterator<Item = ClusterNode>) -> Result<()> {
     let mut authority = CertificateParams::default();
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     authority.distinguished_name.push(DnType::CommonName, NAME);
@@ -84,12 +84,13 @@ fn create_certificate(dir: &ClusterDir, nodes: impl Iterator<Item = ClusterNode>
     let authority_certificate = authority.self_signed(&authority_key)?;
     fs::write(dir.access("ca.crt"), authority_certificate.pem())?;
 
-    let mut names: Vec<String> = API_NAMES.iter().map(ToString::to_string).collect();
+    let mut alt_names: Vec<String> = API_NAMES.iter().map(ToString::to_string).collect();
     for node in nodes {
-        names.extend([node.name(), node.address().to_string()]);
+        alt_names.extend([node.name(), node.address().to_string()]);
     }
 
-    let mut parameters = CertificateParams::new(names)?;
+    let mut parameters = CertificateParams::new(alt_names)?;
+    // Kubernetes takes the common name as the user, and the organization as the group.
     let subject = &mut parameters.distinguished_name;
     subject.push(DnType::CommonName, "kube-apiserver");
     subject.push(DnType::OrganizationName, "system:masters");

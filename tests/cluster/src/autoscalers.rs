@@ -161,7 +161,8 @@ fn start(dir: &ClusterDir, name: &str, command: &[String]) -> Result<ClusterProc
     }
 }
 
-/// Has the API server forward the requests for a group to a port of the first node.
+/// Registers an aggregated API, so that the API server forwards requests for the API group `group`
+/// to `port` on the first node.
 fn register_api(dir: &ClusterDir, group: &str, port: u16) -> Result<()> {
     let objects = format!(
         "apiVersion: v1
@@ -185,8 +186,8 @@ spec:
 
     let file = dir.access(&format!("{group}.yaml"));
     fs::write(&file, objects)?;
-    let filename = format!("--filename={}", file.display());
-    kubectl(dir, &["apply", "--server-side", &filename])?;
+    let file_flag = format!("--filename={}", file.display());
+    kubectl(dir, &["apply", "--server-side", &file_flag])?;
     Ok(())
 }
 

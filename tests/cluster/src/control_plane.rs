@@ -58,7 +58,8 @@ pub(crate) fn etcd(dir: &ClusterDir, binaries: &Binaries) -> Vec<String> {
 pub(crate) fn api_server(dir: &ClusterDir, binaries: &Binaries) -> Result<Vec<String>> {
     fs::write(dir.access("audit-policy.yaml"), AUDIT_POLICY)?;
 
-    // Privileged pods: the node agent needs capabilities.
+    // Privileged pods are allowed because the node agent needs capabilities. The `requestheader`
+    // and `proxy-client` flags enable aggregated APIs, which the autoscalers register.
     Ok(words(&format!(
         "{server}
         --etcd-servers=http://127.0.0.1:10379
@@ -212,29 +213,32 @@ volumeBindingMode: WaitForFirstConsumer
 
 /// Creates the directory of a persistent volume, and returns its manifest.
 fn create_volume(dir: &ClusterDir, node: ClusterNode, number: usize) -> Result<String> {
-    let path = format!("volumes/{number}");
-    let volume = dir.node(node).join(&path);
-    fs::create_dir_all(&volume).with_context(|| format!("cannot create {}", volume.display()))?;
-    // For pods of any user.
-    fs::set_permissions(&volume, std::os::unix::fs::PermissionsExt::from_mode(0o777))?;
+    let relative_path = format!("volumes/{number}");
+    let host_dir = dir.node(node).join(&relative_path);
+    fs::create_dir_all(&host_dir)
+        .with_context(|| format!("cannot create {}", host_dir.display()))?;
+    // World-writable, since pods may run as any user.
+    fs::set_permissions(
+        &host_dir,
+        std::os::unix::fs::PermissionsExt::from_mode(0o777),
+    )?;
 
-    let name = node.name();
+    let node_name = node.name();
     Ok(format!(
         "---
 apiVersion: v1
 kind: PersistentVolume
-metadata: {{ name: {name}-{number} }}
+metadata: {{ name: {node_name}-{number} }}
 spec:
   capacity: {{ storage: 10Gi }}
   accessModes: [ReadWriteOnce]
   storageClassName: {NAME}
   persistentVolumeReclaimPolicy: Retain
-  local: {{ path: {}/{path} }}
+  local: {{ path: {NODE_DIR}/{relative_path} }}
   nodeAffinity:
     required:
       nodeSelectorTerms:
-      - matchExpressions: [{{ key: kubernetes.io/hostname, operator: In, values: [{name}] }}]
-",
-        NODE_DIR
+      - matchExpressions: [{{ key: kubernetes.io/hostname, operator: In, values: [{node_name}] }}]
+"
     ))
 }

@@ -27,6 +27,8 @@ const READABLE: u32 = 0o644;
 /// The UID and GID of distroless images.
 const NONROOT: &str = "65532:65532";
 
+const BYTES_PER_MIB: f64 = 1024.0 * 1024.0;
+
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum, strum::IntoStaticStr)]
 pub(crate) enum ImageName {
     /// The gateway
@@ -124,15 +126,17 @@ pub(crate) fn build(names: &[ImageName], profile: Build) -> Result<Vec<PathBuf>>
     })
 }
 
-/// Builds images in the directory `images`. `reference` adds the registry and the tag to a name.
+/// Builds images in the directory `output_dir`. `reference` adds the registry and the tag to a
+/// name. Returns the paths of the archives.
 pub(crate) fn build_into(
     names: &[ImageName],
     profile: Build,
-    images: &Path,
+    output_dir: &Path,
     reference: impl Fn(&str) -> String,
 ) -> Result<Vec<PathBuf>> {
-    fs::create_dir_all(images).with_context(|| format!("cannot create {}", images.display()))?;
-    let scratch = tempfile::tempdir_in(images)?;
+    fs::create_dir_all(output_dir)
+        .with_context(|| format!("cannot create {}", output_dir.display()))?;
+    let scratch = tempfile::tempdir_in(output_dir)?;
     let scratch = scratch.path();
     let contents = ImageContents::build(names, profile)?;
 
@@ -152,7 +156,7 @@ pub(crate) fn build_into(
             layers.extend_from_slice(&base_layers);
         }
         layers.push(pack_layer(scratch, &root)?);
-        let archive = write_image(name, &reference(name.name()), scratch, &layers, images)?;
+        let archive = write_image(name, &reference(name.name()), scratch, &layers, output_dir)?;
         archives.push(archive);
     }
     Ok(archives)
@@ -319,13 +323,14 @@ fn sha256(file: &Path) -> Result<String> {
 }
 
 /// Returns the OCI configuration of an image whose layers have these digests.
-fn image_config(name: ImageName, layers: &[String]) -> serde_json::Value {
+fn image_config(name: ImageName, layer_digests: &[String]) -> serde_json::Value {
+    // OCI uses the architecture names of Go.
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
     };
-    let diff_ids: Vec<_> = layers
+    let diff_ids: Vec<_> = layer_digests
         .iter()
         .map(|digest| format!("sha256:{digest}"))
         .collect();
@@ -349,33 +354,42 @@ fn image_config(name: ImageName, layers: &[String]) -> serde_json::Value {
     })
 }
 
-/// Writes an image's archive to the directory `images`.
+/// Writes an image's archive to the directory `output_dir`.
 fn write_image(
     name: ImageName,
     reference: &str,
     scratch: &Path,
-    layers: &[String],
-    images: &Path,
+    layer_digests: &[String],
+    output_dir: &Path,
 ) -> Result<PathBuf> {
     // Like the layers, the configuration is named after its digest.
-    let unnamed = scratch.join("config");
-    fs::write(&unnamed, image_config(name, layers).to_string())?;
-    let digest = sha256(&unnamed)?;
-    let config = format!("{digest}.json");
-    fs::rename(&unnamed, scratch.join(&config))?;
+    let temporary_config = scratch.join("config");
+    fs::write(
+        &temporary_config,
+        image_config(name, layer_digests).to_string(),
+    )?;
+    let digest = sha256(&temporary_config)?;
+    let config_file = format!("{digest}.json");
+    fs::rename(&temporary_config, scratch.join(&config_file))?;
 
-    let layer_files: Vec<_> = layers.iter().map(|layer| format!("{layer}.tar")).collect();
-    let manifest = json!([{ "Config": config, "RepoTags": [reference], "Layers": layer_files }]);
+    let layer_files: Vec<_> = layer_digests
+        .iter()
+        .map(|layer| format!("{layer}.tar"))
+        .collect();
+    let manifest =
+        json!([{ "Config": config_file, "RepoTags": [reference], "Layers": layer_files }]);
     fs::write(scratch.join("manifest.json"), manifest.to_string())?;
 
     let mut files: Vec<&str> = layer_files.iter().map(String::as_str).collect();
-    files.extend([&*config, "manifest.json"]);
-    let partial = scratch.join("image");
-    let archive = images.join(format!("{}.tar", name.name()));
-    pack(scratch, &files, &partial)?;
-    fs::rename(&partial, &archive)?;
+    files.extend([&*config_file, "manifest.json"]);
 
-    let mebibytes = fs::metadata(&archive)?.len() as f64 / f64::from(1 << 20);
+    // Pack under a temporary name, so that a reader never sees an incomplete archive.
+    let partial_archive = scratch.join("image");
+    let archive = output_dir.join(format!("{}.tar", name.name()));
+    pack(scratch, &files, &partial_archive)?;
+    fs::rename(&partial_archive, &archive)?;
+
+    let mebibytes = fs::metadata(&archive)?.len() as f64 / BYTES_PER_MIB;
     line(&format!(
         "{reference} {mebibytes:.1} MiB sha256:{digest} {}",
         archive.display()

@@ -144,10 +144,15 @@ pub(crate) fn start(dir: &ClusterDir, binaries: &Binaries, nodes: u8, pause: &Pa
     })
 }
 
-/// Starts the control plane and `count` nodes. After a failure, the caller removes what has
+/// Starts the control plane and `node_count` nodes. After a failure, the caller removes what has
 /// started.
-fn try_start(dir: &ClusterDir, binaries: &Binaries, count: u8, pause_image: &Path) -> Result<()> {
-    let nodes = ClusterNode::all(count);
+fn try_start(
+    dir: &ClusterDir,
+    binaries: &Binaries,
+    node_count: u8,
+    pause_image: &Path,
+) -> Result<()> {
+    let nodes = ClusterNode::all(node_count);
     prepare_machine(dir)?;
     dir.create(nodes.clone())?;
     cgroups::create(nodes.clone())?;
@@ -160,7 +165,8 @@ fn try_start(dir: &ClusterDir, binaries: &Binaries, count: u8, pause_image: &Pat
     let api_server = processes::start(dir, control_plane::API_SERVER, &command)?;
     let mut namespace_pids = Vec::new();
     for node in nodes.clone() {
-        namespace_pids.push((node, start_containerd(dir, node, binaries, pause_image)?));
+        let namespace_pid = start_containerd(dir, node, binaries, pause_image)?;
+        namespace_pids.push((node, namespace_pid));
     }
     wait_for(dir, control_plane::API_SERVER, &api_server, || {
         kubectl(dir, &["get", "--raw=/readyz"]).is_ok()
@@ -178,7 +184,7 @@ fn try_start(dir: &ClusterDir, binaries: &Binaries, count: u8, pause_image: &Pat
     wait_for(dir, "the OpenAPI document", &api_server, || {
         kubectl(dir, &["get", "--raw=/openapi/v2"]).is_ok()
     })?;
-    wait_for_nodes(dir, count.into())
+    wait_for_nodes(dir, node_count.into())
 }
 
 fn start_controllers(dir: &ClusterDir, binaries: &Binaries) -> Result<()> {
@@ -240,7 +246,7 @@ fn start_containerd(
     dir: &ClusterDir,
     node: ClusterNode,
     binaries: &Binaries,
-    pause: &Path,
+    pause_image: &Path,
 ) -> Result<u32> {
     node::configure(dir, node, binaries)?;
 
@@ -261,7 +267,7 @@ fn start_containerd(
         node::has_containerd(anchor.id)
     })?;
 
-    node::import_image(anchor.id, pause)?;
+    node::import_image(anchor.id, pause_image)?;
     Ok(anchor.id)
 }
 
@@ -289,7 +295,7 @@ pub(crate) fn wait_for(
 }
 
 /// Waits until all nodes are ready and pods can use the default service account.
-fn wait_for_nodes(dir: &ClusterDir, count: usize) -> Result<()> {
+fn wait_for_nodes(dir: &ClusterDir, node_count: usize) -> Result<()> {
     let deadline = Instant::now() + STEP_TIMEOUT;
     progress("waiting for the nodes");
 
@@ -299,9 +305,10 @@ fn wait_for_nodes(dir: &ClusterDir, count: usize) -> Result<()> {
             process.check_alive(dir, &name)?;
         }
 
+        // A failed query counts as no ready nodes, and is retried until the deadline.
         let nodes = nodes(dir).unwrap_or_default();
-        let ready = nodes.iter().filter(|node| node.is_ready).count();
-        if ready == count && kubectl(dir, &["get", "serviceaccount/default"]).is_ok() {
+        let ready_count = nodes.iter().filter(|node| node.is_ready).count();
+        if ready_count == node_count && kubectl(dir, &["get", "serviceaccount/default"]).is_ok() {
             return Ok(());
         }
 
@@ -312,7 +319,7 @@ fn wait_for_nodes(dir: &ClusterDir, count: usize) -> Result<()> {
         let logs = dir.logs();
         ensure!(
             Instant::now() < deadline,
-            "{ready} of {count} nodes are ready: {reason}; see {}",
+            "{ready_count} of {node_count} nodes are ready: {reason}; see {}",
             logs.display()
         );
         std::thread::sleep(CHECK_INTERVAL);

@@ -85,6 +85,7 @@ pub(crate) fn containerd(binaries: &Binaries) -> Vec<String> {
     ))
 }
 
+/// Returns containerd's configuration, with paths as seen from inside a node.
 fn containerd_config(cni_plugins: &Path) -> String {
     // The disabled plugins probe for file systems that are not used here, or create directories on
     // the machine.
@@ -137,6 +138,7 @@ pub(crate) fn kubelet(dir: &ClusterDir, node: ClusterNode, binaries: &Binaries) 
     ))
 }
 
+/// Returns the configuration of a node's kubelet, which shares its machine with other nodes.
 fn kubelet_config(dir: &ClusterDir, node: ClusterNode) -> String {
     format!(
         "apiVersion: kubelet.config.k8s.io/v1beta1
@@ -184,6 +186,7 @@ imageGCLowThresholdPercent: 99
     )
 }
 
+/// Returns the command line of a node's kube-proxy.
 pub(crate) fn kube_proxy(dir: &ClusterDir, node: ClusterNode, binaries: &Binaries) -> Vec<String> {
     let mode = if network::uses_iptables() {
         "iptables"
@@ -191,7 +194,7 @@ pub(crate) fn kube_proxy(dir: &ClusterDir, node: ClusterNode, binaries: &Binarie
         "nftables"
     };
 
-    // A limit of 0 leaves the machine's connection tracking unchanged.
+    // Zero for the `conntrack` flags leaves the machine's connection tracking unchanged.
     words(&format!(
         "{proxy}
         --kubeconfig={kubeconfig}

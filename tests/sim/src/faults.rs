@@ -11,6 +11,8 @@ use crate::world::{Action, DiskFate, World, name_of};
 
 /// Milliseconds without a fault after which every node is a voter with the whole log.
 const SETTLED_MS: u64 = 1500;
+/// Probability that a pause targets the leader instead of a random node.
+const PAUSE_LEADER_PROBABILITY: f64 = 0.4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Fault {
@@ -150,12 +152,12 @@ impl Faults {
             Fault::LoseDisk => self.lose_disk(world, &victim),
             Fault::LoseLeadersDisk => self.lose_disk(world, &leader),
             Fault::Pause => {
-                let name = if world.rng.chance(0.4) {
+                let target = if world.rng.chance(PAUSE_LEADER_PROBABILITY) {
                     leader
                 } else {
                     victim
                 };
-                pause(world, &name);
+                pause(world, &target);
             }
             Fault::Partition => partition(world, &running),
             Fault::OneWay => one_way(world, &running),

@@ -15,6 +15,11 @@ use crate::journal::{Event, Journal};
 use crate::rng::SharedRng;
 use crate::workload::body_of;
 
+/// Probability that a function sends its callback after answering 202.
+const CALLBACK_PROBABILITY: f64 = 0.8;
+const CALLBACK_SUCCESS_PROBABILITY: f64 = 0.7;
+const CALLBACK_DELAY_MAX_MS: u64 = 1500;
+
 /// The behaviour of the functions, shared by all nodes.
 #[derive(Clone)]
 pub struct Functions {
@@ -137,18 +142,18 @@ async fn call(delivery: Delivery, node: Arc<str>, journal: Journal, functions: F
     let request_id = record_call(&delivery, &node, &journal);
     let delivered = functions.process(delivery.timeout).await;
 
-    // Some accepted calls never report their completion.
+    // Status 202 promises a callback with the result, but some functions never send it.
     let is_accepted = delivered == Delivered::Response(CompleteResponse::new(202));
-    if is_accepted && functions.rng.chance(0.8) {
+    if is_accepted && functions.rng.chance(CALLBACK_PROBABILITY) {
         journal.note(Event::CallsBack {
             request_id,
-            after_ms: functions.rng.within(1..=1500),
-            succeeded: functions.rng.chance(0.7),
+            after_ms: functions.rng.within(1..=CALLBACK_DELAY_MAX_MS),
+            succeeded: functions.rng.chance(CALLBACK_SUCCESS_PROBABILITY),
         });
     }
 
     if let Some(response) = delivery.response {
-        // No two attempts have the same response.
+        // A random body tells the responses of different attempts apart.
         let body = functions.rng.within(0..=u64::MAX).to_string();
         let _ = response.send(ResponsePart::Data(body.into())).await;
     }

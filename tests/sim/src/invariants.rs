@@ -69,7 +69,7 @@ pub struct Applied {
 
 #[derive(Default)]
 pub struct FullState {
-    pub sum: u32,
+    pub checksum: u32,
     pub requests: BTreeMap<RequestId, QueuedRequest>,
 }
 
@@ -129,7 +129,7 @@ impl Watch {
     }
 
     /// Checks all invariants against what a node has applied since its last check.
-    pub fn node(&mut self, node: &Node, oracle: &Oracle) -> Verdict {
+    pub fn check_node(&mut self, node: &Node, oracle: &Oracle) -> Verdict {
         problems::check(node)?;
         self.forget_if_reopened(node);
 
@@ -209,18 +209,21 @@ impl Watch {
         };
         self.indices.insert(Arc::clone(&node.name), new_indices);
 
-        let mut applied = Applied {
-            index,
-            entries: read_entries(&state, old_indices.last + 1..=index)?,
-            // Read the entries of the last reading again: those that a snapshot has replaced are
-            // purged by now, so the rest can be compared between nodes.
-            settled: read_entries(&state, old_indices.previous + 1..=old_indices.last)?,
-            full_state: None,
+        let entries = read_entries(&state, old_indices.last + 1..=index)?;
+        // Read the entries of the last reading again: those that a snapshot has replaced are
+        // purged by now, so the rest can be compared between nodes.
+        let settled = read_entries(&state, old_indices.previous + 1..=old_indices.last)?;
+        let full_state = if index.is_multiple_of(full_state_every) {
+            Some(full_state(&state)?)
+        } else {
+            None
         };
-        if index.is_multiple_of(full_state_every) {
-            applied.full_state = Some(full_state(&state)?);
-        }
-        Ok(Some(applied))
+        Ok(Some(Applied {
+            index,
+            entries,
+            settled,
+            full_state,
+        }))
     }
 }
 
@@ -254,7 +257,7 @@ fn full_state(state: &impl TableReader) -> anyhow::Result<FullState> {
         requests.insert(id, request);
     }
     Ok(FullState {
-        sum: logs::sum(state)?,
+        checksum: logs::sum(state)?,
         requests,
     })
 }

@@ -2,6 +2,7 @@
 //! answers late or not at all, and reports changes to each node with a delay.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +27,15 @@ use crate::workload::{JOB, id};
 
 /// Maximum number of concurrent runs of the job.
 pub const SLOTS: u32 = 2;
+
+// Probabilities for each run, which apply only while faults are injected.
+const DELETE_SUSPENDED_PROBABILITY: f64 = 0.02;
+const DELETE_RUNNING_PROBABILITY: f64 = 0.05;
+const RUN_FAILURE_PROBABILITY: f64 = 0.2;
+
+const DELETE_SUSPENDED_AFTER_MS: RangeInclusive<u64> = 1..=100;
+const IMAGE_PULL_BACKOFF_MS: RangeInclusive<u64> = 500..=4000;
+const RUN_DURATION_MS: RangeInclusive<u64> = 10..=1500;
 
 /// The simulated cluster's runs, shared by all nodes.
 #[derive(Clone)]
@@ -200,12 +210,12 @@ impl State {
         };
 
         // While faults are injected, a few runs are deleted by others before they start.
-        let next = if !self.is_healthy && self.rng.chance(0.02) {
+        let next = if !self.is_healthy && self.rng.chance(DELETE_SUSPENDED_PROBABILITY) {
             Transition::DeleteExternally
         } else {
             Transition::Nothing
         };
-        let at_ms = self.now_ms + self.rng.within(1..=100);
+        let at_ms = self.now_ms + self.rng.within(DELETE_SUSPENDED_AFTER_MS);
         self.runs.insert(id, Run { seen, next, at_ms });
         self.has_changed = true;
     }
@@ -256,20 +266,23 @@ impl State {
         match run.next {
             Transition::FailImagePull => {
                 run.seen.state = RunState::ImagePullBackOff;
-                run.schedule(Transition::Start, self.now_ms + self.rng.within(500..=4000));
+                run.schedule(
+                    Transition::Start,
+                    self.now_ms + self.rng.within(IMAGE_PULL_BACKOFF_MS),
+                );
             }
             Transition::Start => {
                 run.seen.state = RunState::Running;
-                let vanishes = !self.is_healthy && self.rng.chance(0.05);
+                let vanishes = !self.is_healthy && self.rng.chance(DELETE_RUNNING_PROBABILITY);
                 let next = if vanishes {
                     Transition::DeleteExternally
                 } else {
                     Transition::Finish
                 };
-                run.schedule(next, self.now_ms + self.rng.within(10..=1500));
+                run.schedule(next, self.now_ms + self.rng.within(RUN_DURATION_MS));
             }
             Transition::Finish => {
-                let fails = !self.is_healthy && self.rng.chance(0.2);
+                let fails = !self.is_healthy && self.rng.chance(RUN_FAILURE_PROBABILITY);
                 run.seen.state = if fails {
                     RunState::Failed("exit code 3".to_owned())
                 } else {
@@ -368,11 +381,11 @@ impl JobRunner for Runner {
         })
     }
 
-    /// Starts a suspended run if `held` is its token. The API request or its response may be lost.
+    /// Starts a suspended run if `token` matches. The API request or its response may be lost.
     fn unsuspend<'a>(
         &'a self,
         run: &'a RunName,
-        held: &'a str,
+        token: &'a str,
     ) -> OrchestratorFuture<'a, Result<(), JobError>> {
         Box::pin(async {
             let outcome = self.runs.outcome().await;
@@ -381,13 +394,13 @@ impl JobRunner for Runner {
                 return Err(unavailable());
             }
 
-            let result = state.unsuspend(run.id, held);
+            let result = state.unsuspend(run.id, token);
             // The planted bug leaves the run suspended, so that it can start a second time.
             if result.is_ok()
                 && state.forgets_unsuspend
                 && let Some(stored_run) = state.runs.get_mut(&run.id)
             {
-                stored_run.seen.held = Some(held.into());
+                stored_run.seen.held = Some(token.into());
             }
 
             // If the response is lost, the caller sees an error although the change was made.

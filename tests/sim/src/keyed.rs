@@ -30,6 +30,9 @@ const PAUSE_MS: u64 = 100;
 
 /// Probability that an acknowledgement is not lost on its way to the client.
 const RESPONSE_ARRIVES: f64 = 0.9;
+/// Probability that a client asks for a delayed delivery.
+const DELAY_PROBABILITY: f64 = 0.2;
+const DELAY_MAX_MS: u64 = 1500;
 
 pub struct KeyedClients {
     pub ledger: Ledger,
@@ -173,7 +176,7 @@ impl KeyedClients {
         let ordering_key = client.is_multiple_of(2).then_some(client);
 
         // Start from a plain `Enqueue`, and turn it into a `Submit` with options below.
-        let mut operation = workload.call(id(function));
+        let mut operation = workload.new_call(id(function));
         let OperationKind::Enqueue { number, .. } = operation.kind else {
             unreachable!("it is a call");
         };
@@ -181,9 +184,9 @@ impl KeyedClients {
             unreachable!("it is a call");
         };
 
-        // One call in five is delayed; the others are due from time zero.
-        let not_before_ms = if self.rng.chance(0.2) {
-            now_ms + self.rng.within(1..=1500)
+        // Some calls are delayed; the others are due from time zero.
+        let not_before_ms = if self.rng.chance(DELAY_PROBABILITY) {
+            now_ms + self.rng.within(1..=DELAY_MAX_MS)
         } else {
             0
         };
@@ -204,7 +207,8 @@ impl KeyedClients {
     pub fn observe(&mut self, now_ms: u64, event: &Event, oracle: &Oracle) {
         match event {
             Event::Called { request_id, .. } => {
-                // With a wrong wall clock, no delivery counts as early.
+                // With a skewed wall clock, record the latest possible time, so that no delivery
+                // counts as early.
                 let at_ms = if self.has_skew { u64::MAX } else { now_ms };
                 let key = key_of(oracle, request_id);
                 self.ledger.delivered(key, &request_id.to_string(), at_ms);

@@ -54,10 +54,15 @@ const RESTART_WINDOW: usize = 8;
 /// A recovered gateway serves more than this many calls per second.
 const RECOVERED_RATE: u64 = 50;
 
+const CALL_DURATION_MAX_MS: u64 = 10;
+/// Maximum downtime of a gateway in a short restart.
+const RESTART_DELAY_MAX_MS: u64 = 50;
+const LOSS_PERCENT_MAX: u64 = 20;
+
 struct Function {
     name: &'static str,
     limit: Option<u32>,
-    limit_of_pod: Option<u32>,
+    limit_per_pod: Option<u32>,
     pods: usize,
     kind: SlotUse,
 }
@@ -66,28 +71,28 @@ const FUNCTIONS: [Function; 4] = [
     Function {
         name: "one",
         limit: Some(1),
-        limit_of_pod: None,
+        limit_per_pod: None,
         pods: 1,
         kind: SlotUse::Synchronous,
     },
     Function {
         name: "five",
         limit: Some(5),
-        limit_of_pod: None,
+        limit_per_pod: None,
         pods: 2,
         kind: SlotUse::Synchronous,
     },
     Function {
         name: "pods",
         limit: None,
-        limit_of_pod: Some(2),
+        limit_per_pod: Some(2),
         pods: 2,
         kind: SlotUse::Asynchronous,
     },
     Function {
         name: "both",
         limit: Some(3),
-        limit_of_pod: Some(1),
+        limit_per_pod: Some(1),
         pods: 4,
         kind: SlotUse::Synchronous,
     },
@@ -111,7 +116,7 @@ impl Function {
     fn report(&self) -> FunctionReport {
         let concurrency = ConcurrencyLimits {
             per_function: self.limit,
-            per_pod: self.limit_of_pod,
+            per_pod: self.limit_per_pod,
             includes_synchronous: self.kind == SlotUse::Synchronous,
         };
 
@@ -277,11 +282,11 @@ impl World {
             );
         }
 
-        if function.limit_of_pod.is_some() {
+        if function.limit_per_pod.is_some() {
             let peak = (0..function.pods)
                 .filter_map(|number| self.peak(&function.pod(number).name))
                 .max();
-            ensure!(peak == function.limit_of_pod, "{peak:?} at a pod");
+            ensure!(peak == function.limit_per_pod, "{peak:?} at a pod");
         }
         Ok(())
     }
@@ -372,6 +377,7 @@ impl Gateway {
         let (drain, draining) = drain::channel();
         let peers = membership.subscribe();
         let task_world = Arc::clone(world);
+        // The `JoinSet` aborts the limiter when the gateway is dropped.
         let mut limiter_task = JoinSet::new();
         limiter_task.spawn(async move {
             let membership_known = watch::Sender::new(true);
@@ -413,7 +419,7 @@ impl Drop for Gateway {
     }
 }
 
-/// Calls one function again and again.
+/// Calls one function through `gateway` in a loop, with a random pause before each call.
 async fn run_caller(
     world: Arc<World>,
     registry: Arc<Registry>,
@@ -447,8 +453,8 @@ async fn run_caller(
         // These guards count the call against both limits. They are dropped before the slot, so the
         // call ends before its permit is released.
         let _function_guard = world.track_in_flight(function.name, function.limit);
-        let _pod_guard = world.track_in_flight(&slot.endpoint.pod, function.limit_of_pod);
-        world.sleep_up_to(10).await;
+        let _pod_guard = world.track_in_flight(&slot.endpoint.pod, function.limit_per_pod);
+        world.sleep_up_to(CALL_DURATION_MAX_MS).await;
         world.progress.lock().insert((gateway, function.name));
         world.served[gateway].fetch_add(1, Ordering::Relaxed);
     }
@@ -552,7 +558,7 @@ async fn short_fault(world: &World, fleet: &mut Fleet) {
     let victim = world.random_gateway();
     match world.rng.one_of(&SHORT_FAULTS).expect("there are faults") {
         ShortFault::PacketLoss => {
-            let percent = world.rng.within(0..=20);
+            let percent = world.rng.within(0..=LOSS_PERCENT_MAX);
             world.loss_percent.store(percent, Ordering::Relaxed);
         }
         ShortFault::Isolation => {
@@ -560,7 +566,7 @@ async fn short_fault(world: &World, fleet: &mut Fleet) {
         }
         ShortFault::Restart => {
             fleet.kill(victim);
-            world.sleep_up_to(50).await;
+            world.sleep_up_to(RESTART_DELAY_MAX_MS).await;
             fleet.restart(victim);
         }
         ShortFault::RemovalAndReturn => {

@@ -136,6 +136,7 @@ impl Node {
     /// Starts the process, which opens its store in the next step.
     pub fn start(parts: Parts) -> Self {
         let runtime = runtime(&parts.rng);
+        // Read the clock inside the runtime, since each node has its own simulated time.
         let began = ProcessStart {
             instant: runtime.block_on(async { clock::now() }),
             simulated_ms: parts.now_ms,

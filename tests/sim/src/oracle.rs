@@ -84,6 +84,8 @@ impl Oracle {
                 retries,
                 deletable,
             } => {
+                // Bulk deletions and bulk replays target the same function, so one flag covers
+                // both.
                 let new_history = RequestHistory {
                     number,
                     retries,
@@ -91,7 +93,9 @@ impl Oracle {
                     may_be_replayed: deletable,
                     ..RequestHistory::default()
                 };
-                self.histories.entry(id).or_insert(new_history).proposed += 1;
+                // A client may propose the same request again, which keeps its history.
+                let history = self.histories.entry(id).or_insert(new_history);
+                history.proposed += 1;
             }
             OperationKind::Delete => self.update(id, |history| history.may_be_deleted = true),
             OperationKind::Replay => self.update(id, |history| history.may_be_replayed = true),

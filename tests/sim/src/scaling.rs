@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use crate::scaling::gateways::{Gateways, Peers};
 use crate::scaling::loads::{LOADS, ScalingLoad};
 use crate::scaling::reference::{Hpa, Kpa};
-use crate::scaling::replicas::{Autoscaler, Service, Setup, simulate};
+use crate::scaling::replicas::{Autoscaler, ScalingStats, Setup, simulate};
 
 /// The scaling rule to simulate.
 #[derive(Clone, Copy, Debug)]
@@ -58,32 +58,35 @@ pub const ONE_GATEWAY: Rule = Rule::Demand(
 );
 
 /// Simulates one load with one rule, and returns the mean over `seeds` seeds.
-pub fn serve(load: &ScalingLoad, rule: Rule, seeds: u64) -> Service {
+pub fn serve(load: &ScalingLoad, rule: Rule, seeds: u64) -> ScalingStats {
     let setup = Setup {
         gateways: rule.gateways(),
         ..load.setup
     };
 
-    let mut mean = Service::default();
+    let mut mean = ScalingStats::default();
     for seed in 1..=seeds {
         let mut autoscaler = rule.autoscaler(load, seed);
-        let service = simulate(setup, &(load.arrivals)(seed), autoscaler.as_mut(), seed);
-        mean.late += service.late / seeds as f64;
-        mean.p99 += service.p99 / seeds as f64;
-        mean.replica_hours += service.replica_hours / seeds as f64;
-        mean.changes += service.changes / seeds as f64;
+        let stats = simulate(setup, &(load.arrivals)(seed), autoscaler.as_mut(), seed);
+        mean.late_fraction += stats.late_fraction / seeds as f64;
+        mean.p99_delay_seconds += stats.p99_delay_seconds / seeds as f64;
+        mean.replica_hours += stats.replica_hours / seeds as f64;
+        mean.replica_changes += stats.replica_changes / seeds as f64;
     }
     mean
 }
 
 /// Serves each load by each rule, on all cores. The results are in the order of the loads.
-pub fn serve_all(loads: &[&ScalingLoad], rules: &[Rule], seeds: u64) -> Vec<Vec<Service>> {
-    let results = Mutex::new(vec![vec![Service::default(); rules.len()]; loads.len()]);
+pub fn serve_all(loads: &[&ScalingLoad], rules: &[Rule], seeds: u64) -> Vec<Vec<ScalingStats>> {
+    let results = Mutex::new(vec![
+        vec![ScalingStats::default(); rules.len()];
+        loads.len()
+    ]);
     on_all_cores(loads.len() * rules.len(), |index| {
         let load = index / rules.len();
         let rule = index % rules.len();
-        let service = serve(loads[load], rules[rule], seeds);
-        results.lock()[load][rule] = service;
+        let stats = serve(loads[load], rules[rule], seeds);
+        results.lock()[load][rule] = stats;
     });
     results.into_inner()
 }
@@ -161,9 +164,9 @@ fn several_gateways(seeds: u64) -> String {
         let all = total(results.iter().map(|row| row[index]));
         text += &format!(
             "| {name} | {:.1} % | {:.1} | {:.0} |\n",
-            100.0 * all.late,
+            100.0 * all.late_fraction,
             all.replica_hours,
-            all.changes
+            all.replica_changes
         );
     }
     text
@@ -175,44 +178,46 @@ fn comparison_table(title: &str, loads: &[&ScalingLoad], seeds: u64) -> String {
     let results = serve_all(loads, &rules, seeds);
 
     let mut text = format!("| {title} | KPA | HPA | SlimFaas |\n|---|---|---|---|\n");
-    for (load, services) in loads.iter().zip(&results) {
-        let cells: String = services.iter().map(load_cell).collect();
+    for (load, stats_by_rule) in loads.iter().zip(&results) {
+        let cells: String = stats_by_rule.iter().map(load_cell).collect();
         text += &format!("| {} |{cells}\n", load.name);
     }
 
     text += "| **all** |";
     for rule in 0..rules.len() {
-        text += &total_cell(&total(results.iter().map(|services| services[rule])));
+        text += &total_cell(&total(
+            results.iter().map(|stats_by_rule| stats_by_rule[rule]),
+        ));
     }
     text + "\n\n"
 }
 
-fn load_cell(service: &Service) -> String {
+fn load_cell(stats: &ScalingStats) -> String {
     format!(
         " {:.1} % · {:.1} s · {:.1} · {:.0} |",
-        100.0 * service.late,
-        service.p99,
-        service.replica_hours,
-        service.changes
+        100.0 * stats.late_fraction,
+        stats.p99_delay_seconds,
+        stats.replica_hours,
+        stats.replica_changes
     )
 }
 
-fn total_cell(total: &Service) -> String {
+fn total_cell(total: &ScalingStats) -> String {
     format!(
         " {:.1} % · {:.1} h · {:.0} |",
-        100.0 * total.late,
+        100.0 * total.late_fraction,
         total.replica_hours,
-        total.changes
+        total.replica_changes
     )
 }
 
 /// Sums replica-hours and changes over all loads, and averages the fraction of late calls.
-fn total(services: impl ExactSizeIterator<Item = Service>) -> Service {
-    let count = services.len() as f64;
-    services.fold(Service::default(), |sum, one| Service {
-        late: sum.late + one.late / count,
-        p99: sum.p99.max(one.p99),
+fn total(stats_by_load: impl ExactSizeIterator<Item = ScalingStats>) -> ScalingStats {
+    let count = stats_by_load.len() as f64;
+    stats_by_load.fold(ScalingStats::default(), |sum, one| ScalingStats {
+        late_fraction: sum.late_fraction + one.late_fraction / count,
+        p99_delay_seconds: sum.p99_delay_seconds.max(one.p99_delay_seconds),
         replica_hours: sum.replica_hours + one.replica_hours,
-        changes: sum.changes + one.changes,
+        replica_changes: sum.replica_changes + one.replica_changes,
     })
 }

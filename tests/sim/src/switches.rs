@@ -28,6 +28,8 @@ const SYN_DELAYS: [u32; 5] = [0, 0, 0, 4, 12];
 const CALL_DURATION_MAX: u32 = 24;
 const MEAN_TERM: u32 = 1000;
 const ELECTION_MAX: u32 = 60;
+/// Duration of a call that a gateway forwards to the pod.
+const FORWARDED_CALL_STEPS: u32 = 2;
 
 /// How often a watch stalls, and for how long at most.
 struct Stalls {
@@ -350,7 +352,8 @@ impl SwitchWorld {
             return;
         }
 
-        // A gateway tries again if a pod refuses the connection.
+        // If the gateway's view is stale, the pod refuses the connection and the calls keep
+        // waiting.
         if let Some(pod) = self.gateway.seen.pod
             && self.objects.pod == Some(pod)
         {
@@ -358,7 +361,7 @@ impl SwitchWorld {
             self.connections.push_back(PodConnection {
                 pod,
                 arrives_at: self.now,
-                ends_at: self.now + 2,
+                ends_at: self.now + FORWARDED_CALL_STEPS,
             });
         }
     }
@@ -380,6 +383,7 @@ impl SwitchWorld {
         let is_in_use = self.now < self.traffic.used_at + IDLE_TIMEOUT;
         let is_running = self.has_replicas && self.objects.pod.is_some();
         if is_running && !is_in_use {
+            // Keep a pending request; a new one is identified by the current step.
             self.leader.stop_request.get_or_insert(self.now.into());
         }
 

@@ -1,5 +1,6 @@
 //! The requests of callers and operators.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +23,12 @@ use crate::rng::SharedRng;
 pub const JOB: &str = "report";
 
 /// Names of the functions. The last one's queued requests are occasionally deleted in bulk.
-pub const FUNCTIONS: [&str; 3] = ["a", "b", "scratch"];
+pub const FUNCTIONS: [&str; 3] = ["a", "b", BULK_TARGET];
+/// The only function that bulk deletions and bulk replays target.
+const BULK_TARGET: &str = "scratch";
+
+const ATTEMPT_TIMEOUT_MS: RangeInclusive<u64> = 300..=2000;
+const RETRY_DELAY_MS: RangeInclusive<u64> = 0..=400;
 
 /// The effect of an operation, as the oracle needs to know it.
 #[derive(Clone, Debug)]
@@ -111,7 +117,8 @@ impl Workload {
     /// Draws the operation of this millisecond. Returns `None` if none is due, or if the drawn kind
     /// needs an earlier request or run and there is none.
     pub fn next_operation(&mut self) -> Option<Operation> {
-        if !self.rng.chance(self.rate / 1000.0) {
+        let operations_per_ms = self.rate / 1000.0;
+        if !self.rng.chance(operations_per_ms) {
             return None;
         }
 
@@ -121,7 +128,7 @@ impl Workload {
             Kind::Delete => self.on_recent_request(OperationKind::Delete, Command::Delete)?,
             Kind::Replay => self.on_recent_request(OperationKind::Replay, Command::Replay)?,
             Kind::ReplayAll => self.other(Command::ReplayAll {
-                function: id("scratch"),
+                function: id(BULK_TARGET),
                 max: 10,
             }),
             Kind::Pause => self.other(Command::Pause {
@@ -147,7 +154,7 @@ impl Workload {
     }
 
     fn delete_in_bulk(&self) -> Operation {
-        let function = id("scratch");
+        let function = id(BULK_TARGET);
         if self.rng.chance(0.5) {
             self.other(Command::Purge { function, max: 5 })
         } else {
@@ -195,7 +202,7 @@ impl Workload {
 
     /// Returns the operation that stores a new request.
     pub fn enqueue(&mut self) -> Operation {
-        let operation = self.call(self.function());
+        let operation = self.new_call(self.function());
         if self.recent.len() == RECENT {
             self.recent.remove(0);
         }
@@ -205,7 +212,7 @@ impl Workload {
 
     /// Returns an operation that enqueues a new request for `function`. The request is not recorded
     /// as a target for later operations.
-    pub fn call(&mut self, function: FunctionId) -> Operation {
+    pub fn new_call(&mut self, function: FunctionId) -> Operation {
         self.count += 1;
         let number = self.count;
         let entropy = self.rng.sample(|rng| rng.r#gen());
@@ -214,15 +221,16 @@ impl Workload {
         // The pairs are a weight and a number of retries.
         let retries = self.rng.weighted(&[(2, 0), (4, 1), (4, 3)]);
         let policy = Policy {
-            timeout_ms: self.rng.within(300..=2000),
-            retry_delays_ms: (0..retries).map(|_| self.rng.within(0..=400)).collect(),
+            timeout_ms: self.rng.within(ATTEMPT_TIMEOUT_MS),
+            retry_delays_ms: (0..retries)
+                .map(|_| self.rng.within(RETRY_DELAY_MS))
+                .collect(),
             retry_statuses: vec![500],
         };
 
         let body = QueuedBody::Inline(body_of(number));
         let request = PayloadHead::new("POST", &format!("/{number}"), &[]).with_body(&body);
-        // Bulk deletions and replays only target this function.
-        let deletable = &*function.name == "scratch";
+        let deletable = &*function.name == BULK_TARGET;
         let enqueue = Enqueue {
             id: request_id,
             function,

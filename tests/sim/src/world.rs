@@ -235,7 +235,7 @@ impl World {
     fn check_nodes(&mut self) -> Result<(), Violation> {
         for pod in self.pods.values() {
             let Some(node) = &pod.node else { continue };
-            self.watch.node(node, &self.oracle)?;
+            self.watch.check_node(node, &self.oracle)?;
             if self.now_ms.is_multiple_of(READ_EVERY_MS) {
                 self.keyed.read(node, READ_CALLS);
             }

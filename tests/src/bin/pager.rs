@@ -75,28 +75,32 @@ fn page_out(pod: &Path) -> Result<()> {
 
 /// Pages out a frozen container, and checks that less than a quarter of its memory stays resident.
 fn freeze_and_page_out(containers: &Containers, cgroup: &Path) -> Result<()> {
-    let before = read_mib(cgroup, "memory.current")?;
-    let files_before = page_cache_mib(cgroup)?;
+    let resident_before_mib = read_mib(cgroup, "memory.current")?;
+    let cache_before_mib = page_cache_mib(cgroup)?;
 
     ensure!(containers.freeze()?, "it does not stop");
-    let is_paged_out = containers.page_out(Path::new("/proc"), &AtomicBool::new(false))?;
+    let is_cancelled = AtomicBool::new(false);
+    let is_paged_out = containers.page_out(Path::new("/proc"), &is_cancelled)?;
 
-    let after = read_mib(cgroup, "memory.current")?;
-    let swapped = read_mib(cgroup, "memory.swap.current")?;
+    let resident_after_mib = read_mib(cgroup, "memory.current")?;
+    let swapped_mib = read_mib(cgroup, "memory.swap.current")?;
     ensure!(
-        is_paged_out && after < before / 4,
-        "still in memory: {after} of {before} MiB, {swapped} MiB are out"
+        is_paged_out && resident_after_mib < resident_before_mib / 4,
+        "still in memory: {resident_after_mib} of {resident_before_mib} MiB, \
+         {swapped_mib} MiB are out"
     );
+
+    // Swap must be disabled again after paging out.
     let swap_limit = fs::read_to_string(cgroup.join("memory.swap.max"))?;
     ensure!(
         swap_limit.trim() == "0",
         "the container may page out on its own"
     );
 
-    let files_after = page_cache_mib(cgroup)?;
+    let cache_after_mib = page_cache_mib(cgroup)?;
     println_now(&format!(
-        "paged out: {swapped} of {before} MiB are in swap space, {after} are left; \
-         {files_after} of {files_before} MiB of files stay"
+        "paged out: {swapped_mib} of {resident_before_mib} MiB are in swap space, \
+         {resident_after_mib} are left; {cache_after_mib} of {cache_before_mib} MiB of files stay"
     ))
 }
 

@@ -43,11 +43,11 @@ impl Logs {
             self.note_budgets(*index, content.clone());
         }
 
+        // Only settled entries are compared: a snapshot may have replaced the newest ones.
         let node = &seen.node.name;
         for (index, content) in &applied.settled {
-            if let Some(conflicting_node) =
-                self.entries.record(*index, crc32fast::hash(content), node)
-            {
+            let checksum = crc32fast::hash(content);
+            if let Some(conflicting_node) = self.entries.record(*index, checksum, node) {
                 let problem =
                     format!("{node} applied another entry {index} than {conflicting_node}");
                 return violated("logs", problem);
@@ -57,7 +57,7 @@ impl Logs {
         let Some((index, full_state)) = seen.full_state() else {
             return Ok(());
         };
-        if let Some(conflicting_node) = self.states.record(index, full_state.sum, node) {
+        if let Some(conflicting_node) = self.states.record(index, full_state.checksum, node) {
             let problem =
                 format!("{node} has another state after entry {index} than {conflicting_node}");
             return violated("logs", problem);

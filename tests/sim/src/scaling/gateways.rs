@@ -108,7 +108,7 @@ impl Autoscaler for Gateways {
         };
 
         // The scaler keeps a function awake until its inactivity timeout.
-        let minimum = u32::from(seen.since_call < IDLE_TIMEOUT);
+        let minimum = u32::from(seen.seconds_since_call < IDLE_TIMEOUT);
         Some(decisions[leader].max(minimum))
     }
 }

@@ -45,14 +45,14 @@ pub struct ScalingLoad {
 /// A recorded result, which later versions of the rule may exceed by 20 %.
 pub struct Baseline {
     pub late_percent: f64,
-    pub p99: f64,
+    pub p99_delay_seconds: f64,
     pub replica_hours: f64,
 }
 
-const fn baseline(late_percent: f64, p99: f64, replica_hours: f64) -> Baseline {
+const fn baseline(late_percent: f64, p99_delay_seconds: f64, replica_hours: f64) -> Baseline {
     Baseline {
         late_percent,
-        p99,
+        p99_delay_seconds,
         replica_hours,
     }
 }

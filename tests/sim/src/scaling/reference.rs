@@ -110,7 +110,7 @@ impl Autoscaler for Kpa {
             panic.replicas = replicas;
         }
 
-        let floor = u32::from(seen.since_call < SCALE_TO_ZERO_AFTER);
+        let floor = u32::from(seen.seconds_since_call < SCALE_TO_ZERO_AFTER);
         Some(replicas.max(floor).max(seen.setup.replicas_min))
     }
 }
@@ -186,29 +186,31 @@ impl Autoscaler for Hpa {
 
     /// Returns the desired replicas, or `None` to leave them unchanged.
     fn decide(&mut self, observation: &Observation<'_>) -> Option<u32> {
-        let (value, target) = self.usage(observation);
+        let (total_usage, target_per_replica) = self.usage(observation);
         let current = observation.replicas_requested;
         // A HorizontalPodAutoscaler does not scale up from zero.
         if current == 0 {
             return None;
         }
 
-        let ratio = value / (target * f64::from(current));
-        let recommendation = if (1.0 - ratio).abs() <= TOLERANCE {
+        let usage_ratio = total_usage / (target_per_replica * f64::from(current));
+        let recommendation = if (1.0 - usage_ratio).abs() <= TOLERANCE {
             current
         } else {
-            ((value / target).ceil() as u32).max(1)
+            ((total_usage / target_per_replica).ceil() as u32).max(1)
         };
         let recent_peak = self.stabilize(observation.now, recommendation);
 
-        let is_idle = observation.calls() == 0.0 && observation.since_call > COOLDOWN_PERIOD;
+        let is_idle =
+            observation.calls() == 0.0 && observation.seconds_since_call > COOLDOWN_PERIOD;
         let replicas = if is_idle {
             0
         } else if recommendation < current {
             // Scale down no further than the highest recommendation of the stabilization window.
             recent_peak.min(current)
         } else {
-            // Steps up are 15 s apart, so each may use the whole allowance.
+            // The default policy allows adding a fixed number of pods or doubling, whichever is
+            // more, per 15 s. Steps up are that far apart, so each may use the whole allowance.
             let scale_up_limit = (current + SCALE_UP_PODS).max(2 * current);
             recommendation.min(scale_up_limit)
         };

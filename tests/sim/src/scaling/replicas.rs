@@ -40,7 +40,10 @@ impl Default for Setup {
 
 pub const REPLICAS_MAX: u32 = 200;
 /// Simulated seconds after the last arrival.
-const RUN_OUT: f64 = 120.0;
+const RUN_OUT_SECONDS: f64 = 120.0;
+/// Delay above which a call counts as late.
+const LATE_AFTER_SECONDS: f64 = 1.0;
+const SECONDS_PER_HOUR: f64 = 3600.0;
 /// Number of recent startups whose median an autoscaler sees.
 const RECENT_START_UPS: usize = 20;
 
@@ -68,7 +71,7 @@ pub struct Observation<'a> {
     pub replicas_ready: u32,
     /// Median of the recent startup times, in seconds.
     pub start_up: Option<f64>,
-    pub since_call: f64,
+    pub seconds_since_call: f64,
 }
 
 impl Observation<'_> {
@@ -90,14 +93,14 @@ pub trait Autoscaler {
 
 /// Quality of service and cost of one simulation.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Service {
+pub struct ScalingStats {
     /// Fraction of the calls that were delayed by more than a second.
-    pub late: f64,
+    pub late_fraction: f64,
     /// The 99th percentile of the delay, in seconds.
-    pub p99: f64,
+    pub p99_delay_seconds: f64,
     pub replica_hours: f64,
     /// Number of changes of the replica count.
-    pub changes: f64,
+    pub replica_changes: f64,
 }
 
 /// Simulates all `arrivals` and two more minutes.
@@ -106,8 +109,8 @@ pub fn simulate(
     arrivals: &[Arrival],
     autoscaler: &mut dyn Autoscaler,
     seed: u64,
-) -> Service {
-    let end = arrivals.last().map_or(0.0, |last| last.at) + RUN_OUT;
+) -> ScalingStats {
+    let ends_at = arrivals.last().map_or(0.0, |last| last.at) + RUN_OUT_SECONDS;
     let mut model = FunctionModel::new(setup, seed);
     model.scale(setup.replicas_min);
     model.schedule(0.0, Occurrence::Decision);
@@ -118,8 +121,8 @@ pub fn simulate(
         let next_event_at = model.events.peek().map_or(f64::INFINITY, |event| event.at);
         let arrival = arrivals.next_if(|arrival| arrival.at <= next_event_at);
         let now = arrival.map_or(next_event_at, |arrival| arrival.at);
-        if now > end {
-            return model.summarize(end);
+        if now > ends_at {
+            return model.summarize(ends_at);
         }
 
         model.advance(now);
@@ -144,11 +147,11 @@ struct FunctionModel {
     gateways: Vec<GatewayCounts>,
     call_seconds: f64,
     cpu_seconds: f64,
-    last_call: f64,
+    last_call_at: f64,
     start_ups: Vec<f64>,
     delays: Vec<f64>,
     replica_seconds: f64,
-    changes: u32,
+    replica_changes: u32,
 }
 
 /// Works on calls: a replica, or the database.
@@ -264,11 +267,11 @@ impl FunctionModel {
             gateways: vec![GatewayCounts::default(); setup.gateways],
             call_seconds: 0.0,
             cpu_seconds: 0.0,
-            last_call: f64::NEG_INFINITY,
+            last_call_at: f64::NEG_INFINITY,
             start_ups: Vec::new(),
             delays: Vec::new(),
             replica_seconds: 0.0,
-            changes: 0,
+            replica_changes: 0,
         }
     }
 
@@ -334,13 +337,13 @@ impl FunctionModel {
             replicas_requested: self.active_replicas.len() as u32,
             replicas_ready: self.ready_replicas().count() as u32,
             start_up: start_ups.get(start_ups.len() / 2).copied(),
-            since_call: self.now - self.last_call,
+            seconds_since_call: self.now - self.last_call_at,
         })
     }
 
     fn scale(&mut self, replicas: u32) {
         let replicas = replicas.min(REPLICAS_MAX) as usize;
-        self.changes += u32::from(replicas != self.active_replicas.len());
+        self.replica_changes += u32::from(replicas != self.active_replicas.len());
 
         while self.active_replicas.len() < replicas {
             let starts_in = self.setup.start_up * start_up_spread(&self.rng);
@@ -378,7 +381,7 @@ impl FunctionModel {
         };
 
         self.gateways[gateway].arrived += 1;
-        self.last_call = self.now;
+        self.last_call_at = self.now;
         self.gateways[gateway].waiting += 1;
         self.queue.push_back(Waiting {
             arrived: self.now,
@@ -466,9 +469,10 @@ impl FunctionModel {
 
         self.gateways[call.gateway].in_flight -= 1;
         self.gateways[call.gateway].ended += 1;
-        self.last_call = self.now;
-        self.delays
-            .push((self.now - call.arrived - call.work).max(0.0));
+        self.last_call_at = self.now;
+        // The delay is the time lost to queueing and to sharing the CPU.
+        let delay_seconds = (self.now - call.arrived - call.work).max(0.0);
+        self.delays.push(delay_seconds);
         self.schedule_end(worker);
 
         // A replica that was scaled down runs until its last call has ended.
@@ -490,31 +494,32 @@ impl FunctionModel {
         }
     }
 
-    /// Summarizes delays and cost at the time `end`. A call is late if it was delayed by over a
-    /// second.
-    fn summarize(mut self, end: f64) -> Service {
-        let running_seconds = self
+    /// Summarizes the delays and the cost of a simulation that ends at second `ends_at`.
+    fn summarize(self, ends_at: f64) -> ScalingStats {
+        // So far, only the replicas that have stopped are accounted for.
+        let active_replica_seconds: f64 = self
             .active_replicas
             .iter()
-            .map(|replica| end - self.replicas[*replica].requested_at);
-        self.replica_seconds += running_seconds.sum::<f64>();
+            .map(|replica| ends_at - self.replicas[*replica].requested_at)
+            .sum();
+        let replica_seconds = self.replica_seconds + active_replica_seconds;
 
-        // Calls that never got a replica have lost all the time until the end.
-        self.delays
-            .extend(self.queue.iter().map(|call| end - call.arrived));
-        self.delays.sort_by(f64::total_cmp);
-        let calls = self.delays.len();
-        let late_calls = calls - self.delays.partition_point(|delay| *delay <= 1.0);
+        // Calls that are still queued count as delayed until the end.
+        let mut delays = self.delays;
+        delays.extend(self.queue.iter().map(|call| ends_at - call.arrived));
+        delays.sort_by(f64::total_cmp);
 
-        Service {
-            late: late_calls as f64 / calls.max(1) as f64,
-            p99: self
-                .delays
-                .get(calls * 99 / 100)
-                .copied()
-                .unwrap_or_default(),
-            replica_hours: self.replica_seconds / 3600.0,
-            changes: f64::from(self.changes),
+        // Without any calls, both statistics are zero.
+        let call_count = delays.len();
+        let on_time_count = delays.partition_point(|delay| *delay <= LATE_AFTER_SECONDS);
+        let late_fraction = (call_count - on_time_count) as f64 / call_count.max(1) as f64;
+        let p99_delay_seconds = delays.get(call_count * 99 / 100).copied().unwrap_or(0.0);
+
+        ScalingStats {
+            late_fraction,
+            p99_delay_seconds,
+            replica_hours: replica_seconds / SECONDS_PER_HOUR,
+            replica_changes: f64::from(self.replica_changes),
         }
     }
 }

@@ -16,30 +16,31 @@ pub struct Arrival {
     pub work: f64,
 }
 
-/// Calls for `until` seconds: `rate(t)` per second on average, independent of each other.
+/// Generates Poisson arrivals with a mean of `rate_at(t)` calls per second at time `t`. `draw_work`
+/// draws the seconds of work of each call.
 pub fn poisson(
     seed: u64,
-    until: f64,
-    rate: impl Fn(f64) -> f64,
-    work: impl Fn(&SharedRng) -> f64,
+    duration_seconds: f64,
+    rate_at: impl Fn(f64) -> f64,
+    draw_work: impl Fn(&SharedRng) -> f64,
 ) -> Vec<Arrival> {
     let rng = SharedRng::new(seed);
-    let highest = (0..=until as u32)
-        .map(|second| rate(f64::from(second)))
+    let peak_rate = (0..=duration_seconds as u32)
+        .map(|second| rate_at(f64::from(second)))
         .fold(0.0, f64::max);
 
     // Thinning: draw arrivals at the highest rate, and keep each in proportion to the current rate.
     let mut arrivals = Vec::new();
     let mut at = 0.0;
     loop {
-        at += exponential(&rng, 1.0 / highest);
-        if at >= until {
+        at += exponential(&rng, 1.0 / peak_rate);
+        if at >= duration_seconds {
             return arrivals;
         }
-        if uniform(&rng) * highest <= rate(at) {
+        if uniform(&rng) * peak_rate <= rate_at(at) {
             arrivals.push(Arrival {
                 at,
-                work: work(&rng),
+                work: draw_work(&rng),
             });
         }
     }

@@ -29,6 +29,7 @@ const IMPURE_PATHS: &[&str] = &[
 /// Data types that pure modules may use although they are defined beside impure code.
 const VALUES: &[&str] = &[
     "slimfaas_kubernetes::readiness::ProbeResult",
+    "slimfaas_kubernetes::readiness::ProbeState",
     "slimfaas_kubernetes::readiness::ProbeTarget",
     "slimfaas_ebpf",
     "slimfaas_proxy::rejection::Rejection",

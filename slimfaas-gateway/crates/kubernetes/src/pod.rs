@@ -36,7 +36,7 @@ pub(crate) struct PodFacts {
     /// The requests, if the pod may release them or has.
     pub(crate) requests: Option<Box<PodRequests>>,
     /// Sum of the restart counts of all containers; probe results of earlier instances are stale.
-    pub(crate) instance: i32,
+    pub(crate) total_restarts: i32,
     pub(crate) stage: Stage,
     pub(crate) step: PendingStep,
     /// The reason why the pod is pending or failing, as far as its status shows.
@@ -75,7 +75,6 @@ impl PodFacts {
         let status = object.status.clone().unwrap_or_default();
         let container = serving::container(spec, object.annotations())?;
 
-        // The sum changes with every restart of a container, which invalidates earlier probes.
         let total_restarts = container_statuses(&status)
             .map(|container| container.restart_count)
             .fold(0, i32::wrapping_add);
@@ -97,7 +96,7 @@ impl PodFacts {
             requests: PodRequests::of(object).map(Box::new),
 
             // Lifecycle.
-            instance: total_restarts,
+            total_restarts,
             stage: stage(object, &status, container),
             step: PendingStep::of(spec, &status),
             failure: pod_failure(object),
@@ -281,7 +280,7 @@ mod tests {
 
         assert_eq!(pod.owner, PodOwner::new("demo", "Deployment", "fib"));
         assert_eq!(pod.ip, Some("10.0.0.7".parse().unwrap()));
-        assert_eq!(pod.instance, 2);
+        assert_eq!(pod.total_restarts, 2);
         assert!(pod.ready);
         assert!(pod.others_ready);
         assert!(pod.can_serve());

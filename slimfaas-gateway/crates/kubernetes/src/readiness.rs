@@ -32,7 +32,7 @@ const HEALTH: HealthPolicy = HealthPolicy {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct ProbeTarget {
     pub(crate) uid: Uid,
-    pub(crate) instance: i32,
+    pub(crate) total_restarts: i32,
     pub(crate) ip: IpAddr,
     pub(crate) port: u16,
     /// The probes that must succeed, in order; `None` if the kubelet decides.
@@ -42,10 +42,18 @@ pub(crate) struct ProbeTarget {
 /// The probe result for one instance of a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ProbeResult {
-    pub(crate) instance: i32,
+    pub(crate) total_restarts: i32,
     pub(crate) port: u16,
+    pub(crate) state: ProbeState,
+}
+
+/// The state of a pod whose port has accepted a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ProbeState {
+    /// The startup and readiness probes have not passed yet, or no longer pass.
+    Unready,
     /// The startup and readiness probes succeed.
-    pub(crate) passed: bool,
+    Ready,
 }
 
 impl ProbeResult {
@@ -54,9 +62,9 @@ impl ProbeResult {
     pub(crate) fn of_kubelet(pod: &PodFacts, port: u16) -> Option<Self> {
         let has_passed = pod.ready && pod.serving.answers_on == Some(port);
         has_passed.then_some(Self {
-            instance: pod.instance,
+            total_restarts: pod.total_restarts,
             port,
-            passed: true,
+            state: ProbeState::Ready,
         })
     }
 }
@@ -131,9 +139,9 @@ async fn probe_pod(pod: ProbeTarget, results: ResultSender) {
     // The first report says that the port is open, although the pod's checks have not passed yet.
     until_ready(&pod.address(pod.port), &Probe::Tcp).await;
     let listening = ProbeResult {
-        instance: pod.instance,
+        total_restarts: pod.total_restarts,
         port: pod.port,
-        passed: false,
+        state: ProbeState::Unready,
     };
     pod.report(&results, listening);
 
@@ -147,7 +155,7 @@ async fn probe_pod(pod: ProbeTarget, results: ResultSender) {
         until_ready(&address, &probe).await;
     }
     let ready = ProbeResult {
-        passed: true,
+        state: ProbeState::Ready,
         ..listening
     };
     pod.report(&results, ready);
@@ -169,7 +177,12 @@ async fn monitor_ready_pod(
     };
 
     let health = watch_health(&address, &probe, HEALTH, |passed| {
-        pod.report(results, ProbeResult { passed, ..ready });
+        let state = if passed {
+            ProbeState::Ready
+        } else {
+            ProbeState::Unready
+        };
+        pod.report(results, ProbeResult { state, ..ready });
     });
     match health.await {}
 }
@@ -193,7 +206,7 @@ impl ProbeTarget {
 async fn until_ready(address: &Address, probe: &Probe) {
     let policy = StartPolicy {
         startup_timeout: ROUND,
-        answer_timeout: RESPONSE_TIMEOUT,
+        response_timeout: RESPONSE_TIMEOUT,
     };
     while let Err(error) = wait_ready(address, probe, policy).await {
         tracing::warn!(%address, %error, "pod is still not ready");

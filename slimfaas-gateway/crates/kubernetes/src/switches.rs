@@ -411,7 +411,7 @@ impl SwitchWorker {
         state: &mut SwitchedFunction,
     ) {
         let now = Tick::of(clock::now());
-        let stop_id = self.admit_stop(&function.id, services);
+        let stop_id = self.answer_or_admit_stop(&function.id, services);
 
         // Before the last pod stops, all agents must confirm that they redirect its connections.
         // A missing confirmation only delays the stop, and is given as the reason if it times out.
@@ -441,7 +441,7 @@ impl SwitchWorker {
 
     /// Answers a stop request that needs no closing or cannot have one. Returns the id of the
     /// closing that remains to be carried out.
-    fn admit_stop(&self, id: &FunctionId, services: &FunctionServices) -> Option<u64> {
+    fn answer_or_admit_stop(&self, id: &FunctionId, services: &FunctionServices) -> Option<u64> {
         let inbox = &self.kube.switches;
         if services.stop_blocker.is_some() {
             inbox.reply_to_stop(id, Err(ScaleError::CannotSwitchServices));

@@ -28,7 +28,7 @@ pub(crate) struct Workload {
     pub(crate) id: FunctionId,
     pub(crate) kind: WorkloadKind,
     /// Creation time in Unix seconds. If two workloads share a name, the older one is the function.
-    pub(crate) created: i64,
+    pub(crate) created_unix_seconds: i64,
     /// `metadata.generation`, which each change of the spec increments.
     pub(crate) generation: Option<i64>,
     pub(crate) replicas_requested: u32,
@@ -138,7 +138,7 @@ impl Workload {
             uid: uid.into(),
             id: FunctionId::new(namespace, name),
             kind,
-            created: created_unix_seconds,
+            created_unix_seconds,
             generation: metadata.generation,
             replicas_manager: replicas_manager(&managed_fields),
             // The API server's default is one replica.
@@ -183,7 +183,11 @@ impl Workload {
 
     /// Returns the sort key among workloads with the same name; the lowest one is the function.
     pub(crate) fn precedence(&self) -> impl Ord {
-        (self.created, kinds::row_of(self.kind), &self.uid)
+        (
+            self.created_unix_seconds,
+            kinds::row_of(self.kind),
+            &self.uid,
+        )
     }
 
     /// Returns the object reference for Events about this workload.
@@ -297,7 +301,7 @@ mod tests {
 
         let workload = read(object.clone()).expect("a workload");
         assert_eq!(workload.id, FunctionId::new("demo", "fib"));
-        assert_eq!(workload.created, 9);
+        assert_eq!(workload.created_unix_seconds, 9);
         assert_eq!(workload.replicas_requested, 1);
         assert_eq!(workload.replicas_ready, 3);
 

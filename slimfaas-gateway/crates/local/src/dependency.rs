@@ -26,7 +26,7 @@ use crate::supervisor::LocalOrchestrator;
 /// A database may take long to recover, and is not restarted meanwhile.
 const START_POLICY: StartPolicy = StartPolicy {
     startup_timeout: Duration::from_secs(86_400),
-    answer_timeout: Duration::from_secs(1),
+    response_timeout: Duration::from_secs(1),
 };
 
 /// Time that a restarted process without a port must run to be ready, so that a crash loop starts
@@ -57,7 +57,7 @@ impl DependencyTask {
     /// Runs the process, with restarts according to its policy, until it is stopped.
     pub(crate) async fn run(self) {
         // A dependency has a single process, so its name is also the label of its output.
-        let output = self.orchestrator.source(&self.name, &self.name);
+        let output = self.orchestrator.output_source(&self.name, &self.name);
         let mut backoff = restart_backoff();
         self.clear_failure();
 

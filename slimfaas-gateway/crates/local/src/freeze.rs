@@ -44,11 +44,10 @@ pub(crate) async fn while_unused<W: Future<Output = Infallible>>(
         }
 
         report(orchestrator, replica, FreezeState::Frozen);
-        let freeze_guard = FrozenProcess::new(pid);
+        let frozen = FrozenProcess::freeze(pid);
         until_used(orchestrator, replica, port).await;
 
-        // Dropping the guard thaws the process.
-        drop(freeze_guard);
+        frozen.thaw();
         report(orchestrator, replica, FreezeState::Awake);
     }
 }
@@ -57,10 +56,14 @@ pub(crate) async fn while_unused<W: Future<Output = Infallible>>(
 struct FrozenProcess(Pid);
 
 impl FrozenProcess {
-    fn new(process: Pid) -> Self {
+    fn freeze(process: Pid) -> Self {
         // Fails if it has just ended, which its supervisor notices.
         let _ = kill_process_group(process, Signal::STOP);
         Self(process)
+    }
+
+    fn thaw(self) {
+        drop(self);
     }
 }
 

@@ -214,7 +214,7 @@ fn start_process(
         &with_parameters(launch.clone(), run),
         Placeholders::default(),
         Caller::Job { job: job.clone() },
-        &orchestrator.source(&job.name, &job.name),
+        &orchestrator.output_source(&job.name, &job.name),
         vec![Arc::clone(&run.output)],
     )?;
 

@@ -331,13 +331,16 @@ fn read_small_file(file: &Path) -> Result<String, ManifestFileError> {
     }
 }
 
+/// Reports an unsupported schema version.
+fn check_schema_version(cursor: &Cursor<'_>) {
+    let supported = SCHEMA_VERSION..=SCHEMA_VERSION;
+    cursor.number(&supported, SCHEMA_VERSION);
+}
+
 /// Reads all sections, and checks them against each other. Invalid values are reported through the
 /// cursor and replaced by defaults, so that one pass finds every problem.
 fn read_manifest(root: &Cursor<'_>, base: &Path) -> Manifest {
-    // Reading the version reports an unsupported one; its value is not needed.
-    let versions = SCHEMA_VERSION..=SCHEMA_VERSION;
-    root.child("schemaVersion")
-        .number(&versions, SCHEMA_VERSION);
+    check_schema_version(&root.child("schemaVersion"));
 
     let name = read_name(&root.child("name"));
     let state = read_state(&root.child("state"), &name, base);

@@ -144,7 +144,7 @@ impl Launcher {
         let pid = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
         let group = pid.expect("a running child has a pid");
         // The record lets the next start kill the group if this gateway is killed first.
-        self.state.record(group);
+        self.state.record_process_group(group);
 
         // Both streams go to the terminal, and to the `tails` that the log routes read.
         let mut output_tasks = JoinSet::new();

@@ -131,7 +131,7 @@ impl<'a> ReplicaProber<'a> {
     async fn wait_ready(&self, address: &Address) -> Result<(), NeverReady> {
         let policy = StartPolicy {
             startup_timeout: self.health.startup_timeout,
-            answer_timeout: self.health.timeout,
+            response_timeout: self.health.timeout,
         };
 
         tokio::select! {

@@ -126,7 +126,7 @@ fn apply(orchestrator: &LocalOrchestrator, reload: &ManifestReload, loaded: &Man
     }
 
     if applied != *running {
-        orchestrator.apply(applied);
+        orchestrator.apply_manifest(applied);
         tracing::info!("applied the changed manifest");
         (reload.applied)(&orchestrator.manifest());
     }

@@ -143,7 +143,7 @@ impl ReplicaTask<'_> {
             workload: replica.function.clone(),
             trust: replica.entry.spec.trust,
         };
-        let output = orchestrator.source(&replica.function.name, &replica.pod);
+        let output = orchestrator.output_source(&replica.function.name, &replica.pod);
         let process = orchestrator.launcher.start(
             launch,
             self.placeholders(port),

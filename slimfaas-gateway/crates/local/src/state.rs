@@ -49,7 +49,7 @@ pub enum StateError {
     InUse(PathBuf),
     /// The directory has content but no marker file.
     #[error("state directory {0} is not empty and has no {MARKER}; choose another state.directory")]
-    NotOurs(PathBuf),
+    ForeignFiles(PathBuf),
     /// The marker file belongs to a different manifest.
     #[error("state directory {path} belongs to {found}, not to {wanted}; use --clean to reset it")]
     Different {
@@ -110,7 +110,7 @@ impl StateDirectory {
             .unwrap_or(manifest.state.directory.clone());
         fs::create_dir_all(&path).map_err(io_error(&path))?;
         if has_foreign_files(&path).map_err(io_error(&path))? {
-            return Err(StateError::NotOurs(path));
+            return Err(StateError::ForeignFiles(path));
         }
 
         let lock = acquire_lock(&path)?;
@@ -189,7 +189,7 @@ impl StateDirectory {
         Ok(())
     }
 
-    pub(crate) fn record(&self, pid: Pid) {
+    pub(crate) fn record_process_group(&self, pid: Pid) {
         let raw = pid.as_raw_nonzero().get();
         let start = procfs::stat(raw).map_or(0, |stat| stat.starttime);
         let file = self.child_file(raw);
@@ -361,7 +361,7 @@ mod tests {
         for clean in [false, true] {
             assert!(matches!(
                 StateDirectory::open(&manifest, clean),
-                Err(StateError::NotOurs(_))
+                Err(StateError::ForeignFiles(_))
             ));
         }
 
@@ -414,7 +414,7 @@ mod tests {
         let directory = StateDirectory::open(&manifest, false).unwrap();
         let mut ours = sleep();
         let mut others = sleep();
-        directory.record(Pid::from_child(&ours));
+        directory.record_process_group(Pid::from_child(&ours));
         // The pid of another process, as if it had been reused.
         fs::write(
             directory.child_file(Pid::from_child(&others).as_raw_nonzero().get()),

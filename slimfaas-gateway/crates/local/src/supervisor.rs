@@ -108,7 +108,7 @@ impl LocalOrchestrator {
         });
 
         // The first manifest registers its functions like a reloaded one.
-        orchestrator.apply(manifest);
+        orchestrator.apply_manifest(manifest);
         orchestrator
     }
 
@@ -118,7 +118,7 @@ impl LocalOrchestrator {
 
     /// Adds, changes and removes functions, jobs and processes. Only what runs differently is
     /// restarted.
-    pub(crate) fn apply(&self, manifest: Manifest) {
+    pub(crate) fn apply_manifest(&self, manifest: Manifest) {
         let manifest = Arc::new(manifest);
         self.reserve_ports(&manifest);
         self.manifest.send_replace(Arc::clone(&manifest));
@@ -406,7 +406,7 @@ impl LocalOrchestrator {
 
     /// Returns the destination for the output of a process with this `label`. Each `entry` of the
     /// manifest has a colour.
-    pub(crate) fn source(&self, entry: &str, label: &str) -> OutputSource {
+    pub(crate) fn output_source(&self, entry: &str, label: &str) -> OutputSource {
         let manifest = self.manifest();
         let functions = manifest.functions.keys();
         let others = manifest.processes.keys().chain(manifest.jobs.keys());

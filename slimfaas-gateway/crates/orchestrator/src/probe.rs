@@ -46,7 +46,7 @@ pub struct StartPolicy {
     /// Maximum wait for the first successful probe.
     pub startup_timeout: Duration,
     /// Maximum wait for one response, once connected.
-    pub answer_timeout: Duration,
+    pub response_timeout: Duration,
 }
 
 /// The timing of a ready pod's health checks.
@@ -127,7 +127,7 @@ pub async fn wait_ready(
     policy: StartPolicy,
 ) -> Result<(), NeverReady> {
     let started_at = clock::now();
-    let response_timeout = policy.answer_timeout;
+    let response_timeout = policy.response_timeout;
     let connect_timeout = START_CONNECT_TIMEOUT.min(response_timeout);
 
     // This error is reported if not even the first probe finishes in time.
@@ -287,7 +287,7 @@ mod tests {
     const DEADLINE: Duration = Duration::from_secs(60);
     const START: StartPolicy = StartPolicy {
         startup_timeout: DEADLINE,
-        answer_timeout: DEADLINE,
+        response_timeout: DEADLINE,
     };
 
     /// Reserves a port that refuses connections until the socket listens.
@@ -399,7 +399,7 @@ mod tests {
     async fn retries_a_probe_that_times_out() {
         let (address, _server, count) = server(vec![None, Some("200 OK")]).await;
         let policy = StartPolicy {
-            answer_timeout: Duration::from_millis(300),
+            response_timeout: Duration::from_millis(300),
             ..START
         };
         wait_ready(&address, &http(), policy).await.unwrap();

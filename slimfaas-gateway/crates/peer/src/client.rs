@@ -82,7 +82,9 @@ impl PeerClient {
             _ => TrafficClass::Bulk,
         };
         loop {
-            let link = self.link(address, class).map_err(CallError::NotDone)?;
+            let link = self
+                .get_or_start_link(address, class)
+                .map_err(CallError::NotDone)?;
             match link.call(kind, &payload, deadline).await {
                 Ok(reply) => return Ok(reply),
                 Err(LinkError::Call(error)) => return Err(error),
@@ -93,7 +95,11 @@ impl PeerClient {
 
     /// Returns the link to a peer. Starts a new one if there is none, it was retired, or the
     /// backoff after its failure has ended.
-    fn link(&self, address: SocketAddr, class: TrafficClass) -> Result<Arc<PeerLink>, NotDone> {
+    fn get_or_start_link(
+        &self,
+        address: SocketAddr,
+        class: TrafficClass,
+    ) -> Result<Arc<PeerLink>, NotDone> {
         let mut links = self.0.links.lock();
         if self.0.closing.load(Ordering::Relaxed) {
             return Err(NotDone::Closing);
@@ -128,7 +134,7 @@ impl PeerClient {
     }
 
     /// Closes the connections to a peer once their calls have ended.
-    pub(crate) fn leave(&self, address: SocketAddr) {
+    pub(crate) fn retire_links_to(&self, address: SocketAddr) {
         let links = self.0.links.lock();
         for class in [TrafficClass::Small, TrafficClass::Bulk] {
             if let Some(link) = links.get(&(address, class)) {

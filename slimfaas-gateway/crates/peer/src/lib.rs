@@ -222,7 +222,7 @@ async fn run_links(
             Ok(()) = membership.changed() => {
                 let current_members = addresses(&membership.borrow_and_update());
                 for former_member in known_members.difference(&current_members) {
-                    client.leave(*former_member);
+                    client.retire_links_to(*former_member);
                 }
                 known_members = current_members;
             }

@@ -59,7 +59,7 @@ struct PendingHandshakes {
 }
 
 /// A reason to stop serving a connection.
-enum ConnectionEnd {
+enum CloseEvent {
     /// Send GOAWAY, and let the running calls finish.
     Graceful,
     /// Drop the running calls.
@@ -176,7 +176,7 @@ impl PeerServer {
         let pings = connection.ping_pong().expect("taken once");
         let incoming = IncomingCalls::new(peer.caller, &self.services, &self.stats);
         let mut calls = JoinSet::new();
-        let mut close_events = self.watch_for_end(&peer.key, &drain, pings);
+        let mut close_events = self.watch_close_events(&peer.key, &drain, pings);
 
         loop {
             tokio::select! {
@@ -192,9 +192,9 @@ impl PeerServer {
                 },
                 Some(event) = close_events.next() => match event {
                     // The loop keeps driving the connection until `accept` returns `None`.
-                    ConnectionEnd::Graceful => connection.graceful_shutdown(),
-                    ConnectionEnd::Forced => return Ok(()),
-                    ConnectionEnd::Failed(error) => return Err(error),
+                    CloseEvent::Graceful => connection.graceful_shutdown(),
+                    CloseEvent::Forced => return Ok(()),
+                    CloseEvent::Failed(error) => return Err(error),
                 },
             }
         }
@@ -202,12 +202,12 @@ impl PeerServer {
 
     /// Returns the events that end a connection. `FuturesUnordered` polls them only when they were
     /// woken themselves, not for each call.
-    fn watch_for_end<'a>(
+    fn watch_close_events<'a>(
         &'a self,
         key: &'a PeerKey,
         drain: &'a drain::Watch,
         pings: PingPong,
-    ) -> FuturesUnordered<BoxFuture<'a, ConnectionEnd>> {
+    ) -> FuturesUnordered<BoxFuture<'a, CloseEvent>> {
         let draining = async { drain.clone().signaled().await };
         let drain_expired = async { drain.clone().forced().await };
         let grace_expired = async {
@@ -216,11 +216,11 @@ impl PeerServer {
         };
 
         FuturesUnordered::from_iter([
-            draining.map(|()| ConnectionEnd::Graceful).boxed(),
-            self.revoked(key).map(|()| ConnectionEnd::Graceful).boxed(),
-            drain_expired.map(|()| ConnectionEnd::Forced).boxed(),
-            grace_expired.map(|()| ConnectionEnd::Forced).boxed(),
-            wire::keep_alive(pings).map(ConnectionEnd::Failed).boxed(),
+            draining.map(|()| CloseEvent::Graceful).boxed(),
+            self.revoked(key).map(|()| CloseEvent::Graceful).boxed(),
+            drain_expired.map(|()| CloseEvent::Forced).boxed(),
+            grace_expired.map(|()| CloseEvent::Forced).boxed(),
+            wire::keep_alive(pings).map(CloseEvent::Failed).boxed(),
         ])
     }
 

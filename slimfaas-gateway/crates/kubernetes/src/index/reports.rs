@@ -32,7 +32,7 @@ impl Index {
         Some(FunctionReport {
             id: id.clone(),
             kind: workload.kind,
-            created: workload.created,
+            created: workload.created_unix_seconds,
             spec: Arc::clone(&parsed.spec),
             problems: parsed.problems.as_slice().into(),
             image: workload.function.as_ref()?.image.clone(),

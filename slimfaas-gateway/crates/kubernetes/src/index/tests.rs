@@ -13,6 +13,7 @@ use slimfaas_registry::view::{Address, BaseUrl};
 use super::*;
 use crate::failure::{PendingStep, StartEvent};
 use crate::pod_traits;
+use crate::readiness::ProbeState;
 
 const DEMO: &str = "demo";
 
@@ -127,14 +128,14 @@ fn states(index: &Index, name: &str) -> Vec<PodState> {
 }
 
 const LISTENS: ProbeResult = ProbeResult {
-    instance: 0,
+    total_restarts: 0,
     port: 5000,
-    passed: false,
+    state: ProbeState::Unready,
 };
 const PASSED: ProbeResult = ProbeResult {
-    instance: 0,
+    total_restarts: 0,
     port: 5000,
-    passed: true,
+    state: ProbeState::Ready,
 };
 
 #[test]
@@ -205,7 +206,7 @@ fn own_probe_counts_only_until_kubernetes_reports_readiness() {
 
     // A restarted container must be probed again.
     let mut restarted = unready_pod("a", "StatefulSet/fib", "10.0.0.1");
-    restarted.instance = 1;
+    restarted.total_restarts = 1;
     index.put_pod(restarted);
     assert_eq!(states(&index, "fib"), [PodState::Starting]);
     assert_eq!(
@@ -216,7 +217,7 @@ fn own_probe_counts_only_until_kubernetes_reports_readiness() {
     index.put_probe_result(
         &uid("a"),
         ProbeResult {
-            instance: 1,
+            total_restarts: 1,
             ..PASSED
         },
     );
@@ -468,9 +469,9 @@ fn bad_annotations_keep_the_last_good_value() {
 fn older_workload_wins_a_name_conflict() {
     let mut index = index();
     let mut young = stateful_function("young", "fib");
-    young.created = 9;
+    young.created_unix_seconds = 9;
     let mut old = function("old", "fib");
-    old.created = 1;
+    old.created_unix_seconds = 1;
 
     index.put_workload(young.clone());
     index.put_workload(old.clone());

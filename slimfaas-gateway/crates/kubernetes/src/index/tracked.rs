@@ -13,7 +13,7 @@ use slimfaas_registry::start::StartPhase;
 
 use crate::object::Uid;
 use crate::pod::{PodFacts, Stage};
-use crate::readiness::{ProbeResult, ProbeTarget};
+use crate::readiness::{ProbeResult, ProbeState, ProbeTarget};
 use crate::services::ServiceFacts;
 use crate::workload::Workload;
 
@@ -40,7 +40,7 @@ pub(super) struct TrackedPod {
     pub(super) probe: Option<ProbeResult>,
     /// The instance of the serving container that Kubernetes has reported as ready: from then on
     /// only its readiness counts.
-    ready_instance: Option<i32>,
+    restarts_when_ready: Option<i32>,
     pub(super) resize: ResizeState,
 }
 
@@ -51,31 +51,31 @@ impl TrackedPod {
             probe: ProbeResult::of_kubelet(&facts, port),
             facts,
             port,
-            ready_instance: None,
+            restarts_when_ready: None,
             resize: ResizeState::default(),
         };
 
         if let Some(former) = former {
             pod.resize = former.resize;
-            pod.ready_instance = former.ready_instance;
+            pod.restarts_when_ready = former.ready_instance;
             if former.probe.is_some_and(|probe| pod.is_subject_of(probe)) {
                 pod.probe = former.probe;
             }
         }
 
         if pod.facts.ready {
-            pod.ready_instance = Some(pod.facts.instance);
+            pod.restarts_when_ready = Some(pod.facts.total_restarts);
         }
         pod
     }
 
     /// Returns whether a probe result is about the pod's present containers and port.
     pub(super) fn is_subject_of(&self, probe: ProbeResult) -> bool {
-        probe.instance == self.facts.instance && probe.port == self.port
+        probe.total_restarts == self.facts.total_restarts && probe.port == self.port
     }
 
     fn was_ready(&self) -> bool {
-        self.ready_instance == Some(self.facts.instance)
+        self.restarts_when_ready == Some(self.facts.total_restarts)
     }
 
     /// Returns whether the pod can receive requests.
@@ -92,7 +92,9 @@ impl TrackedPod {
         if self.was_ready() {
             return self.facts.ready;
         }
-        probe.passed && self.facts.stage == Stage::Running && self.facts.others_ready
+        probe.state == ProbeState::Ready
+            && self.facts.stage == Stage::Running
+            && self.facts.others_ready
     }
 
     pub(super) fn state(&self) -> PodState {
@@ -138,7 +140,7 @@ impl TrackedPod {
 
         Some(ProbeTarget {
             uid: Uid::clone(&facts.uid),
-            instance: facts.instance,
+            total_restarts: facts.total_restarts,
             ip: facts.ip?,
             port: self.port,
             checks: facts.serving.checks.clone(),

@@ -221,7 +221,7 @@ fn read_variable(object: &KubeEnvVar) -> Option<EnvVar> {
 
 fn kube_variable(variable: &EnvVar) -> KubeEnvVar {
     let value_from = if variable.is_reference() {
-        Some(kube_source(variable.clone()))
+        Some(to_env_var_source(variable.clone()))
     } else {
         None
     };
@@ -235,7 +235,7 @@ fn kube_variable(variable: &EnvVar) -> KubeEnvVar {
 
 /// Converts the reference of an environment variable to its `valueFrom`. Both types are unions, so
 /// a valid variable sets at most one of the fields.
-fn kube_source(variable: EnvVar) -> EnvVarSource {
+fn to_env_var_source(variable: EnvVar) -> EnvVarSource {
     let mut source = EnvVarSource::default();
 
     if let Some(KeyRef { name, key }) = variable.secret_ref {

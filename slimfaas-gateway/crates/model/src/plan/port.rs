@@ -7,7 +7,7 @@ use super::input::{
 };
 
 /// The port of pods whose manifests name none.
-const PORT_ASSUMED: u16 = 8080;
+const FALLBACK_PORT: u16 = 8080;
 
 /// Default ports of common HTTP servers. They only break ties.
 const USUAL_PORTS: [u16; 5] = [80, 3000, 5000, 8000, 8080];
@@ -65,7 +65,7 @@ impl PodPorts {
         let (number, choice_ambiguity) = match (configured_port, best(&candidates)) {
             (Some(configured), _) => (configured, None),
             (None, Some(port)) => (port.number, ambiguity_of(port, &candidates)),
-            (None, None) => (PORT_ASSUMED, Some(PortAmbiguity::Undeclared)),
+            (None, None) => (FALLBACK_PORT, Some(PortAmbiguity::Undeclared)),
         };
 
         // An invalid annotation is reported instead of any doubt about the port that replaces it.

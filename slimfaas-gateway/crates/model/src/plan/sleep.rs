@@ -44,7 +44,7 @@ pub(super) fn resolve(
     };
 
     let freezes = resolve_freezing(input, workload.pod, conflicts);
-    let release_percent = resolve_release(input, workload, conflicts);
+    let release_percent = resolve_release_percent(input, workload, conflicts);
     let scale_to_zero = resolve_scale_to_zero(input, traffic, conflicts);
 
     SleepMethod {
@@ -72,7 +72,7 @@ fn resolve_freezing(input: &PlanInput<'_>, pod: &PodTraits, conflicts: &mut Vec<
 
 /// Returns the percentage of their resource requests that frozen pods release; 0 if they keep all.
 /// Anything that prevents the release is added to `conflicts`.
-fn resolve_release(
+fn resolve_release_percent(
     input: &PlanInput<'_>,
     workload: WorkloadTraits<'_>,
     conflicts: &mut Vec<Conflict>,

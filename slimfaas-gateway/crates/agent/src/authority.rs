@@ -311,7 +311,7 @@ impl AuthorityCache {
     }
 
     /// Returns whether the pods of a namespace get the guards that they ask for.
-    pub(crate) fn guards(&self, name: &str) -> bool {
+    pub(crate) fn enforces_guards_in(&self, name: &str) -> bool {
         if self.installed_in(name).next().is_some() {
             return true;
         }
@@ -327,7 +327,10 @@ impl AuthorityCache {
     }
 
     /// Returns the installations with authority over a namespace.
-    pub(crate) fn over(&self, namespace: &str) -> impl Iterator<Item = &Installation> {
+    pub(crate) fn authorized_installations(
+        &self,
+        namespace: &str,
+    ) -> impl Iterator<Item = &Installation> {
         self.namespaces
             .get(namespace)
             .into_iter()
@@ -407,13 +410,16 @@ mod tests {
             now += GRACE * 2 / 3;
             cache.record(&request, *result, now);
         }
-        let is_served = cache.over("shop").next().is_some();
-        assert_eq!(cache.guards("shop"), expected != Access::Open);
+        let is_served = cache.authorized_installations("shop").next().is_some();
+        assert_eq!(cache.enforces_guards_in("shop"), expected != Access::Open);
         assert_eq!(is_served, expected == Access::Served);
 
         cache.remove(home);
         cache.track(&shop(), |_| true, now);
-        assert!(!cache.guards("shop"), "guards outlast the installation");
+        assert!(
+            !cache.enforces_guards_in("shop"),
+            "guards outlast the installation"
+        );
     }
 
     #[test]
@@ -439,7 +445,7 @@ mod tests {
         cache.record(&first, Denied, now);
 
         let hostile = install(&mut cache, "evil", Access::Open, now);
-        assert!(!cache.guards("shop"));
+        assert!(!cache.enforces_guards_in("shop"));
         assert_eq!(cache.next_review(now), Some((now + PACE, hostile)));
 
         for number in 0..100 {

@@ -103,7 +103,7 @@ pub(crate) struct FreezerChannels {
     /// The current state of the candidate pods.
     pub(crate) reports: watch::Receiver<Arc<PodReports>>,
     /// UIDs of pods that may be frozen now.
-    pub(crate) allowed: watch::Sender<Uids>,
+    pub(crate) permissions: watch::Sender<Uids>,
 }
 
 impl FreezerChannels {
@@ -112,7 +112,7 @@ impl FreezerChannels {
         let (_, reports) = watch::channel(Arc::default());
         Self {
             reports,
-            allowed: watch::Sender::default(),
+            permissions: watch::Sender::default(),
         }
     }
 }
@@ -159,7 +159,7 @@ impl Freezer {
         };
         let channels = FreezerChannels {
             reports,
-            allowed: permission_sender,
+            permissions: permission_sender,
         };
         Ok((freezer, channels))
     }

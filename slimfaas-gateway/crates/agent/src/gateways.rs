@@ -420,8 +420,8 @@ impl Reporter {
 
     fn update_freezer(&self) {
         let permitted = Arc::new(self.state.lock().tally(clock::now()));
-        if *self.freezer.allowed.borrow() != permitted {
-            self.freezer.allowed.send_replace(permitted);
+        if *self.freezer.permissions.borrow() != permitted {
+            self.freezer.permissions.send_replace(permitted);
         }
     }
 }
@@ -555,7 +555,7 @@ mod tests {
             link.reporter
                 .record_reply(gateway, &gateway.visible_pods(&pods), Some(&reply));
 
-            let is_allowed = link.reporter.freezer.allowed.borrow().contains("uid");
+            let is_allowed = link.reporter.freezer.permissions.borrow().contains("uid");
             assert_eq!(is_allowed, expected, "{gateway:?} {vote:?}");
         }
 

@@ -126,8 +126,7 @@ impl ObservedState {
                 self.secret.put(uid, secret);
                 PolicyImpact::Outdated
             }
-            // The agent's own DaemonSet, ServiceAccount or namespace.
-            NodeChange::Own {
+            NodeChange::AgentObject {
                 watch,
                 uid,
                 enables_log,

@@ -88,7 +88,7 @@ impl NodePolicy {
 
         let namespace = &*pod.owner.namespace;
         let flags = if let Some(access) = &pod.access
-            && observed.authority.guards(namespace)
+            && observed.authority.enforces_guards_in(namespace)
         {
             self.add_ports(cgroup, access);
             self.add_rules(cgroup, pod_rules(observed, settings, namespace, access));
@@ -253,8 +253,7 @@ fn pod_rules(
         rules.push((name_digest(namespace, name), RuleFlags::EXCLUDED));
     }
 
-    // The gateways of every installation that has authority over the namespace.
-    for installation in observed.authority.over(namespace) {
+    for installation in observed.authority.authorized_installations(namespace) {
         rules.push((digest_of(installation), RuleFlags::GATEWAY));
     }
     for caller in &access.allowed {

@@ -61,8 +61,14 @@ pub(crate) struct RedirectPlan {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct PlannedRedirect {
     pub(crate) gateway: SocketAddr,
-    /// The function, if the destination is one of its pods and not its Service.
-    pub(crate) function: Option<PodOwner>,
+    pub(crate) destination_kind: DestinationKind,
+}
+
+/// The kind of object that a redirected address belongs to.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum DestinationKind {
+    Service,
+    Pod(PodOwner),
 }
 
 /// The closing of a slice whose redirects are all part of the plan.
@@ -262,11 +268,10 @@ impl ObservedServices {
         let service_addresses = service_destinations(service, &slice.port_names)?;
 
         let mut redirects = Vec::new();
-        // The addresses of the Service belong to no pod, so their redirects name no function.
         for destination in service_addresses {
             let redirect = PlannedRedirect {
                 gateway,
-                function: None,
+                destination_kind: DestinationKind::Service,
             };
             redirects.push((destination, redirect));
         }
@@ -275,7 +280,7 @@ impl ObservedServices {
             for &(ip, owner) in pod_addresses {
                 let redirect = PlannedRedirect {
                     gateway,
-                    function: Some(owner.clone()),
+                    destination_kind: DestinationKind::Pod(owner.clone()),
                 };
                 redirects.push((SocketAddr::new(ip, pod_port), redirect));
             }

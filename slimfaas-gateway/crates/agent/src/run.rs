@@ -33,7 +33,7 @@ use super::observed::{CgroupId, ObservedState, PolicyImpact};
 use super::paths::{AgentPaths, AgentPathsError, read_object};
 use super::pins::{Pins, PinsError};
 use super::policy::{self, NodePolicy, PolicySettings};
-use super::redirects::ConfirmedClosing;
+use super::redirects::{ConfirmedClosing, DestinationKind};
 use super::rotation::random_key;
 use super::status::{self, AgentStatus};
 use super::{cgroups, connections, denials};
@@ -750,10 +750,9 @@ impl Agent {
         let mut entries = BTreeMap::new();
         for (destination, redirect) in plan.redirects {
             let gateway = redirect.gateway;
-            let function = match &redirect.function {
-                Some(owner) => policy::identity(salt, owner),
-                // The destination is a Service rather than a pod.
-                None => Identity::NONE,
+            let function = match &redirect.destination_kind {
+                DestinationKind::Pod(owner) => policy::identity(salt, owner),
+                DestinationKind::Service => Identity::NONE,
             };
             entries.insert(destination, KernelRedirect { gateway, function });
         }
@@ -770,7 +769,10 @@ impl Agent {
         let mut candidates = Candidates::new();
         for (pod, cgroup) in self.observed.local_pods() {
             let Some(cgroup) = cgroup else { continue };
-            let is_served = authority.over(&pod.owner.namespace).next().is_some();
+            let is_served = authority
+                .authorized_installations(&pod.owner.namespace)
+                .next()
+                .is_some();
             if is_served && pod.freezable.is_some() {
                 let candidate = FreezeCandidate {
                     pod: pod.clone(),

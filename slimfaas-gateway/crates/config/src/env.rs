@@ -166,9 +166,8 @@ fn load_onto(
     add_dotnet_options(&mut vars, &mut draft.warnings);
 
     let used_names = apply_options(&mut draft, &vars);
-    // Options that depend on each other can only be resolved once all are parsed.
-    resolve::finish(&mut draft);
-    otlp::finish(&mut draft);
+    resolve::resolve_dependent_options(&mut draft);
+    otlp::merge_into_config(&mut draft);
     warn_of_unused_variables(&mut draft, &vars, &used_names);
 
     let ConfigDraft {

@@ -52,8 +52,7 @@ pub(crate) async fn run(
             Some(task_result) = assignment.tasks.join_next() => {
                 unless_panicked(task_result);
             }
-            // Resumes paused partitions that have room for records again.
-            _ = resume_timer.tick() => assignment.resume()?,
+            _ = resume_timer.tick() => assignment.resume_partitions_with_capacity()?,
             received = consumer.recv() => {
                 // The client's context has already logged any error.
                 if let Ok(message) = received {
@@ -130,7 +129,7 @@ impl PartitionAssignment {
     }
 
     /// Resumes paused partitions once half of the budget and of their window is free.
-    fn resume(&mut self) -> io::Result<()> {
+    fn resume_partitions_with_capacity(&mut self) -> io::Result<()> {
         if self.budget.available_permits() < BUDGET_KIB as usize / 2 {
             return Ok(());
         }

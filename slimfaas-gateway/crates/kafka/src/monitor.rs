@@ -118,9 +118,9 @@ impl LagMonitor {
         self.settings.record_recovery();
 
         let now = Tick::of(clock::now());
-        let wake_reason = self
-            .wake_state
-            .check(rule, lag.pending_records, lag.offset_sum, now);
+        let wake_reason =
+            self.wake_state
+                .try_begin_wake(rule, lag.pending_records, lag.offset_sum, now);
         let Some(reason) = wake_reason else {
             return;
         };
@@ -144,7 +144,7 @@ impl LagMonitor {
                     error = format!("{error:#}"),
                     "failed to wake the function; will retry"
                 );
-                // Cancels the cooldown, so that the next check tries again.
+                // The next measurement must be able to retry.
                 self.wake_state.cancel_cooldown();
             }
         }

@@ -345,13 +345,13 @@ impl<'v> OptionReader<'v> {
 
         numbers
             .into_iter()
-            .map(|number| self.binding(number))
+            .map(|number| self.read_binding(number))
             .collect()
     }
 
     /// Reads the binding with this number. Invalid fields are recorded as problems and get
     /// placeholders, so that all problems are reported together.
-    fn binding(&mut self, number: u32) -> Binding {
+    fn read_binding(&mut self, number: u32) -> Binding {
         let mode = self.keyword_or(&field_name(number, DELIVER), "wake");
         // The target is an event in event mode, and a function in all other modes.
         let is_event = mode == "event";

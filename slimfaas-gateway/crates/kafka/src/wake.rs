@@ -33,7 +33,7 @@ pub(crate) struct WakeState {
 impl WakeState {
     /// Records the group's progress, and returns the reason to wake the function now, if any; a
     /// wake starts the cooldown. `offset_sum` adds up the committed offsets of all partitions.
-    pub(crate) fn check(
+    pub(crate) fn try_begin_wake(
         &mut self,
         rule: &WakeRule,
         pending_records: i64,
@@ -99,7 +99,7 @@ mod tests {
             // No activity for a minute.
             (97, 0, 103, None),
         ] {
-            let reason = state.check(&rule, pending, committed, Tick(1000 * second));
+            let reason = state.try_begin_wake(&rule, pending, committed, Tick(1000 * second));
             assert_eq!(reason.map(<&str>::from), expected, "at {second} s");
         }
     }

@@ -22,7 +22,9 @@ const ACTION_MAX: usize = 120;
 #[derive(Clone)]
 pub(crate) struct EventSender(mpsc::Sender<QueuedEvent>);
 
-pub(crate) struct EventQueue(mpsc::Receiver<QueuedEvent>);
+pub(crate) struct EventQueue {
+    receiver: mpsc::Receiver<QueuedEvent>,
+}
 
 pub(crate) struct QueuedEvent {
     about: ObjectReference,
@@ -31,7 +33,7 @@ pub(crate) struct QueuedEvent {
 
 pub(crate) fn channel() -> (EventSender, EventQueue) {
     let (sender, receiver) = mpsc::channel(WAITING_MAX);
-    (EventSender(sender), EventQueue(receiver))
+    (EventSender(sender), EventQueue { receiver })
 }
 
 impl EventSender {
@@ -151,7 +153,7 @@ impl EventQueue {
             let next = tokio::select! {
                 biased;
                 () = end.signaled() => return,
-                next = self.0.recv() => next,
+                next = self.receiver.recv() => next,
             };
             let Some(QueuedEvent { about, event }) = next else {
                 return;
@@ -207,7 +209,7 @@ mod tests {
         drop(event_sender);
 
         let mut count = 0;
-        while event_queue.0.recv().await.is_some() {
+        while event_queue.receiver.recv().await.is_some() {
             count += 1;
         }
         assert_eq!(count, WAITING_MAX);

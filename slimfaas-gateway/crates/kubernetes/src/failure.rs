@@ -166,7 +166,7 @@ pub(crate) enum PendingStep {
     /// The named container has to pass its probes.
     Probes(String),
     /// All containers are ready; only the node can keep the pod from being ready.
-    Node,
+    NodeReadiness,
 }
 
 impl PendingStep {
@@ -190,7 +190,7 @@ impl PendingStep {
         match init.chain(main).find(|container| !container.ready) {
             Some(container) if is_running(container) => Self::Probes(container.name.clone()),
             Some(container) => Self::Creation(container.name.clone()),
-            None => Self::Node,
+            None => Self::NodeReadiness,
         }
     }
 
@@ -221,7 +221,7 @@ impl PendingStep {
                 "ContainersNotReady",
                 format!("container {container} has not passed its probes"),
             ),
-            Self::Node => (
+            Self::NodeReadiness => (
                 "PodNotReady",
                 "all containers were last reported ready; check the pod's node".to_owned(),
             ),

@@ -228,7 +228,7 @@ fn watch_agent_object<K: Watchable>(watch: AgentWatch, api: Api<K>, name: &str) 
         }
 
         let kernel_log = object.annotations().get(KERNEL_LOG);
-        Some(NodeChange::Own {
+        Some(NodeChange::AgentObject {
             watch,
             uid: object.uid()?.into(),
             enables_log: kernel_log.is_some_and(|value| value == "true"),

@@ -98,7 +98,7 @@ struct Visit {
 /// The state of a frozen pod's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PodMemory {
-    Resident { until: Instant },
+    Resident { page_out_at: Instant },
     PagedOut,
 }
 
@@ -260,12 +260,14 @@ impl FreezePlan {
         }
 
         match memory {
-            PodMemory::Resident { until: page_out_at } if page_out_at <= now => {
+            PodMemory::Resident { page_out_at } if page_out_at <= now => {
                 // Schedules a retry in case the page-out fails.
                 let retry_at = now + times.page_out.max(PAGE_OUT_RETRY_DELAY);
                 self.phase = FreezePhase::Frozen {
                     arrivals: arrivals_at_freeze,
-                    memory: PodMemory::Resident { until: retry_at },
+                    memory: PodMemory::Resident {
+                        page_out_at: retry_at,
+                    },
                 };
                 FreezeStep::PageOut
             }
@@ -315,7 +317,7 @@ impl FreezePlan {
         let memory = match self.phase {
             FreezePhase::Visited(visit) => visit.memory,
             _ => PodMemory::Resident {
-                until: now + times.page_out,
+                page_out_at: now + times.page_out,
             },
         };
         self.phase = FreezePhase::Frozen { arrivals, memory };

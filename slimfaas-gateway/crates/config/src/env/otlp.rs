@@ -359,7 +359,7 @@ fn pair(entry: &str) -> Option<(String, String)> {
 }
 
 /// Merges the raw options into the configuration.
-pub(super) fn finish(draft: &mut ConfigDraft) {
+pub(super) fn merge_into_config(draft: &mut ConfigDraft) {
     let options = std::mem::take(&mut draft.otlp);
     let otlp = &mut draft.config.otlp;
 

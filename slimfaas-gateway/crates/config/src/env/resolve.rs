@@ -16,7 +16,7 @@ const KUBERNETES_STORE: &str = "/var/lib/slimfaas";
 const KUBERNETES_DRAIN_DELAY: Duration = Duration::from_secs(5);
 
 /// Completes a draft in which every option has been parsed.
-pub(super) fn finish(draft: &mut ConfigDraft) {
+pub(super) fn resolve_dependent_options(draft: &mut ConfigDraft) {
     draft.config.orchestrator = choose_orchestrator(draft);
     apply_orchestrator_defaults(draft);
     choose_store(&mut draft.config);

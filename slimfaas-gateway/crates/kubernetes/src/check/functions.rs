@@ -84,7 +84,7 @@ fn examine_proxied_service(inventory: &Inventory, service: &Value, findings: &mu
         .any(|object| name(object) == function.trim() && is_function(object));
     if !exists {
         let message = format!("SlimFaas/Service: there is no function {function}; check the name");
-        findings.push(inventory.missing(service, message));
+        findings.push(inventory.dangling_reference(service, message));
     }
 }
 
@@ -142,7 +142,7 @@ impl<'a> SimulatedGateway<'a> {
             }
             for (dependent, problem) in &unmet_dependencies {
                 if *dependent == id {
-                    findings.push(self.inventory.missing(object, problem));
+                    findings.push(self.inventory.dangling_reference(object, problem));
                 }
             }
 
@@ -174,14 +174,16 @@ impl<'a> SimulatedGateway<'a> {
         } else if expects_gateway {
             let message = "no gateway serves its namespace; install one there, or add it to the \
                            chart's value namespaces";
-            findings.push(self.inventory.missing(object, message));
+            findings.push(self.inventory.dangling_reference(object, message));
         }
     }
 
     fn examine_plan(&self, object: &Value, function: &Function, findings: &mut Vec<Finding>) {
         for conflict in &function.plan.conflicts {
             let finding = match conflict {
-                Conflict::NoService => self.inventory.missing(object, conflict.to_problem()),
+                Conflict::NoService => self
+                    .inventory
+                    .dangling_reference(object, conflict.to_problem()),
                 _ => Finding::error(object, conflict.to_problem()),
             };
             findings.push(finding);

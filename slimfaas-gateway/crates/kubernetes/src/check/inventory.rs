@@ -65,7 +65,11 @@ impl Inventory {
     }
 
     /// Reports a reference of `object` to another that is not in the inventory.
-    pub(super) fn missing(&self, object: &Value, message: impl std::fmt::Display) -> Finding {
+    pub(super) fn dangling_reference(
+        &self,
+        object: &Value,
+        message: impl std::fmt::Display,
+    ) -> Finding {
         let severity = match self.origin {
             Origin::Cluster => Severity::Error,
             Origin::Manifests => Severity::Warning,

@@ -49,7 +49,7 @@ pub enum NodeChange {
     /// The EndpointSlice with this UID was added or has changed.
     Slice(Arc<str>, Box<ServiceSlice>),
     /// The agents' DaemonSet, ServiceAccount or namespace exists, and is not terminating.
-    Own {
+    AgentObject {
         /// Kind of the object.
         watch: AgentWatch,
         /// UID of the object.

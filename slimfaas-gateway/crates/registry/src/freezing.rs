@@ -141,7 +141,7 @@ impl Freezing {
 
     /// Summarizes the reports on the ready pods among `pods`. Also tracks since when each pod has
     /// had no current report: it counts as unreported only after [`REPORT_GRACE`].
-    pub fn read(&self, pods: &[Pod], now: Tick) -> FrozenPods {
+    pub fn track_pods(&self, pods: &[Pod], now: Tick) -> FrozenPods {
         let reports = self.pods.lock();
         let mut unreported_since = self.unreported_since.lock();
         unreported_since.retain(|name, _| pods.iter().any(|pod| pod.name == *name));
@@ -217,21 +217,21 @@ mod tests {
             in_grace_period: 1,
             ..one_frozen.clone()
         };
-        assert_eq!(freezing.read(&pods, Tick(1000)), in_grace_period);
+        assert_eq!(freezing.track_pods(&pods, Tick(1000)), in_grace_period);
 
         // The agent of b has had the time to report it.
         let unreported = FrozenPods {
             unreported: 1,
             ..one_frozen.clone()
         };
-        assert_eq!(freezing.read(&pods, Tick(11_000)), unreported);
+        assert_eq!(freezing.track_pods(&pods, Tick(11_000)), unreported);
 
         freezing.report("b", FreezeState::Awake, Tick(1000));
-        assert_eq!(freezing.read(&pods, Tick(1000)), one_frozen);
+        assert_eq!(freezing.track_pods(&pods, Tick(1000)), one_frozen);
 
         assert!(freezing.report("b", FreezeState::PagedOut, Tick(2000)));
         assert!(!freezing.report("b", FreezeState::PagedOut, Tick(3000)));
-        assert_eq!(freezing.read(&pods, Tick(3000)).frozen, 2);
+        assert_eq!(freezing.track_pods(&pods, Tick(3000)).frozen, 2);
 
         freezing.permission_changed(MayFreeze::Yes);
         assert!(freezing.is_frozen("a", Tick(3000)));
@@ -239,16 +239,16 @@ mod tests {
 
         freezing.thawed("b");
         assert!(!freezing.is_frozen("b", Tick(3000)));
-        assert_eq!(freezing.read(&pods, Tick(3000)).frozen, 1);
+        assert_eq!(freezing.track_pods(&pods, Tick(3000)).frozen, 1);
 
         freezing.report("b", FreezeState::Unfit("x".to_owned()), Tick(5000));
         let unfit = FrozenPods {
             obstacle: Some("x".to_owned()),
             ..one_frozen
         };
-        assert_eq!(freezing.read(&pods, Tick(5000)), unfit);
+        assert_eq!(freezing.track_pods(&pods, Tick(5000)), unfit);
 
-        assert_eq!(freezing.read(&pods, Tick(70_000)).in_grace_period, 2);
-        assert_eq!(freezing.read(&pods, Tick(80_000)).unreported, 2);
+        assert_eq!(freezing.track_pods(&pods, Tick(70_000)).in_grace_period, 2);
+        assert_eq!(freezing.track_pods(&pods, Tick(80_000)).unreported, 2);
     }
 }

@@ -257,7 +257,9 @@ impl Function {
 
     /// Summarizes the current freezer states of the pods.
     pub fn frozen_pods(&self) -> FrozenPods {
-        self.live.freezing.read(&self.pods, Tick::of(clock::now()))
+        self.live
+            .freezing
+            .track_pods(&self.pods, Tick::of(clock::now()))
     }
 }
 

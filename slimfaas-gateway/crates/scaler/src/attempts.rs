@@ -29,7 +29,7 @@ enum AttemptState {
         retry_at: Instant,
     },
     /// The same request is not repeated for a while, whatever the registry shows.
-    Accepted {
+    Settled {
         repeat_at: Instant,
     },
 }
@@ -52,10 +52,10 @@ impl ScaleAttempts {
         match attempt.state {
             AttemptState::Running(_) => ScaleStep::Wait,
             AttemptState::Refused { retry_at } if now < retry_at => ScaleStep::WaitUntil(retry_at),
-            AttemptState::Accepted { repeat_at } if attempt.to == to && now < repeat_at => {
+            AttemptState::Settled { repeat_at } if attempt.to == to && now < repeat_at => {
                 ScaleStep::WaitUntil(repeat_at)
             }
-            AttemptState::Refused { .. } | AttemptState::Accepted { .. } => ScaleStep::SendRequest,
+            AttemptState::Refused { .. } | AttemptState::Settled { .. } => ScaleStep::SendRequest,
         }
     }
 
@@ -68,12 +68,14 @@ impl ScaleAttempts {
         self.0.insert(function.clone(), attempt);
     }
 
-    pub(crate) fn record_acceptance(&mut self, function: &FunctionId, to: u32) {
+    /// Records a request that was accepted or superseded. A different request may follow at once,
+    /// and the same one only after a pause.
+    pub(crate) fn record_settled(&mut self, function: &FunctionId, to: u32) {
         let repeat_at = clock::now() + BACKOFF_MIN;
         let attempt = ScaleAttempt {
             to,
             failures: 0,
-            state: AttemptState::Accepted { repeat_at },
+            state: AttemptState::Settled { repeat_at },
         };
         self.0.insert(function.clone(), attempt);
     }
@@ -105,7 +107,7 @@ impl ScaleAttempts {
             AttemptState::Running(_) => false,
             // A refused request is no longer wanted, so it must not delay the next one.
             AttemptState::Refused { .. } => true,
-            AttemptState::Accepted { repeat_at } => repeat_at <= now,
+            AttemptState::Settled { repeat_at } => repeat_at <= now,
         };
         if is_over {
             self.0.remove(function);

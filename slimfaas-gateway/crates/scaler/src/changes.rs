@@ -143,12 +143,12 @@ impl ReplicaChanges {
     }
 
     /// Records a change of the requested replicas, and whether a gateway or a foreign client made
-    /// it. `field_manager` names the writer if Kubernetes reports another client.
+    /// it. `foreign_manager` names the writer if Kubernetes reports another client.
     pub(crate) fn record_scaling(
         &mut self,
         old_replicas: u32,
         function: &Function,
-        field_manager: Option<Arc<str>>,
+        foreign_manager: Option<Arc<str>>,
         now: Tick,
     ) {
         let new_replicas = function.replicas_requested;
@@ -156,7 +156,7 @@ impl ReplicaChanges {
 
         // The intent covers the decisions since the previous change, so this change resets it.
         let intent = std::mem::take(&mut self.intent);
-        let is_other_writer = field_manager.is_some() || intent.rules_out(direction);
+        let is_other_writer = foreign_manager.is_some() || intent.rules_out(direction);
         // Changes by the function's autoscaler are expected.
         let is_foreign = is_other_writer && !is_autoscaled(function, old_replicas);
 
@@ -180,7 +180,7 @@ impl ReplicaChanges {
         }
 
         if is_foreign {
-            self.record_foreign_change(old_replicas, new_replicas, field_manager, now);
+            self.record_foreign_change(old_replicas, new_replicas, foreign_manager, now);
         } else {
             self.by_gateway = Some(GatewayChange { at: now, direction });
         }

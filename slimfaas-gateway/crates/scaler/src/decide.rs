@@ -39,7 +39,7 @@ pub(crate) struct ScaleInput<'a> {
     /// Requests being answered.
     pub in_flight: u32,
     /// Connections that bypass the gateways are open, or may be.
-    pub is_connected: bool,
+    pub has_direct_connections: bool,
     /// Without a replica, connections to the function's Services could be lost.
     pub must_stay_up: bool,
     /// Time since the last call; `None` if there was none.
@@ -56,7 +56,7 @@ pub(crate) struct ScaleInput<'a> {
     /// A dependency that is not ready.
     pub blocked_by: Option<Blocker>,
     /// One of the function's pods cannot be scheduled.
-    pub unschedulable: bool,
+    pub has_unschedulable_pod: bool,
     /// Recommendation of the demand rule; `None` if the function does not scale by demand.
     pub demand: Option<Needed>,
     /// An external autoscaler that sets the replicas too.
@@ -64,7 +64,7 @@ pub(crate) struct ScaleInput<'a> {
     /// Replicas that the triggers ask for; `None` without triggers.
     pub triggers: Option<u32>,
     /// The next call, if calls are periodic.
-    pub expected: Option<ExpectedCall>,
+    pub expected_call: Option<ExpectedCall>,
     /// Freeze state of the pods; `None` if freezing is not enabled.
     pub frozen: Option<FrozenPods>,
     /// A thawed pod does not get its requests back, and has to be replaced.
@@ -352,7 +352,7 @@ fn next_recheck(
     target: &Target,
     may_freeze: MayFreeze,
 ) -> Option<Duration> {
-    let expected_call_in = match input.expected {
+    let expected_call_in = match input.expected_call {
         Some(ExpectedCall::In(time)) => Some(time),
         _ => None,
     };
@@ -384,7 +384,7 @@ fn postpone_if_blocked(input: &ScaleInput<'_>, mut decision: Decision) -> Decisi
         decision.replicas = requested;
         decision.reason = Reason::BlockedByDependency(blocker.clone());
         decision.recheck_within(depends::recheck_interval(blocker));
-    } else if input.unschedulable && requested > 0 {
+    } else if input.has_unschedulable_pod && requested > 0 {
         decision.replicas = requested;
         decision.reason = Reason::Unschedulable;
     }
@@ -393,11 +393,11 @@ fn postpone_if_blocked(input: &ScaleInput<'_>, mut decision: Decision) -> Decisi
 
 /// Returns the function's own activity, which keeps its dependencies awake.
 pub(crate) fn own_activity(input: &ScaleInput<'_>) -> OwnActivity {
-    let busy = input.waiting > 0 || input.in_flight > 0 || input.is_connected;
+    let busy = input.waiting > 0 || input.in_flight > 0 || input.has_direct_connections;
     let since_used = input.since_own_use();
 
     let was_used_recently = since_used.is_some_and(|age| age < input.idle_timeout());
-    let expects_call = matches!(input.expected, Some(ExpectedCall::Now(_)));
+    let expects_call = matches!(input.expected_call, Some(ExpectedCall::Now(_)));
     let is_triggered = input.triggers_above_minimum().is_some();
     let wanted = if busy || was_used_recently || expects_call || is_triggered {
         input.replicas_when_needed()
@@ -544,7 +544,7 @@ impl ScaleInput<'_> {
             return Some(Need { reason, lasts });
         }
 
-        if let Some(ExpectedCall::Now(lasts)) = self.expected {
+        if let Some(ExpectedCall::Now(lasts)) = self.expected_call {
             let reason = Reason::ExpectedCall;
             return Some(Need { reason, lasts });
         }
@@ -562,7 +562,7 @@ impl ScaleInput<'_> {
         if self.in_flight > 0 {
             return Some(Reason::Busy);
         }
-        if self.is_connected {
+        if self.has_direct_connections {
             return Some(Reason::DirectConnections);
         }
         self.dependents

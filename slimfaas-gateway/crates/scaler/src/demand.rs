@@ -2,8 +2,8 @@
 //!
 //! The result follows from the arrival rate and from a replica's capacity (concurrency and call
 //! duration). Calls in flight and waiting grow with every bottleneck, such as a saturated database,
-//! so they never decide alone. [`needed`] has the steps in order; `docs/scaling.md` explains
-//! them, `tests/sim/src/scaling.rs` measures them.
+//! so they never decide alone. [`recommend_replicas`] has the steps in order; `docs/scaling.md`
+//! explains them, `tests/sim/src/scaling.rs` measures them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -155,7 +155,7 @@ impl Recommendation {
 
 /// Recommends a replica count for one function. Runs once a second while it has calls, and at once
 /// when calls begin to wait.
-pub fn needed(load: &Demand, memory: &mut DemandMemory) -> Needed {
+pub fn recommend_replicas(load: &Demand, memory: &mut DemandMemory) -> Needed {
     let now = memory.record(load);
     let estimate = memory.estimate(load);
 

@@ -95,8 +95,8 @@ impl TrackedFunction {
             self.schedule = None;
         }
 
-        // The plan has this maximum only if demand is measured, which needs a tracker.
-        if updated.plan.load.demand_max.is_some() {
+        let scales_by_demand = updated.plan.load.demand_max.is_some();
+        if scales_by_demand {
             let tracker = self.demand.get_or_insert_default();
             tracker.record_pods(&updated.pods, now);
         } else {
@@ -105,10 +105,10 @@ impl TrackedFunction {
 
         let previous_replicas = previous.replicas_requested;
         if previous_replicas != updated.replicas_requested {
-            let field_manager =
+            let foreign_manager =
                 orchestrator.replicas_manager(&updated.id, updated.replicas_requested);
             self.changes
-                .record_scaling(previous_replicas, updated, field_manager, now);
+                .record_scaling(previous_replicas, updated, foreign_manager, now);
         }
         self.changes.record_pods(updated, now);
     }
@@ -141,7 +141,7 @@ impl TrackedFunction {
         let schedule = self.schedule_ages(now.utc);
         let expected_call = self.forecast.expected(usage.calls.last_call, tick);
         let frozen = if function.plan.sleep.freezes {
-            Some(function.live.freezing.read(&function.pods, tick))
+            Some(function.live.freezing.track_pods(&function.pods, tick))
         } else {
             None
         };
@@ -153,16 +153,16 @@ impl TrackedFunction {
             replicas_requested: function.replicas_requested,
             replicas_ready: function.replicas_ready(),
             must_stay_up: function.services.needs_replica(function.replicas_requested),
-            unschedulable: has_unschedulable_pod(function),
+            has_unschedulable_pod: has_unschedulable_pod(function),
             has_starved_pod: function.resources.has_starved_pod,
             frozen,
 
             // Traffic.
             waiting: usage.waiting(),
             in_flight: usage.calls.in_flight,
-            is_connected: usage.direct.is_in_use(),
+            has_direct_connections: usage.direct.is_in_use(),
             since_call: age(usage.calls.last_call, tick),
-            expected: expected_call,
+            expected_call,
 
             // Other sources of a replica count.
             schedule,

@@ -227,7 +227,7 @@ impl Scraper {
             let memory = &state.memory;
 
             // Without pods, only external sources have metrics.
-            let can_start_function = scale.from_zero && memory.lock().has_sources();
+            let can_start_function = scale.from_zero && memory.lock().has_external_sources();
             if function.replicas_requested > 0 || can_start_function {
                 let next_round = clock::now() + self.interval(scale);
                 self.run_round(&function, scale, memory).await;

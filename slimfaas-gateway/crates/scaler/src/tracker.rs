@@ -12,7 +12,7 @@ use slimfaas_registry::pod::{Pod, PodState};
 use slimfaas_registry::usage::{GatewayCalls, Usage};
 use slimfaas_registry::view::Function;
 
-use crate::demand::{Demand, DemandMemory, Needed, needed};
+use crate::demand::{Demand, DemandMemory, Needed, recommend_replicas};
 
 /// Number of recent start-up times that are kept.
 const STARTS: usize = 20;
@@ -73,7 +73,7 @@ impl DemandTracker {
             // Other gateways matter only if they have reported work for this function.
             has_peers: usage.calls.peer_work != Work::default(),
         };
-        needed(&demand, &mut self.memory)
+        recommend_replicas(&demand, &mut self.memory)
     }
 
     fn work_since_creation(&mut self, calls: &GatewayCalls) -> Work {

@@ -365,7 +365,7 @@ impl Scaler {
             Ok(()) => {
                 info!(%function, from, to, %reason, "scaled");
                 self.observer.decided(function, from, to, reason);
-                self.attempts.record_acceptance(function, to);
+                self.attempts.record_settled(function, to);
             }
             Err(error @ ScaleError::Unsupported) => {
                 self.observer.refused(function, error);
@@ -373,9 +373,7 @@ impl Scaler {
             }
             Err(error) if error.is_superseded() => {
                 debug!(%function, from, to, %error, "dropped a superseded scaling decision");
-                // This is no failure. As after a success, a different request may follow at once,
-                // and the same one only after a pause.
-                self.attempts.record_acceptance(function, to);
+                self.attempts.record_settled(function, to);
             }
             Err(error) => {
                 self.observer.refused(function, error);

@@ -217,7 +217,7 @@ impl StoreAdmin {
     }
 
     /// Returns whether a leader has confirmed that reads include all acknowledged requests.
-    fn catch_up(&self) -> bool {
+    fn sync_with_leader(&self) -> bool {
         if self.offline.is_some() || self.store.has_problem(ProblemKind::NoLeader) {
             return false;
         }
@@ -242,8 +242,8 @@ impl StoreAdmin {
 
     /// Collects what the checks need, from the peers and from the open or closed files.
     fn survey(&self) -> StoreSurvey {
-        // Catching up confirms the leader. If none is known, it would only wait for its timeout.
-        let has_leader = self.store.status().leader.is_some() && self.catch_up();
+        // Without a known leader, the attempt would only wait for its timeout.
+        let has_leader = self.store.status().leader.is_some() && self.sync_with_leader();
         let mut survey = StoreSurvey {
             has_leader,
             status: self.poll_members(),

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use slimfaas_scaler::demand::{Demand, DemandMemory, needed};
+use slimfaas_scaler::demand::{Demand, DemandMemory, recommend_replicas};
 
 use crate::rng::SharedRng;
 use crate::scaling::replicas::{Autoscaler, GatewayCounts, Observation, REPLICAS_MAX};
@@ -42,7 +42,7 @@ struct Node {
 
 impl Node {
     fn decide(&mut self, seen: &Observation<'_>) -> u32 {
-        let replicas = needed(&demand(seen, &self.received), &mut self.memory).replicas;
+        let replicas = recommend_replicas(&demand(seen, &self.received), &mut self.memory).replicas;
 
         // The scaler does not scale down while the load is incomplete.
         let is_incomplete = self.received.iter().any(|(at, _)| seen.now - at > SILENT);

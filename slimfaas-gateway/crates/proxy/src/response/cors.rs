@@ -33,7 +33,7 @@ pub(crate) fn preflight(
     };
 
     let headers = response.headers_mut();
-    let is_allowed = allow(origins, origin, headers);
+    let is_allowed = set_origin_if_allowed(origins, origin, headers);
     if !is_allowed {
         return response;
     }
@@ -54,7 +54,7 @@ pub(crate) fn annotate(origins: &CorsOrigins, origin: &HeaderValue, headers: &mu
         return;
     }
 
-    let is_allowed = allow(origins, origin, headers);
+    let is_allowed = set_origin_if_allowed(origins, origin, headers);
     if is_allowed {
         headers.append(
             header::ACCESS_CONTROL_EXPOSE_HEADERS,
@@ -71,7 +71,11 @@ pub(crate) fn headers(origins: &CorsOrigins, origin: &HeaderValue) -> HeaderMap 
 }
 
 /// Sets `Access-Control-Allow-Origin` if `origin` is allowed, and returns whether it is.
-fn allow(origins: &CorsOrigins, origin: &HeaderValue, headers: &mut HeaderMap) -> bool {
+fn set_origin_if_allowed(
+    origins: &CorsOrigins,
+    origin: &HeaderValue,
+    headers: &mut HeaderMap,
+) -> bool {
     match origins {
         CorsOrigins::Any => {
             headers.insert(

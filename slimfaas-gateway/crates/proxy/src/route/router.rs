@@ -155,14 +155,14 @@ pub(crate) fn leaves_function(path: &str, is_by_host: bool) -> bool {
 /// not support.
 pub fn route<'a>(
     method: &Method,
-    host: Option<&'a str>,
+    function_host: Option<&'a str>,
     target: &'a PathAndQuery,
 ) -> Result<Route<'a>, Rejection> {
     let path = target.path();
     // Most paths are plain, meaning that they need no normalization. Their suffixes are too, so
     // `parse_path` need not scan them again.
     let is_plain = path::is_plain(path);
-    if !is_plain && leaves_function(path, host.is_some()) {
+    if !is_plain && leaves_function(path, function_host.is_some()) {
         return Err(Rejection::NotFound);
     }
     let parse_path = if is_plain {
@@ -171,7 +171,7 @@ pub fn route<'a>(
         RequestPath::new
     };
 
-    if let Some(name) = host {
+    if let Some(name) = function_host {
         check_host_call(method, path)?;
         return Ok(Route::Function(FunctionCall {
             name,

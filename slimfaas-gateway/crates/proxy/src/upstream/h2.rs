@@ -59,7 +59,8 @@ async fn open(pool: &Rc<Pool>, endpoint: &Endpoint) -> Option<SendRequest<Reques
     Some(sender)
 }
 
-/// Sends a request that [`address`] has prepared. If it stays unsent, `head` and `body` are intact.
+/// Sends a request that [`make_target_absolute`] has prepared. If it stays unsent, `head` and
+/// `body` are intact.
 pub(super) async fn send(
     pool: &Rc<Pool>,
     endpoint: &Endpoint,
@@ -127,7 +128,11 @@ fn failure_of(error: &hyper::Error, note: &mut UploadNote) -> ForwardFailure {
 
 /// Makes the target absolute, as HTTP/2 requires. Its authority is `host` if that is valid, and
 /// otherwise the endpoint's.
-pub(super) fn address(head: &mut request::Parts, host: Option<&HeaderValue>, endpoint: &Endpoint) {
+pub(super) fn make_target_absolute(
+    head: &mut request::Parts,
+    host: Option<&HeaderValue>,
+    endpoint: &Endpoint,
+) {
     let scheme = if endpoint.url.is_https {
         Scheme::HTTPS
     } else {

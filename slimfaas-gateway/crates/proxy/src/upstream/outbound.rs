@@ -208,7 +208,7 @@ impl Offer for Box<Outbound> {
         self.prepend_base_path(endpoint)?;
 
         if endpoint.protocol == UpstreamProtocol::H2c {
-            h2::address(&mut self.head, self.host.as_ref(), endpoint);
+            h2::make_target_absolute(&mut self.head, self.host.as_ref(), endpoint);
             let sent = h2::send(pool, endpoint, &mut self.head, &mut self.body).await;
             let (response, body) = sent.map_err(|failure| failure.returning(self))?;
             let body = UpstreamBody::Function(body);

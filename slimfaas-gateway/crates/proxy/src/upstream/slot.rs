@@ -139,45 +139,50 @@ async fn wait_at(
 
     loop {
         match queue_once_at(registry, &function, endpoint, kind).await? {
-            Ok(slot) => return Ok(Some(slot)),
-            Err(NoSlot::Gone) => return Ok(None),
-            Err(NoSlot::FunctionBusy | NoSlot::EndpointBusy) => {}
+            QueueOutcome::Acquired(slot) => return Ok(Some(slot)),
+            QueueOutcome::EndpointGone => return Ok(None),
+            QueueOutcome::Retry => {}
         }
     }
 }
 
+/// The result of one turn in a function's queue.
+enum QueueOutcome {
+    Acquired(Slot),
+    EndpointGone,
+    /// The endpoint was busy, and has since freed a slot.
+    Retry,
+}
+
 /// Waits in the function's queue until the function is below its limit, and tries to take a slot of
-/// `endpoint`. [`NoSlot::EndpointBusy`] is returned only after the endpoint has freed a slot, so
-/// the caller can retry at once.
-///
-/// The outer error rejects the request, and the inner one says why this attempt got no slot.
+/// `endpoint`. If the endpoint is busy, waits until it frees a slot.
 async fn queue_once_at(
     registry: &Registry,
     function: &Function,
     endpoint: &Arc<Endpoint>,
     kind: SlotUse,
-) -> Result<Result<Slot, NoSlot>, Rejection> {
+) -> Result<QueueOutcome, Rejection> {
     let queue_entry = function.live.permits.queue.join();
     let (endpoint_freed, _wait_guard) = endpoint.deliveries.await_slot();
     registry.note_shortage(function);
     tokio::pin!(endpoint_freed);
 
-    let attempt = loop {
+    loop {
         queue_entry.notified().await;
         // Subscribe before the attempt, so that no release is missed.
         endpoint_freed.as_mut().enable();
-        let attempt = take_at(registry, &function.id, endpoint, kind)?;
-        if !matches!(attempt, Err(NoSlot::FunctionBusy)) {
-            break attempt;
+        match take_at(registry, &function.id, endpoint, kind)? {
+            Ok(slot) => return Ok(QueueOutcome::Acquired(slot)),
+            Err(NoSlot::Gone) => return Ok(QueueOutcome::EndpointGone),
+            Err(NoSlot::EndpointBusy) => break,
+            Err(NoSlot::FunctionBusy) => {}
         }
-    };
-
-    if matches!(attempt, Err(NoSlot::EndpointBusy)) {
-        // Requests for other endpoints may pass while this one is busy.
-        drop(queue_entry);
-        endpoint_freed.await;
     }
-    Ok(attempt)
+
+    // Requests for other endpoints may pass while this one is busy.
+    drop(queue_entry);
+    endpoint_freed.await;
+    Ok(QueueOutcome::Retry)
 }
 
 /// Tries to take a slot of `endpoint`, under the limits of the current view.

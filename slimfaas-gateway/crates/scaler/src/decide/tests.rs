@@ -28,7 +28,7 @@ fn quiet(spec: &FunctionSpec) -> ScaleInput<'_> {
         replicas_ready: 0,
         waiting: 0,
         in_flight: 0,
-        is_connected: false,
+        has_direct_connections: false,
         must_stay_up: false,
         since_call: None,
         since_seen: secs(1_000_000),
@@ -37,11 +37,11 @@ fn quiet(spec: &FunctionSpec) -> ScaleInput<'_> {
         schedule: ScheduleAges::default(),
         dependents: Dependents::default(),
         blocked_by: None,
-        unschedulable: false,
+        has_unschedulable_pod: false,
         demand: None,
         autoscaler: None,
         triggers: None,
-        expected: None,
+        expected_call: None,
         frozen: None,
         has_starved_pod: false,
         was_replacing: false,
@@ -371,10 +371,10 @@ fn an_autoscaler_decides_between_one_and_many() {
 #[test]
 fn an_expected_call_finds_the_function_awake() {
     let mut input = function(0, 2);
-    input.expected = Some(ExpectedCall::In(secs(40)));
+    input.expected_call = Some(ExpectedCall::In(secs(40)));
     check(&input, 0, "idle", Some(40));
 
-    input.expected = Some(ExpectedCall::Now(secs(90)));
+    input.expected_call = Some(ExpectedCall::Now(secs(90)));
     check(&input, 2, "expected_call", Some(90));
     assert!(decide(&input).awaits_call, "the next gap begins with it");
     assert!(own_activity(&input).starting, "dependencies start too");
@@ -421,7 +421,7 @@ fn triggers_decide_while_the_function_runs() {
 #[test]
 fn does_not_scale_up_while_a_pod_is_unschedulable() {
     let mut input = function(0, 3).waiting(1);
-    input.unschedulable = true;
+    input.has_unschedulable_pod = true;
 
     check(&input.requested(1), 1, "unschedulable", Some(300));
     check(&input.requested(3), 3, "waiting_requests", Some(300));
@@ -779,7 +779,7 @@ fn demand_keeps_the_replicas_of_another_client_during_the_grace_period() {
 #[test]
 fn direct_connections_keep_a_function_and_its_dependencies_up() {
     let mut input = function(0, 1).requested(1);
-    input.is_connected = true;
+    input.has_direct_connections = true;
 
     check(&input, 1, "direct_connections", Some(300));
     assert!(own_activity(&input).busy);

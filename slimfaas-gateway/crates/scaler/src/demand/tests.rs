@@ -32,7 +32,7 @@ fn with_replicas(replicas: u32) -> Demand {
 
 /// Runs the rule without any history.
 fn first_decision(load: &Demand) -> Needed {
-    needed(load, &mut DemandMemory::default())
+    recommend_replicas(load, &mut DemandMemory::default())
 }
 
 /// Simulates `rate` calls per second that each take `duration`, for `seconds`. The cluster scales
@@ -44,7 +44,7 @@ fn run(
     rate: u64,
     duration: Duration,
 ) -> Needed {
-    let mut last = needed(load, memory);
+    let mut last = recommend_replicas(load, memory);
     for _ in 0..seconds {
         load.at += secs(1);
         load.arrived += rate;
@@ -52,7 +52,7 @@ fn run(
         load.busy += duration * rate as u32;
         load.in_flight = (duration.as_secs_f64() * rate as f64).round() as u32;
 
-        last = needed(load, memory);
+        last = recommend_replicas(load, memory);
         load.replicas_requested = last.replicas;
         load.replicas_ready = last.replicas;
     }
@@ -121,7 +121,7 @@ fn replicas_follow_rate_and_duration() {
     // second.
     assert!((3..=4).contains(&few), "{few}");
 
-    let summary = needed(&load, &mut memory).because;
+    let summary = recommend_replicas(&load, &mut memory).because;
     assert_eq!(summary.calls_per_minute, 1200);
     assert_eq!(summary.call_millis, 500);
     assert_eq!(summary.slots_per_replica, 4);
@@ -154,7 +154,7 @@ fn sparse_calls_do_not_distort_the_estimates() {
         run(&mut load, &mut memory, 1, 1, Duration::from_millis(500));
         run(&mut load, &mut memory, 59, 0, Duration::ZERO);
     }
-    assert_eq!(needed(&load, &mut memory).replicas, 1);
+    assert_eq!(recommend_replicas(&load, &mut memory).replicas, 1);
 
     // Nor does a pause in which the rule did not run.
     load.at += secs(30 * 24 * 3600);
@@ -201,7 +201,7 @@ fn waiting_calls_at_most_double_the_replicas() {
     let before = run(&mut load, &mut memory, 120, 20, Duration::from_millis(500)).replicas;
 
     load.waiting = 1_000_000;
-    let after = needed(&load, &mut memory);
+    let after = recommend_replicas(&load, &mut memory);
 
     assert_eq!(after.replicas, before * 2);
     assert_eq!(after.because.reason, DemandReason::Waiting);
@@ -242,32 +242,32 @@ fn replicas_stay_for_five_minutes() {
 fn steps_down_are_half_a_minute_apart() {
     let mut load = with_replicas(9);
     let mut memory = DemandMemory::default();
-    needed(&load, &mut memory);
+    recommend_replicas(&load, &mut memory);
 
     load.at = secs(400);
     // Another client removed a replica.
     load.replicas_requested = 8;
     assert_eq!(
-        needed(&load, &mut memory).because.reason,
+        recommend_replicas(&load, &mut memory).because.reason,
         DemandReason::Hold
     );
 
     load.at = secs(429);
-    assert_eq!(needed(&load, &mut memory).replicas, 8);
+    assert_eq!(recommend_replicas(&load, &mut memory).replicas, 8);
     load.at = secs(430);
-    assert_eq!(needed(&load, &mut memory).replicas, 0);
+    assert_eq!(recommend_replicas(&load, &mut memory).replicas, 0);
 }
 
 #[test]
 fn found_replicas_count_as_needed() {
     let mut load = with_replicas(7);
     let mut memory = DemandMemory::default();
-    assert_eq!(needed(&load, &mut memory).replicas, 7);
+    assert_eq!(recommend_replicas(&load, &mut memory).replicas, 7);
 
     load.at = secs(300);
-    assert_eq!(needed(&load, &mut memory).replicas, 7);
+    assert_eq!(recommend_replicas(&load, &mut memory).replicas, 7);
     load.at = secs(301);
-    assert_eq!(needed(&load, &mut memory).replicas, 0);
+    assert_eq!(recommend_replicas(&load, &mut memory).replicas, 0);
 }
 
 #[test]
@@ -327,7 +327,7 @@ fn handles_extreme_counts() {
 
     let mut memory = DemandMemory::default();
     for load in [&zero, &zero, &large, &large, &zero, &quiet(), &large, &zero] {
-        assert!(needed(load, &mut memory).replicas <= 1000);
+        assert!(recommend_replicas(load, &mut memory).replicas <= 1000);
         assert!(memory.duration.is_finite());
         assert!(memory.duration > 0.0);
     }
@@ -341,7 +341,7 @@ fn memory_stays_small_however_often_it_is_asked() {
     for _ in 0..200_000 {
         load.at += Duration::from_millis(10);
         load.arrived += 1;
-        needed(&load, &mut memory);
+        recommend_replicas(&load, &mut memory);
     }
 
     assert!(memory.samples.len() <= 1300, "{}", memory.samples.len());

@@ -170,8 +170,8 @@ impl TriggerMemory {
         }
     }
 
-    /// Returns whether a trigger reads something else than the function's pods.
-    pub(super) fn has_sources(&self) -> bool {
+    /// Returns whether a trigger reads a source other than the function's pods.
+    pub(super) fn has_external_sources(&self) -> bool {
         self.sources.keys().any(Option::is_some)
     }
 

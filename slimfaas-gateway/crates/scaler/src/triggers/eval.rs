@@ -196,10 +196,10 @@ impl Evaluation<'_> {
                 grouping,
                 operand,
             } => self.aggregate(*aggregation, grouping, operand)?,
-            Expression::Extreme {
+            Expression::ScalarMinMax {
                 aggregation,
                 operands,
-            } => self.extreme(*aggregation, operands)?,
+            } => self.scalar_min_max(*aggregation, operands)?,
             Expression::HistogramQuantile { quantile, buckets } => {
                 let quantile = self.number(quantile)?;
                 let buckets = self.value(buckets)?;
@@ -241,7 +241,7 @@ impl Evaluation<'_> {
         Ok(value.map_series(|series| aggregate(aggregation, grouping, series)))
     }
 
-    fn extreme(
+    fn scalar_min_max(
         &mut self,
         aggregation: Aggregation,
         operands: &[Expression],

@@ -76,7 +76,7 @@ pub(super) enum Expression {
         operand: Box<Self>,
     },
     /// `min(a, b)` and `max(a, b)`.
-    Extreme {
+    ScalarMinMax {
         /// [`Aggregation::Min`] or [`Aggregation::Max`].
         aggregation: Aggregation,
         operands: Vec<Self>,
@@ -195,7 +195,7 @@ impl Expression {
     /// Returns whether the result is one number and not a set of series.
     fn is_number(&self) -> bool {
         match self {
-            Self::Number(_) | Self::Extreme { .. } => true,
+            Self::Number(_) | Self::ScalarMinMax { .. } => true,
             Self::Negate(operand) => operand.is_number(),
             Self::Binary { left, right, .. } => left.is_number() && right.is_number(),
             _ => false,
@@ -253,7 +253,7 @@ pub fn parse(text: &str) -> Result<Query, QueryError> {
     Ok(Query {
         root,
         metrics: parser.metrics,
-        range: parser.range,
+        range: parser.longest_range,
         work: QUERY_BYTE_WORK * text.len() + REGEX_BYTE_WORK * parser.regex_bytes,
     })
 }
@@ -266,7 +266,7 @@ struct Parser<'a> {
     at: usize,
     steps: usize,
     metrics: BTreeSet<String>,
-    range: Duration,
+    longest_range: Duration,
     regex_bytes: usize,
 }
 
@@ -499,8 +499,7 @@ impl<'a> Parser<'a> {
         self.expect(']')?;
         self.expect(')')?;
 
-        // The query's longest range determines how long samples are kept.
-        self.range = self.range.max(range);
+        self.longest_range = self.longest_range.max(range);
         Ok(Expression::OverTime {
             function,
             selector,
@@ -555,7 +554,7 @@ impl<'a> Parser<'a> {
                     "only min and max, without `by` and `without`, have several arguments";
                 return Err(self.error_at(start, problem));
             }
-            return Ok(Expression::Extreme {
+            return Ok(Expression::ScalarMinMax {
                 aggregation,
                 operands: arguments,
             });

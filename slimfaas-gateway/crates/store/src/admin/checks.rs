@@ -112,9 +112,9 @@ pub enum UnsafeOperation {
     /// The peer with this name has replaced the cluster.
     #[error("{0} has already restored or recovered the store. {RECOVERY_ADVICE}")]
     AlreadyReplaced(String),
-    /// The cluster works.
+    /// The cluster has a leader, or enough other members to elect one.
     #[error("the store has a working leader, and needs no recovery. {RECOVERY_ADVICE}")]
-    HasLeader,
+    ClusterAvailable,
     /// The peer with this name has more of the log.
     #[error("{0} has a longer log: recover on that gateway. {RECOVERY_ADVICE}")]
     LongerLog(String),
@@ -156,9 +156,8 @@ pub(super) fn recover(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
     if let Some(successor) = me.successor_among(peers) {
         return Err(UnsafeOperation::AlreadyReplaced(successor.name.clone()));
     }
-    // A cluster that has a leader, or enough other members to elect one, needs no recovery.
     if survey.has_leader || survey.has_other_majority(MemberStatus::can_store) {
-        return Err(UnsafeOperation::HasLeader);
+        return Err(UnsafeOperation::ClusterAvailable);
     }
 
     // The peers' copies are discarded afterwards, so none may have more entries or bodies.

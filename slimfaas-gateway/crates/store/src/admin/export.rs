@@ -109,7 +109,7 @@ impl StoreAdmin {
 
         // Held before the state is read, so that none of its bodies is removed.
         let hold = BodyHold::all(&self.bodies);
-        let consistency = if self.catch_up() {
+        let consistency = if self.sync_with_leader() {
             Consistency::Linearizable
         } else {
             Consistency::Local
@@ -252,7 +252,7 @@ impl Backup {
         let has_leader = self.copy.header.is_linearizable;
 
         // If only peers had the body, they removed it when its request was done.
-        let is_up_to_date = has_leader && self.admin.catch_up();
+        let is_up_to_date = has_leader && self.admin.sync_with_leader();
         if is_up_to_date && self.admin.store.body(id) == Ok(None) {
             return Ok(deletion(id));
         }

@@ -129,7 +129,7 @@ fn only_a_source_can_start_a_function() {
         );
         let cart = function(&annotation, 0);
         let (mut memory, scale) = memory(&cart);
-        assert!(memory.has_sources());
+        assert!(memory.has_external_sources());
 
         memory.record(
             MetricsOrigin::Source("jobs"),

@@ -474,7 +474,7 @@ impl Intake for QueueIntake {
         self.0.body_bytes_max(0)
     }
 
-    fn has_room(&self, function: &FunctionId, bytes: u64) -> Result<(), Rejection> {
+    fn ensure_room(&self, function: &FunctionId, bytes: u64) -> Result<(), Rejection> {
         self.0.check_room(function, bytes)
     }
 
@@ -497,7 +497,7 @@ impl Intake for QueueIntake {
     ) -> IntakeFuture<'_, Box<dyn BodyUpload>> {
         Box::pin(async move {
             let intake = &self.0;
-            buffer.reserve(upload_memory(intake.memory_bytes)).await?;
+            buffer.grow_to(upload_memory(intake.memory_bytes)).await?;
             intake.limit_uploads();
             let disk_grant = buffer
                 .share_of(&intake.uploading, UPLOAD_STEP_BYTES)

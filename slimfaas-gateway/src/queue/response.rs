@@ -123,7 +123,7 @@ impl Recorder {
             .map_err(not_stored)?;
 
         let bytes = receivers as u64 * upload_memory(self.memory.limit());
-        buffer.reserve(bytes).await.map_err(not_stored)?;
+        buffer.grow_to(bytes).await.map_err(not_stored)?;
         Ok(buffer)
     }
 

@@ -83,10 +83,10 @@ impl FunctionPermits {
         limits: ConcurrencyLimits,
     ) -> Result<(), ExhaustedLimit> {
         let limits = limits.needing_permits();
-        if !self.try_acquire_one(&self.per_function, limits.per_function) {
+        if !self.try_acquire_one(&self.per_function, limits.per_function.is_some()) {
             return Err(ExhaustedLimit::Function);
         }
-        if !self.try_acquire_one(pod, limits.per_pod) {
+        if !self.try_acquire_one(pod, limits.per_pod.is_some()) {
             self.per_function.release();
             return Err(ExhaustedLimit::Pod);
         }
@@ -100,11 +100,10 @@ impl FunctionPermits {
         self.queue.notify_head();
     }
 
-    /// Takes one of `permits`, and returns false if none is available. `limit` only says whether
-    /// there is a limit: this gateway's share of it is `permits.usable()`.
-    fn try_acquire_one(&self, permits: &Permits, limit: Option<u32>) -> bool {
+    /// Takes one of `permits`, and returns false if none is available.
+    fn try_acquire_one(&self, permits: &Permits, is_limited: bool) -> bool {
         // The request counts even without a limit, because one may be set while it is in flight.
-        if limit.is_none() {
+        if !is_limited {
             permits.used.fetch_add(1, Ordering::SeqCst);
             return true;
         }

@@ -101,9 +101,9 @@ pub(crate) async fn serve(
         };
 
         if client.borrow().body_left() > 0 {
-            // The next request cannot be found behind an unread body. The mark makes the shutdown
-            // discard the rest, since a reset could destroy the response.
-            connection.activity.body_left_unread();
+            // The next request cannot be found behind an unread body. Closing with unread data
+            // would send a reset, which could destroy the response.
+            connection.activity.discard_body_on_shutdown();
             break;
         }
         if persistence == Persistence::Close || connection.drain.is_draining() {
@@ -278,7 +278,7 @@ async fn serve_sync_call(
     } = call;
     let mut outcome = begin_outcome(connection, &offer.request);
     let mut reply = FastPathReply::new(&offer.request, authorized.function());
-    outcome.set_function(authorized.function());
+    outcome.record_activity(authorized.function());
 
     let core = &connection.core;
     let received_at = Tick::of(outcome.started);

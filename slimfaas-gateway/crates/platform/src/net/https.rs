@@ -67,13 +67,29 @@ pub fn connector(
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
     connector.set_nodelay(true);
-    Ok((connector, tls_config(roots, protocol)?).into())
+    Ok((connector, tls_config(roots, protocol.into())?).into())
+}
+
+/// The HTTP version that a TLS client offers.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum AlpnProtocol {
+    Http1,
+    Http2,
+}
+
+impl From<UpstreamProtocol> for AlpnProtocol {
+    fn from(protocol: UpstreamProtocol) -> Self {
+        match protocol {
+            UpstreamProtocol::Http1 => Self::Http1,
+            UpstreamProtocol::H2c => Self::Http2,
+        }
+    }
 }
 
 /// Builds a client configuration that trusts `roots`, and offers only `protocol` in ALPN.
 pub(super) fn tls_config(
     roots: TrustRoots<'_>,
-    protocol: UpstreamProtocol,
+    protocol: AlpnProtocol,
 ) -> Result<ClientConfig, TrustRootsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let algorithms = provider.signature_verification_algorithms;
@@ -97,9 +113,8 @@ pub(super) fn tls_config(
     };
 
     let alpn = match protocol {
-        UpstreamProtocol::Http1 => "http/1.1",
-        // Despite its name, `H2c` selects HTTP/2 over TLS here.
-        UpstreamProtocol::H2c => "h2",
+        AlpnProtocol::Http1 => "http/1.1",
+        AlpnProtocol::Http2 => "h2",
     };
     let mut config = builder.with_no_client_auth();
     config.alpn_protocols = vec![alpn.into()];

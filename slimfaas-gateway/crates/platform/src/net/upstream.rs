@@ -16,7 +16,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::TcpStream;
-use super::https::{self, TrustRoots};
+use super::https::{self, AlpnProtocol, TrustRoots};
 
 /// Timeout of a TLS handshake. Unlike a TCP handshake, it waits for the server's process.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -96,11 +96,10 @@ impl UpstreamConnector {
         address: &Address,
         is_http2: bool,
     ) -> Result<UpstreamStream, Box<dyn Error + Send + Sync>> {
-        // `H2c` only selects HTTP/2 in ALPN here; the connection is encrypted either way.
         let (connector_cell, protocol) = if is_http2 {
-            (&self.http2, UpstreamProtocol::H2c)
+            (&self.http2, AlpnProtocol::Http2)
         } else {
-            (&self.http1, UpstreamProtocol::Http1)
+            (&self.http1, AlpnProtocol::Http1)
         };
         let connector = connector_cell
             .get_or_try_init(|| load_connector(self.roots, protocol))
@@ -125,7 +124,7 @@ impl UpstreamConnector {
 
 async fn load_connector(
     roots: TrustRoots<'static>,
-    protocol: UpstreamProtocol,
+    protocol: AlpnProtocol,
 ) -> io::Result<TlsConnector> {
     let config = tokio::task::spawn_blocking(move || https::tls_config(roots, protocol))
         .await?

@@ -232,8 +232,7 @@ async fn serve_connection(
         Box::pin(serve_with_hyper(io, &connection, &server, &mut drain)).await;
     }
 
-    // The stream sets this flag when it fails a write because the client reads too slowly.
-    if connection.activity.is_stalled() {
+    if connection.activity.is_slow_reader() {
         gateway.stats.slow_readers.add(1, &[]);
     }
 }

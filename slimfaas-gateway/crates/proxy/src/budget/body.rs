@@ -83,7 +83,7 @@ impl Buffer {
     /// # Errors
     ///
     /// Fails if the grant was revoked, or no memory becomes free within a few seconds.
-    pub async fn reserve(&mut self, bytes: u64) -> Result<(), Exhausted> {
+    pub async fn grow_to(&mut self, bytes: u64) -> Result<(), Exhausted> {
         let held = self.0.amount();
         if bytes <= held {
             return Ok(());
@@ -154,7 +154,7 @@ impl Arrival {
     }
 
     /// Marks the body as complete and staying in memory.
-    pub fn keep(&self) {
+    pub fn mark_buffered(&self) {
         self.phase.store(KEPT, Ordering::Relaxed);
     }
 
@@ -242,7 +242,7 @@ mod tests {
         arrival.received(300);
         assert_eq!(arrival.priority(7), Priority::Unused(2000));
 
-        arrival.keep();
+        arrival.mark_buffered();
         assert_eq!(arrival.priority(7), Priority::InUse(7));
 
         arrival.hand_on();
@@ -255,7 +255,7 @@ mod tests {
         let first = memory.buffer(CLIENT, call()).await.unwrap();
         let second = memory.buffer(CLIENT, call()).await.unwrap();
         let grow =
-            |mut buffer: Buffer| async move { buffer.reserve(2 * FIRST_BYTES).await.is_ok() };
+            |mut buffer: Buffer| async move { buffer.grow_to(2 * FIRST_BYTES).await.is_ok() };
 
         let began = clock::now();
         assert_eq!(
@@ -276,7 +276,7 @@ mod tests {
             (FIRST_BYTES + 1, 2),
             (5 * FIRST_BYTES, 5),
         ] {
-            buffer.reserve(bytes).await.unwrap();
+            buffer.grow_to(bytes).await.unwrap();
             assert_eq!(memory.state().used, used * FIRST_BYTES, "{bytes}");
         }
     }

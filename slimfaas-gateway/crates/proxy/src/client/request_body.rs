@@ -147,7 +147,7 @@ impl Drop for ClientBody {
         if let Some(activity) = &self.activity
             && !self.is_end_stream()
         {
-            activity.body_left_unread();
+            activity.discard_body_on_shutdown();
         }
     }
 }
@@ -359,10 +359,9 @@ impl RequestBody {
         limit: usize,
         buffer: &mut Buffer,
     ) -> Result<(), BodyFault> {
-        // `reserve` takes the total so far, and `received` only the new bytes.
         let mut total_bytes = self.ahead.len();
         buffer.arrival().received(total_bytes);
-        buffer.reserve(total_bytes as u64).await?;
+        buffer.grow_to(total_bytes as u64).await?;
 
         // Pieces are joined as they arrive: a client may send single bytes, and each piece has an
         // overhead.
@@ -373,7 +372,7 @@ impl RequestBody {
             let is_first = total_bytes == 0;
             total_bytes += data.len();
             buffer.arrival().received(data.len());
-            buffer.reserve(total_bytes as u64).await?;
+            buffer.grow_to(total_bytes as u64).await?;
 
             // The first piece is not copied until there is a second one.
             if is_first {

@@ -85,7 +85,7 @@ pub(crate) struct ConnectionActivity {
     /// The last response was sent before the request body was complete.
     is_body_unread: AtomicBool,
     /// The client read a response too slowly.
-    is_stalled: AtomicBool,
+    is_slow_reader: AtomicBool,
 }
 
 const PHASE_BITS: u32 = 2;
@@ -103,7 +103,7 @@ impl ConnectionActivity {
             phase: AtomicU64::new(now.0 << PHASE_BITS | HEAD),
             running: AtomicU32::new(0),
             is_body_unread: AtomicBool::new(false),
-            is_stalled: AtomicBool::new(false),
+            is_slow_reader: AtomicBool::new(false),
         })
     }
 
@@ -121,7 +121,7 @@ impl ConnectionActivity {
     }
 
     /// Notes an unread request body, so that closing the connection waits for the rest of it.
-    pub(crate) fn body_left_unread(&self) {
+    pub(crate) fn discard_body_on_shutdown(&self) {
         self.is_body_unread.store(true, Ordering::Relaxed);
     }
 
@@ -145,8 +145,8 @@ impl ConnectionActivity {
         self.running.load(Ordering::Relaxed) > 1
     }
 
-    pub(crate) fn is_stalled(&self) -> bool {
-        self.is_stalled.load(Ordering::Relaxed)
+    pub(crate) fn is_slow_reader(&self) -> bool {
+        self.is_slow_reader.load(Ordering::Relaxed)
     }
 
     /// Returns when the connection became unused, or `None` while a request runs. An incomplete
@@ -372,7 +372,7 @@ impl ClientStream {
             let bytes_read = acknowledged.saturating_sub(previous.acknowledged);
             let elapsed = now.duration_since(previous.at);
             if self.rate.is_too_slow(bytes_read, elapsed) {
-                self.activity.is_stalled.store(true, Ordering::Relaxed);
+                self.activity.is_slow_reader.store(true, Ordering::Relaxed);
                 let reason = "the client reads its response too slowly";
                 return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
             }

@@ -208,7 +208,7 @@ async fn wake_subscriber(
         // No caller retries an event, so it waits even for a broken function.
         fails_fast: false,
     };
-    let wake_result = wake::ready(gateway, function, policy).await;
+    let wake_result = wake::wake_and_wait(gateway, function, policy).await;
     let ready = wake_result.map_err(|rejection| match rejection {
         Rejection::WakeTimeout { .. } => DeliveryOutcome::NotWoken,
         Rejection::FunctionRemoved => DeliveryOutcome::Gone,

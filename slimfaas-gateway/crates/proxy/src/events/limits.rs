@@ -129,7 +129,7 @@ impl Events {
     }
 
     /// Counts an event against the limit until the guard is dropped.
-    pub(super) fn begin(&self) -> Result<Publishing, Rejection> {
+    pub(super) fn acquire_permit(&self) -> Result<Publishing, Rejection> {
         let permit = Arc::clone(&self.event_permits).try_acquire_owned();
         let Ok(permit) = permit else {
             return Err(Rejection::EventsFull {

@@ -89,7 +89,7 @@ async fn receive_event(
     let payload =
         receive::read_body(gateway, events, client, name_in_head.as_deref(), mode, body).await?;
     // The event counts against the limit only now, so that slow publishers cannot use it up.
-    let publishing = events.begin()?;
+    let publishing = events.acquire_permit()?;
 
     let event_types = receive::check_body(events, mode, &payload).await?;
     let name = match name_in_head {
@@ -144,7 +144,7 @@ async fn publish(
         head,
         payload: received.payload,
         began: clock::now(),
-        label: events.stats.published(&name),
+        label: events.stats.record_published(&name),
         _publishing: received.publishing,
         memory,
     };

@@ -73,7 +73,7 @@ impl EventStats {
 
     /// Counts an event that has subscribers and a complete body; returns the label of its
     /// deliveries.
-    pub(super) fn published(&self, name: &Arc<str>) -> KeyValue {
+    pub(super) fn record_published(&self, name: &Arc<str>) -> KeyValue {
         let mut names = self.names.lock();
         if names.len() < NAMES_MAX && !names.contains(name) {
             names.insert(Arc::clone(name));
@@ -108,7 +108,7 @@ mod tests {
 
     fn label(stats: &EventStats, number: usize) -> String {
         let name = format!("event-{number}").into();
-        stats.published(&name).value.to_string()
+        stats.record_published(&name).value.to_string()
     }
 
     #[test]

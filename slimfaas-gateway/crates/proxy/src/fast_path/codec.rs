@@ -548,8 +548,7 @@ pub(crate) fn write_status(output: &mut BytesMut, status: StatusCode, reason: &s
 /// Writes the end-to-end headers. Returns `None` if a URL or a hop-by-hop header needs the full
 /// rewrite.
 fn write_headers(head: &ResponseHead<'_, '_>, output: &mut BytesMut) -> Option<FoundHeaders> {
-    // `Connection` names further hop-by-hop headers.
-    if head.lists_headers {
+    if head.has_custom_hop_by_hop {
         return None;
     }
 

@@ -61,7 +61,7 @@ pub(crate) async fn forward<R: Offer>(
             return Err(ForwardFailure::Unsent(request));
         } else {
             let policy = WakePolicy::for_call(&gateway.limits, &function);
-            let ready = wake::ready(gateway, &function, policy).await?;
+            let ready = wake::wake_and_wait(gateway, &function, policy).await?;
             ready.record(gateway, trace);
             function = ready.function;
             // A later wait that was no cold start must not erase an earlier one.

@@ -57,8 +57,7 @@ pub(super) async fn forward(
         let is_fully_buffered = outbound
             .buffer_body(BUFFERED_BYTES_MAX, &mut buffer)
             .await?;
-        // From here on, a lack of progress does not count as a stalled upload.
-        memory_grant.keep();
+        memory_grant.mark_buffered();
 
         // A body that exceeds the buffer is streamed, and gets a single attempt.
         if is_fully_buffered {

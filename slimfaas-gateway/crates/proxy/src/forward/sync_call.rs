@@ -51,12 +51,12 @@ pub(crate) async fn serve(
     // A passive call, such as a health check, must not wake the function or keep it awake.
     let passive = passive_reason(&connection, function, &call, &head);
     if let Some(reason) = passive {
-        outcome.set_passive(function);
+        outcome.attribute_without_waking(function);
         if let Some(response) = no_wake::dormant_response(function, reason) {
             return outcome.answer_or_reject(response);
         }
     } else {
-        outcome.set_function(function);
+        outcome.record_activity(function);
     }
 
     let mount = Mount::of(&head, call.path_offset, function.spec.web.preserves_host);

@@ -97,12 +97,11 @@ pub(crate) async fn relay(
     };
 
     stats::count_service_call(&function);
-    // A passive connection neither wakes the function nor keeps it awake.
     let slot_use = if service.is_passive() {
-        outcome.set_passive(&function);
+        outcome.attribute_without_waking(&function);
         SlotUse::Passive
     } else {
-        outcome.set_function(&function);
+        outcome.record_activity(&function);
         SlotUse::Synchronous
     };
 

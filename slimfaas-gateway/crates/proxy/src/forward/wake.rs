@@ -54,7 +54,7 @@ impl Ready {
 }
 
 /// Wakes a function that is not serving, waits until it is, and returns its updated state.
-pub(crate) async fn ready(
+pub(crate) async fn wake_and_wait(
     gateway: &Gateway,
     function: &Function,
     policy: WakePolicy,

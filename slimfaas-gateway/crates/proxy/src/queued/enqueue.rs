@@ -106,7 +106,7 @@ pub trait Intake: Send + Sync + 'static {
     /// # Errors
     ///
     /// Returns the rejection that storing the request would cause, such as a full queue.
-    fn has_room(&self, function: &FunctionId, bytes: u64) -> Result<(), Rejection>;
+    fn ensure_room(&self, function: &FunctionId, bytes: u64) -> Result<(), Rejection>;
 
     /// Resolves once the request is on the disks of a majority.
     fn store(&self, request: Accepted) -> IntakeFuture<'_, Receipt>;
@@ -243,25 +243,23 @@ pub(crate) async fn prepare<'a>(
     outcome: &mut RequestOutcome,
 ) -> Result<PreparedCall<'a>, Rejection> {
     let function = authorized.into_function();
-    // Attribute the request to the function, without waking it yet.
-    outcome.set_passive(&function);
+    outcome.attribute_without_waking(&function);
     let intake = intake.ok_or(Rejection::QueueUnavailable)?;
 
     let limits = check_body_size(outcome.connection.gateway(), intake, call)?;
 
     let has_callbacks = !function.spec.durable.callback_urls.is_empty();
     let option_headers = CallHeaders::parse(call.headers, has_callbacks, clock::utc)?;
-    // Count the call as activity, so that the function starts while the call is being stored. A
-    // delayed call does not need the function yet.
+    // The function starts while the call is being stored, unless the call is delayed.
     if option_headers.delay.is_none() {
-        outcome.set_function(&function);
+        outcome.record_activity(&function);
     }
 
     // A request with an idempotency key may repeat a stored one, which needs no room. That is known
     // only once its body is read, so a full queue rejects it early only if the body is large.
     if option_headers.key.is_none() || needs_file(call.length) {
         // For a body of unknown length, this checks the room for an empty one.
-        intake.has_room(&function.id, call.length.unwrap_or(0))?;
+        intake.ensure_room(&function.id, call.length.unwrap_or(0))?;
     }
 
     // Most calls set no option, and skip the allocation and the caller's identification.

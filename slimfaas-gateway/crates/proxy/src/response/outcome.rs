@@ -111,8 +111,8 @@ impl RequestOutcome {
         }
     }
 
-    /// Marks the request as an authorized call of `function`.
-    pub(crate) fn set_function(&mut self, function: &Arc<Function>) {
+    /// Marks the request as an authorized call of `function`, which wakes it or keeps it awake.
+    pub(crate) fn record_activity(&mut self, function: &Arc<Function>) {
         let wake = &self.connection.gateway().wake;
         wake.called(function, Tick::of(self.started));
         self.function = Some(Arc::clone(function));
@@ -120,7 +120,7 @@ impl RequestOutcome {
     }
 
     /// Marks the request as an authorized call that must let `function` sleep.
-    pub(crate) fn set_passive(&mut self, function: &Arc<Function>) {
+    pub(crate) fn attribute_without_waking(&mut self, function: &Arc<Function>) {
         self.function = Some(Arc::clone(function));
         self.is_passive = true;
     }
@@ -263,7 +263,7 @@ impl RequestOutcome {
     fn disconnect_reason(&self) -> &'static str {
         if self.connection.admitted.holding().is_revoked() {
             "evicted the connection in favor of a client with fewer"
-        } else if self.connection.activity.is_stalled() {
+        } else if self.connection.activity.is_slow_reader() {
             "closed the connection: the client reads the response too slowly"
         } else {
             "client closed the connection before the response was complete"

@@ -34,7 +34,7 @@ pub struct ResponseHead<'h, 'b> {
     /// The connection can be used again after the body.
     pub keeps_open: bool,
     /// `Connection` lists further hop-by-hop headers.
-    pub lists_headers: bool,
+    pub has_custom_hop_by_hop: bool,
 }
 
 /// The framing of the unread rest of a body.
@@ -105,7 +105,7 @@ pub fn read_response<T>(
         body: framing,
         length: scan.length,
         keeps_open: scan.keeps_open(framing),
-        lists_headers: scan.lists_headers,
+        has_custom_hop_by_hop: scan.has_custom_hop_by_hop,
     };
     let converted = convert(&head)?;
     Ok(Some((head_length, converted)))
@@ -116,7 +116,7 @@ pub fn read_response<T>(
 struct ConnectionScan {
     is_persistent: bool,
     closes: bool,
-    lists_headers: bool,
+    has_custom_hop_by_hop: bool,
     is_chunked: bool,
     length: Option<u64>,
 }
@@ -152,7 +152,7 @@ impl ConnectionScan {
             } else if option.eq_ignore_ascii_case(b"keep-alive") {
                 self.is_persistent = true;
             } else {
-                self.lists_headers = true;
+                self.has_custom_hop_by_hop = true;
             }
         }
     }

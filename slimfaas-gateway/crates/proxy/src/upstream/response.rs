@@ -16,13 +16,13 @@ use tokio::sync::oneshot::error::TryRecvError;
 use super::h1::{H1Body, ResponseFault};
 use crate::client::request_body::{BodyFault, UploadNote};
 
-/// Bytes of a body that are discarded at full speed. The rest is paced, so that an endless body
+/// Bytes of a body that are read at full speed. The rest is paced, so that an endless body
 /// takes little CPU.
-const DISCARD_BURST_BYTES: usize = 8 << 20;
+const THROTTLE_BURST_BYTES: usize = 8 << 20;
 
-/// Bytes that are discarded between two pauses: 25 MiB per second.
-const DISCARD_STEP_BYTES: usize = 256 << 10;
-const DISCARD_PAUSE: Duration = Duration::from_millis(10);
+/// Bytes that are read between two pauses: 25 MiB per second.
+const THROTTLE_STEP_BYTES: usize = 256 << 10;
+const THROTTLE_PAUSE: Duration = Duration::from_millis(10);
 
 /// A smaller frame counts as this many bytes, since it takes as much work.
 const FRAME_BYTES_MIN: usize = 256;
@@ -81,6 +81,11 @@ impl FunctionBody {
                 frame => frame.map_err(ResponseFault::Http2),
             },
         }
+    }
+
+    /// Waits for the next frame, and returns `None` at the end of the body.
+    async fn next_frame(&mut self) -> Result<Option<Frame<Bytes>>, ResponseFault> {
+        poll_fn(|cx| self.poll_frame(cx)).await.transpose()
     }
 
     /// Returns whether the response ended because the client did not send its whole request.
@@ -149,9 +154,8 @@ pub(super) async fn consume(
     status: u16,
     sink: Option<&ResponseSink>,
 ) -> Result<(), ResponseFault> {
-    // Reading is throttled after a first burst, so that an endless body cannot saturate the core.
-    let mut bytes_until_pause = DISCARD_BURST_BYTES;
-    while let Some(frame) = poll_fn(|cx| incoming.poll_frame(cx)).await.transpose()? {
+    let mut bytes_until_pause = THROTTLE_BURST_BYTES;
+    while let Some(frame) = incoming.next_frame().await? {
         // Trailers count as empty data. The minimum charge also throttles a flood of tiny frames.
         let data = frame.into_data().unwrap_or_default();
         let charged_bytes = data.len().max(FRAME_BYTES_MIN);
@@ -161,8 +165,8 @@ pub(super) async fn consume(
 
         bytes_until_pause = bytes_until_pause.saturating_sub(charged_bytes);
         if bytes_until_pause == 0 {
-            tokio::time::sleep(DISCARD_PAUSE).await;
-            bytes_until_pause = DISCARD_STEP_BYTES;
+            tokio::time::sleep(THROTTLE_PAUSE).await;
+            bytes_until_pause = THROTTLE_STEP_BYTES;
         }
         // One read can yield thousands of tiny chunks, which must not starve the core's other
         // tasks.

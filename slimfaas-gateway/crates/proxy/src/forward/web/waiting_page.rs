@@ -47,7 +47,7 @@ pub(crate) async fn wait(
         timeout: SHOWN_AFTER,
         ..WakePolicy::for_call(&gateway.limits, function)
     };
-    let ready = wake::ready(gateway, function, policy).await?;
+    let ready = wake::wake_and_wait(gateway, function, policy).await?;
     ready.record(gateway, trace);
     Ok(ready)
 }

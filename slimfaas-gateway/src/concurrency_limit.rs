@@ -773,17 +773,14 @@ impl PermitBroker {
             Reservation::FreeOnly
         };
 
-        let outcome = self.registry.while_shared_by(gateways, || {
+        self.registry.while_shared_by(gateways, || {
             let mut ledger = function.limits().lock();
             let scope = ledger.reserve(&shortage, mode)?;
             Some(ReservedPermit {
                 scope,
                 reclaim_count: ledger.reclaim_count(),
             })
-        });
-        // The outer `None` means that the gateways have changed; the inner, that no permit is
-        // spare.
-        outcome.flatten()
+        })?
     }
 
     /// Waits until the in-flight requests fit the remaining permits.

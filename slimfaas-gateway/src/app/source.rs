@@ -97,7 +97,7 @@ pub fn local(
     let state = StateDirectory::open(&manifest, should_clean_state)?;
     let common_config = with_local_state(config, &manifest, &state)?;
     let mut node_configs: Vec<Config> = (0..manifest.nodes)
-        .map(|node| local_node(node, &manifest, &common_config))
+        .map(|node| local_gateway_config(node, &manifest, &common_config))
         .collect();
 
     // All gateways have the same host rules, and share one registry and one orchestrator.
@@ -204,7 +204,7 @@ async fn run_local(node: usize, orchestrator: Arc<LocalOrchestrator>, mut end: d
 }
 
 /// Returns the configuration of the local gateway with the index `node`, counted from 0.
-pub fn local_node(node: u16, manifest: &Manifest, config: &Config) -> Config {
+pub fn local_gateway_config(node: u16, manifest: &Manifest, config: &Config) -> Config {
     let mut config = config.clone();
 
     // Only the first gateway serves the dashboard and the entry point, which may be its own port.
@@ -341,7 +341,7 @@ async fn resolve_peers(nodes: FixedPeers, mut end: drain::Watch) {
 /// Creates the temporary directory in which a gateway with a fixed list of functions keeps its
 /// store by default. If that fails, as on a read-only file system, the directory is removed from
 /// `config`, and the gateway runs without a store.
-pub fn create_temporary_store(config: &mut Config) {
+pub fn create_or_disable_temporary_store(config: &mut Config) {
     const REMEDY: &str = "mount a volume and set SlimFaas__Store__Directory";
 
     if !config.store_is_temporary {

@@ -33,7 +33,7 @@ pub(crate) struct RunActions {
     pub next_expiry_ms: Option<u64>,
 }
 
-/// The input of [`for_runs`].
+/// The input of [`decide_runs`].
 pub(crate) struct RunsInput<'a> {
     pub view: &'a JobsView,
     pub seen: &'a SeenRuns,
@@ -50,9 +50,9 @@ pub(crate) struct RunsInput<'a> {
     pub unsatisfiable: &'a BTreeSet<RunId>,
 }
 
-pub(crate) fn for_runs(input: &RunsInput<'_>) -> RunActions {
+pub(crate) fn decide_runs(input: &RunsInput<'_>) -> RunActions {
     let mut actions = RunActions {
-        commands: starts(input),
+        commands: start_commands(input),
         ..RunActions::default()
     };
 
@@ -82,7 +82,7 @@ impl RunActions {
             RunPhase::Queued if input.unsatisfiable.contains(&id) => {
                 self.commands.push(JobCommand::Delete { id });
             }
-            // `starts` decides which queued runs get a slot.
+            // `start_commands` decides which queued runs get a slot.
             RunPhase::Queued => {}
             RunPhase::Started { is_created, .. } => match observed_run {
                 Some(observed_run) => self.reconcile_started_run(id, run, observed_run),
@@ -181,7 +181,7 @@ fn slot_usage<'a>(input: &RunsInput<'a>) -> BTreeMap<&'a FunctionId, SlotUsage> 
 /// Starts the oldest queued runs of each job. Blocked runs do not delay later ones. Neither do runs
 /// whose image cannot be pulled, but a job has at most as many of these as it has slots: a wrong
 /// image must not fill Kubernetes with Jobs.
-fn starts(input: &RunsInput<'_>) -> Vec<JobCommand> {
+fn start_commands(input: &RunsInput<'_>) -> Vec<JobCommand> {
     let mut usage_by_job = slot_usage(input);
     let mut commands = Vec::new();
 
@@ -237,34 +237,34 @@ pub(crate) enum Listing {
     Complete,
 }
 
-/// Reconciles the stored schedules with those in the definitions of `jobs`, and finds the ones that
-/// are due. Of several missed instants, only the last one fires.
-pub(crate) fn for_schedules(
+/// Reconciles the stored schedules with those configured in `jobs`, and finds the ones that are
+/// due. Of several missed instants, only the last one fires.
+pub(crate) fn decide_schedules(
     view: &JobsView,
     jobs: &BTreeMap<FunctionId, Arc<JobSpec>>,
     listing: Listing,
     now: DateTime<Utc>,
 ) -> ScheduleActions {
-    let defined_schedules = configured(jobs);
+    let configured_schedules = configured_schedules(jobs);
     let mut actions = ScheduleActions::default();
 
     // `See` stores a new schedule, which then fires only for later instants.
-    for (&id, &(job, _)) in &defined_schedules {
+    for (&id, configured) in &configured_schedules {
         if !view.schedules.contains_key(&id) {
-            let job = job.clone();
+            let job = configured.job.clone();
             actions.commands.push(JobCommand::See { id, job });
         }
     }
 
     for (&id, schedule) in &view.schedules {
         // The queue fires the schedules of functions.
-        if schedule.job.is_part(StoredPart::Schedules) {
+        if belongs_to_function(schedule) {
             continue;
         }
 
         let was_created_over_http = !is_configured(schedule);
-        if let Some(&(_, request)) = defined_schedules.get(&id) {
-            actions.evaluate_schedule(id, schedule, request.clone(), now);
+        if let Some(configured) = configured_schedules.get(&id) {
+            actions.evaluate_schedule(id, schedule, configured.request.clone(), now);
         } else if was_created_over_http {
             // An unreadable spec becomes a request without a cron expression, which never fires.
             let request = serde_json::from_slice(&schedule.spec).unwrap_or_default();
@@ -276,6 +276,11 @@ pub(crate) fn for_schedules(
     }
 
     actions
+}
+
+/// Returns whether a schedule calls a function instead of running a job.
+pub(crate) fn belongs_to_function(stored: &JobSchedule) -> bool {
+    stored.job.is_part(StoredPart::Schedules)
 }
 
 /// Returns whether a schedule comes from a job's definition. Only those created over HTTP store a
@@ -345,14 +350,21 @@ pub(crate) fn instants(
     }
 }
 
-/// The schedules of definitions.
-pub(crate) fn configured(
+/// A schedule in a job's definition.
+struct ConfiguredSchedule<'a> {
+    job: &'a FunctionId,
+    request: &'a ScheduleRequest,
+}
+
+/// Collects the configured schedules of all jobs.
+fn configured_schedules(
     jobs: &BTreeMap<FunctionId, Arc<JobSpec>>,
-) -> BTreeMap<ScheduleId, (&FunctionId, &ScheduleRequest)> {
+) -> BTreeMap<ScheduleId, ConfiguredSchedule<'_>> {
     let mut schedules = BTreeMap::new();
     for (job, spec) in jobs {
         for schedule in &spec.schedules {
-            schedules.insert(ScheduleId(schedule.id), (job, &schedule.request));
+            let request = &schedule.request;
+            schedules.insert(ScheduleId(schedule.id), ConfiguredSchedule { job, request });
         }
     }
     schedules
@@ -437,7 +449,7 @@ mod tests {
         };
         RunActions {
             next_expiry_ms: None,
-            ..for_runs(&input)
+            ..decide_runs(&input)
         }
     }
 
@@ -584,7 +596,7 @@ mod tests {
             commands.push(adopt.clone());
             let requests = vec![(id(8), RunAction::Remove)];
             assert_eq!(
-                for_runs(input),
+                decide_runs(input),
                 RunActions {
                     commands,
                     requests,
@@ -642,7 +654,7 @@ mod tests {
                 missing: &BTreeSet::new(),
                 unsatisfiable: &BTreeSet::new(),
             };
-            for_runs(&input).commands.len()
+            decide_runs(&input).commands.len()
         };
 
         let stuck = RunState::ImagePullBackOff;
@@ -685,7 +697,7 @@ mod tests {
         };
 
         let now = at("2026-03-03T01:00:00Z");
-        let actions = for_schedules(&JobsView::default(), &jobs, Listing::Complete, now);
+        let actions = decide_schedules(&JobsView::default(), &jobs, Listing::Complete, now);
         let see = JobCommand::See {
             id: own,
             job: job(),
@@ -714,13 +726,13 @@ mod tests {
             request: request.clone(),
             is_configured,
         };
-        let actions = for_schedules(&view, &jobs, Listing::Complete, now);
+        let actions = decide_schedules(&view, &jobs, Listing::Complete, now);
         assert_eq!(actions.commands, [JobCommand::Unschedule { id: gone }]);
         assert_eq!(actions.due, [due(own, true, "2026-03-02T02:00:00Z")]);
         assert_eq!(actions.next, Some(now + TimeDelta::hours(1)));
 
         // Until all definitions are known, no schedule is removed.
-        let actions = for_schedules(&view, &jobs, Listing::Pending, now + TimeDelta::hours(1));
+        let actions = decide_schedules(&view, &jobs, Listing::Pending, now + TimeDelta::hours(1));
         let mut expected = vec![
             due(own, true, "2026-03-03T02:00:00Z"),
             due(asked, false, "2026-03-03T02:00:00Z"),

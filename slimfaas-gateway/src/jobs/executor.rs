@@ -41,7 +41,7 @@ impl From<StoreError> for RetryLater {
 /// unavailable or the queue of runs is full.
 pub(super) async fn propose(jobs: &Jobs, command: Command) -> Result<(), RetryLater> {
     // Applying the end of a run removes its spec, which holds its trace context.
-    let run_trace = RunTrace::read(jobs, &command).await;
+    let run_trace = RunTrace::read_if_finishing(jobs, &command).await;
 
     match jobs.store.propose(command.clone(), PROPOSE_TIMEOUT).await? {
         Reply::Done => {
@@ -276,7 +276,7 @@ struct RunTrace {
 impl RunTrace {
     /// Reads the trace of the run that `command` finishes. Returns `None` for other commands and
     /// for runs without a trace. Tracing is best effort, so a failed read is `None` too.
-    async fn read(jobs: &Jobs, command: &Command) -> Option<Self> {
+    async fn read_if_finishing(jobs: &Jobs, command: &Command) -> Option<Self> {
         /// A run is traced as a single attempt, however often the orchestrator restarts it.
         const ONLY_ATTEMPT: u32 = 1;
 

@@ -222,7 +222,7 @@ impl JobsWorker {
             .map(|(id, definition)| (id, definition.spec))
             .collect();
         let now = schedule_time(&self.jobs.store);
-        let actions = actions::for_schedules(view, &specs, definitions.listing(), now);
+        let actions = actions::decide_schedules(view, &specs, definitions.listing(), now);
 
         let changes = actions.commands.into_iter().map(Command::Job);
         let firings = actions
@@ -247,11 +247,11 @@ impl JobsWorker {
         self.reported_causes
             .report(&self.jobs, view, &observed_runs, &self.dependencies);
 
-        let actions = self.decide_runs(view, &observed_runs);
+        let actions = self.advance_timers_and_decide(view, &observed_runs);
         pass.commands
             .extend(actions.commands.into_iter().map(Command::Job));
         for (id, action) in actions.requests {
-            self.spawn_request(id, action, view, &observed_runs);
+            self.spawn_unless_throttled(id, action, view, &observed_runs);
         }
 
         if let Some(expiry_ms) = actions.next_expiry_ms {
@@ -268,7 +268,11 @@ impl JobsWorker {
     }
 
     /// Advances the timers of all runs, and decides the actions that are due.
-    fn decide_runs(&mut self, view: &JobsView, observed_runs: &SeenRuns) -> RunActions {
+    fn advance_timers_and_decide(
+        &mut self,
+        view: &JobsView,
+        observed_runs: &SeenRuns,
+    ) -> RunActions {
         let now = clock::now();
 
         // Forget the backoff of runs that are gone.
@@ -290,7 +294,7 @@ impl JobsWorker {
         let waiting = self.wake_dependencies(view);
         let unsatisfiable = self.unsatisfiable.update(waiting.unsatisfiable, now);
 
-        actions::for_runs(&RunsInput {
+        actions::decide_runs(&RunsInput {
             view,
             seen: observed_runs,
             now_ms: self.jobs.store.time_ms(),
@@ -459,7 +463,7 @@ impl JobsWorker {
 
     /// Sends a request to the orchestrator, unless it was sent a moment ago or too many are in
     /// progress. The next pass repeats the decision.
-    fn spawn_request(
+    fn spawn_unless_throttled(
         &mut self,
         id: RunId,
         action: RunAction,

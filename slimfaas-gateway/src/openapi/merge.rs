@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::document::{ApiDocument, Dialect};
 use super::durable;
-use super::parts::{Object, Part, visit_references};
+use super::parts::{Object, Part, visit_references_mut};
 
 const FULL: &str = "the merged document is too large: request this function with ?function=";
 
@@ -81,7 +81,7 @@ struct Contribution {
 impl Contribution {
     /// Serializes a function's paths under its routes on the gateway, and its components under
     /// names with the function's prefix.
-    fn of_function(name: &str, document: ApiDocument) -> Self {
+    fn from_document(name: &str, document: ApiDocument) -> Self {
         // Each path is serialized and freed before the next: the memory budget has no room for a
         // second copy of the parsed document.
         let mut paths = Vec::new();
@@ -160,7 +160,7 @@ impl Merged {
             self.has_results = true;
         }
 
-        let contribution = Contribution::of_function(name, document);
+        let contribution = Contribution::from_document(name, document);
         self.bytes += contribution.bytes();
         self.functions.push(contribution);
 
@@ -271,7 +271,7 @@ fn rename(function: &str, document: &mut ApiDocument) {
     let mut operations = BTreeSet::new();
 
     document.walk(&mut |object, part| {
-        visit_references(object, part, &mut |component| {
+        visit_references_mut(object, part, &mut |component| {
             component.name = component_name(function, &component.name)
         });
 

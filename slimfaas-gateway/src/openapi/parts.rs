@@ -246,7 +246,7 @@ fn unescape(segment: &str) -> String {
 
 /// Calls `change` with each component that `object` refers to, and writes the changed name back.
 /// Nested parts are not visited.
-pub(super) fn visit_references(
+pub(super) fn visit_references_mut(
     object: &mut Object,
     part: Part,
     change: &mut dyn FnMut(&mut ComponentId),
@@ -323,7 +323,7 @@ pub(super) fn reachable(paths: &mut Object, components: &mut Object) -> BTreeSet
 
 fn collect(value: &mut Value, part: Part, pending: &mut Vec<ComponentId>) {
     walk(value, part, &mut |object, part| {
-        visit_references(object, part, &mut |component| {
+        visit_references_mut(object, part, &mut |component| {
             pending.push(component.clone())
         });
         true

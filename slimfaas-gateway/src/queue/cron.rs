@@ -26,7 +26,7 @@ use slimfaas_store::{Store, StoreError};
 
 use super::options::{new_id, policy};
 use super::stats::AsyncStats;
-use crate::jobs::actions::instants;
+use crate::jobs::actions::{belongs_to_function, instants};
 use crate::jobs::worker::{SLEEP_MAX, SLEEP_MIN, schedule_time};
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -73,9 +73,8 @@ async fn reconcile(
         return Ok(PASS_SPACING);
     }
 
-    // The other schedules belong to jobs, whose worker fires them.
     let mut stored_schedules = store.read_async(Store::jobs).await?.schedules;
-    stored_schedules.retain(|_, schedule| schedule.job.is_part(StoredPart::Schedules));
+    stored_schedules.retain(|_, schedule| belongs_to_function(schedule));
     let now = schedule_time(store);
     let CronPass { commands, sleep } = decide(&registry.view(), &stored_schedules, now);
 
@@ -106,18 +105,18 @@ fn decide(
     stored_schedules: &BTreeMap<ScheduleId, JobSchedule>,
     now: DateTime<Utc>,
 ) -> CronPass {
-    let annotated_schedules = configured_schedules(view);
+    let configured_schedules = configured_schedules(view);
     let mut commands = Vec::new();
     let mut sleep = SLEEP_MAX;
 
     let removed_ids = stored_schedules
         .keys()
-        .filter(|id| !annotated_schedules.contains_key(id));
+        .filter(|id| !configured_schedules.contains_key(id));
     for &id in removed_ids {
         commands.push(Command::Job(JobCommand::Unschedule { id }));
     }
 
-    for (id, (function, call)) in annotated_schedules {
+    for (id, (function, call)) in configured_schedules {
         let Some(schedule) = stored_schedules.get(&id) else {
             // `See` stores a new schedule, which the next pass evaluates. The store keeps it with
             // the schedules of jobs, under an id derived from the function.

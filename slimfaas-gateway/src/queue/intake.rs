@@ -271,23 +271,18 @@ impl IntakeShared {
     }
 
     /// Limits uploads to the space that queued requests do not need.
-    fn limit_uploads(&self) {
+    fn update_upload_limit(&self) {
         let (_, stored) = self.store.totals();
         self.uploading
             .set_limit(self.quota().total_bytes.saturating_sub(stored));
     }
 
-    /// Checks the limits of a durable call that are known before it is proposed. A call without
-    /// `options` is a plain request, to which they do not apply.
+    /// Checks the limits of a durable call that are known before it is proposed.
     fn check_durable_limits(
         &self,
         function: &FunctionId,
-        options: Option<&CallOptions>,
+        options: &CallOptions,
     ) -> Result<(), Rejection> {
-        let Some(options) = options else {
-            return Ok(());
-        };
-
         let queue = self.store.queue(function).unwrap_or_default();
         let quota = self.quota();
 
@@ -360,14 +355,19 @@ impl IntakeShared {
     ) -> Result<Receipt, NotStored> {
         let function = request.function;
         let body = file.map_or(QueuedBody::Inline(request.body), QueuedBody::File);
-        let options = match options::of_call(&self.store, &function, request.options, &body).await {
+        let resolved =
+            options::resolve_call_options(&self.store, &function, request.options, &body).await;
+        let options = match resolved {
             Some(options) => self.restrict_to_cluster_version(options).await?,
             None => None,
         };
 
-        let admission = self
-            .check_durable_limits(&function.id, options.as_deref())
-            .and_then(|()| self.admit(function.id.clone(), request.head, &body));
+        let durable_check = match options.as_deref() {
+            Some(options) => self.check_durable_limits(&function.id, options),
+            None => Ok(()),
+        };
+        let admission =
+            durable_check.and_then(|()| self.admit(function.id.clone(), request.head, &body));
         // The encoded request has a copy, so the body's memory is released before the wait.
         drop(body);
 
@@ -498,7 +498,7 @@ impl Intake for QueueIntake {
         Box::pin(async move {
             let intake = &self.0;
             buffer.grow_to(upload_memory(intake.memory_bytes)).await?;
-            intake.limit_uploads();
+            intake.update_upload_limit();
             let disk_grant = buffer
                 .share_of(&intake.uploading, UPLOAD_STEP_BYTES)
                 .map_err(budget_rejection)?;
@@ -612,7 +612,7 @@ impl Uploading {
         // Other requests may have been stored meanwhile.
         self.intake
             .check_room_for_upload(&self.function, self.written, self.written)?;
-        self.intake.limit_uploads();
+        self.intake.update_upload_limit();
 
         let needed = self.written - granted;
         let remaining = self.intake.body_bytes_max(0).saturating_sub(granted);

@@ -71,7 +71,7 @@ pub(crate) fn idempotency_key(key: &ScopedKey, body: &QueuedBody) -> Idempotency
 
 /// Combines the options that a caller has requested with the function's result retention. Returns
 /// `None` for a plain call, which has neither.
-pub(super) async fn of_call(
+pub(super) async fn resolve_call_options(
     store: &Store,
     function: &Function,
     requested: Option<Box<RequestedOptions>>,

@@ -24,7 +24,7 @@ pub(super) fn run() -> Result<(), CliFailure> {
         warnings,
     } = env::from_process().map_err(CliFailure::invalid_config)?;
     start_log(&config, &warnings)?;
-    source::create_temporary_store(&mut config);
+    source::create_or_disable_temporary_store(&mut config);
 
     let runtime = control_runtime()?;
     let source = open_source(&runtime, &mut config).map_err(CliFailure::invalid_config)?;

@@ -179,7 +179,7 @@ impl LocalTarget {
             .map_err(|problems| problems_error(title, &problems))?;
 
         let config = env::from_process_for_local()?.config;
-        Ok(source::local_node(0, &manifest, &config))
+        Ok(source::local_gateway_config(0, &manifest, &config))
     }
 
     fn store_directory(&self, config: &Config) -> Result<PathBuf> {

@@ -186,7 +186,7 @@ fn median<T: Copy + PartialOrd>(values: &[T]) -> T {
 
 fn main() -> Result<()> {
     let mut arguments = std::env::args()
-        .skip_while(|argument| argument != by_address::ARGUMENT)
+        .skip_while(|argument| argument != by_address::SUBCOMMAND)
         .skip(1);
     if let Some(pods) = arguments.next() {
         return by_address::measure(pods.parse()?);

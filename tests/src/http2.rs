@@ -44,7 +44,7 @@ pub fn check(h2spec: &Path, server: SocketAddr, path: &str, dir: &Path) -> Resul
 /// above it.
 fn parse(text: String) -> Result<Report> {
     let summary = text.lines().rev().find(|line| line.contains(" tests, "));
-    let summary = summary.with_context(|| format!("h2spec did not come to its end: {text}"))?;
+    let summary = summary.with_context(|| format!("h2spec printed no summary: {text}"))?;
     let passed = parse_count(summary, " passed")?;
     let skipped = parse_count(summary, " skipped")?;
     let failed_count = parse_count(summary, " failed")?;
@@ -59,7 +59,7 @@ fn parse(text: String) -> Result<Report> {
         .collect();
     ensure!(
         failed.len() == usize::try_from(failed_count)?,
-        "{failed_count} failed, but {failed:?} are named: {text}"
+        "h2spec counts {failed_count} failures, but lists {failed:?}: {text}"
     );
 
     Ok(Report {

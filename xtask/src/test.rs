@@ -103,7 +103,7 @@ pub(crate) fn run(options: &TestOptions) -> Result<bool> {
     }
 
     interrupts::check()?;
-    Ok(steps.summarize())
+    Ok(steps.print_summary())
 }
 
 fn run_selected_suites(steps: &Steps, options: &TestOptions) -> Result<()> {
@@ -263,7 +263,7 @@ fn without_linking(arguments: &[&str]) -> Result<Command> {
 fn book_and_workflows(step: &Step) -> Result<()> {
     let files = tidy::tracked_files(&repository())?;
 
-    let mut mdbook = in_repository(&tools::prebuilt("mdbook")?);
+    let mut mdbook = in_repository(&tools::ensure_prebuilt("mdbook")?);
     mdbook.args(["build", "docs", "--dest-dir"]);
     step.check(mdbook.arg(target_dir().join("book")))?;
 
@@ -271,14 +271,14 @@ fn book_and_workflows(step: &Step) -> Result<()> {
     let pages = files
         .iter()
         .filter(|file| file.ends_with(".md") && !file.contains("/src/"));
-    let mut lychee = in_repository(&tools::prebuilt("lychee")?);
+    let mut lychee = in_repository(&tools::ensure_prebuilt("lychee")?);
     lychee.args(["--offline", "--include-fragments", "--no-progress"]);
     step.check(lychee.args(pages))?;
 
     let workflows = files
         .iter()
         .filter(|file| file.starts_with(".github/workflows/"));
-    let mut actionlint = in_repository(&tools::prebuilt("actionlint")?);
+    let mut actionlint = in_repository(&tools::ensure_prebuilt("actionlint")?);
     step.check(actionlint.args(workflows))
 }
 
@@ -398,7 +398,7 @@ pub(crate) fn simulation() -> Command {
 }
 
 fn deny(step: &Step, checks: &[&str]) -> Result<()> {
-    match tools::prebuilt("cargo-deny") {
+    match tools::ensure_prebuilt("cargo-deny") {
         Ok(deny) => step.check(
             Command::new(deny)
                 .arg("check")

@@ -66,7 +66,7 @@ pub fn dir() -> Result<PathBuf> {
 }
 
 /// Returns the path of a prebuilt tool such as `kubectl`, and installs it first if necessary.
-pub fn prebuilt(name: &str) -> Result<PathBuf> {
+pub fn ensure_prebuilt(name: &str) -> Result<PathBuf> {
     prebuilt::install(&dir()?, name)
 }
 
@@ -105,9 +105,8 @@ pub fn install_packages() -> Result<()> {
         )?;
     }
 
-    for (name, ..) in prebuilt::TOOLS {
-        // Downloads the tool if it is missing.
-        let binary = prebuilt(name)?;
+    for prebuilt::Tool { name, .. } in prebuilt::TOOLS {
+        let binary = ensure_prebuilt(name)?;
         line(&format!("{name}: {}", binary.display()));
     }
 

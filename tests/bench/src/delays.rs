@@ -12,7 +12,7 @@ use xtask::terminal::progress;
 
 use crate::function;
 use crate::gateways::{ANY_LABEL, BenchGateways, function as function_at, metric};
-use crate::load::{BenchLoad, HttpExchange, Protocol, UNIQUE};
+use crate::load::{BenchLoad, HttpExchange, ID_PLACEHOLDER, Protocol};
 use crate::measure::{measure, print_table, quantile};
 use crate::process::{TIMEOUT, free_port, request};
 
@@ -66,7 +66,7 @@ pub(crate) fn run(options: &DelayOptions) -> Result<()> {
 /// row: the calls and keys stored so far, the request rate, and the memory of the largest node.
 fn store_batch(gateways: &BenchGateways) -> Result<Vec<String>> {
     let headers =
-        format!("slimfaas-delay: {BACKLOG_DELAY_SECONDS}\r\nidempotency-key: {UNIQUE}\r\n");
+        format!("slimfaas-delay: {BACKLOG_DELAY_SECONDS}\r\nidempotency-key: {ID_PLACEHOLDER}\r\n");
     let load = BenchLoad {
         addresses: gateways.addresses(),
         protocol: Protocol::Http(HttpExchange::enqueue(PATH, &headers, BODY_BYTES)),

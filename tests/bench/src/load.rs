@@ -31,7 +31,7 @@ pub(crate) const CONNECTION_CLOSE: &str = "connection: close\r\n";
 
 /// In a request's headers, this is replaced by as many random hexadecimal digits each time it is
 /// sent.
-pub(crate) const UNIQUE: &str = "################################";
+pub(crate) const ID_PLACEHOLDER: &str = "################################";
 /// Maximum number of headers in a response.
 const HEADERS_MAX: usize = 32;
 
@@ -252,7 +252,7 @@ struct LoadConnection {
     closes_after_response: bool,
     protocol: Protocol,
     request: Vec<u8>,
-    /// Position of [`UNIQUE`] in the request.
+    /// Position of [`ID_PLACEHOLDER`] in the request.
     id_placeholder_offset: Option<usize>,
     /// Start of each request without an answer.
     request_starts: VecDeque<Instant>,
@@ -281,8 +281,8 @@ impl LoadConnection {
 
         let request = protocol.request(address, connection_index);
         let id_placeholder_offset = request
-            .windows(UNIQUE.len())
-            .position(|bytes| bytes == UNIQUE.as_bytes());
+            .windows(ID_PLACEHOLDER.len())
+            .position(|bytes| bytes == ID_PLACEHOLDER.as_bytes());
         let closes_after_response =
             matches!(protocol, Protocol::Http(http) if http.headers.contains(CONNECTION_CLOSE));
 
@@ -497,8 +497,9 @@ impl Protocol {
                 let body = filler(*upload_bytes);
                 let mut commands = redis_command(&[b"XADD", key.as_bytes(), b"*", b"body", &body]);
                 if *replicated {
-                    // Wait up to 5000 ms for one replica to acknowledge the entry.
-                    commands.extend(redis_command(&[b"WAIT", b"1", b"5000"]));
+                    let min_replicas = b"1";
+                    let timeout_ms = b"5000";
+                    commands.extend(redis_command(&[b"WAIT", min_replicas, timeout_ms]));
                 }
                 commands
             }
@@ -606,9 +607,9 @@ pub(crate) fn nats_publish(subject: &str, inbox: &str, payload: &[u8]) -> Vec<u8
     [head.as_bytes(), payload, CRLF].concat()
 }
 
-/// Like [`nats_publish`], with a [`UNIQUE`] message id.
+/// Like [`nats_publish`], with [`ID_PLACEHOLDER`] as the message id.
 fn nats_publish_keyed(subject: &str, inbox: &str, payload: &[u8]) -> Vec<u8> {
-    let headers = format!("NATS/1.0\r\nNats-Msg-Id: {UNIQUE}\r\n\r\n");
+    let headers = format!("NATS/1.0\r\nNats-Msg-Id: {ID_PLACEHOLDER}\r\n\r\n");
     let total = headers.len() + payload.len();
     let head = format!("HPUB {subject} {inbox} {} {total}\r\n", headers.len());
     [head.as_bytes(), headers.as_bytes(), payload, CRLF].concat()

@@ -17,7 +17,7 @@ use xtask::{interrupts, packages, tools};
 use crate::function;
 use crate::gateways::{BenchGateways, function as function_at};
 use crate::load::{
-    BenchLoad, HttpExchange, Protocol, UNIQUE, nats_publish, nats_subscribe, redis_command,
+    BenchLoad, HttpExchange, ID_PLACEHOLDER, Protocol, nats_publish, nats_subscribe, redis_command,
 };
 use crate::measure::{BenchTarget, compare, latency_row, print_table, time_disk_syncs, write_json};
 use crate::process::{BenchProcess, TIMEOUT, free_port, free_ports, loopback};
@@ -109,7 +109,7 @@ impl QueueTarget {
         match self {
             Self::Gateway => Protocol::Http(HttpExchange::enqueue(path, "", BODY_BYTES)),
             Self::GatewayKeyed => {
-                let headers = format!("idempotency-key: {UNIQUE}\r\n");
+                let headers = format!("idempotency-key: {ID_PLACEHOLDER}\r\n");
                 Protocol::Http(HttpExchange::enqueue(path, &headers, BODY_BYTES))
             }
             Self::Nats | Self::NatsShared | Self::NatsKeyed => Protocol::Nats {
@@ -264,7 +264,7 @@ fn prepare_load(
     if target.kind == QueueTarget::Redis {
         // Redis keeps the whole stream in memory, so delete the entries of the previous
         // measurement.
-        redis(target.addresses[0].port(), &[b"DEL", QUEUE.as_bytes()])?;
+        query_redis(target.addresses[0].port(), &[b"DEL", QUEUE.as_bytes()])?;
     }
 
     let shares_connections = target.kind == QueueTarget::NatsShared;
@@ -415,7 +415,7 @@ fn start_redis(binary: &Path, dir: &Path, nodes: usize) -> Result<RunningQueue> 
     // that have caught up.
     let expected_reply = format!(":{}", nodes - 1);
     processes[0]
-        .wait_until(|| Ok(redis(primary_port, &[b"WAIT", b"0", b"1"])? == expected_reply))?;
+        .wait_until(|| Ok(query_redis(primary_port, &[b"WAIT", b"0", b"1"])? == expected_reply))?;
     Ok(BenchTarget {
         kind: QueueTarget::Redis,
         processes,
@@ -424,7 +424,7 @@ fn start_redis(binary: &Path, dir: &Path, nodes: usize) -> Result<RunningQueue> 
 }
 
 /// Sends one command; returns the first line of the answer.
-fn redis(port: u16, words: &[&[u8]]) -> Result<String> {
+fn query_redis(port: u16, words: &[&[u8]]) -> Result<String> {
     let mut stream = TcpStream::connect(loopback(port))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(&redis_command(words))?;

@@ -21,7 +21,7 @@ use slimfaas_tests::process::Scratch;
 use super::median;
 
 /// Command-line argument that selects only this measurement.
-pub(crate) const ARGUMENT: &str = "by-address";
+pub(crate) const SUBCOMMAND: &str = "by-address";
 
 const NAMESPACE: &str = "shop";
 const PODS_PER_DEPLOYMENT: u32 = 10;
@@ -47,7 +47,7 @@ pub(crate) fn report() -> Result<()> {
 
         let mut command = Command::new(std::env::current_exe()?);
         command
-            .arg(ARGUMENT)
+            .arg(SUBCOMMAND)
             .arg(pod_count.to_string())
             .env("KUBECONFIG", kubeconfig)
             .stderr(Stdio::inherit());

@@ -52,7 +52,7 @@ impl Binaries {
     pub(crate) fn install() -> Result<Self> {
         packages::install("the cluster", missing_packages)?;
         for name in KUBERNETES {
-            tools::prebuilt(name)?;
+            tools::ensure_prebuilt(name)?;
         }
 
         Ok(Self {
@@ -89,7 +89,10 @@ fn missing_packages() -> Vec<&'static str> {
 
 /// Returns kubectl and Helm, and installs them if necessary.
 pub(crate) fn clients() -> Result<(PathBuf, PathBuf)> {
-    Ok((tools::prebuilt("kubectl")?, tools::prebuilt("helm")?))
+    Ok((
+        tools::ensure_prebuilt("kubectl")?,
+        tools::ensure_prebuilt("helm")?,
+    ))
 }
 
 /// A binary of a Go module that is built in its own directory, with the dependencies that it is

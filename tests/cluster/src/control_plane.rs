@@ -55,7 +55,7 @@ pub(crate) fn etcd(dir: &ClusterDir, binaries: &Binaries) -> Vec<String> {
 }
 
 /// Writes the audit policy, and returns the command line of kube-apiserver.
-pub(crate) fn api_server(dir: &ClusterDir, binaries: &Binaries) -> Result<Vec<String>> {
+pub(crate) fn prepare_api_server(dir: &ClusterDir, binaries: &Binaries) -> Result<Vec<String>> {
     fs::write(dir.access("audit-policy.yaml"), AUDIT_POLICY)?;
 
     // Privileged pods are allowed because the node agent needs capabilities. The `requestheader`

@@ -161,7 +161,7 @@ fn try_start(
 
     // The container runtimes start while the API server does.
     processes::start(dir, "etcd", &control_plane::etcd(dir, binaries))?;
-    let command = control_plane::api_server(dir, binaries)?;
+    let command = control_plane::prepare_api_server(dir, binaries)?;
     let api_server = processes::start(dir, control_plane::API_SERVER, &command)?;
     let mut namespace_pids = Vec::new();
     for node in nodes.clone() {

@@ -10,7 +10,7 @@ use xtask::binaries::{Build, gateway_binary};
 use xtask::cargo::{in_repository, repository, target_dir};
 use xtask::packages::{output, run};
 use xtask::terminal::{line, progress};
-use xtask::tools::prebuilt;
+use xtask::tools::ensure_prebuilt;
 
 use crate::image::{self, ImageName};
 
@@ -133,7 +133,7 @@ impl ReleaseBuilder {
 
     fn pack_documentation(&self) -> Result<()> {
         let book = self.scratch.path().join(format!("slimfaas-docs-{VERSION}"));
-        let mut mdbook = in_repository(&prebuilt("mdbook")?);
+        let mut mdbook = in_repository(&ensure_prebuilt("mdbook")?);
         mdbook
             .args(["build", "docs", "--dest-dir"])
             .arg(book.join("docs"));
@@ -156,7 +156,7 @@ impl ReleaseBuilder {
         let values = fs::read_to_string(&values_file)?;
         fs::write(&values_file, self.add_registry(&values, "repository"))?;
 
-        let mut helm = Command::new(prebuilt("helm")?);
+        let mut helm = Command::new(ensure_prebuilt("helm")?);
         helm.arg("package").arg(chart);
         helm.arg("--destination").arg(&self.out);
         output(&mut helm)?;
@@ -164,7 +164,7 @@ impl ReleaseBuilder {
     }
 
     fn render_manifest(&self, name: &str, dir: &str) -> Result<()> {
-        let mut kubectl = in_repository(&prebuilt("kubectl")?);
+        let mut kubectl = in_repository(&ensure_prebuilt("kubectl")?);
         kubectl.args(["kustomize", &format!("deploy/kustomize/{dir}")]);
         let yaml = self.add_registry(&output(&mut kubectl)?, "image");
         fs::write(self.out.join(format!("{name}-{VERSION}.yaml")), yaml)?;
@@ -180,7 +180,7 @@ impl ReleaseBuilder {
     }
 
     fn write_sbom(&self) -> Result<()> {
-        let mut syft = Command::new(prebuilt("syft")?);
+        let mut syft = Command::new(ensure_prebuilt("syft")?);
         syft.args(["scan", "--quiet", "--output=cyclonedx-json"])
             .args(["--source-name=slimfaas", "--source-version", VERSION])
             .arg("file:Cargo.lock")

@@ -37,7 +37,7 @@ pub fn check(bytes: &[u8]) -> Option<()> {
     for second in 1..EVALUATION_SECOND {
         samples
             .record(Duration::from_secs(second), Some("pod"), readings.clone())
-            .expect("there is space for a few");
+            .expect("a few scrapes stay within the sample limit");
     }
 
     let now = Duration::from_secs(EVALUATION_SECOND);

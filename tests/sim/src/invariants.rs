@@ -40,14 +40,14 @@ fn violated(invariant: &'static str, problem: String) -> Verdict {
 }
 
 /// One node's state at the end of a step.
-pub struct Seen<'a> {
+pub struct NodeObservation<'a> {
     pub node: &'a Node,
     pub role: Role,
     /// The last applied entry, if any was applied since the last step.
     pub applied: Option<Applied>,
 }
 
-impl Seen<'_> {
+impl NodeObservation<'_> {
     /// Returns the applied index and the whole state, if that was read in this step.
     fn full_state(&self) -> Option<(u64, &FullState)> {
         let applied = self.applied.as_ref()?;
@@ -139,20 +139,20 @@ impl Watch {
             FULL_STATE_EVERY
         };
         let applied = self
-            .read_applied(node, full_state_every)
+            .take_newly_applied(node, full_state_every)
             .map_err(|error| unreadable(node, &error))?;
-        let seen = Seen {
+        let observation = NodeObservation {
             node,
             role: node.store.role().borrow().clone(),
             applied,
         };
 
-        self.leaders.check(&seen)?;
-        self.logs.check(&seen)?;
-        self.budgets.check(&seen, &self.logs)?;
-        self.completed.check(&seen, oracle)?;
-        self.runs.check(&seen);
-        refused::check(&seen, oracle)
+        self.leaders.check(&observation)?;
+        self.logs.check(&observation)?;
+        self.budgets.check(&observation)?;
+        self.completed.check(&observation, oracle)?;
+        self.runs.record_firings(&observation);
+        refused::check(&observation, oracle)
     }
 
     /// Discards the readings of a node whose store has a new incarnation.
@@ -171,7 +171,7 @@ impl Watch {
         for node in nodes {
             self.indices.remove(&node.name);
             let applied = self
-                .read_applied(node, 1)
+                .take_newly_applied(node, 1)
                 .map_err(|error| unreadable(node, &error))?;
             let full_state = applied.and_then(|applied| applied.full_state);
             lost::check(&node.name, &full_state.unwrap_or_default(), oracle)?;
@@ -187,7 +187,7 @@ impl Watch {
 
     /// Reads what a node has applied since the last reading, and its whole state if the index is a
     /// multiple of `full_state_every`. Returns `None` if nothing is new or the store is closed.
-    fn read_applied(
+    fn take_newly_applied(
         &mut self,
         node: &Node,
         full_state_every: u64,
@@ -257,7 +257,7 @@ fn full_state(state: &impl TableReader) -> anyhow::Result<FullState> {
         requests.insert(id, request);
     }
     Ok(FullState {
-        checksum: logs::sum(state)?,
+        checksum: logs::state_checksum(state)?,
         requests,
     })
 }

@@ -178,10 +178,10 @@ impl KeyedClients {
         // Start from a plain `Enqueue`, and turn it into a `Submit` with options below.
         let mut operation = workload.new_call(id(function));
         let OperationKind::Enqueue { number, .. } = operation.kind else {
-            unreachable!("it is a call");
+            unreachable!("`new_call` returns an `Enqueue`");
         };
         let Command::Enqueue(enqueue) = operation.command else {
-            unreachable!("it is a call");
+            unreachable!("`new_call` returns an `Enqueue`");
         };
 
         // Some calls are delayed; the others are due from time zero.

@@ -82,15 +82,13 @@ impl Oracle {
             OperationKind::Enqueue {
                 number,
                 retries,
-                deletable,
+                is_bulk_target,
             } => {
-                // Bulk deletions and bulk replays target the same function, so one flag covers
-                // both.
                 let new_history = RequestHistory {
                     number,
                     retries,
-                    may_be_deleted: deletable,
-                    may_be_replayed: deletable,
+                    may_be_deleted: is_bulk_target,
+                    may_be_replayed: is_bulk_target,
                     ..RequestHistory::default()
                 };
                 // A client may propose the same request again, which keeps its history.

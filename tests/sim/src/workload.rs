@@ -29,6 +29,8 @@ const BULK_TARGET: &str = "scratch";
 
 const ATTEMPT_TIMEOUT_MS: RangeInclusive<u64> = 300..=2000;
 const RETRY_DELAY_MS: RangeInclusive<u64> = 0..=400;
+/// Pairs of a weight and a number of retries.
+const RETRY_COUNT_WEIGHTS: &[(u32, usize)] = &[(2, 0), (4, 1), (4, 3)];
 
 /// The effect of an operation, as the oracle needs to know it.
 #[derive(Clone, Debug)]
@@ -36,7 +38,8 @@ pub enum OperationKind {
     Enqueue {
         number: u64,
         retries: usize,
-        deletable: bool,
+        /// Whether bulk deletions and bulk replays may affect the request.
+        is_bulk_target: bool,
     },
     Callback {
         succeeded: bool,
@@ -218,8 +221,7 @@ impl Workload {
         let entropy = self.rng.sample(|rng| rng.r#gen());
         let request_id = RequestId::new(number, entropy);
 
-        // The pairs are a weight and a number of retries.
-        let retries = self.rng.weighted(&[(2, 0), (4, 1), (4, 3)]);
+        let retries = self.rng.weighted(RETRY_COUNT_WEIGHTS);
         let policy = Policy {
             timeout_ms: self.rng.within(ATTEMPT_TIMEOUT_MS),
             retry_delays_ms: (0..retries)
@@ -230,7 +232,7 @@ impl Workload {
 
         let body = QueuedBody::Inline(body_of(number));
         let request = PayloadHead::new("POST", &format!("/{number}"), &[]).with_body(&body);
-        let deletable = &*function.name == BULK_TARGET;
+        let is_bulk_target = &*function.name == BULK_TARGET;
         let enqueue = Enqueue {
             id: request_id,
             function,
@@ -243,7 +245,7 @@ impl Workload {
         let kind = OperationKind::Enqueue {
             number,
             retries,
-            deletable,
+            is_bulk_target,
         };
         self.new_operation(request_id, kind, Command::Enqueue(enqueue))
     }

@@ -78,7 +78,7 @@ fn freeze_and_page_out(containers: &Containers, cgroup: &Path) -> Result<()> {
     let resident_before_mib = read_mib(cgroup, "memory.current")?;
     let cache_before_mib = page_cache_mib(cgroup)?;
 
-    ensure!(containers.freeze()?, "it does not stop");
+    ensure!(containers.freeze()?, "failed to freeze the container");
     let is_cancelled = AtomicBool::new(false);
     let is_paged_out = containers.page_out(Path::new("/proc"), &is_cancelled)?;
 
@@ -87,14 +87,13 @@ fn freeze_and_page_out(containers: &Containers, cgroup: &Path) -> Result<()> {
     ensure!(
         is_paged_out && resident_after_mib < resident_before_mib / 4,
         "still in memory: {resident_after_mib} of {resident_before_mib} MiB, \
-         {swapped_mib} MiB are out"
+         {swapped_mib} MiB are in swap"
     );
 
-    // Swap must be disabled again after paging out.
     let swap_limit = fs::read_to_string(cgroup.join("memory.swap.max"))?;
     ensure!(
         swap_limit.trim() == "0",
-        "the container may page out on its own"
+        "swap is still enabled after paging out"
     );
 
     let cache_after_mib = page_cache_mib(cgroup)?;

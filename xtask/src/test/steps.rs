@@ -341,7 +341,7 @@ impl Steps {
     }
 
     /// Prints the summary. Returns whether nothing failed.
-    pub(super) fn summarize(self) -> bool {
+    pub(super) fn print_summary(self) -> bool {
         let finished_steps = self.finished_steps.into_inner().expect("no step panicked");
         line(&format!(
             "\n{} after {} s",

@@ -44,7 +44,7 @@ impl SuiteRunner {
     /// Fails if cargo-nextest is not installed.
     pub(super) fn new() -> Result<Self> {
         Ok(Self {
-            nextest: tools::prebuilt("cargo-nextest")?,
+            nextest: tools::ensure_prebuilt("cargo-nextest")?,
             _cgroup: CpuCgroup::enter(),
         })
     }

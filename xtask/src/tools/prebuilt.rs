@@ -10,37 +10,100 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::packages::{self, run};
 use crate::terminal::progress;
 
-/// The name of each tool, its package, and its binary in that package.
-pub(super) const TOOLS: &[(&str, &str, &str)] = &[
-    ("actionlint", "actionlint=1.7.12", "actionlint"),
-    ("cargo-deny", "cargo-deny=0.19.0", "cargo-deny"),
-    ("cargo-nextest", "cargo-nextest=0.9.132", "cargo-nextest"),
-    ("helm", "kubernetes-helm=4.2.0", "helm"),
-    ("helm3", "kubernetes-helm=3.19.0", "helm"),
-    (
-        "kube-apiserver",
-        "kubernetes-server=1.34.3",
-        "kube-apiserver",
-    ),
-    (
-        "kube-controller-manager",
-        "kubernetes-server=1.34.3",
-        "kube-controller-manager",
-    ),
-    ("kube-proxy", "kubernetes-node=1.34.3", "kube-proxy"),
-    (
-        "kube-scheduler",
-        "kubernetes-server=1.34.3",
-        "kube-scheduler",
-    ),
-    ("kubectl", "kubernetes-client=1.34.3", "kubectl"),
-    ("kubelet", "kubernetes-node=1.34.3", "kubelet"),
-    ("lychee", "lychee=0.23.0", "lychee"),
-    ("mdbook", "mdbook=0.5.2", "mdbook"),
-    ("postgres", "postgresql=18.6", "postgres"),
-    ("redis-server", "redis-server=8.8.0", "redis-server"),
-    ("syft", "syft=1.44.0", "syft"),
-    ("traefik", "traefik=3.7.1", "traefik"),
+pub(super) struct Tool {
+    pub(super) name: &'static str,
+    /// The conda package, as `name=version`.
+    package: &'static str,
+    /// The tool's executable in the package.
+    binary: &'static str,
+}
+
+pub(super) const TOOLS: &[Tool] = &[
+    Tool {
+        name: "actionlint",
+        package: "actionlint=1.7.12",
+        binary: "actionlint",
+    },
+    Tool {
+        name: "cargo-deny",
+        package: "cargo-deny=0.19.0",
+        binary: "cargo-deny",
+    },
+    Tool {
+        name: "cargo-nextest",
+        package: "cargo-nextest=0.9.132",
+        binary: "cargo-nextest",
+    },
+    Tool {
+        name: "helm",
+        package: "kubernetes-helm=4.2.0",
+        binary: "helm",
+    },
+    Tool {
+        name: "helm3",
+        package: "kubernetes-helm=3.19.0",
+        binary: "helm",
+    },
+    Tool {
+        name: "kube-apiserver",
+        package: "kubernetes-server=1.34.3",
+        binary: "kube-apiserver",
+    },
+    Tool {
+        name: "kube-controller-manager",
+        package: "kubernetes-server=1.34.3",
+        binary: "kube-controller-manager",
+    },
+    Tool {
+        name: "kube-proxy",
+        package: "kubernetes-node=1.34.3",
+        binary: "kube-proxy",
+    },
+    Tool {
+        name: "kube-scheduler",
+        package: "kubernetes-server=1.34.3",
+        binary: "kube-scheduler",
+    },
+    Tool {
+        name: "kubectl",
+        package: "kubernetes-client=1.34.3",
+        binary: "kubectl",
+    },
+    Tool {
+        name: "kubelet",
+        package: "kubernetes-node=1.34.3",
+        binary: "kubelet",
+    },
+    Tool {
+        name: "lychee",
+        package: "lychee=0.23.0",
+        binary: "lychee",
+    },
+    Tool {
+        name: "mdbook",
+        package: "mdbook=0.5.2",
+        binary: "mdbook",
+    },
+    Tool {
+        name: "postgres",
+        package: "postgresql=18.6",
+        binary: "postgres",
+    },
+    Tool {
+        name: "redis-server",
+        package: "redis-server=8.8.0",
+        binary: "redis-server",
+    },
+    Tool {
+        name: "syft",
+        package: "syft=1.44.0",
+        binary: "syft",
+    },
+    Tool {
+        name: "traefik",
+        package: "traefik=3.7.1",
+        binary: "traefik",
+    },
 ];
 
 /// Installs the tool `name` below `dir` if necessary, and returns the link to it in `dir/bin`.
@@ -62,12 +125,14 @@ pub(super) fn install(dir: &Path, name: &str) -> Result<PathBuf> {
 /// Returns the executable of the tool `name`: the pinned version from conda-forge, which is kept
 /// below `dir`, or without micromamba the one on `PATH`.
 fn find_or_download(dir: &Path, name: &str) -> Result<PathBuf> {
-    let (_, package, binary) = TOOLS
+    let Tool {
+        package, binary, ..
+    } = TOOLS
         .iter()
-        .find(|(tool, ..)| *tool == name)
+        .find(|tool| tool.name == name)
         .with_context(|| format!("unknown tool {name}"))?;
 
-    // `package` is `name=version`, so each pinned version gets a separate environment.
+    // Each pinned version gets a separate environment.
     let prefix = dir.join("conda").join(package.replace('=', "-"));
     let conda_binary = prefix.join("bin").join(binary);
     if conda_binary.is_file() {

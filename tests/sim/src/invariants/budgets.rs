@@ -4,8 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::logs::Logs;
-use super::{Seen, Verdict, violated};
+use slimfaas_store::state::entry::decode_entry;
+use slimfaas_store::state::queue::command::Command;
+
+use super::{NodeObservation, Verdict, violated};
 
 /// A node's counters of a function, when last seen.
 #[derive(Clone, Copy)]
@@ -21,19 +23,27 @@ struct Account {
 pub(super) struct Budgets {
     /// The last two readings, the older one first.
     accounts: BTreeMap<NodeFunction, [Option<Account>; 2]>,
+    history: BudgetHistory,
 }
 
 /// A node and a function.
 type NodeFunction = (Arc<str>, Arc<str>);
 
 impl Budgets {
-    pub(super) fn check(&mut self, seen: &Seen<'_>, logs: &Logs) -> Verdict {
-        let Some(applied) = &seen.applied else {
+    pub(super) fn check(&mut self, observation: &NodeObservation<'_>) -> Verdict {
+        let Some(applied) = &observation.applied else {
             return Ok(());
         };
 
-        for queue in seen.node.store.queues() {
-            let key = (Arc::clone(&seen.node.name), Arc::clone(&queue.id.name));
+        for (index, content) in &applied.entries {
+            self.history.record(*index, content.clone());
+        }
+
+        for queue in observation.node.store.queues() {
+            let key = (
+                Arc::clone(&observation.node.name),
+                Arc::clone(&queue.id.name),
+            );
             let now = Account {
                 busy: queue.running + queue.accepted,
                 slots: queue.slots,
@@ -45,7 +55,13 @@ impl Budgets {
 
             // A process may start with an old state, so its first reading is only a baseline.
             if let (Some(before), Some(last)) = (before, last) {
-                check_growth(&seen.node.name, &queue.id.name, before, last, logs)?;
+                check_growth(
+                    &observation.node.name,
+                    &queue.id.name,
+                    before,
+                    last,
+                    &self.history,
+                )?;
             }
         }
         Ok(())
@@ -56,14 +72,53 @@ impl Budgets {
     }
 }
 
+/// The budgets that the log has set.
+#[derive(Default)]
+struct BudgetHistory {
+    /// Slots by function name and log index.
+    budgets: BTreeMap<String, BTreeMap<u64, u32>>,
+}
+
+impl BudgetHistory {
+    /// The most slots that a function had at any index from this one on.
+    fn max_slots_since(&self, function: &str, index: u64) -> u32 {
+        let Some(budgets) = self.budgets.get(function) else {
+            return 0;
+        };
+        let then = budgets.range(..=index).next_back().map(|(_, slots)| *slots);
+        budgets
+            .range(index..)
+            .map(|(_, slots)| *slots)
+            .chain(then)
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Records the budgets that a log entry sets.
+    fn record(&mut self, index: u64, content: bytes::Bytes) {
+        let Ok((_, batches)) = decode_entry(content) else {
+            return;
+        };
+        for command in batches.into_iter().flat_map(|batch| batch.commands) {
+            if let Command::Budget { function, slots } = command {
+                let budgets = self.budgets.entry(function.name.to_string()).or_default();
+                let highest = budgets.entry(index).or_default();
+                *highest = slots.max(*highest);
+            }
+        }
+    }
+}
+
 fn check_growth(
     node: &str,
     function: &str,
     before: Account,
     last: Account,
-    logs: &Logs,
+    history: &BudgetHistory,
 ) -> Verdict {
-    let slots = logs.slots_since(function, before.index).max(last.slots);
+    let slots = history
+        .max_slots_since(function, before.index)
+        .max(last.slots);
     let limit = u64::from(slots).max(before.busy);
     if last.busy <= limit {
         return Ok(());

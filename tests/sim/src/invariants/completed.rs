@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use slimfaas_model::id::RequestId;
 
-use super::{FullState, Seen, Verdict, violated};
+use super::{FullState, NodeObservation, Verdict, violated};
 use crate::journal::Event;
 use crate::oracle::Oracle;
 
@@ -21,11 +21,11 @@ pub(super) struct Completed {
 }
 
 impl Completed {
-    pub(super) fn check(&mut self, seen: &Seen<'_>, oracle: &Oracle) -> Verdict {
-        let Some((index, full_state)) = seen.full_state() else {
+    pub(super) fn check(&mut self, observation: &NodeObservation<'_>, oracle: &Oracle) -> Verdict {
+        let Some((index, full_state)) = observation.full_state() else {
             return Ok(());
         };
-        let node = &seen.node.name;
+        let node = &observation.node.name;
 
         for id in full_state.requests.keys() {
             let first = self.present.entry(*id).or_insert(index);

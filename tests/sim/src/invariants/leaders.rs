@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::{Seen, Verdict, violated};
+use super::{NodeObservation, Verdict, violated};
 
 /// The leading process by term and node, identified by its address, which changes with each
 /// restart. `None` once the process has closed its store.
@@ -16,26 +16,26 @@ use super::{Seen, Verdict, violated};
 pub(super) struct Leaders(BTreeMap<(u64, u64), Option<SocketAddr>>);
 
 impl Leaders {
-    pub(super) fn check(&mut self, seen: &Seen<'_>) -> Verdict {
-        let at = Some(seen.node.at);
+    pub(super) fn check(&mut self, observation: &NodeObservation<'_>) -> Verdict {
+        let at = Some(observation.node.at);
         // A closed store has no term.
-        if seen.role.term == 0 {
+        if observation.role.term == 0 {
             for process in self.0.values_mut().filter(|process| **process == at) {
                 *process = None;
             }
         }
-        if !seen.role.leads {
+        if !observation.role.leads {
             return Ok(());
         }
 
-        let term = seen.role.term;
-        let node = seen.node.store.me().node;
+        let term = observation.role.term;
+        let node = observation.node.store.me().node;
         let first_process = *self.0.entry((term, node)).or_insert(at);
         if first_process == at {
             return Ok(());
         }
 
-        let name = &seen.node.name;
+        let name = &observation.node.name;
         let problem = format!("{name} goes on leading in term {term} after its store was closed");
         violated("leaders", problem)
     }

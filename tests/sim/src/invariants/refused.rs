@@ -1,14 +1,14 @@
 //! A proposal that was reported as not stored has stored nothing.
 
-use super::{Seen, Verdict, violated};
+use super::{NodeObservation, Verdict, violated};
 use crate::oracle::Oracle;
 
-pub(super) fn check(seen: &Seen<'_>, oracle: &Oracle) -> Verdict {
-    let Some((_, full_state)) = seen.full_state() else {
+pub(super) fn check(observation: &NodeObservation<'_>, oracle: &Oracle) -> Verdict {
+    let Some((_, full_state)) = observation.full_state() else {
         return Ok(());
     };
 
-    let node = &seen.node.name;
+    let node = &observation.node.name;
     for id in full_state.requests.keys() {
         let Some(history) = oracle.histories.get(id) else {
             return violated("refused", format!("{id} is on {node} without a proposal"));

@@ -10,7 +10,7 @@ use slimfaas_store::state::jobs::command::JobCommand;
 use slimfaas_store::state::jobs::plan::{JobsView, RunPhase};
 use slimfaas_store::state::queue::command::Command;
 
-use super::{Seen, Verdict, violated};
+use super::{NodeObservation, Verdict, violated};
 use crate::journal::Event;
 use crate::oracle::Oracle;
 
@@ -82,8 +82,12 @@ impl Runs {
         }
     }
 
-    pub(super) fn check(&mut self, seen: &Seen<'_>) {
-        for (_, content) in seen.applied.iter().flat_map(|applied| &applied.entries) {
+    pub(super) fn record_firings(&mut self, observation: &NodeObservation<'_>) {
+        for (_, content) in observation
+            .applied
+            .iter()
+            .flat_map(|applied| &applied.entries)
+        {
             let Ok((_, batches)) = decode_entry(content.clone()) else {
                 continue;
             };

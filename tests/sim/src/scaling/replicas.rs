@@ -150,7 +150,7 @@ struct FunctionModel {
     last_call_at: f64,
     start_ups: Vec<f64>,
     delays: Vec<f64>,
-    replica_seconds: f64,
+    stopped_replica_seconds: f64,
     replica_changes: u32,
 }
 
@@ -270,7 +270,7 @@ impl FunctionModel {
             last_call_at: f64::NEG_INFINITY,
             start_ups: Vec::new(),
             delays: Vec::new(),
-            replica_seconds: 0.0,
+            stopped_replica_seconds: 0.0,
             replica_changes: 0,
         }
     }
@@ -368,7 +368,7 @@ impl FunctionModel {
         {
             self.replicas[replica].is_scaled_down = true;
             if self.replicas[replica].in_flight == 0 {
-                self.replica_seconds += self.now - self.replicas[replica].requested_at;
+                self.stopped_replica_seconds += self.now - self.replicas[replica].requested_at;
             }
         }
     }
@@ -478,7 +478,7 @@ impl FunctionModel {
         // A replica that was scaled down runs until its last call has ended.
         let host = &self.replicas[replica];
         if host.is_scaled_down && host.in_flight == 0 {
-            self.replica_seconds += self.now - host.requested_at;
+            self.stopped_replica_seconds += self.now - host.requested_at;
         }
         self.dispatch_waiting();
     }
@@ -496,13 +496,12 @@ impl FunctionModel {
 
     /// Summarizes the delays and the cost of a simulation that ends at second `ends_at`.
     fn summarize(self, ends_at: f64) -> ScalingStats {
-        // So far, only the replicas that have stopped are accounted for.
         let active_replica_seconds: f64 = self
             .active_replicas
             .iter()
             .map(|replica| ends_at - self.replicas[*replica].requested_at)
             .sum();
-        let replica_seconds = self.replica_seconds + active_replica_seconds;
+        let replica_seconds = self.stopped_replica_seconds + active_replica_seconds;
 
         // Calls that are still queued count as delayed until the end.
         let mut delays = self.delays;

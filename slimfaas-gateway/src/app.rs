@@ -350,10 +350,10 @@ impl Foundation {
             retention: DeadLetterRetention::of(config),
 
             // Each kind of blocking work has its own thread limit, so none can starve the others.
-            scrapes: BlockingWork::new(Handle::current(), SCRAPE_THREADS_MAX),
-            reads: BlockingWork::new(Handle::current(), READ_THREADS_MAX),
-            merges: BlockingWork::new(Handle::current(), MERGE_THREADS_MAX),
-            queries: BlockingWork::new(Handle::current(), QUERY_THREADS_MAX),
+            scrape_threads: BlockingWork::new(Handle::current(), SCRAPE_THREADS_MAX),
+            read_threads: BlockingWork::new(Handle::current(), READ_THREADS_MAX),
+            merge_threads: BlockingWork::new(Handle::current(), MERGE_THREADS_MAX),
+            query_threads: BlockingWork::new(Handle::current(), QUERY_THREADS_MAX),
         };
 
         let workers = ApiWorkers {
@@ -453,7 +453,7 @@ impl Foundation {
             let context = QueueContext {
                 gateway: Arc::clone(gateway),
                 wake: Arc::new(self.wake),
-                cores: delivery_senders,
+                delivery_senders,
                 readiness: self.readiness.clone(),
                 blocker: self.readiness.block(readiness::BLOCKER),
                 traffic_drain: signals.traffic.named("queue"),

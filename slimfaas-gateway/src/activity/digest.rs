@@ -49,7 +49,7 @@ pub(crate) enum Scope {
     Changes,
     /// Part of a full report. Functions that are in none of its parts, from the first to the last,
     /// no longer exist.
-    Everything { first: bool, last: bool },
+    FullReport { first: bool, last: bool },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -129,7 +129,7 @@ impl Scope {
     const LAST: u8 = 0b100;
 
     fn to_bits(self) -> u8 {
-        let Self::Everything { first, last } = self else {
+        let Self::FullReport { first, last } = self else {
             return 0;
         };
         let first_bit = if first { Self::FIRST } else { 0 };
@@ -145,7 +145,7 @@ impl Scope {
             return Err(DecodeError("has an unknown scope"));
         }
 
-        Ok(Self::Everything {
+        Ok(Self::FullReport {
             first: bits & Self::FIRST != 0,
             last: bits & Self::LAST != 0,
         })
@@ -259,7 +259,7 @@ mod tests {
             run: 7,
             sequence: 1,
             now: Tick(301),
-            scope: Scope::Everything {
+            scope: Scope::FullReport {
                 first: true,
                 last: false,
             },
@@ -364,7 +364,7 @@ mod tests {
             functions.push(largest);
         }
 
-        let scope = Scope::Everything {
+        let scope = Scope::FullReport {
             first: true,
             last: true,
         };
@@ -399,7 +399,7 @@ mod tests {
             (run, sequence, now) in any::<(u64, u64, u64)>(),
             scope in prop_oneof![
                 Just(Scope::Changes),
-                any::<(bool, bool)>().prop_map(|(first, last)| Scope::Everything { first, last }),
+                any::<(bool, bool)>().prop_map(|(first, last)| Scope::FullReport { first, last }),
             ],
             functions in proptest::collection::vec(activities(), 0..30),
         ) {

@@ -108,7 +108,7 @@ impl LocalActivity {
             let last = functions.peek().is_none();
             let scope = match since {
                 Some(_) => Scope::Changes,
-                None => Scope::Everything { first, last },
+                None => Scope::FullReport { first, last },
             };
 
             parts.push((scope, part));
@@ -194,7 +194,7 @@ mod tests {
         let mut local = LocalActivity::default();
 
         assert_eq!(local.scan(&view), idle(0));
-        let whole = Scope::Everything {
+        let whole = Scope::FullReport {
             first: true,
             last: true,
         };
@@ -240,11 +240,11 @@ mod tests {
         let mut local = LocalActivity::default();
         local.scan(&registry.view());
 
-        let first = Scope::Everything {
+        let first = Scope::FullReport {
             first: true,
             last: false,
         };
-        let last = Scope::Everything {
+        let last = Scope::FullReport {
             first: false,
             last: true,
         };

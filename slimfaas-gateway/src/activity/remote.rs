@@ -115,7 +115,7 @@ impl RemoteActivity {
         peer.advance_sequence(&digest)?;
         peer.last_digest = now;
 
-        if let Scope::Everything { first: true, .. } = digest.scope {
+        if let Scope::FullReport { first: true, .. } = digest.scope {
             peer.begin_full_report();
         }
 
@@ -128,7 +128,7 @@ impl RemoteActivity {
             peer.merge(reported, digest.now, now);
         }
 
-        if let Scope::Everything { last: true, .. } = digest.scope {
+        if let Scope::FullReport { last: true, .. } = digest.scope {
             let removed = peer.finish_full_report();
             changed.extend(removed);
         }
@@ -356,15 +356,15 @@ mod tests {
         }
     }
 
-    const WHOLE: Scope = Scope::Everything {
+    const WHOLE: Scope = Scope::FullReport {
         first: true,
         last: true,
     };
-    const FIRST: Scope = Scope::Everything {
+    const FIRST: Scope = Scope::FullReport {
         first: true,
         last: false,
     };
-    const LAST: Scope = Scope::Everything {
+    const LAST: Scope = Scope::FullReport {
         first: false,
         last: true,
     };

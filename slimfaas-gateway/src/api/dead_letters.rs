@@ -149,7 +149,7 @@ async fn perform(
         DeadLetterAction::Download(id) => Box::pin(download(api, function, id)).await,
         DeadLetterAction::Requeue(id) => requeue(api, name, &function, id).await,
         DeadLetterAction::Delete(id) => {
-            queue::handle(api, &function, QueueAction::Delete(id)).await
+            queue::handle(api, &function, QueueAction::DeleteDeadLetter(id)).await
         }
     }
 }
@@ -167,7 +167,7 @@ async fn requeue(
         ));
     }
 
-    queue::handle(api, function, QueueAction::Replay(id)).await?;
+    queue::handle(api, function, QueueAction::ReplayDeadLetter(id)).await?;
 
     let receipt = RequeueReceipt {
         dead_letter_id: id.to_owned(),
@@ -231,7 +231,7 @@ async fn read<T: Send + 'static>(
         retention: api.retention,
         revision,
     };
-    api.reads.run(move || work(&reader)).await
+    api.read_threads.run(move || work(&reader)).await
 }
 
 async fn read_json<T: serde::Serialize + Send + 'static>(

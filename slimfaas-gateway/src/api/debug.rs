@@ -111,7 +111,7 @@ pub(super) async fn evaluate(
     let registry = Arc::clone(&api.registry);
     let samples = api.samples.clone();
     let result = api
-        .queries
+        .query_threads
         .run(move || Ok(query.and_then(|query| query.evaluate(&registry, &samples, visible))))
         .await?;
 
@@ -137,7 +137,10 @@ pub(super) async fn count_samples(
 ) -> Result<Response<Body>, ApiFailure> {
     let visible = authorize(api, &request).await?;
     let samples = api.samples.clone();
-    let counts = api.queries.run(move || Ok(samples.count(&visible))).await?;
+    let counts = api
+        .query_threads
+        .run(move || Ok(samples.count(&visible)))
+        .await?;
 
     Ok(json(&SampleStoreStatus {
         requested_metric_names: counts.metrics,

@@ -28,7 +28,7 @@ pub(super) async fn handle(
     documents.refresh().await;
 
     // Merging takes up to a second of CPU time, so its concurrency is limited.
-    let merging = api.merges.run(move || {
+    let merging = api.merge_threads.run(move || {
         let names = selection.as_deref().map(parse_names);
         let merged = documents.merged(names.as_ref(), |function| {
             is_operator || visibility::is_internal(&caller, &function.id, &function.spec)

@@ -52,7 +52,7 @@ fn describe_identification(by_kernel: bool) -> &'static str {
 
 pub(super) async fn metrics(api: &Api) -> Result<Response<Body>, Rejection> {
     let metrics = Arc::clone(&api.metrics);
-    let rendered = api.scrapes.run(move || Ok(metrics.render())).await?;
+    let rendered = api.scrape_threads.run(move || Ok(metrics.render())).await?;
     Ok(text(StatusCode::OK, PROMETHEUS_TEXT, rendered))
 }
 

@@ -51,18 +51,23 @@ pub(super) fn runs(
         return Err(Rejection::NotFound);
     }
 
-    // Created runs count down from position -1, and queued runs count up from 0.
-    let created = runs.iter().rev().filter(|(_, run)| is_created(run));
-    let queued = runs.iter().filter(|(_, run)| run.phase == RunPhase::Queued);
-    let negative_positions = (1..).map(|position: i64| -position);
-    let positioned = created.zip(negative_positions).chain(queued.zip(0..));
-
+    let with_reasons = detail == RunDetail::WithReasons;
     let mut rows = Vec::new();
-    for (&(id, run), position) in positioned {
+
+    // The API numbers created runs -1, -2 and so on.
+    let created = runs.iter().rev().filter(|(_, run)| is_created(run));
+    for (&(id, run), rank) in created.zip(1_i64..) {
+        let mut row = run_row(id, run, &observed_runs, -rank);
+        if with_reasons {
+            row.reason = reason(jobs, id, run, &observed_runs);
+        }
+        rows.push(row);
+    }
+
+    let queued = runs.iter().filter(|(_, run)| run.phase == RunPhase::Queued);
+    for (&(id, run), position) in queued.zip(0..) {
         let mut row = run_row(id, run, &observed_runs, position);
-        // Explaining a queued run reads the store, so only the head of the queue is explained.
-        // Created runs are always within the limit, since their positions are negative.
-        if detail == RunDetail::WithReasons && position < EXPLAINED_QUEUED_MAX {
+        if with_reasons && position < EXPLAINED_QUEUED_MAX {
             row.reason = reason(jobs, id, run, &observed_runs);
         }
         rows.push(row);

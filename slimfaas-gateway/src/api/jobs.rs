@@ -131,13 +131,17 @@ pub(super) async fn serve(
         JobRoute::Manage { name, action } => manage(api, &request, caller, name, action).await,
         JobRoute::CreateRun { name } => {
             let handler = JobHandler::new(api, &request, caller, name)?;
-            let submission = handler.read_submission(&mut request, "run").await?;
+            let submission = handler
+                .read_submission(&mut request, SubmissionKind::Run)
+                .await?;
             let trace = request.begin_send(name);
             handler.create_run(&mut request, submission, trace).await
         }
         JobRoute::CreateSchedule { name } => {
             let handler = JobHandler::new(api, &request, caller, name)?;
-            let submission = handler.read_submission(&mut request, "schedule").await?;
+            let submission = handler
+                .read_submission(&mut request, SubmissionKind::Schedule)
+                .await?;
             handler.create_schedule(submission).await
         }
     };
@@ -153,7 +157,7 @@ async fn list_jobs(api: &Api, request: &ApiRequest<'_>) -> Result<Vec<JobStatus>
     };
     catch_up(&jobs.store).await?;
 
-    let read = api.reads.run(move || {
+    let read = api.read_threads.run(move || {
         let view = jobs.store.jobs().map_err(store_rejection)?;
         Ok(job_views::status(&jobs, &view, &audience))
     });
@@ -177,6 +181,23 @@ async fn manage(
         JobAction::Logs { id, query } => handler.read_logs(id, query).await,
         JobAction::ListSchedules => handler.list_schedules().await,
         JobAction::DeleteSchedule(id) => handler.delete_schedule(id).await,
+    }
+}
+
+/// The object that a submission creates.
+#[derive(Clone, Copy)]
+enum SubmissionKind {
+    Run,
+    Schedule,
+}
+
+impl SubmissionKind {
+    /// Returns the label that separates the idempotency keys of runs from those of schedules.
+    fn key_scope(self) -> &'static str {
+        match self {
+            Self::Run => "run",
+            Self::Schedule => "schedule",
+        }
     }
 }
 
@@ -231,12 +252,11 @@ impl<'a> JobHandler<'a> {
         }
     }
 
-    /// Reads the body, if the job exists and the caller is authorized. `kind` separates the
-    /// idempotency keys of runs from those of schedules.
+    /// Reads the body, if the job exists and the caller is authorized.
     async fn read_submission(
         &self,
         request: &mut ApiRequest<'_>,
-        kind: &'static str,
+        kind: SubmissionKind,
     ) -> Result<JobSubmission, ApiFailure> {
         let is_private = self.authorize()?.spec.visibility == Visibility::Private;
         if is_private && !self.is_operator {
@@ -252,13 +272,11 @@ impl<'a> JobHandler<'a> {
     }
 
     /// Parses the idempotency key, and rejects the other options of asynchronous calls: ignoring a
-    /// delay would start the run early.
-    ///
-    /// `kind` is "run" or "schedule", whose keys are separate. Returns `None` without a key.
+    /// delay would start the run early. Returns `None` without a key.
     fn parse_idempotency_key(
         &self,
         request: &ApiRequest<'_>,
-        kind: &'static str,
+        kind: SubmissionKind,
     ) -> Result<Option<ScopedKey>, Rejection> {
         let head = request.head;
         let headers: Vec<_> = head
@@ -279,7 +297,7 @@ impl<'a> JobHandler<'a> {
         // A submission has no path below the job's name, so its target is only the query.
         let target = format!("?{}", head.uri.query().unwrap_or_default());
         let scope = KeyScope {
-            kind,
+            kind: kind.key_scope(),
             workload: &self.job,
             caller: &self.caller,
             method: "POST",
@@ -475,7 +493,7 @@ impl<'a> JobHandler<'a> {
     ) -> Result<T, Rejection> {
         let jobs = self.jobs.clone();
         let job = self.job.clone();
-        self.api.reads.run(move || read(&jobs, &job)).await
+        self.api.read_threads.run(move || read(&jobs, &job)).await
     }
 }
 

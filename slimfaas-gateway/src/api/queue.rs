@@ -51,10 +51,10 @@ pub(super) enum QueueAction<'a> {
         query: Option<&'a str>,
     },
     DeadLetter(&'a str),
-    Replay(&'a str),
-    ReplayAll,
-    Delete(&'a str),
-    DeleteAll,
+    ReplayDeadLetter(&'a str),
+    ReplayAllDeadLetters,
+    DeleteDeadLetter(&'a str),
+    DeleteAllDeadLetters,
     Pause,
     Resume,
 }
@@ -75,12 +75,12 @@ pub(super) fn route<'a>(
         ["deferred"] => ("GET, HEAD", QueueAction::Deferred),
         ["elements", id] if is_delete => (READ_OR_DELETE, QueueAction::Cancel(id)),
         ["elements", id] => (READ_OR_DELETE, QueueAction::QueuedRequest(id)),
-        ["dead-letters"] if is_delete => (READ_OR_DELETE, QueueAction::DeleteAll),
+        ["dead-letters"] if is_delete => (READ_OR_DELETE, QueueAction::DeleteAllDeadLetters),
         ["dead-letters"] => (READ_OR_DELETE, QueueAction::DeadLetters { query }),
-        ["dead-letters", "replay"] => ("POST", QueueAction::ReplayAll),
-        ["dead-letters", id] if is_delete => (READ_OR_DELETE, QueueAction::Delete(id)),
+        ["dead-letters", "replay"] => ("POST", QueueAction::ReplayAllDeadLetters),
+        ["dead-letters", id] if is_delete => (READ_OR_DELETE, QueueAction::DeleteDeadLetter(id)),
         ["dead-letters", id] => (READ_OR_DELETE, QueueAction::DeadLetter(id)),
-        ["dead-letters", id, "replay"] => ("POST", QueueAction::Replay(id)),
+        ["dead-letters", id, "replay"] => ("POST", QueueAction::ReplayDeadLetter(id)),
         ["pause"] => ("POST", QueueAction::Pause),
         ["resume"] => ("POST", QueueAction::Resume),
         _ => return Err(Rejection::NotFound),
@@ -158,7 +158,7 @@ pub(super) async fn handle(
 
     let handler = QueueHandler {
         store,
-        reads: &api.reads,
+        read_threads: &api.read_threads,
         function,
     };
     let response = handler.perform(action).await?;
@@ -170,11 +170,11 @@ pub(super) async fn handle(
 /// Records a successful action in the function's history.
 fn record_action(history: &History, id: &FunctionId, action: QueueAction<'_>) {
     let (text, request) = match action {
-        QueueAction::Replay(request) => ("Dead letter replayed", Some(request)),
-        QueueAction::ReplayAll => ("All dead letters replayed", None),
-        QueueAction::Delete(request) => ("Dead letter deleted", Some(request)),
+        QueueAction::ReplayDeadLetter(request) => ("Dead letter replayed", Some(request)),
+        QueueAction::ReplayAllDeadLetters => ("All dead letters replayed", None),
+        QueueAction::DeleteDeadLetter(request) => ("Dead letter deleted", Some(request)),
         QueueAction::Cancel(request) => ("Queued request cancelled by an operator", Some(request)),
-        QueueAction::DeleteAll => ("All dead letters deleted", None),
+        QueueAction::DeleteAllDeadLetters => ("All dead letters deleted", None),
         QueueAction::Purge => ("Queue emptied by an operator", None),
         QueueAction::Pause => ("Queue paused by an operator", None),
         QueueAction::Resume => ("Queue resumed by an operator", None),
@@ -196,7 +196,7 @@ pub(super) async fn find_anywhere(api: &Api, id: &str) -> Result<Response<Body>,
     catch_up(&store).await?;
 
     let request = api
-        .reads
+        .read_threads
         .run(move || read::find_anywhere(&store, id))
         .await?;
     Ok(json(&request))
@@ -218,7 +218,7 @@ pub(super) fn parse_cursor(query: Option<&str>) -> Result<u64, Rejection> {
 /// Reads and changes the queue of one function.
 struct QueueHandler<'a> {
     store: &'a Store,
-    reads: &'a BlockingWork,
+    read_threads: &'a BlockingWork,
     function: &'a FunctionId,
 }
 
@@ -242,18 +242,22 @@ impl QueueHandler<'_> {
             }
 
             QueueAction::Cancel(id) => self.cancel(id).await,
-            QueueAction::Replay(id) => {
+            QueueAction::ReplayDeadLetter(id) => {
                 let record = self.read_request(id, read::find_dead).await?;
                 self.change_one(Command::Replay(record.id)).await
             }
-            QueueAction::Delete(id) => {
+            QueueAction::DeleteDeadLetter(id) => {
                 let record = self.read_request(id, read::find_dead).await?;
                 self.change_one(Command::Delete(record.id)).await
             }
 
             QueueAction::Purge => self.change_all(Command::Purge { function, max }).await,
-            QueueAction::ReplayAll => self.change_all(Command::ReplayAll { function, max }).await,
-            QueueAction::DeleteAll => self.change_all(Command::DeleteDead { function, max }).await,
+            QueueAction::ReplayAllDeadLetters => {
+                self.change_all(Command::ReplayAll { function, max }).await
+            }
+            QueueAction::DeleteAllDeadLetters => {
+                self.change_all(Command::DeleteDead { function, max }).await
+            }
             QueueAction::Pause | QueueAction::Resume => {
                 let paused = action == QueueAction::Pause;
                 self.propose(Command::Pause { function, paused }).await?;
@@ -316,7 +320,7 @@ impl QueueHandler<'_> {
     ) -> Result<T, Rejection> {
         let store = self.store.clone();
         let function = self.function.clone();
-        self.reads.run(move || read(&store, &function)).await
+        self.read_threads.run(move || read(&store, &function)).await
     }
 
     /// Parses a request id, and runs `read` for it on a blocking thread.

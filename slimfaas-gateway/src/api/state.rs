@@ -44,8 +44,8 @@ pub(crate) struct Api {
     pub stream: StatusStream,
     pub readiness: Readiness,
     pub metrics: Arc<Metrics>,
-    pub scrapes: BlockingWork,
-    pub reads: BlockingWork,
+    pub scrape_threads: BlockingWork,
+    pub read_threads: BlockingWork,
     /// Notifies the scaler of changes that are not calls.
     pub scaler: WakeHandle,
     /// The replicated store, if this gateway has one.
@@ -56,9 +56,9 @@ pub(crate) struct Api {
     pub logs: LogReader,
     /// The OpenAPI documents; `None` if this gateway has no store.
     pub documents: Option<Arc<ApiDocuments>>,
-    pub merges: BlockingWork,
+    pub merge_threads: BlockingWork,
     pub samples: SampleReader,
-    pub queries: BlockingWork,
+    pub query_threads: BlockingWork,
     pub retention: DeadLetterRetention,
     /// The body files of queued requests; `None` if this gateway has no store.
     pub bodies: Option<Bodies>,

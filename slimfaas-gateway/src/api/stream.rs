@@ -99,8 +99,7 @@ struct Viewer {
     chunks: mpsc::Sender<Bytes>,
     access: Access,
     updates: UpdateMode,
-    /// The next message has to be a whole state.
-    is_behind: bool,
+    needs_full_state: bool,
     last_sent: Instant,
     grant: ViewerGrant,
 }
@@ -155,8 +154,7 @@ impl StatusStream {
             chunks,
             access,
             updates,
-            // A new viewer needs the whole state before it can apply changes.
-            is_behind: true,
+            needs_full_state: true,
             last_sent: clock::now(),
             grant,
         });
@@ -180,9 +178,9 @@ impl StatusStream {
     }
 }
 
-/// The reason why the worker runs a step.
+/// The reason why the worker updates the viewers.
 #[derive(Clone, Copy)]
-enum StepCause {
+enum UpdateCause {
     /// A new reading is due.
     Interval,
     /// A new viewer needs the last reading.
@@ -201,16 +199,16 @@ impl StatusWorker {
                 () = end.signaled() => return,
                 Some(viewer) = self.joining.recv() => {
                     broadcast.viewers.push(viewer);
-                    StepCause::NewViewer
+                    UpdateCause::NewViewer
                 }
-                () = tokio::time::sleep_until(next_reading_at) => StepCause::Interval,
+                () = tokio::time::sleep_until(next_reading_at) => UpdateCause::Interval,
             };
-            // Viewers that join together share one step.
+            // Viewers that join together share one update.
             while let Ok(viewer) = self.joining.try_recv() {
                 broadcast.viewers.push(viewer);
             }
 
-            let Some(updated) = broadcast.step_on_blocking_thread(cause).await else {
+            let Some(updated) = broadcast.update_on_blocking_thread(cause).await else {
                 // The runtime is shutting down.
                 return;
             };
@@ -218,11 +216,11 @@ impl StatusWorker {
 
             let now = clock::now();
             next_reading_at = match cause {
-                // Without viewers, a step only samples the traffic counters.
-                StepCause::Interval if broadcast.viewers.is_empty() => now + IDLE_INTERVAL,
-                StepCause::Interval => now + self.interval,
+                // Without viewers, an update only samples the traffic counters.
+                UpdateCause::Interval if broadcast.viewers.is_empty() => now + IDLE_INTERVAL,
+                UpdateCause::Interval => now + self.interval,
                 // The first viewer shortens the idle interval; later ones must not postpone it.
-                StepCause::NewViewer => next_reading_at.min(now + self.interval),
+                UpdateCause::NewViewer => next_reading_at.min(now + self.interval),
             };
         }
     }
@@ -251,18 +249,21 @@ struct StatusUpdate {
 }
 
 impl Broadcast {
-    /// Runs [`Self::step`], which reads the store's files, and returns the updated state. Returns
-    /// `None` if the runtime shuts down first.
-    async fn step_on_blocking_thread(mut self: Box<Self>, cause: StepCause) -> Option<Box<Self>> {
+    /// Runs [`Self::update_viewers`], which reads the store's files, and returns the updated state.
+    /// Returns `None` if the runtime shuts down first.
+    async fn update_on_blocking_thread(
+        mut self: Box<Self>,
+        cause: UpdateCause,
+    ) -> Option<Box<Self>> {
         let task = tokio::task::spawn_blocking(move || {
-            self.step(cause);
+            self.update_viewers(cause);
             self
         });
         unless_panicked(task.await)
     }
 
     /// Takes a reading if one is needed, and sends each viewer what it lacks. Blocks.
-    fn step(&mut self, cause: StepCause) {
+    fn update_viewers(&mut self, cause: UpdateCause) {
         self.viewers.retain(Viewer::is_connected);
         if self.viewers.is_empty() {
             self.last_reading = None;
@@ -276,8 +277,8 @@ impl Broadcast {
         // Only the interval replaces the reading. A new viewer gets the one that the others have,
         // so that the next changes apply to all of them.
         let previous = match cause {
-            StepCause::Interval => self.last_reading.take(),
-            StepCause::NewViewer => None,
+            UpdateCause::Interval => self.last_reading.take(),
+            UpdateCause::NewViewer => None,
         };
         let current = self
             .last_reading
@@ -301,13 +302,13 @@ impl Viewer {
 
     fn send_update(&mut self, current: &LastReading, update: &StatusUpdate, now: Instant) {
         if self.access == Access::None {
-            if self.is_behind || update.is_public_changed {
+            if self.needs_full_state || update.is_public_changed {
                 self.send("state", current.public_state(), now);
             }
             return;
         }
 
-        if self.is_behind {
+        if self.needs_full_state {
             self.send("state", current.state(), now);
         } else if let Some(changes) = &update.changes {
             match self.updates {
@@ -320,7 +321,7 @@ impl Viewer {
     /// Sends a message, or notes that the viewer is too slow for it.
     fn send(&mut self, event: &str, shared: &Bytes, now: Instant) {
         let Ok(permits) = self.chunks.try_reserve_many(CHUNKS_PER_MESSAGE) else {
-            self.is_behind = true;
+            self.needs_full_state = true;
             return;
         };
 
@@ -331,7 +332,7 @@ impl Viewer {
             permit.send(chunk);
         }
 
-        self.is_behind = false;
+        self.needs_full_state = false;
         self.last_sent = now;
     }
 

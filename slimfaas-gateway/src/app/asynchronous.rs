@@ -36,7 +36,7 @@ use crate::queue::{cron, evictions, removed};
 use crate::store_admin;
 
 /// Time with an empty peer list after which a gateway without a log assumes that it is alone.
-const ALONE_AFTER: Duration = Duration::from_secs(2);
+const PEER_DISCOVERY_WAIT: Duration = Duration::from_secs(2);
 
 /// Maximum wait at shutdown for peers to fetch body files from this gateway.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -109,8 +109,8 @@ pub(super) struct QueueStorage {
 pub(super) struct QueueContext {
     pub(super) gateway: Arc<Gateway>,
     pub(super) wake: Arc<dyn Wake>,
-    /// The traffic threads, which make the deliveries.
-    pub(super) cores: Vec<mpsc::UnboundedSender<Delivery>>,
+    /// One channel for each traffic thread.
+    pub(super) delivery_senders: Vec<mpsc::UnboundedSender<Delivery>>,
     pub(super) readiness: Readiness,
     /// Keeps the gateway unready until the store's readiness is first decided.
     pub(super) blocker: ReadinessBlocker,
@@ -238,7 +238,7 @@ impl QueueStorage {
             memory: Arc::clone(&context.gateway.body_memory),
             registry: Arc::clone(registry),
             wake: context.wake,
-            cores: context.cores,
+            cores: context.delivery_senders,
             stats: self.stats,
         });
         let delivering = worker.run(self.effects, context.traffic_drain, context.shutdown);
@@ -289,7 +289,7 @@ fn store_options(
     // A single node bootstraps at once. With peer discovery, it first waits for peers to appear.
     if let Some(peer_services) = peer_services {
         options.transport = Arc::new(peer_services.network().client());
-        options.bootstrap_after = ALONE_AFTER;
+        options.bootstrap_after = PEER_DISCOVERY_WAIT;
     }
     options
 }

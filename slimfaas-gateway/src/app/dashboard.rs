@@ -88,7 +88,7 @@ pub(super) fn status_stream(
         peers: peer_services.map(PeerServices::membership),
         silence: peer_services.and_then(PeerServices::silence),
         callers: caller_identification(&config.orchestrator),
-        port: browser_port,
+        browser_port,
         volume_bytes: storage.map(|storage| storage.volume_bytes),
         has_pages: config.dashboard.is_enabled,
     };

@@ -327,12 +327,11 @@ impl RunTrace {
             span: self.span,
             ..self.context
         };
-        let start_and_end_ms = (self.started_ms, clock::unix_millis());
         tracer.end_run(
             run_context,
             requester_span,
             self.message,
-            start_and_end_ms,
+            self.started_ms..clock::unix_millis(),
             self.has_failed,
         );
     }

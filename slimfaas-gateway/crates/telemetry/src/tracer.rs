@@ -5,6 +5,7 @@ mod spans;
 #[cfg(test)]
 mod tests;
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -292,14 +293,14 @@ impl Tracer {
         }
     }
 
-    /// Exports the span of a finished job run. Its start and end are Unix milliseconds. `sender` is
-    /// the span that requested the run, or `None` if a schedule started it.
+    /// Exports the span of a finished job run. `sender` is the span that requested the run, or
+    /// `None` if a schedule started it.
     pub fn end_run(
         &self,
         context: TraceContext,
         sender: Option<SpanId>,
         message: Message,
-        (start_ms, end_ms): (u64, u64),
+        unix_ms: Range<u64>,
         has_failed: bool,
     ) {
         if !self.is_recorded(&context, has_failed) {
@@ -314,8 +315,8 @@ impl Tracer {
             message,
             replica: None,
         };
-        let start = UNIX_EPOCH + Duration::from_millis(start_ms);
-        let end = UNIX_EPOCH + Duration::from_millis(end_ms);
+        let start = UNIX_EPOCH + Duration::from_millis(unix_ms.start);
+        let end = UNIX_EPOCH + Duration::from_millis(unix_ms.end);
         let result = if has_failed {
             AttemptResult::Failed("run-failed")
         } else {

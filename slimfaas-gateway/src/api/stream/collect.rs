@@ -54,7 +54,7 @@ pub(crate) struct StatusSources {
     /// The method by which this gateway identifies callers without a node agent.
     pub callers: &'static str,
     /// The port for calls; `None` on Kubernetes, where clients use that of a Service.
-    pub port: Option<u16>,
+    pub browser_port: Option<u16>,
     /// Size in bytes of the store's volume.
     pub volume_bytes: Option<u64>,
     /// True if there is a dashboard.
@@ -250,7 +250,7 @@ impl StatusSources {
             name: self.name.to_string(),
             is_self: true,
             callers: Some(callers.to_owned()),
-            port: self.port,
+            port: self.browser_port,
             silent_seconds: Some(0),
             ..GatewayOverview::default()
         };

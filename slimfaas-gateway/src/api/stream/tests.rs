@@ -236,7 +236,7 @@ impl Scene {
             peers: None,
             silence: None,
             callers: "none",
-            port: None,
+            browser_port: None,
             volume_bytes: None,
             has_pages: true,
         };
@@ -276,7 +276,7 @@ impl Scene {
     }
 
     fn tick(&mut self) {
-        self.broadcast.step(StepCause::Interval);
+        self.broadcast.update_viewers(UpdateCause::Interval);
     }
 }
 

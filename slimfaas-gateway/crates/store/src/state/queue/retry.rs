@@ -24,7 +24,7 @@ pub(crate) enum NextAction {
     /// Retry after this many milliseconds.
     Retry(u64),
     /// Repeat the attempt after this many milliseconds, without using up a retry.
-    Repeat(u64),
+    UncountedRetry(u64),
     /// No retry is left, or a retry cannot succeed.
     Dead,
 }
@@ -40,8 +40,8 @@ pub(crate) fn decide(policy: &Policy, tries: u32, losses: u32, end: &AttemptEnd)
             after_response(policy, tries, *status, *delay_ms)
         }
         AttemptEnd::ReportedSuccess => NextAction::Done,
-        AttemptEnd::Returned => NextAction::Repeat(RETURNED_DELAY_MS),
-        AttemptEnd::PeerLost if losses <= LOSSES_FREE => NextAction::Repeat(0),
+        AttemptEnd::Returned => NextAction::UncountedRetry(RETURNED_DELAY_MS),
+        AttemptEnd::PeerLost if losses <= LOSSES_FREE => NextAction::UncountedRetry(0),
         // The function may not have finished: delivery is at least once, whatever `retry_statuses`
         // lists.
         AttemptEnd::PeerLost
@@ -129,9 +129,9 @@ mod tests {
         check(
             3,
             AttemptEnd::Returned,
-            NextAction::Repeat(RETURNED_DELAY_MS),
+            NextAction::UncountedRetry(RETURNED_DELAY_MS),
         );
-        check(3, AttemptEnd::PeerLost, NextAction::Repeat(0));
+        check(3, AttemptEnd::PeerLost, NextAction::UncountedRetry(0));
     }
 
     #[test]
@@ -155,7 +155,7 @@ mod tests {
 
         assert_eq!(
             decide(&policy, 1, LOSSES_FREE, &AttemptEnd::PeerLost),
-            NextAction::Repeat(0)
+            NextAction::UncountedRetry(0)
         );
         assert_eq!(
             decide(&policy, 1, LOSSES_FREE + 1, &AttemptEnd::PeerLost),

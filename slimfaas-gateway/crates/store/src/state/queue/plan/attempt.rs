@@ -6,6 +6,7 @@ use slimfaas_model::id::RequestId;
 use super::{Queue, Txn, index};
 use crate::state::queue::call::{CallOutcome, CallResponse};
 use crate::state::queue::command::{Assignment, Reply, StateEffect};
+use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{
     AttemptEnd, AttemptRecord, PeerRun, QueuedRequest, RequestPhase,
 };
@@ -211,7 +212,13 @@ impl Queue {
             Some(report) if end == AttemptEnd::Status(ACCEPTED) => (report, None),
             _ => (end, response),
         };
-        let action = self.decide_next_action(&mut queued, &end)?;
+
+        if end == AttemptEnd::PeerLost {
+            queued.losses += 1;
+        }
+        let queue = self.function_mut(queued.function)?;
+        let action = decide_next_action(queue, &queued, &end);
+        count_outcome(queue, action, &end);
 
         // The history lists only attempts that were sent and have a final outcome.
         let is_finished = action != NextAction::AwaitReport;
@@ -255,48 +262,18 @@ impl Queue {
                 self.enter_phase(txn, id, &mut queued, phase, Some(deadline_ms))
             }
             // A cancelled call is neither retried nor dead-lettered.
-            NextAction::Retry(_) | NextAction::Repeat(_) | NextAction::Dead
+            NextAction::Retry(_) | NextAction::UncountedRetry(_) | NextAction::Dead
                 if queued.is_cancelled() =>
             {
                 self.end_request(txn, id, &mut queued, CallOutcome::Cancelled, None)
             }
             NextAction::Retry(delay_ms) => self.schedule_retry(txn, id, &mut queued, delay_ms),
-            NextAction::Repeat(delay_ms) => {
-                // Unlike a retry, a repetition does not count against the retry policy.
+            NextAction::UncountedRetry(delay_ms) => {
                 queued.tries -= 1;
                 self.schedule_retry(txn, id, &mut queued, delay_ms)
             }
             NextAction::Dead => self.dead_letter(txn, id, &mut queued, response),
         }
-    }
-
-    /// Decides by the retry policy what follows an attempt, and counts the attempt's outcome for
-    /// the request and its function.
-    fn decide_next_action(
-        &mut self,
-        queued: &mut QueuedRequest,
-        end: &AttemptEnd,
-    ) -> Result<NextAction> {
-        let is_lost = *end == AttemptEnd::PeerLost;
-        if is_lost {
-            queued.losses += 1;
-        }
-
-        let queue = self.function_mut(queued.function)?;
-        let action = match retry::decide(&queued.policy, queued.tries, queued.losses, end) {
-            // The target of a callback sends no completion report, so its 202 is final.
-            NextAction::AwaitReport if queue.id.is_part(StoredPart::Callbacks) => NextAction::Done,
-            action => action,
-        };
-
-        match action {
-            NextAction::Done => queue.totals.succeeded += 1,
-            NextAction::Retry(_) | NextAction::Dead => queue.totals.failed_attempts += 1,
-            NextAction::Repeat(_) if is_lost => queue.totals.failed_attempts += 1,
-            // An attempt that was returned unsent, or still awaits its report, has not failed.
-            NextAction::Repeat(_) | NextAction::AwaitReport => {}
-        }
-        Ok(action)
     }
 
     fn schedule_retry(
@@ -311,6 +288,32 @@ impl Queue {
         }
         let due = self.meta.clock_ms.saturating_add(delay_ms);
         self.enter_phase(txn, id, queued, RequestPhase::Waiting, Some(due))
+    }
+}
+
+/// Decides by the retry policy what follows an attempt.
+fn decide_next_action(
+    queue: &FunctionQueue,
+    queued: &QueuedRequest,
+    end: &AttemptEnd,
+) -> NextAction {
+    match retry::decide(&queued.policy, queued.tries, queued.losses, end) {
+        // The target of a callback sends no completion report, so its 202 is final.
+        NextAction::AwaitReport if queue.id.is_part(StoredPart::Callbacks) => NextAction::Done,
+        action => action,
+    }
+}
+
+/// Adds the outcome of an attempt to the totals of its function.
+fn count_outcome(queue: &mut FunctionQueue, action: NextAction, end: &AttemptEnd) {
+    match action {
+        NextAction::Done => queue.totals.succeeded += 1,
+        NextAction::Retry(_) | NextAction::Dead => queue.totals.failed_attempts += 1,
+        NextAction::UncountedRetry(_) if *end == AttemptEnd::PeerLost => {
+            queue.totals.failed_attempts += 1;
+        }
+        // An attempt that was returned unsent, or still awaits its report, has not failed.
+        NextAction::UncountedRetry(_) | NextAction::AwaitReport => {}
     }
 }
 

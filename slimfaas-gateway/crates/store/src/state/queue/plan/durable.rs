@@ -136,7 +136,7 @@ impl Queue {
     }
 
     /// Counts the bytes of a key or a result against the quota. Returns the function's counters.
-    fn charge(&mut self, function: u64, bytes: u64) -> Result<&mut Retained> {
+    fn charge_retained(&mut self, function: u64, bytes: u64) -> Result<&mut Retained> {
         self.meta.bytes += bytes;
         let queue = self.function_mut(function)?;
         queue.bytes += bytes;
@@ -144,8 +144,8 @@ impl Queue {
         Ok(&mut queue.retained)
     }
 
-    /// Reverses [`Queue::charge`].
-    fn refund(&mut self, function: u64, bytes: u64) -> Result<&mut Retained> {
+    /// Reverses [`Queue::charge_retained`].
+    fn refund_retained(&mut self, function: u64, bytes: u64) -> Result<&mut Retained> {
         self.meta.bytes -= bytes;
         let queue = self.function_mut(function)?;
         queue.bytes -= bytes;
@@ -178,7 +178,7 @@ impl Queue {
         digest: [u8; 16],
         record: KeyRecord,
     ) -> Result<()> {
-        let retained = self.charge(record.function, KEY_BYTES)?;
+        let retained = self.charge_retained(record.function, KEY_BYTES)?;
         retained.keys += 1;
         tables.put(StateTable::Keys, &digest, &record.to_row())
     }
@@ -255,7 +255,8 @@ impl Queue {
             return Ok(());
         };
 
-        let retained = self.refund(result.function, result_bytes(result.response.as_ref()))?;
+        let retained =
+            self.refund_retained(result.function, result_bytes(result.response.as_ref()))?;
         retained.results -= 1;
 
         if let Some(response) = &result.response {
@@ -271,7 +272,7 @@ impl Queue {
             return Ok(());
         };
 
-        let retained = self.refund(record.function, KEY_BYTES)?;
+        let retained = self.refund_retained(record.function, KEY_BYTES)?;
         retained.keys -= 1;
         tables.remove(StateTable::Keys, &digest)
     }
@@ -477,7 +478,7 @@ impl Queue {
             }
         }
 
-        let retained = self.charge(queued.function, result_bytes(response.as_ref()))?;
+        let retained = self.charge_retained(queued.function, result_bytes(response.as_ref()))?;
         retained.results += 1;
         let expiry = Expiry::CallResult(end.id);
         let expires_ms = self.set_expiry(txn.tables, retention.ttl_ms, expiry)?;

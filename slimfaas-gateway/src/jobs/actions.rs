@@ -248,11 +248,13 @@ pub(crate) fn decide_schedules(
     let configured_schedules = configured_schedules(jobs);
     let mut actions = ScheduleActions::default();
 
-    // `See` stores a new schedule, which then fires only for later instants.
+    // A new schedule fires only for later instants.
     for (&id, configured) in &configured_schedules {
         if !view.schedules.contains_key(&id) {
             let job = configured.job.clone();
-            actions.commands.push(JobCommand::See { id, job });
+            actions
+                .commands
+                .push(JobCommand::RegisterSchedule { id, job });
         }
     }
 
@@ -698,14 +700,14 @@ mod tests {
 
         let now = at("2026-03-03T01:00:00Z");
         let actions = decide_schedules(&JobsView::default(), &jobs, Listing::Complete, now);
-        let see = JobCommand::See {
+        let register = JobCommand::RegisterSchedule {
             id: own,
             job: job(),
         };
         assert_eq!(
             actions,
             ScheduleActions {
-                commands: vec![see],
+                commands: vec![register],
                 ..ScheduleActions::default()
             }
         );

@@ -118,10 +118,10 @@ fn decide(
 
     for (id, (function, call)) in configured_schedules {
         let Some(schedule) = stored_schedules.get(&id) else {
-            // `See` stores a new schedule, which the next pass evaluates. The store keeps it with
+            // The next pass evaluates the new schedule. The store keeps it with
             // the schedules of jobs, under an id derived from the function.
             let job = function.id.part(StoredPart::Schedules);
-            commands.push(Command::Job(JobCommand::See { id, job }));
+            commands.push(Command::Job(JobCommand::RegisterSchedule { id, job }));
             sleep = sleep.min(PASS_SPACING);
             continue;
         };

@@ -342,19 +342,23 @@ pub(crate) fn no_leader(
     }
     // A majority needs more than half of the voters.
     let is_quorum_lost = lost_voters.len() * 2 >= voters.len();
+    let peers_with_same_id: Vec<_> = peers
+        .iter()
+        .filter(|peer| peer.node == local.node)
+        .map(|peer| &peer.name)
+        .collect();
 
-    // The most specific cause is reported. `join_names` returns `None` for an empty list.
+    // The most specific cause is reported.
     let cause = if local.successor_among(peers).is_some() {
         NoLeaderCause::Replaced
-    } else if let Some(peers_with_same_id) = join_names_where(peers, |peer| peer.node == local.node)
-    {
-        NoLeaderCause::CopiedFiles(peers_with_same_id)
-    } else if is_quorum_lost && let Some(lost) = join_names(lost_voters.into_iter()) {
-        NoLeaderCause::LostVolumes(lost)
-    } else if let Some(voter_names) = join_names(voters.values()) {
-        NoLeaderCause::NoMajority(voter_names)
-    } else {
+    } else if !peers_with_same_id.is_empty() {
+        NoLeaderCause::CopiedFiles(name_list(peers_with_same_id))
+    } else if voters.is_empty() {
         NoLeaderCause::NotMember
+    } else if is_quorum_lost {
+        NoLeaderCause::LostVolumes(name_list(lost_voters))
+    } else {
+        NoLeaderCause::NoMajority(name_list(voters.values()))
     };
     StoreProblem::new(ProblemKind::NoLeader, cause.to_string())
 }
@@ -385,6 +389,10 @@ fn join_names<'a>(names: impl Iterator<Item = &'a String>) -> Option<String> {
         return None;
     }
     Some(Vec::from_iter(names).join(", "))
+}
+
+fn name_list<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+    join_names(names.into_iter()).unwrap_or_default()
 }
 
 fn join_names_where(

@@ -420,13 +420,13 @@ impl PartialBody {
     }
 
     /// Length and digest of the bytes written so far.
-    pub(super) fn content(&self) -> BodyFile {
+    pub(super) fn length_and_digest(&self) -> BodyFile {
         body_file(self.hash.clone(), self.written)
     }
 
     /// Syncs the file and gives it its final name.
     pub(super) fn finish(mut self) -> io::Result<BodyFile> {
-        let content = self.content();
+        let content = self.length_and_digest();
         self.file.sync_all()?;
         self.dir.complete(self.id, &self.path, self.written)?;
         self.is_finished = true;

@@ -230,8 +230,7 @@ async fn fetch_from(
             .await?;
     }
 
-    // `content` is the length and the digest of the bytes that were written.
-    if partial_body.content() != file {
+    if partial_body.length_and_digest() != file {
         return Ok(FetchOutcome::Corrupt);
     }
     shared.on_disk(move |_| partial_body.finish()).await?;

@@ -214,7 +214,7 @@ async fn catch_up(shared: &Arc<BodiesShared>) {
         let has_all_bodies = fetch_available_bodies(shared).await;
 
         if has_all_bodies {
-            shared.store.fetched_bodies(run);
+            shared.store.mark_bodies_fetched(run);
         } else if shared.store.me() == run {
             // Only a retry is delayed. A new incarnation of the process starts at once.
             tokio::time::sleep(RETRY_INTERVAL).await;

@@ -50,9 +50,9 @@ impl PeerService for BodyWrites {
                 WriteCall::Part {
                     id,
                     offset,
-                    expected,
+                    declared_bytes,
                     data,
-                } => self.0.write_part(id, offset, expected, data).await,
+                } => self.0.write_part(id, offset, declared_bytes, data).await,
                 WriteCall::Finish { id, file } => self.0.finish(id, file).await,
                 WriteCall::Discard { id } => self.0.discard(id).await,
             };
@@ -132,7 +132,7 @@ impl IncomingBody {
     fn finish(&self, shared: &BodiesShared, file: BodyFile) -> io::Result<WriteReply> {
         // Locked until the file has its name, so that a discard waits for it.
         let mut partial = self.part.lock();
-        let Some(part) = partial.take_if(|part| part.content() == file) else {
+        let Some(part) = partial.take_if(|part| part.length_and_digest() == file) else {
             return Ok(WriteReply::Unknown);
         };
         part.finish()?;
@@ -163,7 +163,7 @@ impl BodiesShared {
         self: &Arc<Self>,
         id: RequestId,
         offset: u64,
-        expected: u64,
+        declared_bytes: u64,
         data: Bytes,
     ) -> io::Result<WriteReply> {
         let Some(incoming) = self.incoming(id, offset) else {
@@ -172,7 +172,7 @@ impl BodiesShared {
 
         let shared = Arc::clone(self);
         let written = self
-            .on_disk(move |_| incoming.write_part(&shared, id, offset, expected, &data))
+            .on_disk(move |_| incoming.write_part(&shared, id, offset, declared_bytes, &data))
             .await;
         if written.is_err() {
             // The peer sends no more, so a delivery must not wait for the rest.

@@ -360,7 +360,7 @@ impl UploadWriter<'_> {
     }
 
     async fn finish(&mut self, part: PartialBody) -> Result<BodyFile, UploadError> {
-        let file = part.content();
+        let file = part.length_and_digest();
         let end = WriteCall::Finish { id: self.id, file }.encode();
         let shared = Arc::clone(&self.copies.shared);
 

@@ -18,11 +18,11 @@ const SHORT_CALL_BYTES: usize = 64;
 /// Calls of `CallKind::BodyWrite`. Each is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum WriteCall {
-    /// Appends data. `expected` is the length of the body in bytes, as far as it is known.
+    /// Appends data. `declared_bytes` is the length of the body in bytes, as far as it is known.
     Part {
         id: RequestId,
         offset: u64,
-        expected: u64,
+        declared_bytes: u64,
         data: Bytes,
     },
     /// The body is complete. Answered once it is on the disk.
@@ -72,12 +72,12 @@ impl WriteCall {
     const DISCARD: u8 = 3;
 
     /// The head of a part, with room for its data.
-    pub(super) fn begin_part(id: RequestId, offset: u64, expected: u64) -> BytesMut {
+    pub(super) fn begin_part(id: RequestId, offset: u64, declared_bytes: u64) -> BytesMut {
         let mut writer = Writer::with_capacity(PART_HEAD_BYTES + PART_BYTES);
         writer.byte(Self::PART);
         writer.raw(&id.0);
         writer.fixed(offset);
-        writer.fixed(expected);
+        writer.fixed(declared_bytes);
         BytesMut::from(Bytes::from(writer.0))
     }
 
@@ -87,11 +87,11 @@ impl WriteCall {
             Self::Part {
                 id,
                 offset,
-                expected,
+                declared_bytes,
                 data,
             } => {
                 // Uploads build parts in place, so a part has its own encoder and buffer.
-                let mut part = Self::begin_part(*id, *offset, *expected);
+                let mut part = Self::begin_part(*id, *offset, *declared_bytes);
                 part.extend_from_slice(data);
                 part.freeze()
             }
@@ -118,7 +118,7 @@ impl WriteCall {
             Self::PART => Ok(Self::Part {
                 id: RequestId::read(&mut reader)?,
                 offset: reader.fixed()?,
-                expected: reader.fixed()?,
+                declared_bytes: reader.fixed()?,
                 // The data is the rest of the call, without a length.
                 data: bytes.slice(PART_HEAD_BYTES..),
             }),
@@ -256,13 +256,13 @@ mod tests {
             WriteCall::Part {
                 id: ID,
                 offset: 1 << 40,
-                expected: 0,
+                declared_bytes: 0,
                 data: data.clone(),
             },
             WriteCall::Part {
                 id: ID,
                 offset: 0,
-                expected: u64::MAX,
+                declared_bytes: u64::MAX,
                 data: Bytes::new(),
             },
             WriteCall::Finish { id: ID, file: FILE },
@@ -306,7 +306,7 @@ mod tests {
         let part = WriteCall::Part {
             id: ID,
             offset: 0,
-            expected: 0,
+            declared_bytes: 0,
             data: Bytes::new(),
         }
         .encode();

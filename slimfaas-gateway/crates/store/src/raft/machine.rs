@@ -47,13 +47,13 @@ impl StateMachine {
         source: &dyn StoredState,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let mut chunks = source.spool()?.chunks;
-        let mut fresh = true;
+        let mut is_first = true;
         while !chunks.is_done() {
             let rows = rows_of(chunks.next_chunk()?)?;
             self.disk
-                .change(StateChange::Receive { rows, fresh })
+                .change(StateChange::Receive { rows, is_first })
                 .await?;
-            fresh = false;
+            is_first = false;
         }
         Ok(())
     }

@@ -85,7 +85,7 @@ impl ProposalState {
     }
 
     /// Marks the command as abandoned. Returns false if it was sent, and may be applied.
-    pub(super) fn abandon(&self) -> bool {
+    pub(super) fn try_abandon(&self) -> bool {
         self.leave_waiting(Self::ABANDONED)
     }
 

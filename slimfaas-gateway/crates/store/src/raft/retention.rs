@@ -83,7 +83,7 @@ impl LogRetention {
         }
     }
 
-    pub(super) fn purged(&mut self, upto: u64) {
+    pub(super) fn record_purge(&mut self, upto: u64) {
         self.purged = LogMark {
             index: upto,
             total: self.total - self.bytes_after(upto),
@@ -167,7 +167,7 @@ mod tests {
 
     fn purge(log: &mut LogRetention, applied: u64, now: Instant) -> u64 {
         while let Some(upto) = log.surplus(applied, now) {
-            log.purged(upto);
+            log.record_purge(upto);
         }
         log.purged.index
     }

@@ -247,7 +247,7 @@ impl StoreServer {
 
         let receive = StateChange::Receive {
             rows: chunk.rows,
-            fresh: is_first,
+            is_first,
         };
         let write_result = disk.change(receive).await;
         write_result.map_err(|_stopped| CallRefusal::Failed)?;

@@ -278,7 +278,7 @@ impl Store {
         }
 
         // A command that was sent may still be applied.
-        let was_never_sent = state.abandon();
+        let was_never_sent = state.try_abandon();
         if was_never_sent {
             Err(StoreError::NotAccepted)
         } else {
@@ -366,7 +366,8 @@ impl Store {
 
     /// Waits until this node has caught up with the log but may lack body files, and returns the
     /// current incarnation of the process. From the first call on, the store reports
-    /// [`ProblemKind::CatchingUp`] until that incarnation is passed to [`Store::fetched_bodies`].
+    /// [`ProblemKind::CatchingUp`] until that incarnation is passed to
+    /// [`Store::mark_bodies_fetched`].
     pub(crate) async fn until_bodies_needed(&self) -> PeerRun {
         let shared = self.shared();
         // No process has this id, so the node counts as catching up.
@@ -407,7 +408,7 @@ impl Store {
     }
 
     /// Records that this node has every body file that a peer has.
-    pub(crate) fn fetched_bodies(&self, run: PeerRun) {
+    pub(crate) fn mark_bodies_fetched(&self, run: PeerRun) {
         *self.shared().process.bodies_fetched_by.lock() = Some(run);
         self.shared().reassess_problems();
     }

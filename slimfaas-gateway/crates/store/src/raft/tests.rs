@@ -147,7 +147,7 @@ async fn keeps_the_log_until_the_snapshot_is_installed() {
 
     let receive = StateChange::Receive {
         rows: Vec::new(),
-        fresh: true,
+        is_first: true,
     };
     files.change(receive).await;
     let upto = LogId::new(CommittedLeaderId::new(1, me.node), 3);

@@ -78,10 +78,10 @@ pub(super) enum LogChange {
 pub(super) enum StateChange {
     /// Makes applied entries readable.
     MakeReadable,
-    /// Stores rows of a snapshot; `fresh`: the first ones.
+    /// Stores rows of a snapshot.
     Receive {
         rows: Vec<(StateTable, Row)>,
-        fresh: bool,
+        is_first: bool,
     },
     /// Replaces the state by the received snapshot.
     Install(Box<SnapshotMeta>),
@@ -342,8 +342,8 @@ impl StoreWriter {
     fn write_state(&mut self, change: StateChange, done: oneshot::Sender<()>) -> Result<()> {
         match change {
             StateChange::MakeReadable => self.commit()?,
-            StateChange::Receive { rows, fresh } => {
-                if fresh {
+            StateChange::Receive { rows, is_first } => {
+                if is_first {
                     self.change(Self::discard_incoming)?;
                 }
                 self.change(|writer, state| writer.receive(state, rows))?;
@@ -440,7 +440,7 @@ impl StoreWriter {
             self.log_needs_compaction = true;
         }
 
-        self.shared.retention.lock().purged(upto);
+        self.shared.retention.lock().record_purge(upto);
         Ok(())
     }
 

@@ -234,7 +234,7 @@ fn job_entries() -> Vec<Entry> {
     let mut first = run_commands();
     first.push(schedule.clone());
     for number in [42, 43] {
-        first.push(JobCommand::See {
+        first.push(JobCommand::RegisterSchedule {
             id: schedule_id(number),
             job: function(),
         });

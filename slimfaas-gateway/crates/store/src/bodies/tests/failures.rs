@@ -138,7 +138,7 @@ async fn a_part_that_arrives_after_its_release_leaves_no_file() {
     let late = WriteCall::Part {
         id: id(1),
         offset: 0,
-        expected: 1,
+        declared_bytes: 1,
         data: vec![0].into(),
     };
     let reply = cluster

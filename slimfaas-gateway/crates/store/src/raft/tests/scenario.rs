@@ -561,11 +561,11 @@ fn schedule_id(number: u8) -> ScheduleId {
 
 fn schedules(log: &mut ScenarioLog) {
     let created_ms = log.now_ms;
-    let see = Command::Job(JobCommand::See {
+    let register = Command::Job(JobCommand::RegisterSchedule {
         id: schedule_id(9),
         job: function("a"),
     });
-    log.each([see.clone(), see]);
+    log.each([register.clone(), register]);
 
     for (number, name) in [(1, "a"), (1, "a"), (2, "a"), (3, "b"), (4, "c")] {
         log.entry([Command::Job(JobCommand::Schedule {
@@ -747,7 +747,7 @@ fn ticks(log: &mut ScenarioLog) {
     }
 
     let schedule = schedule_id(7);
-    log.entry([Command::Job(JobCommand::See {
+    log.entry([Command::Job(JobCommand::RegisterSchedule {
         id: schedule,
         job: function("keyed"),
     })]);

@@ -144,7 +144,7 @@ impl StoreWriter {
 
         // The snapshot stands for the log up to its last entry, which is now purged and durable.
         let last_index = last_log_id.map_or(0, |id| id.index);
-        self.shared.retention.lock().purged(last_index);
+        self.shared.retention.lock().record_purge(last_index);
         self.shared
             .log
             .durable

@@ -70,7 +70,7 @@ tagged! {
             total_max: u32,
         } = 8,
         /// Adds a schedule of a definition. It does not fire for instants before this.
-        See {
+        RegisterSchedule {
             /// Id of the schedule.
             id: ScheduleId,
             /// Job whose runs the schedule queues.

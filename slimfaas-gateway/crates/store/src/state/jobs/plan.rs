@@ -237,9 +237,11 @@ impl JobRegistry {
                 let schedule = JobSchedule::new(job, spec, now_ms);
                 self.schedule(id, schedule, job_max, total_max, tables)?
             }
-            // `See` registers a schedule from a definition. Only requested ones store a spec.
-            JobCommand::See { id, .. } if self.schedules.contains_key(&id) => Reply::Stale,
-            JobCommand::See { id, job } => {
+            // Only requested schedules store a spec.
+            JobCommand::RegisterSchedule { id, .. } if self.schedules.contains_key(&id) => {
+                Reply::Stale
+            }
+            JobCommand::RegisterSchedule { id, job } => {
                 let no_spec = Bytes::new();
                 let schedule = JobSchedule::new(job, no_spec, now_ms);
                 self.put_schedule(id, schedule, tables)?

@@ -34,7 +34,7 @@ fn new_run(number: u8) -> NewRun {
 }
 
 fn see(number: u8) -> JobCommand {
-    JobCommand::See {
+    JobCommand::RegisterSchedule {
         id: schedule_id(number),
         job: job(0),
     }
@@ -149,8 +149,8 @@ impl Model {
             Step::Schedule(number) if self.has_requested(&job(number)) => {
                 Reply::Refused(Limit::JobSchedules)
             }
-            Step::See(number) if self.schedules.contains_key(&number) => Reply::Stale,
-            Step::Schedule(number) | Step::See(number) => {
+            Step::RegisterSchedule(number) if self.schedules.contains_key(&number) => Reply::Stale,
+            Step::Schedule(number) | Step::RegisterSchedule(number) => {
                 let schedule = ModelSchedule {
                     job: job(number),
                     last_ms: now_ms,
@@ -254,7 +254,7 @@ enum Step {
     Forget(u8),
     Adopt(u8),
     Schedule(u8),
-    See(u8),
+    RegisterSchedule(u8),
     Unschedule(u8),
     Fire(u8, u64, u8),
 }
@@ -299,7 +299,7 @@ impl Step {
                     total_max: 10,
                 }
             }
-            Self::See(number) => JobCommand::See {
+            Self::RegisterSchedule(number) => JobCommand::RegisterSchedule {
                 id: schedule_id(number),
                 job: job(number),
             },
@@ -330,7 +330,7 @@ fn steps() -> impl Strategy<Value = Step> {
         2 => number.clone().prop_map(Step::Forget),
         1 => number.clone().prop_map(Step::Adopt),
         2 => (20..23_u8).prop_map(Step::Schedule),
-        1 => (20..23_u8).prop_map(Step::See),
+        1 => (20..23_u8).prop_map(Step::RegisterSchedule),
         1 => (20..23_u8).prop_map(Step::Unschedule),
         4 => (20..23_u8, 0..300_u64, number)
             .prop_map(|(number, back_ms, run)| Step::Fire(number, back_ms, run)),

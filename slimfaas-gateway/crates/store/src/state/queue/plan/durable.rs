@@ -20,8 +20,23 @@ use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{AttemptEnd, LogPosition, QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, TableReader, Tables, pair};
 
-/// Index of the result among the receivers of a response.
-const RESULT_FILE_INDEX: usize = 0;
+/// Receiver of a copy of a call's response.
+#[derive(Clone, Copy)]
+enum ResponseReceiver {
+    Result,
+    CallbackOnly,
+    CallbackAfterResult,
+}
+
+impl ResponseReceiver {
+    /// Selects this receiver's body file. A response lists one per receiver, the result's first.
+    fn file_id(self, ids: &[RequestId]) -> Option<&RequestId> {
+        match self {
+            Self::Result | Self::CallbackOnly => ids.first(),
+            Self::CallbackAfterResult => ids.get(1),
+        }
+    }
+}
 
 /// Expiries are rounded up to a multiple of this, so that a busy function causes few log entries
 /// for them.
@@ -448,14 +463,12 @@ impl Queue {
             self.store_result(txn, &function, end, retention)?;
         }
         if let Some(callback) = callback {
-            // The response lists one body file per receiver: first the result's, if there is a
-            // result, and then the callback's.
-            let file_index = if retention.is_some() {
-                RESULT_FILE_INDEX + 1
+            let receiver = if retention.is_some() {
+                ResponseReceiver::CallbackAfterResult
             } else {
-                0
+                ResponseReceiver::CallbackOnly
             };
-            self.enqueue_callback(txn, &function, end, callback, file_index)?;
+            self.enqueue_callback(txn, &function, end, callback, receiver)?;
         }
         Ok(())
     }
@@ -470,7 +483,9 @@ impl Queue {
     ) -> Result<()> {
         let queued = end.queued;
         let available_bytes = self.retained_room(function, Retention::Bulk);
-        let response = self.response_for_receiver(end, RESULT_FILE_INDEX, available_bytes)?;
+        let response = Self::response_for_receiver(end, ResponseReceiver::Result, available_bytes);
+        self.count_dropped_body(queued.function, response.as_ref())?;
+
         // A row in `Bodies` keeps the response's file from being removed.
         if let Some(response) = &response {
             for (id, file) in response.body.files() {
@@ -500,15 +515,14 @@ impl Queue {
         Ok(())
     }
 
-    /// Queues the request that sends the outcome of a call to its callback target. `file_index` is
-    /// the index of the callback's copy among the response's body files.
+    /// Queues the request that sends the outcome of a call to its callback target.
     fn enqueue_callback(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         function: &FunctionId,
         end: CallEnd<'_>,
         callback: CallbackTarget,
-        file_index: usize,
+        receiver: ResponseReceiver,
     ) -> Result<()> {
         // Queued callbacks hold responses too, so their bytes reduce the room for this one.
         let queue = self.function(&callback.queue);
@@ -516,7 +530,8 @@ impl Queue {
         let available_bytes = self
             .retained_room(&callback.queue, Retention::Bulk)
             .saturating_sub(queued_bytes);
-        let response = self.response_for_receiver(end, file_index, available_bytes)?;
+        let response = Self::response_for_receiver(end, receiver, available_bytes);
+        self.count_dropped_body(end.queued.function, response.as_ref())?;
 
         // No log entry contains this request, so it needs a row.
         let enqueue = callback_request(callback, function, end, response.as_ref());
@@ -532,22 +547,17 @@ impl Queue {
         Ok(())
     }
 
-    /// Returns the copy of a call's response for one receiver: its result or its callback. Each has
-    /// its own body file, at the index `file_index`. A body above `available_bytes` is
-    /// dropped, and counted.
+    /// Returns one receiver's copy of a call's response. A body above `available_bytes` is dropped.
     fn response_for_receiver(
-        &mut self,
         end: CallEnd<'_>,
-        file_index: usize,
+        receiver: ResponseReceiver,
         available_bytes: u64,
-    ) -> Result<Option<CallResponse>> {
-        let Some(response) = end.response else {
-            return Ok(None);
-        };
+    ) -> Option<CallResponse> {
+        let response = end.response?;
 
         let body = match &response.body {
             body if body.bytes() > available_bytes => ResponseContent::Dropped(DropReason::Quota),
-            ResponseContent::Files { ids, file } => match ids.get(file_index) {
+            ResponseContent::Files { ids, file } => match receiver.file_id(ids) {
                 Some(id) => ResponseContent::Files {
                     ids: vec![*id],
                     file: *file,
@@ -557,16 +567,23 @@ impl Queue {
             body => body.clone(),
         };
 
-        let queue = self.function_mut(end.queued.function)?;
-        if matches!(body, ResponseContent::Dropped(_)) {
-            queue.retained.dropped_bodies += 1;
-        }
-
-        Ok(Some(CallResponse {
+        Some(CallResponse {
             status: response.status,
             headers: response.headers.clone(),
             body,
-        }))
+        })
+    }
+
+    fn count_dropped_body(&mut self, function: u64, response: Option<&CallResponse>) -> Result<()> {
+        let Some(response) = response else {
+            return Ok(());
+        };
+
+        let queue = self.function_mut(function)?;
+        if matches!(response.body, ResponseContent::Dropped(_)) {
+            queue.retained.dropped_bodies += 1;
+        }
+        Ok(())
     }
 }
 

@@ -6,9 +6,8 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::document::Dialect;
 use super::memory::{GrowthBudget, OBJECT_BYTES};
-use super::parts::{METHODS, Object, Part, walk};
+use super::parts::{Dialect, METHODS, Object, Part, walk};
 
 /// Fields of a Swagger 2 parameter or header that OpenAPI 3 has in its schema.
 const SCHEMA_FIELDS: [&str; 17] = [

@@ -9,7 +9,7 @@ use slimfaas_model::path;
 
 use super::convert;
 use super::memory::{GrowthBudget, OBJECT_BYTES, VALUE_BYTES, tree_bytes};
-use super::parts::{ComponentId, METHODS, Object, Part, SECTIONS, walk};
+use super::parts::{ComponentId, Dialect, METHODS, Object, Part, SECTIONS, walk};
 
 /// Reason why a function's response is not a usable document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,23 +38,6 @@ const BASE_PATH_BYTES_MAX: usize = 256;
 
 /// Maximum length of a title in characters. Longer titles are truncated.
 const TITLE_CHARS_MAX: usize = 100;
-
-/// OpenAPI version, which determines the schema syntax.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Dialect {
-    V3_0,
-    V3_1,
-}
-
-impl Dialect {
-    /// Returns the value of the field `openapi`.
-    pub(super) fn version(self) -> &'static str {
-        match self {
-            Self::V3_0 => "3.0.3",
-            Self::V3_1 => "3.1.1",
-        }
-    }
-}
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ApiDocument {

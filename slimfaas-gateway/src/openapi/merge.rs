@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use super::document::{ApiDocument, Dialect};
+use super::document::ApiDocument;
 use super::durable;
-use super::parts::{Object, Part, visit_references_mut};
+use super::parts::{Dialect, Object, Part, visit_references_mut};
 
 const FULL: &str = "the merged document is too large: request this function with ?function=";
 

@@ -10,6 +10,23 @@ use slimfaas_model::percent;
 
 pub(super) type Object = Map<String, Value>;
 
+/// OpenAPI version, which determines the schema syntax.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Dialect {
+    V3_0,
+    V3_1,
+}
+
+impl Dialect {
+    /// Returns the value of the field `openapi`.
+    pub(super) fn version(self) -> &'static str {
+        match self {
+            Self::V3_0 => "3.0.3",
+            Self::V3_1 => "3.1.1",
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Part {
     PathItem,

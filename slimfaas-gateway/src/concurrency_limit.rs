@@ -638,35 +638,36 @@ impl PermitBroker {
         peer: Arc<str>,
         encoded: Bytes,
     ) -> Result<PermitsReply, ServiceError> {
-        let (from, request) = match decode(encoded)? {
-            PermitsRequest::Relayed {
-                from: origin,
-                request: inner,
-            } => (Arc::<str>::from(origin), decode(inner)?),
+        let (sender, request) = match decode(encoded)? {
+            PermitsRequest::Relayed { from, request } => (Arc::<str>::from(from), decode(request)?),
             direct => (peer, direct),
         };
-        self.mesh.note_heard(&from);
+        self.mesh.note_heard(&sender);
 
         let gateways = self.registry.gateways();
         let reply = match request {
             PermitsRequest::Ping => PermitsReply::Pong,
-            PermitsRequest::Relay { to, request } => {
+            PermitsRequest::Relay {
+                to,
+                request: encoded,
+            } => {
                 self.mesh
-                    .relay(&from, &to, request, LONG_POLL_TIMEOUT)
+                    .relay(&sender, &to, encoded, LONG_POLL_TIMEOUT)
                     .await
             }
-            PermitsRequest::Borrow(request)
-                if self.shares_limits_with(&gateways, &request.gateways) =>
+            PermitsRequest::Borrow(borrow)
+                if self.shares_limits_with(&gateways, &borrow.gateways) =>
             {
-                self.lend(&from, &gateways, request).await
+                self.lend(&sender, &gateways, borrow).await
             }
-            PermitsRequest::Return(request)
-                if self.shares_limits_with(&gateways, &request.gateways) =>
+            PermitsRequest::Return(returned)
+                if self.shares_limits_with(&gateways, &returned.gateways) =>
             {
-                self.confirm_return(&from, request).await
+                self.confirm_return(&sender, returned).await
             }
             PermitsRequest::Borrow(_) | PermitsRequest::Return(_) => {
-                // The peer may have newer information on which gateways are running.
+                // This gateway has lost its lease, or the two disagree on which gateways are
+                // running. The peer may have the newer information.
                 self.mesh.probe_now();
                 PermitsReply::Refused
             }

@@ -124,7 +124,7 @@ impl Digest {
 }
 
 impl Scope {
-    const EVERYTHING: u8 = 0b001;
+    const FULL_REPORT: u8 = 0b001;
     const FIRST: u8 = 0b010;
     const LAST: u8 = 0b100;
 
@@ -134,14 +134,14 @@ impl Scope {
         };
         let first_bit = if first { Self::FIRST } else { 0 };
         let last_bit = if last { Self::LAST } else { 0 };
-        Self::EVERYTHING | first_bit | last_bit
+        Self::FULL_REPORT | first_bit | last_bit
     }
 
     fn from_bits(bits: u8) -> Result<Self, DecodeError> {
         if bits == 0 {
             return Ok(Self::Changes);
         }
-        if bits & !(Self::FIRST | Self::LAST) != Self::EVERYTHING {
+        if bits & !(Self::FIRST | Self::LAST) != Self::FULL_REPORT {
             return Err(DecodeError("has an unknown scope"));
         }
 

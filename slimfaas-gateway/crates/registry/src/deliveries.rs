@@ -78,7 +78,7 @@ impl DeliveryLimiter {
 
     /// Registers interest in a slot of this replica. Enable the future, try to acquire a slot, then
     /// await the future.
-    pub fn await_slot(&self) -> (Notified<'_>, WaitGuard<'_>) {
+    pub fn subscribe_to_release(&self) -> (Notified<'_>, WaitGuard<'_>) {
         (self.freed.notified(), WaitGuard::add(&self.awaiting))
     }
 }
@@ -146,7 +146,7 @@ mod tests {
         let deliveries = DeliveryLimiter::default();
         deliveries.slot_freed();
 
-        let (freed, _count) = deliveries.await_slot();
+        let (freed, _count) = deliveries.subscribe_to_release();
         let mut freed = std::pin::pin!(freed);
         freed.as_mut().enable();
         assert!(freed.as_mut().now_or_never().is_none());

@@ -38,7 +38,7 @@ pub(super) struct TrackedPod {
     /// The port that receives calls.
     pub(super) port: u16,
     pub(super) probe: Option<ProbeResult>,
-    /// The instance of the serving container that Kubernetes has reported as ready: from then on
+    /// The total of container restarts that Kubernetes has reported as ready: from then on
     /// only its readiness counts.
     restarts_when_ready: Option<i32>,
     pub(super) resize: ResizeState,
@@ -57,7 +57,7 @@ impl TrackedPod {
 
         if let Some(former) = former {
             pod.resize = former.resize;
-            pod.restarts_when_ready = former.ready_instance;
+            pod.restarts_when_ready = former.restarts_when_ready;
             if former.probe.is_some_and(|probe| pod.is_subject_of(probe)) {
                 pod.probe = former.probe;
             }

@@ -48,7 +48,7 @@ pub struct FastPathRequest {
     target_end: usize,
     headers_end: usize,
     /// The result of [`path::is_plain`].
-    is_plain: bool,
+    has_plain_path: bool,
     /// The value of `traceparent`, which is not among the headers.
     pub traceparent: Option<HeaderValue>,
     /// The page that sent the request.
@@ -114,7 +114,7 @@ impl FastPathRequest {
             is_async: route.is_async,
             is_by_host: route.is_by_host,
             preserves_host: route.is_by_host,
-            is_plain: route.is_plain,
+            has_plain_path: route.has_plain_path,
 
             // The buffer, and offsets into it.
             bytes: output.split().freeze(),
@@ -163,7 +163,7 @@ impl FastPathRequest {
         } else {
             self.text(self.prefix_end..self.path_end)
         };
-        let path = if self.is_plain {
+        let path = if self.has_plain_path {
             RequestPath::plain(inner)
         } else {
             RequestPath::new(inner)
@@ -265,7 +265,7 @@ struct FastRoute {
     prefix_end: usize,
     is_async: bool,
     is_by_host: bool,
-    is_plain: bool,
+    has_plain_path: bool,
 }
 
 impl FastRoute {
@@ -286,8 +286,8 @@ impl FastRoute {
             return None;
         };
         let is_by_host = hosts.function_labels(host_name).is_some();
-        let is_plain = path::is_plain(path);
-        if !is_plain && router::leaves_function(path, is_by_host) {
+        let has_plain_path = path::is_plain(path);
+        if !has_plain_path && router::leaves_function(path, is_by_host) {
             return None;
         }
 
@@ -299,7 +299,7 @@ impl FastRoute {
                 prefix_end: 0,
                 is_async: false,
                 is_by_host,
-                is_plain,
+                has_plain_path,
             });
         }
 
@@ -317,7 +317,7 @@ impl FastRoute {
             prefix_end: name_end,
             is_async,
             is_by_host,
-            is_plain,
+            has_plain_path,
         })
     }
 }

@@ -138,7 +138,7 @@ async fn wait_at(
     }
 
     loop {
-        match queue_once_at(registry, &function, endpoint, kind).await? {
+        match queue_for_endpoint(registry, &function, endpoint, kind).await? {
             QueueOutcome::Acquired(slot) => return Ok(Some(slot)),
             QueueOutcome::EndpointGone => return Ok(None),
             QueueOutcome::Retry => {}
@@ -156,22 +156,25 @@ enum QueueOutcome {
 
 /// Waits in the function's queue until the function is below its limit, and tries to take a slot of
 /// `endpoint`. If the endpoint is busy, waits until it frees a slot.
-async fn queue_once_at(
+async fn queue_for_endpoint(
     registry: &Registry,
     function: &Function,
     endpoint: &Arc<Endpoint>,
     kind: SlotUse,
 ) -> Result<QueueOutcome, Rejection> {
     let queue_entry = function.live.permits.queue.join();
-    let (endpoint_freed, _wait_guard) = endpoint.deliveries.await_slot();
+    let (endpoint_freed, _wait_guard) = endpoint.deliveries.subscribe_to_release();
     registry.note_shortage(function);
     tokio::pin!(endpoint_freed);
 
     loop {
+        // The head of the queue is notified when it joins, so the first attempt is not delayed.
         queue_entry.notified().await;
+
         // Subscribe before the attempt, so that no release is missed.
         endpoint_freed.as_mut().enable();
-        match take_at(registry, &function.id, endpoint, kind)? {
+        let attempt = take_at(registry, &function.id, endpoint, kind)?;
+        match attempt {
             Ok(slot) => return Ok(QueueOutcome::Acquired(slot)),
             Err(NoSlot::Gone) => return Ok(QueueOutcome::EndpointGone),
             Err(NoSlot::EndpointBusy) => break,

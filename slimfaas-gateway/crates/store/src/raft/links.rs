@@ -242,12 +242,12 @@ impl PeerLinks {
         Some(peer.address)
     }
 
-    /// Calls the node at an address, which rejects the call if it is not `node`. `kind` is one of
+    /// Calls the node at an address, which rejects the call if it is not `target`. `kind` is one of
     /// the constants in the `kind` module. Returns the response without its status byte.
     pub(super) async fn call_at(
         &self,
         address: SocketAddr,
-        node: u64,
+        target: u64,
         kind: u8,
         body: &[u8],
         timeout: Duration,
@@ -256,7 +256,7 @@ impl PeerLinks {
             kind,
             cluster: self.cluster(),
             from: self.node,
-            to: node,
+            to: target,
         };
         let mut writer = Writer::with_capacity(body.len() + HEADER_BYTES);
         header.write(&mut writer);

@@ -97,7 +97,8 @@ async fn poll_peers(inner: &StoreInner) {
 }
 
 /// Assesses, logs and publishes this member's problems whenever its state or the peers' reports
-/// change.
+/// change. The reports are published after every poll of the peers, so deadlines need no timer
+/// here.
 async fn report_problems(inner: &StoreInner) {
     let shared = &inner.shared;
     let mut reports = shared.health.reports.subscribe();
@@ -109,19 +110,23 @@ async fn report_problems(inner: &StoreInner) {
 
     loop {
         let peers = reports.borrow_and_update().clone();
-        // `opening_since` follows the clock until the node starts to open its files.
-        if !matches!(*node_state.borrow(), NodeState::Opening) {
+        let state = node_state.borrow_and_update().clone();
+
+        // The last pass in another state is the earliest time at which the opening began.
+        if !matches!(state, NodeState::Opening) {
             opening_since = clock::now();
         }
 
-        let state = node_state.borrow_and_update().clone();
         let mut problems = match (state, peers) {
             (NodeState::Open(node), Some(peers)) => {
                 problems_of(&node, &inner.status(), &peers, &mut digests)
             }
             (NodeState::Closed(problem), _) => vec![problem],
-            // The store counts as opening until the peers were asked: one may have another store.
-            _ => vec![opening_problem(opening_since)],
+            // Until the peers have reported, one of them may turn out to belong to a different
+            // store, so an open node still counts as opening.
+            (NodeState::Open(_), None) | (NodeState::Opening | NodeState::Stopped, _) => {
+                vec![opening_problem(opening_since)]
+            }
         };
         problems.sort_by_key(|problem| problem.kind);
 
@@ -135,6 +140,7 @@ async fn report_problems(inner: &StoreInner) {
         tokio::select! {
             biased;
             () = changed_or_pending(&mut node_state) => {}
+            // The status changes when the log has registered this process.
             () = changed_or_pending(&mut process_id) => {}
             () = changed_or_pending(&mut reports) => {}
         }

@@ -33,7 +33,7 @@ fn new_run(number: u8) -> NewRun {
     }
 }
 
-fn see(number: u8) -> JobCommand {
+fn register_schedule(number: u8) -> JobCommand {
     JobCommand::RegisterSchedule {
         id: schedule_id(number),
         job: job(0),
@@ -389,7 +389,7 @@ proptest! {
 fn fires_each_instant_once_and_none_in_the_future() {
     cov_mark::check!(schedule_does_not_fire_twice);
     let mut machine = Machine::default();
-    assert_eq!(machine.apply(see(9), 1000), Reply::Done);
+    assert_eq!(machine.apply(register_schedule(9), 1000), Reply::Done);
 
     // An instant before the schedule, and one that has not come.
     assert_eq!(machine.apply(fire(1000, 0), 1500), Reply::Stale);
@@ -402,7 +402,7 @@ fn fires_each_instant_once_and_none_in_the_future() {
     assert_eq!(machine.apply(fire(1999, 2), 9000), Reply::Stale);
 
     // Seen again: nothing changes.
-    assert_eq!(machine.apply(see(9), 5000), Reply::Stale);
+    assert_eq!(machine.apply(register_schedule(9), 5000), Reply::Stale);
     assert_eq!(machine.apply(fire(3000, 2), 5000), Reply::Done);
     assert_eq!(machine.view().runs.len(), 2);
 }
@@ -410,7 +410,7 @@ fn fires_each_instant_once_and_none_in_the_future() {
 #[test]
 fn rejects_runs_over_the_limit_and_fires_later() {
     let mut machine = Machine::default();
-    machine.apply(see(9), 1);
+    machine.apply(register_schedule(9), 1);
 
     // Even numbers are runs of one job, odd ones of another.
     for (number, expected) in [
@@ -438,8 +438,8 @@ fn rejects_runs_over_the_limit_and_fires_later() {
 fn schedules_fire_again_after_a_clock_that_was_ahead() {
     const MONTH: u64 = 30 * AHEAD_MAX_MS;
     let mut machine = Machine::default();
-    assert_eq!(machine.apply(see(8), 1000), Reply::Done);
-    assert_eq!(machine.apply(see(9), 1000), Reply::Done);
+    assert_eq!(machine.apply(register_schedule(8), 1000), Reply::Done);
+    assert_eq!(machine.apply(register_schedule(9), 1000), Reply::Done);
     assert_eq!(machine.apply(fire(MONTH, 0), MONTH), Reply::Done);
     assert_eq!(machine.apply(fire(9000, 2), MONTH), Reply::Stale);
 
@@ -459,8 +459,8 @@ fn schedules_fire_again_after_a_clock_that_was_ahead() {
 #[test]
 fn schedules_created_while_the_log_was_behind_do_not_fire_for_the_past() {
     let mut machine = Machine::default();
-    machine.apply(see(8), 1000);
-    machine.apply(see(9), 2000);
+    machine.apply(register_schedule(8), 1000);
+    machine.apply(register_schedule(9), 2000);
 
     machine.correct_clock(9000, 1500);
 

@@ -38,7 +38,7 @@ pub(super) struct TrackedPod {
     /// The port that receives calls.
     pub(super) port: u16,
     pub(super) probe: Option<ProbeResult>,
-    /// The total of container restarts that Kubernetes has reported as ready: from then on
+    /// The total of container restarts when Kubernetes reported the pod as ready: from then on
     /// only its readiness counts.
     restarts_when_ready: Option<i32>,
     pub(super) resize: ResizeState,

@@ -19,9 +19,10 @@ ENV RUSTFLAGS=""
 RUN cargo build --profile release --locked --package slimfaas-agent \
     && strip --strip-debug target/release/slimfaas-agent
 
-# The connector needs Kafka's client, which is C and uses OpenSSL.
+# The connector needs Kafka's client, which is C and uses OpenSSL. It links its own libcurl for OAuth, but only if
+# its configure script finds the system's.
 FROM rust:1.95-slim-bookworm AS build-kafka
-RUN apt-get update && apt-get install --yes --no-install-recommends g++ libssl-dev make pkg-config
+RUN apt-get update && apt-get install --yes --no-install-recommends g++ libcurl4-openssl-dev libssl-dev make pkg-config
 WORKDIR /source
 COPY . .
 ENV RUSTFLAGS=""

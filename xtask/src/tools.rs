@@ -59,6 +59,11 @@ const BINARIES: &[(&str, &str)] = &[
 ];
 /// A header of `libssl-dev`, which the Kafka connector is built against.
 const OPENSSL_HEADER: &str = "/usr/include/openssl/ssl.h";
+/// A header of libcurl, by architecture. Without it, the Kafka connector is built without OAuth.
+const CURL_HEADERS: &[&str] = &[
+    "/usr/include/x86_64-linux-gnu/curl/curl.h",
+    "/usr/include/aarch64-linux-gnu/curl/curl.h",
+];
 /// Directories of libfaketime, by architecture.
 const FAKETIME_DIRS: &[&str] = &[
     "/usr/lib/x86_64-linux-gnu/faketime",
@@ -132,6 +137,9 @@ fn missing_debian_packages() -> Vec<&'static str> {
     }
     if !Path::new(OPENSSL_HEADER).is_file() {
         missing.push("libssl-dev");
+    }
+    if !CURL_HEADERS.iter().any(|file| Path::new(file).is_file()) {
+        missing.push("libcurl4-openssl-dev");
     }
     missing
 }

@@ -6,6 +6,7 @@
 //! that it finds to the corpus.
 
 pub mod annotations;
+pub mod kafka_records;
 pub mod log_records;
 mod oracle;
 pub mod paths;
@@ -87,6 +88,7 @@ mod tests {
 
     replay!(
         annotations,
+        kafka_records,
         log_records,
         paths,
         requests,

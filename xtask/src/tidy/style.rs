@@ -13,6 +13,10 @@ const UNSAFE_ALLOWED: &[(&str, &str)] = &[
         "two calls of bpf(2) that no crate offers for all our programs",
     ),
     (
+        "slimfaas-gateway/crates/kafka/src/record.rs",
+        "the safe API of rdkafka panics on a header name that is not UTF-8",
+    ),
+    (
         "slimfaas-gateway/crates/platform/src/net/socket_options.rs",
         "two socket options that no crate offers",
     ),

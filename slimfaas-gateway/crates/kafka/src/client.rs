@@ -8,26 +8,32 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rdkafka::client::ClientContext;
 use rdkafka::config::{ClientConfig, FromClientConfigAndContext, RDKafkaLogLevel};
-use rdkafka::consumer::{BaseConsumer, ConsumerContext, Rebalance, StreamConsumer};
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::consumer::{
+    BaseConsumer, Consumer, ConsumerContext, RebalanceProtocol, StreamConsumer,
+};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
+use rdkafka::topic_partition_list::TopicPartitionList;
+use rdkafka::types::RDKafkaRespErr;
 use slimfaas_model::problem::Problem;
 use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::options::{Binding, KafkaOptions};
+use crate::topics::Topics;
 
 pub(crate) type KafkaConsumer = StreamConsumer<ConnectorContext>;
 
 /// Minimum interval between log lines for the same error.
 const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Errors that are not logged: they repeat the per-broker errors, or are transient while a broker
-/// starts.
+/// Errors that are not logged: they repeat the per-broker errors, are transient while a broker
+/// starts, or mark the end of a partition.
 const EXPECTED: &[RDKafkaErrorCode] = &[
     RDKafkaErrorCode::AllBrokersDown,
     RDKafkaErrorCode::CoordinatorLoadInProgress,
     RDKafkaErrorCode::CoordinatorNotAvailable,
     RDKafkaErrorCode::NotCoordinator,
+    RDKafkaErrorCode::PartitionEOF,
     RDKafkaErrorCode::WaitingForCoordinator,
 ];
 
@@ -38,6 +44,8 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("queued.max.messages.kbytes", "8192"),
     ("queued.min.messages", "5000"),
     ("fetch.max.bytes", "8388608"),
+    // Above the largest request that a broker accepts by default, so that any record can be fetched.
+    ("receive.message.max.bytes", "134217728"),
     // A missing topic or a granted ACL is noticed within this time instead of five minutes.
     ("topic.metadata.refresh.interval.ms", "10000"),
     ("reconnect.backoff.max.ms", "5000"),
@@ -53,7 +61,39 @@ const COMMIT_PROPERTIES: &[(&str, &str)] = &[
     ("enable.auto.commit", "true"),
     ("auto.commit.interval.ms", "200"),
     ("enable.auto.offset.store", "false"),
+    // A partition without a valid offset is read from its start. `StartAt=latest` commits offsets.
+    ("auto.offset.reset", "earliest"),
 ];
+
+/// Properties of the client that measures lag, which only looks for a partition's next record.
+const MONITOR_PROPERTIES: &[(&str, &str)] = &[
+    ("enable.auto.commit", "false"),
+    ("enable.partition.eof", "true"),
+    ("fetch.wait.max.ms", "10"),
+    ("max.partition.fetch.bytes", "65536"),
+    ("queued.min.messages", "1"),
+];
+
+/// A change of the consumer's partitions. The group waits until the consumer has applied it.
+pub(crate) enum AssignmentChange {
+    Assign(TopicPartitionList),
+    Revoke(TopicPartitionList),
+}
+
+impl AssignmentChange {
+    pub(crate) fn apply(&self, consumer: &impl Consumer<ConnectorContext>) -> KafkaResult<()> {
+        match (self, consumer.rebalance_protocol()) {
+            (Self::Assign(list), RebalanceProtocol::Cooperative) => {
+                consumer.incremental_assign(list)
+            }
+            (Self::Assign(list), _) => consumer.assign(list),
+            (Self::Revoke(list), RebalanceProtocol::Cooperative) => {
+                consumer.incremental_unassign(list)
+            }
+            (Self::Revoke(_), _) => consumer.unassign(),
+        }
+    }
+}
 
 /// The Kafka client settings of one binding.
 #[derive(Clone)]
@@ -81,15 +121,32 @@ impl ClientSettings {
         }
     }
 
-    /// Creates a consumer that sends the numbers of revoked partitions to `revoked`.
-    pub(crate) fn connect<C: FromClientConfigAndContext<ConnectorContext>>(
+    /// Creates a consumer that leaves the changes of its assignment to the receiver of `changes`.
+    pub(crate) fn connect_consumer(
         &self,
-        revoked: Option<UnboundedSender<Vec<i32>>>,
+        changes: UnboundedSender<AssignmentChange>,
+    ) -> io::Result<KafkaConsumer> {
+        self.connect(&[], Some(changes))
+    }
+
+    /// Creates a client that never joins the group.
+    pub(crate) fn connect_monitor(&self) -> io::Result<BaseConsumer<ConnectorContext>> {
+        self.connect(MONITOR_PROPERTIES, None)
+    }
+
+    fn connect<C: FromClientConfigAndContext<ConnectorContext>>(
+        &self,
+        overrides: &[(&str, &str)],
+        changes: Option<UnboundedSender<AssignmentChange>>,
     ) -> io::Result<C> {
-        let config: ClientConfig = self.properties.clone().into_iter().collect();
+        let mut config: ClientConfig = self.properties.clone().into_iter().collect();
+        for &(name, value) in overrides {
+            config.set(name, value);
+        }
+
         let context = ConnectorContext {
             error_log: Arc::clone(&self.error_log),
-            revoked,
+            changes,
         };
         config
             .create_with_context(context)
@@ -116,10 +173,9 @@ impl ClientSettings {
 
 /// Merges the properties of a binding's client; later ones take precedence.
 fn client_properties(options: &KafkaOptions, binding: &Binding) -> BTreeMap<String, String> {
-    let start = if binding.starts_at_end {
-        "latest"
-    } else {
-        "earliest"
+    let internal_topics = match binding.topics {
+        Topics::Pattern(_) => Some(("topic.blacklist", "^__")),
+        Topics::Name(_) => None,
     };
     let configured = options
         .properties
@@ -129,9 +185,10 @@ fn client_properties(options: &KafkaOptions, binding: &Binding) -> BTreeMap<Stri
     DEFAULTS
         .iter()
         .copied()
+        .chain(internal_topics)
         .chain(configured)
         .chain(COMMIT_PROPERTIES.iter().copied())
-        .chain([("group.id", &*binding.group), ("auto.offset.reset", start)])
+        .chain([("group.id", &*binding.group)])
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
         .collect()
 }
@@ -152,7 +209,7 @@ pub(crate) fn check(options: &KafkaOptions) -> Vec<Problem> {
         return Vec::new();
     };
     let settings = ClientSettings::new(options, &Arc::new(binding.clone()));
-    match settings.connect::<BaseConsumer<_>>(None) {
+    match settings.connect_monitor() {
         Ok(_consumer) => Vec::new(),
         Err(error) => vec![Problem::new("Kafka", error.to_string())],
     }
@@ -170,7 +227,7 @@ fn check_property(name: &str, value: &str) -> Result<(), Problem> {
 /// Receives the client's log, error and rebalance callbacks.
 pub(crate) struct ConnectorContext {
     error_log: Arc<ErrorLog>,
-    revoked: Option<UnboundedSender<Vec<i32>>>,
+    changes: Option<UnboundedSender<AssignmentChange>>,
 }
 
 impl ClientContext for ConnectorContext {
@@ -185,15 +242,28 @@ impl ClientContext for ConnectorContext {
 }
 
 impl ConsumerContext for ConnectorContext {
-    fn pre_rebalance(&self, _consumer: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
-        if let (Rebalance::Revoke(partitions), Some(revoked)) = (rebalance, &self.revoked) {
-            let partitions = partitions
-                .elements()
-                .iter()
-                .map(|element| element.partition())
-                .collect();
-            // Fails only while the consumer is ending.
-            let _ = revoked.send(partitions);
+    fn rebalance(
+        &self,
+        consumer: &BaseConsumer<Self>,
+        event: RDKafkaRespErr,
+        partitions: &mut TopicPartitionList,
+    ) {
+        let mut change = if event == RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS {
+            AssignmentChange::Assign(partitions.clone())
+        } else {
+            AssignmentChange::Revoke(partitions.clone())
+        };
+
+        if let Some(changes) = &self.changes {
+            match changes.send(change) {
+                Ok(()) => return,
+                Err(unsent) => change = unsent.0,
+            }
+        }
+
+        // The consumer is closing, and has no requests in flight.
+        if let Err(error) = change.apply(consumer) {
+            self.error_log.report(&error, "failed to leave the group");
         }
     }
 }
@@ -207,7 +277,9 @@ struct ErrorLog {
 impl ErrorLog {
     fn report(&self, error: &KafkaError, reason: &str) {
         let code = error.rdkafka_error_code();
-        if code.is_some_and(|code| EXPECTED.contains(&code)) {
+        if matches!(error, KafkaError::PartitionEOF(_))
+            || code.is_some_and(|code| EXPECTED.contains(&code))
+        {
             return;
         }
 
@@ -242,7 +314,8 @@ fn describe_error(code: Option<RDKafkaErrorCode>) -> &'static str {
             "failed to connect to Kafka: check Kafka__BootstrapServers and Kafka__SecurityProtocol"
         }
         Some(Code::Authentication | Code::SaslAuthenticationFailed) => {
-            "Kafka rejects the user or the password: check sasl.username and sasl.password"
+            "Kafka rejects the user or the password: check sasl.username and sasl.password, or \
+             the options of OAuth"
         }
         Some(Code::SSL) => {
             "failed to establish TLS with Kafka: check ssl.ca.location and the broker's certificate"
@@ -257,5 +330,21 @@ fn describe_error(code: Option<RDKafkaErrorCode>) -> &'static str {
             "the user may not use the consumer group: grant the operation Read on it"
         }
         _ => "Kafka reports an error",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// librdkafka's configure script silently leaves OAuth out if it does not find libcurl.
+    #[test]
+    fn the_client_is_built_with_oauth() {
+        let checked = check_property("sasl.oauthbearer.token.endpoint.url", "http://login/token");
+        assert_eq!(
+            checked,
+            Ok(()),
+            "install libcurl4-openssl-dev, and run `cargo clean --package rdkafka-sys`"
+        );
     }
 }

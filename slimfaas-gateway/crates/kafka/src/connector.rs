@@ -11,17 +11,21 @@ use slimfaas_platform::drain::{self, Watch};
 use slimfaas_platform::net::{self, TcpListener};
 use slimfaas_platform::signal::Termination;
 use slimfaas_platform::workers::Workers;
+use slimfaas_telemetry::Telemetry;
 use tokio::task::JoinSet;
 
+use crate::delivery::Deliverer;
 use crate::gateway::GatewayClient;
 use crate::metrics::ConnectorMetrics;
-use crate::options::{self, Binding, DeliveryMode, KafkaOptions};
+use crate::options::{self, DeliveryMode, KafkaOptions};
 use crate::{client, consumer, monitor};
 
 /// Maximum wait for in-flight requests after SIGTERM; Kubernetes allows 30 s in total.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum wait for the workers to end after the drain.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Memory for telemetry while the collector is unreachable.
+const SPAN_BACKLOG_BYTES: usize = 8 << 20;
 
 /// Reads the options from environment variables and from the properties file that they name.
 ///
@@ -41,8 +45,8 @@ pub fn load_options(variables: &BTreeMap<String, String>) -> Result<KafkaOptions
 /// its own threads.
 ///
 /// # Errors
-/// Fails if the runtime, the signal handlers or the metrics port cannot be set up, or if a worker
-/// fails.
+/// Fails if the runtime, the signal handlers, the metrics port or the export of traces cannot be
+/// set up, or if a worker fails.
 pub fn run(options: &KafkaOptions) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -65,10 +69,18 @@ async fn serve(options: &KafkaOptions) -> anyhow::Result<()> {
     let mut status_server = JoinSet::new();
     status_server.spawn(serve_status(listener, Arc::clone(&metrics)));
 
+    for warning in &options.warnings {
+        tracing::warn!("{warning}");
+    }
+    let has_function = |_: &_| false;
+    let telemetry = Telemetry::start(&options.telemetry, None, SPAN_BACKLOG_BYTES, has_function)?;
+
     let (drain_trigger, drain_watch) = drain::channel();
     let mut workers = Workers::default();
     for binding in &options.bindings {
-        start_binding(&mut workers, options, binding, &metrics, &drain_watch);
+        let tracer = telemetry.tracer.clone();
+        let gateway = GatewayClient::new(options, binding, &metrics, tracer);
+        start_binding(&mut workers, options, Arc::new(gateway), &drain_watch);
     }
     // The drain waits until every watch is dropped, including this one.
     drop(drain_watch);
@@ -80,7 +92,10 @@ async fn serve(options: &KafkaOptions) -> anyhow::Result<()> {
     }
 
     drain_trigger.drain(DRAIN_TIMEOUT).await;
-    match workers.join(JOIN_TIMEOUT).await {
+    let failure = workers.join(JOIN_TIMEOUT).await;
+    telemetry.flush().await;
+
+    match failure {
         Some(failure) => Err(failure.into()),
         None => Ok(()),
     }
@@ -99,14 +114,12 @@ async fn serve_status(listener: TcpListener, metrics: Arc<ConnectorMetrics>) {
 fn start_binding(
     workers: &mut Workers,
     options: &KafkaOptions,
-    binding: &Binding,
-    metrics: &Arc<ConnectorMetrics>,
+    gateway: Arc<GatewayClient>,
     drain_watch: &Watch,
 ) {
+    let binding = Arc::clone(&gateway.binding);
     let name = format!("{} to {}", binding.topic, binding.target);
-    let binding = Arc::new(binding.clone());
     let settings = client::ClientSettings::new(options, &binding);
-    let gateway = Arc::new(GatewayClient::new(options, &binding, metrics));
     let stop = drain_watch.named(&name);
 
     let monitor = monitor::run(settings.clone(), Arc::clone(&gateway), stop.clone());
@@ -114,7 +127,7 @@ fn start_binding(
 
     let function_reads_topic = matches!(binding.delivery, DeliveryMode::Wake(_));
     if !function_reads_topic {
-        let consumer = consumer::run(settings, gateway, stop);
+        let consumer = consumer::run(settings, Arc::new(Deliverer::new(gateway)), stop);
         workers.spawn(format!("consumer of {name}"), consumer);
     }
 

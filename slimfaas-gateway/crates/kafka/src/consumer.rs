@@ -1,4 +1,4 @@
-//! Consumes the topic of one binding, and passes each partition's records to a task of its own.
+//! Consumes the topics of one binding, and passes each partition's records to a task of its own.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,108 +6,155 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rdkafka::consumer::Consumer as _;
+use rdkafka::error::KafkaError;
 use rdkafka::topic_partition_list::TopicPartitionList;
+use slimfaas_kafka_record::Record;
+use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::drain::Watch;
 use slimfaas_platform::workers::unless_panicked;
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{interval, timeout};
 
-use crate::client::{ClientSettings, KafkaConsumer};
-use crate::gateway::GatewayClient;
+use crate::client::{AssignmentChange, ClientSettings, KafkaConsumer};
+use crate::delivery::Deliverer;
 use crate::metrics::labels;
-use crate::options::Binding;
 use crate::partition::{Partition, WINDOW};
-use crate::request::RecordRequest;
+use crate::record;
+use crate::start::StartOffsets;
+use crate::topics::PartitionId;
 
 /// Memory budget for the undelivered records of a binding, in KiB.
 const BUDGET_KIB: u32 = 32 * 1024;
 /// Maximum wait for permits before a partition is paused. Pausing is costly: prefetched records are
 /// fetched again.
 const FULL_TIMEOUT: Duration = Duration::from_millis(500);
-/// Poll interval for resuming paused partitions.
-const RESUME_INTERVAL: Duration = Duration::from_millis(100);
+/// Poll interval for resuming paused partitions and for ending a revocation.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum wait for the requests in flight of revoked partitions. The group waits five minutes for
+/// a member (`max.poll.interval.ms`).
+const REVOCATION_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// Consumes the topic until the drain. Broker errors are logged and retried.
+/// Consumes the topics until the drain. Broker errors are logged and retried.
 pub(crate) async fn run(
     settings: ClientSettings,
-    gateway: Arc<GatewayClient>,
+    deliverer: Arc<Deliverer>,
     mut stop: Watch,
 ) -> io::Result<()> {
-    let (revocation_sender, mut revocations) = mpsc::unbounded_channel();
-    let consumer: Arc<KafkaConsumer> = Arc::new(settings.connect(Some(revocation_sender))?);
+    let (change_sender, changes) = mpsc::unbounded_channel();
+    let consumer = Arc::new(settings.connect_consumer(change_sender)?);
+    let start = tokio::select! {
+        () = stop.signaled() => return Ok(()),
+        start = StartOffsets::find(&consumer, &settings) => start,
+    };
+    let mut start_commit = JoinSet::new();
+    start_commit.spawn(Arc::clone(&start).commit_eventually());
+
     consumer
         .subscribe(&[&settings.binding.topic])
         .map_err(io::Error::other)?;
 
-    let mut assignment = PartitionAssignment::new(Arc::clone(&consumer), gateway);
-    let mut resume_timer = interval(RESUME_INTERVAL);
-    loop {
-        tokio::select! {
-            // A revocation is handled before the partition's next record, which may come from a new
-            // assignment.
-            biased;
-            Some(partitions) = revocations.recv() => assignment.revoke(&partitions),
-            () = stop.signaled() => break,
-            Some(task_result) = assignment.tasks.join_next() => {
-                unless_panicked(task_result);
-            }
-            _ = resume_timer.tick() => assignment.resume_partitions_with_capacity()?,
-            received = consumer.recv() => {
-                // The client's context has already logged any error.
-                if let Ok(message) = received {
-                    settings.record_recovery();
+    let mut assignment = PartitionAssignment {
+        changes,
+        consumer: Arc::clone(&consumer),
+        deliverer,
+        start,
+        budget: Arc::new(Semaphore::new(BUDGET_KIB as usize)),
+        partitions: BTreeMap::new(),
+        revocation: None,
+        tasks: JoinSet::new(),
+    };
+    let consumed = assignment.consume(&settings, &mut stop).await;
 
-                    let request = RecordRequest::new(&message, &settings.binding);
-                    // Frees librdkafka's buffer before the wait for permits.
-                    drop(message);
-                    assignment.accept(request).await?;
+    start_commit.shutdown().await;
+    assignment.close(&mut stop).await;
+    consumed
+}
+
+/// The partitions that this process reads.
+struct PartitionAssignment {
+    changes: mpsc::UnboundedReceiver<AssignmentChange>,
+    consumer: Arc<KafkaConsumer>,
+    deliverer: Arc<Deliverer>,
+    start: Arc<StartOffsets>,
+    budget: Arc<Semaphore>,
+    partitions: BTreeMap<PartitionId, Partition>,
+    revocation: Option<Revocation>,
+    tasks: JoinSet<()>,
+}
+
+/// Partitions that go to another member once their requests in flight have ended.
+struct Revocation {
+    partitions: TopicPartitionList,
+    tasks: Vec<AbortHandle>,
+    deadline: Instant,
+}
+
+impl PartitionAssignment {
+    async fn consume(&mut self, settings: &ClientSettings, stop: &mut Watch) -> io::Result<()> {
+        let consumer = Arc::clone(&self.consumer);
+        let mut timer = interval(POLL_INTERVAL);
+
+        loop {
+            tokio::select! {
+                // A change is handled before the next record, which may come from a new assignment.
+                biased;
+                Some(change) = self.changes.recv(), if self.revocation.is_none() => {
+                    self.change(change).await?;
+                }
+                () = stop.signaled() => return Ok(()),
+                Some(task_result) = self.tasks.join_next() => {
+                    unless_panicked(task_result);
+                }
+                _ = timer.tick() => {
+                    self.end_revocation_when_idle()?;
+                    self.resume_partitions_with_capacity()?;
+                }
+                received = consumer.recv() => match received {
+                    Ok(message) => {
+                        settings.record_recovery();
+
+                        let record = record::copy(&message);
+                        // Frees librdkafka's buffer before the wait for permits.
+                        drop(message);
+                        self.accept(record).await?;
+                    }
+                    // The client is unusable; a restart creates another.
+                    Err(error @ KafkaError::MessageConsumptionFatal(_)) => {
+                        return Err(io::Error::other(error));
+                    }
+                    // The client's context has logged the error.
+                    Err(_) => {}
                 }
             }
         }
     }
 
-    assignment.finish(&mut stop).await;
-    Ok(())
-}
-
-/// The partitions that this process reads.
-struct PartitionAssignment {
-    consumer: Arc<KafkaConsumer>,
-    gateway: Arc<GatewayClient>,
-    budget: Arc<Semaphore>,
-    partitions: BTreeMap<i32, Partition>,
-    tasks: JoinSet<()>,
-}
-
-impl PartitionAssignment {
-    fn new(consumer: Arc<KafkaConsumer>, gateway: Arc<GatewayClient>) -> Self {
-        Self {
-            consumer,
-            gateway,
-            budget: Arc::new(Semaphore::new(BUDGET_KIB as usize)),
-            partitions: BTreeMap::new(),
-            tasks: JoinSet::new(),
-        }
-    }
-
     /// Sends a record to its partition's task, and pauses the partition if the record gets no
     /// permits in time.
-    async fn accept(&mut self, request: RecordRequest) -> io::Result<()> {
-        let number = request.partition;
-        self.restart_if_rewound(number, request.offset);
-        let partition = self.partitions.entry(number).or_insert_with(|| {
-            Partition::spawn(number, &self.consumer, &self.gateway, &mut self.tasks)
+    async fn accept(&mut self, record: Record) -> io::Result<()> {
+        let id = PartitionId {
+            topic: record.topic.clone(),
+            number: record.partition,
+        };
+        if self.is_being_revoked(&id) {
+            return Ok(());
+        }
+
+        self.restart_if_rewound(&id, record.offset);
+        let partition = self.partitions.entry(id.clone()).or_insert_with(|| {
+            Partition::spawn(&id, &self.consumer, &self.deliverer, &mut self.tasks)
         });
 
-        let acquiring = partition.acquire_permits(&self.budget, request.kib().min(BUDGET_KIB));
+        let kib = record::kib(&record).min(BUDGET_KIB);
+        let acquiring = partition.acquire_permits(&self.budget, kib);
         let permits = timeout(FULL_TIMEOUT, acquiring).await.ok();
         let must_pause = permits.is_none() && !partition.is_paused;
-        partition.send(request, permits)?;
+        partition.send(record, permits)?;
 
         if must_pause {
             partition.is_paused = true;
-            let list = partition_list(&self.gateway.binding, number);
+            let list = partition_list(&id);
             self.consumer.pause(&list).map_err(io::Error::other)?;
             self.update_paused_gauge();
         }
@@ -115,16 +162,18 @@ impl PartitionAssignment {
     }
 
     /// Discards the state of a partition whose offsets went backwards.
-    fn restart_if_rewound(&mut self, number: i32, offset: i64) {
-        if let Some(partition) = self.partitions.get(&number)
+    fn restart_if_rewound(&mut self, id: &PartitionId, offset: i64) {
+        if let Some(partition) = self.partitions.get(id)
             && offset < partition.next_offset
         {
             tracing::warn!(
-                partition = number,
+                topic = id.topic,
+                partition = id.number,
                 offset,
                 "offsets were reset: the topic was recreated or truncated"
             );
-            self.revoke(&[number]);
+            partition.task.abort();
+            self.close_partition(id);
         }
     }
 
@@ -135,9 +184,9 @@ impl PartitionAssignment {
         }
 
         let mut has_resumed = false;
-        for (number, partition) in &mut self.partitions {
+        for (id, partition) in &mut self.partitions {
             if partition.is_paused && partition.window.available_permits() >= WINDOW / 2 {
-                let list = partition_list(&self.gateway.binding, *number);
+                let list = partition_list(id);
                 self.consumer.resume(&list).map_err(io::Error::other)?;
                 partition.is_paused = false;
                 has_resumed = true;
@@ -150,23 +199,79 @@ impl PartitionAssignment {
         Ok(())
     }
 
-    /// Drops the undelivered records of revoked partitions, which another consumer may now read.
-    fn revoke(&mut self, numbers: &[i32]) {
-        for number in numbers {
-            let Some(partition) = self.partitions.remove(number) else {
-                continue;
-            };
-
-            partition.task.abort();
-            if partition.is_paused {
-                // It would still be paused when it is assigned again. Fails if the client has
-                // forgotten it already.
-                let list = partition_list(&self.gateway.binding, *number);
-                let _ = self.consumer.resume(&list);
+    async fn change(&mut self, change: AssignmentChange) -> io::Result<()> {
+        match change {
+            AssignmentChange::Assign(mut partitions) => {
+                self.start.prepare(&mut partitions).await;
+                self.apply(&AssignmentChange::Assign(partitions))
+            }
+            AssignmentChange::Revoke(partitions) => {
+                self.begin_revocation(partitions);
+                self.end_revocation_when_idle()
             }
         }
+    }
 
-        self.update_paused_gauge();
+    fn apply(&self, change: &AssignmentChange) -> io::Result<()> {
+        change.apply(&*self.consumer).map_err(io::Error::other)
+    }
+
+    fn begin_revocation(&mut self, partitions: TopicPartitionList) {
+        let mut tasks = Vec::new();
+        for element in partitions.elements() {
+            let id = PartitionId {
+                topic: element.topic().to_owned(),
+                number: element.partition(),
+            };
+            tasks.extend(self.close_partition(&id));
+        }
+
+        // Partitions that were lost with the session have another reader already.
+        let patience = if self.consumer.assignment_lost() {
+            Duration::ZERO
+        } else {
+            REVOCATION_TIMEOUT
+        };
+        self.revocation = Some(Revocation {
+            partitions,
+            tasks,
+            deadline: clock::now() + patience,
+        });
+    }
+
+    fn is_being_revoked(&self, id: &PartitionId) -> bool {
+        self.revocation.as_ref().is_some_and(|revocation| {
+            let partition = revocation.partitions.find_partition(&id.topic, id.number);
+            partition.is_some()
+        })
+    }
+
+    /// Gives the revoked partitions away, which commits their offsets, unless they have requests in
+    /// flight and time left.
+    fn end_revocation_when_idle(&mut self) -> io::Result<()> {
+        let Some(revocation) = self.revocation.take_if(|revocation| {
+            revocation.tasks.iter().all(AbortHandle::is_finished)
+                || clock::now() >= revocation.deadline
+        }) else {
+            return Ok(());
+        };
+
+        for task in &revocation.tasks {
+            task.abort();
+        }
+        self.apply(&AssignmentChange::Revoke(revocation.partitions))
+    }
+
+    /// Closes a partition, and returns its task, which ends after the requests in flight.
+    fn close_partition(&mut self, id: &PartitionId) -> Option<AbortHandle> {
+        let partition = self.partitions.remove(id)?;
+        if partition.is_paused {
+            // It would still be paused when it is assigned again. Fails if the client has forgotten
+            // it already.
+            let _ = self.consumer.resume(&partition_list(id));
+            self.update_paused_gauge();
+        }
+        Some(partition.task)
     }
 
     fn update_paused_gauge(&self) {
@@ -176,25 +281,34 @@ impl PartitionAssignment {
             .filter(|partition| partition.is_paused)
             .count();
 
-        let labels = labels(&self.gateway.binding);
-        let gauge = self.gateway.metrics.paused.with_label_values(&labels);
+        let gateway = &self.deliverer.gateway;
+        let labels = labels(&gateway.binding);
+        let gauge = gateway.metrics.paused.with_label_values(&labels);
         gauge.set(i64::try_from(paused).unwrap_or(i64::MAX));
     }
 
     /// Waits for in-flight requests, within the drain timeout. Dropping the consumer commits their
     /// offsets.
-    async fn finish(mut self, stop: &mut Watch) {
+    async fn close(mut self, stop: &mut Watch) {
         self.partitions.clear();
         tokio::select! {
             () = stop.forced() => {}
             () = async { while self.tasks.join_next().await.is_some() {} } => {}
         }
         self.tasks.shutdown().await;
+
+        // The client cannot close while a change is pending. It applies further ones itself, and
+        // leaves the group whether or not these succeed.
+        self.changes.close();
+        let _ = self.end_revocation_when_idle();
+        while let Ok(change) = self.changes.try_recv() {
+            let _ = self.apply(&change);
+        }
     }
 }
 
-fn partition_list(binding: &Binding, partition: i32) -> TopicPartitionList {
+fn partition_list(id: &PartitionId) -> TopicPartitionList {
     let mut list = TopicPartitionList::with_capacity(1);
-    list.add_partition(&binding.topic, partition);
+    list.add_partition(&id.topic, id.number);
     list
 }

@@ -1,24 +1,32 @@
 //! The Kafka connector: delivers the records of Kafka topics to functions through the gateway, at
 //! least once.
 //!
-//! Read `options` and `connector`, then follow a record: `consumer` receives it, `request` and
-//! `record` convert it to HTTP, `partition` orders it by key (`lanes`), `gateway` sends it,
-//! `verdict` classifies the response, and `progress` tracks the offset to commit. `monitor`
-//! measures lag and wakes functions that consume a topic themselves (`wake`).
+//! Read `options` and `connector`, then follow a record: `consumer` receives it, `record` copies
+//! it, and `partition` orders it by key (`lanes`). `delivery` retries it: `gateway` sends each
+//! attempt with a span (`trace`), `verdict` classifies the response, and `outage` decides whether
+//! the record or the function is at fault. `progress` tracks the offset to commit.
+//!
+//! `offsets` asks the brokers for positions. With it, `start` begins a new group at the latest
+//! offsets, and `monitor` measures lag and wakes functions that consume a topic themselves (`wake`).
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 mod client;
 mod connector;
 mod consumer;
+mod delivery;
 mod gateway;
 mod lanes;
 mod metrics;
 mod monitor;
+mod offsets;
 mod options;
+mod outage;
 mod partition;
 mod progress;
 mod record;
-mod request;
+mod start;
+mod topics;
+mod trace;
 mod verdict;
 mod wake;
 

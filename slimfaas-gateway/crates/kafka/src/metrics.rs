@@ -11,12 +11,15 @@ use crate::options::Binding;
 const METRIC_PREFIX: &str = "slimfaaskafka";
 const NAMES_ARE_VALID: &str = "names and labels are valid constants";
 
-/// The metrics. Their labels are those of [`labels`], and counters have one more.
+/// The metrics. Their labels are those of [`labels`], and most counters have one more.
 pub(crate) struct ConnectorMetrics {
     pub(crate) pending: IntGaugeVec,
     pub(crate) paused: IntGaugeVec,
     pub(crate) last_activity: IntGaugeVec,
+    pub(crate) stalled: IntGaugeVec,
+    pub(crate) up: IntGaugeVec,
     pub(crate) records: IntCounterVec,
+    pub(crate) truncated: IntCounterVec,
     pub(crate) waits: IntCounterVec,
     pub(crate) wakeups: IntCounterVec,
     registry: Registry,
@@ -44,22 +47,38 @@ impl Default for ConnectorMetrics {
                 "last_activity_timestamp_seconds",
                 "When the group last committed an offset.",
             ),
+            stalled: gauge(
+                &registry,
+                "stalled_seconds",
+                "Longest time for which a partition has had records pending without a commit.",
+            ),
+            up: gauge(
+                &registry,
+                "up",
+                "Whether the last attempt to read the group's offsets succeeded.",
+            ),
+            truncated: counter(
+                &registry,
+                "truncated_records_total",
+                &[],
+                "Records that were sent without a key or header that was too large.",
+            ),
             records: counter(
                 &registry,
                 "records_total",
-                "outcome",
-                "Records by outcome: delivered, set_aside or skipped.",
+                &["outcome"],
+                "Records by outcome: delivered, set_aside, partial or skipped.",
             ),
             waits: counter(
                 &registry,
                 "waits_total",
-                "status",
+                &["status"],
                 "Responses after which a record was retried, by status.",
             ),
             wakeups: counter(
                 &registry,
                 "wakeups_total",
-                "reason",
+                &["reason"],
                 "Wake requests, by reason.",
             ),
             registry,
@@ -72,8 +91,8 @@ fn gauge(registry: &Registry, name: &str, help: &str) -> IntGaugeVec {
     register_int_gauge_vec_with_registry!(name, help, &labels, registry).expect(NAMES_ARE_VALID)
 }
 
-fn counter(registry: &Registry, name: &str, extra_label: &str, help: &str) -> IntCounterVec {
-    let labels = ["topic", "group", "function", extra_label];
+fn counter(registry: &Registry, name: &str, extra_labels: &[&str], help: &str) -> IntCounterVec {
+    let labels = [&["topic", "group", "function"], extra_labels].concat();
     register_int_counter_vec_with_registry!(name, help, &labels, registry).expect(NAMES_ARE_VALID)
 }
 
@@ -100,18 +119,25 @@ pub(crate) fn count(counter: &IntCounterVec, binding: &Binding, value: &str) {
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_kafka_record::RecordDefaults;
+
     use super::*;
     use crate::options::DeliveryMode;
+    use crate::topics::Topics;
 
     #[test]
     fn series_have_the_labels_of_their_binding() {
         let binding = Binding {
             topic: "t".to_owned(),
+            topics: Topics::Name("t".to_owned()),
             group: "a\"b".to_owned(),
             target: "f".to_owned(),
             delivery: DeliveryMode::Event,
             concurrency: 1,
-            event_type: "x".to_owned(),
+            defaults: RecordDefaults {
+                event_type: "x".to_owned(),
+                content_type: None,
+            },
             starts_at_end: false,
         };
         let metrics = ConnectorMetrics::default();
@@ -126,7 +152,7 @@ mod tests {
             # TYPE slimfaaskafka_pending_messages gauge\n\
             slimfaaskafka_pending_messages{function=\"f\",group=\"a\\\"b\",topic=\"t\"} 7\n\
             # HELP slimfaaskafka_records_total \
-                Records by outcome: delivered, set_aside or skipped.\n\
+                Records by outcome: delivered, set_aside, partial or skipped.\n\
             # TYPE slimfaaskafka_records_total counter\n\
             slimfaaskafka_records_total\
                 {function=\"f\",group=\"a\\\"b\",outcome=\"delivered\",topic=\"t\"} 2\n";

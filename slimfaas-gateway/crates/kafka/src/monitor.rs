@@ -4,26 +4,22 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rdkafka::consumer::{BaseConsumer, Consumer as _};
+use parking_lot::Mutex;
 use rdkafka::error::KafkaError;
-use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain::Watch;
 use tokio::task::JoinError;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
-use crate::client::{ClientSettings, ConnectorContext};
+use crate::client::ClientSettings;
 use crate::gateway::GatewayClient;
 use crate::metrics::{self, labels};
+use crate::offsets::{Lag, LagReader};
 use crate::options::DeliveryMode;
 use crate::wake::WakeState;
 
-/// A consumer group's lag and committed offsets, summed over all partitions.
-struct Lag {
-    pending_records: i64,
-    /// Only its changes are meaningful: they show that the group is consuming.
-    offset_sum: i64,
-}
+/// Time without a commit after which a partition with pending records is logged as stalled.
+const STALL_WARNING_AFTER: Duration = Duration::from_secs(300);
 
 /// Checks the lag of a binding periodically, until the drain.
 pub(crate) async fn run(
@@ -53,21 +49,23 @@ pub(crate) async fn run(
 }
 
 struct LagMonitor {
-    consumer: Arc<BaseConsumer<ConnectorContext>>,
+    reader: Arc<Mutex<LagReader>>,
     settings: ClientSettings,
     gateway: Arc<GatewayClient>,
     wake_state: WakeState,
     last_offset_sum: Option<i64>,
+    last_stall: Duration,
 }
 
 impl LagMonitor {
     fn connect(settings: ClientSettings, gateway: Arc<GatewayClient>) -> io::Result<Self> {
         Ok(Self {
-            consumer: Arc::new(settings.connect(None)?),
+            reader: Arc::new(Mutex::new(LagReader::connect(settings.clone())?)),
             settings,
             gateway,
             wake_state: WakeState::default(),
             last_offset_sum: None,
+            last_stall: Duration::ZERO,
         })
     }
 
@@ -78,9 +76,8 @@ impl LagMonitor {
     ) -> Result<Result<Lag, KafkaError>, JoinError> {
         timer.tick().await;
 
-        let consumer = Arc::clone(&self.consumer);
-        let settings = self.settings.clone();
-        tokio::task::spawn_blocking(move || measure(&consumer, &settings)).await
+        let reader = Arc::clone(&self.reader);
+        tokio::task::spawn_blocking(move || reader.lock().measure()).await
     }
 
     fn record(&mut self, lag: &Lag) {
@@ -90,6 +87,25 @@ impl LagMonitor {
             .pending
             .with_label_values(&labels)
             .set(lag.pending_records);
+        metrics.up.with_label_values(&labels).set(1);
+
+        let stall = lag.longest_stall.as_ref();
+        let stalled = stall.map_or(Duration::ZERO, |stall| stall.duration);
+        let seconds = i64::try_from(stalled.as_secs()).unwrap_or(i64::MAX);
+        metrics.stalled.with_label_values(&labels).set(seconds);
+        if let Some(stall) = stall
+            && stalled >= STALL_WARNING_AFTER
+            && self.last_stall < STALL_WARNING_AFTER
+        {
+            tracing::warn!(
+                topic = stall.partition.topic,
+                partition = stall.partition.number,
+                offset = stall.offset,
+                group = self.settings.binding.group,
+                "no offset was committed for five minutes; the records wait in Kafka"
+            );
+        }
+        self.last_stall = stalled;
 
         let previous = self.last_offset_sum.replace(lag.offset_sum);
         if previous.is_some_and(|previous| previous != lag.offset_sum) {
@@ -102,9 +118,13 @@ impl LagMonitor {
         self.settings
             .report(error, "failed to read the group's offsets");
 
-        // The lag is unknown, and zero would be misleading. The series may be absent already.
+        let metrics = &self.gateway.metrics;
         let labels = labels(&self.settings.binding);
-        let _ = self.gateway.metrics.pending.remove_label_values(&labels);
+        metrics.up.with_label_values(&labels).set(0);
+
+        // The lag is unknown, and zero would be misleading. The series may be absent already.
+        let _ = metrics.pending.remove_label_values(&labels);
+        let _ = metrics.stalled.remove_label_values(&labels);
     }
 
     /// Wakes a function that reads the topic itself, if its wake rule applies to `lag`.
@@ -149,59 +169,4 @@ impl LagMonitor {
             }
         }
     }
-}
-
-/// Measures the lag. Blocks for several round trips to the brokers.
-fn measure(
-    consumer: &BaseConsumer<ConnectorContext>,
-    settings: &ClientSettings,
-) -> Result<Lag, KafkaError> {
-    let topic = &settings.binding.topic;
-    let timeout = settings.timeout;
-
-    // Runs the client's callbacks, for example for a failed authentication.
-    let _ = consumer.poll(Duration::ZERO);
-    let partitions = fetch_partitions(consumer, topic, timeout)?;
-    let committed = consumer.committed_offsets(partitions, timeout)?;
-
-    let mut lag = Lag {
-        pending_records: 0,
-        offset_sum: 0,
-    };
-    for position in committed.elements() {
-        // The request can succeed as a whole and still fail for one partition.
-        position.error()?;
-
-        let (log_start, log_end) =
-            consumer.fetch_watermarks(topic, position.partition(), timeout)?;
-        let next_offset = match position.offset() {
-            // Retention or truncation may have removed the committed offset from the log.
-            Offset::Offset(committed_offset) => committed_offset.clamp(log_start, log_end),
-            // Without a committed offset the group begins where its binding says.
-            _ if settings.binding.starts_at_end => log_end,
-            _ => log_start,
-        };
-        lag.pending_records += log_end - next_offset;
-        lag.offset_sum += next_offset;
-    }
-    Ok(lag)
-}
-
-fn fetch_partitions(
-    consumer: &BaseConsumer<ConnectorContext>,
-    topic: &str,
-    timeout: Duration,
-) -> Result<TopicPartitionList, KafkaError> {
-    let metadata = consumer.fetch_metadata(Some(topic), timeout)?;
-
-    let mut partitions = TopicPartitionList::new();
-    for topic_metadata in metadata.topics() {
-        if let Some(error) = topic_metadata.error() {
-            return Err(KafkaError::MetadataFetch(error.into()));
-        }
-        for partition in topic_metadata.partitions() {
-            partitions.add_partition(topic, partition.id());
-        }
-    }
-    Ok(partitions)
 }

@@ -5,10 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
-use http::Uri;
-use slimfaas_config::suggest;
+use http::{HeaderValue, Uri};
+use slimfaas_config::{Config, env, suggest};
+use slimfaas_kafka_record::RecordDefaults;
 use slimfaas_model::problem::Problem;
 
+use crate::topics::Topics;
+use crate::verdict::RouteKind;
 use crate::wake::WakeRule;
 
 const BINDINGS: &str = "SlimFaasKafka__Bindings__";
@@ -34,10 +37,12 @@ const GATEWAY: &str = "SlimFaas__BaseUrl";
 const WAKE_PATH: &str = "SlimFaas__WakeUpPathTemplate";
 const HTTP_TIMEOUT: &str = "SlimFaas__HttpTimeoutSeconds";
 const PORT: &str = "SlimFaasKafka__Port";
+const SERVICE_NAME: &str = "OTEL_SERVICE_NAME";
 
 const DEFAULT_BROKERS: &str = "kafka:9092";
 const DEFAULT_GATEWAY: &str = "http://slimfaas:5000";
 const DEFAULT_EVENT_TYPE: &str = "org.apache.kafka.record";
+const DEFAULT_SERVICE_NAME: &str = "slimfaas-kafka";
 const DEFAULT_PORT: u16 = 9090;
 const DEFAULT_CONCURRENCY: usize = 64;
 const CONCURRENCY_MAX: usize = 1000;
@@ -59,6 +64,7 @@ const DELIVER: &str = "Deliver";
 const EVENT: &str = "EventName";
 const PATH: &str = "Path";
 const EVENT_TYPE: &str = "EventType";
+const CONTENT_TYPE: &str = "ContentType";
 const PARALLEL: &str = "Parallel";
 const START: &str = "StartAt";
 const MIN_PENDING: &str = "MinPendingMessages";
@@ -73,6 +79,7 @@ const FIELDS: &[&str] = &[
     EVENT,
     PATH,
     EVENT_TYPE,
+    CONTENT_TYPE,
     PARALLEL,
     START,
     MIN_PENDING,
@@ -97,20 +104,25 @@ pub struct KafkaOptions {
     /// Properties of the librdkafka client.
     pub(crate) properties: BTreeMap<String, String>,
     pub(crate) bindings: Vec<Binding>,
+    /// The `OTEL_` variables, as a gateway would read them.
+    pub(crate) telemetry: Config,
+    /// Telemetry settings that have no effect.
+    pub(crate) warnings: Vec<Problem>,
 }
 
 /// The mapping of a topic to a function or an event.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(crate) struct Binding {
+    /// The name or pattern as it is configured.
     pub(crate) topic: String,
+    pub(crate) topics: Topics,
     pub(crate) group: String,
     /// Name of the function or event.
     pub(crate) target: String,
     pub(crate) delivery: DeliveryMode,
     /// Maximum number of requests in flight to the gateway.
     pub(crate) concurrency: usize,
-    /// CloudEvents `type` for records that are not CloudEvents already.
-    pub(crate) event_type: String,
+    pub(crate) defaults: RecordDefaults,
     /// A group without committed offsets starts at the latest offset instead of the earliest.
     pub(crate) starts_at_end: bool,
 }
@@ -128,25 +140,18 @@ pub(crate) enum DeliveryMode {
 }
 
 impl Binding {
-    /// Returns the gateway path to which this binding's records are sent.
-    pub(crate) fn route(&self) -> String {
-        match &self.delivery {
-            DeliveryMode::Wake(_) | DeliveryMode::Event => {
-                format!("/publish-event/{}", self.target)
-            }
-            DeliveryMode::Async { path } => format!("/async-function/{}{path}", self.target),
-            DeliveryMode::InOrder { path } => format!("/function/{}{path}", self.target),
-        }
-    }
-
-    /// Returns the gateway path that queues records whose in-order delivery failed.
-    pub(crate) fn queue_route(&self) -> Option<String> {
-        match &self.delivery {
-            DeliveryMode::InOrder { path } => {
-                Some(format!("/async-function/{}{path}", self.target))
-            }
-            _ => None,
-        }
+    /// Returns the gateway path to which this binding's records are sent on a kind of route.
+    pub(crate) fn route(&self, kind: RouteKind) -> String {
+        let path = match &self.delivery {
+            DeliveryMode::Async { path } | DeliveryMode::InOrder { path } => path,
+            DeliveryMode::Wake(_) | DeliveryMode::Event => "",
+        };
+        let prefix = match kind {
+            RouteKind::Queue => "async-function",
+            RouteKind::Sync => "function",
+            RouteKind::Event => "publish-event",
+        };
+        format!("/{prefix}/{}{path}", self.target)
     }
 }
 
@@ -159,7 +164,13 @@ pub(crate) fn load(
     read_file: impl FnOnce(&str) -> io::Result<String>,
 ) -> Result<KafkaOptions, Vec<Problem>> {
     let mut reader = OptionReader::new(variables);
+    let env::Loaded {
+        config: telemetry,
+        warnings,
+    } = reader.telemetry(variables);
     let options = KafkaOptions {
+        telemetry,
+        warnings,
         properties: reader.properties(read_file),
         gateway: reader.gateway(),
         wake_path: reader.wake_path(),
@@ -310,6 +321,25 @@ impl<'v> OptionReader<'v> {
         }
     }
 
+    /// Reads the variables of OpenTelemetry. Only traces are exported.
+    fn telemetry(&mut self, environment: &BTreeMap<String, String>) -> env::Loaded {
+        let mut variables = environment.clone();
+        variables.retain(|name, _| name.starts_with("OTEL_") || name == "HOSTNAME");
+
+        let attributes = self.text("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
+        if self.text(SERVICE_NAME).is_none() && !attributes.contains("service.name=") {
+            variables.insert(SERVICE_NAME.to_owned(), DEFAULT_SERVICE_NAME.to_owned());
+        }
+
+        let mut loaded = env::load(variables).unwrap_or_else(|invalid| {
+            self.problems.extend(invalid.problems);
+            env::load([]).expect("the defaults are valid")
+        });
+        loaded.config.otlp.metrics = None;
+        loaded.config.otlp.logs = None;
+        loaded
+    }
+
     fn gateway(&mut self) -> Uri {
         let text = self.text(GATEWAY).unwrap_or(DEFAULT_GATEWAY);
         if let Ok(uri) = text.trim_end_matches('/').parse()
@@ -370,13 +400,37 @@ impl<'v> OptionReader<'v> {
         let event_type = self.text(&field_name(number, EVENT_TYPE));
         Binding {
             topic: topic.to_owned(),
+            topics: self.topics(&field_name(number, TOPIC), topic),
             group: group.to_owned(),
             target: target.to_owned(),
             delivery: self.delivery(number, &mode, path),
             concurrency: self.concurrency(&field_name(number, PARALLEL)),
-            event_type: event_type.unwrap_or(default_event_type).to_owned(),
+            defaults: RecordDefaults {
+                event_type: event_type.unwrap_or(default_event_type).to_owned(),
+                content_type: self.content_type(&field_name(number, CONTENT_TYPE)),
+            },
             starts_at_end: self.starts_at_end(&field_name(number, START)),
         }
+    }
+
+    fn topics(&mut self, name: &str, text: &str) -> Topics {
+        Topics::parse(text).unwrap_or_else(|| {
+            let expected = "a topic's name, or ^ and a POSIX extended regular expression";
+            self.invalid(name, text, expected);
+            Topics::Name(String::new())
+        })
+    }
+
+    fn content_type(&mut self, name: &str) -> Option<HeaderValue> {
+        let text = self.text(name)?;
+        if text.contains('/')
+            && let Ok(content_type) = HeaderValue::try_from(text)
+        {
+            return Some(content_type);
+        }
+
+        self.invalid(name, text, "a media type, as application/json");
+        None
     }
 
     fn path(&mut self, name: &str) -> String {
@@ -514,7 +568,7 @@ mod tests {
 
     /// Asserts the routes of a binding with these space-separated `fields`.
     #[track_caller]
-    fn check(fields: &str, route: &str, queue_route: Option<&str>) {
+    fn check(fields: &str, kind: RouteKind, route: &str) {
         let mut text = "Kafka__BootstrapServers=k\nKafka__PropertiesFile=client\n".to_owned();
         for field in fields.split(' ').chain(["Topic=t", "ConsumerGroupId=g"]) {
             text += &format!("SlimFaasKafka__Bindings__3__{field}\n");
@@ -522,24 +576,42 @@ mod tests {
 
         let options = load_text(&text).expect("valid");
 
-        assert_eq!(options.bindings[0].route(), route);
-        assert_eq!(options.bindings[0].queue_route().as_deref(), queue_route);
+        assert_eq!(options.bindings[0].route(kind), route);
         assert_eq!(options.properties["sasl.password"], "a=b");
     }
 
     #[test]
     fn deliveries_have_routes() {
-        check(
-            "FunctionName=f Deliver=Async Path=/in?x=1",
-            "/async-function/f/in?x=1",
-            None,
-        );
+        use RouteKind::{Event, Queue, Sync};
+
+        let fields = "FunctionName=f Deliver=Async Path=/in?x=1";
+        check(fields, Queue, "/async-function/f/in?x=1");
+        check("FunctionName=f Deliver=InOrder", Sync, "/function/f/");
         check(
             "FunctionName=f Deliver=InOrder",
-            "/function/f/",
-            Some("/async-function/f/"),
+            Queue,
+            "/async-function/f/",
         );
-        check("EventName=paid Deliver=event", "/publish-event/paid", None);
+        check("EventName=paid Deliver=event", Event, "/publish-event/paid");
+    }
+
+    #[test]
+    fn rejects_invalid_topics_and_content_types() {
+        let problems = load_text(
+            "SlimFaasKafka__Bindings__0__Topic=orders.*
+             SlimFaasKafka__Bindings__0__ConsumerGroupId=shop
+             SlimFaasKafka__Bindings__0__FunctionName=f
+             SlimFaasKafka__Bindings__0__ContentType=json",
+        )
+        .expect_err("invalid");
+
+        let expected = [
+            "SlimFaasKafka__Bindings__0__Topic: found \"orders.*\"; expected a topic's name, or ^ \
+             and a POSIX extended regular expression",
+            "SlimFaasKafka__Bindings__0__ContentType: found \"json\"; expected a media type, as \
+             application/json",
+        ];
+        assert_eq!(problems, expected);
     }
 
     #[test]

@@ -2,60 +2,165 @@
 
 use std::time::Duration;
 
+use serde::Deserialize;
 use slimfaas_model::delivery;
-
-/// Retry delays of a failed in-order delivery, in seconds. After the last one, the record goes to
-/// the function's queue.
-pub(crate) const RETRY_SECONDS: [u64; 5] = [1, 2, 4, 8, 16];
 
 /// Initial backoff while the gateway accepts no records; doubles up to the maximum below.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// The kind of route on which a record was sent.
+/// The kind of route on which a record is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RouteKind {
-    /// An asynchronous request or an event: the gateway responds.
-    Async,
-    /// A synchronous request: the function responds, unless the gateway rejects the request.
+    /// An asynchronous call: the gateway responds once it has stored the request.
+    Queue,
+    /// A synchronous call: the function responds, unless the gateway rejects the request.
     Sync,
+    /// An event: the gateway responds with a report of its deliveries.
+    Event,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeliveryVerdict {
     Delivered,
-    /// The failure is unrelated to the record: retry until it is accepted.
+    /// The gateway accepts no records: retry until it does.
     Wait,
-    /// The function failed: retry a limited number of times.
-    Failed,
+    /// The function failed, and a retry may succeed.
+    Failed(Failure),
     /// The rejection is permanent: do not retry.
     Rejected,
 }
 
-/// Classifies a complete response. `problem` is the problem type if the gateway itself rejected the
-/// request.
-pub(crate) fn classify(route: RouteKind, status: u16, problem: Option<&str>) -> DeliveryVerdict {
+/// A failure of a function, from the most to the least likely to be caused by the record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Failure {
+    /// The handler failed, crashed or timed out.
+    Error,
+    /// The function says that it, or something that it needs, is down.
+    Unavailable,
+    /// The function asks for fewer requests, or did not get the record.
+    Busy,
+}
+
+/// Classifies a complete response by its status and the start of its body.
+pub(crate) fn classify(route: RouteKind, status: u16, body: &[u8]) -> DeliveryVerdict {
     match (route, status) {
-        (RouteKind::Async, 200..=299) => DeliveryVerdict::Delivered,
-        (RouteKind::Sync, _) if delivery::is_success(status) => DeliveryVerdict::Delivered,
+        (RouteKind::Sync, _) => classify_call(status, problem(body).as_deref()),
+        (RouteKind::Queue, 200..=299) => DeliveryVerdict::Delivered,
+        (RouteKind::Event, 200..=299) => {
+            EventReport::parse(body).map_or(DeliveryVerdict::Wait, |report| report.verdict())
+        }
+        _ => classify_rejection(status),
+    }
+}
+
+fn classify_rejection(status: u16) -> DeliveryVerdict {
+    match status {
         // Only these are about the record. Others, such as 403 and 404, come from a configuration
         // that can be corrected.
-        (RouteKind::Async, 400 | 413 | 414 | 415 | 422 | 431) => DeliveryVerdict::Rejected,
-        (RouteKind::Async, _) | (RouteKind::Sync, 408 | 425 | 429) => DeliveryVerdict::Wait,
+        400 | 413 | 414 | 415 | 422 | 431 => DeliveryVerdict::Rejected,
+        _ => DeliveryVerdict::Wait,
+    }
+}
+
+/// `problem` is the problem type if the gateway itself rejected the call.
+fn classify_call(status: u16, problem: Option<&str>) -> DeliveryVerdict {
+    match problem {
+        None => classify_function_status(status),
+        // A record may be what makes the function crash or hang.
+        Some("response-failed" | "response-timeout") => DeliveryVerdict::Failed(Failure::Error),
+        Some(_) => classify_rejection(status),
+    }
+}
+
+fn classify_function_status(status: u16) -> DeliveryVerdict {
+    match status {
+        _ if delivery::is_success(status) => DeliveryVerdict::Delivered,
+        408 | 425 | 429 => DeliveryVerdict::Failed(Failure::Busy),
         // The queue follows redirects: only the gateway knows whether a `Location` names the
         // function's replica.
-        (RouteKind::Sync, 300..=499) => DeliveryVerdict::Rejected,
-        // A record may be what makes the function crash or hang.
-        (RouteKind::Sync, _) => match problem {
-            None | Some("response-failed" | "response-timeout") => DeliveryVerdict::Failed,
-            Some(_) => DeliveryVerdict::Wait,
-        },
+        300..=499 => DeliveryVerdict::Rejected,
+        502..=504 => DeliveryVerdict::Failed(Failure::Unavailable),
+        _ => DeliveryVerdict::Failed(Failure::Error),
+    }
+}
+
+/// The gateway's report of an event. Outcomes are text, since a newer gateway may have more.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct EventReport {
+    deliveries: Vec<ReportedDelivery>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ReportedDelivery {
+    outcome: String,
+    status: Option<u16>,
+    #[serde(default)]
+    transient: bool,
+}
+
+impl EventReport {
+    pub(crate) fn parse(body: &[u8]) -> Option<Self> {
+        serde_json::from_slice(body).ok()
+    }
+
+    /// Returns whether the event is stored for a subscriber, or was delivered to one.
+    pub(crate) fn has_receiver(&self) -> bool {
+        self.verdicts()
+            .any(|verdict| verdict == DeliveryVerdict::Delivered)
+    }
+
+    fn verdict(&self) -> DeliveryVerdict {
+        let failures = self.verdicts().filter_map(|verdict| match verdict {
+            DeliveryVerdict::Failed(failure) => Some(failure),
+            _ => None,
+        });
+        if let Some(failure) = failures.max() {
+            return DeliveryVerdict::Failed(failure);
+        }
+
+        if self
+            .verdicts()
+            .any(|verdict| verdict == DeliveryVerdict::Rejected)
+        {
+            DeliveryVerdict::Rejected
+        } else if self.has_receiver() {
+            DeliveryVerdict::Delivered
+        } else {
+            DeliveryVerdict::Failed(Failure::Busy)
+        }
+    }
+
+    /// Returns the verdict of each delivery. A subscriber that sleeps without `WakeOnEvent` has
+    /// chosen to miss events, so it has none.
+    fn verdicts(&self) -> impl Iterator<Item = DeliveryVerdict> {
+        self.deliveries
+            .iter()
+            .filter(|delivery| delivery.outcome != "asleep")
+            .map(ReportedDelivery::verdict)
+    }
+}
+
+impl ReportedDelivery {
+    fn verdict(&self) -> DeliveryVerdict {
+        match (&*self.outcome, self.status) {
+            ("stored" | "delivered", _) => DeliveryVerdict::Delivered,
+            ("refused", Some(status)) => match classify_function_status(status) {
+                failed @ DeliveryVerdict::Failed(_) => failed,
+                _ if self.transient => DeliveryVerdict::Failed(Failure::Error),
+                _ => DeliveryVerdict::Rejected,
+            },
+            ("failed" | "timed-out", _) => DeliveryVerdict::Failed(Failure::Error),
+            _ => DeliveryVerdict::Failed(Failure::Busy),
+        }
     }
 }
 
 /// Extracts the problem type from the body of a gateway's rejection.
-pub(crate) fn problem(body: &[u8]) -> Option<String> {
-    #[derive(serde::Deserialize)]
+fn problem(body: &[u8]) -> Option<String> {
+    #[derive(Deserialize)]
     struct ProblemType {
         r#type: String,
     }
@@ -75,36 +180,70 @@ pub(crate) fn backoff(waits: u32) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
+    use super::DeliveryVerdict::{Delivered, Failed, Rejected, Wait};
+    use super::Failure::{Busy, Error, Unavailable};
     use super::*;
 
     #[track_caller]
     fn check(route: RouteKind, status: u16, problem: Option<&str>, expected: DeliveryVerdict) {
-        assert_eq!(classify(route, status, problem), expected);
+        let body = problem.map_or(String::new(), |name| {
+            format!(r#"{{"type":"urn:slimfaas:problem:{name}"}}"#)
+        });
+        assert_eq!(classify(route, status, body.as_bytes()), expected);
     }
 
     #[test]
     fn classifies_responses_by_route_and_status() {
-        use DeliveryVerdict::{Delivered, Failed, Rejected, Wait};
-        use RouteKind::{Async, Sync};
+        use RouteKind::{Event, Queue, Sync};
 
-        check(Async, 202, None, Delivered);
-        check(Async, 204, None, Delivered);
-        check(Async, 429, Some("queue-full"), Wait);
-        check(Async, 503, Some("queue-unavailable"), Wait);
-        check(Async, 404, None, Wait);
-        check(Async, 403, Some("unknown-host"), Wait);
-        check(Async, 413, Some("body-too-large"), Rejected);
+        check(Queue, 202, None, Delivered);
+        check(Queue, 429, Some("queue-full"), Wait);
+        check(Queue, 503, Some("queue-unavailable"), Wait);
+        check(Queue, 404, None, Wait);
+        check(Queue, 403, Some("unknown-host"), Wait);
+        check(Queue, 413, Some("body-too-large"), Rejected);
+
+        check(Event, 204, None, Wait);
+        check(Event, 429, Some("events-full"), Wait);
+        check(Event, 400, Some("invalid-event"), Rejected);
 
         check(Sync, 200, None, Delivered);
         check(Sync, 303, None, Delivered);
         check(Sync, 302, None, Rejected);
         check(Sync, 307, None, Rejected);
         check(Sync, 422, None, Rejected);
-        check(Sync, 429, None, Wait);
-        check(Sync, 500, None, Failed);
-        check(Sync, 503, None, Failed);
+        check(Sync, 429, None, Failed(Busy));
+        check(Sync, 500, None, Failed(Error));
+        check(Sync, 503, None, Failed(Unavailable));
+        check(Sync, 413, Some("body-too-large"), Rejected);
         check(Sync, 503, Some("wake-timeout"), Wait);
-        check(Sync, 503, Some("response-failed"), Failed);
+        check(Sync, 503, Some("response-failed"), Failed(Error));
+    }
+
+    #[test]
+    fn classifies_the_report_of_an_event() {
+        let ended = |outcome: &str| json!({"Outcome": outcome});
+        let refused = |status: u16| json!({"Outcome": "refused", "Status": status});
+        let retried = json!({"Outcome": "refused", "Status": 409, "Transient": true});
+
+        let cases: [(Vec<Value>, DeliveryVerdict); 9] = [
+            (vec![ended("stored"), ended("delivered")], Delivered),
+            (vec![ended("delivered"), ended("asleep")], Delivered),
+            (vec![ended("asleep")], Failed(Busy)),
+            (vec![], Failed(Busy)),
+            (vec![ended("stored"), refused(503)], Failed(Unavailable)),
+            (vec![ended("timed-out"), ended("overloaded")], Failed(Busy)),
+            (vec![refused(422), refused(500)], Failed(Error)),
+            (vec![ended("delivered"), refused(422)], Rejected),
+            (vec![retried], Failed(Error)),
+        ];
+        for (deliveries, expected) in cases {
+            let report = json!({"Deliveries": deliveries}).to_string();
+            let found = classify(RouteKind::Event, 200, report.as_bytes());
+            assert_eq!(found, expected, "{report}");
+        }
     }
 
     #[test]

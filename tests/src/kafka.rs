@@ -1,5 +1,7 @@
 //! A Kafka broker for one test, and the Kafka connector.
 
+mod wire;
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
@@ -10,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
+pub use self::wire::RawRecord;
 use crate::gateway::{claim_ports, loopback};
 use crate::process::{Scratch, Server, Signal, run};
 use crate::{http1, metrics, tools};
@@ -27,7 +30,8 @@ const CLUSTER_ID: &str = "MkU3OEVBNTcwNTJENDM2Qg";
 pub struct Broker {
     /// Listener without authentication or authorization.
     pub address: SocketAddr,
-    /// Listener with SCRAM-SHA-256, whose users have no permissions at first.
+    /// Listener with SCRAM-SHA-256, whose users have no permissions at first, and with unsigned
+    /// OAuth tokens, of which those for the subject `service` have all.
     pub secure: SocketAddr,
     binary: PathBuf,
     server: Option<Server>,
@@ -68,11 +72,13 @@ impl Broker {
 
     /// Returns the `server.properties` of a single node that is both broker and KRaft controller.
     /// Anonymous clients of the plaintext listener are superusers; the other listener requires
-    /// SCRAM.
+    /// SASL.
     fn configuration(&self, controller: SocketAddr) -> String {
         let listeners = format!("PLAINTEXT://{},SECURE://{}", self.address, self.secure);
         let protocols = "PLAINTEXT:PLAINTEXT,SECURE:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT";
         let login = "org.apache.kafka.common.security.scram.ScramLoginModule required;";
+        let oauth_login = "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule \
+                           required unsecuredLoginStringClaim_sub=\"broker\";";
 
         format!(
             "process.roles=broker,controller\n\
@@ -83,10 +89,11 @@ impl Broker {
              listener.security.protocol.map={protocols}\n\
              controller.listener.names=CONTROLLER\n\
              inter.broker.listener.name=PLAINTEXT\n\
-             listener.name.secure.sasl.enabled.mechanisms=SCRAM-SHA-256\n\
+             listener.name.secure.sasl.enabled.mechanisms=SCRAM-SHA-256,OAUTHBEARER\n\
+             listener.name.secure.oauthbearer.sasl.jaas.config={oauth_login}\n\
              listener.name.secure.scram-sha-256.sasl.jaas.config={login}\n\
              authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer\n\
-             super.users=User:ANONYMOUS\n\
+             super.users=User:ANONYMOUS;User:service\n\
              log.dirs={data_dir}\n\
              auto.create.topics.enable=false\n\
              offsets.topic.num.partitions=3\n\
@@ -155,9 +162,32 @@ impl Broker {
     }
 
     pub fn create_topic(&self, topic: &str, partitions: u32) -> Result<()> {
+        wire::create_topic(self.address, topic, partitions)
+    }
+
+    /// Raises the number of a topic's partitions.
+    pub fn set_partitions(&self, topic: &str, partitions: u32) -> Result<()> {
         let partitions = partitions.to_string();
-        let arguments = ["--create", "--topic", topic, "--partitions", &partitions];
+        let arguments = ["--alter", "--topic", topic, "--partitions", &partitions];
         self.admin_tool("org.apache.kafka.tools.TopicCommand", &arguments)?;
+        Ok(())
+    }
+
+    /// Writes records to a partition as one batch, and waits until the broker has them.
+    pub fn produce_raw(&self, topic: &str, partition: i32, records: &[RawRecord]) -> Result<()> {
+        wire::produce(self.address, topic, partition, records)
+    }
+
+    /// Writes `count` records in one transaction, whose marker takes another offset.
+    pub fn produce_in_transaction(&self, topic: &str, count: u32) -> Result<()> {
+        let arguments = format!(
+            "--topic {topic} --num-records {count} --record-size 10 --throughput -1 \
+             --transactional-id tests --transaction-duration-ms 600000 \
+             --producer-props bootstrap.servers={}",
+            self.address
+        );
+        let arguments: Vec<&str> = arguments.split(' ').collect();
+        self.tool("org.apache.kafka.tools.ProducerPerformance", &arguments)?;
         Ok(())
     }
 

@@ -13,7 +13,11 @@ mod kafka {
     mod crashes;
     mod deliveries;
     mod memory;
+    mod offsets;
+    mod outages;
     mod problems;
     mod recorded;
+    mod records;
+    mod setup;
     mod waking;
 }

@@ -12,6 +12,7 @@ use slimfaas_tests::report;
 use super::broker::{Broker, Connector};
 use super::client::eventually;
 use super::recorded::{Recorded, RecordingFunction};
+use super::setup::variable_or;
 
 const PARTITIONS: u32 = 6;
 const KEYS: usize = 500;
@@ -37,10 +38,7 @@ const FAULTS: [Fault; 8] = {
 };
 
 pub(super) fn records() -> usize {
-    std::env::var("SLIMFAAS_KAFKA_RECORDS")
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(10_000)
+    variable_or("SLIMFAAS_KAFKA_RECORDS", 10_000)
 }
 
 #[test]

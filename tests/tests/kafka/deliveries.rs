@@ -6,53 +6,15 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use serde_json::json;
-use slimfaas_tests::backend::{Backend, Request, keep, ok};
+use slimfaas_tests::backend::{Backend, keep, ok};
 use slimfaas_tests::process::Scratch;
 
-use super::broker::{Broker, Connector};
+use super::broker::Broker;
 use super::client::eventually;
-use super::gateway::{Fixed, Gateway};
-
-const LIMIT: Duration = Duration::from_secs(180);
-
-fn gateway(backend: &Backend, dir: &Scratch, options: &[(&str, &str)]) -> Result<Gateway> {
-    let annotations = json!({
-        "SlimFaas/SubscribeEvents": "Public:paid",
-        "SlimFaas/Configuration": r#"{"DefaultAsync":{"HttpTimeout":600,"TimeoutRetries":[]}}"#,
-    });
-    let fixed = Fixed::new().function("shop", format!("http://{}", backend.address), &annotations);
-    let fixed = fixed.set("SlimFaas__Store__Directory", dir.path().display());
-    options
-        .iter()
-        .fold(fixed, |fixed, (name, value)| fixed.set(name, value))
-        .start()
-}
-
-fn connector(broker: &Broker, gateway: &Gateway, bindings: &[&str]) -> Result<Connector> {
-    let (servers, url) = (
-        broker.address.to_string(),
-        format!("http://{}", gateway.address),
-    );
-    let options = [
-        ("Kafka__BootstrapServers", &*servers),
-        ("SlimFaas__BaseUrl", &*url),
-        ("Kafka__CheckIntervalSeconds", "1"),
-    ];
-    Connector::start(&options, bindings)
-}
+use super::setup::{LIMIT, connector, gateway, wait_for};
 
 fn numbered(values: std::ops::Range<usize>) -> impl Iterator<Item = (String, String)> {
     values.map(|number| (format!("key{}", number % 10), format!("value{number}")))
-}
-
-fn wait_for(backend: &Backend, body: &[u8]) -> Result<Request> {
-    eventually("a delivery", LIMIT, || {
-        Ok(backend
-            .requests()
-            .into_iter()
-            .find(|request| request.body == body))
-    })
 }
 
 #[test]
@@ -129,7 +91,9 @@ fn a_rejected_record_does_not_block_others() -> Result<()> {
     let bindings = ["Topic=large Deliver=Async", "Topic=ordered Deliver=InOrder"]
         .map(|binding| format!("{binding} ConsumerGroupId=g FunctionName=shop"));
     let connector = connector(&broker, &gateway, &[&bindings[0], &bindings[1]])?;
-    let records = ["x".repeat(250_000), "after".to_owned()].map(|value| ("key".to_owned(), value));
+    // Neither the queue nor the function accepts the first record.
+    let values = ["poison".repeat(40_000), "after".to_owned()];
+    let records = values.map(|value| ("key".to_owned(), value));
     broker.produce("large", records)?;
     wait_for(&backend, b"after")?;
     let outcome = |topic: &str, outcome: &str| {
@@ -155,7 +119,7 @@ fn a_rejected_record_does_not_block_others() -> Result<()> {
     ensure!(
         connector
             .log()
-            .contains("skipped a record that the gateway rejects"),
+            .contains("skipped a record that is rejected and cannot be stored"),
         "{}",
         connector.log()
     );
@@ -261,6 +225,10 @@ fn a_full_queue_pauses_partitions_and_loses_nothing() -> Result<()> {
         Ok((connector.metric("slimfaaskafka_pending_messages", &[])? == 0).then_some(()))
     })?;
     assert_eq!(CALLS.load(Ordering::SeqCst), RECORDS);
+    let log = connector.log();
+    let minutes = usize::try_from(begin.elapsed().as_secs() / 60)?;
+    let warnings = log.matches("the gateway is not accepting records").count();
+    ensure!(warnings <= minutes + 3 && !log.contains("ERROR"), "{log}");
     // A graceful shutdown commits the delivered offsets.
     ensure!(connector.terminate()?.success());
     Ok(())

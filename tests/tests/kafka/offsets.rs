@@ -1,0 +1,134 @@
+//! Where a group starts, what it commits, and how it hands partitions over.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, ensure};
+use slimfaas_tests::backend::{Backend, ok};
+use slimfaas_tests::process::Scratch;
+
+use super::broker::{Broker, RawRecord};
+use super::client::wait_until;
+use super::setup::{LIMIT, connector, connector_with, gateway, wait_for, wait_for_lag};
+
+fn bodies(backend: &Backend) -> BTreeSet<Vec<u8>> {
+    let requests = backend.requests().into_iter();
+    requests.map(|request| request.body).collect()
+}
+
+#[test]
+fn latest_applies_only_to_a_new_group() -> Result<()> {
+    let broker = Broker::start()?;
+    broker.create_topic("orders", 4)?;
+    broker.produce_raw("orders", 1, &[RawRecord::new("old")])?;
+
+    let dir = Scratch::new("store")?;
+    let backend = Backend::start(|_| ok(""))?;
+    let gateway = gateway(&backend, &dir, &[])?;
+    let binding = "Topic=orders ConsumerGroupId=g FunctionName=shop Deliver=Async StartAt=latest";
+    let mut first = connector(&broker, &gateway, &[binding])?;
+    wait_until("the connector reads the topic", LIMIT, || {
+        broker.produce_raw("orders", 0, &[RawRecord::new("first")])?;
+        Ok(!backend.requests().is_empty())
+    })?;
+    ensure!(first.terminate()?.success());
+
+    // While no connector runs, two partitions are added, and each partition gets a record.
+    broker.set_partitions("orders", 6)?;
+    for partition in 0..6 {
+        let record = RawRecord::new(format!("new{partition}"));
+        broker.produce_raw("orders", partition, &[record])?;
+    }
+
+    let second = connector(&broker, &gateway, &[binding])?;
+    for partition in 0..6 {
+        wait_for(&backend, format!("new{partition}").as_bytes())?;
+    }
+    wait_for_lag(&second, "g", 0)?;
+    ensure!(!bodies(&backend).contains(&b"old"[..]));
+    Ok(())
+}
+
+#[test]
+fn a_pattern_reads_and_commits_each_of_its_topics() -> Result<()> {
+    let broker = Broker::start()?;
+    let records = |topic: &str, count: usize| -> Vec<RawRecord> {
+        let values = (0..count).map(|number| format!("{topic}/{number}"));
+        values.map(RawRecord::new).collect()
+    };
+    for (topic, count) in [("orders-eu", 30), ("orders-us", 10), ("other", 1)] {
+        broker.create_topic(topic, 1)?;
+        broker.produce_raw(topic, 0, &records(topic, count))?;
+    }
+
+    let dir = Scratch::new("store")?;
+    let backend = Backend::start(|_| ok(""))?;
+    let gateway = gateway(&backend, &dir, &[])?;
+    let bindings = [
+        "Topic=^orders.* ConsumerGroupId=g FunctionName=shop Deliver=Async",
+        "Topic=^orders.* ConsumerGroupId=idle FunctionName=shop",
+    ];
+    let connector = connector(&broker, &gateway, &bindings)?;
+
+    wait_for_lag(&connector, "idle", 40)?;
+    wait_for_lag(&connector, "g", 0)?;
+    wait_until("all records", LIMIT, || Ok(bodies(&backend).len() == 40))
+}
+
+#[test]
+fn transaction_markers_are_no_lag() -> Result<()> {
+    let broker = Broker::start()?;
+    broker.create_topic("orders", 1)?;
+    broker.produce_in_transaction("orders", 3)?;
+
+    let dir = Scratch::new("store")?;
+    let backend = Backend::start(|_| ok(""))?;
+    let gateway = gateway(&backend, &dir, &[])?;
+    let waking = "Topic=orders ConsumerGroupId=g FunctionName=shop";
+    let waker = connector(&broker, &gateway, &[waking])?;
+    wait_for_lag(&waker, "g", 4)?;
+
+    // This consumer commits the offset after each record, so it stops before the marker.
+    let mut consumer = connector(&broker, &gateway, &[&format!("{waking} Deliver=Async")])?;
+    backend.wait_for_requests(3)?;
+    wait_for_lag(&waker, "g", 0)?;
+    ensure!(consumer.terminate()?.success());
+
+    broker.produce_raw("orders", 0, &[RawRecord::new("after the marker")])?;
+    wait_for_lag(&waker, "g", 2)?;
+    wait_until("a stalled partition", LIMIT, || {
+        Ok(waker.metric("slimfaaskafka_stalled_seconds", &[])? > 0)
+    })
+}
+
+#[test]
+fn a_revocation_waits_for_requests_in_flight() -> Result<()> {
+    let broker = Broker::start()?;
+    broker.create_topic("orders", 2)?;
+    for partition in 0..2 {
+        let records =
+            ["slow", "next"].map(|value| RawRecord::new(value).key(partition.to_string()));
+        broker.produce_raw("orders", partition, &records)?;
+    }
+
+    let (backend, latch) = Backend::blocked()?;
+    let dir = Scratch::new("store")?;
+    let gateway = gateway(&backend, &dir, &[])?;
+    let binding = "Topic=orders ConsumerGroupId=g FunctionName=shop Deliver=InOrder";
+    let options = [("SLIMFAAS_LOG", "info,slimfaas_kafka=debug")];
+    let first = connector_with(&broker, &gateway, &options, &[binding])?;
+    backend.wait_for_requests(2)?;
+
+    let second = connector(&broker, &gateway, &[binding])?;
+    wait_until("a revoked partition waits", LIMIT, || {
+        let is_waiting = first.log().contains("waiting for the requests in flight");
+        Ok(is_waiting || backend.requests().len() > 2)
+    })?;
+    assert_eq!(backend.requests().len(), 2, "one call of each key");
+    latch.open();
+
+    wait_for_lag(&second, "g", 0)?;
+    assert_eq!(backend.requests().len(), 4, "no record is repeated");
+    wait_until("the second connector took a record over", LIMIT, || {
+        Ok(second.metric("slimfaaskafka_records_total", &[])? == 1)
+    })
+}

@@ -97,6 +97,46 @@ spec:
               Pause the queue until the function is corrected, then replay or delete its dead letters; see
               docs/asynchronous.md#dead-letters.
 
+    - name: slimfaas-kafka
+      rules:
+        - alert: SlimFaasKafkaUnreachable
+          expr: max by (namespace, topic, group) (slimfaaskafka_up) == 0
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: The connector cannot read the offsets of the group {{ $labels.group }} in {{ $labels.topic }}.
+            runbook: The connector's log names the cause; see docs/kafka.md#troubleshooting.
+        - alert: SlimFaasKafkaStalled
+          expr: max by (namespace, topic, group) (slimfaaskafka_stalled_seconds) > 300
+          labels: {severity: warning}
+          annotations:
+            summary: The group {{ $labels.group }} has committed nothing in a partition of {{ $labels.topic }} for five minutes.
+            runbook: >-
+              The records wait in Kafka until its retention ends. The connector's log has the partition, and the response
+              of the gateway or the function.
+        - alert: SlimFaasKafkaRecordsNotDelivered
+          # `increase` would miss what happens before the first scrape.
+          expr: |-
+            count by (namespace, topic, group, outcome) (
+              increase(slimfaaskafka_records_total{outcome!="delivered"}[15m]) > 0
+              or (slimfaaskafka_records_total{outcome!="delivered"} > 0 unless slimfaaskafka_records_total offset 15m)
+            )
+          labels: {severity: warning}
+          annotations:
+            summary: "The group {{ $labels.group }} gave up on records of {{ $labels.topic }}: {{ $labels.outcome }}."
+            runbook: >-
+              The connector's log has their offsets. Records that were set aside are in the function's queue or among its
+              dead letters; the others remain only in Kafka. See docs/kafka.md#delivery.
+        - alert: SlimFaasKafkaRecordsTruncated
+          expr: |-
+            count by (namespace, topic, group) (
+              increase(slimfaaskafka_truncated_records_total[15m]) > 0
+              or (slimfaaskafka_truncated_records_total > 0 unless slimfaaskafka_truncated_records_total offset 15m)
+            )
+          labels: {severity: warning}
+          annotations:
+            summary: Records of {{ $labels.topic }} were delivered without their key or some headers.
+            runbook: The connector's log has their offsets. Move large data into the value; see docs/kafka.md#request-format.
     - name: slimfaas-gateways
       rules:
         - alert: SlimFaasNamespaceUnlisted

@@ -179,3 +179,36 @@ tests:
           - {value: 1, labels: '{alertname="SlimFaasAgentLimitExceeded", limit="rules"}'}
           - {value: 1, labels: '{alertname="SlimFaasFunctionUnprotected", namespace="ill", function="broken"}'}
           - {value: 1, labels: '{alertname="SlimFaasTelemetryLost", namespace="ill", signal="logs"}'}
+
+  # The Kafka connector.
+  - interval: 1m
+    input_series:
+      # SlimFaasKafkaUnreachable: lasting; during the restart of a broker.
+      - {series: 'slimfaaskafka_up{namespace="ill", topic="t"}', values: 0x21}
+      - {series: 'slimfaaskafka_up{namespace="well", topic="t"}', values: 1x18 0x3}
+
+      # SlimFaasKafkaStalled: lasting; during a slow call.
+      - {series: 'slimfaaskafka_stalled_seconds{namespace="ill", topic="t"}', values: 0+60x21}
+      - {series: 'slimfaaskafka_stalled_seconds{namespace="well", topic="t"}', values: 0x18 60 120 180}
+
+      # SlimFaasKafkaRecordsNotDelivered: just now, and before the first scrape; long ago, and never.
+      - {series: 'slimfaaskafka_records_total{namespace="ill", outcome="skipped"}', values: 0x15 1x6}
+      - {series: 'slimfaaskafka_records_total{namespace="ill", outcome="partial"}', values: _x15 1x6}
+      - {series: 'slimfaaskafka_records_total{namespace="ill", outcome="set_aside"}', values: 0+1x21}
+      - {series: 'slimfaaskafka_records_total{namespace="well", outcome="skipped"}', values: 1x21}
+      - {series: 'slimfaaskafka_records_total{namespace="well", outcome="partial"}', values: _x15 0x6}
+      - {series: 'slimfaaskafka_records_total{namespace="well", outcome="delivered"}', values: 0+60x21}
+
+      # SlimFaasKafkaRecordsTruncated: just now; long ago.
+      - {series: 'slimfaaskafka_truncated_records_total{namespace="ill", topic="t"}', values: 0x15 1x6}
+      - {series: 'slimfaaskafka_truncated_records_total{namespace="well", topic="t"}', values: 1x21}
+    promql_expr_test:
+      - expr: sum without (alertstate, severity) (ALERTS{alertstate="firing", alertname=~"SlimFaasKafka.*"})
+        eval_time: 20m
+        exp_samples:
+          - {value: 1, labels: '{alertname="SlimFaasKafkaUnreachable", namespace="ill", topic="t"}'}
+          - {value: 1, labels: '{alertname="SlimFaasKafkaStalled", namespace="ill", topic="t"}'}
+          - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsNotDelivered", namespace="ill", outcome="skipped"}'}
+          - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsNotDelivered", namespace="ill", outcome="partial"}'}
+          - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsNotDelivered", namespace="ill", outcome="set_aside"}'}
+          - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsTruncated", namespace="ill", topic="t"}'}

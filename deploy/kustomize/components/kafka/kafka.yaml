@@ -48,7 +48,11 @@ spec:
 # A source of SlimFaas/Scale: the lag of consumer groups.
 apiVersion: v1
 kind: Service
-metadata: {name: slimfaas-kafka, namespace: default}
+metadata:
+  name: slimfaas-kafka
+  namespace: default
+  # The ServiceMonitor selects this label.
+  labels: {app.kubernetes.io/name: slimfaas}
 spec:
   selector: {app.kubernetes.io/component: kafka}
   ports:

@@ -227,7 +227,7 @@ impl Foundation {
         let telemetry = start_telemetry(&config, &source)?;
         let instruments = telemetry.metrics.instruments();
 
-        let wake = WakeHandle::default();
+        let wake = source.wake.clone();
         // The peer port is bound first, since the store replicates through it.
         let peer_services = source
             .peers
@@ -291,14 +291,21 @@ impl Foundation {
             history: Arc::clone(&self.history),
         };
 
-        Scaler::new(
+        let mut scaler = Scaler::new(
             Arc::clone(&self.source.registry),
             Arc::clone(&self.source.orchestrator),
             Arc::new(observer),
             self.authority(),
             self.wake.clone(),
             self.config.awake_when_never_called,
-        )
+        );
+
+        if let Some(peer_services) = &self.peer_services
+            && let Some(peers) = peer_services.share_cordons(&self.source.registry)
+        {
+            scaler.set_peers(peers);
+        }
+        scaler
     }
 
     fn scraper(&self) -> Scraper {

@@ -451,7 +451,7 @@ impl PermitBroker {
 
         let endpoint_id = if let Some(pod) = pod {
             let endpoint = function
-                .endpoints
+                .ready_endpoints
                 .iter()
                 .find(|endpoint| &*endpoint.pod == pod);
             let Some(endpoint) = endpoint else {
@@ -868,7 +868,7 @@ async fn finish_time_slice(function: &Function) {
 fn pod_name(function: &Function, scope: PermitScope) -> Option<String> {
     let id = scope.endpoint?;
     let endpoint = function
-        .endpoints
+        .ready_endpoints
         .iter()
         .find(|endpoint| endpoint.id == id)?;
     Some(endpoint.pod.to_string())

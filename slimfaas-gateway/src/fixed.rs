@@ -215,6 +215,7 @@ mod tests {
             from: 1,
             to,
             reason: "a test".to_owned(),
+            victims: Default::default(),
         };
         assert!(matches!(
             orchestrator.scale(&to("fibonacci", 0)).await,

@@ -124,6 +124,7 @@ fn to(replicas: u32) -> Scaling {
         from: 0,
         to: replicas,
         reason: "a test".to_owned(),
+        victims: Default::default(),
     }
 }
 
@@ -375,6 +376,30 @@ async fn replica_waits_for_a_free_port() {
     running.until(|function| function.pods.is_empty()).await;
     running.scale(1).await;
     running.until_ready(1).await;
+    running.end().await;
+}
+
+#[tokio::test]
+async fn a_drain_lasts_for_the_timeout_of_queued_calls() {
+    let annotation = r#"SlimFaas/Configuration: '{"DefaultAsync": {"HttpTimeout": 1800}}'"#;
+    let manifest = example("").replace("SlimFaas/ReplicasAtStart: '3'", annotation);
+    let running = run(19, 3, &manifest);
+    running.scale(1).await;
+    let function = running.until_ready(1).await;
+    function.endpoints[0].in_flight.enter();
+    running.scale(0).await;
+    // The replica's task begins its drain meanwhile.
+    call(&function, 0, "/slow?ms=100").await;
+
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(1700)).await;
+    tokio::time::resume();
+
+    for path in ["/slow?ms=700", "/hello/you"] {
+        assert!(call(&function, 0, path).await.starts_with("HTTP/1.1 200"));
+    }
+    function.endpoints[0].in_flight.leave();
+    running.until(|function| function.pods.is_empty()).await;
     running.end().await;
 }
 

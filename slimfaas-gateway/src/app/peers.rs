@@ -11,11 +11,12 @@ use slimfaas_peer::{BindError, CallKind, PeerNetwork, PeerNetworkOptions};
 use slimfaas_platform::drain;
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_registry::Registry;
-use slimfaas_scaler::{Authority, WakeHandle};
+use slimfaas_scaler::{Authority, CordonPeers, WakeHandle};
 use tokio::sync::watch;
 
 use crate::app::source::PeerDiscovery;
 use crate::concurrency_limit::{ConcurrencyLimiter, PeerPermitTransport};
+use crate::cordons::PeerCordons;
 
 /// The peer port, and the protocols besides Raft that gateways speak through it.
 pub(super) struct PeerServices {
@@ -85,6 +86,16 @@ impl PeerServices {
             .as_ref()
             .map_or_else(|| self.peers.sees_all_calls.clone(), Activity::is_complete);
         Authority::new(self.peers.is_scaling_leader.clone(), sees_all_calls)
+    }
+
+    /// Starts to accept the cordons of peers, and returns the sender of this gateway's; `None` if
+    /// all gateways share their registry.
+    pub(super) fn share_cordons(&self, registry: &Arc<Registry>) -> Option<Arc<dyn CordonPeers>> {
+        if self.peers.shares_registry {
+            return None;
+        }
+        let cordons = PeerCordons::new(&self.network, Arc::clone(registry), self.membership());
+        Some(Arc::new(cordons))
     }
 
     pub(super) fn network(&self) -> &PeerNetwork {

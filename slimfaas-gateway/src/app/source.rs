@@ -25,6 +25,7 @@ use slimfaas_peer::key::{self, KeySource, Keys};
 use slimfaas_platform::drain;
 use slimfaas_platform::readiness::Readiness;
 use slimfaas_registry::{CallerIndex, IdentityIndex, Registry};
+use slimfaas_scaler::WakeHandle;
 use tokio::sync::watch;
 
 use crate::api::token;
@@ -38,6 +39,8 @@ const DASHBOARD_TOKEN: &str = "dashboard-token";
 pub struct FunctionSource {
     pub(crate) registry: Arc<Registry>,
     pub(crate) orchestrator: Arc<dyn Orchestrator>,
+    /// Notifies the scalers that read `registry`.
+    pub(crate) wake: WakeHandle,
     /// Runs jobs; `None` if the orchestrator cannot.
     pub(crate) jobs: Option<Arc<dyn JobRunner>>,
     pub(crate) callers: Arc<dyn CallerIndex>,
@@ -140,8 +143,9 @@ fn local_gateways(
     let keys = KeySource::Fixed(Keys::random());
 
     let mut gateways = Vec::new();
-    for (node, config) in configs.iter().enumerate() {
-        let mut source = local_source(node, orchestrator, registry);
+    let wakes = WakeHandle::for_shared_registry(configs.len());
+    for (node, (config, wake)) in configs.iter().zip(wakes).enumerate() {
+        let mut source = local_source(node, orchestrator, registry, wake);
         if configs.len() > 1 {
             source.peers = Some(local_peers(node, configs, &keys));
         }
@@ -177,11 +181,13 @@ fn local_source(
     node: usize,
     orchestrator: &Arc<LocalOrchestrator>,
     registry: &Arc<Registry>,
+    wake: WakeHandle,
 ) -> FunctionSource {
     let running = Arc::clone(orchestrator);
 
     FunctionSource {
         registry: Arc::clone(registry),
+        wake,
         callers: orchestrator.callers(),
         jobs: Some(Arc::<LocalOrchestrator>::clone(orchestrator)),
         identities: None,
@@ -289,6 +295,7 @@ pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem
     let orchestrator = FixedOrchestrator::new(functions.functions, &config.namespace, &registry);
 
     let source = FunctionSource {
+        wake: WakeHandle::default(),
         registry,
         orchestrator: Arc::new(orchestrator),
         callers: Arc::new(NoCallers),
@@ -399,6 +406,7 @@ pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, Kubernete
     let grace_period = apply_pod_spec(&orchestrator, config).await;
 
     Ok(FunctionSource {
+        wake: WakeHandle::default(),
         registry,
         callers: Arc::<KubeOrchestrator>::clone(&orchestrator),
         jobs: Some(Arc::<KubeOrchestrator>::clone(&orchestrator)),

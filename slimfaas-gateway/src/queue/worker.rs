@@ -10,7 +10,6 @@ use http::{HeaderName, HeaderValue, Request, request};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::{BodyFile, QueuedBody, RequestPayload};
-use slimfaas_model::spec::{CONCURRENCY_DEFAULT, ConcurrencyLimits};
 use slimfaas_model::stats::{STATUS_CLASSES, status_class};
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
@@ -534,7 +533,7 @@ impl QueueWorker {
             // function exists and serves.
             let desired_slots = match function {
                 Some(function) if function.is_serving && function.spec.has_routes => {
-                    slots(function)
+                    function.spec.queue_concurrency(function.replicas_ready())
                 }
                 _ => 0,
             };
@@ -586,7 +585,9 @@ impl QueueWorker {
         let counts = queue.map_or_else(QueueCounts::default, |queue| QueueCounts {
             pending: saturating_u32(queue.pending()),
             ready: saturating_u32(queue.ready),
+            deliverable: saturating_u32(queue.ready),
             running: saturating_u32(queue.running),
+            accepted: saturating_u32(queue.accepted),
             waiting: saturating_u32(queue.waiting),
         });
 
@@ -737,19 +738,6 @@ fn count(stats: &AsyncStats, took: Duration, end: Option<&Delivered>) {
         Some(Delivered::Failed(_)) => "failed",
         Some(Delivered::Unsent) | None => "unsent",
     });
-}
-
-/// Returns the concurrency limit for a function's asynchronous requests.
-fn slots(function: &Function) -> u32 {
-    let ConcurrencyLimits {
-        per_function,
-        per_pod,
-        ..
-    } = function.spec.concurrency;
-    let by_pods = function
-        .replicas_ready()
-        .saturating_mul(per_pod.unwrap_or(CONCURRENCY_DEFAULT));
-    per_function.unwrap_or(CONCURRENCY_DEFAULT).min(by_pods)
 }
 
 fn saturating_u32(count: u64) -> u32 {

@@ -219,5 +219,6 @@ fn total(stats_by_load: impl ExactSizeIterator<Item = ScalingStats>) -> ScalingS
         p99_delay_seconds: sum.p99_delay_seconds.max(one.p99_delay_seconds),
         replica_hours: sum.replica_hours + one.replica_hours,
         replica_changes: sum.replica_changes + one.replica_changes,
+        ..sum
     })
 }

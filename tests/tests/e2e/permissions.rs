@@ -53,6 +53,16 @@ fn the_role_holds_exactly_the_verbs_that_are_used() -> Result<()> {
             fixture.wait_replicas(kind, name, 0, TIMEOUT)?;
         }
     }
+    // A scale-down that leaves a replica chooses its victim.
+    let annotations = [FUNCTION, idle, ("SlimFaas/ReplicasMin", "1")];
+    let surplus = Workload {
+        name: "surplus",
+        replicas: 2,
+        annotations: &annotations,
+        ..Workload::default()
+    };
+    fixture.apply(&surplus.yaml())?;
+    fixture.wait_replicas("Deployment", "surplus", 1, TIMEOUT)?;
     // A run is created, listed, read and deleted.
     let id = super::jobs::run(&fixture, "report", r#"{"Args": ["example-job", "done"]}"#)?;
     super::jobs::wait_status(&fixture, "report", &id, "Succeeded")?;

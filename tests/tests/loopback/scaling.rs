@@ -10,7 +10,7 @@ use slimfaas_tests::process::Signal;
 
 use super::backend::Backend;
 use super::client::{self, Answer, eventually};
-use super::gateway::Gateway;
+use super::gateway::{Gateway, loopback};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const CALLS: usize = 50;
@@ -297,4 +297,112 @@ fn triggers_follow_the_metrics_of_pods() -> Result<()> {
         Ok((gateway.metric("slimfaas_autoscaler_ready_replicas", &[])? == 1).then_some(()))
     })
     .with_context(|| gateway.log())
+}
+
+/// Three gateways, and a function with `ReplicasMin` 1 that serves one call per replica.
+fn worker_on_three_nodes(scale: &Value) -> Result<Gateway> {
+    let manifest = json!({
+        "schemaVersion": 1, "name": "three", "cluster": {"nodes": 3},
+        "functions": {"fun": {
+            "command": ["${SLIMFAAS_EXE}", "example-function"],
+            "annotations": {
+                "SlimFaas/Function": "true",
+                "SlimFaas/ReplicasMin": "1",
+                "SlimFaas/NumberParallelRequestPerPod": "1",
+                "SlimFaas/Scale": scale.to_string(),
+                "SlimFaas/Configuration": json!({"DefaultAsync": {"HttpTimeout": 600}}).to_string(),
+            },
+        }},
+    });
+    let Value::Object(fields) = manifest else {
+        unreachable!("the manifest is an object");
+    };
+    // JSON values are YAML values.
+    let lines = fields
+        .iter()
+        .map(|(key, value)| format!("{key}: {value}\n"));
+    let gateway = Gateway::local_manifest(&lines.collect::<String>(), &[])?;
+
+    super::nodes::wait_voters(&gateway, 3)?;
+    gateway.wait_for_metric("slimfaas_autoscaler_ready_replicas", &[], 1)?;
+    Ok(gateway)
+}
+
+/// Queues `count` calls that run until `backend` answers.
+fn enqueue_blocked(gateway: &Gateway, backend: &Backend, count: usize) -> Result<()> {
+    let target = format!("/async-function/fun/call?url=http://{}/", backend.address);
+    for _ in 0..count {
+        let answer = gateway.get(&target)?;
+        ensure!(answer.status == 202, "{} {}", answer.status, answer.text());
+    }
+    Ok(())
+}
+
+#[test]
+fn calls_to_a_follower_add_replicas() -> Result<()> {
+    let gateway = worker_on_three_nodes(&json!({"ReplicaMax": 4}))?;
+    let follower = loopback(gateway.address.port() + 2);
+    let (backend, latch) = Backend::blocked()?;
+    let target = format!("/function/fun/call?url=http://{}/", backend.address);
+
+    let grown = scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| client::get(follower, &target));
+        }
+        let grown = gateway.wait_for_metric("slimfaas_autoscaler_ready_replicas", &[], 4);
+        latch.open();
+        grown
+    });
+    grown.with_context(|| gateway.log())
+}
+
+#[test]
+fn every_replica_works_beyond_the_default_concurrency_limit() -> Result<()> {
+    let gateway = worker_on_three_nodes(&json!({"ReplicaMax": 12}))?;
+    let (backend, latch) = Backend::blocked()?;
+
+    enqueue_blocked(&gateway, &backend, 20)?;
+
+    backend
+        .wait_for_requests(12)
+        .with_context(|| gateway.log())?;
+    latch.open();
+    gateway.wait_for_metric("slimfaas_async_succeeded_total", &[], 20)
+}
+
+#[test]
+fn a_scale_down_stops_the_idle_replicas() -> Result<()> {
+    let at_once = json!({
+        "StabilizationWindowSeconds": 0,
+        "Policies": [{"Type": "Pods", "Value": 4, "PeriodSeconds": 1}],
+    });
+    let query = "sum(slimfaas_function_queue_ready_items) \
+                 + sum(slimfaas_function_queue_in_flight_items)";
+    let gateway = worker_on_three_nodes(&json!({
+        "ReplicaMax": 3, "ScrapeIntervalMilliseconds": 1000,
+        "Triggers": [{"MetricName": "unfinished", "Query": query, "Threshold": 1}],
+        "Behavior": {"ScaleUp": at_once, "ScaleDown": at_once},
+    }))?;
+
+    // The long call runs on the newest replica.
+    let (short, end_short) = Backend::blocked()?;
+    enqueue_blocked(&gateway, &short, 2)?;
+    short.wait_for_requests(2).with_context(|| gateway.log())?;
+    let (long, end_long) = Backend::blocked()?;
+    enqueue_blocked(&gateway, &long, 1)?;
+    long.wait_for_requests(1)?;
+
+    end_short.open();
+    eventually("two replicas have stopped", LIMIT, || {
+        Ok((gateway.log().matches("process stopped").count() == 2).then_some(()))
+    })
+    .with_context(|| gateway.log())?;
+
+    end_long.open();
+    gateway.wait_for_metric("slimfaas_async_succeeded_total", &[], 3)?;
+    assert_eq!(
+        gateway.metric("slimfaas_async_failed_attempts_total", &[])?,
+        0
+    );
+    Ok(())
 }

@@ -71,6 +71,7 @@ mod store_record;
 mod switch_inbox;
 mod switches;
 mod thaw_monitor;
+mod victims;
 mod wake_service;
 mod watches;
 mod worker;

@@ -1,5 +1,6 @@
 //! Implements the traits by which the gateway scales functions and identifies callers.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,9 +12,10 @@ use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::logs::{LogError, LogStream, ReplicaLog};
-use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
+use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling};
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::metrics::Instruments;
+use slimfaas_registry::view::Function;
 use slimfaas_registry::{CallerIndex, IdentityIndex, PolicyQuery, PolicyVerdict};
 
 use crate::index::callers::ThisGateway;
@@ -22,6 +24,18 @@ use crate::state::KubeOrchestrator;
 impl Orchestrator for KubeOrchestrator {
     fn scale<'a>(&'a self, scaling: &'a Scaling) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
         Box::pin(self.patch_scale(scaling))
+    }
+
+    fn removal_order(&self, function: &Function, scaling: &Scaling) -> Option<RemovalOrder> {
+        self.predict_removals(function, scaling)
+    }
+
+    fn mark_victims<'a>(
+        &'a self,
+        function: &'a FunctionId,
+        victims: &'a BTreeSet<Arc<str>>,
+    ) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
+        Box::pin(self.lower_deletion_cost(function, victims))
     }
 
     /// Any workload in the function's namespace is ready when its Services route to a ready pod.

@@ -1,5 +1,6 @@
 //! Extracts what the gateway needs from a Pod object. Pure.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -21,12 +22,18 @@ use crate::pod_traits;
 use crate::resource_requests::PodRequests;
 use crate::serving::{self, Serving};
 
+/// The annotation by which a ReplicaSet ranks its pods at a scale-down; the lowest cost goes first.
+pub(crate) const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
+
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct PodFacts {
     pub(crate) uid: Uid,
     pub(crate) namespace: Arc<str>,
     pub(crate) name: Arc<str>,
     pub(crate) owner: PodOwner,
+    /// Hash of the UID of the pod's direct controller, which tells the ReplicaSets of an owner apart.
+    pub(crate) controller_hash: u64,
+    pub(crate) deletion_cost: i32,
     pub(crate) labels: PodLabels,
     /// Trust level by the pod's own labels and annotations.
     pub(crate) trust: Trust,
@@ -100,6 +107,8 @@ impl PodFacts {
             namespace: namespace.into(),
             name: object.name_any().into(),
             owner,
+            controller_hash: controller_hash(object),
+            deletion_cost: deletion_cost(object),
             labels: PodLabels::of(object.labels()),
             trust: pod_trust(object.labels(), object.annotations()),
 
@@ -179,6 +188,20 @@ fn owner(pod: &PodObject) -> Option<PodOwner> {
         &controller.kind,
         &controller.name,
     ))
+}
+
+fn controller_hash(pod: &PodObject) -> u64 {
+    let mut owners = pod.owner_references().iter();
+    let controller = owners.find(|owner| owner.controller == Some(true));
+
+    let mut hasher = DefaultHasher::new();
+    controller.map(|owner| &owner.uid).hash(&mut hasher);
+    hasher.finish()
+}
+
+fn deletion_cost(pod: &PodObject) -> i32 {
+    let cost = pod.annotations().get(DELETION_COST);
+    cost.and_then(|cost| cost.parse().ok()).unwrap_or(0)
 }
 
 /// Returns the kind and the name of the workload that has created a pod's ReplicaSet.

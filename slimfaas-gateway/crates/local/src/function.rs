@@ -1,6 +1,6 @@
 //! The replicas of one function, as the supervisor tracks them and as their tasks see them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,8 +49,11 @@ pub(crate) struct SupervisedFunction {
 
 /// An event after which a function may need other replicas.
 pub(crate) enum FunctionChange {
-    /// The scaler requests this many replicas.
-    Scale(u32),
+    /// The scaler requests this many replicas, and has drained these.
+    Scale {
+        replicas: u32,
+        victims: BTreeSet<Arc<str>>,
+    },
     /// A manifest with this entry was applied.
     Update(Arc<FunctionEntry>),
     /// Watched files have changed.
@@ -63,6 +66,8 @@ pub(crate) enum FunctionChange {
 pub(crate) struct ReplicaDelta {
     pub(crate) to_stop: usize,
     pub(crate) to_start: usize,
+    /// The replicas to stop first.
+    pub(crate) victims: BTreeSet<Arc<str>>,
 }
 
 pub(crate) struct ReplicaState {
@@ -140,13 +145,17 @@ impl SupervisedFunction {
     pub(crate) fn apply(&mut self, change: FunctionChange) -> ReplicaDelta {
         // Processes are replaced if their files or the settings that they started with change.
         let can_reuse_processes = match &change {
-            FunctionChange::Scale(_) => true,
+            FunctionChange::Scale { .. } => true,
             FunctionChange::Update(entry) => self.entry.runs_like(entry),
             FunctionChange::Restart | FunctionChange::Remove => false,
         };
 
+        let mut drained = BTreeSet::new();
         match change {
-            FunctionChange::Scale(replicas) => self.requested = replicas,
+            FunctionChange::Scale { replicas, victims } => {
+                self.requested = replicas;
+                drained = victims;
+            }
             FunctionChange::Update(entry) => self.entry = entry,
             FunctionChange::Restart => {}
             FunctionChange::Remove => {
@@ -166,6 +175,7 @@ impl SupervisedFunction {
         ReplicaDelta {
             to_stop: running_replicas - kept_replicas,
             to_start: desired_replicas - kept_replicas,
+            victims: drained,
         }
     }
 
@@ -241,14 +251,21 @@ impl SupervisedFunction {
         self.replicas.retain(|replica| replica.index != index);
     }
 
-    /// Returns the newest replica that is not ready, or else the newest one.
-    pub(crate) fn next_to_stop(&mut self) -> Option<&mut ReplicaState> {
+    /// Returns one of `victims`, or else the newest replica that is not ready, or else the newest.
+    pub(crate) fn next_to_stop(
+        &mut self,
+        victims: &BTreeSet<Arc<str>>,
+    ) -> Option<&mut ReplicaState> {
+        let victim = self
+            .replicas
+            .iter()
+            .position(|replica| !replica.is_terminating() && victims.contains(&replica.pod.name));
         let starting = self.replicas.iter().rposition(ReplicaState::is_starting);
         let newest = self
             .replicas
             .iter()
             .rposition(|replica| !replica.is_terminating());
-        self.replicas.get_mut(starting.or(newest)?)
+        self.replicas.get_mut(victim.or(starting).or(newest)?)
     }
 
     /// Stops all replicas without draining them.

@@ -202,7 +202,7 @@ impl ReplicaTask<'_> {
     }
 
     async fn drain(&self) {
-        let http_timeout = self.replica.entry.spec.sync_calls.http_timeout;
+        let http_timeout = self.replica.entry.spec.longest_timeout();
         let drained = timeout(http_timeout.max(DRAIN_TIMEOUT_MIN), self.replica.drained()).await;
         if drained.is_err() {
             let pod = &self.replica.pod;

@@ -10,17 +10,17 @@ use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::logs::{LogError, LogStream, ReplicaLog};
-use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
+use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling};
 use slimfaas_platform::clock;
 use slimfaas_registry::Registry;
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::start::StartPhase;
-use slimfaas_registry::view::{Address, Endpoint};
+use slimfaas_registry::view::{Address, Endpoint, Function};
 use tokio::sync::{mpsc, watch};
 
 use crate::caller::LocalCallers;
 use crate::function::{
-    FunctionChange, LocalFunction, Replica, ReplicaState, Stop, SupervisedFunction,
+    FunctionChange, LocalFunction, Replica, ReplicaDelta, ReplicaState, Stop, SupervisedFunction,
 };
 use crate::jobs::LocalJobs;
 use crate::manifest::{FunctionEntry, Manifest, ManifestReload, ProcessPort};
@@ -239,7 +239,7 @@ impl LocalOrchestrator {
         let mut state = function.lock();
         let delta = state.apply(change);
 
-        let drains = self.mark_terminating(&function.id, &mut state, delta.to_stop);
+        let drains = self.mark_terminating(&function.id, &mut state, &delta);
 
         let mut new_replicas = Vec::new();
         for _ in 0..delta.to_start {
@@ -258,16 +258,16 @@ impl LocalOrchestrator {
         }
     }
 
-    /// Marks up to `count` replicas as terminating. The caller signals the returned drains.
+    /// Marks the replicas that `delta` stops as terminating. The caller signals the returned drains.
     fn mark_terminating(
         &self,
         id: &FunctionId,
         state: &mut SupervisedFunction,
-        count: usize,
+        delta: &ReplicaDelta,
     ) -> Vec<PendingDrain> {
         let mut drains = Vec::new();
-        while drains.len() < count
-            && let Some(replica) = state.next_to_stop()
+        while drains.len() < delta.to_stop
+            && let Some(replica) = state.next_to_stop(&delta.victims)
         {
             replica.pod.state = PodState::Terminating;
             self.keep_endpoint(id, replica);
@@ -434,9 +434,22 @@ impl Orchestrator for LocalOrchestrator {
 
             self.registry
                 .note_start(id, StartPhase::Requested, clock::now());
-            self.reconcile(&function, FunctionChange::Scale(scaling.to));
+            let change = FunctionChange::Scale {
+                replicas: scaling.to,
+                victims: scaling.victims.clone(),
+            };
+            self.reconcile(&function, change);
             Ok(())
         })
+    }
+
+    /// Without survivors there is nothing to choose, and each replica drains before it stops.
+    fn removal_order(&self, _function: &Function, scaling: &Scaling) -> Option<RemovalOrder> {
+        if scaling.to == 0 {
+            return None;
+        }
+        let first = BTreeSet::new();
+        Some(RemovalOrder::Marked { first })
     }
 
     fn dependency_ready(&self, _function: &FunctionId, name: &Dependency) -> Option<bool> {

@@ -215,6 +215,27 @@ impl FunctionSpec {
         self.wakes_on_service && !self.sets_replicas_at_start && self.scale.is_none()
     }
 
+    /// Returns the longest timeout of any kind of request.
+    pub fn longest_timeout(&self) -> Duration {
+        let synchronous = self.sync_calls.http_timeout;
+        synchronous
+            .max(self.async_calls.http_timeout)
+            .max(self.publish_calls.http_timeout)
+    }
+
+    /// Returns how many queued requests `replicas` may work on at once. The default limit of the
+    /// function never leaves a replica idle.
+    pub fn queue_concurrency(&self, replicas: u32) -> u32 {
+        let per_pod = self.concurrency.per_pod.unwrap_or(CONCURRENCY_DEFAULT);
+        let by_pods = replicas.saturating_mul(per_pod);
+
+        match self.concurrency.per_function {
+            Some(limit) => by_pods.min(limit),
+            None if self.scale.is_some() => by_pods,
+            None => by_pods.min(CONCURRENCY_DEFAULT.max(replicas)),
+        }
+    }
+
     /// Returns whether any path is restricted to internal callers.
     pub fn has_private_paths(&self) -> bool {
         self.has_paths(Visibility::Private)
@@ -324,7 +345,7 @@ impl Default for FunctionSpec {
 /// Default of both concurrency limits, for asynchronous requests only, as in SlimFaas (.NET).
 pub const CONCURRENCY_DEFAULT: u32 = 10;
 
-/// Limits on concurrent asynchronous requests. `None` means [`CONCURRENCY_DEFAULT`].
+/// Limits on concurrent asynchronous requests. [`FunctionSpec::queue_concurrency`] has the defaults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct ConcurrencyLimits {
     /// Maximum requests in flight to all pods together.
@@ -343,7 +364,7 @@ impl ConcurrencyLimits {
             return self;
         }
 
-        let total = self.per_function.unwrap_or(CONCURRENCY_DEFAULT);
+        let total = self.per_function.unwrap_or(u32::MAX);
         Self {
             per_function: None,
             per_pod: self.per_pod.filter(|per_pod| *per_pod < total),
@@ -525,4 +546,26 @@ pub enum PolicyKind {
     Percent,
     /// An absolute number of pods.
     Pods,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_limit_leaves_no_replica_idle() {
+        for (per_function, per_pod, replicas, expected) in [
+            (None, None, 0, 0),
+            (None, None, 3, 10),
+            (None, Some(1), 3, 3),
+            (None, Some(1), 16, 16),
+            (Some(10), Some(1), 16, 10),
+        ] {
+            let mut spec = FunctionSpec::default();
+            spec.concurrency.per_function = per_function;
+            spec.concurrency.per_pod = per_pod;
+
+            assert_eq!(spec.queue_concurrency(replicas), expected);
+        }
+    }
 }

@@ -8,4 +8,4 @@ pub mod probe;
 mod scaling;
 pub mod seen_runs;
 
-pub use scaling::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
+pub use scaling::{Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling};

@@ -1,11 +1,13 @@
 //! The [`Orchestrator`] trait, with the requests and errors of scaling.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::metrics::Instruments;
+use slimfaas_registry::view::Function;
 
 use crate::logs::{LogError, LogStream, ReplicaLog};
 
@@ -17,6 +19,22 @@ pub trait Orchestrator: Send + Sync + 'static {
     /// Requests a number of replicas. Returns once the orchestrator has accepted it and the
     /// registry shows it, not once they run.
     fn scale<'a>(&'a self, scaling: &'a Scaling) -> OrchestratorFuture<'a, Result<(), ScaleError>>;
+
+    /// Returns which pods a scale-down would remove, so that the scaler can drain them first.
+    /// `None`: they need no drain by the scaler.
+    fn removal_order(&self, _function: &Function, _scaling: &Scaling) -> Option<RemovalOrder> {
+        None
+    }
+
+    /// Prepares the next scale-down to remove `victims`. Fails with [`ScaleError::Denied`] if the
+    /// gateway may not choose.
+    fn mark_victims<'a>(
+        &'a self,
+        _function: &'a FunctionId,
+        _victims: &'a BTreeSet<Arc<str>>,
+    ) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
 
     /// Returns whether a dependency that is not a function (a helper process, a plain workload) is
     /// up. `None`: it does not exist.
@@ -87,6 +105,22 @@ pub struct Scaling {
     pub to: u32,
     /// Human-readable reason for the change.
     pub reason: String,
+    /// Names of the pods that the scaler has drained for a scale-down, if it could choose them.
+    pub victims: BTreeSet<Arc<str>>,
+}
+
+/// The order in which an orchestrator removes the pods of a function.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RemovalOrder {
+    /// The scaler chooses, through [`Orchestrator::mark_victims`] and [`Scaling::victims`].
+    Marked {
+        /// Pods that go before all others, whatever the scaler chooses.
+        first: BTreeSet<Arc<str>>,
+    },
+    /// The pod whose name ends with the highest number goes first.
+    HighestOrdinal,
+    /// Any pod may go.
+    Unknown,
 }
 
 /// The reason why a function was not scaled.
@@ -107,7 +141,10 @@ pub enum ScaleError {
     /// The function was removed before its last replica could stop.
     #[error("the function was removed after the scaling decision")]
     FunctionRemoved,
-    /// The function was called before its last replica could stop.
+    /// This peer has not reported its calls on the pods that would be removed.
+    #[error("the gateway {0} did not report its calls")]
+    PeerUnreachable(Arc<str>),
+    /// The function was called before its replicas could stop.
     #[error("the function was called after the scaling decision")]
     CalledMeanwhile,
     /// The function's Services could not wake it, for example because a node agent is missing. The
@@ -131,6 +168,7 @@ impl ScaleError {
             Self::ReplicasChanged
             | Self::NotLeader
             | Self::FunctionRemoved
+            | Self::PeerUnreachable(_)
             | Self::CalledMeanwhile
             | Self::CannotSwitchServices => true,
             Self::Unsupported | Self::Unknown(_) | Self::Refused(_) | Self::Denied(_) => false,

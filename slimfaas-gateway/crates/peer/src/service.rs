@@ -27,6 +27,8 @@ pub enum CallKind {
     Permits = 7,
     /// An operator's request to put a function to sleep, or its withdrawal.
     Sleep = 8,
+    /// The pods that a scale-down is about to remove; the reply has the peer's calls on them.
+    Cordon = 9,
 }
 
 /// The size limits of one kind of call.
@@ -48,7 +50,7 @@ const ACTIVITY_REPLY_BYTES: usize = 64;
 
 impl CallKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Activity,
         Self::Raft,
         Self::Snapshot,
@@ -56,6 +58,7 @@ impl CallKind {
         Self::BodyRead,
         Self::Permits,
         Self::Sleep,
+        Self::Cordon,
     ];
 
     /// Returns the size limits. Transfers are split into calls of 1 MiB: large enough to make the
@@ -80,6 +83,11 @@ impl CallKind {
             Self::Sleep => PayloadLimits {
                 request: METADATA_BYTES,
                 reply: METADATA_BYTES,
+            },
+            // Fits the names of several thousand pods.
+            Self::Cordon => PayloadLimits {
+                request: 256 * KIB,
+                reply: 256 * KIB,
             },
             Self::BodyRead => PayloadLimits {
                 request: METADATA_BYTES,
@@ -192,6 +200,6 @@ mod tests {
         }
 
         assert_eq!(CallKind::from_repr(0), None);
-        assert_eq!(CallKind::from_repr(9), None);
+        assert_eq!(CallKind::from_repr(10), None);
     }
 }

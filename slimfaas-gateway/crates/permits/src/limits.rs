@@ -21,6 +21,9 @@ pub trait LimitedPod {
     /// Returns this gateway's permits for the pod.
     fn permits(&self) -> &Permits;
 
+    /// Returns whether the pod gets no new requests for now. It keeps its permits.
+    fn is_cordoned(&self) -> bool;
+
     /// Returns whether requests wait for this particular pod.
     fn has_waiters(&self) -> bool;
 
@@ -138,11 +141,12 @@ impl<'a, P: LimitedPod> FunctionLimits<'a, P> {
         Some(pod.name())
     }
 
-    /// Yields the pod with this name, or all pods without a name.
+    /// Yields the pod with this name, or without a name all that get new requests.
     fn eligible_pods(&self, name: Option<&str>) -> impl Iterator<Item = &'a Arc<P>> {
-        self.pods
-            .iter()
-            .filter(move |pod| name.is_none_or(|name| pod.name() == name))
+        self.pods.iter().filter(move |pod| match name {
+            Some(name) => pod.name() == name,
+            None => !pod.is_cordoned(),
+        })
     }
 
     /// Yields each limit that is set, with its permits.

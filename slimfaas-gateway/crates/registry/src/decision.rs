@@ -268,6 +268,8 @@ pub enum DemandReason {
     Load,
     /// A backlog needs more replicas than the load alone.
     Waiting,
+    /// Queued calls or long calls are unfinished.
+    Unfinished,
     /// More replicas are needed, but the limit of concurrent starts is reached.
     Starting,
     /// Fewer replicas are needed, but scale-down stabilization keeps them.

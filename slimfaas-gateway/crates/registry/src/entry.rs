@@ -11,8 +11,9 @@ use slimfaas_model::resources::FunctionResources;
 use slimfaas_model::service::FunctionServices;
 use slimfaas_model::spec::{FunctionSpec, Pause};
 use slimfaas_model::workload::WorkloadState;
-use slimfaas_platform::clock;
+use slimfaas_platform::clock::{self, Tick};
 
+use crate::cordon::{BusyPods, Cordon, PodCalls};
 use crate::decision::RequestHold;
 use crate::hosts::HostClaim;
 use crate::live::Live;
@@ -59,8 +60,11 @@ impl FunctionReport {
 pub(crate) struct Entry {
     pub(crate) report: FunctionReport,
     pub(crate) live: Arc<Live>,
-    /// The endpoints in the current view, by pod name.
+    /// The endpoints of the ready pods, by pod name.
     pub(crate) endpoints: HashMap<Arc<str>, Arc<Endpoint>>,
+    /// Retired endpoints that may still have calls. A busy pod often fails its readiness probe.
+    former_endpoints: Vec<Arc<Endpoint>>,
+    pub(crate) cordon: Option<Cordon>,
     /// The requests that the scaler lets wait, even if there are endpoints.
     pub(crate) hold: RequestHold,
     /// The plan that the orchestrator has resolved; `None` if it follows from the report alone.
@@ -77,6 +81,8 @@ impl Entry {
             report,
             live: Arc::new(live),
             endpoints: HashMap::new(),
+            former_endpoints: Vec::new(),
+            cordon: None,
             hold: RequestHold::None,
             plan: None,
             services: Arc::default(),
@@ -89,16 +95,25 @@ impl Entry {
         !self.report.spec.web.hosts.is_empty()
     }
 
-    /// Builds the function for a new view, and adds the endpoints that it no longer has to
+    /// Builds the function for a new view, and adds the endpoints that must get no new requests to
     /// `retired`.
     pub(crate) fn build_function(&mut self, retired: &mut Vec<Arc<Endpoint>>) -> Function {
-        let endpoints = self.ready_endpoints();
-        self.record_replicas(&endpoints);
-        self.replace_endpoints(&endpoints, retired);
+        let ready_endpoints: Arc<[Arc<Endpoint>]> = self.ready_endpoints().into();
+        self.record_replicas(&ready_endpoints);
+        self.replace_endpoints(&ready_endpoints, retired);
+
+        // A function whose pods are all cordoned does not look asleep: its requests wait.
+        let uncordoned = self.apply_cordon(&ready_endpoints, retired);
+        let is_cordoned = self.is_fully_cordoned();
+        let endpoints = if is_cordoned || uncordoned.len() == ready_endpoints.len() {
+            Arc::clone(&ready_endpoints)
+        } else {
+            uncordoned.into()
+        };
 
         let plan = self.plan();
         let is_stopped = self.report.spec.pause == Some(Pause::Stopped);
-        let hold = if self.services.holds_requests || is_stopped {
+        let hold = if self.services.holds_requests || is_stopped || is_cordoned {
             RequestHold::All
         } else {
             self.hold
@@ -118,9 +133,66 @@ impl Entry {
             is_serving: !endpoints.is_empty() && hold == RequestHold::None,
             hold,
             workload: self.report.workload.clone(),
-            endpoints: endpoints.into(),
+            endpoints,
+            ready_endpoints,
             live: Arc::clone(&self.live),
         }
+    }
+
+    fn is_cordoned(&self, pod: &str) -> bool {
+        let cordon = self.cordon.as_ref();
+        cordon.is_some_and(|cordon| cordon.pods.contains(pod))
+    }
+
+    fn is_fully_cordoned(&self) -> bool {
+        !self.endpoints.is_empty() && self.endpoints.keys().all(|pod| self.is_cordoned(pod))
+    }
+
+    /// Adds the cordoned endpoints to `retired`, and returns the others.
+    fn apply_cordon(
+        &self,
+        ready: &[Arc<Endpoint>],
+        retired: &mut Vec<Arc<Endpoint>>,
+    ) -> Vec<Arc<Endpoint>> {
+        let mut uncordoned = Vec::new();
+        for endpoint in ready {
+            if self.is_cordoned(&endpoint.pod) {
+                retired.push(Arc::clone(endpoint));
+            } else {
+                endpoint.uncordon();
+                uncordoned.push(Arc::clone(endpoint));
+            }
+        }
+        uncordoned
+    }
+
+    /// Returns whether the cordon outlasts its lease, since its pods may be deleted at any moment.
+    /// A controller that is stuck must not keep requests waiting.
+    pub(crate) fn must_keep_cordon(&self) -> bool {
+        let Some(cordon) = &self.cordon else {
+            return false;
+        };
+        cordon.awaits_controller(self.report.replicas_requested, &self.report.pods)
+            && !self.is_fully_cordoned()
+    }
+
+    /// Returns this gateway's unfinished calls on each pod.
+    pub(crate) fn busy_pods(&self, now: Tick) -> BusyPods {
+        // Requests that would not keep the function awake do not delay a scale-down either.
+        let has_calls = self.live.calls.in_flight.get() > 0;
+        // The log shows a call as running until its 202 is committed.
+        let queue = self.live.queue();
+        let may_await_reports = queue.accepted > 0 || queue.running > 0;
+
+        let mut busy = BusyPods::default();
+        for endpoint in self.endpoints.values().chain(&self.former_endpoints) {
+            let calls = PodCalls {
+                in_flight: if has_calls { endpoint.in_flight() } else { 0 },
+                awaits_report: may_await_reports && endpoint.is_report_expected(now),
+            };
+            busy.add(&endpoint.pod, calls);
+        }
+        busy
     }
 
     /// Returns an endpoint for each ready pod. Endpoints keep their identity (and their counters)
@@ -164,9 +236,18 @@ impl Entry {
             .collect();
         let previous = std::mem::replace(&mut self.endpoints, by_pod);
 
+        // Each slot holds a reference to its endpoint.
+        let now = Tick::of(clock::now());
+        let pods = &self.report.pods;
+        self.former_endpoints.retain(|endpoint| {
+            let is_used = Arc::strong_count(endpoint) > 1 || endpoint.is_report_expected(now);
+            is_used && pods.iter().any(|pod| pod.name == endpoint.pod)
+        });
+
         for (pod, endpoint) in previous {
             let current = self.endpoints.get(&pod);
             if current.is_none_or(|current| current.id != endpoint.id) {
+                self.former_endpoints.push(Arc::clone(&endpoint));
                 retired.push(endpoint);
             }
         }

@@ -11,6 +11,7 @@
 //! - [`listing`]: the namespaces in which a view has all functions;
 //! - [`live`]: the state that outlives views, with the owner of each part;
 //! - [`usage`] and [`decision`]: the input and the output of the scaler;
+//! - [`cordon`]: the pods that get no new requests before a scale-down;
 //! - [`calls`], [`stats`], [`edges`], [`start`] and [`deliveries`]: the counters of the data path;
 //! - [`agents`], [`direct`], [`freezing`] and [`protection`]: the reports of node agents;
 //! - [`wake`]: the trait that the scaler implements.
@@ -19,6 +20,7 @@
 pub mod agents;
 mod caller;
 pub mod calls;
+pub mod cordon;
 pub mod decision;
 pub mod deliveries;
 pub mod direct;

@@ -15,10 +15,11 @@ use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::FunctionResources;
 use slimfaas_model::service::{FunctionServices, ServiceTarget};
 use slimfaas_permits::{Allocation, Gateways, PermitSharing};
-use slimfaas_platform::clock::Instant;
+use slimfaas_platform::clock::{self, Instant, Tick};
 use tokio::sync::{Notify, watch};
 
 use crate::agents::NodeAgents;
+use crate::cordon::{BusyPods, Cordon, CordonChange};
 use crate::decision::RequestHold;
 use crate::entry::{Entry, FunctionReport};
 use crate::hosts;
@@ -32,6 +33,13 @@ const CHANGES_KEPT: usize = 1024;
 
 /// Maximum time for which a request waits for a list that is in progress.
 const LIST_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Remaining lease of a cordon after a scale-up, in which the controller may still execute the
+/// scale-down before it.
+const CORDON_AFTER_SCALE_UP: Duration = Duration::from_secs(1);
+
+/// Interval at which a cordon is checked that outlasts its lease.
+const CORDON_RECHECK: Duration = Duration::from_secs(1);
 
 /// The current functions, published as immutable [`View`]s.
 pub struct Registry {
@@ -59,6 +67,8 @@ struct Entries {
     allocation: Allocation,
     /// The functions that list host names.
     claimants: BTreeSet<FunctionId>,
+    /// The end of each cordon's lease.
+    cordon_expiries: BTreeMap<FunctionId, Instant>,
 }
 
 /// The differences between the current view and the next one.
@@ -227,7 +237,16 @@ impl Registry {
 
     /// Sets one field of a function's entry, and publishes the function if the value is new.
     fn amend<T: PartialEq>(&self, id: &FunctionId, value: T, field: fn(&mut Entry) -> &mut T) {
-        let entries = &mut *self.entries.lock();
+        self.amend_locked(&mut self.entries.lock(), id, value, field);
+    }
+
+    fn amend_locked<T: PartialEq>(
+        &self,
+        entries: &mut Entries,
+        id: &FunctionId,
+        value: T,
+        field: fn(&mut Entry) -> &mut T,
+    ) {
         let Some(entry) = entries.functions.get_mut(id) else {
             return;
         };
@@ -274,6 +293,8 @@ impl Registry {
     fn announce(&self, change: &ViewChange) {
         for endpoint in &change.retired {
             endpoint.retire();
+            // Requests that wait for this endpoint must choose again.
+            endpoint.deliveries.slot_freed();
         }
 
         let count = change.updated.len() + change.removed.len();
@@ -295,6 +316,53 @@ impl Registry {
         {
             function.live.start.reach(phase, at);
         }
+    }
+}
+
+/// The cordons of scale-downs.
+impl Registry {
+    /// Changes the cordon of a function, and returns this gateway's calls on its pods. A cordoned
+    /// pod that is not among them gets no call while the cordon lasts.
+    pub fn change_cordon(&self, id: &FunctionId, change: &CordonChange) -> BusyPods {
+        let entries = &mut *self.entries.lock();
+        let now = clock::now();
+        match change {
+            CordonChange::Keep => {}
+            CordonChange::Set(cordon) => {
+                entries
+                    .cordon_expiries
+                    .insert(id.clone(), now + cordon.lease);
+                self.set_cordon(entries, id, Some(cordon.clone()));
+            }
+            CordonChange::Clear => self.set_cordon(entries, id, None),
+        }
+
+        let entry = entries.functions.get(id);
+        entry.map_or_else(BusyPods::default, |entry| entry.busy_pods(Tick::of(now)))
+    }
+
+    /// Ends the cordons whose lease has expired, and returns when to call this again. Call it after
+    /// each change of the registry too.
+    pub fn expire_cordons(&self, now: Instant) -> Option<Instant> {
+        let entries = &mut *self.entries.lock();
+        let expired: Vec<_> = entries
+            .cordon_expiries
+            .extract_if(.., |_, expiry| *expiry <= now)
+            .collect();
+
+        for (id, _) in expired {
+            let entry = entries.functions.get(&id);
+            if entry.is_some_and(Entry::must_keep_cordon) {
+                entries.cordon_expiries.insert(id, now + CORDON_RECHECK);
+            } else {
+                self.set_cordon(entries, &id, None);
+            }
+        }
+        entries.cordon_expiries.values().min().copied()
+    }
+
+    fn set_cordon(&self, entries: &mut Entries, id: &FunctionId, cordon: Option<Cordon>) {
+        self.amend_locked(entries, id, cordon, |entry| &mut entry.cordon);
     }
 }
 
@@ -358,6 +426,17 @@ impl Entries {
                 {
                     change.affects_hosts = true;
                 }
+
+                if let Some(cordon) = &mut entry.cordon {
+                    cordon.record_removals(&entry.report.pods, &report.pods);
+                }
+                entry.cordon.take_if(|cordon| cordon.removals == 0);
+                if report.replicas_requested > entry.report.replicas_requested
+                    && let Some(expiry) = self.cordon_expiries.get_mut(&report.id)
+                {
+                    *expiry = (*expiry).min(clock::now() + CORDON_AFTER_SCALE_UP);
+                }
+
                 entry.report = report;
                 entry
             }

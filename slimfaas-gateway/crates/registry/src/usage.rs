@@ -45,13 +45,16 @@ pub struct GatewayCalls {
 /// The queued requests of one function, on all gateways.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueCounts {
-    /// Requests that keep the function awake: the three states below, and those that wait for a
-    /// completion report.
+    /// Requests that keep the function awake: those that are ready, running, accepted or waiting.
     pub pending: u32,
     /// Requests that are ready for delivery.
     pub ready: u32,
+    /// The part of `ready` that more replicas could serve now. The rest is held back by the queue.
+    pub deliverable: u32,
     /// Requests with an attempt in flight.
     pub running: u32,
+    /// Requests that a replica has answered with 202, and that await their completion report.
+    pub accepted: u32,
     /// Requests that wait for a retry.
     pub waiting: u32,
 }

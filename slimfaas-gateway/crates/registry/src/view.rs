@@ -315,8 +315,10 @@ pub struct Function {
     pub workload: WorkloadState,
     /// All pods, ready or not.
     pub pods: Vec<Pod>,
-    /// Endpoints of the ready pods.
+    /// Endpoints of the ready pods, without the cordoned ones if there are others.
     pub endpoints: Arc<[Arc<Endpoint>]>,
+    /// Endpoints of all ready pods.
+    pub ready_endpoints: Arc<[Arc<Endpoint>]>,
     /// How the function is reached, scaled and put to sleep, and which features conflict.
     pub plan: Arc<FunctionPlan>,
     /// The Services that can wake the function.
@@ -332,9 +334,9 @@ pub struct Function {
 }
 
 impl Function {
-    /// Returns the number of replicas that can serve requests.
+    /// Returns the number of replicas that can serve requests, including cordoned ones.
     pub fn replicas_ready(&self) -> u32 {
-        u32::try_from(self.endpoints.len()).unwrap_or(u32::MAX)
+        u32::try_from(self.ready_endpoints.len()).unwrap_or(u32::MAX)
     }
 
     /// Returns the number of replicas that other workloads can rely on.
@@ -398,7 +400,11 @@ impl Function {
 
     /// Returns the concurrency limits of the function and its endpoints, for permit transfers.
     pub fn limits(&self) -> FunctionLimits<'_, Endpoint> {
-        FunctionLimits::new(self.spec.concurrency, &self.live.permits, &self.endpoints)
+        FunctionLimits::new(
+            self.spec.concurrency,
+            &self.live.permits,
+            &self.ready_endpoints,
+        )
     }
 
     /// Summarizes the connections to the pods that bypass the gateways.
@@ -457,10 +463,12 @@ pub struct Endpoint {
     pub permits: Permits,
     /// Limiter for event deliveries to this endpoint.
     pub deliveries: DeliveryLimiter,
-    /// The endpoint has left the view. Set before an orchestrator reads `in_flight` to stop the
+    /// The endpoint has left the view, or is cordoned. Set before `in_flight` is read to stop the
     /// pod, and read after a request has incremented `in_flight`: both are sequentially consistent,
     /// so one of the two always sees the other.
     retired: AtomicBool,
+    /// Tick until which the pod may be working on a call that it has answered with 202.
+    report_due: AtomicU64,
     /// Tick until which other endpoints are preferred, after a failed connect.
     avoided_until: AtomicU64,
 }
@@ -485,6 +493,7 @@ impl Endpoint {
             permits: Permits::default(),
             deliveries: DeliveryLimiter::default(),
             retired: AtomicBool::new(false),
+            report_due: AtomicU64::new(0),
             avoided_until: AtomicU64::new(0),
         }
     }
@@ -548,13 +557,27 @@ impl Endpoint {
         self.in_flight.get()
     }
 
-    /// Returns whether the endpoint has left the view and must not receive new requests.
+    /// Returns whether the endpoint has left the view or is cordoned, and must get no new requests.
     pub fn is_retired(&self) -> bool {
         self.retired.load(Ordering::SeqCst)
     }
 
     pub(crate) fn retire(&self) {
         self.retired.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn uncordon(&self) {
+        self.retired.store(false, Ordering::SeqCst);
+    }
+
+    /// Records that the pod has accepted a queued call, whose completion report is due at `tick`.
+    /// Call it before the slot is released.
+    pub fn expect_report(&self, tick: Tick) {
+        self.report_due.fetch_max(tick.0, Ordering::SeqCst);
+    }
+
+    pub(crate) fn is_report_expected(&self, now: Tick) -> bool {
+        self.report_due.load(Ordering::SeqCst) > now.0
     }
 
     /// Prefers other endpoints until `tick`.
@@ -579,6 +602,10 @@ impl LimitedPod for Endpoint {
 
     fn permits(&self) -> &Permits {
         &self.permits
+    }
+
+    fn is_cordoned(&self) -> bool {
+        self.is_retired()
     }
 
     fn has_waiters(&self) -> bool {

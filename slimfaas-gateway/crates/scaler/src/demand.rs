@@ -1,13 +1,17 @@
 //! Computes how many replicas a function needs for its load. Pure.
 //!
-//! The result follows from the arrival rate and from a replica's capacity (concurrency and call
-//! duration). Calls in flight and waiting grow with every bottleneck, such as a saturated database,
-//! so they never decide alone. [`recommend_replicas`] has the steps in order; `docs/scaling.md`
-//! explains them, `tests/sim/src/scaling.rs` measures them.
+//! For short synchronous calls, the result follows from the arrival rate and from a replica's
+//! capacity (concurrency and call duration). Calls in flight and waiting grow with every
+//! bottleneck, such as a saturated database, so they do not decide alone. Queued calls and long
+//! calls outlast any window of arrivals, so for them the unfinished work decides.
+//!
+//! [`recommend_replicas`] has the steps in order; `docs/scaling.md` explains them,
+//! `tests/sim/src/scaling.rs` measures them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use slimfaas_model::spec::CONCURRENCY_DEFAULT;
 pub use slimfaas_registry::decision::{DemandReason, DemandSummary};
 
 /// Window over which calls are counted.
@@ -36,6 +40,10 @@ const STARTING_MAX: u32 = 10;
 const STABILIZATION: Duration = Duration::from_secs(300);
 /// Scale-down stabilization window for replicas that cleared a backlog.
 const BACKLOG_STABILIZATION: Duration = Duration::from_secs(60);
+/// Scale-down stabilization window for replicas that unfinished work needed.
+const WORK_STABILIZATION: Duration = Duration::from_secs(30);
+/// Duration from which calls count as long.
+const LONG_CALL: Duration = Duration::from_secs(5);
 /// Minimum interval between two scale-downs.
 const SCALE_DOWN_INTERVAL: Duration = Duration::from_secs(30);
 /// Assumed concurrency of a replica before it is measured.
@@ -82,6 +90,8 @@ pub struct Demand {
     pub in_flight: u32,
     /// Calls that wait for a replica or a slot.
     pub waiting: u32,
+    /// The part of `in_flight` and `waiting` that comes from the function's queue.
+    pub queue: QueueDemand,
     /// Replicas that the workload requests.
     pub replicas_requested: u32,
     /// Replicas that can serve.
@@ -99,6 +109,15 @@ pub struct Demand {
     pub replicas_max: u32,
     /// The counts include reports of peers.
     pub has_peers: bool,
+}
+
+/// The unfinished calls of a function's queue.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct QueueDemand {
+    /// Calls that are being delivered, or await their completion report.
+    pub in_flight: u32,
+    /// Calls that are due, and wait only for a slot.
+    pub waiting: u32,
 }
 
 /// The recommendation of the demand rule.
@@ -153,6 +172,13 @@ impl Recommendation {
     }
 }
 
+/// The replicas that each step has asked for. Each has its own stabilization window.
+struct ReplicaNeeds {
+    load: u32,
+    backlog: u32,
+    work: u32,
+}
+
 /// Recommends a replica count for one function. Runs once a second while it has calls, and at once
 /// when calls begin to wait.
 pub fn recommend_replicas(load: &Demand, memory: &mut DemandMemory) -> Needed {
@@ -160,23 +186,37 @@ pub fn recommend_replicas(load: &Demand, memory: &mut DemandMemory) -> Needed {
     let estimate = memory.estimate(load);
 
     // The load needs the slots that are busy on average, and spare ones for the latency objective.
-    let load_replicas = replicas_for(estimate.offered(), estimate.duration, estimate.slots);
+    // A rate says little about few calls, so their concurrency bounds the result.
+    let usable_replicas = memory.usable_slots(load, now).div_ceil(estimate.slots);
+    let load_replicas =
+        replicas_for(estimate.offered(), estimate.duration, estimate.slots).min(usable_replicas);
     let mut target = Recommendation {
         replicas: load_replicas,
         reason: DemandReason::Load,
     };
 
     // Add replicas for a backlog, but only a bounded number: its cause may be another bottleneck.
-    let backlog_replicas_max = load_replicas.saturating_mul(BACKLOG_FACTOR_MAX);
+    let backlog_replicas_max = load_replicas
+        .saturating_mul(BACKLOG_FACTOR_MAX)
+        .min(usable_replicas);
     let backlog_replicas =
         replicas_for_backlog(load, &estimate).clamp(load_replicas, backlog_replicas_max);
     target.adjust(backlog_replicas, DemandReason::Waiting);
+
+    // Queued calls and long calls need replicas until they end, whenever they arrived.
+    let work_replicas = memory.replicas_for_work(load, &estimate);
+    target.adjust(target.replicas.max(work_replicas), DemandReason::Unfinished);
 
     // Limit concurrent starts, delay scale-downs, and apply the configured bounds.
     let startable = target.replicas.min(startable_replicas(load));
     target.adjust(startable, DemandReason::Starting);
 
-    let stabilized = memory.stabilize(load_replicas, target.replicas, now);
+    let needs = ReplicaNeeds {
+        load: load_replicas,
+        backlog: backlog_replicas.min(startable),
+        work: work_replicas.min(startable),
+    };
+    let stabilized = memory.stabilize(&needs, target.replicas, now);
     target.adjust(stabilized, DemandReason::Hold);
 
     let bounded = within_bounds(target.replicas, load, estimate.slots);
@@ -239,6 +279,11 @@ pub struct DemandMemory {
     usual: Option<f64>,
     for_load: SlidingMax,
     for_clearing: SlidingMax,
+    for_work: SlidingMax,
+    /// Most unfinished calls of the queue, within the time by which reports of peers may lag.
+    queued_peak: SlidingMax,
+    /// Most unfinished synchronous calls and events.
+    synchronous_peak: SlidingMax,
     replicas_requested: u32,
     /// Time of the last observed scale-down.
     last_scale_down: Option<Duration>,
@@ -315,6 +360,9 @@ impl DemandMemory {
         // The load behind the existing replicas is unknown, so they get one stabilization window.
         self.for_load = SlidingMax::new(STABILIZATION, load.at, load.replicas_requested);
         self.for_clearing = SlidingMax::new(BACKLOG_STABILIZATION, load.at, 0);
+        self.for_work = SlidingMax::new(WORK_STABILIZATION, load.at, 0);
+        self.queued_peak = SlidingMax::new(PEER_WINDOW, load.at, 0);
+        self.synchronous_peak = SlidingMax::new(STABILIZATION, load.at, 0);
     }
 
     fn push_sample(&mut self, sample: DemandSample) {
@@ -340,10 +388,69 @@ impl DemandMemory {
         }
     }
 
+    /// Returns the most slots that synchronous calls may get: as many as were unfinished at once,
+    /// and, if calls overlap at all, a spare one for each that has ended recently.
+    fn usable_slots(&mut self, load: &Demand, now: Duration) -> u32 {
+        let queued = load.queue.in_flight.saturating_add(load.queue.waiting);
+        let queued = self.queued_peak.update(now, queued);
+
+        let counted = u32::try_from(load.arrived.saturating_sub(load.ended)).unwrap_or(u32::MAX);
+        let unfinished = load.in_flight.saturating_add(load.waiting).max(counted);
+        let synchronous = unfinished.saturating_sub(queued);
+        // Short calls may begin and end between two samples.
+        let peak = self.synchronous_peak.update(now, synchronous).max(1);
+
+        if peak == 1 {
+            return 1;
+        }
+        peak.saturating_add(round(self.since(LONG_WINDOW).ended))
+    }
+
+    /// Returns the replicas that keep the calls in flight running, and clear the waiting ones within
+    /// one start-up time. Synchronous calls count if they are long, and a replica's concurrency is
+    /// configured.
+    fn replicas_for_work(&self, load: &Demand, estimate: &Estimate) -> u32 {
+        let mut in_flight = load.queue.in_flight;
+        let mut waiting = load.queue.waiting;
+        if load.slots_per_replica.is_some() && self.has_long_calls() {
+            in_flight = in_flight.max(load.in_flight);
+            // A delivery that waits for a permit is in flight for the queue, and waiting here.
+            let unfinished = load.in_flight.saturating_add(load.waiting);
+            waiting = waiting.max(unfinished.saturating_sub(in_flight));
+        }
+
+        let duration = estimate
+            .duration
+            .max(self.recent_duration(estimate.start_up));
+        let slots_per_call = (duration / estimate.start_up.as_secs_f64()).min(1.0);
+        let slots = f64::from(in_flight) + f64::from(waiting) * slots_per_call;
+
+        let slots_per_replica = load.slots_per_replica.unwrap_or(CONCURRENCY_DEFAULT).max(1);
+        ceil(slots / f64::from(slots_per_replica) - EPSILON)
+    }
+
+    /// Returns whether the present calls are long. If calls are usually short and many still end,
+    /// they are more likely to be slowed down by another bottleneck.
+    fn has_long_calls(&self) -> bool {
+        let long = LONG_CALL.as_secs_f64();
+        let are_usually_long = self.duration >= long;
+        let are_few = self.since(2 * LONG_CALL).ended < CALLS_MIN;
+        self.recent_duration(LONG_CALL) >= long && (are_usually_long || are_few)
+    }
+
+    /// Returns a lower bound of the present duration of calls, in seconds, which reaches `scale`
+    /// if they take at least that long. Unlike the estimate, it follows a slowdown at once.
+    fn recent_duration(&self, scale: Duration) -> f64 {
+        let counted = self.since(scale.saturating_mul(2));
+        let in_flight = self.samples.back().map_or(0, |sample| sample.in_flight);
+        counted.busy / counted.ended.max(f64::from(in_flight)).max(1.0)
+    }
+
     /// Allows a scale-up to `wanted` immediately, and a scale-down only after stabilization.
-    fn stabilize(&mut self, for_load: u32, wanted: u32, now: Duration) -> u32 {
-        let held_for_load = self.for_load.update(now, for_load);
-        let held_for_backlog = self.for_clearing.update(now, wanted);
+    fn stabilize(&mut self, needs: &ReplicaNeeds, wanted: u32, now: Duration) -> u32 {
+        let held_for_load = self.for_load.update(now, needs.load);
+        let held_for_backlog = self.for_clearing.update(now, needs.backlog);
+        let held_for_work = self.for_work.update(now, needs.work);
         if wanted >= self.replicas_requested {
             return wanted;
         }
@@ -355,7 +462,7 @@ impl DemandMemory {
             return self.replicas_requested;
         }
 
-        let held = held_for_load.max(held_for_backlog);
+        let held = held_for_load.max(held_for_backlog).max(held_for_work);
         held.min(self.replicas_requested)
     }
 

@@ -697,6 +697,7 @@ pub fn demanded(demand: &DemandSummary) -> String {
     match demand.reason {
         DemandReason::Load => load,
         DemandReason::Waiting => format!("{load}; more, because requests wait"),
+        DemandReason::Unfinished => format!("{load}; more, because of unfinished calls"),
         DemandReason::Starting => format!("{load}; not more, because enough are starting"),
         DemandReason::Hold => format!("{load}; it needed more in the last minutes"),
         DemandReason::Bounds => format!("{load}; within the limits of its annotations"),

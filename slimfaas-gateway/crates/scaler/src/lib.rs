@@ -8,7 +8,8 @@
 //! function's usage, `depends`, `schedule`, `forecast`, `changes`, [`demand`] (fed by `tracker`)
 //! and [`triggers`] (fed by [`scraper`]). `group` combines the members of a group, and `agenda`
 //! selects the functions to decide for. [`Scaler`] publishes the decisions, and acts on them within
-//! its [`Authority`] and the backoff of `attempts`. [`explain`] describes them to operators.
+//! its [`Authority`] and the backoff of `attempts`; `drain` precedes a scale-down. [`explain`]
+//! describes the decisions to operators.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 mod agenda;
@@ -18,6 +19,7 @@ mod changes;
 pub mod decide;
 pub mod demand;
 mod depends;
+mod drain;
 pub mod explain;
 mod forecast;
 mod group;
@@ -31,6 +33,7 @@ mod worker;
 
 pub use agenda::dependency_problems;
 pub use authority::Authority;
+pub use drain::CordonPeers;
 pub use slimfaas_registry::decision::BlockerKind;
 pub use wake::WakeHandle;
 pub use worker::{ScaleObserver, Scaler};

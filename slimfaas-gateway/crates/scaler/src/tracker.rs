@@ -12,7 +12,7 @@ use slimfaas_registry::pod::{Pod, PodState};
 use slimfaas_registry::usage::{GatewayCalls, Usage};
 use slimfaas_registry::view::Function;
 
-use crate::demand::{Demand, DemandMemory, Needed, recommend_replicas};
+use crate::demand::{Demand, DemandMemory, Needed, QueueDemand, recommend_replicas};
 
 /// Number of recent start-up times that are kept.
 const STARTS: usize = 20;
@@ -25,6 +25,25 @@ pub(crate) struct DemandTracker {
     /// The function's total work when the tracker was created.
     initial_work: Option<Work>,
     start_ups: StartUps,
+    accepted: AcceptedTime,
+}
+
+/// The time that replicas have spent on calls after answering them with 202.
+#[derive(Default)]
+struct AcceptedTime {
+    total: Duration,
+    /// The time and the number of accepted calls at the last sample.
+    last: Option<(Tick, u32)>,
+}
+
+impl AcceptedTime {
+    /// Records the present number of accepted calls, and returns the total time.
+    fn record(&mut self, accepted: u32, now: Tick) -> Duration {
+        if let Some((then, calls)) = self.last.replace((now, accepted)) {
+            self.total += then.until(now).saturating_mul(calls);
+        }
+        self.total
+    }
 }
 
 impl DemandTracker {
@@ -43,10 +62,17 @@ impl DemandTracker {
     ) -> Needed {
         let limits = function.spec.concurrency;
         let work = self.work_since_creation(&usage.calls);
-        let in_flight = usage.calls.in_flight;
-        let waiting = waiting_requests(usage, limits);
+        let queue = queue_demand(usage, limits);
+        let waiting = usage.calls.waiting.saturating_add(queue.waiting);
+
+        // A call that awaits its completion report has released its slot, but has not ended.
+        let accepted = usage.queue.accepted;
+        let in_flight = usage.calls.in_flight.saturating_add(accepted);
+        let ended = work.ended.saturating_sub(accepted.into());
+        let busy = Duration::from_millis(work.busy_millis) + self.accepted.record(accepted, now);
+
         // Arrivals are not counted directly: each call has ended, is in flight, or still waits.
-        let arrived = work.ended + u64::from(in_flight) + u64::from(waiting);
+        let arrived = ended + u64::from(in_flight) + u64::from(waiting);
 
         // A limit on asynchronous requests alone must not cap the replicas that synchronous calls
         // need.
@@ -59,10 +85,11 @@ impl DemandTracker {
         let demand = Demand {
             at: Duration::from_millis(now.0),
             arrived,
-            ended: work.ended,
-            busy: Duration::from_millis(work.busy_millis),
+            ended,
+            busy,
             in_flight,
             waiting,
+            queue,
             replicas_requested: function.replicas_requested,
             replicas_ready: function.replicas_ready(),
             start_up: self.start_ups.usual(),
@@ -86,16 +113,17 @@ impl DemandTracker {
     }
 }
 
-/// Counts the requests that wait for a replica. Those that the queue's limit holds back are no
-/// demand.
-fn waiting_requests(usage: &Usage, limits: ConcurrencyLimits) -> u32 {
-    let queue_limit = match limits.per_function {
-        Some(limit) if !limits.includes_synchronous => limit,
-        _ => u32::MAX,
-    };
-    let admissible = queue_limit.saturating_sub(usage.queue.running);
-    let deliverable = usage.queue.ready.min(admissible);
-    usage.calls.waiting.saturating_add(deliverable)
+/// Counts the queued calls that replicas work on or could work on. Those that the queue or the
+/// function's limit holds back are no demand.
+fn queue_demand(usage: &Usage, limits: ConcurrencyLimits) -> QueueDemand {
+    let in_flight = usage.queue.running.saturating_add(usage.queue.accepted);
+    let limit = limits.per_function.unwrap_or(u32::MAX);
+    let admissible = limit.saturating_sub(in_flight);
+
+    QueueDemand {
+        in_flight,
+        waiting: usage.queue.deliverable.min(admissible),
+    }
 }
 
 /// Start-up times of replicas, without the time that they wait for a node.
@@ -142,7 +170,62 @@ impl StartUps {
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_model::function::{FunctionId, WorkloadKind};
+    use slimfaas_model::spec::FunctionSpec;
+    use slimfaas_registry::usage::QueueCounts;
+    use slimfaas_registry::{FunctionReport, Registry};
+
     use super::*;
+
+    /// Returns the replicas for a queue that has not changed for ten minutes, at one call per pod.
+    fn replicas_for_queue(queue: QueueCounts, per_function: Option<u32>) -> u32 {
+        let mut spec = FunctionSpec::default();
+        spec.concurrency.per_pod = Some(1);
+        spec.concurrency.per_function = per_function;
+        let registry = Registry::new("demo");
+        registry.put(FunctionReport {
+            id: FunctionId::new("demo", "f"),
+            kind: WorkloadKind::Deployment,
+            created: 0,
+            spec: Arc::new(spec),
+            problems: Arc::default(),
+            image: None,
+            replicas_requested: 8,
+            autoscaler: None,
+            workload: Default::default(),
+            pods: Vec::new(),
+        });
+        let function = Arc::clone(registry.view().route("f").unwrap());
+        function.live.publish_queue(queue);
+
+        let mut tracker = DemandTracker::default();
+        let mut replicas = 0;
+        for second in 1..600 {
+            let now = Tick(second * 1000);
+            let usage = function.usage(now);
+            replicas = tracker.recommend(&function, &usage, 1..=8, now).replicas;
+        }
+        replicas
+    }
+
+    #[test]
+    fn accepted_and_deliverable_calls_need_replicas_and_others_do_not() {
+        let held_back = QueueCounts {
+            pending: 1003,
+            ready: 500,
+            waiting: 500,
+            accepted: 3,
+            ..QueueCounts::default()
+        };
+        assert_eq!(replicas_for_queue(held_back, None), 3);
+
+        let backlog = QueueCounts {
+            deliverable: 500,
+            ..held_back
+        };
+        assert_eq!(replicas_for_queue(backlog, None), 8);
+        assert_eq!(replicas_for_queue(backlog, Some(5)), 5);
+    }
 
     /// Reports that the function has only this pod.
     fn observe(start_ups: &mut StartUps, number: u32, state: PodState, at: Tick) {

@@ -1,5 +1,6 @@
 //! The inbox through which requests and other workers interrupt the scaler's sleep.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -11,14 +12,27 @@ use slimfaas_registry::wake::Wake;
 use tokio::sync::Notify;
 
 /// Notifies the scaler that functions are needed. Cheap to clone and to call.
-#[derive(Clone, Default)]
-pub struct WakeHandle(Arc<WakeInbox>);
+#[derive(Clone)]
+pub struct WakeHandle {
+    /// The inbox of this gateway's scaler.
+    own: Arc<WakeInbox>,
+    /// The inboxes of all scalers that read the same registry.
+    all: Arc<[Arc<WakeInbox>]>,
+}
+
+impl Default for WakeHandle {
+    fn default() -> Self {
+        let own = Arc::default();
+        let all = Arc::from([Arc::clone(&own)]);
+        Self { own, all }
+    }
+}
 
 #[derive(Default)]
 struct WakeInbox {
     notify: Notify,
     /// Called functions, deduplicated by their `ScalerSignal`.
-    called: Mutex<Vec<FunctionId>>,
+    called: Mutex<BTreeSet<FunctionId>>,
     dependencies_changed: AtomicBool,
 }
 
@@ -41,31 +55,44 @@ impl Wake for WakeHandle {
 }
 
 impl WakeHandle {
+    /// Creates the handles of `count` gateways that share a registry. A call is announced only
+    /// once for a registry, so each handle notifies all their scalers.
+    pub fn for_shared_registry(count: usize) -> Vec<Self> {
+        let all: Arc<[Arc<WakeInbox>]> = (0..count).map(|_| Arc::default()).collect();
+        let handles = all.iter().map(|own| Self {
+            own: Arc::clone(own),
+            all: Arc::clone(&all),
+        });
+        handles.collect()
+    }
+
     /// Has the scaler check functions again that wait for a dependency.
     pub fn dependencies_changed(&self) {
-        self.0.dependencies_changed.store(true, Ordering::SeqCst);
-        self.0.notify.notify_one();
+        self.own.dependencies_changed.store(true, Ordering::SeqCst);
+        self.own.notify.notify_one();
     }
 
     /// Has the scaler decide for the function, whose counters have changed.
     pub fn notify(&self, function: &Function) {
         // The scaler clears the flag before it reads the counters, so it sees this call either way.
         if function.live.calls.scaler.announce() {
-            self.0.called.lock().push(function.id.clone());
-            self.0.notify.notify_one();
+            for inbox in self.all.iter() {
+                inbox.called.lock().insert(function.id.clone());
+                inbox.notify.notify_one();
+            }
         }
     }
 
     /// Resolves when the inbox has news.
     pub(crate) async fn notified(&self) {
-        self.0.notify.notified().await;
+        self.own.notify.notified().await;
     }
 
     pub(crate) fn take_dependencies_changed(&self) -> bool {
-        self.0.dependencies_changed.swap(false, Ordering::SeqCst)
+        self.own.dependencies_changed.swap(false, Ordering::SeqCst)
     }
 
-    pub(crate) fn take_called(&self) -> Vec<FunctionId> {
-        std::mem::take(&mut self.0.called.lock())
+    pub(crate) fn take_called(&self) -> BTreeSet<FunctionId> {
+        std::mem::take(&mut self.own.called.lock())
     }
 }

@@ -1,6 +1,6 @@
 //! The scaler's loop: it publishes each decision, and sends the scale request that follows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,6 +22,7 @@ use crate::attempts::{ScaleAttempts, ScaleStep};
 use crate::authority::Authority;
 use crate::decide::{Decision, Reason};
 use crate::depends::{Blocker, BlockerKind};
+use crate::drain::{CordonPeers, ScaleDown};
 use crate::explain;
 use crate::input::Moment;
 use crate::wake::WakeHandle;
@@ -69,6 +70,9 @@ pub struct Scaler {
     agenda: ScaleAgenda,
     attempts: ScaleAttempts,
     requests: JoinSet<ScaleResult>,
+    peers: Option<Arc<dyn CordonPeers>>,
+    /// The replicas that are wanted by now, for each scale-down that may be waiting for calls.
+    scale_downs: BTreeMap<FunctionId, watch::Sender<u32>>,
     blocked: BTreeMap<FunctionId, BlockedStart>,
 }
 
@@ -119,8 +123,15 @@ impl Scaler {
             agenda: ScaleAgenda::new(awake_when_never_called),
             attempts: ScaleAttempts::default(),
             requests: JoinSet::new(),
+            peers: None,
+            scale_downs: BTreeMap::new(),
             blocked: BTreeMap::new(),
         }
+    }
+
+    /// Lets scale-downs wait for the calls of other gateways too.
+    pub fn set_peers(&mut self, peers: Arc<dyn CordonPeers>) {
+        self.peers = Some(peers);
     }
 
     /// Returns the handle that notifies this scaler of calls.
@@ -174,6 +185,9 @@ impl Scaler {
         &mut self,
         changes: &mut watch::Receiver<u64>,
     ) -> Result<NextPass, ScalingUnsupported> {
+        // Followers run this too, so their cordons end if the leader fails.
+        let next_cordon_expiry = self.registry.expire_cordons(clock::now());
+
         // Results come first: a function gets no new scale request while its last one is pending.
         tokio::select! {
             biased;
@@ -188,6 +202,7 @@ impl Scaler {
                 Ok(NextPass::Debounced)
             }
             () = clock::until(self.agenda.next_deadline()) => Ok(NextPass::Immediate),
+            () = clock::until(next_cordon_expiry) => Ok(NextPass::Immediate),
         }
     }
 
@@ -248,6 +263,7 @@ impl Scaler {
                 // The function was removed.
                 self.agenda.remove(&id);
                 self.blocked.remove(&id);
+                self.scale_downs.remove(&id);
                 self.attempts.forget(&id);
                 continue;
             };
@@ -294,6 +310,12 @@ impl Scaler {
             self.attempts.record_satisfied(&function.id, now);
         }
 
+        if let Some(wanted) = self.scale_downs.get(&function.id) {
+            let from = function.replicas_requested;
+            let may_scale = self.authority.allows(from, decision);
+            wanted.send_replace(if may_scale { decision.replicas } else { from });
+        }
+
         let retry_at = match self.next_step(function, decision, now) {
             ScaleStep::Wait => None,
             ScaleStep::WaitUntil(instant) => Some(instant),
@@ -329,15 +351,25 @@ impl Scaler {
         let reason = decision.reason.clone();
         debug!(function = %function.id, from, to, %reason, "scaling");
 
-        let scaling = Scaling {
+        let mut scaling = Scaling {
             function: function.id.clone(),
             from,
             to,
             reason: explain::because(&reason, &function.spec),
+            victims: BTreeSet::new(),
         };
+        let scale_down = if to < from {
+            Some(self.begin_scale_down(&function.id, to))
+        } else {
+            None
+        };
+
         let orchestrator = Arc::clone(&self.orchestrator);
         let task = self.requests.spawn(async move {
-            let result = orchestrator.scale(&scaling).await;
+            let result = match scale_down {
+                Some(scale_down) => scale_down.run(&mut scaling).await,
+                None => orchestrator.scale(&scaling).await,
+            };
             ScaleResult {
                 scaling,
                 reason,
@@ -346,6 +378,18 @@ impl Scaler {
         });
 
         self.attempts.record_start(&function.id, to, task.id());
+    }
+
+    fn begin_scale_down(&mut self, function: &FunctionId, to: u32) -> ScaleDown {
+        let (sender, wanted) = watch::channel(to);
+        self.scale_downs.insert(function.clone(), sender);
+
+        ScaleDown {
+            registry: Arc::clone(&self.registry),
+            orchestrator: Arc::clone(&self.orchestrator),
+            peers: self.peers.clone(),
+            wanted,
+        }
     }
 
     /// Handles the end of a scale request's task.
@@ -412,6 +456,7 @@ impl Scaler {
 
     /// Schedules a decision after a scale request, unless the function was removed meanwhile.
     fn decide_again(&mut self, function: &FunctionId) {
+        self.scale_downs.remove(function);
         if self.agenda.contains(function) {
             self.agenda.recheck(function);
         } else {

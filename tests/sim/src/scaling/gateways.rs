@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use slimfaas_scaler::demand::{Demand, DemandMemory, recommend_replicas};
+use slimfaas_scaler::demand::{Demand, DemandMemory, QueueDemand, recommend_replicas};
 
 use crate::rng::SharedRng;
-use crate::scaling::replicas::{Autoscaler, GatewayCounts, Observation, REPLICAS_MAX};
+use crate::scaling::replicas::{Autoscaler, CallPath, GatewayCounts, Observation};
 
 /// Age in seconds after which a peer's counters are stale and the load is incomplete.
 const SILENT: f64 = 6.0;
@@ -124,6 +124,17 @@ fn demand(observation: &Observation<'_>, reports: &[(f64, GatewayCounts)]) -> De
         total.waiting += counts.waiting;
     }
 
+    // Each gateway has a copy of the queue, so these counts are never late.
+    let mut queue = QueueDemand::default();
+    if observation.setup.calls == CallPath::Queued {
+        for counts in observation.gateways {
+            queue.in_flight += counts.in_flight;
+            queue.waiting += counts.waiting;
+        }
+        total.waiting = queue.waiting;
+        total.arrived = total.ended + u64::from(total.in_flight + total.waiting);
+    }
+
     Demand {
         at: Duration::from_secs_f64(observation.now),
         arrived: total.arrived,
@@ -131,13 +142,14 @@ fn demand(observation: &Observation<'_>, reports: &[(f64, GatewayCounts)]) -> De
         busy: Duration::from_secs_f64(total.busy),
         in_flight: total.in_flight,
         waiting: total.waiting,
+        queue,
         replicas_requested: observation.replicas_requested,
         replicas_ready: observation.replicas_ready,
         start_up: observation.start_up.map(Duration::from_secs_f64),
         slots_per_replica: observation.setup.limit,
         slots_per_function: None,
         replicas_min: observation.setup.replicas_min,
-        replicas_max: REPLICAS_MAX,
+        replicas_max: observation.setup.replicas_max,
         has_peers: reports.len() > 1,
     }
 }

@@ -62,9 +62,7 @@ const fn setup(start_up: f64, limit: Option<u32>, cores: f64) -> Setup {
         start_up,
         cores,
         limit,
-        replicas_min: 1,
-        database: None,
-        gateways: 1,
+        ..Setup::DEFAULT
     }
 }
 

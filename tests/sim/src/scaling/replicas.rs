@@ -20,27 +20,48 @@ pub struct Setup {
     /// Concurrency limit per replica (`NumberParallelRequestPerPod` with `LimitSynchronousCalls`).
     pub limit: Option<u32>,
     pub replicas_min: u32,
+    pub replicas_max: u32,
+    pub calls: CallPath,
+    pub removal: Removal,
+    /// Simulated time after the last arrival.
+    pub run_out: f64,
     /// Capacity, in concurrent calls, of a database that all calls share.
     pub database: Option<f64>,
     pub gateways: usize,
 }
 
-impl Default for Setup {
-    fn default() -> Self {
-        Self {
-            start_up: 4.0,
-            cores: f64::INFINITY,
-            limit: None,
-            replicas_min: 1,
-            database: None,
-            gateways: 1,
-        }
-    }
+/// The way in which calls reach the function.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallPath {
+    Synchronous,
+    Queued,
+}
+
+/// The replicas that a scale-down removes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Removal {
+    /// The youngest ones go, after their calls have ended.
+    Youngest,
+    /// Idle ones go first. There is no drain, so the calls of busy ones count as aborted.
+    IdleFirst,
+}
+
+impl Setup {
+    pub const DEFAULT: Self = Self {
+        start_up: 4.0,
+        cores: f64::INFINITY,
+        limit: None,
+        replicas_min: 1,
+        replicas_max: REPLICAS_MAX,
+        calls: CallPath::Synchronous,
+        removal: Removal::Youngest,
+        run_out: 120.0,
+        database: None,
+        gateways: 1,
+    };
 }
 
 pub const REPLICAS_MAX: u32 = 200;
-/// Simulated seconds after the last arrival.
-const RUN_OUT_SECONDS: f64 = 120.0;
 /// Delay above which a call counts as late.
 const LATE_AFTER_SECONDS: f64 = 1.0;
 const SECONDS_PER_HOUR: f64 = 3600.0;
@@ -101,16 +122,30 @@ pub struct ScalingStats {
     pub replica_hours: f64,
     /// Number of changes of the replica count.
     pub replica_changes: f64,
+    /// Results of a single run; they are zero in means and totals.
+    pub calls: CallOutcomes,
 }
 
-/// Simulates all `arrivals` and two more minutes.
+/// The outcomes of the calls of one simulation.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CallOutcomes {
+    pub ended: usize,
+    /// Calls whose replica was removed under [`Removal::IdleFirst`].
+    pub aborted: u32,
+    /// The second at which the last call ended.
+    pub last_end: f64,
+    /// The highest replica count that they caused.
+    pub replicas_peak: usize,
+}
+
+/// Simulates all `arrivals` and the run-out after them.
 pub fn simulate(
     setup: Setup,
     arrivals: &[Arrival],
     autoscaler: &mut dyn Autoscaler,
     seed: u64,
 ) -> ScalingStats {
-    let ends_at = arrivals.last().map_or(0.0, |last| last.at) + RUN_OUT_SECONDS;
+    let ends_at = arrivals.last().map_or(0.0, |last| last.at) + setup.run_out;
     let mut model = FunctionModel::new(setup, seed);
     model.scale(setup.replicas_min);
     model.schedule(0.0, Occurrence::Decision);
@@ -152,6 +187,7 @@ struct FunctionModel {
     delays: Vec<f64>,
     stopped_replica_seconds: f64,
     replica_changes: u32,
+    outcomes: CallOutcomes,
 }
 
 /// Works on calls: a replica, or the database.
@@ -272,6 +308,7 @@ impl FunctionModel {
             delays: Vec::new(),
             stopped_replica_seconds: 0.0,
             replica_changes: 0,
+            outcomes: CallOutcomes::default(),
         }
     }
 
@@ -342,7 +379,8 @@ impl FunctionModel {
     }
 
     fn scale(&mut self, replicas: u32) {
-        let replicas = replicas.min(REPLICAS_MAX) as usize;
+        let replicas = replicas.min(self.setup.replicas_max) as usize;
+        self.outcomes.replicas_peak = self.outcomes.replicas_peak.max(replicas);
         self.replica_changes += u32::from(replicas != self.active_replicas.len());
 
         while self.active_replicas.len() < replicas {
@@ -362,6 +400,14 @@ impl FunctionModel {
         let all = &self.replicas;
         self.active_replicas
             .sort_by(|a, b| all[*b].ready_at.total_cmp(&all[*a].ready_at));
+        if self.setup.removal == Removal::IdleFirst {
+            self.active_replicas
+                .sort_by_key(|replica| all[*replica].in_flight);
+            let victims = &self.active_replicas[..self.active_replicas.len() - replicas];
+            let calls = victims.iter().map(|replica| all[*replica].in_flight);
+            self.outcomes.aborted += calls.sum::<u32>();
+        }
+
         for replica in self
             .active_replicas
             .drain(..self.active_replicas.len() - replicas)
@@ -470,6 +516,8 @@ impl FunctionModel {
         self.gateways[call.gateway].in_flight -= 1;
         self.gateways[call.gateway].ended += 1;
         self.last_call_at = self.now;
+        self.outcomes.ended += 1;
+        self.outcomes.last_end = self.now;
         // The delay is the time lost to queueing and to sharing the CPU.
         let delay_seconds = (self.now - call.arrived - call.work).max(0.0);
         self.delays.push(delay_seconds);
@@ -519,6 +567,7 @@ impl FunctionModel {
             p99_delay_seconds,
             replica_hours: replica_seconds / SECONDS_PER_HOUR,
             replica_changes: f64::from(self.replica_changes),
+            calls: self.outcomes,
         }
     }
 }

@@ -31,6 +31,10 @@ rules:
   - apiGroups: [""]
     resources: [pods/log]
     verbs: [get]
+  # For the deletion cost, by which a scale-down removes idle pods. This subresource gives no access to the spec.
+  - apiGroups: [""]
+    resources: [pods/status]
+    verbs: [patch]
   - apiGroups: [""]
     resources: [events]
     verbs: [list, watch]

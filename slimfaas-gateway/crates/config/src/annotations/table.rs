@@ -106,8 +106,9 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         name: "SlimFaas/NumberParallelRequest",
         allowed: "1 to 2147483647",
         default: "10",
-        doc: "Maximum concurrent asynchronous requests to all pods, from all gateways together \
-              ([concurrency limits](scaling.md#concurrency-limits)).",
+        doc: "Maximum concurrent asynchronous requests to all pods, from all gateways together. \
+              The default is at least one for each replica, and does not apply with \
+              `SlimFaas/Scale` ([concurrency limits](scaling.md#concurrency-limits)).",
         read: |draft, from| {
             draft.spec.concurrency.per_function =
                 draft.limit(from, draft.last.concurrency.per_function);

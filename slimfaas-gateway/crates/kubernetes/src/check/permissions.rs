@@ -15,13 +15,14 @@ use crate::rbac::format_rule;
 const CORE_GROUP: &str = "";
 
 /// Resources without which functions are still served and scaled.
-const OPTIONAL_RESOURCES: [&str; 7] = [
+const OPTIONAL_RESOURCES: [&str; 8] = [
     "services",
     "horizontalpodautoscalers",
     "poddisruptionbudgets",
     "cronjobs",
     "jobs",
     "pods/log",
+    "pods/status",
     "events",
 ];
 
@@ -75,6 +76,7 @@ fn common_rules() -> Vec<Rule> {
         Rule::new("batch", "cronjobs", "list watch"),
         Rule::new("batch", "jobs", "get list watch create patch delete"),
         Rule::new(CORE_GROUP, "pods/log", "get"),
+        Rule::new(CORE_GROUP, "pods/status", "patch"),
         Rule::new(CORE_GROUP, "events", "list watch"),
         Rule::new("events.k8s.io", "events", "create patch"),
     ];

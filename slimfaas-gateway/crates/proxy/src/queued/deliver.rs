@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::request;
+use http::{StatusCode, request};
 use http_body_util::Full;
 use slimfaas_model::delivery::CompleteResponse;
 use slimfaas_model::function::{FunctionId, StoredPart};
@@ -242,6 +242,14 @@ impl QueuedAttempt<'_> {
             let outcome = self
                 .send_to(core, &function, placement.endpoint(&slot))
                 .await;
+            if let Delivered::Response(response) = &outcome
+                && response.status == StatusCode::ACCEPTED.as_u16()
+            {
+                // The replica may go on working, so a scale-down must not remove it.
+                let report_due = Tick::of(clock::now()) + self.timeout;
+                slot.endpoint.expect_report(report_due);
+            }
+
             // Another endpoint is tried only if this one has received nothing.
             if outcome != Delivered::Unsent {
                 return outcome;

@@ -310,6 +310,10 @@ fn handles_extreme_counts() {
         busy: Duration::MAX,
         in_flight: u32::MAX,
         waiting: u32::MAX,
+        queue: QueueDemand {
+            in_flight: u32::MAX,
+            waiting: u32::MAX,
+        },
         replicas_requested: u32::MAX,
         replicas_ready: u32::MAX,
         start_up: Some(Duration::MAX),

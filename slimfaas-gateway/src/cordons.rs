@@ -1,0 +1,212 @@
+//! Passes the cordons of a scale-down from the scaling leader to its peers, which reply with their
+//! calls on each pod.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, join_all};
+use serde::{Deserialize, Serialize};
+use slimfaas_model::duration::millis;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::peer::{NOWHERE, Peer};
+use slimfaas_orchestrator::ScaleError;
+use slimfaas_peer::{
+    CallError, CallKind, NotDone, PeerClient, PeerNetwork, PeerService, ServiceError, ServiceFuture,
+};
+use slimfaas_platform::clock;
+use slimfaas_registry::Registry;
+use slimfaas_registry::cordon::{BusyPods, Cordon, CordonChange, PodCalls};
+use slimfaas_scaler::CordonPeers;
+use tokio::sync::watch;
+
+/// Timeout of the call to a peer, which normally takes a millisecond.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The payload of [`CallKind::Cordon`], as JSON.
+#[derive(Serialize, Deserialize)]
+struct CordonMessage {
+    namespace: String,
+    name: String,
+    action: CordonAction,
+}
+
+/// The wire format of a [`CordonChange`].
+#[derive(Serialize, Deserialize)]
+enum CordonAction {
+    Keep,
+    Set {
+        pods: Vec<String>,
+        removals: usize,
+        replicas: u32,
+        lease_ms: u32,
+    },
+    Clear,
+}
+
+/// One element of the reply.
+#[derive(Serialize, Deserialize)]
+struct BusyPod {
+    name: String,
+    in_flight: u32,
+    awaits_report: bool,
+}
+
+impl From<&CordonChange> for CordonAction {
+    fn from(change: &CordonChange) -> Self {
+        match change {
+            CordonChange::Keep => Self::Keep,
+            CordonChange::Set(cordon) => Self::Set {
+                pods: cordon.pods.iter().map(ToString::to_string).collect(),
+                removals: cordon.removals,
+                replicas: cordon.replicas,
+                lease_ms: u32::try_from(millis(cordon.lease)).unwrap_or(u32::MAX),
+            },
+            CordonChange::Clear => Self::Clear,
+        }
+    }
+}
+
+impl From<CordonAction> for CordonChange {
+    fn from(action: CordonAction) -> Self {
+        match action {
+            CordonAction::Keep => Self::Keep,
+            CordonAction::Set {
+                pods,
+                removals,
+                replicas,
+                lease_ms,
+            } => Self::Set(Cordon {
+                pods: pods.into_iter().map(Arc::from).collect(),
+                removals,
+                replicas,
+                lease: Duration::from_millis(lease_ms.into()),
+            }),
+            CordonAction::Clear => Self::Clear,
+        }
+    }
+}
+
+/// Sends cordons to the peers.
+pub(crate) struct PeerCordons {
+    client: PeerClient,
+    membership: watch::Receiver<Arc<[Peer]>>,
+}
+
+impl PeerCordons {
+    /// Creates the sender, and lets `network` apply the cordons of peers to `registry`.
+    pub(crate) fn new(
+        network: &PeerNetwork,
+        registry: Arc<Registry>,
+        membership: watch::Receiver<Arc<[Peer]>>,
+    ) -> Self {
+        network.register(CallKind::Cordon, Arc::new(CordonService(registry)));
+        Self {
+            client: network.client(),
+            membership,
+        }
+    }
+
+    async fn send(&self, id: &FunctionId, change: &CordonChange) -> Result<BusyPods, ScaleError> {
+        let message = CordonMessage {
+            namespace: id.namespace.to_string(),
+            name: id.name.to_string(),
+            action: change.into(),
+        };
+        let payload = Bytes::from(serde_json::to_vec(&message).expect("the message has no map"));
+
+        // A peer that is not ready may be shutting down, and still has calls.
+        let mut peers = self.membership.borrow().to_vec();
+        peers.retain(|peer| peer.address != NOWHERE);
+        let deadline = clock::now() + PEER_TIMEOUT;
+        let calls = peers.iter().map(|peer| {
+            self.client
+                .call(peer.address, CallKind::Cordon, payload.clone(), deadline)
+        });
+        let replies = join_all(calls).await;
+
+        let mut busy = BusyPods::default();
+        for (peer, reply) in peers.iter().zip(replies) {
+            for pod in read_reply(peer, reply)? {
+                let calls = PodCalls {
+                    in_flight: pod.in_flight,
+                    awaits_report: pod.awaits_report,
+                };
+                busy.add(&pod.name.into(), calls);
+            }
+        }
+        Ok(busy)
+    }
+}
+
+impl CordonPeers for PeerCordons {
+    fn change_cordon<'a>(
+        &'a self,
+        function: &'a FunctionId,
+        change: &'a CordonChange,
+    ) -> BoxFuture<'a, Result<BusyPods, ScaleError>> {
+        Box::pin(self.send(function, change))
+    }
+}
+
+fn read_reply(peer: &Peer, reply: Result<Bytes, CallError>) -> Result<Vec<BusyPod>, ScaleError> {
+    let unreachable = || ScaleError::PeerUnreachable(Arc::clone(&peer.name));
+    match reply {
+        Ok(body) => serde_json::from_slice(&body).map_err(|_malformed| unreachable()),
+        // Neither a stopped gateway nor one of an older version may block scale-downs.
+        Err(CallError::NotDone(NotDone::NotRunning | NotDone::NoService)) => Ok(Vec::new()),
+        Err(_) if !peer.ready => Ok(Vec::new()),
+        Err(_) => Err(unreachable()),
+    }
+}
+
+/// Applies the leader's cordons to this gateway.
+struct CordonService(Arc<Registry>);
+
+impl PeerService for CordonService {
+    fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
+        Box::pin(async move {
+            let message: CordonMessage = serde_json::from_slice(&request)
+                .map_err(|error| ServiceError(error.to_string()))?;
+            let id = FunctionId::new(&message.namespace, &message.name);
+            let busy = self.0.change_cordon(&id, &message.action.into());
+
+            let reply: Vec<BusyPod> = busy
+                .iter()
+                .map(|(name, calls)| BusyPod {
+                    name: name.to_string(),
+                    in_flight: calls.in_flight,
+                    awaits_report: calls.awaits_report,
+                })
+                .collect();
+            let body = serde_json::to_vec(&reply).expect("the reply has no map");
+            Ok(body.into())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use slimfaas_peer::Lost;
+
+    use super::*;
+
+    #[test]
+    fn only_a_ready_peer_with_unknown_calls_blocks_a_scale_down() {
+        for (ready, error, blocks) in [
+            (true, CallError::Unknown(Lost::Deadline), true),
+            (true, CallError::NotDone(NotDone::Busy), true),
+            (true, CallError::NotDone(NotDone::NotRunning), false),
+            (true, CallError::NotDone(NotDone::NoService), false),
+            (false, CallError::Unknown(Lost::Deadline), false),
+        ] {
+            let peer = Peer {
+                name: "a".into(),
+                address: ([127, 0, 0, 1], 1).into(),
+                ready,
+            };
+            let reply = read_reply(&peer, Err(error.clone()));
+            assert_eq!(reply.is_err(), blocks, "{error}");
+        }
+    }
+}

@@ -41,6 +41,7 @@ mod e2e {
     mod jobs;
     mod kafka;
     mod keda;
+    mod long_calls;
     mod manifests;
     mod many;
     mod mesh;

@@ -259,7 +259,11 @@ function settings(fn) {
 		["Keeps results for", fn.Durable?.ResultTtlSeconds > 0 && age(fn.Durable.ResultTtlSeconds)],
 		["Callbacks to", fn.Durable?.CallbackTargets.join(", ")],
 		["Scheduled calls", fn.Durable?.Schedules.map(scheduled).join("; ")],
-		["Events", fn.SubscribeEvents.map((event) => event.Name).join(", ")],
+		["Events", fn.SubscribeEvents.map(describeSubscription).join(", ")],
 		["Other paths", fn.PathsStartWithVisibility.map(pathRule).join(", ")],
 	]);
+}
+
+function describeSubscription({ Name, Stored }) {
+	return Stored ? `${Name} (stored)` : Name;
 }

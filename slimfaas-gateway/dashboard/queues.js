@@ -177,14 +177,16 @@ const functionLink = (context, fn, text) =>
 	make("a.button", { href: context.href(["functions", fn.Namespace, fn.Owner ?? fn.Name]) }, text);
 
 function letterRow(context, fn, { Id, EnqueuedAt, Attempts }, index) {
-	const content = index < DESCRIBED && context.isAdministrator ? contentOf(context, fn, Id) : null;
+	const isDescribed = index < DESCRIBED && context.isAdministrator;
+	const content = isDescribed ? letterOf(context, fn, Id, Attempts)?.Request : null;
 	const title = content ? `${content.Method} ${content.PathAndQuery}` : Id;
 	const note = `${time(EnqueuedAt)} · ${Attempts.map(outcome).join(", ")}`;
 	return requestRow(context, Id, title, note, letterButtons(context, fn, Id));
 }
 
-/** Loads a dead letter's request, only once since it never changes. */
-const contentOf = (context, fn, id) => context.load(deadLetterPath(fn, id), true).value?.Request;
+/** Loads a dead letter with its request and response, which change only with a further attempt. */
+const letterOf = (context, fn, id, attempts) =>
+	context.load(deadLetterPath(fn, id), attempts.at(-1)?.EndedAt ?? true).value;
 
 const OUTCOMES = {
 	TimedOut: "timed out",
@@ -255,7 +257,8 @@ function requestParts(context, id, { Function: name, Namespace: namespace, ...qu
 	const fn = owner && { ...owner, Name: name, Owner: owner.Name };
 	const canCancel = context.isAdministrator && ![...ENDED, "Dead"].includes(queued.State);
 	const canChange = fn && queued.State === "Dead" && context.isAdministrator;
-	const content = canChange && contentOf(context, fn, id);
+	const letter = canChange ? letterOf(context, fn, id, queued.Attempts) : null;
+	const content = letter?.Request;
 
 	const actions = fn && [
 		functionLink(context, fn, fn.Owner),
@@ -271,6 +274,7 @@ function requestParts(context, id, { Function: name, Namespace: namespace, ...qu
 			["Not before", queued.NotBefore && time(queued.NotBefore)],
 			["Size", bytes(queued.Bytes)],
 			["Attempts", count(queued.Tries)],
+			["Last response", letter?.LastResponseBody],
 		]),
 		section("attempts", "Attempts", "", plainTable("Attempts", queued.Attempts.map(attemptRow))),
 		section("content", "Content", content && bytes(content.BodyBytes), output),

@@ -15,6 +15,7 @@ use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{RunRequest, RunSpec, ScheduleRequest};
 use slimfaas_model::percent;
 use slimfaas_model::request::QueuedBody;
+use slimfaas_model::spec::{AsyncOptions, IdempotencyScope};
 use slimfaas_model::visibility::Visibility;
 use slimfaas_orchestrator::jobs::{JobDefinition, RunName};
 use slimfaas_orchestrator::logs::LogError;
@@ -300,7 +301,12 @@ impl<'a> JobHandler<'a> {
             .collect();
 
         let has_callbacks = false;
-        let options = CallHeaders::parse(&headers, has_callbacks, clock::utc)?;
+        let options = CallHeaders::parse(
+            &headers,
+            has_callbacks,
+            &AsyncOptions::default(),
+            clock::utc,
+        )?;
         if options.delay.is_some() || options.ordering.is_some() {
             return Err(invalid(
                 "SlimFaas-Delay, SlimFaas-Not-Before and SlimFaas-Ordering-Key apply to \
@@ -312,6 +318,7 @@ impl<'a> JobHandler<'a> {
         let target = format!("?{}", head.uri.query().unwrap_or_default());
         let scope = KeyScope {
             kind: kind.key_scope(),
+            extent: IdempotencyScope::Caller,
             workload: &self.job,
             caller: &self.caller,
             method: "POST",

@@ -5,6 +5,8 @@
 //! need. Requests that are being proposed count as stored, since one that the state machine rejects
 //! has used the log all the same.
 
+mod event;
+
 use std::collections::HashMap;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -21,11 +23,15 @@ use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock;
 use slimfaas_proxy::budget::body::{BodyBudget, BodyGrant, Buffer};
 use slimfaas_proxy::budget::{Budget, Exhausted};
-use slimfaas_proxy::queued::{Accepted, BodyUpload, Intake, IntakeFuture, Receipt};
+use slimfaas_proxy::queued::{
+    Accepted, AcceptedEvent, BodyUpload, EventReceipt, Intake, IntakeFuture, Receipt,
+};
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_store::bodies::{Bodies, StoredBody, Upload, UploadError};
-use slimfaas_store::state::queue::call::{CallOptions, IdempotencyKey, KEY_BYTES, Start};
-use slimfaas_store::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply};
+use slimfaas_store::state::queue::call::{
+    CallOptions, IdempotencyKey, KEY_BYTES, ResultRetention, Start,
+};
+use slimfaas_store::state::queue::command::{Command, Enqueue, Limit, NewCall, QueueQuota, Reply};
 use slimfaas_store::state::queue::request::LogPosition;
 use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
 use slimfaas_store::{REQUEST_OVERHEAD_BYTES, Store, StoreError};
@@ -353,10 +359,32 @@ impl IntakeShared {
         request: Accepted,
         file: Option<BodyFile>,
     ) -> Result<Receipt, NotStored> {
+        let retention = options::result_retention(&request.function);
+        match self.prepare(id, request, file, retention).await? {
+            Admission::New(call) => self.submit(call).await,
+            Admission::Replayed(receipt) => Ok(receipt),
+        }
+    }
+
+    /// Admits a request, and converts it to the call that is proposed. `retention` keeps its
+    /// result.
+    async fn prepare(
+        self: &Arc<Self>,
+        id: RequestId,
+        request: Accepted,
+        file: Option<BodyFile>,
+        retention: Option<ResultRetention>,
+    ) -> Result<Admission, Rejection> {
         let function = request.function;
         let body = file.map_or(QueuedBody::Inline(request.body), QueuedBody::File);
-        let resolved =
-            options::resolve_call_options(&self.store, &function, request.options, &body).await;
+        let resolved = options::resolve_call_options(
+            &self.store,
+            &function,
+            request.options,
+            retention,
+            &body,
+        )
+        .await;
         let options = match resolved {
             Some(options) => self.restrict_to_cluster_version(options).await?,
             None => None,
@@ -382,12 +410,13 @@ impl IntakeShared {
                     position: LogPosition::default(),
                     body_file: file,
                 };
-                self.submit(enqueue, options).await
+                Ok(Admission::New(NewCall { enqueue, options }))
             }
             // A retry of a stored call succeeds even if the queue is full.
             Err(rejection) => {
                 let key = options.and_then(|options| options.key);
-                Ok(self.replay_or_reject(key, rejection).await?)
+                let receipt = self.replay_or_reject(key, rejection).await?;
+                Ok(Admission::Replayed(receipt))
             }
         }
     }
@@ -414,20 +443,13 @@ impl IntakeShared {
     }
 
     /// Proposes an admitted request, and waits until a majority has it.
-    async fn submit(
-        &self,
-        enqueue: Enqueue,
-        options: Option<Box<CallOptions>>,
-    ) -> Result<Receipt, NotStored> {
-        let id = enqueue.id;
-        let retention = options.as_ref().and_then(|options| options.result);
+    async fn submit(&self, call: NewCall) -> Result<Receipt, NotStored> {
+        let id = call.enqueue.id;
+        let retention = call.options.as_ref().and_then(|options| options.result);
         // The request's size is reserved while a clone of it exists. This one lasts until the
         // reply.
-        let _reservation = enqueue.request.clone();
-        let command = match options {
-            Some(options) => Command::Submit { enqueue, options },
-            None => Command::Enqueue(enqueue),
-        };
+        let _reservation = call.enqueue.request.clone();
+        let command = Command::from(call);
 
         let started_at = clock::now();
         let reply = self.store.propose(command, STORE_TIMEOUT).await?;
@@ -485,6 +507,10 @@ impl Intake for QueueIntake {
                 .await
                 .map_err(|failure| failure.rejection)
         })
+    }
+
+    fn store_event(&self, event: AcceptedEvent) -> IntakeFuture<'_, EventReceipt> {
+        Box::pin(self.0.store_event(event))
     }
 
     /// Starts streaming a large body to a file, after reserving its memory and its first disk
@@ -550,6 +576,14 @@ impl Intake for QueueIntake {
 /// Returns the share of one upload in a memory for bodies of this size.
 pub(super) fn upload_memory(memory_bytes: u64) -> u64 {
     UPLOAD_MEMORY_BYTES.max(memory_bytes / UPLOADS_IN_MEMORY)
+}
+
+/// A request that was not rejected before its proposal.
+enum Admission {
+    /// The queue has room for this call.
+    New(NewCall),
+    /// The queue is full, but an earlier request with the same idempotency key has stored the call.
+    Replayed(Receipt),
 }
 
 struct NotStored {

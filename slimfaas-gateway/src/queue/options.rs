@@ -69,15 +69,15 @@ pub(crate) fn idempotency_key(key: &ScopedKey, body: &QueuedBody) -> Idempotency
     }
 }
 
-/// Combines the options that a caller has requested with the function's result retention. Returns
+/// Combines the options that a caller has requested with the `retention` of the result. Returns
 /// `None` for a plain call, which has neither.
 pub(super) async fn resolve_call_options(
     store: &Store,
     function: &Function,
     requested: Option<Box<RequestedOptions>>,
+    retention: Option<ResultRetention>,
     body: &QueuedBody,
 ) -> Option<Box<CallOptions>> {
-    let retention = result_retention(function);
     if requested.is_none() && retention.is_none() {
         return None;
     }
@@ -97,7 +97,7 @@ pub(super) async fn resolve_call_options(
     }))
 }
 
-fn result_retention(function: &Function) -> Option<ResultRetention> {
+pub(super) fn result_retention(function: &Function) -> Option<ResultRetention> {
     let ttl_ms = millis(function.spec.durable.result_ttl);
     if ttl_ms == 0 {
         return None;

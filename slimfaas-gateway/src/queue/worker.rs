@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use http::{HeaderName, HeaderValue, Request, request};
+use http::{HeaderName, HeaderValue, Request, StatusCode, request};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::{BodyFile, QueuedBody, RequestPayload};
@@ -14,22 +14,25 @@ use slimfaas_model::stats::{STATUS_CLASSES, status_class};
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
 use slimfaas_proxy::budget::body::BodyMemory;
-use slimfaas_proxy::headers::{ELEMENT_ID, TRY_NUMBER};
+use slimfaas_proxy::headers::{self, ELEMENT_ID, TRY_NUMBER};
 use slimfaas_proxy::queued::{Content, Delivered, Delivery, ResponsePart};
 use slimfaas_registry::Registry;
 use slimfaas_registry::usage::QueueCounts;
 use slimfaas_registry::view::Function;
 use slimfaas_registry::wake::Wake;
 use slimfaas_store::bodies::{Bodies, Missing};
+use slimfaas_store::state::queue::call::{CallResponse, ResponseContent};
 use slimfaas_store::state::queue::command::{Assignment, Command};
 use slimfaas_store::state::queue::function::FunctionQueue;
 use slimfaas_store::state::queue::request::AttemptEnd;
+use slimfaas_store::state::version::VERSION_BACKOFF;
 use slimfaas_store::status::MemberStatus;
 use slimfaas_store::{AssignedRequest, Effect, Effects, Role, Store, StoreError};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
+use super::dead_letter_log::DeadLetterLog;
 use super::response::Recorder;
 use super::stats::AsyncStats;
 
@@ -171,6 +174,8 @@ struct PendingOutcome {
     report: oneshot::Receiver<Delivered>,
     /// The response, if a result or a callback needs it.
     response: Option<mpsc::Receiver<ResponsePart>>,
+    /// The end of the attempt if the function responds with 202, and declares that as a success.
+    accepted_end: Option<AttemptEnd>,
     recorder: Recorder,
     stats: Arc<AsyncStats>,
 }
@@ -178,20 +183,55 @@ struct PendingOutcome {
 impl PendingOutcome {
     /// Waits for the outcome of the attempt, and proposes it to the log.
     async fn propose(self) {
-        let pending_outcome = wait_for_outcome(&self.stats, self.report);
+        let pending_outcome = wait_for_outcome(&self.stats, self.report, self.accepted_end);
 
         if let Some(parts) = self.response {
             let proposal = propose_outcome_with_response(
                 &self.recorder,
                 &self.assignment,
                 parts,
-                pending_outcome,
+                pending_outcome.map(|outcome| outcome.end),
             );
             // Boxed to keep the future of other calls small.
             Box::pin(proposal).await;
         } else {
-            let key = AttemptKey::of(&self.assignment);
-            propose_outcome(&self.recorder.store, key, pending_outcome.await).await;
+            let store = &self.recorder.store;
+            let outcome = pending_outcome.await;
+            let command = outcome.into_command(AttemptKey::of(&self.assignment), store.version());
+            propose(store, command).await;
+        }
+    }
+}
+
+/// The end of an attempt, with the start of the response's body if that is a failure.
+struct EndedAttempt {
+    end: AttemptEnd,
+    body_start: Vec<u8>,
+}
+
+impl EndedAttempt {
+    /// Returns the command that ends the attempt of a call without a result or a callback. The
+    /// store keeps the body if the call becomes a dead letter.
+    fn into_command(self, key: AttemptKey, cluster_version: u32) -> Command {
+        let AttemptKey { id, attempt } = key;
+        let Self { end, body_start } = self;
+
+        let has_body = !body_start.is_empty() && cluster_version >= VERSION_BACKOFF;
+        match end.status() {
+            Some(status) if has_body => {
+                let response = CallResponse {
+                    status,
+                    headers: Vec::new(),
+                    body: ResponseContent::Inline(body_start.into()),
+                };
+                Command::Finish {
+                    id,
+                    attempt,
+                    end,
+                    response,
+                }
+            }
+            _ => Command::Complete { id, attempt, end },
         }
     }
 }
@@ -235,6 +275,7 @@ pub struct QueueWorker {
     /// Registry generation at the last update.
     generation: u64,
     is_leader: bool,
+    dead_letter_log: DeadLetterLog,
 }
 
 impl QueueWorker {
@@ -261,6 +302,7 @@ impl QueueWorker {
             proposals: JoinSet::new(),
             generation: 0,
             is_leader: false,
+            dead_letter_log: DeadLetterLog::default(),
         }
     }
 
@@ -313,6 +355,7 @@ impl QueueWorker {
                         self.running_attempts.remove(&key);
                     }
                 }
+                () = self.dead_letter_log.summarize_when_due() => {}
                 // The update proposes a concurrency limit again if its proposal has failed.
                 Some(_) = self.proposals.join_next() => {
                     self.collect_finished_proposals();
@@ -381,6 +424,12 @@ impl QueueWorker {
                 self.bodies.request_repair();
             }
             Effect::ReleaseBody { id, .. } => self.bodies.release(id),
+            Effect::LogDeadLetter {
+                record,
+                traceparent,
+            } => {
+                self.dead_letter_log.log(&record, traceparent.as_deref());
+            }
         }
     }
 
@@ -486,6 +535,7 @@ impl QueueWorker {
             report: report_sender,
         };
         let outcome = PendingOutcome {
+            accepted_end: self.accepted_end(&assignment.function),
             assignment,
             report,
             response,
@@ -493,6 +543,21 @@ impl QueueWorker {
             stats: Arc::clone(&self.stats),
         };
         (delivery, outcome)
+    }
+
+    /// Returns the end of an attempt that got a 202, if the function declares that as a success.
+    fn accepted_end(&self, id: &FunctionId) -> Option<AttemptEnd> {
+        let view = self.registry.view();
+        if !view.function(id)?.spec.async_options.accepted_is_success {
+            return None;
+        }
+
+        if self.store.version() >= VERSION_BACKOFF {
+            Some(AttemptEnd::AcceptedAsSuccess)
+        } else {
+            // During an upgrade, only the history of attempts shows another status.
+            Some(AttemptEnd::Status(StatusCode::OK.as_u16()))
+        }
     }
 
     /// Proposes that no more requests are assigned to this process.
@@ -699,21 +764,30 @@ async fn requeue_without_body(id: RequestId, failure: &str) -> AttemptEnd {
 async fn wait_for_outcome(
     stats: &AsyncStats,
     receiver: oneshot::Receiver<Delivered>,
-) -> AttemptEnd {
+    accepted_end: Option<AttemptEnd>,
+) -> EndedAttempt {
     let began = clock::now();
     let report = receiver.await;
     let duration = clock::now().saturating_duration_since(began);
     count(stats, duration, report.as_ref().ok());
 
-    match report {
-        Ok(Delivered::Response(response)) => response.into(),
+    let mut body_start = Vec::new();
+    let end = match report {
+        Ok(Delivered::Response(mut response)) => {
+            body_start = std::mem::take(&mut response.body_start);
+            match accepted_end {
+                Some(end) if response.status == StatusCode::ACCEPTED => end,
+                _ => response.into(),
+            }
+        }
         Ok(Delivered::TimedOut) => AttemptEnd::TimedOut,
         Ok(Delivered::Failed(error)) => AttemptEnd::Failed(error),
         Ok(Delivered::Unsent) | Err(_) => {
             tokio::time::sleep(RETURN_AFTER).await;
             AttemptEnd::Returned
         }
-    }
+    };
+    EndedAttempt { end, body_start }
 }
 
 async fn propose_outcome(store: &Store, key: AttemptKey, end: AttemptEnd) {
@@ -797,6 +871,7 @@ fn decode(assigned: &AssignedRequest) -> Option<DecodedRequest> {
     } else {
         "false"
     };
+    headers::set_received_at(headers, assignment.id.unix_millis());
     headers.insert(ELEMENT_ID, id);
     headers.insert(TRY_NUMBER, HeaderValue::from(assignment.try_number));
     headers.insert(LAST_TRY, HeaderValue::from_static(last_try_value));

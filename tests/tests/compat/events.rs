@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 
 use super::fixture::{ANY7, ANY7_ALLOWED, Fixture, NOT_FOUND, not_allowed};
 
-const NO_CONTENT: &str = "HTTP/1.1 204 No Content\r\ndate: \r\n\r\n";
+// Differs: a header says that a broadcast is not durable.
+const NO_CONTENT: &str = "HTTP/1.1 204 No Content\r\nslimfaas-durable: false\r\ndate: \r\n\r\n";
 const CLOUD_EVENT: &str =
     "ce-specversion: 1.0\r\nce-id: 1\r\nce-source: /compat\r\nce-type: reload\r\n";
 
@@ -114,7 +115,7 @@ fn returns_delivery_outcomes_on_request() -> Result<()> {
     )?;
     assert_eq!(
         answer.without_date(),
-        "HTTP/1.1 202 Accepted\r\ncontent-length: 0\r\ndate: \r\n\r\n"
+        "HTTP/1.1 202 Accepted\r\nslimfaas-durable: false\r\ncontent-length: 0\r\ndate: \r\n\r\n"
     );
     Ok(())
 }

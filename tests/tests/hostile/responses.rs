@@ -351,7 +351,7 @@ fn a_subscriber_that_hangs_leaves_memory_for_other_events() -> Result<()> {
         .function(
             "healthy",
             format!("http://{}", healthy.address),
-            &json!({"SlimFaas/SubscribeEvents": "both"}),
+            &json!({"SlimFaas/SubscribeEvents": "other,both"}),
         )
         .set("SlimFaas__Limits__MemoryBytes", "76MiB")
         .start_ready()?;
@@ -360,6 +360,7 @@ fn a_subscriber_that_hangs_leaves_memory_for_other_events() -> Result<()> {
         publish(&gateway, "own", "respond-async")?;
     }
     assert_eq!(publish(&gateway, "own", "respond-async")?.status, 429);
-    assert_eq!(outcomes(&gateway, "both")?, ["overloaded", "delivered"]);
+    assert_eq!(publish(&gateway, "both", "respond-async")?.status, 429);
+    assert_eq!(outcomes(&gateway, "other")?, ["delivered"]);
     Ok(())
 }

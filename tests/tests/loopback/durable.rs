@@ -2,6 +2,7 @@
 
 mod callbacks;
 mod guide;
+mod webhooks;
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

@@ -6,6 +6,7 @@ mod cloud_events;
 mod delivery;
 mod limits;
 mod many;
+mod stored;
 mod walkthrough;
 
 use std::time::Duration;

@@ -287,7 +287,7 @@ fn retries_wait_for_retry_after() -> Result<()> {
 #[test]
 fn a_replica_postpones_a_limited_number_of_events() -> Result<()> {
     let setup = RetryingGateway::start(&Backend::start(busy)?)?;
-    let limit = u64::from(slimfaas_registry::deliveries::WAITING_MAX);
+    let limit = slimfaas_registry::deliveries::BACKLOG_MAX as u64;
     for _ in 0..limit {
         assert_eq!(
             setup
@@ -299,6 +299,7 @@ fn a_replica_postpones_a_limited_number_of_events() -> Result<()> {
     setup
         .gateway
         .wait_for_metric("slimfaas_event_retries_total", &[], limit)?;
-    assert_eq!(setup.publish("/60")?["Outcome"], "overloaded");
+    let rejected = setup.request("POST /publish-event/e/60", "Prefer: respond-async")?;
+    assert_eq!(rejected.status, 429);
     Ok(())
 }

@@ -63,6 +63,9 @@ pub struct DeadLetterMessage {
     pub id: String,
     /// HTTP status code of the last attempt.
     pub last_http_status: Option<u16>,
+    /// The start of the last response's body, as one line of printable text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_response_body: Option<String>,
     /// Equal to `id`.
     pub original_element_id: String,
     /// Always null, since a replay creates no new request.

@@ -30,6 +30,12 @@ pub struct DeliveryReport {
     pub target: Option<String>,
     /// The way in which the delivery ended.
     pub outcome: DeliveryOutcome,
+    /// Id of the queued call of a stored event, unless the event repeats an earlier one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    /// True if the delivery failed, and may succeed if the event is published again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub transient: bool,
     /// HTTP status code, if the target responded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
@@ -49,6 +55,8 @@ pub struct DeliveryReport {
 pub enum DeliveryOutcome {
     /// The replica sent a complete response with a status of success.
     Delivered,
+    /// The event is in the queue of a function with a stored subscription.
+    Stored,
     /// The replica responded with another status, on the last attempt if that status is retried.
     Refused,
     /// The delivery timed out.
@@ -61,7 +69,7 @@ pub enum DeliveryOutcome {
     Asleep,
     /// The function was woken but did not become ready in time.
     NotWoken,
-    /// The limit of waiting deliveries was reached.
+    /// A gateway of an earlier release had no room for the delivery. Later ones answer 429.
     Overloaded,
     /// The function or the replica was removed meanwhile.
     Gone,
@@ -69,4 +77,11 @@ pub enum DeliveryOutcome {
     #[serde(rename = "cut")]
     #[strum(serialize = "cut")]
     Aborted,
+}
+
+impl DeliveryOutcome {
+    /// Returns whether the subscriber has the event, or is certain to get it.
+    pub fn is_success(self) -> bool {
+        matches!(self, Self::Delivered | Self::Stored)
+    }
 }

@@ -88,6 +88,10 @@ pub struct QueuedRequestStatus {
     /// The HTTP message; only in the response for a single dead letter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestContent>,
+    /// The start of the last response's body, as one line of printable text; only in the response
+    /// for a single dead letter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_response_body: Option<String>,
 }
 
 /// The response of `GET /async-functions/-/elements/{id}`, which searches all queues.

@@ -190,7 +190,7 @@ impl Feature {
             PrivatePaths => json!({"SlimFaas/PathsStartWithVisibility": "Private:/admin"}),
             GatewayOnly => json!({"SlimFaas/DirectAccess": "Guarded"}),
             Tcp => json!({"SlimFaas/AppProtocol": "tcp"}),
-            Events => json!({"SlimFaas/SubscribeEvents": "Public:paid"}),
+            Events => json!({"SlimFaas/SubscribeEvents": "Public:paid,Stored:shipped"}),
             ScheduledCalls => json!({"SlimFaas/ScheduledCalls": r#"[{"Schedule": "0 2 * * *"}]"#}),
             ProxiedService | Demand | Triggers | Autoscaler | StatefulSet => json!({}),
         }

@@ -80,6 +80,16 @@ pub fn in_query(target: &str) -> impl Iterator<Item = &str> {
     query.split('&').filter(|pair| is_credential_pair(pair))
 }
 
+/// Returns a request target without the credentials in its query.
+pub fn without_credentials(target: &str) -> String {
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    let pairs: Vec<&str> = query
+        .split('&')
+        .filter(|pair| !is_credential_pair(pair))
+        .collect();
+    format!("{path}?{}", pairs.join("&"))
+}
+
 fn is_credential_pair(pair: &str) -> bool {
     let Some((name, _value)) = pair.split_once('=') else {
         return false;

@@ -14,6 +14,9 @@ pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 /// Longest `Retry-After` that is honored for events and Kafka records, which wait in memory.
 pub const RETRY_AFTER_IN_MEMORY_MAX: Duration = Duration::from_secs(60);
 
+/// Bytes of a failed response's body that are kept for its dead letter.
+pub const BODY_START_BYTES: usize = 512;
+
 /// The last response of an attempt, after it was read to its end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompleteResponse {
@@ -23,6 +26,8 @@ pub struct CompleteResponse {
     pub retry_after: Duration,
     /// The reason why a redirect was not followed, with its `Location`.
     pub redirect_error: Option<String>,
+    /// The first [`BODY_START_BYTES`] of the body, unless the status is a success.
+    pub body_start: Vec<u8>,
 }
 
 impl CompleteResponse {
@@ -32,6 +37,7 @@ impl CompleteResponse {
             status,
             retry_after: Duration::ZERO,
             redirect_error: None,
+            body_start: Vec::new(),
         }
     }
 }

@@ -59,6 +59,14 @@ uuid_type! {
     RequestId
 }
 
+impl RequestId {
+    /// Returns the time at which a gateway created the id, in Unix milliseconds.
+    pub fn unix_millis(self) -> u64 {
+        let [a, b, c, d, e, f, ..] = self.0;
+        u64::from_be_bytes([0, 0, a, b, c, d, e, f])
+    }
+}
+
 uuid_type! {
     /// Identifier of one run of a job.
     RunId

@@ -86,6 +86,11 @@ impl PayloadHead {
         }
     }
 
+    /// Returns [`RequestPayload::is_internal`].
+    pub fn is_internal(&self) -> bool {
+        self.is_internal
+    }
+
     /// Appends the body and returns the encoded request.
     pub fn with_body(self, body: &QueuedBody) -> Bytes {
         let Self {

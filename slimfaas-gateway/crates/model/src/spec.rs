@@ -72,6 +72,8 @@ pub struct FunctionSpec {
     pub sync_calls: CallPolicy,
     /// Timeout and retries of queued requests.
     pub async_calls: CallPolicy,
+    /// The other fields of `DefaultAsync`.
+    pub async_options: AsyncOptions,
     /// Timeout and retries of event deliveries.
     pub publish_calls: CallPolicy,
     /// Wake-ups and idle timeouts by time of day.
@@ -120,6 +122,29 @@ pub struct DurableSpec {
     pub callback_urls: Vec<CallbackUrl>,
     /// Calls that the gateway stores by itself.
     pub schedules: Vec<ScheduledCall>,
+}
+
+/// The fields of `DefaultAsync` that the other kinds of calls do not have.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AsyncOptions {
+    /// A 202 ends the call as a success, instead of announcing a completion report.
+    pub accepted_is_success: bool,
+    /// A header that takes precedence over `Idempotency-Key`.
+    pub key_header: Option<HeaderName>,
+    /// The requests among which an idempotency key is unique.
+    pub key_scope: IdempotencyScope,
+}
+
+/// The requests among which an idempotency key is unique.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display)]
+pub enum IdempotencyScope {
+    /// The requests of one caller with the same credentials.
+    #[default]
+    Caller,
+    /// All requests of the function.
+    Function,
+    /// Keys are ignored, and only passed on to the function.
+    None,
 }
 
 /// One entry of `SlimFaas/ScheduledCalls`.
@@ -326,6 +351,7 @@ impl Default for FunctionSpec {
             // Calls and events.
             sync_calls: CallPolicy::sync_default(),
             async_calls: CallPolicy::queued_default(),
+            async_options: AsyncOptions::default(),
             publish_calls: CallPolicy::queued_default(),
             durable: DurableSpec::default(),
             subscribe_events: Vec::new(),

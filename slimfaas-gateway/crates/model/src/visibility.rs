@@ -151,6 +151,17 @@ pub struct EventSubscription {
     pub event: String,
     /// Callers that may publish the event to this subscriber.
     pub visibility: Visibility,
+    /// The way in which the event reaches the function.
+    pub mode: SubscriptionMode,
+}
+
+/// The way in which an event reaches a subscribed function.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SubscriptionMode {
+    /// The event is sent from memory to every ready replica.
+    Broadcast,
+    /// The event is stored as one queued call.
+    Stored,
 }
 
 #[cfg(test)]

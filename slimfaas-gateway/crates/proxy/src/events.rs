@@ -1,10 +1,12 @@
-//! Events: a request that is sent to every ready replica of every subscriber.
+//! Events: a request that is broadcast to every ready replica of a subscriber, or stored in its
+//! queue.
 //!
 //! - `publish` serves the publisher's request, within the `limits` that all events share and the
-//!   `backlog` of each function;
+//!   `backlog` of each subscriber;
 //! - `receive` reads the event's `name` and body, validates a `cloud_event`, and writes a large
 //!   body to the `spool`;
 //! - `subscribers` finds the targets, and `delivery` sends the event to one of them;
+//! - `stored` queues it for the functions with a stored subscription;
 //! - `report` answers the publisher as it would [`prefer`], and `stats` has the metrics.
 //!
 //! [`publisher`] is the client of `slimfaas publish`.
@@ -21,6 +23,7 @@ mod receive;
 mod report;
 mod spool;
 mod stats;
+mod stored;
 mod subscribers;
 
 pub use self::limits::{Events, EventsError};

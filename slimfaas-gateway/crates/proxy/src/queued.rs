@@ -11,7 +11,8 @@ mod result_callback;
 
 pub use self::deliver::{Content, Delivered, Deliveries, Delivery};
 pub use self::enqueue::{
-    Accepted, BodyUpload, Intake, IntakeFuture, LOGGED_BODY_BYTES_MAX, Receipt, RequestedOptions,
+    Accepted, AcceptedEvent, BodyUpload, EventReceipt, Intake, IntakeFuture, LOGGED_BODY_BYTES_MAX,
+    Receipt, RequestedOptions,
 };
 pub use self::options::{CallHeaders, Delay, Header, KeyScope, ScopedKey};
 pub use crate::authorize::callback_url::CallbackReceiver;

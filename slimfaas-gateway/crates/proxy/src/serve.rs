@@ -123,7 +123,7 @@ pub(crate) async fn serve_request(
             Box::pin(enqueue::complete(intake, authorized, report, outcome)).await
         }
         Ok(AuthorizedRoute::Event(call)) => {
-            Box::pin(publish::serve(events, call, head, body, outcome)).await
+            Box::pin(publish::serve(events, intake, call, head, body, outcome)).await
         }
         Ok(AuthorizedRoute::GatewayApi) => {
             let serving =

@@ -9,14 +9,14 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 /// Maximum concurrent event deliveries from this gateway to one replica.
 pub const CONCURRENCY_MAX: usize = 16;
 
-/// Maximum deliveries that wait for one replica; further ones are rejected.
-pub const WAITING_MAX: u32 = 256;
+/// Maximum events that one subscriber may be behind on this gateway; publishers of further ones
+/// get 429. This bounds the deliveries that wait for a replica.
+pub const BACKLOG_MAX: usize = CONCURRENCY_MAX + 256;
 
-/// A semaphore with a bounded FIFO queue for the event deliveries to one replica.
+/// A semaphore with a FIFO queue for the event deliveries to one replica.
 #[derive(Debug)]
 pub struct DeliveryLimiter {
     permits: Semaphore,
-    waiting: AtomicU32,
     /// Signals that a slot of the replica was released.
     freed: Notify,
     /// Tasks that wait for `freed`; mostly none.
@@ -27,42 +27,17 @@ impl Default for DeliveryLimiter {
     fn default() -> Self {
         Self {
             permits: Semaphore::new(CONCURRENCY_MAX),
-            waiting: AtomicU32::new(0),
             freed: Notify::new(),
             awaiting: AtomicU32::new(0),
         }
     }
 }
 
-/// [`WAITING_MAX`] deliveries wait already.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DeliveryQueueFull;
-
 impl DeliveryLimiter {
     /// Acquires a delivery permit, in FIFO order.
-    ///
-    /// # Errors
-    ///
-    /// Fails if [`WAITING_MAX`] deliveries are already waiting.
-    pub async fn acquire(&self) -> Result<SemaphorePermit<'_>, DeliveryQueueFull> {
-        if let Ok(permit) = self.permits.try_acquire() {
-            return Ok(permit);
-        }
-        let _waiting = self.begin_wait()?;
-        // The semaphore is never closed.
-        self.permits
-            .acquire()
-            .await
-            .map_err(|_closed| DeliveryQueueFull)
-    }
-
-    /// Counts a delivery as waiting for the replica, until the guard is dropped.
-    ///
-    /// # Errors
-    ///
-    /// Fails if [`WAITING_MAX`] deliveries are already waiting.
-    pub fn begin_wait(&self) -> Result<WaitGuard<'_>, DeliveryQueueFull> {
-        WaitGuard::enter(&self.waiting, WAITING_MAX)
+    pub async fn acquire(&self) -> SemaphorePermit<'_> {
+        let permit = self.permits.acquire().await;
+        permit.expect("the semaphore is never closed")
     }
 
     /// Notifies waiting deliveries that a slot of the replica was released.
@@ -91,15 +66,6 @@ impl<'a> WaitGuard<'a> {
         count.fetch_add(1, Ordering::SeqCst);
         Self(count)
     }
-
-    fn enter(count: &'a AtomicU32, limit: u32) -> Result<Self, DeliveryQueueFull> {
-        count
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |current| {
-                (current < limit).then_some(current + 1)
-            })
-            .map_err(|_full| DeliveryQueueFull)?;
-        Ok(Self(count))
-    }
 }
 
 impl Drop for WaitGuard<'_> {
@@ -115,30 +81,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn limits_running_and_waiting_deliveries() {
+    async fn limits_running_deliveries() {
         let deliveries = DeliveryLimiter::default();
         let mut held = Vec::new();
         for _ in 0..CONCURRENCY_MAX {
-            held.push(deliveries.acquire().await.expect("free"));
+            held.push(deliveries.acquire().await);
         }
 
-        let mut waiting: Vec<_> = (0..WAITING_MAX)
-            .map(|_| Box::pin(deliveries.acquire()))
-            .collect();
-        for waiter in &mut waiting {
-            assert!(waiter.now_or_never().is_none());
-        }
-        assert_eq!(deliveries.acquire().await.err(), Some(DeliveryQueueFull));
+        let mut first = Box::pin(deliveries.acquire());
+        let mut second = Box::pin(deliveries.acquire());
+        assert!(first.as_mut().now_or_never().is_none());
+        assert!(second.as_mut().now_or_never().is_none());
 
         // A released permit goes to the first waiter only.
         held.pop();
-        let first = waiting.remove(0).await.expect("a permit was released");
-        assert!(waiting[0].as_mut().now_or_never().is_none());
-
-        let _last = Box::pin(deliveries.acquire());
-        drop((first, held, waiting));
-        assert_eq!(deliveries.waiting.load(Ordering::SeqCst), 0);
-        assert!(deliveries.acquire().await.is_ok());
+        let _permit = first.await;
+        assert!(second.as_mut().now_or_never().is_none());
     }
 
     #[tokio::test]

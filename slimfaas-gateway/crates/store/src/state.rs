@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use slimfaas_model::codec::{Codec, fixed, record};
+use slimfaas_model::delivery;
 use slimfaas_model::id::{RequestId, RunId, ScheduleId};
 
 use crate::state::entry::{Batch, BatchReply, decode_entry};
@@ -28,7 +29,7 @@ use crate::state::jobs::command::JobCommand;
 use crate::state::jobs::plan::JobRegistry;
 use crate::state::queue::call::IdempotencyKey;
 use crate::state::queue::command::{Command, Reply, ScheduledWork, StateEffect};
-use crate::state::queue::plan::{Queue, queued_request};
+use crate::state::queue::plan::{Queue, keep_response_start, queued_request};
 use crate::state::tables::{
     Result, StateTable, TableError, TableReader, Tables, decode, pair, unpair,
 };
@@ -115,13 +116,19 @@ impl ReplicatedState {
         let mut replies = Vec::with_capacity(batches.len());
         for mut batch in batches {
             // Payloads stay in the log, and their entry's index was unknown when they were encoded.
-            for enqueue in batch.commands.iter_mut().filter_map(Command::enqueued) {
+            for enqueue in batch.commands.iter_mut().flat_map(Command::enqueued) {
                 enqueue.position.entry = index;
             }
 
             let effects_before_batch = effects.len();
+            let by = batch.from;
             let reply = self.apply_batch(batch, tables, effects)?;
             replies.push(reply);
+
+            for record in self.queue.take_died() {
+                let record = Box::new(record);
+                effects.push(StateEffect::DeadLettered { by, record });
+            }
 
             // A process that the batch has removed will not ask for its replies again.
             for effect in &effects[effects_before_batch..] {
@@ -237,6 +244,22 @@ impl ReplicatedState {
                     work,
                 };
                 self.tick(tick, tables, effects)
+            }
+            Command::Finish {
+                id, ref response, ..
+            } if self.version() >= version::VERSION_BACKOFF
+                && !delivery::is_success(response.status) =>
+            {
+                // A response that is a call's result is for its caller only.
+                let has_no_receiver =
+                    queued_request(tables, id)?.is_some_and(|queued| queued.receivers() == 0);
+                let body = response.body.clone();
+
+                let reply = self.queue.apply(command, tables, effects)?;
+                if reply == Reply::Done && has_no_receiver {
+                    keep_response_start(tables, id, &body)?;
+                }
+                Ok(reply)
             }
             // All other commands belong to the queue.
             command => self.queue.apply(command, tables, effects),
@@ -402,16 +425,15 @@ pub(crate) fn settle_requests(tables: &mut impl Tables, index: u64, content: &By
         decode_entry(content.clone()).map_err(TableError::undecodable_entry(index))?;
 
     for mut command in batches.into_iter().flat_map(|batch| batch.commands) {
-        let Some(enqueue) = command.enqueued() else {
-            continue;
-        };
-        let Some(queued) = queued_request(tables, enqueue.id)? else {
-            continue;
-        };
+        for enqueue in command.enqueued() {
+            let Some(queued) = queued_request(tables, enqueue.id)? else {
+                continue;
+            };
 
-        // A batch that was proposed twice is in two entries; its requests name the first.
-        if queued.position.entry == index {
-            tables.put(StateTable::Requests, &enqueue.id.0, &enqueue.request)?;
+            // A batch that was proposed twice is in two entries; its requests name the first.
+            if queued.position.entry == index {
+                tables.put(StateTable::Requests, &enqueue.id.0, &enqueue.request)?;
+            }
         }
     }
     Ok(())

@@ -9,12 +9,13 @@ use slimfaas_model::request::BodyFile;
 use tokio::sync::mpsc;
 
 use crate::state::queue::call::CallResult;
-use crate::state::queue::command::Assignment;
+use crate::state::queue::command::{Assignment, DeadRequest};
 use crate::state::queue::request::QueuedRequest;
 use crate::status::ProblemKind;
 
 /// Receives each effect once, in log order. A restarted process gets none of its predecessor's. The
-/// channel is unbounded, as there are never more effects than running requests and body files.
+/// channel is unbounded, as there are never more effects than running requests, body files and
+/// the dead letters of this process's pending proposals.
 pub type Effects = mpsc::UnboundedReceiver<Effect>;
 
 /// An action that an applied command requires of this process.
@@ -41,6 +42,13 @@ pub enum Effect {
         id: RequestId,
         /// Length and digest of the body.
         file: BodyFile,
+    },
+    /// Log a new dead letter. Only the process that proposed its last command gets this effect.
+    LogDeadLetter {
+        /// The dead letter.
+        record: Box<DeadRequest>,
+        /// The `traceparent` header of the request.
+        traceparent: Option<Bytes>,
     },
 }
 

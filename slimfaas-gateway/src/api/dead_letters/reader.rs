@@ -5,24 +5,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slimfaas_api::dead_letters::{
-    CursorPage, DeadLetterMessage, DeadLetterRequest, DeadLetterSummary, FailureReason,
-    HeaderValues,
+    CursorPage, DeadLetterMessage, DeadLetterRequest, DeadLetterSummary, HeaderValues,
 };
 use slimfaas_model::credentials::{redact_header, redact_query};
-use slimfaas_model::delivery::{self, ResponseClass};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::{QueuedBody, RequestPayload};
 use slimfaas_platform::clock;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_registry::view::View;
-use slimfaas_store::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
+use slimfaas_store::state::queue::request::{QueuedRequest, RequestPhase};
 use slimfaas_store::{RequestRecord, Store};
 
 use crate::api::message::parameter;
-use crate::api::queue::views::{body_length, rfc3339};
+use crate::api::queue::views::{body_length, last_response_body, rfc3339};
 use crate::api::queue::{parse_cursor, read};
 use crate::api::state::DeadLetterRetention;
+use crate::queue::dead_letter_log::failure_reason;
 use crate::queue::rejection::store_rejection;
 
 const PAGE_DEFAULT: usize = 100;
@@ -228,6 +227,7 @@ impl DeadLetterReader {
             attempts: queued.tries,
             failure_reason: failure_reason(queued),
             last_http_status: last_status(queued),
+            last_response_body: last_response_body(queued),
             request,
         }
     }
@@ -281,30 +281,6 @@ fn failed_at(record: &RequestRecord) -> Option<String> {
 
 fn last_status(queued: &QueuedRequest) -> Option<u16> {
     queued.history.last()?.end.status()
-}
-
-fn failure_reason(queued: &QueuedRequest) -> FailureReason {
-    let Some(attempt) = queued.history.last() else {
-        // The request expired in the queue.
-        return FailureReason::DeliveryTimeout;
-    };
-
-    match attempt.end {
-        AttemptEnd::Status(status)
-        | AttemptEnd::RetryAfter { status, .. }
-        | AttemptEnd::Redirected { status, .. } => {
-            match delivery::classify(status, &queued.policy.retry_statuses) {
-                ResponseClass::TransientFailure => FailureReason::RetriesExhausted,
-                _ => FailureReason::NonRetryableResponse,
-            }
-        }
-        AttemptEnd::Failed(_) | AttemptEnd::PeerLost => FailureReason::TransportError,
-        AttemptEnd::ReportTimedOut => FailureReason::CallbackTimeout,
-        AttemptEnd::ReportedFailure => FailureReason::CallbackError,
-        AttemptEnd::TimedOut | AttemptEnd::Returned | AttemptEnd::ReportedSuccess => {
-            FailureReason::DeliveryTimeout
-        }
-    }
 }
 
 /// Describes a request without its query and headers.

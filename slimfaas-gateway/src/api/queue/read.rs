@@ -10,7 +10,7 @@ use slimfaas_model::request::RequestPayload;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_store::{RequestRecord, Store};
 
-use super::views::{request_content, request_status};
+use super::views::{last_response_body, request_content, request_status};
 use crate::queue::rejection::store_rejection;
 
 /// Maximum number of requests in a list.
@@ -73,6 +73,7 @@ pub(super) fn dead_letter(
     let record = find_dead(store, function, id)?;
 
     let mut status = request_status(&record);
+    status.last_response_body = last_response_body(&record.queued);
     if let Some(payload) = payload(store, &record)? {
         status.request = Some(request_content(&record.queued, payload));
     }

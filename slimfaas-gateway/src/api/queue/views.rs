@@ -25,6 +25,7 @@ pub(super) fn request_status(record: &RequestRecord) -> QueuedRequestStatus {
         tries: queued.tries,
         attempts: queued.history.iter().map(attempt_status).collect(),
         request: None,
+        last_response_body: None,
     }
 }
 
@@ -74,9 +75,10 @@ fn attempt_status(attempt: &AttemptRecord) -> AttemptStatus {
 
 pub(in crate::api) fn attempt_outcome(end: &AttemptEnd) -> AttemptOutcome {
     match end {
-        AttemptEnd::Status(_) | AttemptEnd::RetryAfter { .. } | AttemptEnd::Redirected { .. } => {
-            AttemptOutcome::Status
-        }
+        AttemptEnd::Status(_)
+        | AttemptEnd::RetryAfter { .. }
+        | AttemptEnd::Redirected { .. }
+        | AttemptEnd::AcceptedAsSuccess => AttemptOutcome::Status,
         AttemptEnd::TimedOut => AttemptOutcome::TimedOut,
         AttemptEnd::Failed(_) => AttemptOutcome::Failed,
         AttemptEnd::Returned => AttemptOutcome::Returned,
@@ -109,6 +111,31 @@ pub(super) fn request_content(queued: &QueuedRequest, payload: RequestPayload) -
     }
 }
 
+/// Returns the start of the response that made a request a dead letter, if it had a body.
+pub(in crate::api) fn last_response_body(queued: &QueuedRequest) -> Option<String> {
+    let line = printable_line(&queued.history.last()?.body_start);
+    if line.is_empty() { None } else { Some(line) }
+}
+
+/// Converts a function's bytes to one line without control characters, which a terminal would
+/// execute, and without the characters that reorder text.
+fn printable_line(bytes: &[u8]) -> String {
+    let text = String::from_utf8_lossy(bytes);
+    let is_separator = |character: char| {
+        let reorders = matches!(
+            character,
+            '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
+        );
+        reorders || character.is_control() || character.is_whitespace()
+    };
+
+    let words: Vec<&str> = text
+        .split(is_separator)
+        .filter(|word| !word.is_empty())
+        .collect();
+    words.join(" ")
+}
+
 /// Returns the start of a body, unless it is binary or stored as a file.
 fn text_preview(body: &QueuedBody) -> Option<String> {
     let QueuedBody::Inline(bytes) = body else {
@@ -131,5 +158,25 @@ pub(in crate::api) fn rfc3339(unix_ms: u64) -> String {
     match DateTime::from_timestamp_millis(unix_ms) {
         Some(time) => time.to_rfc3339_opts(SecondsFormat::Millis, true),
         None => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_becomes_one_line_that_is_safe_to_print() {
+        for (body, expected) in [
+            (
+                &b"{\n  \"error\": \"no\"\r\n}\n"[..],
+                "{ \"error\": \"no\" }",
+            ),
+            (b"\x1b[2Jgone\x07\xc2\x9b", "[2Jgone"),
+            ("a\u{202e}b".as_bytes(), "a b"),
+            (b"caf\xc3", "caf\u{fffd}"),
+        ] {
+            assert_eq!(printable_line(body), expected);
+        }
     }
 }

@@ -14,7 +14,7 @@ use slimfaas_model::spec::{
     CONCURRENCY_DEFAULT, CallPolicy, Dependency, DurableSpec, FunctionSpec, ScaleBehavior,
     ScaleSpec, ScheduledCall,
 };
-use slimfaas_model::visibility::{EventSubscription, PathRule, Visibility};
+use slimfaas_model::visibility::{EventSubscription, PathRule, SubscriptionMode, Visibility};
 
 pub(super) fn function_settings(spec: &FunctionSpec) -> FunctionSettings {
     let retry = RetrySettings {
@@ -43,6 +43,7 @@ fn subscription(subscription: &EventSubscription) -> SubscriptionSettings {
     SubscriptionSettings {
         name: subscription.event.clone(),
         visibility: visibility_number(subscription.visibility),
+        stored: subscription.mode == SubscriptionMode::Stored,
     }
 }
 

@@ -9,7 +9,7 @@ use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::path::PathPrefix;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::{Dependency, FunctionSpec};
-use slimfaas_model::visibility::{EventSubscription, PathRule, Visibility};
+use slimfaas_model::visibility::{EventSubscription, PathRule, SubscriptionMode, Visibility};
 use slimfaas_registry::pod::{Pod, PodState};
 use slimfaas_registry::view::{Address, BaseUrl};
 use slimfaas_registry::{FunctionReport, Registry};
@@ -47,6 +47,7 @@ fn report(
         depends_on: vec![Dependency::Workload("stock".to_owned())],
         subscribe_events: vec![EventSubscription {
             event: "paid".to_owned(),
+            mode: SubscriptionMode::Broadcast,
             visibility: Visibility::Private,
         }],
         path_rules: vec![PathRule {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use http::StatusCode;
-use slimfaas_api::events::{DeliveryOutcome, DeliveryReport, PublishReport};
+use slimfaas_api::events::{DeliveryReport, PublishReport};
 use slimfaas_platform::clock;
 use slimfaas_proxy::events::publisher::{self, CloudEvent};
 
@@ -65,7 +65,7 @@ pub(super) async fn run(arguments: PublishArguments) -> Result<()> {
     let total = deliveries.len();
     let failed = deliveries
         .iter()
-        .filter(|delivery| delivery.outcome != DeliveryOutcome::Delivered)
+        .filter(|delivery| !delivery.outcome.is_success())
         .count();
     ensure!(failed == 0, "{failed} of {total} deliveries failed");
     Ok(())

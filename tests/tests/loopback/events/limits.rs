@@ -5,8 +5,8 @@ use slimfaas_tests::process::Scratch;
 
 use super::super::backend::{Backend, ok};
 use super::super::client::{self, Connection, eventually};
-use super::super::gateway::Gateway;
-use super::{CLOUD_EVENT, LIMIT, counted, deliveries, gateway, outcomes, publish, subscriber};
+use super::super::gateway::{Fixed, Gateway};
+use super::{CLOUD_EVENT, LIMIT, counted, gateway, publish, subscriber};
 
 fn publish_async(gateway: &Gateway, body: &[u8]) -> Result<u16> {
     Ok(publish(
@@ -135,27 +135,27 @@ fn rejects_large_events_on_a_full_disk() -> Result<()> {
     Ok(())
 }
 
-/// 16 deliveries run concurrently and 256 wait; further ones are rejected.
+/// 16 deliveries run concurrently and 256 wait, for longer than a call would. Further events are
+/// rejected, and reach no subscriber.
 #[test]
 fn limits_deliveries_per_replica() -> Result<()> {
     let (blocked, latch) = Backend::blocked()?;
     let other = Backend::start(|_| ok("done"))?;
     let gateway = gateway(blocked.address, &subscriber())
         .function("g", format!("http://{}", other.address), &subscriber())
+        .set("SlimFaas__Limits__SlotTimeoutSeconds", 0)
         .start()?;
-    for number in 0..16 + 256 {
-        assert_eq!(publish_async(&gateway, number.to_string().as_bytes())?, 202);
+    for number in 0..500 {
+        let status = publish_async(&gateway, number.to_string().as_bytes())?;
+        assert_eq!(status, if number < 16 + 256 { 202 } else { 429 });
     }
+    gateway.wait_for_log("subscriber is too far behind")?;
     // Events are delivered in order, so the other subscriber receives them all.
     eventually("the other subscriber", LIMIT, || {
         Ok((counted(&gateway, "delivered")? == 272).then_some(()))
     })?;
     assert_eq!(blocked.wait_for_requests(16)?.len(), 16);
     gateway.wait_for_metric("slimfaas_event_deliveries_in_progress", &[], 272)?;
-    assert_eq!(
-        outcomes(&deliveries(&gateway, "/publish-event/reload", "", b"x")?),
-        ["overloaded", "delivered"]
-    );
     // Event deliveries do not delay synchronous calls of the function.
     let call = std::thread::scope(|scope| {
         let call = scope.spawn(|| client::get(gateway.address, "/function/f/direct"));
@@ -166,12 +166,39 @@ fn limits_deliveries_per_replica() -> Result<()> {
     })?;
     assert_eq!(call.status, 200);
     eventually("all are delivered", LIMIT, || {
-        Ok((counted(&gateway, "delivered")? == 273 + 272).then_some(()))
+        Ok((counted(&gateway, "delivered")? == 272 + 272).then_some(()))
     })?;
     assert_eq!(
-        (counted(&gateway, "overloaded")?, blocked.requests().len()),
-        (1, 273)
+        (blocked.requests().len(), other.requests().len()),
+        (273, 272)
     );
+    Ok(())
+}
+
+#[test]
+fn limits_the_backlog_of_an_external_subscriber() -> Result<()> {
+    let (blocked, latch) = Backend::blocked()?;
+    let gateway = Fixed::at(blocked.address)
+        .set(
+            "SLIMFAAS_SUBSCRIBE_EVENTS",
+            format!("reload=>http://{}", blocked.address),
+        )
+        .start()?;
+
+    for _ in 0..16 + 256 {
+        let accepted = publish(
+            &gateway,
+            "/publish-event/reload",
+            "Prefer: respond-async\r\n",
+            b"x",
+        )?;
+        assert_eq!(accepted.status, 202);
+        assert_eq!(accepted.header("slimfaas-durable"), Some("false"));
+    }
+    assert_eq!(publish_async(&gateway, b"x")?, 429);
+
+    latch.open();
+    blocked.wait_for_requests(16 + 256)?;
     Ok(())
 }
 
@@ -224,22 +251,16 @@ fn never_ready(timeout_secs: u32) -> Result<Gateway> {
     ))
 }
 
-/// At most 256 events wait for one function, so that it cannot exhaust the limit that all events
+/// At most 272 events wait for one function, so that it cannot exhaust the limit that all events
 /// share.
 #[test]
 fn limits_events_that_wait_for_a_start() -> Result<()> {
     let gateway = never_ready(3600)?;
-    for _ in 0..256 + 1 {
+    for _ in 0..272 {
         assert_eq!(publish_async(&gateway, b"x")?, 202);
     }
-    eventually("one rejected delivery", LIMIT, || {
-        Ok((counted(&gateway, "overloaded")? == 1).then_some(()))
-    })?;
-    gateway.wait_for_metric("slimfaas_event_deliveries_in_progress", &[], 256)?;
-    assert_eq!(
-        outcomes(&deliveries(&gateway, "/publish-event/reload", "", b"x")?),
-        ["overloaded"]
-    );
+    gateway.wait_for_metric("slimfaas_event_deliveries_in_progress", &[], 272)?;
+    assert_eq!(publish_async(&gateway, b"x")?, 429);
     Ok(())
 }
 

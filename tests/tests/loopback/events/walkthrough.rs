@@ -60,7 +60,7 @@ fn every_replica_gets_an_event() -> Result<()> {
     let gateway = start()?;
     assert_eq!(
         publish(&gateway, "/publish-event/reload", "", b"now")?.without_date(),
-        "HTTP/1.1 204 No Content\r\ndate: \r\n\r\n"
+        "HTTP/1.1 204 No Content\r\nslimfaas-durable: false\r\ndate: \r\n\r\n"
     );
     let all = deliveries(&gateway, "/publish-event/reload/hello/you", "", b"")?;
     let shown: Vec<String> = all

@@ -43,6 +43,9 @@ pub struct SubscriptionSettings {
     pub name: String,
     /// 0 for public, 1 for private.
     pub visibility: u8,
+    /// True if the event is queued as one call instead of being broadcast.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stored: bool,
 }
 
 /// The visibility of a path prefix.

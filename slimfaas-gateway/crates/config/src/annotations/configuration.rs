@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use slimfaas_model::spec::CallPolicy;
+use http::HeaderName;
+use slimfaas_model::spec::{AsyncOptions, CallPolicy, IdempotencyScope};
 
 use super::draft::{AnnotationText, SpecDraft};
 use super::json::{JsonField, JsonObject};
@@ -19,6 +20,15 @@ const RETRIES_MAX: usize = 100;
 /// Maximum delay before a retry, in seconds: one week.
 const RETRY_DELAY_SECS_MAX: u32 = 604_800;
 
+const KEY_SCOPES: [(&str, IdempotencyScope); 3] = [
+    ("Caller", IdempotencyScope::Caller),
+    ("Function", IdempotencyScope::Function),
+    ("None", IdempotencyScope::None),
+];
+
+/// The section that has [`AsyncOptions`] besides its policy.
+const ASYNC_SECTION: &str = "DefaultAsync";
+
 /// Parses the call policies in `SlimFaas/Configuration`. An absent section keeps its defaults; an
 /// invalid section or document is reported and keeps the last valid policies.
 pub(super) fn read(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
@@ -29,7 +39,7 @@ pub(super) fn read(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
     } = draft;
     let sections = [
         ("DefaultSync", &mut spec.sync_calls, &last.sync_calls),
-        ("DefaultAsync", &mut spec.async_calls, &last.async_calls),
+        (ASYNC_SECTION, &mut spec.async_calls, &last.async_calls),
         (
             "DefaultPublish",
             &mut spec.publish_calls,
@@ -45,21 +55,33 @@ pub(super) fn read(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
         for (_, policy, last_policy) in sections {
             policy.clone_from(last_policy);
         }
+        spec.async_options.clone_from(&last.async_options);
         return;
     };
 
     for (name, policy, last_policy) in sections {
         match document.object(name, section_fallback) {
             JsonField::Absent => {}
-            JsonField::Invalid => policy.clone_from(last_policy),
-            JsonField::Given(section) => read_policy(section, policy, last_policy),
+            JsonField::Invalid => {
+                policy.clone_from(last_policy);
+                if name == ASYNC_SECTION {
+                    spec.async_options.clone_from(&last.async_options);
+                }
+            }
+            JsonField::Given(mut section) => {
+                read_policy(&mut section, policy, last_policy);
+                if name == ASYNC_SECTION {
+                    spec.async_options = read_async_options(&mut section, &last.async_options);
+                }
+                section.finish();
+            }
         }
     }
     document.finish();
 }
 
 /// Overwrites the defaults in `policy` with the fields of `section`.
-fn read_policy(mut section: JsonObject<'_>, policy: &mut CallPolicy, last: &CallPolicy) {
+fn read_policy(section: &mut JsonObject<'_>, policy: &mut CallPolicy, last: &CallPolicy) {
     let last_timeout = last.http_timeout.as_secs().to_string();
     policy.http_timeout = section
         .integer("HttpTimeout", &(1..=HTTP_TIMEOUT_SECS_MAX), &last_timeout)
@@ -79,8 +101,32 @@ fn read_policy(mut section: JsonObject<'_>, policy: &mut CallPolicy, last: &Call
         .numbers("HttpStatusRetries", &STATUSES, count_max, last_statuses)
         .map(|statuses| statuses.into_iter().map(to_status).collect())
         .or_default_or_last(policy.retry_statuses.clone(), last_statuses.clone());
+}
 
-    section.finish();
+fn read_async_options(section: &mut JsonObject<'_>, last: &AsyncOptions) -> AsyncOptions {
+    let accepted_is_success = section
+        .flag("AcceptedIsSuccess", &last.accepted_is_success.to_string())
+        .or_default_or_last(false, last.accepted_is_success);
+
+    let last_header = last.key_header.as_ref();
+    let key_header = section
+        .header_name(
+            "IdempotencyKeyHeader",
+            last_header.map_or("Idempotency-Key", HeaderName::as_str),
+        )
+        .map(Some)
+        .or_default_or_last(None, last_header.cloned());
+
+    let last_scope = last.key_scope.to_string();
+    let key_scope = section
+        .word("IdempotencyKeyScope", &KEY_SCOPES, &last_scope)
+        .or_default_or_last(IdempotencyScope::default(), last.key_scope);
+
+    AsyncOptions {
+        accepted_is_success,
+        key_header,
+        key_scope,
+    }
 }
 
 fn to_duration(seconds: u32) -> Duration {
@@ -95,6 +141,39 @@ fn to_status(number: u32) -> u16 {
 mod tests {
     use super::*;
     use crate::annotations::tests::{check, seconds};
+
+    #[test]
+    fn reads_the_options_of_webhooks_in_default_async_only() {
+        check(
+            &[(
+                "Configuration",
+                r#"{"DefaultAsync":{"AcceptedIsSuccess":true,"IdempotencyKeyScope":"Function",
+                    "IdempotencyKeyHeader":"X-GitHub-Delivery"}}"#,
+            )],
+            |spec| {
+                spec.async_options.accepted_is_success = true;
+                spec.async_options.key_header = Some(HeaderName::from_static("x-github-delivery"));
+                spec.async_options.key_scope = IdempotencyScope::Function;
+            },
+            &[],
+        );
+
+        check(
+            &[(
+                "Configuration",
+                r#"{"DefaultSync":{"AcceptedIsSuccess":true},
+                    "DefaultAsync":{"IdempotencyKeyHeader":"a b","IdempotencyKeyScope":"All"}}"#,
+            )],
+            |_| {},
+            &[
+                "SlimFaas/Configuration: DefaultSync.AcceptedIsSuccess: unknown field, ignored",
+                "SlimFaas/Configuration: DefaultAsync.IdempotencyKeyHeader: found \"a b\"; \
+                 allowed: a header name; used instead: Idempotency-Key",
+                "SlimFaas/Configuration: DefaultAsync.IdempotencyKeyScope: found \"All\"; \
+                 allowed: Caller or Function or None; used instead: Caller",
+            ],
+        );
+    }
 
     #[test]
     fn field_by_field() {

@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 use std::ops::RangeInclusive;
 
+use http::HeaderName;
 use serde_json::{Map, Value};
 
 use super::draft::{AnnotationText, Problems};
@@ -209,6 +210,20 @@ impl<'p> JsonObject<'p> {
             None => JsonField::Absent,
             Some(Value::String(text)) => JsonField::Given(text),
             Some(other) => self.report_invalid(name, &other, "a text", fallback),
+        }
+    }
+
+    pub(super) fn header_name(
+        &mut self,
+        name: &'static str,
+        fallback: &str,
+    ) -> JsonField<HeaderName> {
+        let Some(value) = self.take(name) else {
+            return JsonField::Absent;
+        };
+        match value.as_str().and_then(|text| text.parse().ok()) {
+            Some(header) => JsonField::Given(header),
+            None => self.report_invalid(name, &value, "a header name", fallback),
         }
     }
 

@@ -3,7 +3,7 @@
 use slimfaas_model::path::PathPrefix;
 use slimfaas_model::spec::Dependency;
 use slimfaas_model::visibility::{
-    ALL_WORKLOADS, CallerSelector, EventSubscription, PathRule, Visibility,
+    ALL_WORKLOADS, CallerSelector, EventSubscription, PathRule, SubscriptionMode, Visibility,
 };
 
 use super::draft::{AnnotationText, SKIPPED, SpecDraft};
@@ -185,8 +185,9 @@ pub(super) fn upgrade_protocols(draft: &mut SpecDraft<'_>, annotation: Annotatio
     }
 }
 
-/// Parses `SlimFaas/SubscribeEvents`: comma-separated event names, each with an optional `Public:`
-/// or `Private:` prefix. Invalid and surplus entries are reported and skipped.
+/// Parses `SlimFaas/SubscribeEvents`: comma-separated event names, each with the optional prefixes
+/// `Public:` or `Private:`, and `Stored:`, in any order. Invalid and surplus entries are reported
+/// and skipped.
 pub(super) fn subscribe_events(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
     if annotation.is_oversized() {
         report_oversized(draft, annotation, NO_ENTRIES);
@@ -194,8 +195,8 @@ pub(super) fn subscribe_events(draft: &mut SpecDraft<'_>, annotation: Annotation
     }
 
     for entry in entries(annotation.text) {
-        let (visibility, event) = split_visibility(draft, annotation, entry);
-        if event.is_empty() {
+        let subscription = read_subscription(draft, annotation, entry);
+        if subscription.event.is_empty() {
             let found = quoted(entry);
             let message = format!("found {found}, which names no event; the entry is skipped");
             draft.problems.push(annotation.key, message);
@@ -206,10 +207,37 @@ pub(super) fn subscribe_events(draft: &mut SpecDraft<'_>, annotation: Annotation
             break;
         }
 
-        draft.spec.subscribe_events.push(EventSubscription {
-            event: event.to_owned(),
-            visibility,
-        });
+        draft.spec.subscribe_events.push(subscription);
+    }
+}
+
+fn read_subscription(
+    draft: &mut SpecDraft<'_>,
+    annotation: AnnotationText<'_>,
+    entry: &str,
+) -> EventSubscription {
+    let (mode, rest) = split_mode(entry);
+    let allowed = "Public: or Private: or Stored: or no prefix";
+    let (visibility, rest) = split_visibility(draft, annotation, rest, allowed);
+    let (mode, event) = match mode {
+        SubscriptionMode::Stored => (mode, rest),
+        SubscriptionMode::Broadcast => split_mode(rest),
+    };
+
+    EventSubscription {
+        event: event.to_owned(),
+        visibility,
+        mode,
+    }
+}
+
+/// Splits `Stored:x`.
+fn split_mode(entry: &str) -> (SubscriptionMode, &str) {
+    match entry.split_once(':') {
+        Some((prefix, rest)) if prefix.trim().eq_ignore_ascii_case("Stored") => {
+            (SubscriptionMode::Stored, rest.trim())
+        }
+        _ => (SubscriptionMode::Broadcast, entry),
     }
 }
 
@@ -235,7 +263,8 @@ pub(super) fn path_rules(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'
 }
 
 fn read_path_rule(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>, entry: &str) {
-    let (visibility, path) = split_visibility(draft, annotation, entry);
+    let prefixes = "Public: or Private: or no prefix";
+    let (visibility, path) = split_visibility(draft, annotation, entry, prefixes);
     let Some(literal) = literal_prefix(path) else {
         add_path_rule(draft, path, visibility);
         return;
@@ -270,11 +299,13 @@ fn literal_prefix(path: &str) -> Option<&str> {
     Some(&path[..end])
 }
 
-/// Splits `Private:x`. A colon within a path is not a separator: `/items:batch`.
+/// Splits `Private:x`. A colon within a path is not a separator: `/items:batch`. `allowed` describes
+/// the valid prefixes for the report of an unknown one.
 fn split_visibility<'t>(
     draft: &mut SpecDraft<'_>,
     annotation: AnnotationText<'_>,
     entry: &'t str,
+    allowed: &str,
 ) -> (Visibility, &'t str) {
     let (prefix, rest) = match entry.split_once(':') {
         Some((prefix, rest)) if !prefix.contains('/') => (prefix.trim(), rest.trim()),
@@ -284,7 +315,6 @@ fn split_visibility<'t>(
         return (visibility, rest);
     }
 
-    let allowed = "Public: or Private: or no prefix";
     let fallback = format!("Private:{}", excerpt(rest));
     draft
         .problems

@@ -163,10 +163,12 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
     },
     Annotation {
         name: "SlimFaas/SubscribeEvents",
-        allowed: "comma-separated `[Public:\\|Private:]event`",
+        allowed: "comma-separated `[Public:\\|Private:][Stored:]event`",
         default: "empty",
         doc: "Events that the function receives. Without a prefix, `DefaultVisibility` decides \
-              which callers may publish them; an unknown prefix counts as `Private:`.",
+              which callers may publish them; an unknown prefix counts as `Private:`. With \
+              `Stored:`, an event is [queued as one call](events.md#stored-subscriptions) instead \
+              of being broadcast to every replica.",
         read: lists::subscribe_events,
     },
     Annotation {
@@ -174,7 +176,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         allowed: "`true`, `false`",
         default: "`false`",
         doc: "An event wakes the function from zero and is delivered once it runs. Otherwise \
-              functions at zero get no events.",
+              functions at zero get only the events of stored subscriptions.",
         read: |draft, from| {
             draft.spec.wake_on_event = draft.choice(from, BOOLEANS, draft.last.wake_on_event)
         },

@@ -9,7 +9,9 @@ use chrono_tz::Tz;
 use slimfaas_model::path::PathPrefix;
 use slimfaas_model::schedule::Schedule;
 use slimfaas_model::spec::{CallPolicy, Dependency, UpstreamProtocol};
-use slimfaas_model::visibility::{EventSubscription, PathRule, Trust, Visibility};
+use slimfaas_model::visibility::{
+    EventSubscription, PathRule, SubscriptionMode, Trust, Visibility,
+};
 
 use super::group::FUNCTION;
 use super::*;
@@ -69,7 +71,35 @@ fn event(name: &str, visibility: Visibility) -> EventSubscription {
     EventSubscription {
         event: name.to_owned(),
         visibility,
+        mode: SubscriptionMode::Broadcast,
     }
+}
+
+#[test]
+fn stored_prefix_combines_with_the_visibility() {
+    let stored = |name, visibility| EventSubscription {
+        mode: SubscriptionMode::Stored,
+        ..event(name, visibility)
+    };
+
+    check(
+        &[(
+            "SubscribeEvents",
+            "Stored:a, Private:Stored:b, stored: Private:c, Stored, Stored:Public:d:e, Stored:",
+        )],
+        |spec| {
+            spec.subscribe_events = vec![
+                stored("a", Visibility::Public),
+                stored("b", Visibility::Private),
+                stored("c", Visibility::Private),
+                event("Stored", Visibility::Public),
+                stored("d:e", Visibility::Public),
+            ];
+        },
+        &[
+            "SlimFaas/SubscribeEvents: found \"Stored:\", which names no event; the entry is skipped",
+        ],
+    );
 }
 
 pub(super) fn at(hour: u32, minute: u32) -> NaiveTime {
@@ -424,7 +454,7 @@ fn unknown_prefix_is_private() {
         },
         &[
             "SlimFaas/SubscribeEvents: found \"Secret:x\"; \
-             allowed: Public: or Private: or no prefix; used instead: Private:x",
+             allowed: Public: or Private: or Stored: or no prefix; used instead: Private:x",
             "SlimFaas/PathsStartWithVisibility: found \"Secret:/x\"; \
              allowed: Public: or Private: or no prefix; used instead: Private:/x",
         ],

@@ -979,8 +979,8 @@ const ADVANCED_OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__Events__AtOnce"],
         default: "1024",
         doc: "Maximum number of events in delivery; beyond it publishers get 429. Each may need \
-              `SlimFaas__Events__MemoryBytes`: 64 MiB in all. A stuck replica blocks at most 272 \
-              events.",
+              `SlimFaas__Events__MemoryBytes`: 64 MiB in all. A stuck subscriber holds at most \
+              272 events.",
         value: Integer(1..=100_000, |draft, n| {
             draft.config.events.at_once = narrow(n)
         }),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use slimfaas_model::caller::Caller;
 use slimfaas_model::path::RequestPath;
-use slimfaas_model::visibility::Visibility;
+use slimfaas_model::visibility::{SubscriptionMode, Visibility};
 use slimfaas_registry::view::Function;
 
 use super::visibility;
@@ -46,28 +46,30 @@ impl AuthorizedCall {
     }
 
     /// Authorizes an event if the function subscribes to it, and `publisher` may send it to `path`.
+    /// A stored subscription takes precedence over a broadcast one.
     pub(crate) fn event(
         function: &Arc<Function>,
         publisher: &Caller,
         event: &str,
         path: &RequestPath<'_>,
-    ) -> Option<Self> {
+    ) -> Option<(Self, SubscriptionMode)> {
         let spec = &function.spec;
         // A database may take parts of an HTTP request for commands.
         if spec.is_tcp {
             return None;
         }
 
+        let mut mode = None;
         for subscription in &spec.subscribe_events {
-            if subscription.event != event {
+            if subscription.event != event || mode == Some(SubscriptionMode::Stored) {
                 continue;
             }
             let required = visibility::of_event(spec, subscription.visibility, path);
             if visibility::allows(required, publisher, &function.id, spec) {
-                return Some(Self::new(function));
+                mode = Some(subscription.mode);
             }
         }
-        None
+        mode.map(|mode| (Self::new(function), mode))
     }
 
     /// Narrows a call to the report that completes a queued request with a kept result. Ids appear

@@ -11,7 +11,9 @@ use slimfaas_model::path::{PathPrefix, RequestPath};
 use slimfaas_model::service::ServiceTarget;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_model::visibility::Visibility::{Private, Public};
-use slimfaas_model::visibility::{CallerSelector, EventSubscription, PathRule, Trust};
+use slimfaas_model::visibility::{
+    CallerSelector, EventSubscription, PathRule, SubscriptionMode, Trust,
+};
 use slimfaas_registry::view::Function;
 use slimfaas_registry::{FunctionReport, Registry};
 
@@ -153,8 +155,11 @@ fn an_event_needs_access_to_its_subscription_and_its_path() {
     let mut spec = restricted();
     for (event, visibility) in [("open", Public), ("closed", Private)] {
         let event = event.to_owned();
-        spec.subscribe_events
-            .push(EventSubscription { event, visibility });
+        spec.subscribe_events.push(EventSubscription {
+            event,
+            visibility,
+            mode: SubscriptionMode::Broadcast,
+        });
     }
     let function = function(spec);
 
@@ -176,6 +181,7 @@ fn a_tcp_function_gets_no_events() {
         is_tcp: true,
         subscribe_events: vec![EventSubscription {
             event: "open".to_owned(),
+            mode: SubscriptionMode::Stored,
             visibility: Public,
         }],
         ..FunctionSpec::default()

@@ -1,72 +1,170 @@
-//! Tracks the undelivered events of each function, so that one that hangs leaves the budgets of
-//! events to the others.
+//! Tracks the undelivered broadcast events of each subscriber. An event is admitted only if all its
+//! subscribers have room, so that none is dropped later for lack of it. A subscriber that hangs
+//! leaves the shared budgets to other events.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
-use slimfaas_registry::deliveries::CONCURRENCY_MAX;
+use slimfaas_registry::deliveries::{BACKLOG_MAX, CONCURRENCY_MAX};
 
 /// A number of events, and their memory.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct EventUsage {
     pub(super) events: usize,
     pub(super) kib: usize,
 }
 
 impl EventUsage {
-    /// Returns whether a function with this backlog can receive another event at once.
+    /// Returns whether a subscriber with this backlog can receive another event at once.
     pub(super) fn keeps_up(self) -> bool {
         self.events < CONCURRENCY_MAX
     }
 
-    /// Returns whether a function with this backlog holds more than is `free`.
-    pub(super) fn exceeds(self, free: Self) -> bool {
-        self.events > free.events || self.kib > free.kib
+    /// Returns whether a subscriber with this backlog has room for another event. One that is
+    /// behind may hold no more of the shared budgets than is `free`.
+    fn has_room(self, free: Self) -> bool {
+        let is_within_share = self.events <= free.events && self.kib <= free.kib;
+        self.keeps_up() || (self.events < BACKLOG_MAX && is_within_share)
     }
 }
 
-/// The backlogs of all functions. An event counts in full for each, since any of them keeps it in
+/// The subscriber that a backlog belongs to.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, strum::Display)]
+pub(super) enum BacklogOwner {
+    #[strum(to_string = "{0}")]
+    Function(FunctionId),
+    /// The origin of an external address.
+    #[strum(to_string = "{0}")]
+    External(Arc<str>),
+}
+
+#[derive(Default)]
+struct Backlog {
+    usage: EventUsage,
+    /// A warning has said that it is full. Another one follows only after it was empty.
+    is_reported: bool,
+}
+
+/// The backlogs of all subscribers. An event counts in full for each, since any of them keeps it in
 /// memory.
 #[derive(Clone, Default)]
-pub(super) struct EventBacklogs(Arc<Mutex<HashMap<FunctionId, EventUsage>>>);
+pub(super) struct EventBacklogs(Arc<Mutex<HashMap<BacklogOwner, Backlog>>>);
 
 impl EventBacklogs {
     pub(super) fn of(&self, function: &FunctionId) -> EventUsage {
-        self.0.lock().get(function).copied().unwrap_or_default()
+        let owner = BacklogOwner::Function(function.clone());
+        let all = self.0.lock();
+        all.get(&owner)
+            .map(|backlog| backlog.usage)
+            .unwrap_or_default()
     }
 
-    pub(super) fn add(&self, function: &FunctionId, kib: usize) -> PendingEvent {
+    /// Adds an event of `kib` to the backlogs of all `owners`, and returns an entry for each.
+    /// Returns `None`, and adds nothing, if one of them has no room.
+    pub(super) fn admit(
+        &self,
+        owners: Vec<BacklogOwner>,
+        kib: usize,
+        free: EventUsage,
+    ) -> Option<Vec<PendingEvent>> {
         let mut all = self.0.lock();
-        let backlog = all.entry(function.clone()).or_default();
-        backlog.events += 1;
-        backlog.kib += kib;
-        PendingEvent {
-            backlogs: self.clone(),
-            function: function.clone(),
-            kib,
+        for owner in &owners {
+            let Some(backlog) = all.get_mut(owner) else {
+                continue;
+            };
+            if backlog.usage.has_room(free) {
+                continue;
+            }
+
+            if !std::mem::replace(&mut backlog.is_reported, true) {
+                tracing::warn!(
+                    subscriber = %owner,
+                    events = backlog.usage.events,
+                    "subscriber is too far behind; rejecting its events until it catches up"
+                );
+            }
+            return None;
         }
+
+        let mut entries = Vec::with_capacity(owners.len());
+        for owner in owners {
+            let backlog = &mut all.entry(owner.clone()).or_default().usage;
+            backlog.events += 1;
+            backlog.kib += kib;
+            entries.push(PendingEvent {
+                backlogs: self.clone(),
+                owner,
+                kib,
+            });
+        }
+        Some(entries)
     }
 }
 
-/// Keeps an event in a function's backlog until it is dropped.
+/// Keeps an event in a subscriber's backlog until it is dropped.
 pub(super) struct PendingEvent {
     backlogs: EventBacklogs,
-    function: FunctionId,
+    owner: BacklogOwner,
     kib: usize,
 }
 
 impl Drop for PendingEvent {
     fn drop(&mut self) {
         let mut all = self.backlogs.0.lock();
-        let Some(backlog) = all.get_mut(&self.function) else {
+        let Some(Backlog { usage: backlog, .. }) = all.get_mut(&self.owner) else {
             return;
         };
         backlog.events -= 1;
         backlog.kib -= self.kib;
         if backlog.events == 0 {
-            all.remove(&self.function);
+            all.remove(&self.owner);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PLENTY: EventUsage = EventUsage {
+        events: 1000,
+        kib: 1000,
+    };
+
+    #[test]
+    fn a_subscriber_has_room_up_to_its_limit_and_its_share() {
+        let usage = |events, kib| EventUsage { events, kib };
+
+        for (backlog, free, expected) in [
+            (usage(BACKLOG_MAX - 1, 1), PLENTY, true),
+            (usage(BACKLOG_MAX, 1), PLENTY, false),
+            (usage(20, 50), usage(20, 50), true),
+            (usage(20, 50), usage(19, 50), false),
+            (usage(20, 50), usage(20, 49), false),
+            (usage(CONCURRENCY_MAX - 1, 50), usage(0, 0), true),
+        ] {
+            assert_eq!(backlog.has_room(free), expected, "{backlog:?} {free:?}");
+        }
+    }
+
+    #[test]
+    fn admits_an_event_for_all_subscribers_or_for_none() {
+        let backlogs = EventBacklogs::default();
+        let function = FunctionId::new("shop", "idle");
+        let idle = BacklogOwner::Function(function.clone());
+        let full = BacklogOwner::External("http://audit".into());
+        let admit_both = || backlogs.admit(vec![idle.clone(), full.clone()], 1, PLENTY);
+
+        let mut held: Vec<_> = (0..BACKLOG_MAX)
+            .map(|_| backlogs.admit(vec![full.clone()], 1, PLENTY).unwrap())
+            .collect();
+        assert!(admit_both().is_none());
+        assert_eq!(backlogs.of(&function).events, 0);
+
+        held.pop();
+        let _entries = admit_both().unwrap();
+        assert_eq!(backlogs.of(&function).events, 1);
     }
 }

@@ -14,7 +14,6 @@ use slimfaas_model::spec::CallPolicy;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::drain;
 use slimfaas_platform::metrics::{InProgress, KeyValue};
-use slimfaas_registry::deliveries;
 use slimfaas_registry::view::{Endpoint, Function};
 use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::{AttemptResult, Message};
@@ -38,6 +37,9 @@ use crate::upstream::offer::ForwardFailure;
 use crate::upstream::outbound::{Outbound, OutboundFailure};
 use crate::upstream::slot::{self, Slot, SlotUse};
 
+/// Shortest wait for a slot before a delivery asks again.
+const SLOT_WAIT_MIN: Duration = Duration::from_secs(10);
+
 /// An event, shared by all its deliveries.
 pub(super) struct PublishedEvent {
     pub(super) name: Arc<str>,
@@ -52,7 +54,7 @@ pub(super) struct PublishedEvent {
     pub(super) label: KeyValue,
     pub(super) _publishing: Publishing,
     /// A permit for each KiB that the event and its deliveries take.
-    pub(super) memory: OwnedSemaphorePermit,
+    pub(super) _memory: OwnedSemaphorePermit,
     pub(super) events: Arc<Events>,
 }
 
@@ -85,17 +87,17 @@ pub(super) struct DeliveryTask {
 
 impl DeliveryTask {
     /// Starts a task that delivers the event, even if the publisher disconnects, until the drain's
-    /// deadline. `pending` keeps the event in the function's backlog meanwhile.
+    /// deadline. `pending` keeps the event in the subscriber's backlog meanwhile.
     #[expect(
         clippy::disallowed_methods,
         reason = "a delivery's task is held by its drain watch"
     )]
-    pub(super) fn spawn(&self, target: DeliveryTarget, pending: Option<Rc<PendingEvent>>) {
+    pub(super) fn spawn(&self, target: DeliveryTarget, pending: Rc<PendingEvent>) {
         tokio::task::spawn_local(self.clone().run(target, pending));
     }
 
     /// Delivers the event to `target`, then records the outcome and reports it to the publisher.
-    async fn run(self, target: DeliveryTarget, pending: Option<Rc<PendingEvent>>) {
+    async fn run(self, target: DeliveryTarget, pending: Rc<PendingEvent>) {
         let stats = &self.event.events.stats;
         let mut report = DeliveryRecord::begin(&target);
         let mut drain = self.drain.clone();
@@ -132,7 +134,7 @@ impl DeliveryTask {
     async fn deliver(
         &self,
         target: DeliveryTarget,
-        pending: Option<Rc<PendingEvent>>,
+        pending: Rc<PendingEvent>,
         report: &mut DeliveryRecord,
     ) -> TaskResult {
         match &target {
@@ -143,7 +145,6 @@ impl DeliveryTask {
             DeliveryTarget::External(authorized, endpoint) => {
                 TaskResult::Finished(self.send_to(*authorized, endpoint, report).await)
             }
-            DeliveryTarget::Overloaded(_) => TaskResult::Finished(DeliveryOutcome::Overloaded),
             DeliveryTarget::Asleep(subscriber) => {
                 match self.wake_and_spawn(subscriber.clone(), pending).await {
                     Ok(()) => TaskResult::Delegated,
@@ -178,12 +179,12 @@ impl DeliveryTask {
     async fn wake_and_spawn(
         &self,
         mut subscriber: AuthorizedCall,
-        pending: Option<Rc<PendingEvent>>,
+        pending: Rc<PendingEvent>,
     ) -> Result<(), DeliveryOutcome> {
         let serving = wake_subscriber(&self.core.gateway, subscriber.function()).await?;
         subscriber.refresh(serving);
         for target in DeliveryTarget::all_of(subscriber) {
-            self.spawn(target, pending.clone());
+            self.spawn(target, Rc::clone(&pending));
         }
         Ok(())
     }
@@ -199,20 +200,17 @@ async fn wake_subscriber(
         return Err(DeliveryOutcome::Asleep);
     }
 
-    let limits = &gateway.limits;
     let policy = WakePolicy {
-        // Capped below the limit of concurrent events, so that a function that never starts cannot
-        // block all publishing.
-        waiting_max: limits.waiting_per_function.min(deliveries::WAITING_MAX),
+        // The function's backlog limits the waiting events, and has admitted this one.
+        waiting_max: u32::MAX,
         timeout: function.spec.publish_calls.http_timeout,
         // No caller retries an event, so it waits even for a broken function.
         fails_fast: false,
     };
     let wake_result = wake::wake_and_wait(gateway, function, policy).await;
     let ready = wake_result.map_err(|rejection| match rejection {
-        Rejection::WakeTimeout { .. } | Rejection::Paused => DeliveryOutcome::NotWoken,
         Rejection::FunctionRemoved => DeliveryOutcome::Gone,
-        _ => DeliveryOutcome::Overloaded,
+        _ => DeliveryOutcome::NotWoken,
     })?;
 
     if let Some(cold_start) = ready.cold_start {
@@ -238,10 +236,12 @@ impl EventAttempt {
             Err(ForwardFailure::Final(Rejection::ResponseTimeout { .. })) => {
                 Self::Failed(DeliveryOutcome::TimedOut)
             }
-            Err(ForwardFailure::Final(Rejection::TargetTooLong) | ForwardFailure::ClientGone) => {
+            Err(ForwardFailure::Final(Rejection::TargetTooLong)) => {
                 Self::Final(DeliveryOutcome::Failed)
             }
-            Err(ForwardFailure::Final(_)) => Self::Failed(DeliveryOutcome::Failed),
+            Err(ForwardFailure::Final(_) | ForwardFailure::ClientGone) => {
+                Self::Failed(DeliveryOutcome::Failed)
+            }
         }
     }
 
@@ -292,11 +292,10 @@ impl EndpointDelivery<'_> {
                     retry_after,
                 } => {
                     let Some(&delay) = delays.next() else {
+                        report.is_transient = true;
                         return failure;
                     };
-                    if let Err(overloaded) = self.back_off(delay, retry_after).await {
-                        return overloaded;
-                    }
+                    self.back_off(delay, retry_after).await;
                 }
             }
         }
@@ -325,22 +324,9 @@ impl EndpointDelivery<'_> {
     }
 
     /// Waits for the policy's `delay`, or longer if the replica has asked for that.
-    async fn back_off(
-        &self,
-        delay: Duration,
-        retry_after: Duration,
-    ) -> Result<(), DeliveryOutcome> {
-        // A replica that postpones its events must not use up the limit that all events share.
-        let _waiting = if retry_after > delay {
-            let waiting = self.endpoint.deliveries.begin_wait();
-            Some(waiting.map_err(|_full| DeliveryOutcome::Overloaded)?)
-        } else {
-            None
-        };
-
+    async fn back_off(&self, delay: Duration, retry_after: Duration) {
         self.event.events.stats.retries.add(1, &[]);
         tokio::time::sleep(delay.max(retry_after.min(RETRY_AFTER_IN_MEMORY_MAX))).await;
-        Ok(())
     }
 
     /// Makes one attempt, and counts it in `report` from its start, since a shutdown may abort it.
@@ -360,25 +346,15 @@ impl EndpointDelivery<'_> {
                 return attempt;
             }
 
-            let Ok(_waiting) = self.endpoint.deliveries.begin_wait() else {
-                return EventAttempt::Final(DeliveryOutcome::Overloaded);
-            };
             tokio::time::sleep(SERVICE_PAUSE).await;
         }
     }
 
     /// Makes one attempt, after acquiring a permit of the target, a permit for concurrent
-    /// deliveries, and a slot.
+    /// deliveries, and a slot. These waits have no timeout, since the event was accepted.
     async fn attempt(&self, number: u32) -> EventAttempt {
-        let acquiring = async {
-            let target_permit = self.endpoint.deliveries.acquire().await;
-            let gateway_permit = self.event.events.attempt_permits.acquire().await;
-            (target_permit, gateway_permit)
-        };
-        let permits = tokio::time::timeout(self.core.gateway.limits.slot_timeout, acquiring).await;
-        let Ok((Ok(_target_permit), _gateway_permit)) = permits else {
-            return EventAttempt::Final(DeliveryOutcome::Overloaded);
-        };
+        let _target_permit = self.endpoint.deliveries.acquire().await;
+        let _gateway_permit = self.event.events.attempt_permits.acquire().await;
 
         let _slot = match self.authorized.function() {
             None => None,
@@ -398,7 +374,7 @@ impl EndpointDelivery<'_> {
             Ok(outbound) => outbound,
             Err(error) => {
                 tracing::error!(%error, "failed to read an event body: check the disk");
-                return EventAttempt::Final(DeliveryOutcome::Failed);
+                return EventAttempt::Failed(DeliveryOutcome::Failed);
             }
         };
         if function.is_some_and(|function| function.spec.web.preserves_host) {
@@ -447,17 +423,19 @@ async fn acquire_slot(
 ) -> Result<Slot, DeliveryOutcome> {
     let gateway = &core.gateway;
     let kind = SlotUse::Synchronous;
-    let timeout = gateway.limits.slot_timeout;
-    let slot = slot::acquire_at(&gateway.registry, &function.id, endpoint, kind, timeout).await;
+    let timeout = gateway.limits.slot_timeout.max(SLOT_WAIT_MIN);
 
-    match slot {
-        Ok(Some(slot)) => {
-            let now = Tick::of(clock::now());
-            function.live.calls.note_call(now);
-            gateway.wake.called(function, now);
-            Ok(slot)
+    loop {
+        match slot::acquire_at(&gateway.registry, &function.id, endpoint, kind, timeout).await {
+            Ok(Some(slot)) => {
+                let now = Tick::of(clock::now());
+                function.live.calls.note_call(now);
+                gateway.wake.called(function, now);
+                return Ok(slot);
+            }
+            // The next round finds out whether the endpoint still exists.
+            Err(Rejection::SlotTimeout { .. }) => {}
+            Ok(None) | Err(_) => return Err(DeliveryOutcome::Gone),
         }
-        Ok(None) | Err(Rejection::FunctionRemoved) => Err(DeliveryOutcome::Gone),
-        Err(_no_slot_in_time) => Err(DeliveryOutcome::Overloaded),
     }
 }

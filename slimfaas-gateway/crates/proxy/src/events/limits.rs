@@ -11,10 +11,9 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_platform::resources::ProcessBudget;
-use slimfaas_registry::view::Function;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::backlog::{EventBacklogs, EventUsage};
+use super::backlog::{BacklogOwner, EventBacklogs, EventUsage, PendingEvent};
 use super::spool::{self, Payload, Spool, SpoolLimits};
 use super::stats::EventStats;
 use super::subscribers::{ExternalTarget, Subscribers};
@@ -170,58 +169,42 @@ impl Events {
         })
     }
 
-    /// Moves the functions whose backlog exceeds the remaining capacity to
-    /// `subscribers.overloaded`, so that they miss this event instead of blocking the other
-    /// subscribers.
+    /// Adds an event, which holds `kib` of the memory, to the backlogs of its broadcast
+    /// subscribers. Returns the entries of the functions, followed by those of the external
+    /// addresses.
     ///
     /// # Errors
     ///
-    /// Rejects the event if a function is overloaded and no other subscriber keeps up.
-    pub(super) fn shed_overloaded(
+    /// Rejects the event if one subscriber has no room for it.
+    pub(super) fn admit(
         &self,
         connection: &Connection,
-        subscribers: &mut Subscribers,
-    ) -> Result<(), Rejection> {
-        let remaining_capacity = EventUsage {
-            events: self.event_permits.available_permits(),
-            kib: self.memory.available_permits(),
-        };
-        let functions = &mut subscribers.functions;
-        subscribers.overloaded = functions
-            .extract_if(.., |call| {
-                self.is_overloaded(connection, call.function(), remaining_capacity)
-            })
-            .collect();
-        if subscribers.overloaded.is_empty() {
-            return Ok(());
-        }
-
-        // External targets have no backlog, so they always count as keeping up.
-        let another_keeps_up = !subscribers.external.is_empty()
-            || functions.iter().any(|call| self.keeps_up(call.function()));
-        if another_keeps_up {
-            return Ok(());
-        }
-        Err(Rejection::EventsFull {
+        subscribers: &Subscribers,
+        kib: usize,
+    ) -> Result<Vec<PendingEvent>, Rejection> {
+        let full = Rejection::EventsFull {
             limit: "backlog of a subscriber",
-        })
-    }
+        };
 
-    fn is_overloaded(
-        &self,
-        connection: &Connection,
-        function: &Function,
-        free: EventUsage,
-    ) -> bool {
-        let backlog = self.backlogs.of(&function.id);
-        if backlog.keeps_up() {
-            return false;
+        let mut owners = Vec::new();
+        for subscriber in &subscribers.functions {
+            // Publishers may wait for the backlog, so it uses the function's share of connections.
+            let function = subscriber.function();
+            let backlog = self.backlogs.of(&function.id);
+            if !backlog.keeps_up() && !connection.admits_call(function, || backlog.events) {
+                return Err(full);
+            }
+            owners.push(BacklogOwner::Function(function.id.clone()));
         }
-        backlog.exceeds(free) || !connection.admits_call(function, || backlog.events)
-    }
+        for (_, endpoint) in &subscribers.external {
+            owners.push(BacklogOwner::External(Arc::clone(&endpoint.pod)));
+        }
 
-    fn keeps_up(&self, function: &Function) -> bool {
-        function.is_serving && self.backlogs.of(&function.id).keeps_up()
+        let free = EventUsage {
+            events: self.event_permits.available_permits(),
+            kib: self.memory.available_permits() + kib,
+        };
+        self.backlogs.admit(owners, kib, free).ok_or(full)
     }
 }
 

@@ -1,7 +1,8 @@
 //! Serves `/publish-event/{event}/…` and `/events`.
 //!
-//! The body is buffered first. Each delivery is a task of its own, so that a slow replica does not
-//! delay others.
+//! The body is buffered first. The event then gets its room at all broadcast subscribers, is stored
+//! for the others, and is broadcast last, so that no subscriber gets a rejected event. Each delivery
+//! is a task of its own, so that a slow replica does not delay others.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,36 +10,44 @@ use std::sync::Arc;
 use http::{Response, request};
 use slimfaas_model::caller::Caller;
 use slimfaas_platform::clock;
-use slimfaas_registry::view::View;
+use slimfaas_registry::listing::Listing;
 use slimfaas_telemetry::tracer::TRACEPARENT;
 use tokio::sync::mpsc;
 
+use super::backlog::PendingEvent;
 use super::delivery::{DeliveryTask, PublishedEvent};
 use super::limits::{Events, Publishing};
 use super::prefer::Preferences;
-use super::report::{self, DeliveryRecord};
+use super::report::{self, DeliveryRecord, PublishProgress};
 use super::spool::Payload;
+use super::stored::{self, EventOrigin};
 use super::subscribers::{DeliveryTarget, Subscribers};
 use super::{cloud_event, receive};
 use crate::client::request_body::ClientBody;
 use crate::context::connection::Connection;
 use crate::context::trace::{self, Trace};
+use crate::queued::Intake;
 use crate::rejection::Rejection;
 use crate::response::body::Body;
 use crate::response::outcome::RequestOutcome;
 use crate::route::router::EventCall;
 use crate::upstream::offer::ForwardFailure;
 use crate::upstream::outbound;
+use crate::wire::headers;
 
 /// Publishes an event, and answers once its deliveries have ended or the publisher's wait is over.
 pub(crate) async fn serve(
     events: &Arc<Events>,
+    intake: Option<&dyn Intake>,
     call: EventCall<'_>,
     head: request::Parts,
     body: ClientBody,
     mut outcome: RequestOutcome,
 ) -> Response<Body> {
     let connection = Rc::clone(&outcome.connection);
+    if let Err(rejection) = wait_for_subscribers(&connection, intake).await {
+        return outcome.reject(rejection);
+    }
     let received = match receive_event(&connection, events, &call, &head, body).await {
         Ok(received) => received,
         Err(failure) => return outcome.fail(failure),
@@ -47,6 +56,7 @@ pub(crate) async fn serve(
     let answer = publish(
         &connection,
         events,
+        intake,
         &call,
         head,
         received,
@@ -54,6 +64,33 @@ pub(crate) async fn serve(
     )
     .await;
     outcome.answer_or_reject(answer)
+}
+
+/// Waits until the subscribers of any event are known.
+async fn wait_for_subscribers(
+    connection: &Connection,
+    intake: Option<&dyn Intake>,
+) -> Result<(), Rejection> {
+    let has_store = intake.is_some();
+    let registry = &connection.gateway().registry;
+    if registry
+        .wait_for_listing(|view| knows_subscribers(view.listing(), has_store))
+        .await
+    {
+        Ok(())
+    } else {
+        Err(Rejection::NotListed)
+    }
+}
+
+/// Returns whether events may be published. A starting gateway would deliver them only to external
+/// targets. With a store, any namespace that is still being listed may have a stored subscription.
+fn knows_subscribers(listing: &Listing, has_store: bool) -> bool {
+    if has_store {
+        !listing.is_in_progress()
+    } else {
+        *listing != Listing::Nothing
+    }
 }
 
 /// A valid event whose body is complete.
@@ -75,12 +112,6 @@ async fn receive_event(
 ) -> Result<ReceivedEvent, ForwardFailure> {
     let mode = cloud_event::mode(&head.headers).map_err(Rejection::from)?;
     let name_in_head = receive::name_in_head(call.event, mode, &head.headers)?;
-
-    // A starting gateway would deliver the event only to external targets.
-    let registry = &connection.gateway().registry;
-    if !registry.wait_for_listing(View::has_started).await {
-        return Err(Rejection::NotListed.into());
-    }
 
     // The publisher is identified even for an unknown event, so that response times do not
     // distinguish unknown events from private ones.
@@ -111,10 +142,11 @@ async fn receive_event(
     })
 }
 
-/// Admits the event for its current subscribers, starts the deliveries, and reports them.
+/// Admits the event for its current subscribers, stores it, starts the deliveries, and reports them.
 async fn publish(
     connection: &Connection,
     events: &Arc<Events>,
+    intake: Option<&dyn Intake>,
     call: &EventCall<'_>,
     mut head: request::Parts,
     received: ReceivedEvent,
@@ -123,11 +155,14 @@ async fn publish(
     let gateway = connection.gateway();
     let name = received.name;
     let publisher = received.publisher;
+    let received_at = clock::unix_millis();
 
-    let mut subscribers =
+    // A namespace may have joined while the body was read.
+    wait_for_subscribers(connection, intake).await?;
+    let subscribers =
         Subscribers::find(connection, &events.external, &publisher, &name, &call.path)?;
-    events.shed_overloaded(connection, &mut subscribers)?;
     let memory = events.reserve(&head, &received.payload, subscribers.deliveries())?;
+    let backlog_entries = events.admit(connection, &subscribers, memory.num_permits())?;
 
     // Warns if private subscribers seem to be reached through an undeclared proxy.
     for function in subscribers.private(&name, &call.path) {
@@ -137,13 +172,14 @@ async fn publish(
     }
 
     let preferences = Preferences::of(&head.headers);
+    let origin = EventOrigin::of(connection, &head);
     rewrite_for_subscribers(&mut head, call, connection);
     let span = trace::begin_send(trace, &name);
     if let Some(traceparent) = span.traceparent {
         head.headers.insert(TRACEPARENT, traceparent);
     }
 
-    let event = PublishedEvent {
+    let mut event = PublishedEvent {
         events: Arc::clone(events),
         name: Arc::clone(&name),
         publisher: publisher.clone(),
@@ -151,15 +187,30 @@ async fn publish(
         head,
         payload: received.payload,
         began: clock::now(),
-        label: events.stats.record_published(&name),
+        label: events.stats.label(&name),
         _publishing: received.publishing,
-        memory,
+        _memory: memory,
     };
-    let reports = fan_out(connection, event, subscribers);
-    // Events are not stored, so the span has no message id.
+
+    let mut progress = PublishProgress {
+        stored: Vec::new(),
+        is_replayed: false,
+        is_durable: backlog_entries.is_empty(),
+    };
+    if !subscribers.stored.is_empty() {
+        let stored = &subscribers.stored;
+        let receipt = stored::store(connection, intake, origin, &event, stored).await?;
+        progress.record_stored(stored, &receipt, event.began.elapsed());
+    }
+    events.stats.published(&event.label);
+
+    // The queue sets this header itself.
+    headers::set_received_at(&mut event.head.headers, received_at);
+    let reports = fan_out(connection, event, subscribers, backlog_entries);
+    // Each stored call has an id of its own, so the span has no message id.
     trace::end_send(trace, None);
 
-    Ok(report::respond(gateway, &name, &publisher, preferences, reports).await)
+    Ok(report::respond(gateway, &name, &publisher, preferences, progress, reports).await)
 }
 
 /// Rewrites the publisher's head for subscribers, which are not offered a protocol upgrade.
@@ -173,13 +224,14 @@ fn rewrite_for_subscribers(
     head.extensions.clear();
 }
 
-/// Starts all deliveries of an event. The channel closes after the last one.
+/// Starts all broadcast deliveries of an event, with the entries from [`Events::admit`]. The
+/// channel closes after the last delivery.
 fn fan_out(
     connection: &Connection,
     event: PublishedEvent,
     subscribers: Subscribers,
+    backlog_entries: Vec<PendingEvent>,
 ) -> mpsc::UnboundedReceiver<DeliveryRecord> {
-    let event_kib = event.memory.num_permits();
     let (sender, reports) = mpsc::unbounded_channel();
     let task = DeliveryTask {
         core: Rc::clone(&connection.core),
@@ -188,21 +240,46 @@ fn fan_out(
         drain: connection.drain.clone(),
     };
 
-    let backlogs = &task.event.events.backlogs;
-    for subscriber in subscribers.functions {
-        // The event stays in the function's backlog until the last of these tasks ends.
-        let backlog_entry = Rc::new(backlogs.add(&subscriber.function().id, event_kib));
-        for target in DeliveryTarget::all_of(subscriber) {
-            task.spawn(target, Some(Rc::clone(&backlog_entry)));
+    let functions = subscribers
+        .functions
+        .into_iter()
+        .map(DeliveryTarget::all_of);
+    let external = subscribers
+        .external
+        .into_iter()
+        .map(|(authorized, endpoint)| vec![DeliveryTarget::External(authorized, endpoint)]);
+    for (targets, entry) in functions.chain(external).zip(backlog_entries) {
+        // The event stays in the subscriber's backlog until the last of these tasks ends.
+        let entry = Rc::new(entry);
+        for target in targets {
+            task.spawn(target, Rc::clone(&entry));
         }
     }
-
-    // These targets get no backlog entry. The task of an overloaded one only reports the miss.
-    for subscriber in subscribers.overloaded {
-        task.spawn(DeliveryTarget::Overloaded(subscriber), None);
-    }
-    for target in subscribers.external {
-        task.spawn(target, None);
-    }
     reports
+}
+
+#[cfg(test)]
+mod tests {
+    use slimfaas_registry::listing::ListState;
+
+    use super::*;
+
+    #[test]
+    fn waits_for_namespaces_that_may_have_stored_subscriptions() {
+        let except = |state| Listing::AllExcept([("shop".into(), state)].into());
+
+        for (listing, with_store, without_store) in [
+            (Listing::Nothing, false, false),
+            (except(ListState::Pending), false, true),
+            (except(ListState::Denied), true, true),
+            (Listing::COMPLETE, true, true),
+        ] {
+            assert_eq!(knows_subscribers(&listing, true), with_store, "{listing:?}");
+            assert_eq!(
+                knows_subscribers(&listing, false),
+                without_store,
+                "{listing:?}"
+            );
+        }
+    }
 }

@@ -7,13 +7,18 @@ use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use slimfaas_api::events::{DeliveryOutcome, DeliveryReport, PublishReport};
 use slimfaas_model::caller::Caller;
 use slimfaas_model::delivery::CompleteResponse;
+use slimfaas_model::id::RequestId;
+use slimfaas_registry::view::{Endpoint, Function};
 use tokio::sync::mpsc;
 
 use super::prefer::Preferences;
 use super::subscribers::DeliveryTarget;
+use crate::authorize::call::AuthorizedCall;
 use crate::authorize::visibility::is_inside;
 use crate::context::gateway::Gateway;
+use crate::queued::EventReceipt;
 use crate::response::body::Body;
+use crate::wire::headers::{DURABLE, IDEMPOTENT_REPLAYED};
 
 const PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
 
@@ -25,6 +30,10 @@ pub(super) struct DeliveryRecord {
     /// A replica's name, or an external address without its path.
     target: Option<Arc<str>>,
     outcome: DeliveryOutcome,
+    /// The queued call of a stored event.
+    id: Option<RequestId>,
+    /// The delivery failed, and may succeed if the event is published again.
+    pub(super) is_transient: bool,
     status: Option<u16>,
     /// The reason why a redirect was not followed, with its `Location`.
     error: Option<String>,
@@ -34,19 +43,23 @@ pub(super) struct DeliveryRecord {
 
 impl DeliveryRecord {
     pub(super) fn begin(target: &DeliveryTarget) -> Self {
-        let (function, endpoint) = match target {
-            DeliveryTarget::Replica(call, endpoint) => (Some(call.function()), Some(endpoint)),
-            DeliveryTarget::External(_, endpoint) => (None, Some(endpoint)),
-            DeliveryTarget::Asleep(call) | DeliveryTarget::Overloaded(call) => {
-                (Some(call.function()), None)
+        match target {
+            DeliveryTarget::Replica(call, endpoint) => {
+                Self::new(Some(call.function()), Some(endpoint))
             }
-        };
+            DeliveryTarget::External(_, endpoint) => Self::new(None, Some(endpoint)),
+            DeliveryTarget::Asleep(call) => Self::new(Some(call.function()), None),
+        }
+    }
 
+    fn new(function: Option<&Function>, endpoint: Option<&Endpoint>) -> Self {
         Self {
             function: function.map(|function| Arc::clone(&function.id.name)),
             namespace: function.map(|function| Arc::clone(&function.id.namespace)),
             target: endpoint.map(|endpoint| Arc::clone(&endpoint.pod)),
             outcome: DeliveryOutcome::Aborted,
+            id: None,
+            is_transient: false,
             status: None,
             error: None,
             attempts: 0,
@@ -79,6 +92,7 @@ impl DeliveryRecord {
         if is_foreign && gateway.hides_private {
             self.function = None;
             self.namespace = None;
+            self.id = None;
         }
     }
 
@@ -89,6 +103,11 @@ impl DeliveryRecord {
 
     pub(super) fn end(&mut self, outcome: DeliveryOutcome, took: Duration) {
         self.outcome = outcome;
+        // These outcomes say nothing about the event itself.
+        self.is_transient |= matches!(
+            outcome,
+            DeliveryOutcome::NotWoken | DeliveryOutcome::Gone | DeliveryOutcome::Aborted
+        );
         // In microseconds, so that the number is readable.
         self.milliseconds = (took.as_secs_f64() * 1_000_000.0).round() / 1000.0;
     }
@@ -99,10 +118,42 @@ impl DeliveryRecord {
             namespace: self.namespace.as_deref().map(str::to_owned),
             target: self.target.as_deref().map(str::to_owned),
             outcome: self.outcome,
+            id: self.id.map(|id| id.to_string()),
+            transient: self.is_transient,
             status: self.status,
             error: self.error,
             attempts: self.attempts,
             milliseconds: self.milliseconds,
+        }
+    }
+}
+
+/// The state of an event before it is broadcast.
+pub(super) struct PublishProgress {
+    /// A record for each function with a stored subscription.
+    pub(super) stored: Vec<DeliveryRecord>,
+    /// All of these functions had the event before.
+    pub(super) is_replayed: bool,
+    /// The event has no broadcast subscriber.
+    pub(super) is_durable: bool,
+}
+
+impl PublishProgress {
+    pub(super) fn record_stored(
+        &mut self,
+        subscribers: &[AuthorizedCall],
+        receipt: &EventReceipt,
+        took: Duration,
+    ) {
+        self.is_replayed = matches!(receipt, EventReceipt::Replayed);
+
+        for (index, subscriber) in subscribers.iter().enumerate() {
+            let mut record = DeliveryRecord::new(Some(subscriber.function()), None);
+            if let EventReceipt::New(ids) = receipt {
+                record.id = ids.get(index).copied();
+            }
+            record.end(DeliveryOutcome::Stored, took);
+            self.stored.push(record);
         }
     }
 }
@@ -114,6 +165,7 @@ pub(super) async fn respond(
     event: &str,
     publisher: &Caller,
     preferences: Preferences,
+    progress: PublishProgress,
     mut reports: mpsc::UnboundedReceiver<DeliveryRecord>,
 ) -> Response<Body> {
     let CollectedReports {
@@ -129,10 +181,18 @@ pub(super) async fn respond(
     } else {
         StatusCode::NO_CONTENT
     };
+
+    let headers = response.headers_mut();
+    let durable = if progress.is_durable { "true" } else { "false" };
+    headers.insert(DURABLE, HeaderValue::from_static(durable));
+    if progress.is_replayed {
+        headers.insert(IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"));
+    }
     if !preferences.representation {
         return response;
     }
 
+    deliveries.extend(progress.stored);
     deliveries.sort_by(|left, right| left.sort_key().cmp(&right.sort_key()));
     for delivery in &mut deliveries {
         delivery.redact(gateway, publisher);
@@ -141,7 +201,7 @@ pub(super) async fn respond(
     let redacted = deliveries.into_iter().map(DeliveryRecord::into_report);
     let summary = PublishReport {
         event: event.to_owned(),
-        complete,
+        complete: complete || progress.is_durable,
         deliveries: redacted.collect(),
     };
     set_representation(&mut response, &summary);

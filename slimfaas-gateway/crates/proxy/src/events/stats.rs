@@ -71,9 +71,8 @@ impl EventStats {
         stats
     }
 
-    /// Counts an event that has subscribers and a complete body; returns the label of its
-    /// deliveries.
-    pub(super) fn record_published(&self, name: &Arc<str>) -> KeyValue {
+    /// Returns the label of an event that has subscribers.
+    pub(super) fn label(&self, name: &Arc<str>) -> KeyValue {
         let mut names = self.names.lock();
         if names.len() < NAMES_MAX && !names.contains(name) {
             names.insert(Arc::clone(name));
@@ -81,13 +80,16 @@ impl EventStats {
         let has_series = names.contains(name);
         drop(names);
 
-        let label = if has_series {
+        if has_series {
             KeyValue::new("event", Arc::clone(name))
         } else {
             KeyValue::new("event", OTHERS)
-        };
-        self.published.add(1, std::slice::from_ref(&label));
-        label
+        }
+    }
+
+    /// Counts an accepted event with this label.
+    pub(super) fn published(&self, event: &KeyValue) {
+        self.published.add(1, std::slice::from_ref(event));
     }
 
     /// Counts a completed delivery of the event with this label.
@@ -108,7 +110,7 @@ mod tests {
 
     fn label(stats: &EventStats, number: usize) -> String {
         let name = format!("event-{number}").into();
-        stats.record_published(&name).value.to_string()
+        stats.label(&name).value.to_string()
     }
 
     #[test]

@@ -7,7 +7,7 @@ use slimfaas_config::EventTarget;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::UpstreamProtocol;
-use slimfaas_model::visibility::Visibility;
+use slimfaas_model::visibility::{SubscriptionMode, Visibility};
 use slimfaas_registry::view::{Endpoint, Function};
 
 use crate::authorize::call::AuthorizedCall;
@@ -36,12 +36,12 @@ impl ExternalTarget {
         }
     }
 
-    fn authorize(&self, publisher: &Caller) -> Option<DeliveryTarget> {
+    fn authorize(
+        &self,
+        publisher: &Caller,
+    ) -> Option<(AuthorizedDelivery<'static>, Arc<Endpoint>)> {
         let authorized = AuthorizedDelivery::external(self.visibility, publisher, &self.namespace)?;
-        Some(DeliveryTarget::External(
-            authorized,
-            Arc::clone(&self.endpoint),
-        ))
+        Some((authorized, Arc::clone(&self.endpoint)))
     }
 }
 
@@ -51,8 +51,6 @@ pub(super) enum DeliveryTarget {
     External(AuthorizedDelivery<'static>, Arc<Endpoint>),
     /// The function has no replica, or waits for a dependency.
     Asleep(AuthorizedCall),
-    /// The backlog of the function is too large for another event.
-    Overloaded(AuthorizedCall),
 }
 
 impl DeliveryTarget {
@@ -77,10 +75,11 @@ impl DeliveryTarget {
 
 /// The authorized receivers of one event.
 pub(super) struct Subscribers {
+    /// Functions to whose replicas the event is broadcast.
     pub(super) functions: Vec<AuthorizedCall>,
-    /// Functions that miss the event because of their backlog.
-    pub(super) overloaded: Vec<AuthorizedCall>,
-    pub(super) external: Vec<DeliveryTarget>,
+    /// Functions in whose queues the event is stored.
+    pub(super) stored: Vec<AuthorizedCall>,
+    pub(super) external: Vec<(AuthorizedDelivery<'static>, Arc<Endpoint>)>,
 }
 
 impl Subscribers {
@@ -94,11 +93,21 @@ impl Subscribers {
         path: &RequestPath<'_>,
     ) -> Result<Self, Rejection> {
         let view = connection.gateway().registry.view();
-        let mut functions: Vec<_> = view
+        let mut authorized: Vec<_> = view
             .iter()
             .filter_map(|function| AuthorizedCall::event(function, caller, event, path))
             .collect();
-        functions.sort_unstable_by(|left, right| left.function().id.cmp(&right.function().id));
+        authorized
+            .sort_unstable_by(|(left, _), (right, _)| left.function().id.cmp(&right.function().id));
+
+        let mut functions = Vec::new();
+        let mut stored = Vec::new();
+        for (subscriber, mode) in authorized {
+            match mode {
+                SubscriptionMode::Broadcast => functions.push(subscriber),
+                SubscriptionMode::Stored => stored.push(subscriber),
+            }
+        }
 
         let external: Vec<_> = targets
             .iter()
@@ -106,7 +115,7 @@ impl Subscribers {
             .filter_map(|target| target.authorize(caller))
             .collect();
 
-        if functions.is_empty() && external.is_empty() {
+        if functions.is_empty() && stored.is_empty() && external.is_empty() {
             if view.listing().is_in_progress() {
                 return Err(Rejection::NotListed);
             }
@@ -122,7 +131,7 @@ impl Subscribers {
         }
         Ok(Self {
             functions,
-            overloaded: Vec::new(),
+            stored,
             external,
         })
     }
@@ -133,13 +142,14 @@ impl Subscribers {
         event: &str,
         path: &RequestPath<'_>,
     ) -> impl Iterator<Item = &Arc<Function>> {
-        let functions = self.functions.iter().map(AuthorizedCall::function);
+        let subscribers = self.functions.iter().chain(&self.stored);
+        let functions = subscribers.map(AuthorizedCall::function);
         functions.filter(move |function| {
             AuthorizedCall::event(function, &Caller::Outside, event, path).is_none()
         })
     }
 
-    /// Returns the number of deliveries. A sleeping function counts as one.
+    /// Returns the number of broadcast deliveries. A sleeping function counts as one.
     pub(super) fn deliveries(&self) -> usize {
         let replicas: usize = self
             .functions

@@ -66,7 +66,7 @@ pub(crate) async fn send(
                         "{error}; Location: {:.QUOTED_LOCATION_CHARS$}",
                         location_of(&response)
                     );
-                    return Ok(summarize(&response, Some(message)));
+                    return Ok(summarize(response, Some(message)));
                 }
             };
 
@@ -79,7 +79,7 @@ pub(crate) async fn send(
         earlier_redirects.push(target);
     }
 
-    Ok(summarize(&response, None))
+    Ok(summarize(response, None))
 }
 
 /// Resolves and authorizes the redirect in `response`. A relative `Location` refers to the last
@@ -88,7 +88,7 @@ fn redirect_target(
     authorized: AuthorizedDelivery<'_>,
     endpoint: &Endpoint,
     request: &Outbound,
-    response: &Response<()>,
+    response: &Response<Vec<u8>>,
     earlier_redirects: &[Uri],
 ) -> Result<Uri, RedirectError> {
     let head = &request.head;
@@ -115,18 +115,19 @@ fn redirect_target(
     scope.resolve(last_path, &location_of(response))
 }
 
-fn location_of(response: &Response<()>) -> Cow<'_, str> {
+fn location_of<B>(response: &Response<B>) -> Cow<'_, str> {
     match response.headers().get(header::LOCATION) {
         Some(value) => String::from_utf8_lossy(value.as_bytes()),
         None => Cow::Borrowed(""),
     }
 }
 
-fn summarize(response: &Response<()>, redirect_error: Option<String>) -> CompleteResponse {
+fn summarize(response: Response<Vec<u8>>, redirect_error: Option<String>) -> CompleteResponse {
     CompleteResponse {
         status: response.status().as_u16(),
         retry_after: delivery::retry_after(response.headers(), clock::utc().into()),
         redirect_error,
+        body_start: response.into_body(),
     }
 }
 
@@ -158,7 +159,7 @@ async fn round_trip(
     request: Box<Outbound>,
     deadline: Instant,
     sink: Option<&ResultSink>,
-) -> Result<Response<()>, OutboundFailure> {
+) -> Result<Response<Vec<u8>>, OutboundFailure> {
     let timeout = deadline.saturating_duration_since(clock::now());
     let mut upstream = offer::send(pool, endpoint, request, timeout).await?;
 

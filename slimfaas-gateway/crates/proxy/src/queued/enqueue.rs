@@ -14,10 +14,12 @@ use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::PayloadHead;
+use slimfaas_model::spec::IdempotencyScope;
 use slimfaas_platform::clock;
 use slimfaas_registry::view::Function;
 use slimfaas_telemetry::tracer::TRACEPARENT;
 
+use super::deliver::Content;
 use super::options::{CallHeaders, Delay, Header, KeyScope, ScopedKey, ordering_digest};
 use crate::authorize::call::AuthorizedCall;
 use crate::authorize::callback_url::{CallbackPolicy, CallbackReceiver};
@@ -80,6 +82,28 @@ pub struct Receipt {
     pub is_replayed: bool,
 }
 
+/// An event for the functions with a stored subscription.
+pub struct AcceptedEvent {
+    /// A request for each function, without its body.
+    pub requests: Vec<Accepted>,
+    /// The body of all requests.
+    pub body: Content,
+    /// The memory with which the body is copied, accounted to the publisher.
+    pub buffer: Buffer,
+}
+
+/// The result of storing an event.
+#[derive(Debug)]
+pub enum EventReceipt {
+    /// The ids of the new calls, in the order of the requests.
+    New(Vec<RequestId>),
+    /// Earlier events with the same idempotency key have stored some of the calls, and this one has
+    /// stored the rest.
+    PartlyReplayed,
+    /// Earlier events with the same idempotency key have stored all calls.
+    Replayed,
+}
+
 /// A call on either HTTP path, as its function will receive it.
 pub(crate) struct CallHead<'a> {
     pub(crate) method: &'a str,
@@ -110,6 +134,10 @@ pub trait Intake: Send + Sync + 'static {
 
     /// Resolves once the request is on the disks of a majority.
     fn store(&self, request: Accepted) -> IntakeFuture<'_, Receipt>;
+
+    /// Stores all calls of an event in one log entry, or none. Resolves once they are on the disks
+    /// of a majority.
+    fn store_event(&self, event: AcceptedEvent) -> IntakeFuture<'_, EventReceipt>;
 
     /// Starts to store a body that is too large for the log. `declared`: its length, if known.
     /// `buffer`: the memory budget that the upload holds.
@@ -158,8 +186,7 @@ pub(crate) async fn serve(
     // These describe the client's request, so they are read before it is rewritten.
     let client = connection.client(&head.headers);
     let host = requested_host(&head).to_vec();
-    let is_indirect = head.headers.contains_key(header::ORIGIN)
-        || connection.is_proxied(is_forwarded(&head.headers));
+    let is_indirect = is_indirect(&connection, &head);
     let is_internal = may_reach_private_paths(&connection, function, &head).await;
 
     rewrite_for_queue(&mut head, path_offset, &function.id, &mut outcome);
@@ -203,6 +230,11 @@ fn rewrite_for_queue(
     }
     // Each attempt sets the endpoint's host.
     head.headers.remove(header::HOST);
+}
+
+/// Returns [`CallHead::is_indirect`] from the head that the client sent.
+pub(crate) fn is_indirect(connection: &Connection, head: &request::Parts) -> bool {
+    head.headers.contains_key(header::ORIGIN) || connection.is_proxied(is_forwarded(&head.headers))
 }
 
 fn requested_host(head: &request::Parts) -> &[u8] {
@@ -249,7 +281,12 @@ pub(crate) async fn prepare<'a>(
     let limits = check_body_size(outcome.connection.gateway(), intake, call)?;
 
     let has_callbacks = !function.spec.durable.callback_urls.is_empty();
-    let option_headers = CallHeaders::parse(call.headers, has_callbacks, clock::utc)?;
+    let option_headers = CallHeaders::parse(
+        call.headers,
+        has_callbacks,
+        &function.spec.async_options,
+        clock::utc,
+    )?;
     // The function starts while the call is being stored, unless the call is delayed.
     if option_headers.delay.is_none() {
         outcome.record_activity(&function);
@@ -262,26 +299,37 @@ pub(crate) async fn prepare<'a>(
         intake.ensure_room(&function.id, call.length.unwrap_or(0))?;
     }
 
-    // Most calls set no option, and skip the allocation and the caller's identification.
-    let options = if option_headers == CallHeaders::default() {
-        None
-    } else {
-        Some(authorize_options(&outcome.connection, &function, call, option_headers).await?)
-    };
-
-    let head = PayloadHead::new(call.method, call.target, call.headers).internal(call.is_internal);
-    let request = Accepted {
-        function,
-        head,
-        // `PreparedCall::store` reads the body.
-        body: Bytes::new(),
-        options,
-    };
+    let request = accept(&outcome.connection, function, "call", call, option_headers).await?;
     Ok(PreparedCall {
         intake,
         request,
         length: call.length,
         limits,
+    })
+}
+
+/// Builds the request to store for a call or an event, without its body. `kind` is
+/// [`KeyScope::kind`].
+pub(crate) async fn accept(
+    connection: &Connection,
+    function: Arc<Function>,
+    kind: &str,
+    call: &CallHead<'_>,
+    option_headers: CallHeaders<'_>,
+) -> Result<Accepted, Rejection> {
+    // Most calls set no option, and skip the allocation and the caller's identification.
+    let options = if option_headers == CallHeaders::default() {
+        None
+    } else {
+        Some(authorize_options(connection, &function, kind, call, option_headers).await?)
+    };
+
+    let head = PayloadHead::new(call.method, call.target, call.headers).internal(call.is_internal);
+    Ok(Accepted {
+        function,
+        head,
+        body: Bytes::new(),
+        options,
     })
 }
 
@@ -309,6 +357,7 @@ fn needs_file(length: Option<u64>) -> bool {
 async fn authorize_options(
     connection: &Connection,
     function: &Function,
+    kind: &str,
     call: &CallHead<'_>,
     option_headers: CallHeaders<'_>,
 ) -> Result<Box<RequestedOptions>, Rejection> {
@@ -330,7 +379,8 @@ async fn authorize_options(
 
     if let Some(idempotency_key) = option_headers.key {
         let scope = KeyScope {
-            kind: "call",
+            kind,
+            extent: function.spec.async_options.key_scope,
             workload: &function.id,
             caller: &caller,
             method: call.method,
@@ -410,6 +460,22 @@ fn accepted_response(receipt: Receipt) -> Response<Body> {
 impl PreparedCall<'_> {
     /// Buffers the body within the memory budget of `client`, and stores the request.
     pub(crate) async fn store(
+        self,
+        gateway: &Gateway,
+        client: IpAddr,
+        body: RequestBody,
+    ) -> Result<Receipt, ForwardFailure> {
+        let key_scope = self.request.function.spec.async_options.key_scope;
+        let mut receipt = self.read_and_store(gateway, client, body).await?;
+
+        // The first request with this key may have come from another caller.
+        if receipt.is_replayed && key_scope == IdempotencyScope::Function {
+            receipt.secret = None;
+        }
+        Ok(receipt)
+    }
+
+    async fn read_and_store(
         mut self,
         gateway: &Gateway,
         client: IpAddr,

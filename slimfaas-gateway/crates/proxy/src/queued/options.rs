@@ -9,6 +9,7 @@ use slimfaas_model::callback::CallbackUrl;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::credentials;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::spec::{AsyncOptions, IdempotencyScope};
 
 use crate::rejection::Rejection;
 
@@ -25,13 +26,15 @@ const KEY_BYTES_MAX: usize = 255;
 
 /// The headers of [`CallHeaders`], as they are written in messages.
 const NAMES: [&str; 6] = [
-    "Idempotency-Key",
-    "SlimFaas-Idempotency-Ttl",
+    IDEMPOTENCY_KEY,
+    IDEMPOTENCY_TTL,
     "SlimFaas-Delay",
     "SlimFaas-Not-Before",
     "SlimFaas-Ordering-Key",
     CALLBACK_URL,
 ];
+const IDEMPOTENCY_KEY: &str = "Idempotency-Key";
+const IDEMPOTENCY_TTL: &str = "SlimFaas-Idempotency-Ttl";
 const CALLBACK_URL: &str = "X-Callback-Url";
 
 /// The valid values of the headers, as they are described in messages.
@@ -67,7 +70,8 @@ pub enum Delay {
 }
 
 impl<'a> CallHeaders<'a> {
-    /// Parses the options. `X-Callback-Url` is ignored unless the function `has_callbacks`.
+    /// Parses the options. `X-Callback-Url` is ignored unless the function `has_callbacks`. Its
+    /// `settings` decide which header has the idempotency key, if any.
     ///
     /// # Errors
     ///
@@ -75,12 +79,20 @@ impl<'a> CallHeaders<'a> {
     pub fn parse(
         headers: &[Header<'a>],
         has_callbacks: bool,
+        settings: &AsyncOptions,
         now: impl FnOnce() -> DateTime<Utc>,
     ) -> Result<Self, Rejection> {
-        let relevant = headers
-            .iter()
-            .filter(|(name, _)| has_callbacks || !name.eq_ignore_ascii_case(CALLBACK_URL));
-        let [key, ttl, delay, not_before, ordering, callback] = collect_fields(relevant)?;
+        let key_name = key_header(headers, settings);
+        let mut names = NAMES;
+        names[0] = key_name;
+
+        let relevant = headers.iter().filter(|(name, _)| {
+            if name.eq_ignore_ascii_case(key_name) || name.eq_ignore_ascii_case(IDEMPOTENCY_TTL) {
+                return settings.key_scope != IdempotencyScope::None;
+            }
+            has_callbacks || !name.eq_ignore_ascii_case(CALLBACK_URL)
+        });
+        let [key, ttl, delay, not_before, ordering, callback] = collect_fields(names, relevant)?;
 
         let ttl = ttl.read(EXPECTED_TTL, |text| seconds(text, KEY_RETENTION))?;
         let delay = parse_delay(delay, not_before, now)?;
@@ -94,13 +106,23 @@ impl<'a> CallHeaders<'a> {
     }
 }
 
-/// Finds the value of each of [`NAMES`], and rejects a repeated one.
-fn collect_fields<'h, 'a: 'h>(
+/// Returns the name of the header with the idempotency key. Requests without the function's own
+/// header, such as those of the Kafka connector, still use the standard one.
+fn key_header<'n>(headers: &[Header<'_>], settings: &'n AsyncOptions) -> &'n str {
+    match &settings.key_header {
+        Some(own) if headers.iter().any(|(name, _)| own == *name) => own.as_str(),
+        _ => IDEMPOTENCY_KEY,
+    }
+}
+
+/// Finds the value of each of `names`, and rejects a repeated one.
+fn collect_fields<'n, 'h, 'a: 'h>(
+    names: [&'n str; NAMES.len()],
     headers: impl Iterator<Item = &'h Header<'a>>,
-) -> Result<[Field<'a>; NAMES.len()], Rejection> {
-    let mut fields = NAMES.map(|name| Field { name, value: None });
+) -> Result<[Field<'n, 'a>; NAMES.len()], Rejection> {
+    let mut fields = names.map(|name| Field { name, value: None });
     for (name, value) in headers {
-        let position = NAMES
+        let position = names
             .iter()
             .position(|option| option.eq_ignore_ascii_case(name));
         let Some(position) = position else { continue };
@@ -115,8 +137,8 @@ fn collect_fields<'h, 'a: 'h>(
 }
 
 fn parse_delay(
-    delay: Field<'_>,
-    not_before: Field<'_>,
+    delay: Field<'_, '_>,
+    not_before: Field<'_, '_>,
     now: impl FnOnce() -> DateTime<Utc>,
 ) -> Result<Option<Delay>, Rejection> {
     if delay.value.is_some() && not_before.value.is_some() {
@@ -137,12 +159,12 @@ fn parse_delay(
 
 /// One of [`NAMES`], with its unparsed value if the request has it.
 #[derive(Clone, Copy)]
-struct Field<'a> {
-    name: &'static str,
+struct Field<'n, 'a> {
+    name: &'n str,
     value: Option<&'a [u8]>,
 }
 
-impl<'a> Field<'a> {
+impl<'a> Field<'_, 'a> {
     fn read<T>(
         self,
         expected: &str,
@@ -205,8 +227,10 @@ pub struct ScopedKey {
 
 /// The parts of a request that scope its idempotency key.
 pub struct KeyScope<'a> {
-    /// The kind of stored work: `call`, `run` or `schedule`.
-    pub kind: &'static str,
+    /// The kind of stored work: `call`, `run`, `schedule`, or `event:` and the name of an event.
+    pub kind: &'a str,
+    /// The requests among which the key is unique.
+    pub extent: IdempotencyScope,
     /// The function or job.
     pub workload: &'a FunctionId,
     /// The authenticated caller.
@@ -224,6 +248,11 @@ pub struct KeyScope<'a> {
 impl<'a> KeyScope<'a> {
     /// Returns the role, namespace and name of the caller. They are empty for an external one.
     fn identity(&self) -> [&'a str; 3] {
+        // No caller has this role, so keys stay apart when a function changes their scope.
+        if self.extent == IdempotencyScope::Function {
+            return ["any", "", ""];
+        }
+
         match self.caller {
             Caller::Pod { workload, .. } if !self.caller.is_external() => {
                 ["pod", &workload.namespace, &workload.name]
@@ -235,6 +264,10 @@ impl<'a> KeyScope<'a> {
 
     /// Returns the credentials in headers, cookies and query, each with the name of its source.
     fn credentials(&self) -> Vec<Header<'a>> {
+        if self.extent == IdempotencyScope::Function {
+            return Vec::new();
+        }
+
         let mut found = Vec::new();
         let mut cookies = Vec::new();
         for &(name, value) in self.headers {
@@ -265,7 +298,7 @@ impl<'a> KeyScope<'a> {
 }
 
 impl ScopedKey {
-    /// Binds a key to its scope, so that one caller can neither suppress nor read the call of
+    /// Binds a key to its scope. By default, one caller can neither suppress nor read the call of
     /// another.
     pub fn new((key, retention): (&str, Duration), scope: &KeyScope<'_>) -> Self {
         // The digest is stored, so its parts and their order must not change.
@@ -280,10 +313,16 @@ impl ScopedKey {
             .into_iter()
             .flat_map(|(source, value)| [source.as_bytes(), value]);
 
+        // A request with a refreshed token in its query is still the same request.
+        let target = match scope.extent {
+            IdempotencyScope::Function => &credentials::without_credentials(scope.target),
+            IdempotencyScope::Caller | IdempotencyScope::None => scope.target,
+        };
+
         Self {
             digest: digest_of(names.chain(credentials)),
             retention,
-            head: digest_of([scope.method.as_bytes(), scope.target.as_bytes()]),
+            head: digest_of([scope.method.as_bytes(), target.as_bytes()]),
         }
     }
 
@@ -328,7 +367,9 @@ mod tests {
             .iter()
             .map(|(name, value)| (*name, value.as_bytes()))
             .collect();
-        CallHeaders::parse(&headers, true, || DateTime::UNIX_EPOCH)
+        CallHeaders::parse(&headers, true, &AsyncOptions::default(), || {
+            DateTime::UNIX_EPOCH
+        })
     }
 
     fn is_rejected_for(name: &str, headers: &[(&str, &str)]) -> bool {
@@ -342,6 +383,7 @@ mod tests {
             .collect();
         let scope = KeyScope {
             kind: "call",
+            extent: IdempotencyScope::Caller,
             workload: &FunctionId::new("default", "f"),
             caller,
             method: "POST",
@@ -359,6 +401,61 @@ mod tests {
     fn pod(trust: Trust) -> [u8; 16] {
         let workload = FunctionId::new("default", "kafka");
         digest(&Caller::Pod { workload, trust }, "/", &[])
+    }
+
+    #[test]
+    fn function_chooses_the_header_of_its_keys_or_has_none() {
+        let own = ("x-github-delivery", &b"own"[..]);
+        let standard = ("idempotency-key", &b"standard"[..]);
+        let invalid = ("idempotency-key", &b""[..]);
+        let invalid_ttl = ("slimfaas-idempotency-ttl", &b"soon"[..]);
+
+        for (key_scope, headers, expected) in [
+            (IdempotencyScope::Caller, vec![own], Some("own")),
+            (IdempotencyScope::Caller, vec![invalid, own], Some("own")),
+            (IdempotencyScope::Caller, vec![standard], Some("standard")),
+            (IdempotencyScope::None, vec![own, standard], None),
+            (IdempotencyScope::None, vec![invalid, invalid_ttl], None),
+        ] {
+            let settings = AsyncOptions {
+                key_header: own.0.parse().ok(),
+                key_scope,
+                accepted_is_success: false,
+            };
+
+            let parsed = CallHeaders::parse(&headers, true, &settings, || DateTime::UNIX_EPOCH);
+            let key = parsed.unwrap().key.map(|(key, _)| key);
+            assert_eq!(key, expected, "{key_scope} {headers:?}");
+        }
+    }
+
+    #[test]
+    fn key_of_a_whole_function_ignores_callers_and_credentials() {
+        let key = |extent, caller, target, headers| {
+            let scope = KeyScope {
+                kind: "call",
+                extent,
+                workload: &FunctionId::new("default", "f"),
+                caller,
+                method: "POST",
+                target,
+                headers,
+                identity_headers: &[],
+            };
+            ScopedKey::new(("k", DAY), &scope)
+        };
+        let job = Caller::Job {
+            job: FunctionId::new("shop", "report"),
+        };
+        let token = [("authorization", &b"t"[..])];
+        let wide = IdempotencyScope::Function;
+
+        let anonymous = key(wide, &Caller::Outside, "/?a=1", &[]);
+        assert_eq!(anonymous, key(wide, &job, "/?a=1&token=q", &token));
+        assert_ne!(anonymous, key(wide, &Caller::Outside, "/?a=2", &[]));
+
+        let narrow = key(IdempotencyScope::Caller, &Caller::Outside, "/?a=1", &[]);
+        assert_ne!(anonymous.digest, narrow.digest);
     }
 
     #[test]

@@ -117,6 +117,8 @@ async fn round_trip(
         status: response.status.as_u16(),
         retry_after: delivery::retry_after(&response.headers, clock::utc().into()),
         redirect_error: is_redirect.then(|| "callbacks follow no redirect".to_owned()),
+        // Callers choose the URL, so the response of that server is not shown to anybody.
+        body_start: Vec::new(),
     })
 }
 

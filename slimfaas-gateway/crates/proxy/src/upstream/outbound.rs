@@ -56,16 +56,17 @@ impl UpstreamResponse {
         self.response.status()
     }
 
-    /// Reads the whole body into `sink`, finishes the upload, and returns the head. Closing the
-    /// connection instead would cancel the handler.
+    /// Reads the whole body into `sink`, finishes the upload, and returns the head with the start
+    /// of a failure's body. Closing the connection instead would cancel the handler.
     pub(crate) async fn consume_body(
         self,
         sink: Option<&ResponseSink>,
-    ) -> Result<Response<()>, ResponseFault> {
+    ) -> Result<Response<Vec<u8>>, ResponseFault> {
+        let mut body_start = Vec::new();
         if let UpstreamBody::Function(body) = self.body {
-            response::consume(body, self.response.status().as_u16(), sink).await?;
+            body_start = response::consume(body, self.response.status().as_u16(), sink).await?;
         }
-        Ok(self.response)
+        Ok(self.response.map(|()| body_start))
     }
 }
 

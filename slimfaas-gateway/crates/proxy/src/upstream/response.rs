@@ -148,17 +148,24 @@ impl FunctionBody {
 }
 
 /// Reads a body of any size, then finishes the upload or returns the connection to the pool. `sink`
-/// gets the data for as long as its receiver exists.
+/// gets the data for as long as its receiver exists. Returns the start of the body, unless `status`
+/// is a success.
 pub(super) async fn consume(
     mut incoming: FunctionBody,
     status: u16,
     sink: Option<&ResponseSink>,
-) -> Result<(), ResponseFault> {
+) -> Result<Vec<u8>, ResponseFault> {
+    let is_failure = !delivery::is_success(status);
+    let mut body_start = Vec::new();
     let mut bytes_until_pause = THROTTLE_BURST_BYTES;
     while let Some(frame) = incoming.next_frame().await? {
         // Trailers count as empty data. The minimum charge also throttles a flood of tiny frames.
         let data = frame.into_data().unwrap_or_default();
         let charged_bytes = data.len().max(FRAME_BYTES_MIN);
+        if is_failure {
+            let room = delivery::BODY_START_BYTES - body_start.len();
+            body_start.extend_from_slice(&data[..data.len().min(room)]);
+        }
         if let Some(sink) = sink {
             let _ = sink.send(ResponsePart::Data(data)).await;
         }
@@ -174,8 +181,9 @@ pub(super) async fn consume(
     }
 
     if incoming.expects_upload(status) {
-        return incoming.finish_upload().await;
+        incoming.finish_upload().await?;
+    } else {
+        incoming.release(clock::now());
     }
-    incoming.release(clock::now());
-    Ok(())
+    Ok(body_start)
 }

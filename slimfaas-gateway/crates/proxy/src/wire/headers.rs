@@ -1,5 +1,8 @@
 //! Rewrites headers: removes those of a single connection, adds those of a forwarding proxy. Pure.
 
+use std::time::Duration;
+
+use chrono::{DateTime, SecondsFormat};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::uri::{Authority, PathAndQuery, Uri};
 
@@ -8,6 +11,12 @@ pub const ELEMENT_ID: HeaderName = HeaderName::from_static("slimfaas-element-id"
 
 /// Header with the number of the current attempt, starting at 1.
 pub const TRY_NUMBER: HeaderName = HeaderName::from_static("slimfaas-try-number");
+
+/// Header with the time at which the gateway received a queued request or an event.
+const RECEIVED_AT: HeaderName = HeaderName::from_static("slimfaas-received-at");
+
+/// Header of the response to a publisher: whether the event was stored for all subscribers.
+pub(crate) const DURABLE: HeaderName = HeaderName::from_static("slimfaas-durable");
 
 /// Header of a result callback. A gateway that receives it treats the request as external.
 pub(crate) const CALLBACK: HeaderName = HeaderName::from_static("slimfaas-callback");
@@ -40,6 +49,14 @@ pub(crate) const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwa
 
 /// Number of `X-Forwarded-*` headers that the gateway adds: the three above, and `-Prefix`.
 const FORWARDED_HEADERS_MAX: usize = 4;
+
+/// Sets `SlimFaas-Received-At`, in the format of RFC 3339.
+pub fn set_received_at(headers: &mut HeaderMap, unix_millis: u64) {
+    let time = DateTime::UNIX_EPOCH + Duration::from_millis(unix_millis);
+    let text = time.to_rfc3339_opts(SecondsFormat::Millis, true);
+    let value = HeaderValue::try_from(text).expect("a time is ASCII");
+    headers.insert(RECEIVED_AT, value);
+}
 
 /// Returns the first value of a header, if it is ASCII.
 pub(crate) fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
@@ -126,10 +143,11 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
 
 /// Headers that clients cannot send to functions: functions trust them to come from this gateway or
 /// from SlimFaas (.NET), or they are addressed to the gateway.
-const RESERVED: [&str; 11] = [
+const RESERVED: [&str; 12] = [
     "slimfaas-callback",
     "slimfaas-call-state",
     "slimfaas-scheduled-at",
+    "slimfaas-received-at",
     "slimfaas-element-id",
     "slimfaas-try-number",
     "slimfaas-last-try",

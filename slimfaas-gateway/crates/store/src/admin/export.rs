@@ -68,10 +68,10 @@ impl ReferencedBodies {
     }
 
     fn add_command(&mut self, mut command: Command) {
-        if let Some(enqueue) = command.enqueued()
-            && let Some(file) = enqueue.body_file
-        {
-            self.files.insert(enqueue.id, file);
+        for enqueue in command.enqueued() {
+            if let Some(file) = enqueue.body_file {
+                self.files.insert(enqueue.id, file);
+            }
         }
         if let Command::Finish { response, .. } = &command {
             self.files.extend(response.body.files());
@@ -85,6 +85,11 @@ impl ReferencedBodies {
                 end: AttemptEnd::Status(status),
                 ..
             } if is_final_success(status) => id,
+            Command::Complete { id, end, .. } | Command::Finish { id, end, .. }
+                if end == AttemptEnd::AcceptedAsSuccess =>
+            {
+                id
+            }
             _ => return,
         };
         self.ended.insert(ended);

@@ -229,9 +229,13 @@ impl Store {
         mut command: Command,
         timeout: Duration,
     ) -> Result<Reply, StoreError> {
-        if let Some(enqueue) = command.enqueued()
-            && enqueue.request.len() > REQUEST_BYTES_MAX
-        {
+        let is_too_large = match command {
+            Command::Publish(_) => command.size_hint() > REQUEST_BYTES_MAX,
+            _ => command
+                .enqueued()
+                .any(|enqueue| enqueue.request.len() > REQUEST_BYTES_MAX),
+        };
+        if is_too_large {
             return Err(StoreError::TooLarge);
         }
 

@@ -7,6 +7,7 @@
 //! support it. The model is etcd's cluster version.
 
 use crate::state::queue::command::Command;
+use crate::state::queue::request::AttemptEnd;
 use crate::state::tables::{Result, TableError};
 
 /// Version of a new cluster before its first [`Command::Version`].
@@ -16,13 +17,25 @@ pub const VERSION_FIRST: u32 = 1;
 /// cron for functions.
 pub const VERSION_DURABLE_CALLS: u32 = 2;
 
+/// Version that adds stored events, 202 as a success, and the response in a dead letter.
+pub const VERSION_BACKOFF: u32 = 3;
+
 /// Latest version whose rules this release has.
-pub const VERSION_MAX: u32 = VERSION_DURABLE_CALLS;
+pub const VERSION_MAX: u32 = VERSION_BACKOFF;
 
 impl Command {
     /// Returns the first cluster version in which the command may be proposed.
     pub(crate) fn since_version(&self) -> u32 {
         match self {
+            Self::Publish(_)
+            | Self::Complete {
+                end: AttemptEnd::AcceptedAsSuccess,
+                ..
+            }
+            | Self::Finish {
+                end: AttemptEnd::AcceptedAsSuccess,
+                ..
+            } => VERSION_BACKOFF,
             Self::Enqueue(_)
             | Self::Complete { .. }
             | Self::CompletionReport { .. }

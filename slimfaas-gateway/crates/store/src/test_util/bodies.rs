@@ -230,7 +230,10 @@ async fn route_effects(
                 let _ = deliveries.send(delivery);
             }
             Effect::ReleaseBody { id, .. } => bodies.release(id),
-            Effect::Postpone(_) | Effect::Revoke { .. } | Effect::RevokeAll => {}
+            Effect::Postpone(_)
+            | Effect::Revoke { .. }
+            | Effect::RevokeAll
+            | Effect::LogDeadLetter { .. } => {}
         }
     }
 }

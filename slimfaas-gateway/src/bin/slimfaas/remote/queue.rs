@@ -3,7 +3,9 @@
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use http::Method;
-use slimfaas_api::queue::{AttemptStatus, ChangedCount, DeadLetterPage, QueuedRequestStatus};
+use slimfaas_api::queue::{
+    AttemptStatus, ChangedCount, DeadLetterPage, QueuedRequestStatus, RequestState,
+};
 
 use super::function::FunctionName;
 use super::overview;
@@ -125,7 +127,15 @@ impl QueueClient<'_> {
         let RequestArguments { name, id } = arguments;
         let path = name.path(ROUTE, &format!("/elements/{}", encoded(id)));
         let subject = format!("request {id} of {}", name.subject());
-        let request: Received<QueuedRequestStatus> = self.gateway.get(&path, &subject).await?;
+        let mut request: Received<QueuedRequestStatus> = self.gateway.get(&path, &subject).await?;
+
+        // Only administrators may read the content of a dead letter. Others still see its attempts.
+        if request.state == RequestState::Dead {
+            let path = name.path(ROUTE, &format!("/dead-letters/{}", encoded(id)));
+            if let Ok(dead_letter) = self.gateway.get(&path, &subject).await {
+                request = dead_letter;
+            }
+        }
 
         self.output.print(&request, || describe_request(&request))
     }
@@ -192,7 +202,10 @@ impl QueueClient<'_> {
 }
 
 fn describe_request(request: &QueuedRequestStatus) -> String {
-    let heading = format!("{}, accepted at {}\n", request.state, request.enqueued_at);
+    let mut heading = format!("{}, accepted at {}\n", request.state, request.enqueued_at);
+    if let Some(body) = &request.last_response_body {
+        heading += &table(["START OF THE LAST RESPONSE"], [[body.clone()]].into_iter());
+    }
 
     let titles = ["ATTEMPT", "STARTED", "OUTCOME", "STATUS", "ERROR"];
     let attempts = request.attempts.iter().map(|attempt| {

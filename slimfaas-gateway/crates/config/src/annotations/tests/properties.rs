@@ -12,7 +12,9 @@ use slimfaas_model::spec::{
     CallPolicy, ConcurrencyLimits, Dependency, MetricType, PolicyKind, ScaleBehavior, ScalePolicy,
     ScaleSpec, ScaleTrigger, UpstreamProtocol,
 };
-use slimfaas_model::visibility::{EventSubscription, PathRule, Trust, Visibility};
+use slimfaas_model::visibility::{
+    EventSubscription, PathRule, SubscriptionMode, Trust, Visibility,
+};
 
 use super::super::draft::{NUMBER_MAX, REPLICAS_MAX};
 use super::super::*;
@@ -252,7 +254,12 @@ fn path_rule() -> impl Strategy<Value = PathRule> {
 }
 
 fn subscription() -> impl Strategy<Value = EventSubscription> {
-    (name(), visibility()).prop_map(|(event, visibility)| EventSubscription { event, visibility })
+    let mode = prop::sample::select(vec![SubscriptionMode::Broadcast, SubscriptionMode::Stored]);
+    (name(), visibility(), mode).prop_map(|(event, visibility, mode)| EventSubscription {
+        event,
+        visibility,
+        mode,
+    })
 }
 
 fn direct_access() -> impl Strategy<Value = DirectAccess> {
@@ -403,7 +410,11 @@ fn written_dependency(dependency: &Dependency) -> String {
 }
 
 fn written_subscription(entry: &EventSubscription) -> String {
-    format!("{}:{}", entry.visibility.as_str(), entry.event)
+    let mode = match entry.mode {
+        SubscriptionMode::Broadcast => "",
+        SubscriptionMode::Stored => "Stored:",
+    };
+    format!("{}:{mode}{}", entry.visibility.as_str(), entry.event)
 }
 
 fn written_rule(rule: &PathRule) -> String {

@@ -19,7 +19,7 @@ use crate::state::queue::call::{
     CallOptions, CallResponse, CallbackTarget, DropReason, IdempotencyKey, ResponseContent,
     ResultRetention, Start,
 };
-use crate::state::queue::command::{Command, Enqueue, QueueQuota, ScheduledWork};
+use crate::state::queue::command::{Command, Enqueue, NewCall, QueueQuota, ScheduledWork};
 use crate::state::queue::plan::{DUE_MAX, REQUEST_OVERHEAD_BYTES};
 use crate::state::queue::request::{ATTEMPTS_KEPT, AttemptEnd, LogPosition, PeerRun, Policy};
 use crate::state::queue::retry::LOSSES_FREE;
@@ -75,6 +75,7 @@ pub(super) fn entries() -> Vec<LogEntry> {
         documents,
         durable,
         ticks,
+        events,
     ] {
         part(&mut log);
     }
@@ -316,6 +317,7 @@ fn attempt_ends() -> Vec<AttemptEnd> {
         AttemptEnd::ReportTimedOut,
         AttemptEnd::ReportedFailure,
         AttemptEnd::ReportedSuccess,
+        AttemptEnd::AcceptedAsSuccess,
     ]);
     ends
 }
@@ -669,6 +671,49 @@ fn submit(log: &mut ScenarioLog, start: Start) -> RequestId {
         options: Box::new(options),
     }));
     id
+}
+
+/// Stored events, and the response that a dead letter keeps.
+fn events(log: &mut ScenarioLog) {
+    log.entry([Command::PeerUp(A), budget("plain", 9), budget("keyed", 9)]);
+
+    // The smaller quota rejects the event as a whole.
+    for function_requests in [99, 1] {
+        log.entry([Command::Limits(QueueQuota {
+            function_requests,
+            ..QueueQuota::default()
+        })]);
+
+        let keyed = log.id();
+        for fingerprint in [1, 1, 2] {
+            let options = CallOptions {
+                key: Some(key(keyed.0, fingerprint)),
+                ..CallOptions::default()
+            };
+            let calls = vec![
+                NewCall {
+                    enqueue: request(keyed, "keyed", &[]),
+                    options: Some(Box::new(options)),
+                },
+                NewCall {
+                    enqueue: request(log.id(), "plain", &[]),
+                    options: None,
+                },
+            ];
+            log.entry([Command::Publish(calls)]);
+        }
+
+        log.entry([Command::Finish {
+            id: keyed,
+            attempt: 1,
+            end: AttemptEnd::Status(422),
+            response: CallResponse {
+                status: 422,
+                headers: Vec::new(),
+                body: ResponseContent::Inline("b".repeat(600).into()),
+            },
+        }]);
+    }
 }
 
 fn durable(log: &mut ScenarioLog) {

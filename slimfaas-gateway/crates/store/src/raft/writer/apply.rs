@@ -8,7 +8,7 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 use redb::WriteTransaction;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::BodyFile;
+use slimfaas_model::request::{BodyFile, RequestPayload};
 
 use super::{PEAK_UNKNOWN, StoreWriter};
 use crate::raft::deliveries::DeliveryPermit;
@@ -201,9 +201,39 @@ fn emit(shared: &StoreShared, effect: StateEffect, tables: &impl TableReader) ->
         StateEffect::BodyReleased { id, file } => shared.emit(Effect::ReleaseBody { id, file }),
         StateEffect::Ended(id) => shared.notify_ended(id),
         StateEffect::PeerGone(run) if run == me => shared.change_incarnation(),
-        StateEffect::Assigned(_) | StateEffect::Revoked { .. } | StateEffect::PeerGone(_) => {}
+        StateEffect::DeadLettered { by, record } if by == me => {
+            let traceparent = traceparent(tables, record.id)?;
+            shared.emit(Effect::LogDeadLetter {
+                record,
+                traceparent,
+            });
+        }
+        StateEffect::Assigned(_)
+        | StateEffect::Revoked { .. }
+        | StateEffect::PeerGone(_)
+        | StateEffect::DeadLettered { .. } => {}
     }
     Ok(())
+}
+
+/// Reads the `traceparent` header of a request, unless the same entry has deleted the request.
+fn traceparent(tables: &impl TableReader, id: RequestId) -> Result<Option<Bytes>> {
+    /// Longer values are not valid, and are not copied.
+    const BYTES_MAX: usize = 256;
+
+    let Some(queued) = plan::queued_request(tables, id)? else {
+        return Ok(None);
+    };
+    let Ok(payload) = RequestPayload::decode(plan::request(tables, id, &queued)?) else {
+        return Ok(None);
+    };
+
+    let header = payload
+        .headers
+        .iter()
+        .find(|(name, value)| name == "traceparent" && value.len() <= BYTES_MAX);
+    // A slice would keep the whole log entry in memory.
+    Ok(header.map(|(_, value)| Bytes::copy_from_slice(value)))
 }
 
 /// Passes on an assignment with its request, or postpones it if there is no memory for that.

@@ -9,7 +9,7 @@ use slimfaas_model::request::BodyFile;
 use crate::state::documents::command::{DocumentCommand, PART_BYTES};
 use crate::state::jobs::command::{JobCommand, NewRun};
 use crate::state::queue::call::{CallOptions, CallResponse, IdempotencyKey, ResponseContent};
-use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy};
+use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy, QueuedRequest};
 pub use crate::state::reply::{Limit, Reply};
 
 tagged! {
@@ -113,7 +113,7 @@ tagged! {
             /// Its options.
             options: Box<CallOptions>,
         } = 21,
-        /// Like [`Command::Complete`], with the response for the call's result or callback.
+        /// Like [`Command::Complete`], with the response for the call's result, callback or dead letter.
         Finish {
             /// Id of the queued request.
             id: RequestId,
@@ -145,6 +145,66 @@ tagged! {
             /// The run or call to queue.
             work: ScheduledWork,
         } = 25,
+        /// Stores an event as one call for each of several functions: all of them, or none. Calls
+        /// whose idempotency key is known are left out. The reply is [`Reply::Changed`] with the
+        /// number of stored calls.
+        Publish(Vec<NewCall> as shared_requests) = 26,
+    }
+}
+
+record! {
+    /// A plain or a durable call to be queued.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct NewCall {
+        /// The request.
+        pub enqueue: Enqueue,
+        /// The options of a durable call.
+        pub options: Option<Box<CallOptions>>,
+    }
+}
+
+impl From<NewCall> for Command {
+    fn from(call: NewCall) -> Self {
+        let enqueue = call.enqueue;
+        match call.options {
+            Some(options) => Self::Submit { enqueue, options },
+            None => Self::Enqueue(enqueue),
+        }
+    }
+}
+
+/// An encoding that omits a request if the previous call has the same, so that the size of a log
+/// entry hardly grows with the subscribers of an event. Those calls share one position in the log.
+mod shared_requests {
+    use super::{Bytes, Codec, NewCall, Reader, Result, Writer};
+
+    pub(super) fn write(calls: &[NewCall], writer: &mut Writer) {
+        let mut encoded = calls.to_vec();
+        for (call, previous) in encoded.iter_mut().skip(1).zip(calls) {
+            if call.enqueue.request == previous.enqueue.request {
+                call.enqueue.request = Bytes::new();
+            }
+        }
+        encoded.write(writer);
+    }
+
+    pub(super) fn read(reader: &mut Reader) -> Result<Vec<NewCall>> {
+        let mut calls = Vec::<NewCall>::read(reader)?;
+        for index in 1..calls.len() {
+            if calls[index].enqueue.request.is_empty() {
+                calls[index].enqueue.request = calls[index - 1].enqueue.request.clone();
+                calls[index].enqueue.position = calls[index - 1].enqueue.position;
+            }
+        }
+        Ok(calls)
+    }
+
+    /// Returns the bytes of the requests that are encoded.
+    pub(super) fn bytes(calls: &[NewCall]) -> usize {
+        calls
+            .chunk_by(|left, right| left.enqueue.request == right.enqueue.request)
+            .map(|equal| equal[0].enqueue.request.len())
+            .sum()
     }
 }
 
@@ -266,6 +326,22 @@ pub(crate) enum StateEffect {
     PeerGone(PeerRun),
     /// The call has a result now.
     Ended(RequestId),
+    /// A command of the process `by` has turned the request into a dead letter.
+    DeadLettered {
+        by: PeerRun,
+        record: Box<DeadRequest>,
+    },
+}
+
+/// A request at the time when it became a dead letter.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeadRequest {
+    /// Id of the request.
+    pub id: RequestId,
+    /// Function to which it is addressed.
+    pub function: FunctionId,
+    /// Its state, with its attempts.
+    pub queued: QueuedRequest,
 }
 
 /// One attempt to deliver a queued request, assigned to a gateway process.
@@ -296,23 +372,28 @@ impl Command {
     /// Returns whether the command stores new work for a client.
     pub(crate) fn is_client_request(&self) -> bool {
         match self {
-            Self::Enqueue(_) | Self::Submit { .. } | Self::KeyedJob { .. } => true,
+            Self::Enqueue(_) | Self::Submit { .. } | Self::Publish(_) | Self::KeyedJob { .. } => {
+                true
+            }
             Self::Job(job) => matches!(job, JobCommand::Run(_) | JobCommand::Schedule { .. }),
             _ => false,
         }
     }
 
-    /// Returns the request that the command stores.
-    pub fn enqueued(&mut self) -> Option<&mut Enqueue> {
-        match self {
+    /// Returns the requests that the command stores.
+    pub fn enqueued(&mut self) -> impl Iterator<Item = &mut Enqueue> {
+        let (single, several): (_, &mut [NewCall]) = match self {
             Self::Enqueue(enqueue)
             | Self::Submit { enqueue, .. }
             | Self::Tick {
                 work: ScheduledWork::Call(enqueue),
                 ..
-            } => Some(enqueue),
-            _ => None,
-        }
+            } => (Some(enqueue), &mut []),
+            Self::Publish(calls) => (None, calls),
+            _ => (None, &mut []),
+        };
+        let several = several.iter_mut().map(|call| &mut call.enqueue);
+        single.into_iter().chain(several)
     }
 
     /// Returns the approximate size of the encoded command, by which batches are limited.
@@ -332,6 +413,7 @@ impl Command {
                 };
                 enqueue.request.len() + LONG_HEADER_BYTES + callback_bytes
             }
+            Self::Publish(calls) => shared_requests::bytes(calls) + calls.len() * LONG_HEADER_BYTES,
             Self::Finish { response, .. } => match &response.body {
                 ResponseContent::Inline(body) => body.len() + LONG_HEADER_BYTES,
                 _ => PLAIN_BYTES,

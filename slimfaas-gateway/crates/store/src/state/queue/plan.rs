@@ -20,9 +20,12 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
 
+pub(crate) use self::dead::keep_response_start;
 pub(crate) use self::durable::known_key;
 use crate::state::queue::call::{CallExtras, CallResult};
-use crate::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply, StateEffect};
+use crate::state::queue::command::{
+    Command, DeadRequest, Enqueue, Limit, QueueQuota, Reply, StateEffect,
+};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair};
@@ -64,6 +67,8 @@ pub(crate) struct Queue {
     changed_peers: BTreeSet<u64>,
     /// Requests that have succeeded since the last `save`, with all attempts.
     succeeded: Vec<(RequestId, QueuedRequest)>,
+    /// Requests that have become dead letters since the last `take_died` or `save`.
+    died: Vec<DeadRequest>,
 }
 
 /// The context of one command.
@@ -157,6 +162,7 @@ impl Queue {
                 end,
                 response,
             } => self.complete_with_response(txn, id, attempt, end, &response),
+            Command::Publish(calls) => self.publish(txn, calls),
             Command::Cancel(id) => self.cancel(txn, id),
             Command::CompletionReport { id, succeeded } => {
                 self.apply_report(txn, id, attempt::reported_end(succeeded))
@@ -212,6 +218,7 @@ impl Queue {
     /// log entry, so that all nodes remove a function at the same entry.
     pub(crate) fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
         self.succeeded.clear();
+        self.died.clear();
 
         for number in std::mem::take(&mut self.changed_functions) {
             if let Some(function) = self.functions.get(&number)
@@ -268,6 +275,11 @@ impl Queue {
     /// Requests that have succeeded since the last `save`.
     pub(crate) fn succeeded(&self) -> &[(RequestId, QueuedRequest)] {
         &self.succeeded
+    }
+
+    /// Returns the new dead letters, each once.
+    pub(crate) fn take_died(&mut self) -> Vec<DeadRequest> {
+        std::mem::take(&mut self.died)
     }
 
     fn enqueue(&mut self, txn: &mut Txn<'_, impl Tables>, enqueue: Enqueue) -> Result<Reply> {

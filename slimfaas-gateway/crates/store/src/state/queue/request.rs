@@ -161,6 +161,10 @@ impl QueuedRequest {
         if self.history.len() >= ATTEMPTS_KEPT {
             self.history.remove(0);
         }
+        // A replayed dead letter keeps no earlier response.
+        if let Some(previous) = self.history.last_mut() {
+            previous.body_start = Bytes::new();
+        }
         self.history.push(attempt);
     }
 }
@@ -182,6 +186,7 @@ mod tests {
                 started_ms: 1,
                 ended_ms: 2,
                 end,
+                body_start: Bytes::new(),
             });
         }
 

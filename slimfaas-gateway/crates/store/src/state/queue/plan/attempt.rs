@@ -1,5 +1,6 @@
 //! Attempts: which request runs next on which peer, and what follows the end of an attempt.
 
+use bytes::Bytes;
 use slimfaas_model::function::StoredPart;
 use slimfaas_model::id::RequestId;
 
@@ -230,6 +231,7 @@ impl Queue {
                 started_ms: attempt.started_ms,
                 ended_ms: self.meta.clock_ms,
                 end,
+                body_start: Bytes::new(),
             });
         }
 

@@ -1,11 +1,14 @@
 //! Dead letters, and the commands of administrators: replay, delete, purge.
 
+use bytes::Bytes;
+use slimfaas_model::codec::Codec;
+use slimfaas_model::delivery::BODY_START_BYTES;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 
 use super::{Queue, Txn, index};
-use crate::state::queue::call::{CallOutcome, CallResponse};
-use crate::state::queue::command::Reply;
+use crate::state::queue::call::{CallOutcome, CallResponse, ResponseContent};
+use crate::state::queue::command::{DeadRequest, Reply};
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, Tables};
 
@@ -34,7 +37,15 @@ impl Queue {
             age_ms => Some(now_ms.saturating_add(age_ms)),
         };
         self.enter_phase(txn, id, queued, phase, expiry_ms)?;
-        self.function_mut(queued.function)?.totals.died += 1;
+
+        let queue = self.function_mut(queued.function)?;
+        queue.totals.died += 1;
+        let function = queue.id.clone();
+        self.died.push(DeadRequest {
+            id,
+            function,
+            queued: queued.clone(),
+        });
 
         self.evict_dead_letters(txn, queued.function)
     }
@@ -207,6 +218,27 @@ impl Queue {
         let more = index::first_under(txn.tables, table, function_number)?.is_some();
         Ok(Reply::Changed { count: max, more })
     }
+}
+
+/// Keeps the start of a response's body, if that response has turned its request into a dead
+/// letter.
+pub(crate) fn keep_response_start(
+    tables: &mut impl Tables,
+    id: RequestId,
+    body: &ResponseContent,
+) -> Result<()> {
+    let ResponseContent::Inline(body) = body else {
+        return Ok(());
+    };
+    let Some(mut queued) = super::queued_request(tables, id)?.filter(QueuedRequest::is_dead) else {
+        return Ok(());
+    };
+    let Some(attempt) = queued.history.last_mut() else {
+        return Ok(());
+    };
+
+    attempt.body_start = Bytes::copy_from_slice(&body[..body.len().min(BODY_START_BYTES)]);
+    tables.put(StateTable::QueuedRequests, &id.0, &queued.to_row())
 }
 
 /// Returns a function's oldest ready request or, if it has none, its oldest deferred one.

@@ -15,7 +15,7 @@ use crate::state::queue::call::{
     Expiry, IdempotencyKey, KEY_BYTES, KeyRecord, ResponseContent, ResultRetention, Retained,
     Retention, Start,
 };
-use crate::state::queue::command::{Enqueue, Limit, Reply, StateEffect};
+use crate::state::queue::command::{Enqueue, Limit, NewCall, Reply, StateEffect};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{AttemptEnd, LogPosition, QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, TableReader, Tables, pair};
@@ -72,14 +72,97 @@ impl Queue {
             return Ok(Reply::Done);
         }
 
-        let options_bytes = options.to_row().len() as u64;
-        let bytes = stored_bytes(&enqueue).saturating_add(options_bytes);
+        let bytes = durable_bytes(&enqueue, &options);
         let reached_limit =
             self.durable_limit_reached(txn.tables, &enqueue.function, &options, bytes)?;
         if let Some(limit) = reached_limit {
             return self.refuse(&enqueue.function, limit);
         }
 
+        self.insert_durable(txn, enqueue, options, bytes)?;
+        Ok(Reply::Done)
+    }
+
+    /// Stores the calls of an event, unless one of them exceeds a limit. Each call has another
+    /// function, so only the totals need to be checked for all of them together.
+    pub(super) fn publish(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        calls: Vec<NewCall>,
+    ) -> Result<Reply> {
+        let mut admitted = Vec::new();
+        let mut total_requests = self.meta.requests;
+        let mut total_bytes = self.meta.bytes;
+
+        for call in calls {
+            let function = &call.enqueue.function;
+            let key = call.options.as_ref().and_then(|options| options.key);
+            if let Some(key) = &key {
+                match self.check_key(txn.tables, key, function)? {
+                    Some(Reply::Duplicate { .. }) => continue,
+                    Some(reply) => return Ok(reply),
+                    None => total_bytes = total_bytes.saturating_add(KEY_BYTES),
+                }
+            }
+            // A proposer that got no reply may submit the same calls again.
+            if super::queued_request(txn.tables, call.enqueue.id)?.is_some() {
+                continue;
+            }
+
+            let (bytes, reached_limit) = self.check_call(txn.tables, &call)?;
+            total_requests = total_requests.saturating_add(1);
+            total_bytes = total_bytes.saturating_add(bytes);
+            if let Some(limit) = reached_limit {
+                return self.refuse(function, limit);
+            }
+            if total_requests > self.meta.limits.total_requests {
+                return self.refuse(function, Limit::TotalRequests);
+            }
+            if total_bytes > self.meta.limits.total_bytes {
+                return self.refuse(function, Limit::TotalBytes);
+            }
+            admitted.push((call, bytes));
+        }
+
+        let mut count = 0;
+        for (NewCall { enqueue, options }, bytes) in admitted {
+            if let Some(options) = options {
+                self.insert_durable(txn, enqueue, *options, bytes)?;
+            } else {
+                self.insert(txn, enqueue, bytes, None)?;
+            }
+            count += 1;
+        }
+        Ok(Reply::Changed { count, more: false })
+    }
+
+    /// Returns the bytes that a call counts against the limits, and the first limit that it would
+    /// exceed.
+    fn check_call(
+        &self,
+        tables: &impl TableReader,
+        call: &NewCall,
+    ) -> Result<(u64, Option<Limit>)> {
+        let function = &call.enqueue.function;
+        let Some(options) = &call.options else {
+            let bytes = stored_bytes(&call.enqueue);
+            return Ok((bytes, self.limit_reached(function, bytes)));
+        };
+
+        let bytes = durable_bytes(&call.enqueue, options);
+        let limit = self.durable_limit_reached(tables, function, options, bytes)?;
+        Ok((bytes, limit))
+    }
+
+    /// Stores a new durable call and its key without checking the limits.
+    fn insert_durable(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        enqueue: Enqueue,
+        options: CallOptions,
+        bytes: u64,
+    ) -> Result<()> {
+        let id = enqueue.id;
         let key = options.key;
         let secret = options.result.map(|result| result.secret);
         let extras = Box::new(CallExtras {
@@ -97,7 +180,7 @@ impl Queue {
             };
             self.put_key(txn.tables, key.digest, record)?;
         }
-        Ok(Reply::Done)
+        Ok(())
     }
 
     /// Returns the first limit that a new durable call of `bytes` would exceed.
@@ -585,6 +668,11 @@ impl Queue {
         }
         Ok(())
     }
+}
+
+/// Returns the bytes that a durable call counts against the limits.
+fn durable_bytes(enqueue: &Enqueue, options: &CallOptions) -> u64 {
+    stored_bytes(enqueue).saturating_add(options.to_row().len() as u64)
 }
 
 /// Returns the reply to a request with this key, if the key is known.

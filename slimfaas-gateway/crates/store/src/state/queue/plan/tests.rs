@@ -407,7 +407,7 @@ fn bodies_are_released_with_their_request() {
         bytes: 1 << 20,
     };
     let mut command = enqueue(1, "a");
-    command.enqueued().unwrap().body_file = Some(file);
+    command.enqueued().next().unwrap().body_file = Some(file);
 
     machine.apply(0, command);
     assert_eq!(

@@ -9,6 +9,7 @@ use crate::state::queue::call::{
     CallOptions, CallOutcome, CallResponse, CallbackTarget, DropReason, IdempotencyKey,
     ResponseContent, ResultRetention, Start,
 };
+use crate::state::queue::command::NewCall;
 
 const SECRET: CallSecret = CallSecret { bytes: [7; 16] };
 const TTL_MS: u64 = 10_000;
@@ -378,5 +379,102 @@ proptest! {
         }
 
         check_drains(&mut machine);
+    }
+}
+
+/// An event with a call for each of the functions, whose ids start at `first`.
+fn publish(first: u8, names: &[&str], options: impl Fn(u8) -> Option<CallOptions>) -> Command {
+    let calls = names.iter().zip(0..).map(|(name, index)| {
+        let Command::Enqueue(mut enqueue) = enqueue(first + index, name) else {
+            unreachable!()
+        };
+        enqueue.request = vec![first; 100].into();
+        NewCall {
+            enqueue,
+            options: options(index).map(Box::new),
+        }
+    });
+    Command::Publish(calls.collect())
+}
+
+#[test]
+fn stores_an_event_for_all_functions_or_for_none() {
+    type Change = fn(&mut QueueQuota);
+    let cases: [(Change, Limit); 3] = [
+        (|quota| quota.function_requests = 1, Limit::FunctionRequests),
+        // Each of the calls would fit alone.
+        (|quota| quota.total_requests = 2, Limit::TotalRequests),
+        (|quota| quota.total_bytes = 1000, Limit::TotalBytes),
+    ];
+
+    for (change, limit) in cases {
+        let mut machine = machine(0);
+        machine.apply(0, enqueue(1, "b"));
+        machine.set_limits(change);
+
+        let event = publish(2, &["a", "b"], |_| None);
+        assert_eq!(machine.reply(0, event.clone()), Reply::Refused(limit));
+        assert_eq!(machine.queue.totals().0, 1);
+
+        machine.set_limits(|_| {});
+        assert_eq!(machine.reply(0, event), changed_all(2));
+        assert_eq!(machine.of("a").pending(), 1);
+        assert_eq!(machine.of("b").pending(), 2);
+    }
+}
+
+#[test]
+fn a_repeated_event_is_stored_only_for_new_subscribers() {
+    let mut machine = machine(0);
+    let same = |index| Some(keyed(index, 1));
+
+    assert_eq!(machine.reply(0, publish(1, &["a"], same)), changed_all(1));
+    assert_eq!(machine.reply(0, publish(2, &["a"], same)), changed_all(0));
+    assert_eq!(
+        machine.reply(0, publish(3, &["a", "b"], same)),
+        changed_all(1)
+    );
+
+    let other = publish(5, &["c", "a"], |index| Some(keyed(9 - 9 * index, 2)));
+    assert_eq!(machine.reply(0, other), Reply::KeyReused);
+    assert_eq!(machine.queue.totals().0, 2);
+}
+
+#[test]
+fn the_calls_of_an_event_share_their_request_in_the_log() {
+    let row = Bytes::from(publish(1, &["a", "b", "c"], |_| None).to_row());
+    assert!(row.len() < 300, "{} bytes", row.len());
+
+    let mut decoded = Command::from_row(row.clone()).unwrap();
+    let requests: Vec<_> = decoded
+        .enqueued()
+        .map(|enqueue| (enqueue.request.clone(), enqueue.position.within(&row)))
+        .collect();
+    let request = Bytes::from(vec![1; 100]);
+    assert_eq!(requests, vec![(request.clone(), Some(request)); 3]);
+}
+
+#[test]
+fn reports_each_dead_letter_once_whatever_its_cause() {
+    let mut machine = machine(2);
+    for number in 1..=4 {
+        machine.apply(0, enqueue(number, "a"));
+    }
+    let expire = Command::Expire {
+        function: function("a"),
+        max: 1,
+    };
+
+    for (command, expected) in [
+        (expire, vec![id(3)]),
+        (complete(1, 1, 422), vec![id(1)]),
+        (complete(1, 1, 422), vec![]),
+        (complete(2, 1, 500), vec![]),
+    ] {
+        let Machine { queue, tables } = &mut machine;
+        queue.apply(command, tables, &mut Vec::new()).unwrap();
+
+        let died: Vec<_> = queue.take_died().iter().map(|dead| dead.id).collect();
+        assert_eq!(died, expected);
     }
 }

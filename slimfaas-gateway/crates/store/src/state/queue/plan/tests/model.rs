@@ -328,6 +328,7 @@ impl Model {
             Command::Job(_) | Command::Document(_) | Command::Version(_) => Reply::Stale,
             Command::Submit { .. }
             | Command::Finish { .. }
+            | Command::Publish(_)
             | Command::Cancel(_)
             | Command::KeyedJob { .. }
             | Command::Tick { .. } => unreachable!("the model has no durable calls"),

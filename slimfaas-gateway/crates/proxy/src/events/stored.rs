@@ -1,0 +1,106 @@
+//! Queues an event for the functions with a stored subscription: one asynchronous call for each,
+//! all in one log entry.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use http::uri::PathAndQuery;
+use http::{header, request};
+use slimfaas_platform::clock;
+
+use super::delivery::PublishedEvent;
+use super::spool::{Payload, SpoolError};
+use crate::authorize::call::AuthorizedCall;
+use crate::authorize::visibility;
+use crate::budget::body::Purpose;
+use crate::context::connection::Connection;
+use crate::queued::enqueue::{self, CallHead};
+use crate::queued::{AcceptedEvent, CallHeaders, Content, EventReceipt, Intake};
+use crate::rejection::Rejection;
+
+/// The facts about a publisher's request that rewriting its head erases.
+#[derive(Clone, Copy)]
+pub(super) struct EventOrigin {
+    client: IpAddr,
+    is_indirect: bool,
+}
+
+impl EventOrigin {
+    pub(super) fn of(connection: &Connection, head: &request::Parts) -> Self {
+        Self {
+            client: connection.client(&head.headers),
+            is_indirect: enqueue::is_indirect(connection, head),
+        }
+    }
+}
+
+/// Stores the event for all `subscribers`, or for none.
+pub(super) async fn store(
+    connection: &Connection,
+    intake: Option<&dyn Intake>,
+    origin: EventOrigin,
+    event: &PublishedEvent,
+    subscribers: &[AuthorizedCall],
+) -> Result<EventReceipt, Rejection> {
+    let intake = intake.ok_or(Rejection::QueueUnavailable)?;
+
+    // Each attempt sets the endpoint's host.
+    let head = &event.head;
+    let headers: Vec<_> = head
+        .headers
+        .iter()
+        .filter(|(name, _)| **name != header::HOST)
+        .map(|(name, value)| (name.as_str(), value.as_bytes()))
+        .collect();
+    // Publishers may use one idempotency key for the different events of one order.
+    let kind = format!("event:{}", event.name);
+
+    let mut requests = Vec::with_capacity(subscribers.len());
+    for subscriber in subscribers {
+        let function = subscriber.function();
+        let spec = &function.spec;
+        let call = CallHead {
+            method: head.method.as_str(),
+            target: head.uri.path_and_query().map_or("/", PathAndQuery::as_str),
+            headers: &headers,
+            // Only result callbacks need the host, and events have no result.
+            host: b"",
+            length: Some(event.payload.bytes()),
+            is_internal: spec.has_private_paths()
+                && visibility::is_internal(&event.publisher, &function.id, spec),
+            is_indirect: origin.is_indirect,
+        };
+
+        let has_callbacks = false;
+        let options = CallHeaders::parse(&headers, has_callbacks, &spec.async_options, clock::utc)?;
+        let request = enqueue::accept(connection, Arc::clone(function), &kind, &call, options);
+        requests.push(request.await?);
+    }
+
+    let body = match &event.payload {
+        Payload::Memory(bytes) => Content::Whole(bytes.clone()),
+        Payload::File(file) => Content::File {
+            file: file.open().map_err(SpoolError::Disk)?,
+            bytes: event.payload.bytes(),
+        },
+    };
+    let purpose = Purpose::Event(Arc::clone(&event.name));
+    let memory = &connection.gateway().body_memory;
+    let storing = async {
+        let buffer = memory.buffer(origin.client, purpose).await?;
+        let accepted = AcceptedEvent {
+            requests,
+            body,
+            buffer,
+        };
+        intake.store_event(accepted).await
+    };
+
+    storing.await.map_err(|rejection| match rejection {
+        // Publishers back off on 429, whereas a 503 may mean that the outcome is unknown.
+        Rejection::BuffersFull => Rejection::QueueFull {
+            limit: "memory for bodies",
+        },
+        other => other,
+    })
+}

@@ -244,6 +244,7 @@ impl QueuedAttempt<'_> {
                 .await;
             if let Delivered::Response(response) = &outcome
                 && response.status == StatusCode::ACCEPTED.as_u16()
+                && !function.spec.async_options.accepted_is_success
             {
                 // The replica may go on working, so a scale-down must not remove it.
                 let report_due = Tick::of(clock::now()) + self.timeout;

@@ -101,7 +101,7 @@ pub(super) enum RaftCallError {
     OtherCluster(SocketAddr),
     #[error("peer at {0} is not the leader")]
     NotLeader(SocketAddr),
-    #[error("peer at {0} cannot use its disk")]
+    #[error("the store of the peer at {0} is starting, stopping or has failed")]
     Unavailable(SocketAddr),
     /// A retry would not help.
     #[error("peer at {0} has a version that rejects the call")]

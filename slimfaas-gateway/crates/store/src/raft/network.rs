@@ -30,6 +30,10 @@ use crate::transport::TransportError;
 /// an election starts.
 pub(super) const HEARTBEAT: Duration = Duration::from_millis(100);
 
+/// Shortest timeout of `AppendEntries` to a peer that answers polls. Load alone can delay a call
+/// beyond [`HEARTBEAT`], and repeating its entries would add to that load.
+const RESPONSIVE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
 /// Timeout of a vote request, and the longest one of `AppendEntries`. Both include the peer's
 /// syncs.
 const CALL_TIMEOUT_MAX: Duration = Duration::from_secs(3);
@@ -167,11 +171,19 @@ impl PeerConnection {
     }
 
     /// Sends `AppendEntries`, and adapts the peer's timeout to how long that took.
-    async fn call_append(&self, body: &[u8]) -> Result<Reader, RaftRpcError> {
+    async fn call_append(&self, vote: Vote, body: &[u8]) -> Result<Reader, RaftRpcError> {
         let timeouts = &self.network.timeouts;
         let timeout = *timeouts.lock().get(&self.name).unwrap_or(&HEARTBEAT);
         let began = clock::now();
-        let answer = self.call(kind::APPEND, body, timeout).await;
+        let answer = if self.network.is_responsive(self.node) {
+            tokio::select! {
+                biased;
+                answer = self.call(kind::APPEND, body, timeout.max(RESPONSIVE_TIMEOUT_MIN)) => answer,
+                never = self.send_heartbeats_after(timeout, vote) => match never {},
+            }
+        } else {
+            self.call(kind::APPEND, body, timeout).await
+        };
 
         let next = match answer {
             // The peer may return at another address, and needs a heartbeat before its first
@@ -184,6 +196,31 @@ impl PeerConnection {
             timeouts.lock().insert(self.name.clone(), next);
         }
         answer
+    }
+
+    /// Keeps the peer from starting an election while a call is late: openraft sends no heartbeats
+    /// then.
+    async fn send_heartbeats_after(&self, delay: Duration, vote: Vote) -> Infallible {
+        tokio::time::sleep(delay).await;
+        loop {
+            tokio::join!(self.send_heartbeat(vote), tokio::time::sleep(HEARTBEAT));
+        }
+    }
+
+    /// Sends a heartbeat that says nothing about the log. Returns whether the peer answered.
+    async fn send_heartbeat(&self, vote: Vote) -> bool {
+        if self.network.is_too_slow_to_lead() {
+            return false;
+        }
+
+        let heartbeat = AppendEntriesRequest {
+            vote,
+            prev_log_id: None,
+            leader_commit: None,
+            entries: Vec::new(),
+        };
+        let body = wire::append_request(&heartbeat);
+        self.call(kind::APPEND, &body, HEARTBEAT).await.is_ok()
     }
 
     /// Records that the peer is alive, so that the log after `last` is retained for it.
@@ -216,7 +253,9 @@ impl RaftNetwork<Types> for PeerConnection {
         }
 
         rpc.leader_commit = self.durable_commit(&rpc).await;
-        let mut encoded_response = self.call_append(&wire::append_request(&rpc)).await?;
+        let mut encoded_response = self
+            .call_append(rpc.vote, &wire::append_request(&rpc))
+            .await?;
         let response = wire::read_append_response(&mut encoded_response)
             .map_err(|error| NetworkError::new(&error))?;
         if !response.is_success() {
@@ -282,20 +321,9 @@ impl PeerConnection {
     /// Keeps the peer from starting an election while its snapshot is prepared: openraft sends no
     /// heartbeats then.
     async fn send_heartbeats(&self, vote: Vote) -> Infallible {
-        let heartbeat = AppendEntriesRequest {
-            vote,
-            prev_log_id: None,
-            leader_commit: None,
-            entries: Vec::new(),
-        };
-        let body = wire::append_request(&heartbeat);
-
         loop {
-            if !self.network.is_too_slow_to_lead() {
-                let answer = self.call(kind::APPEND, &body, HEARTBEAT).await;
-                if answer.is_ok() {
-                    self.record_progress(None);
-                }
+            if self.send_heartbeat(vote).await {
+                self.record_progress(None);
             }
             tokio::time::sleep(HEARTBEAT).await;
         }

@@ -14,7 +14,7 @@ use slimfaas_platform::workers::{WorkerFailure, Workers, wait_or_pending};
 use tokio::sync::{mpsc, oneshot};
 
 use super::files::{self, StoreFiles};
-use super::links::{PeerLinks, kind};
+use super::links::{PeerLinks, RaftCallError, kind};
 use super::log::RaftLog;
 use super::log_database::NodeIdentity;
 use super::machine::StateMachine;
@@ -428,15 +428,37 @@ impl StoreNode {
         let context = &self.context;
         let me = *context.shared.process.id.borrow();
         // If this fails, the leader declares the process dead a few seconds later.
-        let _ = context
-            .command(Command::PeerDown(me), PEER_DOWN_TIMEOUT)
-            .await;
+        tokio::select! {
+            biased;
+            _ = context.command(Command::PeerDown(me), PEER_DOWN_TIMEOUT) => {}
+            () = self.majority_lost(me.node) => {}
+        }
 
         let is_surplus = context.links.desired.borrow().exclude(&context.links.name);
         let voters = context.voters().len();
         let should_leave = is_surplus || voters.is_multiple_of(2);
         if should_leave && voters > 1 {
             self.leave_voters(me.node).await;
+        }
+    }
+
+    /// Resolves when so many voters have stopped that nothing can be committed, as for the last
+    /// nodes of a cluster that stops.
+    async fn majority_lost(&self, me: u64) {
+        let links = &self.context.links;
+        loop {
+            tokio::time::sleep(HEARTBEAT).await;
+
+            let voters = self.context.voters();
+            let others = voters.iter().filter(|(node, _)| **node != me);
+            let calls =
+                others.map(|(node, name)| links.call(*node, name, kind::CLOCK, &[], HEARTBEAT));
+            let answers = futures::future::join_all(calls).await;
+            let errors = answers.into_iter().filter_map(Result::err);
+            let stopped = errors.filter(RaftCallError::was_not_served).count();
+            if 2 * stopped >= voters.len() {
+                return;
+            }
         }
     }
 

@@ -257,7 +257,7 @@ async fn measure(function_count: usize) -> Result<()> {
 
     let memory_limit = None;
     let metrics = Metrics::new(memory_limit, |_| true);
-    let stats = TrafficStats::register(&metrics.instruments());
+    let stats = TrafficStats::register(&metrics.instruments(), &registry);
     slimfaas_registry::metrics::register(&metrics.instruments(), &registry);
     record_calls(&registry, &stats);
 

@@ -40,7 +40,6 @@ use slimfaas_registry::Registry;
 use slimfaas_scaler::scraper::{Scraper, ScraperOptions};
 use slimfaas_scaler::{Authority, Scaler, WakeHandle};
 use slimfaas_store::Store;
-use slimfaas_telemetry::otlp::TargetError;
 use slimfaas_telemetry::{Telemetry, log};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
@@ -120,9 +119,6 @@ pub enum BuildError {
     /// The store's directory is unusable.
     #[error(transparent)]
     Asynchronous(#[from] AsynchronousError),
-    /// An OTLP endpoint is unusable.
-    #[error(transparent)]
-    Telemetry(#[from] TargetError),
 }
 
 impl App {
@@ -224,7 +220,7 @@ impl Foundation {
     /// Starts telemetry, binds the peer port, and locks the store's directory.
     async fn open(config: Config, source: FunctionSource) -> Result<Self, BuildError> {
         let registry = &source.registry;
-        let telemetry = start_telemetry(&config, &source)?;
+        let telemetry = start_telemetry(&config, &source);
         let instruments = telemetry.metrics.instruments();
 
         let wake = source.wake.clone();
@@ -327,6 +323,7 @@ impl Foundation {
         let Self { config, source, .. } = self;
         let storage = self.storage.as_ref();
         let tracer = self.telemetry.tracer.as_ref();
+        let tracer = tracer.filter(|tracer| tracer.exports_spans());
 
         let jobs = jobs::open(config, source, storage, &self.instruments, tracer);
         let (logs, log_streamer) = logs::channel();
@@ -430,7 +427,7 @@ impl Foundation {
 
             // Telemetry and lifecycle.
             proxy_warnings: ProxyWarnings::new(Arc::clone(&source.orchestrator)),
-            stats: TrafficStats::register(instruments),
+            stats: TrafficStats::register(instruments, &source.registry),
             tracer: self.telemetry.tracer.clone(),
             shutdown: ShutdownFlag::default(),
         };
@@ -542,14 +539,14 @@ fn spawn_source(
 }
 
 /// Starts telemetry, and registers the metrics of the functions.
-fn start_telemetry(config: &Config, source: &FunctionSource) -> Result<Telemetry, TargetError> {
+fn start_telemetry(config: &Config, source: &FunctionSource) -> Telemetry {
     let Budgets {
         memory, process, ..
     } = Budgets::new(config, None);
     let registry = Arc::clone(&source.registry);
-    let telemetry = Telemetry::start(config, memory, process.telemetry, move |id| {
+    let Ok(telemetry) = Telemetry::start(config, memory, process.telemetry, move |id| {
         registry.view().function(id).is_some()
-    })?;
+    });
 
     let instruments = telemetry.metrics.instruments();
     slimfaas_registry::metrics::register(&instruments, &source.registry);
@@ -558,14 +555,14 @@ fn start_telemetry(config: &Config, source: &FunctionSource) -> Result<Telemetry
         slimfaas_registry::metrics::register_identity(&instruments, &source.registry);
     }
 
-    Ok(telemetry)
+    telemetry
 }
 
 /// Installs the process-wide logger of gateways; call it once.
 ///
 /// # Errors
 ///
-/// Fails if the log filter or the OTLP endpoint for logs is unusable.
+/// Fails if the log filter is unusable.
 pub fn start_log(config: &Config) -> Result<(), log::LogError> {
     log::start_exported(config, Budgets::new(config, None).process.telemetry)
 }

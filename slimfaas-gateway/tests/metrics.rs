@@ -38,7 +38,7 @@ fn setup(memory: u64, count: usize, used: usize, statuses: &[u16]) -> (Arc<Regis
     let metrics = Metrics::new(Some(memory), move |id| {
         functions.view().function(id).is_some()
     });
-    let stats = TrafficStats::register(&metrics.instruments());
+    let stats = TrafficStats::register(&metrics.instruments(), &registry);
     slimfaas_registry::metrics::register(&metrics.instruments(), &registry);
 
     let view = registry.view();
@@ -78,6 +78,23 @@ fn used_functions_have_all_their_series_and_others_none() {
         "slimfaas_autoscaler_ready_replicas",
     ] {
         assert_eq!(count_series(&text, name), 3_000, "{name}");
+    }
+}
+
+#[test]
+fn series_of_calls_start_at_zero_up_to_a_limit() {
+    let limit = slimfaas_registry::metrics::ZERO_SERIES_FUNCTIONS_MAX;
+    for (functions, expected) in [(limit, limit), (limit + 1, 0)] {
+        let (_registry, metrics) = setup(512 << 20, functions, 0, &[]);
+        let text = metrics.render();
+
+        for (name, per_function) in [
+            ("slimfaas_function_requests_total", 5),
+            ("slimfaas_function_request_duration_seconds_count", 1),
+            ("slimfaas_function_cold_start_duration_seconds_count", 1),
+        ] {
+            assert_eq!(count_series(&text, name), per_function * expected, "{name}");
+        }
     }
 }
 

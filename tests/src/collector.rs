@@ -18,6 +18,8 @@ pub struct Collector {
     scratch: Scratch,
     /// Number of starts; each process writes its own file.
     starts: usize,
+    /// The `tls` section of both receivers; null for none.
+    tls: Value,
 }
 
 impl Collector {
@@ -26,6 +28,11 @@ impl Collector {
     /// # Errors
     /// When it is not installed, or does not start.
     pub fn start() -> Result<Self> {
+        Self::start_with_tls(Value::Null)
+    }
+
+    /// Like [`Self::start`], with this `tls` section in its receivers.
+    pub fn start_with_tls(tls: Value) -> Result<Self> {
         let first = claim_ports(2)?;
         let mut collector = Self {
             grpc: loopback(first),
@@ -33,6 +40,7 @@ impl Collector {
             server: None,
             scratch: Scratch::new("collector")?,
             starts: 0,
+            tls,
         };
         collector.restart()?;
         Ok(collector)
@@ -69,10 +77,14 @@ impl Collector {
     fn configuration(&self) -> Value {
         let output = self.output(self.starts);
         let pipeline = json!({"receivers": ["otlp"], "exporters": ["file"]});
+        let receiver = |address: SocketAddr| match &self.tls {
+            Value::Null => json!({"endpoint": address}),
+            tls => json!({"endpoint": address, "tls": tls}),
+        };
         json!({
             "receivers": {"otlp": {"protocols": {
-                "grpc": {"endpoint": self.grpc.to_string()},
-                "http": {"endpoint": self.http.to_string()},
+                "grpc": receiver(self.grpc),
+                "http": receiver(self.http),
             }}},
             "exporters": {"file": {"path": output, "flush_interval": "100ms"}},
             "service": {

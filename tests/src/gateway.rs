@@ -209,7 +209,7 @@ impl Gateway {
         command.arg("-f").arg(&manifest_file);
         command.arg("-f").arg(&overlay_file);
         command
-            .env("SlimFaas__Log__Filter", "info,openraft=off")
+            .env("SlimFaas__Log__Filter", "info")
             .envs(environment.iter().copied());
 
         let gateway = Self::start(command, loopback(ports.http), scratch)?;

@@ -98,10 +98,14 @@ fn record_applied(jobs: &Jobs, command: &Command) {
             run = %id,
             "adopted a run that exists in the cluster but not in the store"
         ),
-        Command::Job(JobCommand::Delete { id }) => tracing::warn!(
-            run = %id,
-            "deleted a queued run: its job or a dependency has not existed for a day"
-        ),
+        Command::Job(JobCommand::Delete { id }) => {
+            jobs.stats.finished_runs.add(1, &[outcome("expired")]);
+            tracing::warn!(
+                run = %id,
+                "deleted a queued run: its job or a dependency has not existed for a day"
+            );
+        }
+        Command::Job(JobCommand::Fire { run: None, .. }) => jobs.stats.skipped_instants.add(1, &[]),
         _ => {}
     }
 }
@@ -114,7 +118,7 @@ fn record_end(jobs: &Jobs, id: RunId, end: &RunEnd) {
         }
         RunEnd::Failed(reason) => {
             jobs.stats.finished_runs.add(1, &[outcome("failed")]);
-            tracing::info!(run = %id, reason, "run failed");
+            tracing::warn!(run = %id, reason, "run failed");
         }
     }
 }

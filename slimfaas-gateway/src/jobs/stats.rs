@@ -33,7 +33,7 @@ impl JobStats {
             finished_runs: instruments.labelled_counter(
                 "slimfaas_job_runs_ended_total",
                 "Runs whose end this gateway recorded as the leader.",
-                ["succeeded", "failed"].map(outcome),
+                ["succeeded", "failed", "expired"].map(outcome),
             ),
             fired_schedules: instruments.counter(
                 "slimfaas_job_schedules_fired_total",
@@ -41,8 +41,8 @@ impl JobStats {
             ),
             skipped_instants: instruments.counter(
                 "slimfaas_job_schedules_skipped_total",
-                "Instants that schedules skipped because of their concurrency policy, while this \
-                 gateway was the leader.",
+                "Instants that schedules skipped because of their concurrency policy or an invalid \
+                 job, while this gateway was the leader.",
             ),
             failed_requests: instruments.counter(
                 "slimfaas_job_runs_not_taken_total",

@@ -1,4 +1,5 @@
-//! Warns of dead letters that the state machine has evicted because of a limit.
+//! Warns of the dead letters and response bodies that the state machine has dropped because of a
+//! limit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,8 +10,7 @@ use slimfaas_store::Store;
 /// Minimum time between two warnings about one function.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Periodically warns of the dead letters that were evicted since the last check, until the task is
-/// aborted.
+/// Periodically warns of the losses since the last check, until the task is aborted.
 pub(crate) async fn run(store: Store) {
     // The counters are persistent, so those found at startup are the baseline.
     while store.opened().await.is_err() {
@@ -26,17 +26,23 @@ pub(crate) async fn run(store: Store) {
         }
 
         let current_totals = totals(&store);
-        for (function, &total) in &current_totals {
-            let previous_total = previous_totals.get(function).copied().unwrap_or(0);
-            warn_of_new_evictions(function, previous_total, total);
+        for (function, &current) in &current_totals {
+            let previous = previous_totals.get(function).copied().unwrap_or_default();
+            warn_of_new_losses(function, previous, current);
         }
         previous_totals = current_totals;
     }
 }
 
-fn warn_of_new_evictions(function: &FunctionId, reported: u64, total: u64) {
-    // A queue that was removed and created again counts from zero.
-    let count = total.checked_sub(reported).unwrap_or(total);
+/// The totals of what one queue has lost.
+#[derive(Clone, Copy, Default)]
+struct QueueLosses {
+    dead_letters: u64,
+    response_bodies: u64,
+}
+
+fn warn_of_new_losses(function: &FunctionId, previous: QueueLosses, current: QueueLosses) {
+    let count = increase(previous.dead_letters, current.dead_letters);
     if count > 0 {
         tracing::warn!(
             %function,
@@ -45,13 +51,31 @@ fn warn_of_new_evictions(function: &FunctionId, reported: u64, total: u64) {
              SlimFaas__Queue__DeadLetters or the queue's size"
         );
     }
+
+    let count = increase(previous.response_bodies, current.response_bodies);
+    if count > 0 {
+        tracing::warn!(
+            %function,
+            count,
+            "dropped response bodies that were too large or found no room; their results and \
+             callbacks have only the status"
+        );
+    }
 }
 
-/// Returns the number of evicted dead letters by function.
-fn totals(store: &Store) -> BTreeMap<FunctionId, u64> {
-    store
-        .queues()
-        .into_iter()
-        .map(|queue| (queue.id, queue.totals.dead_dropped))
-        .collect()
+fn increase(previous: u64, current: u64) -> u64 {
+    // A queue that was removed and created again counts from zero.
+    current.checked_sub(previous).unwrap_or(current)
+}
+
+fn totals(store: &Store) -> BTreeMap<FunctionId, QueueLosses> {
+    let mut totals = BTreeMap::new();
+    for queue in store.queues() {
+        let losses = QueueLosses {
+            dead_letters: queue.totals.dead_dropped,
+            response_bodies: queue.retained.dropped_bodies,
+        };
+        totals.insert(queue.id, losses);
+    }
+    totals
 }

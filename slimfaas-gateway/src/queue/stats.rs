@@ -1,5 +1,6 @@
 //! Metrics of the asynchronous calls that this gateway stores and delivers.
 
+use slimfaas_model::stats::STATUS_CLASSES;
 use slimfaas_platform::metrics::{Counter, Histogram, Instruments, KeyValue};
 
 /// The instruments of queued requests; durations are in seconds.
@@ -12,8 +13,7 @@ pub struct AsyncStats {
 }
 
 impl AsyncStats {
-    /// Declares the metrics. The labelled counters have no initial series: each outcome appears
-    /// with its first event.
+    /// Declares the metrics.
     pub fn new(instruments: &Instruments) -> Self {
         Self {
             store_duration: instruments.histogram(
@@ -33,23 +33,30 @@ impl AsyncStats {
                 "slimfaas_async_attempts_total",
                 "Delivery attempts of this gateway, by outcome; `unsent` ones pass to a peer and \
                  use up no attempt.",
-                [],
+                STATUS_CLASSES
+                    .into_iter()
+                    .chain(["timeout", "failed", "unsent"])
+                    .map(outcome),
             ),
             scheduled: instruments.labelled_counter(
                 "slimfaas_async_scheduled_total",
                 "Instants of functions' schedules while this gateway was the leader, by outcome.",
-                [],
+                ["stored", "skipped", "refused"].map(outcome),
             ),
         }
     }
 
-    /// Counts an instant of a schedule as `store_duration`, `skipped` or `refused`.
-    pub(super) fn count_scheduled(&self, outcome: &'static str) {
-        self.scheduled.add(1, &[KeyValue::new("outcome", outcome)]);
+    /// Counts an instant of a schedule as `stored`, `skipped` or `refused`.
+    pub(super) fn count_scheduled(&self, name: &'static str) {
+        self.scheduled.add(1, &[outcome(name)]);
     }
 
     /// Counts an attempt by the class of its status, or as `timeout`, `failed` or `unsent`.
-    pub(super) fn count_attempt(&self, outcome: &'static str) {
-        self.attempts.add(1, &[KeyValue::new("outcome", outcome)]);
+    pub(super) fn count_attempt(&self, name: &'static str) {
+        self.attempts.add(1, &[outcome(name)]);
     }
+}
+
+fn outcome(name: &'static str) -> KeyValue {
+    KeyValue::new("outcome", name)
 }

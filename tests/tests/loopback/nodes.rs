@@ -149,3 +149,30 @@ fn a_local_manifest_runs_three_nodes() -> Result<()> {
     assert!(gateway.terminate()?.success(), "{}", gateway.log());
     Ok(())
 }
+
+#[test]
+fn healthy_local_nodes_log_no_error_under_load_or_when_they_stop() -> Result<()> {
+    let manifest = "schemaVersion: 1\nname: three\ncluster: { nodes: 3, nodeLogLevel: Error }\nfunctions:\n  fib:\n    \
+                    command: [\"${SLIMFAAS_EXE}\", example-function]\n    annotations:\n      SlimFaas/Function: \"true\"\n";
+    let mut gateway = Gateway::local_manifest(manifest, &[])?;
+    wait_voters(&gateway, 3)?;
+
+    let address = gateway.address;
+    let body = vec![b'x'; 2 << 20];
+    let enqueue_body = || {
+        eventually("accepted", LIMIT, || {
+            let answer = client::post(address, "/async-function/fib/hello/you", &body)?;
+            Ok((answer.status == 202).then_some(()))
+        })
+    };
+    std::thread::scope(|scope| {
+        let clients: Vec<_> = (0..16).map(|_| scope.spawn(enqueue_body)).collect();
+        clients
+            .into_iter()
+            .try_for_each(|client| client.join().expect("no panic"))
+    })?;
+
+    assert!(gateway.terminate()?.success(), "{}", gateway.log());
+    assert!(!gateway.log().contains("ERROR"), "{}", gateway.log());
+    Ok(())
+}

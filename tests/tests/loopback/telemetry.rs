@@ -1,5 +1,7 @@
 //! Traces, metrics and logs, as a real collector gets them.
 
+mod standards;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::scope;
 use std::time::{Duration, Instant};
@@ -303,7 +305,7 @@ fn series(metrics: &[Value]) -> BTreeMap<String, f64> {
                 };
                 series.insert(format!("{name}{suffix}{labels}"), value);
             };
-            if point["count"].is_null() {
+            if point["bucketCounts"].is_null() {
                 add("", None, number(&point["asDouble"]));
                 continue;
             }
@@ -317,7 +319,8 @@ fn series(metrics: &[Value]) -> BTreeMap<String, f64> {
                 below += number(&count);
                 add("_bucket", Some(bound), below);
             }
-            add("_count", None, number(&point["count"]));
+            // The collector omits a count of zero.
+            add("_count", None, number(&point["count"]).max(0.0));
             add("_sum", None, number(&point["sum"]));
         }
     }

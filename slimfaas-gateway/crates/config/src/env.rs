@@ -5,7 +5,7 @@
 //! depend on each other.
 //!
 //! Invalid values are all reported at once and prevent startup. Unknown names that look like
-//! options cause a warning.
+//! options cause a warning. So does an invalid telemetry option, as OpenTelemetry specifies.
 
 mod dotnet;
 mod draft;
@@ -78,7 +78,7 @@ pub fn from_process() -> Result<Loaded, Invalid> {
 /// The default log of local mode, which shares the terminal with the functions: problems, and why
 /// processes start and stop.
 const LOCAL_LOG_FILTER: &str = concat!(
-    "warn,openraft=off,slimfaas_local=info,slimfaas_scaler=info,slimfaas_gateway::app=info,",
+    "warn,slimfaas_local=info,slimfaas_scaler=info,slimfaas_gateway::app=info,",
     "slimfaas_gateway::app::budgets=warn,slimfaas_gateway::app::dashboard=warn",
 );
 
@@ -156,7 +156,9 @@ fn load_onto(
     vars: impl IntoIterator<Item = (String, String)>,
     earlier_problems: Vec<Problem>,
 ) -> Result<Loaded, Invalid> {
-    draft.problems = earlier_problems;
+    (draft.warnings, draft.problems) = earlier_problems
+        .into_iter()
+        .partition(|problem| otlp::is_telemetry_option(&problem.key));
 
     // An empty value counts as absent.
     let mut vars: BTreeMap<String, String> = vars
@@ -215,11 +217,7 @@ fn warn_of_unused_variables(
 /// Applies the first of an option's assignments, or its default if there is none.
 fn apply_option(draft: &mut ConfigDraft, option: &EnvOption, assignments: &[Assignment<'_>]) {
     let Some((first, overridden)) = assignments.split_first() else {
-        option
-            .value
-            .parse(draft, option.default)
-            .expect("a default is valid");
-        return;
+        return apply_default(draft, option);
     };
 
     let name = first.name();
@@ -228,9 +226,23 @@ fn apply_option(draft: &mut ConfigDraft, option: &EnvOption, assignments: &[Assi
         draft.warn(other.name(), message);
     }
 
-    if let Err(error) = option.value.parse(draft, &first.text) {
+    let Err(error) = option.value.parse(draft, &first.text) else {
+        return;
+    };
+    if otlp::is_telemetry_option(option.name()) {
+        // The value is not quoted, since endpoints and headers may contain tokens.
+        draft.warn(name, format!("ignored, so the default applies; {error}"));
+        apply_default(draft, option);
+    } else {
         draft.reject(name, format!("found {}; {error}", quoted(&first.text)));
     }
+}
+
+fn apply_default(draft: &mut ConfigDraft, option: &EnvOption) {
+    option
+        .value
+        .parse(draft, option.default)
+        .expect("a default is valid");
 }
 
 /// Returns the text of `docs/configuration.md`.

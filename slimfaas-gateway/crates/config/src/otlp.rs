@@ -21,8 +21,16 @@ pub struct Otlp {
     pub resource: Vec<(String, String)>,
     /// Interval between metric exports.
     pub metric_interval: Duration,
-    /// Time after which an incomplete batch of spans is exported.
-    pub span_delay: Duration,
+    /// Aggregation of the histograms that OpenTelemetry's semantic conventions define.
+    pub histograms: HistogramAggregation,
+    /// Batching of spans.
+    pub span_batches: BatchOptions,
+    /// Batching of log records.
+    pub log_batches: BatchOptions,
+    /// Limits of each span.
+    pub span_limits: SpanLimits,
+    /// Formats of the context in headers. If a request has several, the last one counts.
+    pub propagators: Vec<PropagatorName>,
     /// Sampling policy for traces.
     pub sampler: TraceSampler,
     /// Prefixes of paths whose requests have no trace, in lower case.
@@ -41,6 +49,59 @@ pub struct OtlpTarget {
     pub timeout: Duration,
     /// PEM file with CA certificates to trust instead of the system's.
     pub certificate: Option<PathBuf>,
+    /// PEM file with the certificate chain for mutual TLS.
+    pub client_certificate: Option<PathBuf>,
+    /// PEM file with the private key of `client_certificate`.
+    pub client_key: Option<PathBuf>,
+}
+
+/// The settings of a batch processor. The memory limit bounds both sizes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct BatchOptions {
+    /// Time after which an incomplete batch is exported.
+    pub delay: Duration,
+    /// Most items that wait for their export.
+    pub queue_size: Option<usize>,
+    /// Most items in one export.
+    pub batch_size: Option<usize>,
+}
+
+/// The limits of a span; `None` is unlimited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct SpanLimits {
+    /// Number of attributes.
+    pub attributes: Option<usize>,
+    /// Characters of an attribute's value.
+    pub value_length: Option<usize>,
+    /// Number of events.
+    pub events: Option<usize>,
+    /// Number of links.
+    pub links: Option<usize>,
+}
+
+/// The buckets of a histogram.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub enum HistogramAggregation {
+    /// Fixed boundaries.
+    #[default]
+    Explicit,
+    /// Boundaries that grow exponentially, and adapt to the values.
+    Exponential,
+}
+
+/// A value of `OTEL_PROPAGATORS`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub enum PropagatorName {
+    /// W3C Trace Context.
+    TraceContext,
+    /// W3C Baggage.
+    Baggage,
+    /// Zipkin's single header `b3`.
+    B3,
+    /// Zipkin's headers `X-B3-…`.
+    B3Multi,
+    /// Jaeger's header `uber-trace-id`.
+    Jaeger,
 }
 
 /// An OTLP transport.

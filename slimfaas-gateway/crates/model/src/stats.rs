@@ -64,14 +64,6 @@ impl StatusCounts {
     pub fn read(&self) -> [u64; STATUS_CLASSES.len()] {
         std::array::from_fn(|i| self.0[i].load(Ordering::Relaxed))
     }
-
-    /// Lists the classes that have occurred, with their counts.
-    pub fn occurred(&self) -> impl Iterator<Item = (&'static str, u64)> + use<> {
-        STATUS_CLASSES
-            .into_iter()
-            .zip(self.read())
-            .filter(|(_, count)| *count > 0)
-    }
 }
 
 /// Cumulative load of a function since a gateway started.

@@ -9,3 +9,4 @@ pub(crate) mod gateway;
 pub(crate) mod proxy_warnings;
 pub(crate) mod stats;
 pub(crate) mod trace;
+pub(crate) mod warnings;

@@ -330,7 +330,7 @@ fn begin_outcome(connection: &Rc<Connection>, request: &FastPathRequest) -> Requ
         &request.method,
         Version::HTTP_11,
         || request.path(),
-        request.traceparent.as_ref(),
+        request,
     )
 }
 
@@ -372,9 +372,8 @@ async fn store(
     let function = authorized.function();
 
     // The delivery continues the trace from the producer span.
-    if let Some(traceparent) = trace::begin_send(&mut outcome.trace, &function.id.name).traceparent
-    {
-        request.traceparent = Some(traceparent);
+    for (name, value) in trace::begin_send(&mut outcome.trace, &function.id.name).headers {
+        request.set_header(&name, value);
     }
 
     // A call made for a web page or through a proxy never counts as internal.

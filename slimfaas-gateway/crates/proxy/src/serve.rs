@@ -11,7 +11,6 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_registry::view::{Function, View};
-use slimfaas_telemetry::tracer::TRACEPARENT;
 
 use crate::authorize::call::AuthorizedCall;
 use crate::authorize::callback_url;
@@ -69,13 +68,12 @@ pub(crate) async fn serve_request(
     let version = head.version;
     let target = router::target_of(&head.uri);
     let body = ClientBody::new(body, version, &connection.activity);
-    let traceparent = head.headers.get(TRACEPARENT);
     let outcome = RequestOutcome::begin(
         &connection,
         &head.method,
         version,
         || target.path(),
-        traceparent,
+        &head.headers,
     );
 
     // Route by host name and path.

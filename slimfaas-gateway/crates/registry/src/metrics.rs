@@ -1,13 +1,15 @@
 //! Metrics of functions. Those that SlimFaas (.NET) has keep their names.
 //!
-//! Only functions that were used since the gateway started have series, so that the size of a
-//! scrape follows their number and not that of all functions.
+//! Most metrics have series only for the functions that were used since the gateway started, so
+//! that the size of a scrape follows their number and not that of all functions. The counters of
+//! calls start at zero before that, up to [`ZERO_SERIES_FUNCTIONS_MAX`].
 
 use std::sync::Arc;
 
 use slimfaas_model::group::GroupId;
 use slimfaas_model::resources::Resources;
 use slimfaas_model::service::StopBlocker;
+use slimfaas_model::stats::STATUS_CLASSES;
 use slimfaas_model::trigger::{TriggerResult, TriggerStatus};
 use slimfaas_model::workload::Rollout;
 use slimfaas_platform::metrics::{
@@ -16,13 +18,22 @@ use slimfaas_platform::metrics::{
 
 use crate::direct::DirectTraffic;
 use crate::registry::Registry;
-use crate::view::Function;
+use crate::view::{Function, View};
+
+/// Most functions for which the counters and histograms of calls exist before the first call.
+/// Prometheus sees no increase in the first sample of a series, but each function takes 50 of them.
+pub const ZERO_SERIES_FUNCTIONS_MAX: usize = 500;
+
+/// Returns whether the series of calls start at zero.
+pub fn has_zero_series(view: &View) -> bool {
+    view.iter().nth(ZERO_SERIES_FUNCTIONS_MAX).is_none()
+}
 
 /// Declares the metrics of calls, replicas and scaling triggers.
 pub fn register(instruments: &Instruments, registry: &Arc<Registry>) {
     instruments.observe(Arc::clone(registry)).value(
         "slimfaas_functions",
-        "Functions in the cluster. Other metrics have series only for those that were used since \
+        "Functions in the cluster. Most other metrics have series only for those that were used since \
          the start.",
         |registry| registry.view().iter().count(),
     );
@@ -107,7 +118,7 @@ fn register_calls(instruments: &Instruments, registry: &Arc<Registry>) {
         .counter(
             "faas.coldstarts",
             "Calls that found no ready replica.",
-            each_function(cold_starts),
+            cold_starts,
         )
         .amount(
             "slimfaas_function_requests_in_flight",
@@ -269,10 +280,14 @@ fn register_released_requests(instruments: &Instruments, registry: &Arc<Registry
         );
 }
 
-fn cold_starts(function: &Function) -> Option<u64> {
-    match function.live.stats.cold_starts() {
-        0 => None,
-        count => Some(count),
+fn cold_starts(registry: &Arc<Registry>, series: &Series<'_>) {
+    let view = registry.view();
+    let has_zeros = has_zero_series(&view);
+    for function in view.iter() {
+        let count = function.live.stats.cold_starts();
+        if has_zeros || count > 0 {
+            series.observe(&function_labels(&function.id), count);
+        }
     }
 }
 
@@ -383,10 +398,19 @@ fn each_trigger<V: Measurement + 'static>(
 
 fn requests(registry: &Arc<Registry>, series: &Series<'_>) {
     let view = registry.view();
-    for function in view.iter().filter(|function| function.live.was_used()) {
-        for (code, count) in function.live.stats.statuses.occurred() {
-            let [name, namespace] = function_labels(&function.id);
-            series.observe(&[KeyValue::new("code", code), name, namespace], count);
+    let has_zeros = has_zero_series(&view);
+    for function in view.iter() {
+        if !has_zeros && !function.live.was_used() {
+            continue;
+        }
+
+        let counts = function.live.stats.statuses.read();
+        for (code, count) in STATUS_CLASSES.into_iter().zip(counts) {
+            // The first failure of a used function shows in a large cluster too.
+            if has_zeros || count > 0 || code == "5xx" {
+                let [name, namespace] = function_labels(&function.id);
+                series.observe(&[KeyValue::new("code", code), name, namespace], count);
+            }
         }
     }
 }

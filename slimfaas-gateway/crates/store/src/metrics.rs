@@ -158,6 +158,11 @@ fn register_queues(instruments: &Instruments, store: &Store) {
             "Queued requests whose last attempt failed.",
             per_queue(|queue| queue.dead),
         )
+        .amount(
+            "slimfaas_function_queue_paused",
+            "1 while an operator has paused the queue.",
+            per_queue(|queue| queue.paused.into()),
+        )
         .counter(
             "slimfaas_async_enqueued_total",
             "Requests enqueued.",

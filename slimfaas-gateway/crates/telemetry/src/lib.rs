@@ -2,14 +2,16 @@
 //! one; it imports none of those that it reports on.
 //!
 //! [`log`] sets up logging, and [`Telemetry`] the rest. [`metrics`] serves the instruments that
-//! each crate declares. [`trace`] has the trace context and sampling, and [`tracer`] builds the
-//! spans of requests when they have ended. [`otlp`] exports all three signals.
+//! each crate declares. [`trace`] has the trace context and sampling, and [`propagation`] its
+//! headers. [`tracer`] builds the spans of requests when they have ended, and records the metrics
+//! of OpenTelemetry's semantic conventions. [`otlp`] exports all three signals.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod log;
 pub mod metrics;
 pub mod otlp;
 mod process;
+pub mod propagation;
 pub mod trace;
 pub mod tracer;
 
@@ -22,7 +24,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::metrics::Metrics;
-use crate::otlp::{SpanQueue, TargetError};
+use crate::otlp::SpanQueue;
 use crate::tracer::Tracer;
 
 /// Timeout of the final export at shutdown.
@@ -35,7 +37,7 @@ type Flush = Box<dyn FnOnce() + Send>;
 pub struct Telemetry {
     /// The metrics, which exist also without an export.
     pub metrics: Arc<Metrics>,
-    /// The tracer; `None` unless traces are exported.
+    /// The tracer; `None` unless traces or metrics are exported.
     pub tracer: Option<Arc<Tracer>>,
     shutdown_hooks: Vec<Flush>,
 }
@@ -45,22 +47,29 @@ impl Telemetry {
     ///
     /// `backlog_bytes` limits the data that is buffered while the collector is unreachable.
     /// `memory_limit` bounds the number of series, and `function_exists` hides the histograms of
-    /// deleted functions.
+    /// deleted functions. An export that cannot start is a warning.
     ///
     /// # Errors
-    /// Fails if an exporter cannot be set up.
+    /// Never fails.
     pub fn start(
         config: &Config,
         memory_limit: Option<u64>,
         backlog_bytes: usize,
         function_exists: impl Fn(&FunctionId) -> bool + Send + Sync + 'static,
-    ) -> Result<Self, TargetError> {
+    ) -> Result<Self, std::convert::Infallible> {
+        propagation::set_global(&config.otlp.propagators);
         let mut export_stats = Vec::new();
         let mut shutdown_hooks: Vec<Flush> = Vec::new();
 
-        let metrics = if let Some(target) = &config.otlp.metrics {
-            let (provider, export) = otlp::meter_provider(config, target)?;
-            let metrics = Metrics::exported(provider, memory_limit, Box::new(function_exists));
+        let mut conventions = None;
+        let metrics = if let Some(target) = &config.otlp.metrics
+            && let Some((provider, export)) =
+                otlp::warn_unless_started("metrics", otlp::meter_provider(config, target))
+        {
+            let histograms = config.otlp.histograms;
+            let exists = Box::new(function_exists);
+            let metrics = Metrics::exported(provider, memory_limit, histograms, exists);
+            conventions = Some(metrics.conventions());
             export_stats.push(export);
             shutdown_hooks.push(Box::new(metrics.shutdown_hook()));
             metrics
@@ -68,10 +77,14 @@ impl Telemetry {
             Metrics::new(memory_limit, function_exists)
         };
 
-        let tracer = if let Some(target) = &config.otlp.traces {
-            // Logs take another quarter of the backlog, in `log::start_exported`.
-            let span_backlog_bytes = backlog_bytes / 2;
-            let queue = Arc::new(SpanQueue::start(config, target, span_backlog_bytes)?);
+        // Logs take another quarter of the backlog, in `log::start_exported`.
+        let span_backlog_bytes = backlog_bytes / 2;
+        let tracer = if let Some(target) = &config.otlp.traces
+            && let Some(queue) = otlp::warn_unless_started(
+                "traces",
+                SpanQueue::start(config, target, span_backlog_bytes),
+            ) {
+            let queue = Arc::new(queue);
             let tracer_queue = Arc::clone(&queue);
             let tracer = Tracer::new(&config.otlp, move |span| tracer_queue.push(span));
             export_stats.push(Arc::clone(&queue.export));
@@ -79,6 +92,13 @@ impl Telemetry {
             Some(tracer)
         } else {
             None
+        };
+        let tracer = match conventions {
+            Some(meter) => {
+                let tracer = tracer.unwrap_or_else(|| Tracer::without_spans(&config.otlp));
+                Some(tracer.with_metrics(&meter))
+            }
+            None => tracer,
         };
 
         if let Some(logs) = log::EXPORTED.get() {

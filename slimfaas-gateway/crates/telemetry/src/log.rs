@@ -6,12 +6,15 @@ use std::sync::{Arc, OnceLock};
 use opentelemetry_appender_tracing::layer::OpenTelemetryTracingBridge;
 use opentelemetry_sdk::logs::{SdkLogger, SdkLoggerProvider};
 use slimfaas_config::{Config, Log, LogFormat};
+use tracing::Subscriber;
 use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
-use tracing_subscriber::{EnvFilter, fmt};
+use tracing_subscriber::{EnvFilter, Layer, fmt};
 
-use crate::otlp::{self, Export, LogQueue, TargetError};
+use crate::otlp::{self, Export, LogQueue};
+use crate::propagation;
 
 /// The export of log lines. It belongs to the process, also if that has several gateways.
 pub(crate) static EXPORTED: OnceLock<ExportedLogs> = OnceLock::new();
@@ -35,9 +38,6 @@ pub enum LogError {
     /// The filter cannot be parsed.
     #[error("bad log filter {0:?}: {1} (an example of a good one: info,access=debug)")]
     Filter(String, ParseError),
-    /// The exporter cannot be set up.
-    #[error(transparent)]
-    Target(#[from] TargetError),
 }
 
 /// Installs the process-wide logger; call it once.
@@ -49,16 +49,26 @@ pub fn start(log: &Log) -> Result<(), LogError> {
 }
 
 /// Like [`start`], and also exports lines if that is configured. They get a quarter of
-/// `backlog_bytes`.
+/// `backlog_bytes`. It sets the global propagator as well.
 ///
 /// # Errors
-/// Fails if the filter cannot be parsed, or the exporter cannot be set up.
+/// Fails if the filter cannot be parsed.
 pub fn start_exported(config: &Config, backlog_bytes: usize) -> Result<(), LogError> {
+    propagation::set_global(&config.otlp.propagators);
     let Some(target) = &config.otlp.logs else {
         return start(&config.log);
     };
 
-    let queue = LogQueue::start(target, backlog_bytes / 4)?;
+    // The process has no logger yet for the warnings about the exporter's files.
+    let early_log = tracing_subscriber::registry().with(filter(&config.log)?);
+    let queue = tracing::subscriber::with_default(early_log.with(lines(&config.log)), || {
+        let queue = LogQueue::start(target, config.otlp.log_batches, backlog_bytes / 4);
+        otlp::warn_unless_started("logs", queue)
+    });
+    let Some(queue) = queue else {
+        return start(&config.log);
+    };
+
     let export = Arc::clone(&queue.export);
     let provider = SdkLoggerProvider::builder()
         .with_resource(otlp::resource(config))
@@ -74,18 +84,65 @@ fn install(
     log: &Log,
     bridge: Option<OpenTelemetryTracingBridge<SdkLoggerProvider, SdkLogger>>,
 ) -> Result<(), LogError> {
-    let filter = EnvFilter::builder()
-        .parse(&log.filter)
-        .map_err(|error| LogError::Filter(log.filter.clone(), error))?;
-    let base = tracing_subscriber::registry().with(filter).with(bridge);
-    let lines = fmt::layer().with_writer(std::io::stderr);
+    tracing_subscriber::registry()
+        .with(filter(log)?)
+        .with(bridge)
+        .with(lines(log))
+        .init();
+    Ok(())
+}
 
+/// Parses the filter. openraft logs only if the filter names it: it reports each attempt to reach a
+/// stopped peer as an error, and the store logs the events that matter itself.
+fn filter(log: &Log) -> Result<EnvFilter, LogError> {
+    let mut directives = log.filter.clone();
+    if !directives.contains("openraft") {
+        directives.insert_str(0, "openraft=off,");
+    }
+
+    EnvFilter::builder()
+        .parse(directives)
+        .map_err(|error| LogError::Filter(log.filter.clone(), error))
+}
+
+fn lines<S>(log: &Log) -> Box<dyn Layer<S> + Send + Sync>
+where
+    S: Subscriber + for<'span> LookupSpan<'span>,
+{
+    let lines = fmt::layer().with_writer(std::io::stderr);
     match log.format {
         LogFormat::Text => {
             let uses_color = std::io::stderr().is_terminal() && !log.no_color;
-            base.with(lines.with_ansi(uses_color)).init();
+            lines.with_ansi(uses_color).boxed()
         }
-        LogFormat::Json => base.with(lines.json().flatten_event(true)).init(),
+        LogFormat::Json => lines.json().flatten_event(true).boxed(),
     }
-    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn openraft_logs_only_if_it_is_named() {
+        for (directives, expected) in [
+            ("error", false),
+            ("info,slimfaas_store=debug", false),
+            ("error,openraft=warn", true),
+        ] {
+            let log = Log {
+                filter: directives.to_owned(),
+                format: LogFormat::Text,
+                no_color: true,
+            };
+            let subscriber = tracing_subscriber::registry().with(filter(&log).expect("valid"));
+
+            let is_enabled = tracing::subscriber::with_default(
+                subscriber,
+                || tracing::enabled!(target: "openraft::replication", tracing::Level::ERROR),
+            );
+
+            assert_eq!(is_enabled, expected, "{directives}");
+        }
+    }
 }

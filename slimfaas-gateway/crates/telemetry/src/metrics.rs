@@ -1,10 +1,14 @@
 //! The meter provider of a gateway, and the text of `/metrics`.
 
-use opentelemetry_sdk::metrics::{Instrument, MeterProviderBuilder, SdkMeterProvider, Stream};
+use opentelemetry::metrics::{Meter, MeterProvider as _};
+use opentelemetry_sdk::metrics::{
+    Aggregation, Instrument, InstrumentKind, MeterProviderBuilder, SdkMeterProvider, Stream,
+};
 use prometheus::proto::{Metric, MetricFamily, MetricType};
 use prometheus::{Registry, TextEncoder};
+use slimfaas_config::otlp::HistogramAggregation;
 use slimfaas_model::function::FunctionId;
-use slimfaas_platform::metrics::{Instruments, WORKLOAD_SCOPE};
+use slimfaas_platform::metrics::{Instruments, WORKLOAD_SCOPE, scope};
 
 use crate::process;
 
@@ -16,17 +20,7 @@ struct MetricAlias {
     unit: &'static str,
 }
 
-const ALIASES: [MetricAlias; 4] = [
-    MetricAlias {
-        original: "http_request_duration_seconds",
-        name: "http.server.request.duration",
-        unit: "s",
-    },
-    MetricAlias {
-        original: "http_requests_in_progress",
-        name: "http.server.active_requests",
-        unit: "{request}",
-    },
+const ALIASES: [MetricAlias; 2] = [
     MetricAlias {
         original: "slimfaas_function_requests_total",
         name: "faas.invocations",
@@ -41,11 +35,24 @@ const ALIASES: [MetricAlias; 4] = [
 
 /// Prefixes of the conventions' names in the Prometheus exporter's output, from which they are
 /// removed.
-const CONVENTION_PREFIXES: [&str; 2] = ["http_server_", "faas_"];
+const CONVENTION_PREFIXES: [&str; 4] = ["http_server_", "http_client_", "messaging_", "faas_"];
+
+/// Instrumentation scope of the metrics of the semantic conventions for HTTP and messaging.
+const CONVENTIONS_SCOPE: &str = "slimfaas-gateway/conventions";
+
+/// The default of the OpenTelemetry specification.
+const EXPONENTIAL_HISTOGRAM: Aggregation = Aggregation::Base2ExponentialHistogram {
+    max_size: 160,
+    max_scale: 20,
+    record_min_max: true,
+};
 
 /// Cardinality limit of a metric with fixed labels. The SDK allocates for the limit, and its
 /// default is 2,000.
 const FIXED_SERIES_MAX: usize = 100;
+
+/// Cardinality limit of a metric of the conventions; the SDK's default.
+const CONVENTION_SERIES_MAX: usize = 2_000;
 
 type FunctionFilter = Box<dyn Fn(&FunctionId) -> bool + Send + Sync>;
 
@@ -64,8 +71,9 @@ impl Metrics {
         memory: Option<u64>,
         exists: impl Fn(&FunctionId) -> bool + Send + Sync + 'static,
     ) -> Self {
+        let histograms = HistogramAggregation::Explicit;
         let provider = SdkMeterProvider::builder()
-            .with_view(move |instrument| limited_stream(instrument, memory));
+            .with_view(move |instrument| limited_stream(instrument, memory, histograms));
         Self::with_provider(provider, Box::new(exists))
     }
 
@@ -73,10 +81,11 @@ impl Metrics {
     pub(crate) fn exported(
         provider: MeterProviderBuilder,
         memory: Option<u64>,
+        histograms: HistogramAggregation,
         exists: FunctionFilter,
     ) -> Self {
         let provider = provider
-            .with_view(move |instrument| limited_stream(instrument, memory))
+            .with_view(move |instrument| limited_stream(instrument, memory, histograms))
             .with_view(move |instrument| alias_stream(instrument, memory));
         Self::with_provider(provider, exists)
     }
@@ -115,6 +124,11 @@ impl Metrics {
         Instruments::new(&self.provider)
     }
 
+    /// Returns the meter for the semantic conventions, whose metrics are not in `/metrics`.
+    pub(crate) fn conventions(&self) -> Meter {
+        self.provider.meter_with_scope(scope(CONVENTIONS_SCOPE))
+    }
+
     /// Renders all metrics in the Prometheus text format, version 0.0.4. Callbacks read the store,
     /// so this may block.
     pub fn render(&self) -> String {
@@ -140,11 +154,20 @@ impl Metrics {
     }
 }
 
-fn limited_stream(instrument: &Instrument, memory: Option<u64>) -> Option<Stream> {
-    Stream::builder()
-        .with_cardinality_limit(series_max(instrument, memory))
-        .build()
-        .ok()
+/// `histograms` applies only to the conventions' metrics, since `/metrics` needs explicit buckets.
+fn limited_stream(
+    instrument: &Instrument,
+    memory: Option<u64>,
+    histograms: HistogramAggregation,
+) -> Option<Stream> {
+    let mut stream = Stream::builder().with_cardinality_limit(series_max(instrument, memory));
+    if histograms == HistogramAggregation::Exponential
+        && instrument.kind() == InstrumentKind::Histogram
+        && instrument.scope().name() == CONVENTIONS_SCOPE
+    {
+        stream = stream.with_aggregation(EXPONENTIAL_HISTOGRAM);
+    }
+    stream.build().ok()
 }
 
 fn alias_stream(instrument: &Instrument, memory: Option<u64>) -> Option<Stream> {
@@ -167,10 +190,10 @@ fn is_alias(family: &MetricFamily) -> bool {
 }
 
 fn series_max(instrument: &Instrument, memory: Option<u64>) -> usize {
-    if instrument.scope().name() == WORKLOAD_SCOPE {
-        workload_series_max(memory)
-    } else {
-        FIXED_SERIES_MAX
+    match instrument.scope().name() {
+        WORKLOAD_SCOPE => workload_series_max(memory),
+        CONVENTIONS_SCOPE => CONVENTION_SERIES_MAX,
+        _ => FIXED_SERIES_MAX,
     }
 }
 

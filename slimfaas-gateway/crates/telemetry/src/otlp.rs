@@ -12,7 +12,7 @@ mod transport;
 use std::sync::Arc;
 use std::time::Duration;
 
-use opentelemetry::KeyValue;
+use opentelemetry::{KeyValue, Value};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::metrics::data::{AggregatedMetrics, MetricData, ResourceMetrics};
@@ -23,10 +23,10 @@ use opentelemetry_sdk::metrics::{
 use opentelemetry_sdk::trace::{
     BatchConfigBuilder, BatchSpanProcessor, SpanData, SpanExporter, SpanProcessor as _,
 };
-use slimfaas_config::otlp::OtlpTarget;
+use slimfaas_config::otlp::{OtlpTarget, SpanLimits};
 use slimfaas_config::{Config, OrchestratorConfig};
 
-use self::export::{Accounted, batch_size};
+use self::export::{Accounted, batch_size, queue_bytes};
 pub(crate) use self::export::{Export, register};
 pub(crate) use self::logs::LogQueue;
 pub use self::transport::TargetError;
@@ -35,6 +35,15 @@ use self::transport::exporter;
 /// Memory that a waiting span is assumed to take, in bytes: the average of a request's spans with
 /// the longest path.
 const SPAN_BYTES: usize = 1024;
+
+/// Returns the export of a signal, or warns that it cannot start.
+pub(crate) fn warn_unless_started<T>(signal: &str, export: Result<T, TargetError>) -> Option<T> {
+    export
+        .inspect_err(|error| {
+            tracing::warn!(signal, %error, "failed to start an export; continuing without it");
+        })
+        .ok()
+}
 
 /// Describes this gateway. The operator's attributes take precedence.
 pub(crate) fn resource(config: &Config) -> Resource {
@@ -65,6 +74,7 @@ pub(crate) fn resource(config: &Config) -> Resource {
 /// The spans that wait for their export.
 pub(crate) struct SpanQueue {
     processor: BatchSpanProcessor,
+    limits: SpanLimits,
     pub(crate) export: Arc<Export>,
 }
 
@@ -74,21 +84,28 @@ impl SpanQueue {
         target: &OtlpTarget,
         bytes_max: usize,
     ) -> Result<Self, TargetError> {
+        let options = config.otlp.span_batches;
+        let bytes_max = queue_bytes(options, SPAN_BYTES, bytes_max);
         let export = Export::new("traces", target, bytes_max);
         let exporter = export.account(exporter!(SpanExporter, target, &export)?);
 
         let spans_max = bytes_max / SPAN_BYTES + 1;
         let batches = BatchConfigBuilder::default()
             .with_max_queue_size(spans_max)
-            .with_max_export_batch_size(batch_size(spans_max))
-            .with_scheduled_delay(config.otlp.span_delay);
+            .with_max_export_batch_size(batch_size(options, spans_max))
+            .with_scheduled_delay(options.delay);
         let mut processor = BatchSpanProcessor::new(exporter, batches.build());
         processor.set_resource(&resource(config));
-        Ok(Self { processor, export })
+        Ok(Self {
+            processor,
+            limits: config.otlp.span_limits,
+            export,
+        })
     }
 
-    pub(crate) fn push(&self, span: SpanData) {
+    pub(crate) fn push(&self, mut span: SpanData) {
         if self.export.admit(SPAN_BYTES) {
+            apply_limits(&mut span, self.limits);
             self.processor.on_end(span);
         }
     }
@@ -98,6 +115,30 @@ impl SpanQueue {
         // `Export` logs and counts failures.
         let _ = self.processor.shutdown();
     }
+}
+
+/// Applies the limits that the SDK's tracer would, which does not build these spans.
+fn apply_limits(span: &mut SpanData, limits: SpanLimits) {
+    span.dropped_attributes_count = truncate(&mut span.attributes, limits.attributes);
+    span.events.dropped_count = truncate(&mut span.events.events, limits.events);
+    span.links.dropped_count = truncate(&mut span.links.links, limits.links);
+
+    let Some(length) = limits.value_length else {
+        return;
+    };
+    for attribute in &mut span.attributes {
+        if let Value::String(text) = &attribute.value {
+            let start: String = text.as_str().chars().take(length).collect();
+            attribute.value = start.into();
+        }
+    }
+}
+
+/// Removes the items beyond `limit`, and returns their number.
+fn truncate<T>(items: &mut Vec<T>, limit: Option<usize>) -> u32 {
+    let count = items.len();
+    items.truncate(limit.unwrap_or(count));
+    (count - items.len()) as u32
 }
 
 impl<E: SpanExporter> SpanExporter for Accounted<E> {
@@ -162,7 +203,7 @@ impl<E: PushMetricExporter> PushMetricExporter for Accounted<E> {
     }
 
     fn temporality(&self) -> Temporality {
-        Temporality::Cumulative
+        self.inner.temporality()
     }
 }
 

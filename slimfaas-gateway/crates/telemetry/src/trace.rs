@@ -38,7 +38,6 @@ impl TraceContext {
     /// Reads a `traceparent`.
     pub fn parse(header: &[u8]) -> Option<Self> {
         let header = std::str::from_utf8(header).ok()?;
-        // The propagator also accepts numbers that are too short or have a sign.
         if !has_complete_fields(header) {
             return None;
         }
@@ -77,7 +76,9 @@ impl TraceContext {
     }
 }
 
-fn has_complete_fields(header: &str) -> bool {
+/// Checks the lengths in a `traceparent`. The propagator also accepts numbers that are too short or
+/// have a sign.
+pub(crate) fn has_complete_fields(header: &str) -> bool {
     header
         .split('-')
         .take(FIELD_DIGITS.len())
@@ -137,10 +138,10 @@ impl PerSecond {
     }
 }
 
-/// The sampling decision in a request's `traceparent`.
+/// The sampling decision in a request's headers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CallerSampling {
-    /// The request has no valid `traceparent`.
+    /// The request has no valid context, or leaves the decision to the gateway.
     Absent,
     Unsampled,
     /// Sampled by a known workload.

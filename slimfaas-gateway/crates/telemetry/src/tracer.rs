@@ -1,6 +1,8 @@
 //! Records the timing of requests and deliveries, and builds their `spans` when they have ended. An
 //! unsampled request costs its ids and a few clock readings, and can still be recorded if it fails.
+//! The `metrics` of the semantic conventions come from the same timing, sampled or not.
 
+mod metrics;
 mod spans;
 #[cfg(test)]
 mod tests;
@@ -9,14 +11,17 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use http::{HeaderMap, HeaderName, Method, Version};
+use opentelemetry::metrics::Meter;
 use opentelemetry_sdk::trace::{IdGenerator as _, RandomIdGenerator, SpanData};
 use slimfaas_config::otlp::Otlp;
-use slimfaas_model::address::Address;
+use slimfaas_model::address::BaseUrl;
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::{self, Instant, Tick};
 
+use self::metrics::ConventionMetrics;
 use self::spans::{RequestSpans, delivery_span};
+use crate::propagation::{Carrier, ContextHeaders, Propagators, RemoteParent};
 use crate::trace::{
     CallerSampling, LATE_PER_SECOND, PerSecond, Sampler, SpanId, TraceContext, TraceId,
 };
@@ -36,15 +41,19 @@ pub struct Tracer {
     /// Rate limiter of the traces that are recorded although the sampler had dropped them.
     late: PerSecond,
     excluded_paths: Vec<String>,
-    export: Box<dyn Fn(SpanData) + Send + Sync>,
+    propagators: Arc<Propagators>,
+    /// Receives the spans; `None` unless traces are exported.
+    export: Option<Box<dyn Fn(SpanData) + Send + Sync>>,
+    /// `None` unless metrics are exported.
+    metrics: Option<ConventionMetrics>,
 }
 
 /// The replica that a request or a delivery was sent to.
 pub struct Replica {
     /// Name of its pod.
     pub pod: Arc<str>,
-    /// Its address.
-    pub address: Address,
+    /// Its URL.
+    pub url: BaseUrl,
 }
 
 /// A request's wait for the first replica.
@@ -58,7 +67,9 @@ struct TracedColdStart {
 pub struct RequestTrace {
     /// Context of the request's own span.
     context: TraceContext,
-    parent: Option<SpanId>,
+    parent: Option<RemoteParent>,
+    /// `None` unless traces are exported: the context then stays within the gateway.
+    propagators: Option<Arc<Propagators>>,
     started: Instant,
     cold_start: Option<TracedColdStart>,
     /// Time at which a replica was ready for the next attempt.
@@ -103,8 +114,8 @@ pub struct RequestSummary<'a> {
     pub method: &'a Method,
     /// The request's path.
     pub path: &'a str,
-    /// The client used HTTP/2.
-    pub is_http2: bool,
+    /// The client's version of HTTP.
+    pub version: Version,
     /// The HTTP status of the response.
     pub status: u16,
     /// The reason of a rejection, or what went wrong.
@@ -141,20 +152,49 @@ impl Tracer {
     /// Creates a tracer that passes the spans of recorded traces to `export`, which must not block.
     pub fn new(options: &Otlp, export: impl Fn(SpanData) + Send + Sync + 'static) -> Self {
         Self {
+            propagators: Arc::new(Propagators::new(&options.propagators)),
+            export: Some(Box::new(export)),
+            ..Self::without_spans(options)
+        }
+    }
+
+    /// Creates a tracer that only times requests, and leaves their headers alone.
+    pub(crate) fn without_spans(options: &Otlp) -> Self {
+        Self {
             sampler: Sampler::new(options.sampler),
             late: PerSecond::default(),
             excluded_paths: options.excluded_paths.clone(),
-            export: Box::new(export),
+            propagators: Arc::new(Propagators::new(&[])),
+            export: None,
+            metrics: None,
         }
+    }
+
+    /// Adds the metrics of the semantic conventions.
+    pub(crate) fn with_metrics(mut self, meter: &Meter) -> Self {
+        self.metrics = Some(ConventionMetrics::new(meter));
+        self
+    }
+
+    /// Returns whether traces are exported.
+    pub fn exports_spans(&self) -> bool {
+        self.export.is_some()
+    }
+
+    /// Returns the context in the headers of a stored message.
+    pub fn sender(&self, headers: &HeaderMap) -> Option<TraceContext> {
+        let parent = self.propagators.extract(headers)?;
+        Some(parent.context)
     }
 
     /// Begins the trace of a request. Returns `None` if its path is excluded from tracing.
     ///
     /// `is_known_workload` says whether the caller is a known workload, whose decision to sample
-    /// may bypass the rate limit. It is called only if `traceparent` is sampled.
+    /// may bypass the rate limit. It is called only if the caller's trace is sampled.
     pub fn begin(
         &self,
-        traceparent: Option<&HeaderValue>,
+        method: &Method,
+        headers: &dyn Carrier,
         path: &str,
         started: Instant,
         is_known_workload: impl FnOnce() -> bool,
@@ -163,11 +203,16 @@ impl Tracer {
             return None;
         }
 
-        let parent = traceparent.and_then(|header| TraceContext::parse(header.as_bytes()));
-        let trace_id = parent.map_or_else(new_trace, |parent| parent.trace);
+        if let Some(metrics) = &self.metrics {
+            metrics.request_began(method);
+        }
+
+        let parent = self.propagators.extract(headers);
+        let trace_id = parent.map_or_else(new_trace, |parent| parent.context.trace);
         let sampling = match parent {
             None => CallerSampling::Absent,
-            Some(parent) if !parent.is_sampled => CallerSampling::Unsampled,
+            Some(parent) if parent.is_deferred => CallerSampling::Absent,
+            Some(parent) if !parent.context.is_sampled => CallerSampling::Unsampled,
             Some(_) if is_known_workload() => CallerSampling::SampledInside,
             Some(_) => CallerSampling::SampledOutside,
         };
@@ -179,7 +224,8 @@ impl Tracer {
 
         Some(Box::new(RequestTrace {
             context,
-            parent: parent.map(|parent| parent.span),
+            parent,
+            propagators: self.export.as_ref().map(|_| Arc::clone(&self.propagators)),
             started,
             cold_start: None,
             replica_ready_at: started,
@@ -221,6 +267,11 @@ impl Tracer {
         summary: &RequestSummary<'_>,
         caller: impl FnOnce() -> Option<String>,
     ) {
+        if let Some(metrics) = &self.metrics {
+            metrics.request_ended(trace, summary, clock::now());
+        }
+
+        let Some(export) = &self.export else { return };
         let is_notable = summary.is_failure || trace.cold_start.is_some();
         if !self.is_recorded(&trace.context, is_notable) {
             return;
@@ -231,7 +282,7 @@ impl Tracer {
             summary,
             end_instant: clock::now(),
             end_time: clock::utc().into(),
-            export: &*self.export,
+            export: &**export,
         };
         spans.export_all(caller());
     }
@@ -265,13 +316,28 @@ impl Tracer {
         })
     }
 
+    /// Returns the headers that make the span of a delivery the parent of the function's spans.
+    pub fn delivery_headers(&self, trace: &DeliveryTrace) -> ContextHeaders {
+        let parent = trace.parent.map(|span| RemoteParent {
+            context: trace.context.with_span(span),
+            is_deferred: false,
+        });
+        self.propagators.headers(trace.context, parent)
+    }
+
     /// Ends the trace of a delivery. It is exported if it is sampled or, within a rate limit, after
     /// a failure.
     pub fn end_delivery(&self, trace: &DeliveryTrace, result: AttemptResult) {
-        if self.is_recorded(&trace.context, result.is_failure()) {
+        if let Some(metrics) = &self.metrics {
+            metrics.delivery_ended(&trace.message, result, trace.started.elapsed());
+        }
+
+        if let Some(export) = &self.export
+            && self.is_recorded(&trace.context, result.is_failure())
+        {
             let end = SystemTime::from(clock::utc());
             let start = end - trace.started.elapsed();
-            (self.export)(delivery_span(trace, start..end, result));
+            export(delivery_span(trace, start..end, result));
         }
     }
 
@@ -303,6 +369,7 @@ impl Tracer {
         unix_ms: Range<u64>,
         has_failed: bool,
     ) {
+        let Some(export) = &self.export else { return };
         if !self.is_recorded(&context, has_failed) {
             return;
         }
@@ -324,7 +391,7 @@ impl Tracer {
             AttemptResult::Status(NO_STATUS)
         };
 
-        (self.export)(delivery_span(&trace, start..end, result));
+        export(delivery_span(&trace, start..end, result));
     }
 }
 
@@ -339,9 +406,9 @@ impl AttemptResult {
 }
 
 impl RequestTrace {
-    /// Returns the context of the request's span, for log lines.
-    pub fn context(&self) -> &TraceContext {
-        &self.context
+    /// Returns the context of the request's span, for log lines; `None` unless traces are exported.
+    pub fn context(&self) -> Option<&TraceContext> {
+        self.propagators.as_ref().map(|_| &self.context)
     }
 
     /// Records that a replica is ready for the next attempt.
@@ -350,8 +417,8 @@ impl RequestTrace {
     }
 
     /// Begins an attempt on `replica`; `was_queued` is true if it waited for a slot. Returns the
-    /// `traceparent` to send, or `None` to keep the caller's.
-    pub fn begin_attempt(&mut self, replica: Replica, was_queued: bool) -> Option<HeaderValue> {
+    /// headers to set.
+    pub fn begin_attempt(&mut self, replica: Replica, was_queued: bool) -> ContextHeaders {
         let span = new_span();
         if self.attempts.len() < ATTEMPTS_MAX {
             self.attempts.push(Attempt {
@@ -363,7 +430,7 @@ impl RequestTrace {
             });
         }
 
-        self.header(span)
+        self.headers(span)
     }
 
     /// Records the result of the current attempt.
@@ -375,9 +442,8 @@ impl RequestTrace {
         }
     }
 
-    /// Begins the span that enqueues or publishes a message. Returns its `traceparent`, or `None`
-    /// to keep the caller's.
-    pub fn begin_send(&mut self, destination: &Arc<str>) -> Option<HeaderValue> {
+    /// Begins the span that enqueues or publishes a message. Returns the headers to set.
+    pub fn begin_send(&mut self, destination: &Arc<str>) -> ContextHeaders {
         let span = new_span();
         self.sent = Some(Box::new(SentMessage {
             span,
@@ -387,7 +453,7 @@ impl RequestTrace {
             id: None,
         }));
 
-        self.header(span)
+        self.headers(span)
     }
 
     /// Records that the message was accepted, with its id.
@@ -398,8 +464,9 @@ impl RequestTrace {
         }
     }
 
-    /// The context of the message that the request became.
+    /// The context of the message that the request became, if traces are exported.
     pub fn sent(&self) -> Option<TraceContext> {
+        self.context()?;
         self.sent.as_ref().map(|sent| self.child(sent.span))
     }
 
@@ -413,17 +480,34 @@ impl RequestTrace {
         }
     }
 
-    /// Returns the `traceparent` for `span`, or `None` to keep that of a caller whose trace is not
-    /// sampled.
-    fn header(&self, span: SpanId) -> Option<HeaderValue> {
-        outgoing_header(&self.child(span), self.parent)
+    /// Returns the headers for the children of `span`.
+    fn headers(&self, span: SpanId) -> ContextHeaders {
+        match &self.propagators {
+            Some(propagators) => propagators.headers(self.child(span), self.parent),
+            None => Vec::new(),
+        }
+    }
+
+    /// Returns the end and the result of the attempt at `index`, for a request that ended at `end`.
+    fn attempt_end(&self, index: usize, end: Instant) -> (Instant, AttemptResult) {
+        let is_last = index + 1 == self.attempts.len();
+        match self.attempts[index].outcome {
+            // The last response is relayed to the caller, so its attempt lasts until the request
+            // ends. Other attempts end with their response head or error.
+            Some((_, result @ AttemptResult::Status(_))) if is_last => (end, result),
+            Some(outcome) => outcome,
+            None => (end, AttemptResult::Failed("cancelled")),
+        }
     }
 }
 
 impl DeliveryTrace {
-    /// Returns the `traceparent` to send to the function, or `None` to keep the sender's.
-    pub fn header(&self) -> Option<HeaderValue> {
-        outgoing_header(&self.context, self.parent)
+    /// Returns the `traceparent` to send, or `None` to keep the sender's.
+    pub fn header(&self) -> Option<http::HeaderValue> {
+        if !self.context.is_sampled && self.parent.is_some() {
+            return None;
+        }
+        self.context.header().try_into().ok()
     }
 
     /// Records the replica that receives the delivery.
@@ -432,19 +516,9 @@ impl DeliveryTrace {
     }
 }
 
-/// Formats `context` as a `traceparent`, unless it continues an unsampled trace of `parent`.
-fn outgoing_header(context: &TraceContext, parent: Option<SpanId>) -> Option<HeaderValue> {
-    if !context.is_sampled && parent.is_some() {
-        return None;
-    }
-    Some(HeaderValue::try_from(context.header()).expect("digits and dashes"))
-}
-
-/// The context in the header `traceparent`.
+/// Returns the context in the header `traceparent`.
 pub fn sender(headers: &HeaderMap) -> Option<TraceContext> {
-    headers
-        .get(TRACEPARENT)
-        .and_then(|header| TraceContext::parse(header.as_bytes()))
+    TraceContext::parse(headers.get(TRACEPARENT)?.as_bytes())
 }
 
 fn new_trace() -> TraceId {

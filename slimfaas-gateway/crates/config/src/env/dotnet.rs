@@ -173,5 +173,5 @@ fn filter_text(levels: &BTreeMap<&str, &str>) -> String {
         .iter()
         .map(|(target, level)| format!("{target}={level}"))
         .collect();
-    format!("{libraries},openraft=off,{}", directives.join(","))
+    format!("{libraries},{}", directives.join(","))
 }

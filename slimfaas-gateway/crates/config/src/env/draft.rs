@@ -71,6 +71,9 @@ pub(super) struct OtlpDraft {
     pub(super) service_name: Option<String>,
     pub(super) sampler: Option<SamplerName>,
     pub(super) ratio: Option<f64>,
+    /// Limits of attributes for all signals, which those of spans override.
+    pub(super) attribute_count: Option<usize>,
+    pub(super) attribute_length: Option<usize>,
     pub(super) all: TargetDraft,
     pub(super) traces: TargetDraft,
     pub(super) metrics: TargetDraft,
@@ -82,7 +85,13 @@ pub(super) struct TargetDraft {
     pub(super) endpoint: Option<Uri>,
     pub(super) protocol: Option<OtlpProtocol>,
     pub(super) timeout: Option<Duration>,
+    /// Timeout of the signal's processor or reader, which can only shorten `timeout`.
+    pub(super) export_timeout: Option<Duration>,
+    /// An endpoint without a scheme uses no TLS.
+    pub(super) is_insecure: Option<bool>,
     pub(super) certificate: Option<PathBuf>,
+    pub(super) client_certificate: Option<PathBuf>,
+    pub(super) client_key: Option<PathBuf>,
     /// The signal is disabled by `OTEL_…_EXPORTER=none`.
     pub(super) is_off: bool,
 }

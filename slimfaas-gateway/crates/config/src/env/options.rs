@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::draft::OrchestratorKind;
-use super::otlp::{LOGS_OPTIONS, METRICS_OPTIONS, OTLP_OPTIONS, TRACES_OPTIONS};
+use super::otlp::{LOGS_OPTIONS, METRICS_OPTIONS, OTLP_OPTIONS, SDK_OPTIONS, TRACES_OPTIONS};
 use super::schema::OptionValue::{Bytes, Integer, List, Seconds, Text};
 use super::schema::{DAY_MS, EnvOption, HOUR_MS, MINUTE_MS, set};
 use super::values::{self, OptionError};
@@ -33,6 +33,7 @@ pub(super) fn common_options() -> impl Iterator<Item = &'static EnvOption> {
 pub(super) fn advanced_options() -> impl Iterator<Item = &'static EnvOption> {
     [
         ADVANCED_OPTIONS,
+        SDK_OPTIONS,
         TRACES_OPTIONS,
         METRICS_OPTIONS,
         LOGS_OPTIONS,
@@ -644,10 +645,11 @@ const OPTIONS: &[EnvOption] = &[
     },
     EnvOption {
         names: &[LOG_FILTER, "RUST_LOG"],
-        default: "info,openraft=off",
+        default: "info",
         doc: "Log levels: one for all, or per module as in `info,slimfaas_store=debug`; \
-              `slimfaas` covers all of the gateway. `openraft` logs each attempt to reach an \
-              unavailable node; the gateway logs the relevant events itself. The local mode shows \
+              `slimfaas` covers all of the gateway. `openraft` is off unless it is named: it logs each \
+              attempt to reach an unavailable node, and the gateway logs the relevant events \
+              itself. The local mode shows \
               only warnings and changes of replicas by default.",
         value: Text(
             "`error`, `warn`, `info`, `debug`, `trace`, `off`, `part=level`",

@@ -1,17 +1,18 @@
 //! Telemetry options, with the names of the OpenTelemetry specification and of SlimFaas (.NET).
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use http::Uri;
-use http::uri::PathAndQuery;
+use http::uri::{PathAndQuery, Scheme};
 use slimfaas_model::percent;
 
 use super::draft::{ConfigDraft, OtlpDraft, SamplerName, TargetDraft};
-use super::schema::OptionValue::{Integer, List, Text};
-use super::schema::{DAY_MS, EnvOption, MINUTE_MS, set};
+use super::schema::OptionValue::{List, Text};
+use super::schema::{DAY_MS, EnvOption, set};
 use super::values::{self, OptionError};
-use crate::otlp::{OtlpProtocol, OtlpTarget, TraceSampler};
-use crate::text::entries;
+use crate::otlp::{HistogramAggregation, OtlpProtocol, OtlpTarget, PropagatorName, TraceSampler};
+use crate::text::{entries, quoted};
 
 const LOCAL_HTTP: &str = "http://localhost:4318";
 const LOCAL_GRPC: &str = "http://localhost:4317";
@@ -20,8 +21,27 @@ const GRPC_PORT: u16 = 4317;
 const URL: &str = "`http://…`, `https://…`";
 const PROTOCOLS: &str = "`grpc`, `http/protobuf`";
 const PAIRS: &str = "`name=value`, separated by commas";
-const TIMEOUT: &str = "1 to 3600000 milliseconds";
+const TIMEOUT: &str = "milliseconds; 0 is no limit";
+const MILLISECONDS: &str = "milliseconds";
+const NUMBER: &str = "a whole number";
+const SIZE: &str = "a whole number above 0";
+const BOOLEAN: &str = "`true`, `false`";
+const FILE: &str = "a file's path";
 const EXPORTERS: &str = "`otlp`, `none`";
+const COMPRESSIONS: &str = "`gzip`, `none`";
+const TEMPORALITIES: &str = "`cumulative`, `delta`, `lowmemory`";
+const AGGREGATIONS: &str = "`explicit_bucket_histogram`, `base2_exponential_bucket_histogram`";
+const PROPAGATORS: &str =
+    "`tracecontext`, `baggage`, `b3`, `b3multi`, `jaeger`, separated by commas; or `none`";
+
+/// Shortest wait between two exports. With none, the SDK's threads would never sleep.
+const INTERVAL_MIN_MS: u64 = 10;
+
+/// Returns whether a variable configures telemetry, so that an invalid value is only a warning.
+pub(super) fn is_telemetry_option(name: &str) -> bool {
+    let name = name.to_ascii_uppercase();
+    name.starts_with("OTEL_") || name.starts_with("OPENTELEMETRY__")
+}
 
 pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
     EnvOption {
@@ -29,7 +49,7 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
         default: "",
         doc: "Whether traces, metrics and logs are exported over OTLP \
               ([telemetry.md](telemetry.md)). When not set: those with an endpoint.",
-        value: Text("`true`, `false`", |draft, text| {
+        value: Text(BOOLEAN, |draft, text| {
             set(&mut draft.otlp.is_enabled, values::boolean(text).map(Some))
         }),
     },
@@ -37,7 +57,7 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
         names: &["OTEL_SDK_DISABLED"],
         default: "false",
         doc: "`true`: nothing is exported, regardless of the other options.",
-        value: Text("`true`, `false`", |draft, text| {
+        value: Text(BOOLEAN, |draft, text| {
             set(&mut draft.otlp.is_disabled, values::boolean(text))
         }),
     },
@@ -91,7 +111,7 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
         default: "",
         doc: "A PEM file with the CA certificates that verify the collector. When not set: the \
               system's CA store.",
-        value: Text("a file's path", |draft, text| {
+        value: Text(FILE, |draft, text| {
             set(&mut draft.otlp.all.certificate, Ok(Some(text.into())))
         }),
     },
@@ -117,35 +137,21 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
         names: &["OTEL_METRIC_EXPORT_INTERVAL"],
         default: "60000",
         doc: "Milliseconds between two exports of metrics.",
-        value: Integer(100..=DAY_MS, |draft, ms| {
-            draft.config.otlp.metric_interval = Duration::from_millis(ms)
+        value: Text(MILLISECONDS, |draft, text| {
+            set(&mut draft.config.otlp.metric_interval, interval(text))
         }),
     },
     EnvOption {
-        names: &["OTEL_BSP_SCHEDULE_DELAY"],
-        default: "1000",
-        doc: "Milliseconds after which an incomplete batch of spans is exported.",
-        value: Integer(1..=DAY_MS, |draft, ms| {
-            draft.config.otlp.span_delay = Duration::from_millis(ms)
-        }),
-    },
-    EnvOption {
-        names: &[
-            "OTEL_EXPORTER_OTLP_COMPRESSION",
-            "OTEL_EXPORTER_OTLP_TRACES_COMPRESSION",
-            "OTEL_EXPORTER_OTLP_METRICS_COMPRESSION",
-            "OTEL_EXPORTER_OTLP_LOGS_COMPRESSION",
-        ],
+        names: &["OTEL_EXPORTER_OTLP_COMPRESSION"],
         default: "",
-        doc: "`gzip` compresses the exports of all signals, or of one.",
-        // The exporter reads it from the environment itself.
-        value: Text("`gzip`, `none`", |_, text| {
-            if matches!(text, "gzip" | "none") {
-                Ok(())
-            } else {
-                Err(OptionError::allowed("`gzip`, `none`"))
-            }
-        }),
+        doc: "`gzip` compresses the exports.",
+        value: Text(COMPRESSIONS, |_, text| check_compression(text)),
+    },
+    EnvOption {
+        names: &["OTEL_PROPAGATORS"],
+        default: "tracecontext,baggage",
+        doc: "The formats in which the trace context is read from callers and sent to functions.",
+        value: Text(PROPAGATORS, set_propagators),
     },
     EnvOption {
         names: &["OTEL_TRACES_SAMPLER"],
@@ -180,6 +186,176 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
     },
 ];
 
+/// The remaining variables of the OpenTelemetry specification, which few installations set.
+pub(super) const SDK_OPTIONS: &[EnvOption] = &[
+    EnvOption {
+        names: &["OTEL_EXPORTER_OTLP_INSECURE"],
+        default: "",
+        doc: "`true`: an endpoint without a scheme, such as `collector:4317`, uses no TLS.",
+        value: Text(BOOLEAN, |draft, text| {
+            set(
+                &mut draft.otlp.all.is_insecure,
+                values::boolean(text).map(Some),
+            )
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE"],
+        default: "",
+        doc: "A PEM file with the certificate chain for mutual TLS with the collector.",
+        value: Text(FILE, |draft, text| {
+            set(
+                &mut draft.otlp.all.client_certificate,
+                Ok(Some(text.into())),
+            )
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_EXPORTER_OTLP_CLIENT_KEY"],
+        default: "",
+        doc: "A PEM file with the private key of that certificate.",
+        value: Text(FILE, |draft, text| {
+            set(&mut draft.otlp.all.client_key, Ok(Some(text.into())))
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE"],
+        default: "cumulative",
+        doc: "`delta` exports the increase of counters and histograms since the last export.",
+        value: Text(TEMPORALITIES, |_, text| {
+            check_choice(text, &["cumulative", "delta", "lowmemory"], TEMPORALITIES)
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_EXPORTER_OTLP_METRICS_DEFAULT_HISTOGRAM_AGGREGATION"],
+        default: "explicit_bucket_histogram",
+        doc: "The buckets of the histograms `http.*` and `messaging.*`.",
+        value: Text(AGGREGATIONS, |draft, text| {
+            set(&mut draft.config.otlp.histograms, aggregation(text))
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_METRIC_EXPORT_TIMEOUT"],
+        default: "",
+        doc: "Shortens the timeout of one export of metrics.",
+        value: Text(TIMEOUT, |draft, text| {
+            set(&mut draft.otlp.metrics.export_timeout, timeout(text))
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_BSP_SCHEDULE_DELAY"],
+        default: "1000",
+        doc: "Time after which an incomplete batch of spans is exported.",
+        value: Text(MILLISECONDS, |draft, text| {
+            set(&mut draft.config.otlp.span_batches.delay, interval(text))
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_BSP_EXPORT_TIMEOUT"],
+        default: "",
+        doc: "Shortens the timeout of one export of spans.",
+        value: Text(TIMEOUT, |draft, text| {
+            set(&mut draft.otlp.traces.export_timeout, timeout(text))
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_BSP_MAX_QUEUE_SIZE"],
+        default: "",
+        doc: "Most spans that wait for their export. The memory limit bounds it.",
+        value: Text(SIZE, |draft, text| {
+            set(&mut draft.config.otlp.span_batches.queue_size, size(text))
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_BSP_MAX_EXPORT_BATCH_SIZE"],
+        default: "",
+        doc: "Most spans in one export. When not set: up to 512.",
+        value: Text(SIZE, |draft, text| {
+            set(&mut draft.config.otlp.span_batches.batch_size, size(text))
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_BLRP_SCHEDULE_DELAY"],
+        default: "1000",
+        doc: "Time after which an incomplete batch of log records is exported.",
+        value: Text(MILLISECONDS, |draft, text| {
+            set(&mut draft.config.otlp.log_batches.delay, interval(text))
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_BLRP_EXPORT_TIMEOUT"],
+        default: "",
+        doc: "Shortens the timeout of one export of log records.",
+        value: Text(TIMEOUT, |draft, text| {
+            set(&mut draft.otlp.logs.export_timeout, timeout(text))
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_BLRP_MAX_QUEUE_SIZE"],
+        default: "",
+        doc: "Most log records that wait for their export. The memory limit bounds it.",
+        value: Text(SIZE, |draft, text| {
+            set(&mut draft.config.otlp.log_batches.queue_size, size(text))
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_BLRP_MAX_EXPORT_BATCH_SIZE"],
+        default: "",
+        doc: "Most log records in one export. When not set: up to 512.",
+        value: Text(SIZE, |draft, text| {
+            set(&mut draft.config.otlp.log_batches.batch_size, size(text))
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_ATTRIBUTE_COUNT_LIMIT"],
+        default: "",
+        doc: "Most attributes of a span.",
+        value: Text(NUMBER, |draft, text| {
+            set(&mut draft.otlp.attribute_count, limit(text))
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_ATTRIBUTE_VALUE_LENGTH_LIMIT"],
+        default: "",
+        doc: "Most characters in the value of a span's attribute.",
+        value: Text(NUMBER, |draft, text| {
+            set(&mut draft.otlp.attribute_length, limit(text))
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_SPAN_ATTRIBUTE_COUNT_LIMIT"],
+        default: "",
+        doc: "Takes precedence over `OTEL_ATTRIBUTE_COUNT_LIMIT`.",
+        value: Text(NUMBER, |draft, text| {
+            set(&mut draft.config.otlp.span_limits.attributes, limit(text))
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_SPAN_ATTRIBUTE_VALUE_LENGTH_LIMIT"],
+        default: "",
+        doc: "Takes precedence over `OTEL_ATTRIBUTE_VALUE_LENGTH_LIMIT`.",
+        value: Text(NUMBER, |draft, text| {
+            set(&mut draft.config.otlp.span_limits.value_length, limit(text))
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_SPAN_EVENT_COUNT_LIMIT"],
+        default: "",
+        doc: "Most events of a span.",
+        value: Text(NUMBER, |draft, text| {
+            set(&mut draft.config.otlp.span_limits.events, limit(text))
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_SPAN_LINK_COUNT_LIMIT"],
+        default: "",
+        doc: "Most links of a span.",
+        value: Text(NUMBER, |draft, text| {
+            set(&mut draft.config.otlp.span_limits.links, limit(text))
+        }),
+    },
+];
+
 /// Declares the options of one signal, which take precedence over the common ones.
 macro_rules! signal_options {
     ($signal:ident, $name:literal) => {
@@ -189,7 +365,9 @@ macro_rules! signal_options {
                 default: "otlp",
                 doc: concat!("`none`: no ", stringify!($signal), " are exported."),
                 value: Text(EXPORTERS, |draft, text| {
-                    set(&mut draft.otlp.$signal.is_off, exporter(text))
+                    let name = concat!("OTEL_", $name, "_EXPORTER");
+                    draft.otlp.$signal.is_off = is_export_off(draft, name, text);
+                    Ok(())
                 }),
             },
             EnvOption {
@@ -248,9 +426,61 @@ macro_rules! signal_options {
                     stringify!($signal),
                     "."
                 ),
-                value: Text("a file's path", |draft, text| {
+                value: Text(FILE, |draft, text| {
                     set(&mut draft.otlp.$signal.certificate, Ok(Some(text.into())))
                 }),
+            },
+            EnvOption {
+                names: &[concat!("OTEL_EXPORTER_OTLP_", $name, "_CLIENT_CERTIFICATE")],
+                default: "",
+                doc: concat!(
+                    "As `OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE`, for ",
+                    stringify!($signal),
+                    "."
+                ),
+                value: Text(FILE, |draft, text| {
+                    set(
+                        &mut draft.otlp.$signal.client_certificate,
+                        Ok(Some(text.into())),
+                    )
+                }),
+            },
+            EnvOption {
+                names: &[concat!("OTEL_EXPORTER_OTLP_", $name, "_CLIENT_KEY")],
+                default: "",
+                doc: concat!(
+                    "As `OTEL_EXPORTER_OTLP_CLIENT_KEY`, for ",
+                    stringify!($signal),
+                    "."
+                ),
+                value: Text(FILE, |draft, text| {
+                    set(&mut draft.otlp.$signal.client_key, Ok(Some(text.into())))
+                }),
+            },
+            EnvOption {
+                names: &[concat!("OTEL_EXPORTER_OTLP_", $name, "_INSECURE")],
+                default: "",
+                doc: concat!(
+                    "As `OTEL_EXPORTER_OTLP_INSECURE`, for ",
+                    stringify!($signal),
+                    "."
+                ),
+                value: Text(BOOLEAN, |draft, text| {
+                    set(
+                        &mut draft.otlp.$signal.is_insecure,
+                        values::boolean(text).map(Some),
+                    )
+                }),
+            },
+            EnvOption {
+                names: &[concat!("OTEL_EXPORTER_OTLP_", $name, "_COMPRESSION")],
+                default: "",
+                doc: concat!(
+                    "As `OTEL_EXPORTER_OTLP_COMPRESSION`, for ",
+                    stringify!($signal),
+                    "."
+                ),
+                value: Text(COMPRESSIONS, |_, text| check_compression(text)),
             },
         ]
     };
@@ -264,9 +494,10 @@ const SAMPLERS: &str =
     "`always_on`, `always_off`, `traceidratio`, or one of them after `parentbased_`";
 
 fn sampler(text: &str) -> Result<SamplerName, OptionError> {
+    let text = text.to_ascii_lowercase();
     let (name, follows_caller) = match text.strip_prefix("parentbased_") {
         Some(name) => (name, true),
-        None => (text, false),
+        None => (text.as_str(), false),
     };
     let ratio = match name {
         "always_on" => Some(1.0),
@@ -280,12 +511,76 @@ fn sampler(text: &str) -> Result<SamplerName, OptionError> {
     })
 }
 
-/// Returns whether the signal is off.
-fn exporter(text: &str) -> Result<bool, OptionError> {
-    match text {
-        "otlp" => Ok(false),
-        "none" => Ok(true),
-        _ => Err(OptionError::allowed(EXPORTERS)),
+/// Returns whether a list of exporters turns the export over OTLP off. Others than `prometheus`,
+/// whose endpoint is always served, cause a warning and are ignored.
+fn is_export_off(draft: &mut ConfigDraft, name: &str, text: &str) -> bool {
+    let mut has_otlp = false;
+    let mut has_alternative = false;
+    for exporter in entries(text) {
+        match exporter.to_ascii_lowercase().as_str() {
+            "otlp" => has_otlp = true,
+            "none" | "prometheus" => has_alternative = true,
+            _ => draft.warn(name, unsupported(exporter, EXPORTERS)),
+        }
+    }
+    has_alternative && !has_otlp
+}
+
+fn unsupported(entry: &str, allowed: &str) -> String {
+    format!("{} is ignored; allowed: {allowed}", quoted(entry))
+}
+
+/// Sets the known propagators, each once, and warns of the others.
+fn set_propagators(draft: &mut ConfigDraft, text: &str) -> Result<(), OptionError> {
+    let mut propagators = Vec::new();
+    let mut unknown = Vec::new();
+    for entry in entries(text) {
+        let propagator = match entry.to_ascii_lowercase().as_str() {
+            "tracecontext" => PropagatorName::TraceContext,
+            "baggage" => PropagatorName::Baggage,
+            "b3" => PropagatorName::B3,
+            "b3multi" => PropagatorName::B3Multi,
+            "jaeger" => PropagatorName::Jaeger,
+            "none" => continue,
+            _ => {
+                unknown.push(entry);
+                continue;
+            }
+        };
+        if !propagators.contains(&propagator) {
+            propagators.push(propagator);
+        }
+    }
+
+    if unknown.len() == entries(text).count() {
+        return Err(OptionError::allowed(PROPAGATORS));
+    }
+    for entry in unknown {
+        draft.warn("OTEL_PROPAGATORS", unsupported(entry, PROPAGATORS));
+    }
+    draft.config.otlp.propagators = propagators;
+    Ok(())
+}
+
+fn aggregation(text: &str) -> Result<HistogramAggregation, OptionError> {
+    match text.to_ascii_lowercase().as_str() {
+        "explicit_bucket_histogram" => Ok(HistogramAggregation::Explicit),
+        "base2_exponential_bucket_histogram" => Ok(HistogramAggregation::Exponential),
+        _ => Err(OptionError::allowed(AGGREGATIONS)),
+    }
+}
+
+fn check_compression(text: &str) -> Result<(), OptionError> {
+    check_choice(text, &["gzip", "none"], COMPRESSIONS)
+}
+
+/// Checks a value that the exporter reads from the environment itself. It would ignore an invalid
+/// one silently.
+fn check_choice(text: &str, choices: &[&str], allowed: &'static str) -> Result<(), OptionError> {
+    if choices.contains(&text.to_ascii_lowercase().as_str()) {
+        Ok(())
+    } else {
+        Err(OptionError::allowed(allowed))
     }
 }
 
@@ -293,7 +588,9 @@ fn exporter(text: &str) -> Result<bool, OptionError> {
 fn endpoint(text: &str) -> Result<Option<Uri>, OptionError> {
     match without_credentials(text) {
         Some(url) if is_collector_url(&url) => Ok(Some(url)),
-        _ => Err(OptionError::allowed("a URL such as http://collector:4318")),
+        _ => Err(OptionError::allowed(
+            "a URL without a query, such as http://collector:4318",
+        )),
     }
 }
 
@@ -305,25 +602,54 @@ fn without_credentials(url: &str) -> Option<Uri> {
 }
 
 fn is_collector_url(url: &Uri) -> bool {
-    matches!(url.scheme_str(), Some("http" | "https")) && url.query().is_none()
+    match url.scheme_str() {
+        Some("http" | "https") => url.query().is_none(),
+        Some(_) => false,
+        // The specification allows the `host:port` of gRPC clients.
+        None => url.port().is_some(),
+    }
 }
 
 fn protocol(text: &str) -> Result<Option<OtlpProtocol>, OptionError> {
-    match text {
+    match text.to_ascii_lowercase().as_str() {
         "grpc" => Ok(Some(OtlpProtocol::Grpc)),
         "http/protobuf" => Ok(Some(OtlpProtocol::HttpProtobuf)),
         _ => Err(OptionError::allowed(PROTOCOLS)),
     }
 }
 
+/// Parses a timeout. A day stands for no limit.
 fn timeout(text: &str) -> Result<Option<Duration>, OptionError> {
-    let ms = values::integer(text, &(1..=60 * MINUTE_MS));
-    ms.map(|ms| Some(Duration::from_millis(ms)))
-        .ok_or_else(|| OptionError::allowed(TIMEOUT))
+    let ms = match text.parse::<u64>() {
+        Ok(0) => DAY_MS,
+        Ok(ms) => ms.min(DAY_MS),
+        Err(_) => return Err(OptionError::allowed(TIMEOUT)),
+    };
+    Ok(Some(Duration::from_millis(ms)))
 }
 
-/// Checks headers, which the exporter reads from the environment itself. An invalid value is only a
-/// warning, because an error would quote it and it may be secret.
+fn interval(text: &str) -> Result<Duration, OptionError> {
+    let Ok(ms) = text.parse::<u64>() else {
+        return Err(OptionError::allowed(MILLISECONDS));
+    };
+    Ok(Duration::from_millis(ms.clamp(INTERVAL_MIN_MS, DAY_MS)))
+}
+
+fn limit(text: &str) -> Result<Option<usize>, OptionError> {
+    match text.parse() {
+        Ok(limit) => Ok(Some(limit)),
+        Err(_) => Err(OptionError::allowed(NUMBER)),
+    }
+}
+
+fn size(text: &str) -> Result<Option<usize>, OptionError> {
+    match text.parse() {
+        Ok(size @ 1..) => Ok(Some(size)),
+        _ => Err(OptionError::allowed(SIZE)),
+    }
+}
+
+/// Checks headers, which the exporter reads from the environment itself. It uses the valid entries.
 fn check_headers(draft: &mut ConfigDraft, name: &str, text: &str) -> Result<(), OptionError> {
     if !are_headers(text) {
         let message = format!("invalid entries are ignored; allowed: headers as {PAIRS}");
@@ -375,6 +701,10 @@ pub(super) fn merge_into_config(draft: &mut ConfigDraft) {
         None => TraceSampler::Limited,
     };
 
+    let limits = &mut otlp.span_limits;
+    limits.attributes = limits.attributes.or(options.attribute_count);
+    limits.value_length = limits.value_length.or(options.attribute_length);
+
     let from_attributes = take_service_name(&mut otlp.resource);
     let service_name = options.service_name.or(from_attributes);
     otlp.service_name = service_name.unwrap_or_else(|| "slimfaas".to_owned());
@@ -396,15 +726,17 @@ impl OtlpDraft {
 
         let protocol = self.protocol(signal);
         let timeout = signal.timeout.or(self.all.timeout);
-        let certificate = signal
-            .certificate
-            .as_ref()
-            .or(self.all.certificate.as_ref());
+        let timeout = timeout.expect("the common timeout has a default");
+        let file = |of: fn(&TargetDraft) -> &Option<PathBuf>| {
+            of(signal).as_ref().or(of(&self.all).as_ref()).cloned()
+        };
         Some(OtlpTarget {
             url: self.url(signal, protocol, path),
             protocol,
-            timeout: timeout.expect("the common timeout has a default"),
-            certificate: certificate.cloned(),
+            timeout: timeout.min(signal.export_timeout.unwrap_or(timeout)),
+            certificate: file(|target| &target.certificate),
+            client_certificate: file(|target| &target.client_certificate),
+            client_key: file(|target| &target.client_key),
         })
     }
 
@@ -429,7 +761,10 @@ impl OtlpDraft {
     }
 
     fn url(&self, signal: &TargetDraft, protocol: OtlpProtocol, path: &str) -> Uri {
-        match (self.endpoint(signal), protocol) {
+        let endpoint = self
+            .endpoint(signal)
+            .map(|url| self.with_scheme(signal, url));
+        match (&endpoint, protocol) {
             (Some(url), OtlpProtocol::Grpc) => with_path(url, "/"),
             // The specification appends the signal's path only to an endpoint for all signals.
             (Some(url), OtlpProtocol::HttpProtobuf) if signal.endpoint.is_some() => url.clone(),
@@ -440,6 +775,21 @@ impl OtlpDraft {
             (None, OtlpProtocol::Grpc) => Uri::from_static(LOCAL_GRPC),
             (None, OtlpProtocol::HttpProtobuf) => with_path(&Uri::from_static(LOCAL_HTTP), path),
         }
+    }
+
+    /// Completes an endpoint of the form `host:port`.
+    fn with_scheme(&self, signal: &TargetDraft, url: &Uri) -> Uri {
+        if url.scheme().is_some() {
+            return url.clone();
+        }
+
+        let mut parts = url.clone().into_parts();
+        parts.scheme = match signal.is_insecure.or(self.all.is_insecure) {
+            Some(true) => Some(Scheme::HTTP),
+            Some(false) | None => Some(Scheme::HTTPS),
+        };
+        parts.path_and_query = Some(PathAndQuery::from_static("/"));
+        Uri::from_parts(parts).expect("a scheme, a host and a path are a URL")
     }
 }
 
@@ -557,6 +907,85 @@ mod tests {
         for bad in ["a", "=b", "a=%", "a=%zz", "a b=c", "a=%0a", "a=%é"] {
             assert!(!are_headers(bad), "{bad}");
         }
+    }
+
+    fn warnings(name: &str, text: &str) -> Vec<String> {
+        let loaded = super::super::load([(name.to_owned(), text.to_owned())]).expect("no error");
+        loaded.warnings.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn no_value_prevents_the_start() {
+        let names = super::super::options::all_options().map(EnvOption::name);
+        for name in names.filter(|name| is_telemetry_option(name)) {
+            for text in [
+                "-1",
+                "0",
+                "99999999999999999999",
+                "é %",
+                ",",
+                "/",
+                "a:1",
+                "a://",
+            ] {
+                load(&[("OpenTelemetry__Enable", "true"), (name, text)]);
+            }
+        }
+    }
+
+    #[test]
+    fn unsupported_and_invalid_values_give_a_warning_and_the_default() {
+        for (name, text) in [
+            ("OTEL_TRACES_SAMPLER", "xray"),
+            ("OTEL_TRACES_SAMPLER", "parentbased_jaeger_remote"),
+            ("OTEL_TRACES_SAMPLER_ARG", "endpoint=http://jaeger:14250"),
+            ("OTEL_PROPAGATORS", "ottrace"),
+            ("OTEL_PROPAGATORS", "tracecontext,xray,baggage"),
+            ("OTEL_SDK_DISABLED", "yes"),
+            ("OTEL_LOGS_EXPORTER", "console"),
+            ("OTEL_TRACES_EXPORTER", "zipkin,otlp"),
+            ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json"),
+            ("OTEL_EXPORTER_OTLP_COMPRESSION", "zstd"),
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c/?token=s3cret"),
+            ("OTEL_RESOURCE_ATTRIBUTES", "a=b,s3cret"),
+            ("OTEL_METRIC_EXPORT_INTERVAL", "1m"),
+            ("OTEL_BSP_MAX_QUEUE_SIZE", "0"),
+            ("OTEL_METRICS_EXEMPLAR_FILTER", "trace_based"),
+        ] {
+            let warnings = warnings(name, text);
+
+            assert_eq!(load(&[(name, text)]), load(&[]), "{name}={text}");
+            assert_eq!(warnings.len(), 1, "{name}={text}: {warnings:?}");
+            assert!(warnings[0].contains(name), "{warnings:?}");
+            assert!(!warnings[0].contains("s3cret"), "{warnings:?}");
+        }
+    }
+
+    #[test]
+    fn values_of_the_specification_give_no_warning() {
+        for (name, text) in [
+            ("OTEL_TRACES_SAMPLER", "ParentBased_Always_On"),
+            ("OTEL_PROPAGATORS", "B3, b3multi,jaeger,b3"),
+            ("OTEL_PROPAGATORS", "none"),
+            ("OTEL_METRICS_EXPORTER", "prometheus,otlp"),
+            ("OTEL_EXPORTER_OTLP_PROTOCOL", "GRPC"),
+            ("OTEL_EXPORTER_OTLP_TIMEOUT", "0"),
+            ("OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE", "Delta"),
+            ("OTEL_BSP_SCHEDULE_DELAY", "0"),
+            ("OTEL_BLRP_MAX_QUEUE_SIZE", "2147483647"),
+            ("OTEL_SPAN_LINK_COUNT_LIMIT", "0"),
+        ] {
+            assert_eq!(warnings(name, text), [""; 0], "{name}={text}");
+        }
+    }
+
+    #[test]
+    fn endpoints_without_a_scheme_use_tls_unless_they_are_insecure() {
+        let endpoint = ("OTEL_EXPORTER_OTLP_ENDPOINT", "c:4317");
+        let insecure = ("OTEL_EXPORTER_OTLP_INSECURE", "true");
+
+        check(&[endpoint], all_grpc("https://c:4317/"));
+        check(&[endpoint, insecure], all_grpc("http://c:4317/"));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::schema::OptionValue;
 use super::*;
 use crate::jobs::JobsConfiguration;
-use crate::otlp::{Otlp, TraceSampler};
+use crate::otlp::{BatchOptions, HistogramAggregation, Otlp, PropagatorName, TraceSampler};
 use crate::{
     CorsOrigins, DashboardAccess, DashboardOptions, EventLimits, JobLimits, Limits, Listen, Log,
     LogFormat, OrchestratorConfig, PeerConfig, QueueLimits,
@@ -44,6 +44,38 @@ fn check(pairs: &[(&str, &str)], change: impl FnOnce(&mut Config), warnings: &[&
 fn check_invalid(pairs: &[(&str, &str)], problems: &[&str]) {
     let invalid = load(vars(pairs)).expect_err("invalid");
     assert_eq!(messages(&invalid.problems), problems, "{pairs:?}");
+}
+
+fn unusual_otlp() -> Otlp {
+    let second = Duration::from_secs(1);
+    Otlp {
+        service_name: "x".into(),
+        metric_interval: second,
+        span_batches: BatchOptions {
+            delay: 2 * second,
+            ..default_batches()
+        },
+        log_batches: BatchOptions {
+            delay: 2 * second,
+            ..default_batches()
+        },
+        propagators: vec![PropagatorName::Jaeger],
+        histograms: HistogramAggregation::Exponential,
+        sampler: TraceSampler::Ratio {
+            ratio: 1.0,
+            follows_caller: true,
+        },
+        excluded_paths: vec!["/x".into()],
+        // Nothing by default.
+        ..Otlp::default()
+    }
+}
+
+fn default_batches() -> BatchOptions {
+    BatchOptions {
+        delay: Duration::from_secs(1),
+        ..BatchOptions::default()
+    }
 }
 
 fn default_limits() -> Limits {
@@ -147,7 +179,7 @@ fn the_defaults() {
         },
         limits: default_limits(),
         log: Log {
-            filter: "info,openraft=off".into(),
+            filter: "info".into(),
             format: LogFormat::Text,
             no_color: false,
         },
@@ -159,7 +191,9 @@ fn the_defaults() {
         otlp: Otlp {
             service_name: "slimfaas".into(),
             metric_interval: Duration::from_secs(60),
-            span_delay: Duration::from_secs(1),
+            span_batches: default_batches(),
+            log_batches: default_batches(),
+            propagators: vec![PropagatorName::TraceContext, PropagatorName::Baggage],
             excluded_paths: [
                 "/agent/",
                 "/health",
@@ -301,18 +335,7 @@ fn every_field_has_an_option() {
             key_file: None,
             nodes: vec![],
         },
-        otlp: Otlp {
-            service_name: "x".into(),
-            metric_interval: second,
-            span_delay: 2 * second,
-            sampler: TraceSampler::Ratio {
-                ratio: 1.0,
-                follows_caller: true,
-            },
-            excluded_paths: vec!["/x".into()],
-            // Nothing by default.
-            ..Otlp::default()
-        },
+        otlp: unusual_otlp(),
         drain_delay: second,
         drain_timeout: second,
     };
@@ -455,7 +478,7 @@ fn translates_variables_of_the_dotnet_host() {
             ("Logging:LogLevel:Default", "DEBUG"),
             ("Logging__LogLevel__SlimData", "Warning"),
         ],
-        |config| config.log.filter = "info,openraft=off,slimfaas=debug,slimfaas_store=warn".into(),
+        |config| config.log.filter = "info,slimfaas=debug,slimfaas_store=warn".into(),
         &[],
     );
 

@@ -110,7 +110,26 @@ pub(super) const UNUSED: &[UnusedOptions] = &[
     },
     UnusedOptions {
         why: "telemetry is exported over OTLP only",
-        names: "OpenTelemetry__EnableConsoleExporter",
+        names: "OpenTelemetry__EnableConsoleExporter OTEL_EXPORTER_ZIPKIN_ENDPOINT \
+                OTEL_EXPORTER_ZIPKIN_TIMEOUT",
+    },
+    UnusedOptions {
+        why: "`/metrics` is served on the gateway's own ports",
+        names: "OTEL_EXPORTER_PROMETHEUS_HOST OTEL_EXPORTER_PROMETHEUS_PORT",
+    },
+    UnusedOptions {
+        why: "failures of the export are in the gateway's log",
+        names: "OTEL_LOG_LEVEL",
+    },
+    UnusedOptions {
+        why: "the events and links of the gateway's spans have no attributes",
+        names: "OTEL_EVENT_ATTRIBUTE_COUNT_LIMIT OTEL_LINK_ATTRIBUTE_COUNT_LIMIT",
+    },
+    UnusedOptions {
+        why: "the OpenTelemetry SDK for Rust does not implement it",
+        names: "OTEL_METRICS_EXEMPLAR_FILTER OTEL_LOGRECORD_ATTRIBUTE_COUNT_LIMIT \
+                OTEL_LOGRECORD_ATTRIBUTE_VALUE_LENGTH_LIMIT OTEL_CONFIG_FILE \
+                OTEL_EXPERIMENTAL_CONFIG_FILE OTEL_ENTITIES",
     },
     UnusedOptions {
         why: "changes are watched instead of polled",

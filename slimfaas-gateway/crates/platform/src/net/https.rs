@@ -9,7 +9,8 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::{self, PemObject as _};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use slimfaas_model::spec::UpstreamProtocol;
 
@@ -40,7 +41,7 @@ pub enum TrustRootsError {
     System(io::Error),
 }
 
-/// The reason why a CA file cannot be used.
+/// The reason why a file with certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum CaFileError {
     /// The file is unreadable, or not in PEM format.
@@ -64,10 +65,46 @@ pub fn connector(
     roots: TrustRoots<'_>,
     protocol: UpstreamProtocol,
 ) -> Result<Connector, TrustRootsError> {
+    mutual_connector(roots, protocol, None)
+}
+
+/// Like [`connector`], and presents `identity` to servers that ask for a client certificate.
+///
+/// # Errors
+///
+/// Fails if the root certificates cannot be loaded.
+pub fn mutual_connector(
+    roots: TrustRoots<'_>,
+    protocol: UpstreamProtocol,
+    identity: Option<ClientIdentity>,
+) -> Result<Connector, TrustRootsError> {
+    let mut config = tls_config(roots, protocol.into())?;
+    if let Some(ClientIdentity(key)) = identity {
+        config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(key));
+    }
+
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
     connector.set_nodelay(true);
-    Ok((connector, tls_config(roots, protocol.into())?).into())
+    Ok((connector, config).into())
+}
+
+/// A client certificate with its private key.
+#[derive(Clone)]
+pub struct ClientIdentity(CertifiedKey);
+
+impl ClientIdentity {
+    /// Reads a certificate chain and its key from PEM files.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is unusable, or if the key is not that of the certificate.
+    pub fn read(certificate: &Path, key: &Path) -> Result<Self, CaFileError> {
+        let chain = CertificateDer::pem_file_iter(certificate)?.collect::<Result<_, _>>()?;
+        let key = PrivateKeyDer::from_pem_file(key)?;
+        let provider = rustls::crypto::ring::default_provider();
+        Ok(Self(CertifiedKey::from_der(chain, key, &provider)?))
+    }
 }
 
 /// The HTTP version that a TLS client offers.

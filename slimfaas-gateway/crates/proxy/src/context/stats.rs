@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use http::Method;
 use slimfaas_ebpf::contract::Verdict;
-use slimfaas_model::stats::{METHODS, StatusCounts};
+use slimfaas_model::stats::{METHODS, STATUS_CLASSES, StatusCounts};
 use slimfaas_platform::metrics::{
     BoundHistogram, Counter, Histogram, InProgress, Instruments, KeyValue, Series, function_labels,
 };
+use slimfaas_registry::Registry;
+use slimfaas_registry::metrics::has_zero_series;
 use slimfaas_registry::start::ColdStart;
 use slimfaas_registry::view::Function;
 
@@ -81,9 +83,18 @@ pub struct TrafficStats {
 }
 
 impl TrafficStats {
-    /// Declares the metrics.
-    pub fn register(instruments: &Instruments) -> Arc<Self> {
+    /// Declares the metrics, with series at zero for the functions of `registry`.
+    pub fn register(instruments: &Instruments, registry: &Arc<Registry>) -> Arc<Self> {
         let stats = Arc::new(Self::new(instruments));
+
+        instruments
+            .observe((Arc::clone(&stats), Arc::clone(registry)))
+            .value(
+                "slimfaas_functions_start_at_zero",
+                "1 while the metrics of calls exist before a function's first call; 0 if there are \
+                 too many functions.",
+                |(stats, registry)| stats.create_zero_series(registry),
+            );
 
         instruments
             .observe(Arc::clone(&stats))
@@ -169,9 +180,26 @@ impl TrafficStats {
         }
     }
 
+    /// Creates the missing series of the functions' histograms, unless there are too many
+    /// functions. The SDK runs callbacks before it reads histograms, so the same collection has them.
+    fn create_zero_series(&self, registry: &Registry) -> bool {
+        let view = registry.view();
+        if !has_zero_series(&view) {
+            return false;
+        }
+
+        for function in view.iter() {
+            let labels = function_labels(&function.id);
+            // A series outlives its binding.
+            drop(self.function_durations.bind(&labels));
+            drop(self.function_cold_starts.bind(&labels));
+        }
+        true
+    }
+
     fn report_requests(&self, series: &Series<'_>) {
         for (method, counts) in METHODS.into_iter().chain(["OTHER"]).zip(&self.statuses) {
-            for (code, count) in counts.occurred() {
+            for (code, count) in STATUS_CLASSES.into_iter().zip(counts.read()) {
                 series.observe(
                     &[KeyValue::new("code", code), KeyValue::new("method", method)],
                     count,

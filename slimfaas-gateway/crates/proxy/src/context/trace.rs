@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use http::{HeaderMap, HeaderValue};
+use http::{HeaderMap, Method};
+use slimfaas_model::address::BaseUrl;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::Instant;
 use slimfaas_registry::start::ColdStart;
 use slimfaas_registry::view::Endpoint;
+use slimfaas_telemetry::propagation::{Carrier, ContextHeaders};
 use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::{
-    AttemptResult, DeliveryTrace, Message, Replica, RequestSummary, RequestTrace, TRACEPARENT,
-    sender,
+    AttemptResult, DeliveryTrace, Message, Replica, RequestSummary, RequestTrace,
 };
 
 use super::connection::Connection;
@@ -21,8 +22,8 @@ use crate::upstream::offer::{ForwardFailure, Offer};
 use crate::upstream::slot::Slot;
 use crate::wire::headers::{self, ELEMENT_ID, TRY_NUMBER};
 
-/// The trace of a request; `None` if tracing is off or excludes the path. Boxed to keep request
-/// futures small.
+/// The trace of a request; `None` if neither traces nor metrics are exported, or if its path is
+/// excluded. Boxed to keep request futures small.
 pub(crate) type Trace = Option<Box<RequestTrace>>;
 
 /// The trace of one delivery attempt, if it is traced.
@@ -31,19 +32,22 @@ pub(crate) type AttemptTrace = Option<Box<DeliveryTrace>>;
 pub(crate) fn replica(endpoint: &Endpoint) -> Replica {
     Replica {
         pod: Arc::clone(&endpoint.pod),
-        address: endpoint.url.address.clone(),
+        url: BaseUrl::clone(&endpoint.url),
     }
 }
 
-/// Starts the trace of a request. `parent` is the value of `traceparent`.
+/// Starts the trace of a request.
 pub(crate) fn begin<'p>(
     connection: &Connection,
-    parent: Option<&HeaderValue>,
+    method: &Method,
+    headers: &dyn Carrier,
     path: impl Fn() -> &'p str,
     started: Instant,
 ) -> Trace {
     let tracer = connection.core.gateway.tracer.as_ref()?;
-    tracer.begin(parent, path(), started, || has_internal_caller(connection))
+    tracer.begin(method, headers, path(), started, || {
+        has_internal_caller(connection)
+    })
 }
 
 fn has_internal_caller(connection: &Connection) -> bool {
@@ -68,11 +72,11 @@ pub(crate) fn ready(gateway: &Gateway, trace: &mut Trace, cold_start: Option<&Co
     trace.ready();
 }
 
-/// Starts the span of an attempt at `slot`, and sets the request's `traceparent` to it.
+/// Starts the span of an attempt at `slot`, and names it in the request's headers.
 pub(crate) fn begin_attempt(trace: &mut Trace, slot: &Slot, request: &mut impl Offer) {
     let Some(trace) = trace else { return };
-    if let Some(header) = trace.begin_attempt(replica(&slot.endpoint), slot.was_queued) {
-        request.set_header(TRACEPARENT, header);
+    for (name, value) in trace.begin_attempt(replica(&slot.endpoint), slot.was_queued) {
+        request.set_header(name, value);
     }
 }
 
@@ -91,7 +95,8 @@ pub(crate) fn end_attempt<R: Offer>(
 #[derive(Default)]
 pub(crate) struct ProducerSpan {
     pub(crate) context: Option<TraceContext>,
-    pub(crate) traceparent: Option<HeaderValue>,
+    /// The headers to set on the message.
+    pub(crate) headers: ContextHeaders,
 }
 
 /// Starts the producer span of a message for `destination`.
@@ -99,10 +104,10 @@ pub(crate) fn begin_send(trace: &mut Trace, destination: &Arc<str>) -> ProducerS
     let Some(trace) = trace else {
         return ProducerSpan::default();
     };
-    let traceparent = trace.begin_send(destination);
+    let headers = trace.begin_send(destination);
     ProducerSpan {
         context: trace.sent(),
-        traceparent,
+        headers,
     }
 }
 
@@ -112,7 +117,7 @@ pub(crate) fn end_send(trace: &mut Trace, id: Option<String>) {
     }
 }
 
-/// Starts the span of an attempt to deliver a queued request, and sets `traceparent` to it.
+/// Starts the span of an attempt to deliver a queued request, and names it in `headers`.
 pub(crate) fn begin_delivery(
     gateway: &Gateway,
     function: &FunctionId,
@@ -128,9 +133,9 @@ pub(crate) fn begin_delivery(
         function: None,
     };
 
-    let trace = tracer.begin_delivery(sender(headers), message);
-    if let Some(header) = trace.header() {
-        headers.insert(TRACEPARENT, header);
+    let trace = tracer.begin_delivery(tracer.sender(headers), message);
+    for (name, value) in tracer.delivery_headers(&trace) {
+        headers.insert(name, value);
     }
     Some(trace)
 }
@@ -143,14 +148,16 @@ pub(crate) fn begin_event(
     endpoint: &Arc<Endpoint>,
     request: &mut impl Offer,
 ) -> AttemptTrace {
-    // Without a context, the publisher's request has no trace.
-    let sender = sender?;
     let tracer = gateway.tracer.as_ref()?;
+    // The publisher's path is excluded from tracing.
+    if sender.is_none() && tracer.exports_spans() {
+        return None;
+    }
 
-    let mut trace = tracer.begin_delivery(Some(sender), message());
+    let mut trace = tracer.begin_delivery(sender, message());
     trace.sent_to(replica(endpoint));
-    if let Some(header) = trace.header() {
-        request.set_header(TRACEPARENT, header);
+    for (name, value) in tracer.delivery_headers(&trace) {
+        request.set_header(name, value);
     }
     Some(trace)
 }

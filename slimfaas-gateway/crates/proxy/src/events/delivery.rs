@@ -1,5 +1,6 @@
 //! Delivers an event to one replica or external address, with retries.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +30,7 @@ use crate::authorize::delivery::AuthorizedDelivery;
 use crate::client::request_body::RequestBody;
 use crate::context::gateway::{Core, Gateway};
 use crate::context::trace;
+use crate::context::warnings::is_warning_due;
 use crate::forward::dispatch::SERVICE_PAUSE;
 use crate::forward::exchange;
 use crate::forward::wake::{self, WakePolicy};
@@ -85,6 +87,10 @@ pub(super) struct DeliveryTask {
     pub(super) drain: drain::Watch,
 }
 
+thread_local! {
+    static WARNED_UNTIL: Cell<Option<Tick>> = const { Cell::new(None) };
+}
+
 impl DeliveryTask {
     /// Starts a task that delivers the event, even if the publisher disconnects, until the drain's
     /// deadline. `pending` keeps the event in the subscriber's backlog meanwhile.
@@ -122,8 +128,20 @@ impl DeliveryTask {
         stats.delivery_durations.record(took.as_secs_f64(), &[]);
         stats.delivered(&self.event.label, outcome);
         report.end(outcome, took);
-        if outcome != DeliveryOutcome::Delivered {
-            tracing::debug!(?report, "failed to deliver an event");
+        match outcome {
+            DeliveryOutcome::Delivered => {}
+            // A broadcast is only for the replicas that exist.
+            DeliveryOutcome::Asleep | DeliveryOutcome::Gone => {
+                tracing::debug!(?report, "found no replica for an event");
+            }
+            _ if is_warning_due(&WARNED_UNTIL) => tracing::warn!(
+                event = &*self.event.name,
+                function = report.function.as_deref(),
+                outcome = <&str>::from(outcome),
+                attempts = report.attempts,
+                "failed to deliver an event; it is lost for this subscriber"
+            ),
+            _ => tracing::debug!(?report, "failed to deliver an event"),
         }
         // The publisher may not be waiting.
         let _ = self.reports.send(report);

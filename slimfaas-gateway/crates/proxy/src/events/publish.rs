@@ -11,7 +11,6 @@ use http::{Response, request};
 use slimfaas_model::caller::Caller;
 use slimfaas_platform::clock;
 use slimfaas_registry::listing::Listing;
-use slimfaas_telemetry::tracer::TRACEPARENT;
 use tokio::sync::mpsc;
 
 use super::backlog::PendingEvent;
@@ -175,8 +174,8 @@ async fn publish(
     let origin = EventOrigin::of(connection, &head);
     rewrite_for_subscribers(&mut head, call, connection);
     let span = trace::begin_send(trace, &name);
-    if let Some(traceparent) = span.traceparent {
-        head.headers.insert(TRACEPARENT, traceparent);
+    for (name, value) in span.headers {
+        head.headers.insert(name, value);
     }
 
     let mut event = PublishedEvent {

@@ -25,7 +25,7 @@ const PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-appli
 /// The progress of one delivery. It shares the names, since few publishers ask for a report.
 #[derive(Debug)]
 pub(super) struct DeliveryRecord {
-    function: Option<Arc<str>>,
+    pub(super) function: Option<Arc<str>>,
     namespace: Option<Arc<str>>,
     /// A replica's name, or an external address without its path.
     target: Option<Arc<str>>,

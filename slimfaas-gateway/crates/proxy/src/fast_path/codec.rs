@@ -8,7 +8,7 @@ use std::mem::MaybeUninit;
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use httparse::{Header, ParserConfig, Status};
 use slimfaas_model::host::{Host, HostRules};
 use slimfaas_model::path::{self, RequestPath};
@@ -206,6 +206,30 @@ impl FastPathRequest {
         self.headers()
             .find(|(name, _)| *name == header_name)
             .map(|(_, value)| value)
+    }
+
+    /// Replaces a header for the function. This copies the head, except for `traceparent`.
+    pub(crate) fn set_header(&mut self, name: &HeaderName, value: HeaderValue) {
+        if name == "traceparent" {
+            self.traceparent = Some(value);
+            return;
+        }
+
+        let mut bytes = BytesMut::with_capacity(self.bytes.len() + ADDED_HEADER_BYTES);
+        bytes.extend_from_slice(&self.bytes[..self.target_end]);
+        for (other, value) in self.headers().filter(|(other, _)| *other != name.as_str()) {
+            write_header(&mut bytes, other, value);
+        }
+        write_header(&mut bytes, name.as_str(), value.as_bytes());
+        let headers_end = bytes.len();
+        bytes.extend_from_slice(self.host());
+
+        // A host name follows the headers, and so it has moved.
+        if self.is_by_host {
+            self.name = headers_end..headers_end + self.name.len();
+        }
+        self.headers_end = headers_end;
+        self.bytes = bytes.freeze();
     }
 
     /// Returns the headers for the function, except `Host` and `traceparent`.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use slimfaas_registry::view::Endpoint;
-use slimfaas_telemetry::tracer::TRACEPARENT;
+use slimfaas_telemetry::propagation::Carrier;
 
 use super::codec::{FastPathRequest, FoundHeaders, write_response};
 use crate::client::request_body::RequestBody;
@@ -42,12 +42,21 @@ pub(crate) struct RewrittenHead {
     pub(super) found: FoundHeaders,
 }
 
+impl Carrier for FastPathRequest {
+    fn header(&self, name: &str) -> Option<&[u8]> {
+        if name == "traceparent" {
+            self.traceparent.as_ref().map(HeaderValue::as_bytes)
+        } else {
+            Self::header(self, name)
+        }
+    }
+}
+
 impl Offer for Box<FastPathOffer> {
     type Response = FastPathResponse;
 
     fn set_header(&mut self, name: HeaderName, value: HeaderValue) {
-        debug_assert_eq!(name, TRACEPARENT, "no other header is set");
-        self.request.traceparent = Some(value);
+        self.request.set_header(&name, value);
     }
 
     async fn send(

@@ -99,13 +99,12 @@ pub(crate) async fn relay(
     let function = connection.view_of(&function);
 
     // The whole connection is logged and counted as one `CONNECT` request.
-    let traceparent = None;
     let mut outcome = RequestOutcome::begin(
         connection,
         &Method::CONNECT,
         Version::HTTP_11,
         || "/",
-        traceparent,
+        &http::HeaderMap::new(),
     );
 
     if !admits_tunnel(connection, &function) {

@@ -225,8 +225,8 @@ fn rewrite_for_queue(
     outbound::prepare(head, path_offset, outcome.connection.peer_header(), &[]);
 
     let span = trace::begin_send(&mut outcome.trace, &function.name);
-    if let Some(traceparent) = span.traceparent {
-        head.headers.insert(TRACEPARENT, traceparent);
+    for (name, value) in span.headers {
+        head.headers.insert(name, value);
     }
     // Each attempt sets the endpoint's host.
     head.headers.remove(header::HOST);

@@ -24,15 +24,13 @@ use slimfaas_platform::net::{self, client};
 use crate::authorize::callback_url::CallbackDenied;
 use crate::client::request_body::FileBody;
 use crate::context::gateway::Gateway;
+use crate::context::warnings::is_warning_due;
 use crate::forward::exchange;
 use crate::route::router;
 use crate::wire::headers::CALLBACK;
 
 /// Timeout of connecting to one address of a name.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Minimum time between two warnings of one core, since callers can make callbacks fail.
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 thread_local! {
     static WARNED_UNTIL: Cell<Option<Tick>> = const { Cell::new(None) };
@@ -76,12 +74,10 @@ pub(super) async fn send(
     let server = head.uri.authority().cloned();
     let sent = round_trip(gateway, head, body).await;
 
-    if let Err(error) = &sent {
-        let now = Tick::of(clock::now());
-        if WARNED_UNTIL.get().is_none_or(|until| now >= until) {
-            WARNED_UNTIL.set(Some(now + WARNING_INTERVAL));
-            tracing::warn!(?server, %error, "failed to send a result callback; will retry");
-        }
+    if let Err(error) = &sent
+        && is_warning_due(&WARNED_UNTIL)
+    {
+        tracing::warn!(?server, %error, "failed to send a result callback; will retry");
     }
     sent
 }

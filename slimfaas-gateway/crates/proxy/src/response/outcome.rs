@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use http::{HeaderValue, Method, Version};
+use http::{Method, Version};
 use slimfaas_model::call;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::drain;
 use slimfaas_registry::view::Function;
+use slimfaas_telemetry::propagation::Carrier;
 use slimfaas_telemetry::tracer::RequestSummary;
 
 use crate::client::admission::BudgetHolder;
@@ -76,7 +77,7 @@ impl RequestOutcome {
         method: &Method,
         version: Version,
         path: impl Fn() -> &'p str,
-        traceparent: Option<&HeaderValue>,
+        headers: &dyn Carrier,
     ) -> Self {
         let stats = &connection.gateway().stats;
         stats.in_progress.fetch_add(1, Ordering::Relaxed);
@@ -87,7 +88,7 @@ impl RequestOutcome {
         }
 
         let started = clock::now();
-        let trace = trace::begin(connection, traceparent, &path, started);
+        let trace = trace::begin(connection, method, headers, &path, started);
         let needs_path =
             trace.is_some() || tracing::enabled!(target: ACCESS_LOG, tracing::Level::DEBUG);
         let logged_path = if needs_path {
@@ -209,7 +210,7 @@ impl RequestOutcome {
         RequestSummary {
             method: &self.method,
             path: self.path.as_deref().unwrap_or("/"),
-            is_http2: self.version == Version::HTTP_2,
+            version: self.version,
             status: self.status,
             error,
             is_failure,
@@ -229,7 +230,7 @@ impl RequestOutcome {
             .map(|function| tracing::field::display(&function.id));
         let Self { method, status, .. } = self;
         let peer = self.connection.peer;
-        let trace_context = self.trace.as_ref().map(|trace| trace.context());
+        let trace_context = self.trace.as_ref().and_then(|trace| trace.context());
         let trace_id = trace_context.map(|context| tracing::field::display(context.trace));
         let span_id = trace_context.map(|context| tracing::field::display(context.span));
 

@@ -10,7 +10,7 @@ use http::Uri;
 use opentelemetry::KeyValue;
 use opentelemetry_sdk::error::OTelSdkResult;
 use parking_lot::Mutex;
-use slimfaas_config::otlp::{OtlpProtocol, OtlpTarget};
+use slimfaas_config::otlp::{BatchOptions, OtlpProtocol, OtlpTarget};
 use slimfaas_platform::metrics::{Instruments, Series};
 use tokio::runtime::{Builder, Runtime};
 
@@ -49,6 +49,8 @@ pub(crate) struct Export {
     unreachable: AtomicU64,
     /// Items that the collector refused.
     rejected: AtomicU64,
+    /// A warning has reported the first items without memory.
+    has_warned_of_drops: AtomicBool,
 }
 
 /// An exporter of `opentelemetry-otlp` whose batches are accounted in an [`Export`].
@@ -114,7 +116,23 @@ impl Export {
         *self.failure.lock() = None;
         self.free_bytes.fetch_add(bytes, Ordering::AcqRel);
         self.record_result(items as u64, &result);
+        self.warn_of_first_drops();
         result
+    }
+
+    /// Warns once that items found no memory. [`Self::admit`] cannot, since it runs within the
+    /// logger.
+    fn warn_of_first_drops(&self) {
+        let overload = self.overload.load(Ordering::Relaxed);
+        let dropped = overload + self.unreachable.load(Ordering::Relaxed);
+        if dropped > 0 && !self.has_warned_of_drops.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                signal = self.signal,
+                dropped,
+                "dropped telemetry because its queue was full; see \
+                 slimfaas_telemetry_dropped_total for further losses"
+            );
+        }
     }
 
     /// Repeats `export` after a lost connection. tonic reports that as the status `Unknown`, which
@@ -192,9 +210,18 @@ impl Export {
     }
 }
 
+/// Returns the memory of a queue whose items take at least `item_bytes`: `bytes_max`, or less if
+/// the options limit their number.
+pub(super) fn queue_bytes(options: BatchOptions, item_bytes: usize, bytes_max: usize) -> usize {
+    match options.queue_size {
+        Some(items) => bytes_max.min(items.saturating_mul(item_bytes)),
+        None => bytes_max,
+    }
+}
+
 /// Returns the batch size for a queue, so that the queue keeps room while a batch is sent.
-pub(super) fn batch_size(queue_size: usize) -> usize {
-    (queue_size / 4).clamp(1, BATCH_ITEMS_MAX)
+pub(super) fn batch_size(options: BatchOptions, queue_size: usize) -> usize {
+    (queue_size / 4).clamp(1, options.batch_size.unwrap_or(BATCH_ITEMS_MAX))
 }
 
 /// Declares the metrics of the exports themselves.

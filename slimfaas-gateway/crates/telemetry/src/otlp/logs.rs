@@ -11,16 +11,13 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::logs::{
     BatchConfigBuilder, BatchLogProcessor, LogBatch, LogExporter, LogProcessor, SdkLogRecord,
 };
-use slimfaas_config::otlp::OtlpTarget;
+use slimfaas_config::otlp::{BatchOptions, OtlpTarget};
 
-use super::export::{Accounted, Export, batch_size};
+use super::export::{Accounted, Export, batch_size, queue_bytes};
 use super::transport::{TargetError, exporter};
 
 /// Memory of a waiting record without its texts, in bytes.
 const RECORD_BYTES: usize = 1024;
-
-/// Longest wait of a record for its batch to fill.
-const BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// The log records that wait for their export.
 #[derive(Debug)]
@@ -30,15 +27,20 @@ pub(crate) struct LogQueue {
 }
 
 impl LogQueue {
-    pub(crate) fn start(target: &OtlpTarget, bytes_max: usize) -> Result<Self, TargetError> {
+    pub(crate) fn start(
+        target: &OtlpTarget,
+        options: BatchOptions,
+        bytes_max: usize,
+    ) -> Result<Self, TargetError> {
+        let bytes_max = queue_bytes(options, RECORD_BYTES, bytes_max);
         let export = Export::new("logs", target, bytes_max);
         let exporter = export.account(exporter!(LogExporter, target, &export)?);
 
         let records_max = bytes_max / RECORD_BYTES + 1;
         let batches = BatchConfigBuilder::default()
             .with_max_queue_size(records_max)
-            .with_max_export_batch_size(batch_size(records_max))
-            .with_scheduled_delay(BATCH_DELAY)
+            .with_max_export_batch_size(batch_size(options, records_max))
+            .with_scheduled_delay(options.delay)
             .build();
         let processor = BatchLogProcessor::builder(exporter)
             .with_batch_config(batches)

@@ -13,7 +13,7 @@ use opentelemetry_http::{HttpClient, HttpError};
 use opentelemetry_otlp::{ExporterBuildError, RetryPolicy};
 use slimfaas_config::otlp::OtlpTarget;
 use slimfaas_model::spec::UpstreamProtocol;
-use slimfaas_platform::net::https::{self, Connector, TrustRoots, TrustRootsError};
+use slimfaas_platform::net::https::{self, ClientIdentity, Connector, TrustRoots, TrustRootsError};
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
@@ -29,8 +29,8 @@ pub(super) const NO_DEADLINE: Duration = Duration::from_secs(u32::MAX as u64);
 /// The reason why an exporter cannot be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum TargetError {
-    /// The CA certificates cannot be loaded.
-    #[error("cannot load the CA certificates for {0}: {1}; check OTEL_EXPORTER_OTLP_CERTIFICATE")]
+    /// The system's CA store cannot be loaded.
+    #[error("cannot load the CA certificates for {0}: {1}; set OTEL_EXPORTER_OTLP_CERTIFICATE")]
     Certificates(http::Uri, #[source] TrustRootsError),
     /// The exporter rejects its options.
     #[error("cannot set up the OTLP exporter: {0}")]
@@ -135,12 +135,45 @@ fn note_failure(export: &Export, error: HttpError) -> HttpError {
     error
 }
 
+/// Builds the connector of a target. An unusable file is a warning, and the default applies.
 fn connector(target: &OtlpTarget, protocol: UpstreamProtocol) -> Result<Connector, TargetError> {
-    let roots = match &target.certificate {
-        Some(file) => TrustRoots::File(file),
-        None if target.url.scheme_str() == Some("https") => TrustRoots::System,
-        None => TrustRoots::None,
+    let identity = client_identity(target);
+    if let Some(file) = &target.certificate {
+        match https::mutual_connector(TrustRoots::File(file), protocol, identity.clone()) {
+            Ok(connector) => return Ok(connector),
+            Err(error) => tracing::warn!(
+                %error,
+                "failed to load OTEL_EXPORTER_OTLP_CERTIFICATE; using the system's CA store"
+            ),
+        }
+    }
+
+    let roots = if target.url.scheme_str() == Some("https") {
+        TrustRoots::System
+    } else {
+        TrustRoots::None
     };
-    https::connector(roots, protocol)
+    https::mutual_connector(roots, protocol, identity)
         .map_err(|error| TargetError::Certificates(target.url.clone(), error))
+}
+
+fn client_identity(target: &OtlpTarget) -> Option<ClientIdentity> {
+    // One file may hold both the certificate and the key.
+    let certificate = target
+        .client_certificate
+        .as_ref()
+        .or(target.client_key.as_ref())?;
+    let key = target.client_key.as_ref().unwrap_or(certificate);
+
+    match ClientIdentity::read(certificate, key) {
+        Ok(identity) => Some(identity),
+        Err(error) => {
+            tracing::warn!(
+                %error,
+                "failed to load OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE and its key; exporting \
+                 without a client certificate"
+            );
+            None
+        }
+    }
 }

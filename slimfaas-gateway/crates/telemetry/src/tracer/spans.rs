@@ -6,12 +6,12 @@ use std::ops::Range;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};
 
+use http::{Method, Version};
 use opentelemetry::trace::{Event, Link, SpanContext, SpanKind, Status};
 use opentelemetry::{InstrumentationScope, KeyValue, Value};
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks};
 use slimfaas_model::address::Address;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::stats::METHODS;
 use slimfaas_platform::clock::Instant;
 use slimfaas_platform::metrics;
 
@@ -27,8 +27,20 @@ const PATH_BYTES_MAX: usize = 512;
 /// Number of attributes for which a span has room from the start.
 const USUAL_ATTRIBUTES: usize = 9;
 
-const FIRST_CLIENT_ERROR_STATUS: u16 = 400;
-const FIRST_SERVER_ERROR_STATUS: u16 = 500;
+/// The methods that the conventions name. Clients can invent others.
+const KNOWN_METHODS: [&str; 10] = [
+    "GET", "POST", "PUT", "DELETE", "PATCH", "HEAD", "OPTIONS", "CONNECT", "TRACE", "QUERY",
+];
+
+const OTHER_METHOD: &str = "_OTHER";
+
+/// Longest unknown method in a span.
+const METHOD_BYTES_MAX: usize = 32;
+
+pub(super) const MESSAGING_SYSTEM: &str = "slimfaas";
+
+pub(super) const FIRST_CLIENT_ERROR_STATUS: u16 = 400;
+pub(super) const FIRST_SERVER_ERROR_STATUS: u16 = 500;
 
 static SCOPE: LazyLock<InstrumentationScope> = LazyLock::new(|| metrics::scope(metrics::SCOPE));
 
@@ -113,22 +125,21 @@ impl RequestSpans<'_> {
     /// Creates the request's own span, with the attributes of the HTTP conventions.
     fn http_server_span(&self) -> Span {
         let Self { trace, summary, .. } = self;
-        let method = self.method();
-        let path = &summary.path[..summary.path.floor_char_boundary(PATH_BYTES_MAX)];
+        let path = self.path();
         let route = route(path, summary.function);
-        let version = if summary.is_http2 { "2" } else { "1.1" };
 
         let name = match route {
-            Some(route) => Cow::from([method, route].join(" ")),
-            None => Cow::from(method),
+            Some(route) => Cow::from([self.span_method(), route].join(" ")),
+            None => Cow::from(self.span_method()),
         };
+        let parent = trace.parent.map(|parent| parent.context.span);
         let times = self.time(trace.started)..self.end_time;
-        let mut span = Span::new(name, SpanKind::Server, trace.context, trace.parent, times);
+        let mut span = Span::new(name, SpanKind::Server, trace.context, parent, times);
 
-        span.set("http.request.method", method);
+        span.set_method(summary.method);
         span.set("url.scheme", "http");
         span.set("url.path", path.to_owned());
-        span.set("network.protocol.version", version);
+        span.set("network.protocol.version", version_name(summary.version));
         span.set("http.response.status_code", i64::from(summary.status));
         if let Some(route) = route {
             span.set("http.route", route.to_owned());
@@ -156,19 +167,12 @@ impl RequestSpans<'_> {
     /// Exports the client span of one attempt to forward the request to a replica. `index` is the
     /// number of earlier attempts.
     fn export_attempt(&self, index: usize, attempt: &Attempt) {
-        let is_last = index + 1 == self.trace.attempts.len();
-        let (ended_at, result) = match attempt.outcome {
-            // The last response is relayed to the caller, so its attempt lasts until the request
-            // ends. Other attempts end with their response head or error.
-            Some((_, result @ AttemptResult::Status(_))) if is_last => (self.end_instant, result),
-            Some((outcome_at, result)) => (outcome_at, result),
-            None => (self.end_instant, AttemptResult::Failed("cancelled")),
-        };
+        let (ended_at, result) = self.trace.attempt_end(index, self.end_instant);
 
-        let method = self.method();
         let times = attempt.started..ended_at;
-        let mut span = self.child_span(method, SpanKind::Client, attempt.span, times);
-        span.set("http.request.method", method);
+        let mut span = self.child_span(self.span_method(), SpanKind::Client, attempt.span, times);
+        span.set_method(self.summary.method);
+        span.set("url.full", self.forwarded_url(&attempt.replica));
         span.set_replica(&attempt.replica);
         // OpenTelemetry's HTTP conventions count 4xx as an error for client spans only.
         span.set_result(result, FIRST_CLIENT_ERROR_STATUS);
@@ -230,12 +234,54 @@ impl RequestSpans<'_> {
         self.end_time - self.end_instant.saturating_duration_since(instant)
     }
 
-    /// Returns the method's name, or `_OTHER` for an unknown one, to bound the cardinality.
-    fn method(&self) -> &'static str {
-        METHODS
-            .into_iter()
-            .find(|name| *name == self.summary.method.as_str())
-            .unwrap_or("_OTHER")
+    /// Returns the method as the conventions want it in the name of a span.
+    fn span_method(&self) -> &'static str {
+        match method_name(self.summary.method) {
+            OTHER_METHOD => "HTTP",
+            name => name,
+        }
+    }
+
+    fn path(&self) -> &str {
+        let path = self.summary.path;
+        &path[..path.floor_char_boundary(PATH_BYTES_MAX)]
+    }
+
+    /// Returns the URL that `replica` was called with, without the query.
+    fn forwarded_url(&self, replica: &Replica) -> String {
+        let path = self.path();
+        let own_path = match route(path, self.summary.function) {
+            Some("/") | None => path,
+            Some(prefix) => &path[prefix.len()..],
+        };
+
+        let url = &replica.url;
+        let scheme = if url.is_https { "https" } else { "http" };
+        let base_path = url.path.as_deref().unwrap_or_default();
+        format!("{scheme}://{}{base_path}{own_path}", url.address)
+    }
+}
+
+/// Returns the method's name, or `_OTHER` for an unknown one, to bound the cardinality.
+pub(super) fn method_name(method: &Method) -> &'static str {
+    KNOWN_METHODS
+        .into_iter()
+        .find(|name| *name == method.as_str())
+        .unwrap_or(OTHER_METHOD)
+}
+
+pub(super) fn version_name(version: Version) -> &'static str {
+    match version {
+        Version::HTTP_2 => "2",
+        Version::HTTP_10 => "1.0",
+        _ => "1.1",
+    }
+}
+
+pub(super) fn host_and_port(address: &Address) -> (String, u16) {
+    match address {
+        Address::Socket(address) => (address.ip().to_string(), address.port()),
+        Address::Host(host, port) => (host.to_string(), *port),
     }
 }
 
@@ -315,6 +361,15 @@ impl Span {
         self.data.attributes.push(KeyValue::new(key, value));
     }
 
+    fn set_method(&mut self, method: &Method) {
+        let name = method_name(method);
+        self.set("http.request.method", name);
+        if name == OTHER_METHOD {
+            let original: String = method.as_str().chars().take(METHOD_BYTES_MAX).collect();
+            self.set("http.request.method_original", original);
+        }
+    }
+
     fn add_event(&mut self, name: &'static str, time: SystemTime) {
         let event = Event::new(name, time, Vec::new(), 0);
         self.data.events.events.push(event);
@@ -346,7 +401,7 @@ impl Span {
     }
 
     fn set_messaging(&mut self, operation: &'static str, destination: &Arc<str>, id: Option<&str>) {
-        self.set("messaging.system", "slimfaas");
+        self.set("messaging.system", MESSAGING_SYSTEM);
         self.set("messaging.operation.name", operation);
         self.set("messaging.operation.type", operation);
         self.set("messaging.destination.name", Arc::clone(destination));
@@ -356,10 +411,7 @@ impl Span {
     }
 
     fn set_replica(&mut self, replica: &Replica) {
-        let (host, port) = match &replica.address {
-            Address::Socket(address) => (address.ip().to_string(), address.port()),
-            Address::Host(host, port) => (host.to_string(), *port),
-        };
+        let (host, port) = host_and_port(&replica.url.address);
 
         self.set("k8s.pod.name", Arc::clone(&replica.pod));
         self.set("server.address", host);
@@ -375,7 +427,7 @@ fn exported_context(mut context: TraceContext) -> SpanContext {
 
 /// Returns the route: `/function/catalog` for a call of that function, `/` for one at its own host,
 /// and otherwise the first segment if it is one of [`ROUTES`].
-fn route<'p>(path: &'p str, function: Option<&FunctionId>) -> Option<&'p str> {
+pub(super) fn route<'p>(path: &'p str, function: Option<&FunctionId>) -> Option<&'p str> {
     let mut segment_ends = path.match_indices('/').map(|(index, _)| index).skip(1);
     let first_end = segment_ends.next().unwrap_or(path.len());
     let second_end = segment_ends.next().unwrap_or(path.len());

@@ -1,7 +1,9 @@
 //! Tests of the spans that the tracer builds.
 
+use http::HeaderValue;
 use parking_lot::Mutex;
-use slimfaas_config::otlp::TraceSampler;
+use slimfaas_config::otlp::{PropagatorName, TraceSampler};
+use slimfaas_model::address::Address;
 
 use super::*;
 
@@ -15,6 +17,7 @@ fn tracer(ratio: f64) -> (Tracer, impl Fn() -> Vec<SpanData>) {
     };
     let options = Otlp {
         sampler,
+        propagators: vec![PropagatorName::TraceContext],
         excluded_paths: vec!["/health".to_owned()],
         ..Otlp::default()
     };
@@ -28,16 +31,21 @@ fn tracer(ratio: f64) -> (Tracer, impl Fn() -> Vec<SpanData>) {
 fn replica() -> Replica {
     Replica {
         pod: "fun-0".into(),
-        address: Address::Host("replica".into(), 8080),
+        url: BaseUrl::http(Address::Host("replica".into(), 8080)),
     }
 }
 
 fn begin(tracer: &Tracer, caller: Option<&'static str>, started: Instant) -> Box<RequestTrace> {
-    let traceparent = caller.map(HeaderValue::from_static);
+    let mut headers = HeaderMap::new();
+    headers.extend(caller.map(|caller| (TRACEPARENT, HeaderValue::from_static(caller))));
     tracer
-        .begin(traceparent.as_ref(), "/function/fun/hello", started, || {
-            true
-        })
+        .begin(
+            &Method::GET,
+            &headers,
+            "/function/fun/hello",
+            started,
+            || true,
+        )
         .expect("not excluded")
 }
 
@@ -45,7 +53,7 @@ fn end(tracer: &Tracer, trace: &RequestTrace, status: u16, error: Option<&'stati
     let summary = RequestSummary {
         method: &Method::GET,
         path: "/function/fun/hello",
-        is_http2: false,
+        version: Version::HTTP_11,
         status,
         error,
         is_failure: status >= 500,
@@ -120,8 +128,9 @@ fn a_retried_cold_start_has_a_span_for_each_step() {
     assert!(has(failed, "error.type"));
     assert!(has(retry, "http.request.resend_count"));
     for (header, attempt) in [(first, failed), (second, retry)] {
-        let header = header.expect("the trace is recorded");
-        let context = TraceContext::parse(header.as_bytes()).expect("valid");
+        let context = tracer
+            .sender(&HeaderMap::from_iter(header))
+            .expect("the trace is recorded");
         assert_eq!(context.span, attempt.span_context.span_id());
     }
 }
@@ -131,9 +140,8 @@ fn records_failures_of_unsampled_traces() {
     let (tracer, built) = tracer(0.0);
     for (status, expected) in [(200, 0), (404, 0), (503, 1)] {
         let mut trace = begin(&tracer, None, clock::now());
-        let header = trace
-            .begin_attempt(replica(), false)
-            .expect("a new trace has a header");
+        let headers = HeaderMap::from_iter(trace.begin_attempt(replica(), false));
+        let header = &headers[TRACEPARENT];
         assert!(header.as_bytes().ends_with(b"-00"), "{header:?}");
 
         end(&tracer, &trace, status, None);
@@ -151,11 +159,17 @@ fn records_failures_of_unsampled_traces() {
         Some("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00"),
         clock::now(),
     );
-    assert_eq!(trace.begin_attempt(replica(), false), None);
+    assert_eq!(trace.begin_attempt(replica(), false), []);
 
     assert!(
         tracer
-            .begin(None, "/HEALTH", clock::now(), || true)
+            .begin(
+                &Method::GET,
+                &HeaderMap::new(),
+                "/HEALTH",
+                clock::now(),
+                || true
+            )
             .is_none()
     );
 }
@@ -164,13 +178,11 @@ fn records_failures_of_unsampled_traces() {
 fn deliveries_are_children_of_the_enqueuing_request() {
     let (tracer, built) = tracer(0.0);
     let mut trace = begin(&tracer, Some(CALLER), clock::now());
-    let header = trace
-        .begin_send(&Arc::from("fun"))
-        .expect("the trace is recorded");
+    let headers = HeaderMap::from_iter(trace.begin_send(&Arc::from("fun")));
     trace.end_send(Some("id".to_owned()));
     end(&tracer, &trace, 202, None);
 
-    let sender = TraceContext::parse(header.as_bytes());
+    let sender = tracer.sender(&headers);
     let message = Message {
         destination: Arc::from("fun"),
         id: Some("id".to_owned()),

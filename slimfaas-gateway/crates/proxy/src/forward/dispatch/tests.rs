@@ -121,7 +121,7 @@ fn gateway(registry: &Arc<Registry>) -> Gateway {
         trusted_proxies: Vec::new(),
         proxy_warnings: ProxyWarnings::new(Arc::new(Inert)),
         hides_private: false,
-        stats: TrafficStats::register(&Instruments::default()),
+        stats: TrafficStats::register(&Instruments::default(), registry),
         tracer: None,
         shutdown: ShutdownFlag::default(),
     }

@@ -137,6 +137,116 @@ spec:
           annotations:
             summary: Records of {{ $labels.topic }} were delivered without their key or some headers.
             runbook: The connector's log has their offsets. Move large data into the value; see docs/kafka.md#request-format.
+
+    - name: slimfaas-lost-work
+      rules:
+        - alert: SlimFaasResponsesDropped
+          # `increase` would miss the first drop, with which the series may begin.
+          expr: |-
+            max by (namespace, function) (slimfaas_async_dropped_responses_total) > (
+              max by (namespace, function) (slimfaas_async_dropped_responses_total offset 15m)
+              or 0 * max by (namespace, function) (slimfaas_async_dropped_responses_total)
+            )
+          labels: {severity: warning}
+          annotations:
+            summary: Results or callbacks of {{ $labels.namespace }}/{{ $labels.function }} lack the body of their response.
+            runbook: The bodies are too large, or the quota of results is used up; see docs/durable-calls.md.
+        - alert: SlimFaasEventsLost
+          # A series begins with its first delivery, which `increase` does not see.
+          expr: |-
+            sum by (namespace, event, outcome) (
+              increase(slimfaas_event_deliveries_total{outcome!~"delivered|asleep|gone"}[15m]) > 0
+              or (slimfaas_event_deliveries_total{outcome!~"delivered|asleep|gone"} > 0 unless slimfaas_event_deliveries_total offset 15m)
+            )
+          labels: {severity: warning}
+          annotations:
+            summary: "Events {{ $labels.event }} in {{ $labels.namespace }} did not reach a subscriber: {{ $labels.outcome }}."
+            runbook: The gateways' log names the subscriber. Broadcast events are not kept; see docs/events.md.
+        - alert: SlimFaasWorkRejected
+          expr: |-
+            sum by (namespace, reason) (
+              increase(slimfaas_rejections_total{reason=~"queue-full|queue-unavailable|events-full"}[5m])
+            ) > 0
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: "The gateways in {{ $labels.namespace }} reject asynchronous calls or events: {{ $labels.reason }}."
+            runbook: Callers that do not retry lose this work. `slimfaas_async_refused_total` names the full queues.
+        - alert: SlimFaasQueuePaused
+          expr: max by (namespace, function) (slimfaas_function_queue_paused) > 0
+          for: 15m
+          labels: {severity: warning}
+          annotations:
+            summary: An operator has paused the queue of {{ $labels.namespace }}/{{ $labels.function }}.
+            runbook: Resume it on the dashboard's Queues page before it is full.
+        - alert: SlimFaasOrderedCallsStuck
+          expr: |-
+            max by (namespace, function) (slimfaas_function_queue_blocked_items) > 0
+            unless max by (namespace, function) (increase(slimfaas_async_succeeded_total[5m])) > 0
+          for: 15m
+          labels: {severity: warning}
+          annotations:
+            summary: "{{ $value }} calls of {{ $labels.namespace }}/{{ $labels.function }} wait for an earlier one, and none succeeds."
+            runbook: The first call of their ordering key is delayed, failing or running. See the dashboard's Queues page.
+        - alert: SlimFaasJobRunsFailed
+          expr: sum by (namespace, outcome) (increase(slimfaas_job_runs_ended_total{outcome!="succeeded"}[15m])) > 0
+          labels: {severity: warning}
+          annotations:
+            summary: "Runs of jobs in {{ $labels.namespace }} have {{ $labels.outcome }}."
+            runbook: The leader's log and the dashboard's Jobs page have the run and the reason.
+        - alert: SlimFaasJobRunsStuck
+          expr: |-
+            max by (namespace, job) (slimfaas_job_runs{state="queued"}) > 0
+            unless max by (namespace, job) (max_over_time(slimfaas_job_runs{state="started"}[5m])) > 0
+            or sum by (namespace) (increase(slimfaas_job_runs_not_taken_total[5m])) > 0
+          for: 15m
+          labels: {severity: warning}
+          annotations:
+            summary: Runs of jobs in {{ $labels.namespace }} do not start.
+            runbook: A dependency is not ready, or the cluster rejects the Job. The leader's log has the reason.
+        - alert: SlimFaasSchedulesMissed
+          expr: |-
+            sum by (namespace) (increase(slimfaas_job_schedules_skipped_total[15m])) > 0
+            or sum by (namespace) (increase(slimfaas_async_scheduled_total{outcome!="stored"}[15m])) > 0
+          labels: {severity: warning}
+          annotations:
+            summary: Schedules in {{ $labels.namespace }} have skipped or postponed an instant.
+            runbook: The leader's log names the schedule. Its last run is unfinished, its job is invalid, or its queue is full.
+
+    # The series of a process end when it cannot be scraped. These rules need no particular name of a scrape job.
+    - name: slimfaas-availability
+      rules:
+        - alert: SlimFaasNoGateway
+          expr: |-
+            group by (namespace) (last_over_time(slimfaas_functions[1d])) unless group by (namespace) (slimfaas_functions)
+            or absent_over_time(slimfaas_functions[1d])
+          for: 1m
+          labels: {severity: critical}
+          annotations:
+            summary: No gateway in {{ $labels.namespace }} is up, so calls fail and schedules do not fire.
+            runbook: Check the gateways' pods, and that Prometheus can scrape them. After an uninstall, silence this for a day.
+        - alert: SlimFaasAgentDown
+          expr: |-
+            sum by (namespace, pod) (up == 0 and on (job, instance) last_over_time(slimfaas_agent_pinned[1d]))
+            or (
+              group by (namespace) (last_over_time(slimfaas_agent_pinned[1d]))
+              unless group by (namespace) (slimfaas_agent_pinned)
+            )
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: Node agents in {{ $labels.namespace }} are down, so new pods on their nodes get no identity and no guard.
+            runbook: "`slimfaas check` names nodes without a ready agent. After an uninstall, silence this for a day."
+        - alert: SlimFaasNoKafkaConnector
+          expr: |-
+            group by (namespace) (last_over_time(slimfaaskafka_pending_messages[1d]))
+            unless group by (namespace) (slimfaaskafka_pending_messages)
+          for: 5m
+          labels: {severity: critical}
+          annotations:
+            summary: No Kafka connector in {{ $labels.namespace }} reports, so records wait in their topics.
+            runbook: Check the connector's pods and their log. After an uninstall, silence this for a day.
+
     - name: slimfaas-gateways
       rules:
         - alert: SlimFaasNamespaceUnlisted

@@ -31,6 +31,7 @@ mod loopback {
     mod limits;
     mod local;
     mod malformed;
+    mod monitoring;
     mod nodes;
     mod old_stores;
     mod openapi;

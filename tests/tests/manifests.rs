@@ -5,6 +5,7 @@
 mod manifests {
     mod check;
     mod dockerfile;
+    mod metrics;
     mod scheduling;
 }
 
@@ -1136,6 +1137,25 @@ fn dashboard_queries() -> Result<Vec<String>> {
         .collect())
 }
 
+/// Returns the labels of all alerts that promtool's cases expect to fire.
+fn expected_alerts(cases: &str) -> Result<String> {
+    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
+    let cases = objects(cases)?;
+
+    let mut labels = String::new();
+    for test in list(&cases.first().context("there are no cases")?["tests"]) {
+        for check in list(&test["promql_expr_test"]) {
+            let expression = check["expr"].as_str().unwrap_or_default();
+            if expression.contains(r#"alertstate="firing""#) {
+                for sample in list(&check["exp_samples"]) {
+                    labels += sample["labels"].as_str().unwrap_or_default();
+                }
+            }
+        }
+    }
+    Ok(labels)
+}
+
 #[test]
 fn alerts_fire_when_they_should() -> Result<()> {
     let skip = |missing: &anyhow::Error| {
@@ -1145,11 +1165,12 @@ fn alerts_fire_when_they_should() -> Result<()> {
         return Ok(());
     };
     let cases = include_str!("manifests/alerts.yaml");
+    let fired = expected_alerts(cases)?;
     for alert in alerts()? {
         let name = alert["alert"].as_str().context("an alert has a name")?;
         ensure!(
-            cases.contains(&format!("alertname=\"{name}\"")),
-            "no test expects {name}"
+            fired.contains(&format!("alertname=\"{name}\"")),
+            "no case expects that {name} fires"
         );
         ensure!(
             alert["annotations"]["runbook"].is_string(),
@@ -1181,57 +1202,5 @@ fn alerts_fire_when_they_should() -> Result<()> {
         )?;
         ensure!(is_good, "{arguments:?}: {output}");
     }
-    Ok(())
-}
-
-/// Prometheus answers a query of a metric that does not exist with nothing, not with an error.
-#[test]
-fn alerts_and_dashboard_use_exported_metrics() -> Result<()> {
-    let files = [
-        "crates/agent/src/status.rs",
-        "crates/kubernetes/src/orchestrator.rs",
-        "crates/peer/src/stats.rs",
-        "crates/proxy/src/events/stats.rs",
-        "crates/proxy/src/context/stats.rs",
-        "crates/platform/src/metrics.rs",
-        "crates/store/src/bodies.rs",
-        "crates/store/src/metrics.rs",
-        "crates/registry/src/metrics.rs",
-        "crates/telemetry/src/otlp/export.rs",
-        "src/jobs/stats.rs",
-        "src/queue/stats.rs",
-    ];
-    let gateway = deploy().with_file_name("slimfaas-gateway");
-    let source = files
-        .iter()
-        .map(|file| fs::read_to_string(gateway.join(file)))
-        .collect::<Result<String, _>>()?;
-    let is_exported = |name: &str| {
-        // The agent adds the prefix itself.
-        let own = name.strip_prefix("slimfaas_agent_").unwrap_or(name);
-        let series = ["_bucket", "_sum", "_count"]
-            .into_iter()
-            .find_map(|suffix| own.strip_suffix(suffix))
-            .unwrap_or(own);
-        source.contains(&format!("\"{series}\""))
-    };
-    let mut queries = dashboard_queries()?;
-    for alert in alerts()? {
-        queries.push(
-            alert["expr"]
-                .as_str()
-                .context("an alert has an expression")?
-                .to_owned(),
-        );
-    }
-    let words = queries
-        .iter()
-        .flat_map(|query| query.split(|char: char| !char.is_alphanumeric() && char != '_'));
-    let names: BTreeSet<&str> = words.filter(|word| word.starts_with("slimfaas_")).collect();
-    let unknown: Vec<_> = names.iter().filter(|name| !is_exported(name)).collect();
-    assert!(
-        names.len() > 20 && unknown.is_empty(),
-        "{unknown:?} of {names:?}"
-    );
     Ok(())
 }

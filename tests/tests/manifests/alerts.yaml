@@ -49,6 +49,64 @@ tests:
       - {series: 'slimfaas_async_dead_letters_evicted_total{namespace="ill", function="new"}', values: _x10 7x10}
       - {series: 'slimfaas_async_dead_letters_evicted_total{namespace="well", function="old"}', values: 7x21}
 
+      # SlimFaasResponsesDropped: with the first sample; long ago.
+      - {series: 'slimfaas_async_dropped_responses_total{namespace="ill", function="new"}', values: _x10 1x10}
+      - {series: 'slimfaas_async_dropped_responses_total{namespace="well", function="old"}', values: 1x21}
+
+      # SlimFaasEventsLost: the first failures, further ones; old ones, and outcomes that are no loss.
+      - {series: 'slimfaas_event_deliveries_total{namespace="ill", event="paid", outcome="refused"}', values: _x10 60x10}
+      - {series: 'slimfaas_event_deliveries_total{namespace="ill", event="paid", outcome="cut"}', values: 1x10 2x10}
+      - {series: 'slimfaas_event_deliveries_total{namespace="well", event="paid", outcome="refused"}', values: 60x21}
+      - {series: 'slimfaas_event_deliveries_total{namespace="well", event="paid", outcome="delivered"}', values: 0+9x21}
+      - {series: 'slimfaas_event_deliveries_total{namespace="well", event="paid", outcome="asleep"}', values: 0+9x21}
+
+      # SlimFaasWorkRejected: now; in the past.
+      - {series: 'slimfaas_rejections_total{namespace="ill", pod="slimfaas-0", reason="queue-full"}', values: 0x16 3x4}
+      - {series: 'slimfaas_rejections_total{namespace="well", pod="slimfaas-0", reason="queue-full"}', values: 3x21}
+
+      # SlimFaasQueuePaused: for long; during a repair.
+      - {series: 'slimfaas_function_queue_paused{namespace="ill", function="broken"}', values: 1x21}
+      - {series: 'slimfaas_function_queue_paused{namespace="well", function="busy"}', values: 0x15 1x5}
+
+      # SlimFaasOrderedCallsStuck: without and with progress.
+      - {series: 'slimfaas_function_queue_blocked_items{namespace="ill", function="broken"}', values: 4x21}
+      - {series: 'slimfaas_async_succeeded_total{namespace="ill", function="broken"}', values: 9x21}
+      - {series: 'slimfaas_function_queue_blocked_items{namespace="well", function="busy"}', values: 4x21}
+      - {series: 'slimfaas_async_succeeded_total{namespace="well", function="busy"}', values: 0+1x21}
+
+      # SlimFaasJobRunsFailed: the first failure; successes, and an old failure.
+      - {series: 'slimfaas_job_runs_ended_total{namespace="ill", outcome="failed"}', values: 0x10 1x10}
+      - {series: 'slimfaas_job_runs_ended_total{namespace="well", outcome="failed"}', values: 1x21}
+      - {series: 'slimfaas_job_runs_ended_total{namespace="well", outcome="succeeded"}', values: 0+1x21}
+
+      # SlimFaasJobRunsStuck: none starts; the cluster rejects them; they wait for a running one.
+      - {series: 'slimfaas_job_runs{namespace="ill", job="report", state="queued"}', values: 2x21}
+      - {series: 'slimfaas_job_runs{namespace="ill", job="report", state="started"}', values: 0x21}
+      - {series: 'slimfaas_job_runs_not_taken_total{namespace="ill"}', values: 0+1x21}
+      - {series: 'slimfaas_job_runs{namespace="well", job="report", state="queued"}', values: 2x21}
+      - {series: 'slimfaas_job_runs{namespace="well", job="report", state="started"}', values: 1x21}
+
+      # SlimFaasSchedulesMissed: of a job, of a function; all stored.
+      - {series: 'slimfaas_job_schedules_skipped_total{namespace="ill"}', values: 0x10 1x10}
+      - {series: 'slimfaas_async_scheduled_total{namespace="alone", outcome="refused"}', values: 0x10 1x10}
+      - {series: 'slimfaas_async_scheduled_total{namespace="well", outcome="stored"}', values: 0+1x21}
+
+      # SlimFaasNoGateway: the only one was killed; one of two was.
+      - {series: 'slimfaas_functions{namespace="ill", pod="slimfaas-0"}', values: 3x17 stale}
+      - {series: 'slimfaas_functions{namespace="well", pod="slimfaas-0"}', values: 3x10 stale}
+      - {series: 'slimfaas_functions{namespace="well", pod="slimfaas-1"}', values: 3x21}
+
+      # SlimFaasAgentDown: one does not answer; all are gone; one was replaced, and another target is down.
+      - {series: 'slimfaas_agent_pinned{namespace="ill", pod="slimfaas-agent-c", job="agents", instance="c"}', values: 1x10 stale}
+      - {series: 'up{namespace="ill", pod="slimfaas-agent-c", job="agents", instance="c"}', values: 1x10 0x10}
+      - {series: 'slimfaas_agent_pinned{namespace="alone", pod="slimfaas-agent-d"}', values: 1x10 stale}
+      - {series: 'slimfaas_agent_pinned{namespace="well", pod="slimfaas-agent-e", job="agents", instance="e"}', values: 1x10 stale}
+      - {series: 'up{namespace="well", job="other", instance="e"}', values: 0x21}
+
+      # SlimFaasNoKafkaConnector: gone; restarting.
+      - {series: 'slimfaaskafka_pending_messages{namespace="ill", topic="gone"}', values: 0x10 stale}
+      - {series: 'slimfaaskafka_pending_messages{namespace="well", topic="restarted"}', values: 0x18 stale}
+
       # SlimFaasNamespaceUnlisted: lasting; for a moment after a start.
       - {series: 'slimfaas_namespace_unlisted{namespace="ill"}', values: 1x21}
       - {series: 'slimfaas_namespace_unlisted{namespace="well"}', values: _x19 1 stale}
@@ -148,6 +206,21 @@ tests:
           - {value: 1, labels: '{alertname="SlimFaasDeadLetters", namespace="ill", function="broken"}'}
           - {value: 1, labels: '{alertname="SlimFaasDeadLetters", namespace="ill", function="new"}'}
           - {value: 1, labels: '{alertname="SlimFaasDeadLettersEvicted", namespace="ill", function="new"}'}
+          - {value: 1, labels: '{alertname="SlimFaasResponsesDropped", namespace="ill", function="new"}'}
+          - {value: 1, labels: '{alertname="SlimFaasEventsLost", namespace="ill", event="paid", outcome="refused"}'}
+          - {value: 1, labels: '{alertname="SlimFaasEventsLost", namespace="ill", event="paid", outcome="cut"}'}
+          - {value: 1, labels: '{alertname="SlimFaasWorkRejected", namespace="ill", reason="queue-full"}'}
+          - {value: 1, labels: '{alertname="SlimFaasQueuePaused", namespace="ill", function="broken"}'}
+          - {value: 1, labels: '{alertname="SlimFaasOrderedCallsStuck", namespace="ill", function="broken"}'}
+          - {value: 1, labels: '{alertname="SlimFaasJobRunsFailed", namespace="ill", outcome="failed"}'}
+          - {value: 1, labels: '{alertname="SlimFaasJobRunsStuck", namespace="ill", job="report"}'}
+          - {value: 1, labels: '{alertname="SlimFaasJobRunsStuck", namespace="ill"}'}
+          - {value: 1, labels: '{alertname="SlimFaasSchedulesMissed", namespace="ill"}'}
+          - {value: 1, labels: '{alertname="SlimFaasSchedulesMissed", namespace="alone"}'}
+          - {value: 1, labels: '{alertname="SlimFaasNoGateway", namespace="ill"}'}
+          - {value: 1, labels: '{alertname="SlimFaasAgentDown", namespace="ill", pod="slimfaas-agent-c"}'}
+          - {value: 1, labels: '{alertname="SlimFaasAgentDown", namespace="alone"}'}
+          - {value: 1, labels: '{alertname="SlimFaasNoKafkaConnector", namespace="ill"}'}
           - {value: 1, labels: '{alertname="SlimFaasNamespaceUnlisted", namespace="ill"}'}
           - {value: 1, labels: '{alertname="SlimFaasWatchesFailing", namespace="ill"}'}
           - {value: 1, labels: '{alertname="SlimFaasApiServerSlow", namespace="ill"}'}
@@ -212,3 +285,11 @@ tests:
           - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsNotDelivered", namespace="ill", outcome="partial"}'}
           - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsNotDelivered", namespace="ill", outcome="set_aside"}'}
           - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsTruncated", namespace="ill", topic="t"}'}
+
+  # Without any series, as when no gateway was ever scraped. Agents and the connector are optional.
+  - interval: 1m
+    promql_expr_test:
+      - expr: sum without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {value: 1, labels: '{alertname="SlimFaasNoGateway"}'}

@@ -6,7 +6,7 @@ use slimfaas_tests::collector::{Collector, attribute};
 use slimfaas_tests::process::Scratch;
 
 use super::broker::{Broker, RawRecord};
-use super::client::eventually;
+use super::client::{eventually, wait_until};
 use super::setup::{
     LIMIT, connector, connector_with, gateway, outcomes, wait_for, wait_for_lag, wait_for_outcomes,
 };
@@ -135,6 +135,7 @@ fn records_beyond_lowered_limits_are_delivered() -> Result<()> {
 #[test]
 fn the_trace_context_crosses_the_connector() -> Result<()> {
     const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
+    const B3_TRACE: &str = "80f198ee56343ba864fe8b2a57d3eff7";
     const PRODUCER_SPAN: &str = "00f067aa0ba902b7";
 
     let broker = Broker::start()?;
@@ -143,7 +144,8 @@ fn the_trace_context_crosses_the_connector() -> Result<()> {
         .header("traceparent", format!("00-{TRACE}-{PRODUCER_SPAN}-01"))
         .header("tracestate", "shop=1")
         .header("baggage", "user=a%20b");
-    broker.produce_raw("orders", 0, &[record])?;
+    let b3_record = RawRecord::new("b3").header("b3", format!("{B3_TRACE}-{PRODUCER_SPAN}-1"));
+    broker.produce_raw("orders", 0, &[record, b3_record])?;
 
     let collector = Collector::start()?;
     let dir = Scratch::new("store")?;
@@ -154,6 +156,7 @@ fn the_trace_context_crosses_the_connector() -> Result<()> {
     let options = [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", &*endpoint),
         ("OTEL_BSP_SCHEDULE_DELAY", "100"),
+        ("OTEL_PROPAGATORS", "tracecontext,baggage,b3"),
     ];
     let binding = "Topic=orders ConsumerGroupId=g FunctionName=shop Deliver=Async";
     let _connector = connector_with(&broker, &gateway, &options, &[binding])?;
@@ -175,5 +178,13 @@ fn the_trace_context_crosses_the_connector() -> Result<()> {
     assert_eq!(span["parentSpanId"], PRODUCER_SPAN);
     assert_eq!(attribute(&span, "messaging.destination.name"), "orders");
     assert_eq!(attribute(&span, "messaging.operation.type"), "process");
-    Ok(())
+
+    let request = wait_for(&backend, b"b3")?;
+    let b3 = request.header("b3").context("no b3")?;
+    wait_until("the span of the trace in B3", LIMIT, || {
+        Ok(collector.spans().iter().any(|span| {
+            let id = span["spanId"].as_str().unwrap_or_default();
+            b3.starts_with(&format!("{B3_TRACE}-{id}-1")) && span["parentSpanId"] == PRODUCER_SPAN
+        }))
+    })
 }

@@ -2,9 +2,7 @@
 
 use http::{HeaderMap, StatusCode};
 use slimfaas_kafka_record::Record;
-use slimfaas_telemetry::tracer::{
-    self, AttemptResult, DeliveryTrace, Message, TRACEPARENT, Tracer,
-};
+use slimfaas_telemetry::tracer::{AttemptResult, DeliveryTrace, Message, Tracer};
 
 use crate::verdict::DeliveryVerdict;
 
@@ -35,9 +33,9 @@ impl<'a> ConsumerSpan<'a> {
             function: None,
         };
 
-        let trace = tracer.begin_delivery(tracer::sender(headers), message);
-        if let Some(traceparent) = trace.header() {
-            headers.insert(TRACEPARENT, traceparent);
+        let trace = tracer.begin_delivery(tracer.sender(headers), message);
+        for (name, value) in tracer.delivery_headers(&trace) {
+            headers.insert(name, value);
         }
         Self { tracer, trace }
     }

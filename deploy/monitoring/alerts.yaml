@@ -239,8 +239,8 @@ spec:
             runbook: "`slimfaas check` names nodes without a ready agent. After an uninstall, silence this for a day."
         - alert: SlimFaasNoKafkaConnector
           expr: |-
-            group by (namespace) (last_over_time(slimfaaskafka_pending_messages[1d]))
-            unless group by (namespace) (slimfaaskafka_pending_messages)
+            group by (namespace) (last_over_time(slimfaaskafka_up[1d]))
+            unless group by (namespace) (slimfaaskafka_up)
           for: 5m
           labels: {severity: critical}
           annotations:

@@ -104,8 +104,8 @@ tests:
       - {series: 'up{namespace="well", job="other", instance="e"}', values: 0x21}
 
       # SlimFaasNoKafkaConnector: gone; restarting.
-      - {series: 'slimfaaskafka_pending_messages{namespace="ill", topic="gone"}', values: 0x10 stale}
-      - {series: 'slimfaaskafka_pending_messages{namespace="well", topic="restarted"}', values: 0x18 stale}
+      - {series: 'slimfaaskafka_up{namespace="ill", topic="gone"}', values: 1x10 stale}
+      - {series: 'slimfaaskafka_up{namespace="well", topic="restarted"}', values: 1x18 stale}
 
       # SlimFaasNamespaceUnlisted: lasting; for a moment after a start.
       - {series: 'slimfaas_namespace_unlisted{namespace="ill"}', values: 1x21}

@@ -1,5 +1,7 @@
 //! `slimfaas store`: backups, and the recovery from lost, reverted and foreign volumes.
 
+mod quorum_loss;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
@@ -12,7 +14,7 @@ use serde_json::Value;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::tools;
 
-use super::backend::{Backend, ok};
+use super::backend::{Backend, keep, ok};
 use super::client::{self, eventually};
 use super::gateway::{Fixed, Gateway};
 use super::nodes::Nodes;
@@ -21,6 +23,9 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 const TOKEN: &str = "admin-admin-admin-admin-admin-admin";
 const VIEWER_TOKEN: &str = "viewer-viewer-viewer-viewer-viewer";
+
+/// The path at which the function rejects every call.
+const REJECTED: &str = "/rejected";
 
 /// The bodies of acknowledged requests, by id.
 type Acknowledged = BTreeMap<String, Vec<u8>>;
@@ -34,7 +39,10 @@ struct Installation {
 impl Installation {
     fn new() -> Result<Self> {
         let site = Self {
-            backend: Backend::start(|_| ok("done"))?,
+            backend: Backend::start(|request| match request.target() {
+                REJECTED => keep("HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n"),
+                _ => ok("done"),
+            })?,
             scratch: Scratch::new("backup")?,
         };
         fs::write(site.path("token"), TOKEN)?;

@@ -27,7 +27,7 @@ use crate::bodies::{Bodies, BodyHold};
 use crate::filesystem;
 use crate::raft::files::{self, StoreFiles};
 use crate::raft::rebuild::bootstrap_successor;
-use crate::raft::{SnapshotSource, Store, StoreOptions, StoreWorker};
+use crate::raft::{SnapshotSource, Store, StoreOptions, StoreWorker, inheritance};
 use crate::state::{ReplicatedState, tables};
 use crate::status::{MemberStatus, ProblemKind, StoreProblem};
 use crate::volume::Volume;
@@ -130,7 +130,13 @@ impl StoreAdmin {
         // Members of the replaced clusters, which include the backup's, will join the new one.
         let mut replaced_clusters = self.known_clusters(&approval.survey);
         replaced_clusters.insert(reader.summary.header.cluster);
-        bootstrap_successor(&staged.files, &self.options().name, replaced_clusters)?;
+        let inherited = inheritance::of_restore(&staged.files, &reader.summary.header)?;
+        bootstrap_successor(
+            &staged.files,
+            &self.options().name,
+            replaced_clusters,
+            inherited,
+        )?;
         staged.files.close();
 
         // The hold keeps the sweep from removing the backup's bodies before its state is in place.
@@ -163,7 +169,11 @@ impl StoreAdmin {
 
         let replaced = self.known_clusters(&approval.survey);
         self.change(approval, move |admin| {
-            bootstrap_successor(&admin.open_files()?, &admin.options().name, replaced)?;
+            let store = admin.open_files()?;
+            let inherited = inheritance::of_recovery(&store)?;
+            bootstrap_successor(&store, &admin.options().name, replaced, inherited)?;
+            drop(store);
+
             files::unmark(&admin.volume.dir)?;
             Ok(filesystem::sync_dir(&admin.volume.dir)?)
         })?;

@@ -8,7 +8,7 @@
 //!    `deliveries`.
 //! 3. The disk: `files`, `database`, `log_database`, `state_database`, `retention`, `snapshot`.
 //! 4. The cluster: `bootstrap`, `members`, `elections`, `conflict`.
-//! 5. Restore and recovery: `rebuild`.
+//! 5. Restore and recovery: `rebuild`, `inheritance`.
 
 mod bootstrap;
 mod clock_sync;
@@ -18,6 +18,7 @@ mod deliveries;
 mod elections;
 pub(crate) mod files;
 mod handle;
+pub(crate) mod inheritance;
 mod links;
 mod log;
 mod log_database;

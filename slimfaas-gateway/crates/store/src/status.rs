@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slimfaas_model::codec::{fixed, record, tagged};
+use slimfaas_model::codec::{fixed, record, tagged, trailing};
 
 use crate::state::queue::command::QueueQuota;
 use crate::state::tables::TableError;
@@ -137,6 +137,32 @@ impl<E: Into<TableError>> From<E> for StoreProblem {
 }
 
 record! {
+    /// The id of a log entry.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct LogPosition {
+        /// Term of the leader that has appended the entry.
+        pub term: u64,
+        /// Raft id of that leader.
+        pub leader: u64 as fixed,
+        /// Index of the entry.
+        pub index: u64,
+    }
+}
+
+record! {
+    /// The log of a former cluster, as far as a restore or a recovery has taken it over.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct InheritedLog {
+        /// Id of the former cluster.
+        pub cluster: u64 as fixed,
+        /// The first entry of each of its latest leaders.
+        pub epochs: Vec<LogPosition>,
+        /// The last entry that was taken over.
+        pub last: LogPosition,
+    }
+}
+
+record! {
     /// The report of one gateway about its store. Later releases may append fields.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct MemberStatus {
@@ -180,6 +206,8 @@ record! {
         pub problems: Vec<StoreProblem>,
         /// True if the member is shutting down, and its volume will be deleted.
         pub loses_volume: bool,
+        /// The log with which this member has created its cluster, by a restore or a recovery.
+        pub inherited: Option<InheritedLog> as trailing,
     }
 }
 
@@ -207,6 +235,15 @@ impl MemberStatus {
         self.problems.iter().find(|problem| problem.kind == kind)
     }
 
+    /// Returns what this member has taken over from `cluster`, once it has the bodies too. Until
+    /// then it may have to fetch them from the members of that cluster.
+    pub(crate) fn inherited_from(&self, cluster: u64) -> Option<&InheritedLog> {
+        if !self.is_full_copy() || self.leader.is_none() || self.has(ProblemKind::Opening) {
+            return None;
+        }
+        self.inherited.as_ref().filter(|log| log.cluster == cluster)
+    }
+
     /// Returns the peer that has replaced this member's cluster by a restore or a recovery.
     pub(crate) fn successor_among<'a>(&self, peers: &'a [Self]) -> Option<&'a Self> {
         peers
@@ -225,8 +262,8 @@ pub(crate) fn other_cluster(local: &MemberStatus, peers: &[MemberStatus]) -> Opt
     if let Some(MemberStatus { name, .. }) = local.successor_among(peers) {
         let message = format!(
             "{name} has restored or recovered the store. This gateway joins it once its former \
-             store is empty; to discard what is left there, take a backup and run \
-             `slimfaas store reset --force` on this gateway"
+             store holds no work that the new one lacks; to discard what is left there, take a \
+             backup and run `slimfaas store reset --force` on this gateway"
         );
         return Some(StoreProblem::new(ProblemKind::Replaced, message));
     }
@@ -300,7 +337,7 @@ pub(crate) fn missing_peers(
 #[derive(Debug, thiserror::Error)]
 enum NoLeaderCause {
     #[error(
-        "the former store has no leader, and does not drain: take a backup, and run \
+        "the former store has no leader, and does not drain: if this lasts, take a backup, and run \
          `slimfaas store reset --force`"
     )]
     Replaced,
@@ -631,5 +668,31 @@ mod tests {
             Some(quota(10))
         );
         assert_eq!(next_quota(quota(5), quota(99), &[Some(&small), None]), None);
+    }
+
+    #[test]
+    fn a_successor_stands_in_for_the_former_store_only_once_it_has_the_bodies() {
+        let last = LogPosition {
+            term: 1,
+            leader: 1,
+            index: 9,
+        };
+        let mut successor = MemberStatus {
+            votes: true,
+            leader: Some("a".to_owned()),
+            inherited: Some(InheritedLog {
+                cluster: 7,
+                epochs: Vec::new(),
+                last,
+            }),
+            ..MemberStatus::default()
+        };
+        assert!(successor.inherited_from(7).is_some());
+        assert!(successor.inherited_from(8).is_none());
+
+        for kind in [ProblemKind::Opening, ProblemKind::CatchingUp] {
+            successor.problems = vec![StoreProblem::new(kind, "")];
+            assert!(successor.inherited_from(7).is_none(), "{kind:?}");
+        }
     }
 }

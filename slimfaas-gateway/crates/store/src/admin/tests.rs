@@ -83,9 +83,11 @@ async fn a_restored_store_accepts_requests_once_the_running_peers_have_joined() 
     cluster.enqueue("a", id(1), &content(1)).await;
     let a = admin(&cluster, "a");
     let b = admin(&cluster, "b");
-    b.store.catch_up(WAIT).await.unwrap();
 
+    // The peers keep their store for a request that the backup lacks.
     let backup = written(begin_backup(&a).await.unwrap()).await;
+    cluster.nodes["b"].propose(small::enqueue(3, "f")).await;
+    b.store.catch_up(WAIT).await.unwrap();
     restore(&a, backup, true).await.unwrap();
 
     small::until_problem(&a.store, ProblemKind::AwaitingPeers).await;
@@ -104,6 +106,43 @@ async fn a_restored_store_accepts_requests_once_the_running_peers_have_joined() 
 }
 
 /// Returns a backup without records.
+#[tokio::test]
+async fn peers_join_a_restored_store_that_has_all_their_requests() {
+    let cluster = BodiesCluster::of(&["a", "b", "c"]).await;
+    let file = cluster.enqueue("a", id(1), &content(1)).await;
+    let a = admin(&cluster, "a");
+
+    let backup = written(begin_backup(&a).await.unwrap()).await;
+    restore(&a, backup, true).await.unwrap();
+
+    let restored = a.store.status().cluster;
+    for (name, node) in &cluster.nodes {
+        until("the peer has joined", || {
+            let status = node.store.status();
+            status.cluster == restored && status.is_full_copy() && status.can_store()
+        })
+        .await;
+        assert!(cluster.read(name, id(1), file).await.unwrap() == content(1));
+    }
+}
+
+#[tokio::test]
+async fn an_inherited_log_includes_a_store_until_that_gets_another_request() {
+    let cluster = BodiesCluster::of(&["a"]).await;
+    let admin = admin(&cluster, "a");
+    let node = &cluster.nodes["a"];
+    node.propose(small::enqueue(1, "f")).await;
+    let files = admin.store.open_files().unwrap().files;
+    let inherited = inheritance::of_recovery(&files).unwrap().unwrap();
+    assert!(inheritance::includes(&inherited, &files).unwrap());
+
+    node.propose(Command::Delete(small::id(1))).await;
+    assert!(inheritance::includes(&inherited, &files).unwrap());
+
+    node.propose(small::enqueue(2, "f")).await;
+    assert!(!inheritance::includes(&inherited, &files).unwrap());
+}
+
 fn with_header(version: u32, request_bytes: u64) -> Vec<u8> {
     let header = BackupHeader {
         version,

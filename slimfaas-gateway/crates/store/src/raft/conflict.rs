@@ -14,7 +14,7 @@ use slimfaas_model::codec::{self, Reader};
 
 use super::types::LogId;
 use super::wire;
-use crate::state::tables::{Result, Row, StateTable, TableError, Tables};
+use crate::state::tables::{Result, Row, StateTable, TableError, TableReader, Tables};
 
 const EPOCHS_KEY: &[u8] = b"epochs";
 
@@ -32,12 +32,17 @@ pub(super) fn excludes(theirs: &LogId, committed: &LogId) -> bool {
     }
 }
 
+/// Returns the first entries of the recent leaders, oldest first.
+pub(super) fn epochs(tables: &impl TableReader) -> Result<Vec<LogId>> {
+    match tables.value(StateTable::Meta, EPOCHS_KEY)? {
+        Some(row) => decode(row).map_err(TableError::undecodable(StateTable::Meta, EPOCHS_KEY)),
+        None => Ok(Vec::new()),
+    }
+}
+
 /// Records the first entry of a leader.
 pub(super) fn record_epoch(tables: &mut impl Tables, first: LogId) -> Result<()> {
-    let mut epochs = match tables.value(StateTable::Meta, EPOCHS_KEY)? {
-        Some(row) => decode(row).map_err(TableError::undecodable(StateTable::Meta, EPOCHS_KEY))?,
-        None => Vec::new(),
-    };
+    let mut epochs = epochs(&*tables)?;
     epochs.push(first);
 
     let kept = &epochs[epochs.len().saturating_sub(EPOCHS_KEPT)..];

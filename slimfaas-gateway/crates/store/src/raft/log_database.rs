@@ -10,14 +10,14 @@ use bytes::Bytes;
 use openraft::{EntryPayload, LogIdOptionExt};
 use parking_lot::Mutex;
 use rand::RngCore;
-use redb::WriteTransaction;
+use redb::{ReadableTable, WriteTransaction};
 use slimfaas_model::codec::{self, Codec, Reader, fixed, record};
 
 use super::database::{self, CHECKSUM_MISMATCH, Database, ReadTable, TableName};
 use super::types::{Entropy, LogEntry, LogId, Vote};
 use super::wire;
 use crate::state::tables::{Result, TableError};
-use crate::status::UNSET;
+use crate::status::{InheritedLog, UNSET};
 
 /// Maps an index to the entry, followed by the last entry that was known to be committed when it
 /// was written.
@@ -25,6 +25,7 @@ const ENTRIES: TableName<'static> = TableName::new("entries");
 
 const VOTE: &str = "vote";
 const IDENTITY: &str = "identity";
+const INHERITED: &str = "inherited";
 
 record! {
     /// The ids under which this node takes part in Raft.
@@ -165,6 +166,32 @@ impl LogDatabase {
     pub(crate) fn identity(&self) -> Result<NodeIdentity> {
         let identity = database::property(&self.database.read()?, IDENTITY, NodeIdentity::read)?;
         identity.ok_or_else(|| TableError::CorruptFile("the node id is missing".to_owned()))
+    }
+
+    /// Returns the log that this node has taken over by a restore or a recovery.
+    pub(super) fn inherited(&self) -> Result<Option<InheritedLog>> {
+        let stored = database::property(&self.database.read()?, INHERITED, Option::read)?;
+        Ok(stored.flatten())
+    }
+
+    /// Returns the id of the last entry that is stored.
+    pub(super) fn last_id(&self) -> Result<Option<LogId>> {
+        let table = self.database.read()?.open_table(ENTRIES)?;
+        let last_row = table.last()?;
+        // A key starts with its entry's index.
+        let Some(index) = last_row.and_then(|(key, _)| key.value().first_chunk().copied()) else {
+            return Ok(None);
+        };
+
+        let last = read_entry(&table, u64::from_be_bytes(index))?;
+        Ok(last.map(|last| last.entry.log_id))
+    }
+
+    /// Returns whether the entry with this id is stored.
+    pub(super) fn contains(&self, id: &LogId) -> Result<bool> {
+        let table = self.database.read()?.open_table(ENTRIES)?;
+        let stored = read_entry(&table, id.index)?;
+        Ok(stored.is_some_and(|stored| stored.entry.log_id == *id))
     }
 
     /// Returns whether the node has never voted, and so has no entry either.
@@ -313,6 +340,13 @@ impl LogTransaction<'_> {
 
     pub(super) fn save_identity(&self, identity: &NodeIdentity) -> Result<()> {
         database::put_property(&self.transaction, IDENTITY, &identity.to_row())
+    }
+
+    pub(super) fn save_inherited(&self, inherited: Option<InheritedLog>) -> Result<()> {
+        let row = wire::encoded(0, |writer| {
+            writer.option(inherited, |writer, log| log.write(writer))
+        });
+        database::put_property(&self.transaction, INHERITED, &row)
     }
 
     /// Deletes the released entries that no reader needs, and syncs.

@@ -162,6 +162,11 @@ fn plan_demotion(view: &MembershipView) -> Option<MembershipChange> {
 
 /// Adds a peer that is not a member yet.
 fn plan_learner(view: &MembershipView) -> Option<MembershipChange> {
+    // The change could not be committed, but the peer would get a copy of the store at once.
+    if !view.is_working_majority(&view.voters) {
+        return None;
+    }
+
     let (name, node) = view
         .reachable
         .iter()
@@ -444,6 +449,11 @@ mod tests {
 
         now.voters = [1, 3, 9].into();
         check(&now, Some(MembershipChange::Forget(2)));
+    }
+
+    #[test]
+    fn a_leader_without_a_majority_adds_no_learner() {
+        check(&view("ABC", &[("b", 8), ("c", 9)]), None);
     }
 
     #[test]

@@ -31,7 +31,7 @@ use super::{bootstrap, clock_sync, elections, maintenance, members};
 use crate::budget::VOLUME_BYTES_MIN;
 use crate::state::queue::command::Command;
 use crate::state::tables::{self, TableError};
-use crate::status::{ProblemKind, StoreProblem, UNSET};
+use crate::status::{InheritedLog, ProblemKind, StoreProblem, UNSET};
 use crate::types::Role;
 use crate::volume::Volume;
 
@@ -54,6 +54,8 @@ pub(super) struct StoreNode {
     pub(super) source: SnapshotSource,
     /// Clusters that this node replaced by a restore or a recovery.
     pub(super) replaces: Vec<u64>,
+    /// The log that this restore or recovery has taken over.
+    pub(super) inherited: Option<InheritedLog>,
     /// True from that restore or recovery until all gateways have voted. Later changes are ordinary
     /// scaling.
     pub(super) is_recovering: AtomicBool,
@@ -67,6 +69,7 @@ pub(super) struct OpenedFiles {
     /// Closes when the writer has closed the files.
     pub(super) closed: oneshot::Receiver<()>,
     pub(super) identity: NodeIdentity,
+    inherited: Option<InheritedLog>,
     /// Corrupt files with this node's former content.
     corrupt_files: Vec<PathBuf>,
 }
@@ -132,6 +135,7 @@ impl OpenedFiles {
         shared: &Arc<StoreShared>,
     ) -> tables::Result<Self> {
         let files = Arc::new(files);
+        let inherited = files.log.inherited()?;
         let progress = files.image()?.progress()?;
         let purged_index = progress.purged.map_or(0, |purged| purged.index);
         let mut retention = LogRetention::new(shared.budget, purged_index);
@@ -159,6 +163,7 @@ impl OpenedFiles {
             disk,
             closed,
             identity: saved_log.identity,
+            inherited,
             corrupt_files,
         })
     }
@@ -300,6 +305,7 @@ impl RunningNode {
             proposals,
             source: files.source,
             replaces,
+            inherited: files.inherited,
             is_recovering: AtomicBool::new(is_recovering),
             opened_at,
         });

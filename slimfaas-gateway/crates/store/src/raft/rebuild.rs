@@ -14,7 +14,7 @@ use super::types::{Entropy, LogEntry, LogId, Membership, RaftMember, Vote};
 use crate::state::tables::{self, Row, StateTable, Tables};
 use crate::state::version::VERSION_MAX;
 use crate::state::{ReplicatedState, settle_requests};
-use crate::status::UNSET;
+use crate::status::{InheritedLog, UNSET};
 
 /// Turns closed files into those of the only voter of a new cluster, in one transaction. The new
 /// membership is appended after the whole log, so that all entries get committed: a survivor may
@@ -23,6 +23,7 @@ pub(crate) fn bootstrap_successor(
     files: &StoreFiles,
     name: &str,
     replaced_clusters: BTreeSet<u64>,
+    inherited: Option<InheritedLog>,
 ) -> tables::Result<()> {
     let purged = files.image()?.progress()?.purged;
     let saved_log = files.log.load(purged, |_index, _bytes| {})?;
@@ -48,6 +49,7 @@ pub(crate) fn bootstrap_successor(
 
     let log = files.log.begin()?;
     log.save_identity(&identity)?;
+    log.save_inherited(inherited)?;
     log.save_vote(&Vote::new(term, node))?;
     log.append(&[entry], saved_log.committed)?;
     log.commit()

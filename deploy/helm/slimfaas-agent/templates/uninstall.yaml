@@ -82,6 +82,10 @@ rules:
     resources: [daemonsets]
     resourceNames: [slimfaas-agent]
     verbs: [list, patch]
+  # The agents' pods show which nodes are not ready, or have not confirmed.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

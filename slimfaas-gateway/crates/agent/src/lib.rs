@@ -40,4 +40,4 @@ mod uninstall;
 pub use paths::{AgentPaths, AgentPathsError, read_object};
 pub use rotation::{RotationError, rotate_key};
 pub use run::{AgentError, RunOptions, run};
-pub use uninstall::{UninstallError, detach_and_stay, uninstall};
+pub use uninstall::{NodeNames, UninstallError, detach_and_stay, uninstall};

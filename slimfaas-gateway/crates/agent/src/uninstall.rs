@@ -4,6 +4,8 @@
 //! node is clean. The kubelets deliver that change, so it needs no watch of an agent, and also
 //! reaches nodes whose agent has crashed.
 
+use std::collections::BTreeSet;
+use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,6 +20,9 @@ use super::pins::{Pins, PinsError};
 
 /// Interval at which [`uninstall`] reads the DaemonSet's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Maximum number of nodes that an error names. A pod's termination message is short.
+const NAMES_SHOWN: usize = 10;
 
 /// The eBPF programs may have stayed on a node.
 #[derive(Debug, thiserror::Error)]
@@ -35,15 +40,21 @@ pub enum UninstallError {
          with `helm uninstall --no-hooks`"
     )]
     NoDaemonSet,
-    /// Some nodes have not confirmed in time.
+    /// These nodes could not confirm, so the uninstall has not begun.
     #[error(
-        "not all nodes have confirmed that their eBPF programs are removed, and the others are \
-         already unguarded; check the pods of the DaemonSet slimfaas-agent that are not ready or \
-         not up to date, and uninstall again. To leave the programs on those nodes, run `helm \
-         uninstall --no-hooks`. To get the agents back, run `kubectl rollout undo \
-         daemonset/slimfaas-agent` in their namespace"
+        "nothing was uninstalled, because these nodes are not ready and could not remove their \
+         eBPF programs: {0}. Repair or delete them, and uninstall again. To leave the programs on \
+         them, run `helm uninstall --no-hooks`"
     )]
-    Unconfirmed,
+    NodesNotReady(NodeNames),
+    /// These nodes have not confirmed in time.
+    #[error(
+        "not all nodes have confirmed that their eBPF programs are removed ({0}), and the others \
+         are already unguarded; check the pods of the DaemonSet slimfaas-agent on those nodes, and \
+         uninstall again. To leave the programs there, run `helm uninstall --no-hooks`. To get the \
+         agents back, run `kubectl rollout undo daemonset/slimfaas-agent` in their namespace"
+    )]
+    Unconfirmed(NodeNames),
     /// The programs of this node could not be detached.
     #[error(transparent)]
     Detach(#[from] PinsError),
@@ -52,30 +63,59 @@ pub enum UninstallError {
     Listen(#[source] io::Error),
 }
 
+/// The nodes that an error names.
+#[derive(Debug)]
+pub struct NodeNames(BTreeSet<String>);
+
+impl fmt::Display for NodeNames {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(names) = self;
+        if names.is_empty() {
+            return formatter.write_str("nodes without a pod of the DaemonSet");
+        }
+
+        let shown: Vec<_> = names.iter().take(NAMES_SHOWN).map(String::as_str).collect();
+        formatter.write_str(&shown.join(", "))?;
+        if names.len() > shown.len() {
+            write!(formatter, " and {} more", names.len() - shown.len())?;
+        }
+        Ok(())
+    }
+}
+
 /// Makes all nodes remove their programs, and waits until they have. Returns their number.
 ///
 /// # Errors
 /// Fails if the DaemonSet in `namespace` cannot be changed, or a node has not confirmed within
-/// `timeout`.
+/// `timeout`. Fails without a change if a node is known not to be ready.
 pub async fn uninstall(namespace: &str, timeout: Duration) -> Result<u32, UninstallError> {
     let deadline = clock::now() + timeout;
     let api = NodeApi::connect(namespace).await?;
     if api.uninstall_progress().await? == UninstallProgress::NoDaemonSet {
         return Err(UninstallError::NoDaemonSet);
     }
+
+    // A failed uninstall would leave the private pods of all other nodes open.
+    if !api.has_uninstall_begun().await? {
+        let not_ready = api.pending_nodes().await?.not_ready;
+        if !not_ready.is_empty() {
+            return Err(UninstallError::NodesNotReady(NodeNames(not_ready)));
+        }
+    }
     api.begin_uninstall().await?;
 
     loop {
-        let outcome = match api.uninstall_progress().await {
+        let is_overdue = clock::now() >= deadline;
+        match api.uninstall_progress().await {
             Ok(UninstallProgress::Confirmed { nodes }) => return Ok(nodes),
             Ok(UninstallProgress::NoDaemonSet) => return Err(UninstallError::NoDaemonSet),
-            Ok(UninstallProgress::Unconfirmed) => UninstallError::Unconfirmed,
-            Err(error) => UninstallError::Api(error),
-        };
-        if clock::now() >= deadline {
-            return Err(outcome);
+            Ok(UninstallProgress::Unconfirmed) if is_overdue => {
+                let unconfirmed = api.pending_nodes().await?.unconfirmed;
+                return Err(UninstallError::Unconfirmed(NodeNames(unconfirmed)));
+            }
+            Err(error) if is_overdue => return Err(error.into()),
+            Ok(UninstallProgress::Unconfirmed) | Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

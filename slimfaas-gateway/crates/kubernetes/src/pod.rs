@@ -289,7 +289,7 @@ fn others_ready(spec: &PodSpec, serving: &Container, status: &PodStatus) -> bool
 
 /// The node controller changes only the condition `Ready`. The kubelet would also change
 /// `ContainersReady`, or name a readiness gate as the reason.
-fn is_node_lost(status: &PodStatus) -> bool {
+pub(crate) fn is_node_lost(status: &PodStatus) -> bool {
     let Some(ready) = condition(status, "Ready") else {
         return false;
     };

@@ -1,15 +1,22 @@
 //! The agents' DaemonSet during an uninstall, in which its pods only remove the eBPF programs.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use kube::ResourceExt;
 use kube::api::{Api, ListParams, Patch, PatchParams};
 use serde_json::json;
 
 use super::objects::AGENT_NAME;
 use super::{NodeApi, NodeApiError};
 use crate::client::with_timeout;
+use crate::pod::is_node_lost;
 
 /// The command that replaces the agent. Its pod is ready once the node is clean.
 const DETACH_COMMAND: [&str; 3] = ["slimfaas-agent", "detach", "--stay"];
+
+const PODS_PER_PAGE: u32 = 100;
 
 /// The state of an uninstall, according to the agents' DaemonSet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +32,61 @@ pub enum UninstallProgress {
     },
 }
 
+/// The nodes that hold up an uninstall, according to the pods of the DaemonSet.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct PendingNodes {
+    /// The nodes that have not confirmed that they are clean.
+    pub unconfirmed: BTreeSet<String>,
+    /// Those of them whose kubelet does not report, so that they cannot confirm.
+    pub not_ready: BTreeSet<String>,
+}
+
+impl PendingNodes {
+    fn add(&mut self, pod: &Pod) {
+        let mut owners = pod.owner_references().iter();
+        if !owners.any(|owner| owner.kind == "DaemonSet" && owner.name == AGENT_NAME) {
+            return;
+        }
+        let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else {
+            return;
+        };
+
+        let mut conditions = status.conditions.iter().flatten();
+        let is_ready = conditions.any(|found| found.type_ == "Ready" && found.status == "True");
+        if !is_ready || !runs_detach(spec) {
+            self.unconfirmed.extend(spec.node_name.clone());
+        }
+        if is_node_lost(status) {
+            self.not_ready.extend(spec.node_name.clone());
+        }
+    }
+}
+
 impl NodeApi {
+    /// Returns the nodes that hold up an uninstall, or would.
+    ///
+    /// # Errors
+    /// Fails if a request does.
+    pub async fn pending_nodes(&self) -> Result<PendingNodes, NodeApiError> {
+        let pods = Api::<Pod>::namespaced(self.client.clone(), &self.namespace);
+        let mut params = ListParams::default().limit(PODS_PER_PAGE);
+        let mut nodes = PendingNodes::default();
+
+        loop {
+            let page = with_timeout(pods.list(&params))
+                .await
+                .map_err(NodeApiError::of)?;
+            for pod in &page.items {
+                nodes.add(pod);
+            }
+
+            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+            if params.continue_token.is_none() {
+                return Ok(nodes);
+            }
+        }
+    }
+
     /// Replaces the agents of all nodes at once with pods that remove the eBPF programs.
     ///
     /// # Errors
@@ -91,8 +152,12 @@ fn detaches(set: &DaemonSet) -> bool {
         .spec
         .as_ref()
         .and_then(|spec| spec.template.spec.as_ref());
-    pod.into_iter()
-        .flat_map(|pod| &pod.containers)
+    pod.is_some_and(runs_detach)
+}
+
+fn runs_detach(pod: &PodSpec) -> bool {
+    pod.containers
+        .iter()
         .filter_map(|container| container.command.as_deref())
         .any(|command| command == DETACH_COMMAND)
 }
@@ -143,5 +208,48 @@ mod tests {
         }});
         let set = serde_json::from_value(set).expect("a DaemonSet");
         assert!(!is_rolled_out(&set));
+    }
+
+    #[test]
+    fn names_the_nodes_that_are_lost_or_have_not_confirmed() {
+        let agent = ["slimfaas-agent", "run"].as_slice();
+        let mut nodes = PendingNodes::default();
+
+        for (node, owner, command, ready, containers_ready) in [
+            (
+                "clean",
+                "DaemonSet",
+                DETACH_COMMAND.as_slice(),
+                "True",
+                "True",
+            ),
+            (
+                "failing",
+                "DaemonSet",
+                DETACH_COMMAND.as_slice(),
+                "False",
+                "False",
+            ),
+            ("lost", "DaemonSet", agent, "False", "True"),
+            ("running", "DaemonSet", agent, "True", "True"),
+            ("hook", "Job", agent, "False", "True"),
+        ] {
+            let owner = json!({"apiVersion": "v1", "kind": owner, "name": AGENT_NAME, "uid": "u"});
+            let pod = json!({
+                "metadata": {"ownerReferences": [owner]},
+                "spec": {"nodeName": node, "containers": [{"name": "agent", "command": command}]},
+                "status": {"conditions": [
+                    {"type": "Ready", "status": ready},
+                    {"type": "ContainersReady", "status": containers_ready},
+                ]},
+            });
+            nodes.add(&serde_json::from_value(pod).expect("a pod"));
+        }
+
+        assert_eq!(Vec::from_iter(nodes.not_ready), ["lost"]);
+        assert_eq!(
+            Vec::from_iter(nodes.unconfirmed),
+            ["failing", "lost", "running"]
+        );
     }
 }

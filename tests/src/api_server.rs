@@ -22,6 +22,10 @@ const RESOURCES: &[&str] = &[
     "daemonsets",
     "cronjobs",
     "namespaces",
+    "roles",
+    "rolebindings",
+    "clusterroles",
+    "clusterrolebindings",
 ];
 
 /// The parameter of a watch that begins with a list.
@@ -97,15 +101,19 @@ impl ApiServer {
     /// Adds the gateways' ServiceAccount `slimfaas`, whose UID is `namespace`, and sets where it is
     /// authorized.
     pub fn install(&self, namespace: &str, authorized: &[&str]) {
-        let mut state = self.state();
-        let user = format!("system:serviceaccount:{namespace}:slimfaas");
-        let namespaces = authorized.iter().map(ToString::to_string).collect();
-        state.grants.insert(user, namespaces);
+        self.authorize(namespace, authorized);
 
         let labels = json!({"slimfaas.io/gateway": "true"});
         let metadata =
             json!({"name": "slimfaas", "namespace": namespace, "uid": namespace, "labels": labels});
-        state.publish("serviceaccounts", "ADDED", json!({"metadata": metadata}));
+        self.add_object("serviceaccounts", json!({"metadata": metadata}));
+    }
+
+    /// Sets where the gateways of `namespace` are authorized, without changing any object.
+    pub fn authorize(&self, namespace: &str, authorized: &[&str]) {
+        let user = format!("system:serviceaccount:{namespace}:slimfaas");
+        let namespaces = authorized.iter().map(ToString::to_string).collect();
+        self.state().grants.insert(user, namespaces);
     }
 
     /// Sets whether requests for Secrets are rejected as if no Role allowed them.

@@ -325,6 +325,26 @@ fn guards_survive_revocation_and_restarts_until_uninstall() {
 }
 
 #[test]
+fn a_deleted_role_binding_ends_the_authority_of_a_gateway() {
+    with_fixture("a_deleted_role_binding", |fixture| {
+        let shop = Shop::open(fixture)?;
+        let api = &shop.setup.api;
+        let metadata = json!({"name": "slimfaas-faas", "namespace": "shop", "uid": "binding"});
+        api.add_object("rolebindings", json!({"metadata": metadata}));
+        let mut gateway = shop.start("faas/slimfaas", json!({}))?;
+        let _agent = shop.setup.start_agent_with(&[])?;
+        wait("the gateway connects", || reaches(&mut gateway, PORTS[0]))?;
+
+        // The ServiceAccount does not change, and no routine review is due before the timeout.
+        api.authorize("faas", &[]);
+        api.delete("rolebindings", "binding");
+        wait("the gateway loses its authority", || {
+            Ok(!reaches(&mut gateway, PORTS[0])?)
+        })
+    });
+}
+
+#[test]
 fn an_uninstall_needs_no_watch_and_no_running_agent() {
     with_fixture("an_uninstall_needs_no_watch", |fixture| {
         let shop = Shop::open(fixture)?;

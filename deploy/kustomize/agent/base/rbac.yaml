@@ -22,6 +22,10 @@ rules:
   - apiGroups: [authorization.k8s.io]
     resources: [subjectaccessreviews]
     verbs: [create]
+  # A change of RBAC triggers new reviews. Without this rule, agents repeat their reviews periodically.
+  - apiGroups: [rbac.authorization.k8s.io]
+    resources: [roles, rolebindings, clusterroles, clusterrolebindings]
+    verbs: [list, watch]
   # Annotations of namespaces define groups. Deleting the agents' namespace uninstalls them.
   - apiGroups: [""]
     resources: [namespaces]

@@ -4,13 +4,17 @@
 //! Authority needs both a claim, which the installation declares on its ServiceAccount, and a
 //! positive review. Guards are withdrawn more slowly than authority, so that an error, or a briefly
 //! missing RoleBinding or label, opens no pod.
+//!
+//! A result stays valid until the ServiceAccount or RBAC changes. Only an agent that cannot watch
+//! RBAC repeats all its reviews.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_kubernetes::node::objects::{
-    AgentLimit, Installation, InstallationAccount, NamespaceLabels, ReviewScope,
+    AgentLimit, Installation, InstallationAccount, NamespaceLabels, RbacEvent, RbacScope,
+    ReviewScope,
 };
 use slimfaas_platform::clock::Instant;
 
@@ -28,10 +32,12 @@ const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 /// Longest such delay. Reviews with a longer one are routine.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(16);
 const RETRY_FACTOR: u32 = 4;
-/// Age from which a result is reviewed again. Agents cannot watch what authorizers decide by.
+/// Age from which a result is reviewed again while RBAC is not watched.
 const ROUTINE_DELAY: Duration = Duration::from_secs(300);
-/// Pause between routine reviews. Together with the renewals of its watches, an idle agent so
-/// makes less than 0.1 requests a second, whatever the number of installations.
+/// Time after a change of RBAC from which a result certainly reflects it. A review may have been in
+/// flight, and the cache of an API server's authorizer may lag.
+const CONFIRMATION_DELAY: Duration = Duration::from_secs(15);
+/// Pause between routine reviews, whatever the number of installations.
 const ROUTINE_PACE: Duration = Duration::from_secs(20);
 /// Pause before any review that no pod is waiting for.
 const PACE: Duration = Duration::from_millis(100);
@@ -98,6 +104,10 @@ struct CachedReview {
     state: ReviewState,
     due: Instant,
     delay: Duration,
+    /// The last review was answered, and is followed by no retry and no end of a revocation.
+    is_final: bool,
+    /// Time from which a result includes the last change of RBAC; `None` once one has.
+    confirmation_due: Option<Instant>,
 }
 
 impl CachedReview {
@@ -106,6 +116,8 @@ impl CachedReview {
             state: ReviewState::Unknown,
             due,
             delay: RETRY_DELAY_MIN,
+            is_final: false,
+            confirmation_due: None,
         }
     }
 
@@ -130,6 +142,12 @@ impl CachedReview {
             _ => ROUTINE_DELAY.min(self.delay * RETRY_FACTOR),
         };
         self.due = now + self.delay;
+
+        let is_answered = result != ReviewResult::Failed;
+        let is_revoked = matches!(self.state, ReviewState::Revoked(_));
+        self.is_final = is_answered && !is_revoked && self.delay > RETRY_DELAY_MAX;
+        self.confirmation_due.take_if(|due| now >= *due);
+
         has_changed || (self.is_conclusive() && !was_conclusive && !self.is_allowed())
     }
 
@@ -138,7 +156,18 @@ impl CachedReview {
         if self.state != ReviewState::Unknown {
             self.due = self.due - self.delay + RETRY_DELAY_MIN;
             self.delay = RETRY_DELAY_MIN;
+            self.is_final = false;
         }
+    }
+
+    /// Returns whether only a change of RBAC could change the result.
+    fn is_current(&self) -> bool {
+        self.is_final && self.confirmation_due.is_none()
+    }
+
+    fn next_due(&self) -> Instant {
+        self.confirmation_due
+            .map_or(self.due, |due| due.min(self.due))
     }
 
     /// Returns whether the review was allowed, or has had its first retries.
@@ -274,6 +303,8 @@ pub(crate) struct AuthorityCache {
     next_review: Option<(Instant, ReviewRequest)>,
     /// The first end of a grace period that no review will end.
     next_expiry: Option<Instant>,
+    /// Every change of RBAC is reported, so current results need no routine review.
+    is_rbac_watched: bool,
 }
 
 impl AuthorityCache {
@@ -373,6 +404,35 @@ impl AuthorityCache {
             }
         }
         is_due_sooner
+    }
+
+    /// Schedules the reviews that an event of the watches of RBAC makes necessary.
+    pub(crate) fn apply_rbac(&mut self, event: &RbacEvent, now: Instant) {
+        match event {
+            RbacEvent::Listed => {
+                self.is_rbac_watched = true;
+                self.expire_scope(&RbacScope::Cluster, now);
+            }
+            // Any tenant can cause these events, so they must be cheap.
+            RbacEvent::Changed(RbacScope::Namespace(name)) if !self.tracks(name) => return,
+            RbacEvent::Changed(scope) => self.expire_scope(scope, now),
+            RbacEvent::Failed(_) => self.is_rbac_watched = false,
+        }
+        self.schedule(now);
+    }
+
+    fn expire_scope(&mut self, scope: &RbacScope, now: Instant) {
+        for (request, review) in &mut self.reviews {
+            let is_affected = match scope {
+                RbacScope::Namespace(name) => request.names(name),
+                RbacScope::Account(installation) => request.installation == *installation,
+                RbacScope::Cluster => true,
+            };
+            if is_affected {
+                review.expire();
+                review.confirmation_due = Some(now + CONFIRMATION_DELAY);
+            }
+        }
     }
 
     /// Returns whether [`Self::track`] has been told that a namespace is needed.
@@ -600,7 +660,13 @@ impl AuthorityCache {
         let local = self.claims_where(|namespace| namespace.is_local);
         let paced = self.last_review_at.map_or(now, |last| now.max(last + PACE));
 
-        let scheduled = self.reviews.iter().map(|(request, review)| {
+        // Only a denial ends the grace period of a namespace.
+        let in_grace = self.claims_where(|namespace| namespace.grace_since.is_some());
+        let needed = self.reviews.iter().filter(|(request, review)| {
+            !self.is_rbac_watched || !review.is_current() || in_grace.contains(request)
+        });
+
+        let scheduled = needed.map(|(request, review)| {
             let (earliest, priority) = match self.kind_of(request, review, now) {
                 ReviewKind::First if awaited.contains(request) => (now, Priority::Urgent),
                 ReviewKind::First | ReviewKind::Repeat => (paced, Priority::Normal),
@@ -617,9 +683,9 @@ impl AuthorityCache {
                 }
             };
             ScheduledReview {
-                at: review.due.max(earliest),
+                at: review.next_due().max(earliest),
                 priority,
-                due: review.due,
+                due: review.next_due(),
                 is_foreign: request.is_foreign(),
                 request,
             }

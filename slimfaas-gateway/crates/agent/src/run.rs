@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use slimfaas_ebpf::contract::{GuardFlags, Identity};
 use slimfaas_kubernetes::ConnectError;
 use slimfaas_kubernetes::node::objects::{
-    AGENT_NAME, AgentLimit, AgentSecret, AgentWatch, NodeChange, NodePod,
+    AGENT_NAME, AgentLimit, AgentSecret, AgentWatch, NodeChange, NodePod, RbacEvent,
 };
 use slimfaas_kubernetes::node::{NodeApi, NodeApiError};
 use slimfaas_model::agent::PodConnections;
@@ -416,6 +416,7 @@ impl Agent {
 
         let node = &options.node;
         let mut changes = api.follow(node).ready_chunks(EVENTS_PER_BATCH);
+        let mut rbac_events = api.follow_rbac();
         let mut reviews = JoinSet::new();
         let mut secret_writes = JoinSet::new();
         let mut last_runs = LastRuns::at(clock::now());
@@ -449,6 +450,7 @@ impl Agent {
                         self.observe(change, node);
                     }
                 }
+                Some(event) = rbac_events.next() => self.observe_rbac(&event),
                 () = clock::until(next_review_at) => {}
                 () = tokio::time::sleep_until(next_scan_at.min(next_traffic_update_at)) => {}
             }
@@ -564,6 +566,16 @@ impl Agent {
 
         let impact = self.observed.apply(change);
         self.mark_outdated(impact);
+    }
+
+    fn observe_rbac(&mut self, event: &RbacEvent) {
+        if let RbacEvent::Failed(error) = event {
+            tracing::warn!(
+                %error,
+                "a watch of RBAC failed; repeating access reviews periodically, and will retry"
+            );
+        }
+        self.observed.authority.apply_rbac(event, clock::now());
     }
 
     /// Starts the next SubjectAccessReview, one at a time. Returns its time instead if it is not

@@ -1,9 +1,11 @@
 //! The node agent's access to the API server: its watches, its Secret, and access reviews. `pods`
 //! reduces each pod to what the agent needs, and `plans` adds what follows from its Namespace and
-//! its Services. `limits` names the limits on what the agent keeps.
+//! its Services. `permissions` reports when access reviews may be outdated. `limits` names the
+//! limits on what the agent keeps.
 
 mod limits;
 pub mod objects;
+mod permissions;
 mod plans;
 mod pods;
 mod uninstall;
@@ -25,7 +27,7 @@ use self::objects::{
 };
 use self::plans::{NodePlans, PlanEvent};
 use self::pods::WatchedPod;
-pub use self::uninstall::UninstallProgress;
+pub use self::uninstall::{PendingNodes, UninstallProgress};
 use crate::client::{
     self, BAD_REQUEST, CONFLICT, ConnectError, FORBIDDEN, RESPONSE_TIMEOUT, RequestError,
     UNPROCESSABLE, with_timeout,

@@ -162,7 +162,7 @@ impl ClusterAgent {
     }
 
     /// Counts the requests in a `duration` that starts when the agent has run for as long. Only
-    /// then does it renew its watches and repeat its reviews.
+    /// then does it renew its watches.
     pub(super) fn count_idle_requests(
         &mut self,
         plane: &ControlPlane,

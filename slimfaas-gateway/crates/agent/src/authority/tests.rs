@@ -440,3 +440,102 @@ fn a_recreated_namespace_has_no_authority_before_the_deletion_is_reported() {
 
     assert_eq!(cluster.access("shop"), Access::Open);
 }
+
+/// Returns a cluster whose RBAC is watched, in which `faas` serves `shop` beside 100 teams.
+fn watched_cluster() -> Cluster {
+    let mut cluster = Cluster::new();
+    cluster.cache.apply_rbac(&RbacEvent::Listed, cluster.now);
+    cluster.install_teams(100);
+    cluster.install("faas", Some(declare(&["shop"], None)));
+    cluster.install("evil", Some(declare(&["team-1"], None)));
+    cluster.run_with(HOUR, |review| {
+        if review.installation == installation("evil") {
+            Denied
+        } else {
+            Allowed
+        }
+    });
+    cluster
+}
+
+fn change_rbac(cluster: &mut Cluster, scope: RbacScope) {
+    cluster
+        .cache
+        .apply_rbac(&RbacEvent::Changed(scope), cluster.now);
+}
+
+#[test]
+fn an_idle_agent_reviews_nothing_unless_a_watch_of_rbac_fails() {
+    let mut cluster = watched_cluster();
+    change_rbac(&mut cluster, RbacScope::Namespace("unrelated".into()));
+    assert_eq!(cluster.run(HOUR * 24, Allowed), []);
+
+    let failure = RbacEvent::Failed("forbidden".to_owned());
+    cluster.cache.apply_rbac(&failure, cluster.now);
+    assert_eq!(
+        BTreeSet::from_iter(cluster.run(HOUR * 2, Allowed)).len(),
+        102
+    );
+
+    // A RoleBinding was deleted during the failure.
+    cluster.cache.apply_rbac(&RbacEvent::Listed, cluster.now);
+    cluster.run(PACE * 110, Denied);
+    assert_eq!(cluster.access("shop"), Access::Guarded);
+}
+
+#[test]
+fn a_revocation_is_reviewed_at_once_and_ends_the_guards_after_the_grace_period() {
+    for scope in [
+        RbacScope::Namespace("shop".into()),
+        RbacScope::Account(installation("faas")),
+    ] {
+        let mut cluster = watched_cluster();
+
+        change_rbac(&mut cluster, scope);
+        assert_eq!(cluster.run(PACE, Denied), [request("faas", Some("shop"))]);
+        assert_eq!(cluster.access("shop"), Access::Guarded);
+
+        cluster.run(GRACE * 2, Denied);
+        assert_eq!(cluster.access("shop"), Access::Open);
+        assert_eq!(cluster.run(HOUR, Denied), []);
+    }
+}
+
+#[test]
+fn a_result_just_after_a_change_or_a_failed_review_is_not_the_last() {
+    for (duration, early_result) in [(PACE, Allowed), (GRACE, Failed)] {
+        let mut cluster = watched_cluster();
+        change_rbac(&mut cluster, RbacScope::Namespace("shop".into()));
+        cluster.run(duration, early_result);
+        assert_eq!(cluster.access("shop"), Access::Served);
+
+        cluster.run(duration + CONFIRMATION_DELAY, Denied);
+        assert_ne!(cluster.access("shop"), Access::Served);
+    }
+}
+
+#[test]
+fn inherited_guards_end_although_rbac_does_not_change() {
+    let mut cluster = Cluster::new();
+    cluster.inherited = Access::Guarded;
+    cluster.cache.apply_rbac(&RbacEvent::Listed, cluster.now);
+    cluster.install("faas", Some(declare(&["shop"], None)));
+
+    cluster.run(GRACE * 2, Denied);
+
+    assert_eq!(cluster.access("shop"), Access::Open);
+}
+
+#[test]
+fn a_tenant_that_keeps_changing_its_role_bindings_causes_few_reviews() {
+    let mut cluster = watched_cluster();
+
+    let mut reviews = 0;
+    for _ in 0..600 {
+        change_rbac(&mut cluster, RbacScope::Namespace("shop".into()));
+        reviews += cluster.run(Duration::from_secs(1), Allowed).len();
+    }
+
+    // The burst, and in each of the 30 periods a repeated and a routine review.
+    assert!(reviews <= 32 + 2 * 31, "{reviews} reviews");
+}

@@ -90,6 +90,29 @@ pub enum NodeChange {
     Failed(AgentWatch, String),
 }
 
+/// An event of the watches of RBAC.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RbacEvent {
+    /// All kinds are listed, and their changes are reported from now on. Earlier ones may have been
+    /// missed.
+    Listed,
+    /// Permissions may have changed.
+    Changed(RbacScope),
+    /// A watch has failed with this error, so changes are missed until the next [`Self::Listed`].
+    Failed(String),
+}
+
+/// The permissions that an RBAC object can affect.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RbacScope {
+    /// Those of any subject in this namespace.
+    Namespace(Arc<str>),
+    /// Those of this ServiceAccount in any namespace.
+    Account(Installation),
+    /// Any.
+    Cluster,
+}
+
 /// The addresses of a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeService {

@@ -46,6 +46,7 @@ pub(crate) struct ApiClients {
     pub(crate) scale_up: Client,
     pub(crate) background: Client,
     pub(crate) admission: Arc<ApiAdmission>,
+    pub(crate) transport: Arc<ApiTransport>,
 }
 
 impl ApiClients {
@@ -69,6 +70,7 @@ impl ApiClients {
             scale_up: new_client(config, &transport, &admission, ApiPriority::ScaleUp)?,
             background: new_client(config, &transport, &admission, ApiPriority::Background)?,
             admission,
+            transport,
         })
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Request, Response};
+use http::{Request, Response, Uri};
 use http_body_util::BodyExt;
 use http_body_util::combinators::BoxBody;
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector};
@@ -22,6 +22,9 @@ use tower::BoxError;
 /// Maximum number of streams on one connection. kube-apiserver allows 100 by default, and hyper
 /// would let further requests wait for a watch to end.
 const STREAMS_MAX: u32 = 96;
+/// Maximum number of connections, which is enough for the watches of 800 listed namespaces. Tests
+/// reach it sooner.
+const CONNECTIONS_MAX: usize = if cfg!(test) { 4 } else { 128 };
 /// Flow-control window of a stream, in bytes. A connection's window is the sum for all its streams,
 /// so that a log with a slow reader never stalls a watch.
 const STREAM_WINDOW: u32 = 128 * 1024;
@@ -35,8 +38,16 @@ type HttpClient = hyper_util::client::legacy::Client<Connector, Body>;
 /// The body of a response, which occupies a stream until it is dropped.
 pub(super) type StreamBody = BoxBody<Bytes, hyper::Error>;
 
+/// All streams that a request may use are open.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the limit of {CONNECTIONS_MAX} connections to the API server is reached; list fewer \
+     namespaces, or select them by a label"
+)]
+struct ConnectionLimitReached;
+
 /// A pool of connections that grows with the number of open streams.
-pub(super) struct ApiTransport {
+pub(crate) struct ApiTransport {
     connector: Connector,
     channels: Mutex<Vec<ApiChannel>>,
 }
@@ -78,7 +89,7 @@ impl ApiTransport {
         self: Arc<Self>,
         request: Request<Body>,
     ) -> Result<Response<StreamBody>, BoxError> {
-        let (client, stream) = self.open_stream();
+        let (client, stream) = self.open_stream(connections_for(request.uri()))?;
         let response = client.request(request).await?;
 
         Ok(response.map(|body| {
@@ -90,17 +101,38 @@ impl ApiTransport {
         }))
     }
 
-    /// Reserves a stream on the first channel that has room.
-    fn open_stream(&self) -> (HttpClient, OwnedSemaphorePermit) {
+    /// Reserves a stream on the first channel that has room, among the first `usable` ones.
+    fn open_stream(
+        &self,
+        usable: usize,
+    ) -> Result<(HttpClient, OwnedSemaphorePermit), ConnectionLimitReached> {
         let mut channels = self.channels.lock();
-        loop {
-            for channel in channels.iter() {
-                if let Ok(stream) = Arc::clone(&channel.streams).try_acquire_owned() {
-                    return (channel.client.clone(), stream);
-                }
+        for position in 0..usable {
+            if position == channels.len() {
+                channels.push(ApiChannel::new(self.connector.clone()));
             }
-            channels.push(ApiChannel::new(self.connector.clone()));
+
+            let channel = &channels[position];
+            if let Ok(stream) = Arc::clone(&channel.streams).try_acquire_owned() {
+                return Ok((channel.client.clone(), stream));
+            }
         }
+        Err(ConnectionLimitReached)
+    }
+
+    /// Returns the number of connections in the pool.
+    pub(crate) fn connections(&self) -> usize {
+        self.channels.lock().len()
+    }
+
+    /// Returns the number of open streams on all connections.
+    pub(crate) fn streams(&self) -> usize {
+        let channels = self.channels.lock();
+        let free: usize = channels
+            .iter()
+            .map(|channel| channel.streams.available_permits())
+            .sum();
+        channels.len() * STREAMS_MAX as usize - free
     }
 }
 
@@ -121,6 +153,17 @@ impl ApiChannel {
             client,
             streams: Arc::new(Semaphore::new(STREAMS_MAX as usize)),
         }
+    }
+}
+
+/// Returns the number of connections that a request may use. Streams without an end leave one to
+/// the other requests, so that they never keep a function from waking.
+fn connections_for(target: &Uri) -> usize {
+    let mut parameters = target.query().unwrap_or_default().split('&');
+    if parameters.any(|parameter| matches!(parameter, "watch=true" | "follow=true")) {
+        CONNECTIONS_MAX - 1
+    } else {
+        CONNECTIONS_MAX
     }
 }
 
@@ -181,9 +224,13 @@ mod tests {
         }
 
         async fn watch(&self) -> StreamBody {
-            let request = Request::get(&self.url).body(Body::empty()).unwrap();
-            let response = Arc::clone(&self.transport).send(request).await.unwrap();
-            response.into_body()
+            self.get("?watch=true").await.unwrap()
+        }
+
+        async fn get(&self, query: &str) -> Result<StreamBody, BoxError> {
+            let request = Request::get(format!("{}{query}", self.url)).body(Body::empty())?;
+            let response = Arc::clone(&self.transport).send(request).await?;
+            Ok(response.into_body())
         }
     }
 
@@ -239,5 +286,21 @@ mod tests {
 
         let next_frame = tokio::time::timeout(PING_INTERVAL * 3, watch.frame()).await;
         assert!(matches!(next_frame, Ok(Some(Err(_)))), "{next_frame:?}");
+    }
+
+    #[tokio::test]
+    async fn watches_at_the_limit_fail_and_leave_a_connection_to_other_requests() {
+        let server = WatchServer::start().await;
+        let mut watches = Vec::new();
+        for _ in 0..(CONNECTIONS_MAX - 1) * STREAMS_MAX as usize {
+            watches.push(server.watch().await);
+        }
+
+        let error = server.get("?watch=true").await.unwrap_err();
+        assert!(error.is::<ConnectionLimitReached>(), "{error}");
+
+        let _patch = server.get("").await.unwrap();
+        assert_eq!(server.transport.connections(), CONNECTIONS_MAX);
+        assert_eq!(server.transport.streams(), watches.len() + 1);
     }
 }

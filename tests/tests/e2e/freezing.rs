@@ -1,6 +1,7 @@
 //! Pods of idle functions are frozen, and thawed when they are needed.
 
 mod exec_probes;
+mod lost_node;
 mod lost_pod;
 mod requests;
 mod soak;

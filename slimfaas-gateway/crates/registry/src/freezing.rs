@@ -24,6 +24,8 @@ pub struct Freezing {
     /// spares the data path the locks.
     forbidden_since: AtomicU64,
     changed: Notify,
+    /// Number of times that a pod was taken for lost.
+    pods_lost: AtomicU64,
     pods: Mutex<BTreeMap<Arc<str>, FreezeReport>>,
     /// Pods without a report, and since when.
     unreported_since: Mutex<BTreeMap<Arc<str>, Tick>>,
@@ -53,6 +55,17 @@ impl FreezeReport {
 }
 
 impl Freezing {
+    /// Counts the pods that were lost between two reports of the orchestrator.
+    pub(crate) fn record_lost_pods(&self, before: u32, now: u32) {
+        let newly_lost = now.saturating_sub(before);
+        self.pods_lost
+            .fetch_add(newly_lost.into(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn pods_lost(&self) -> u64 {
+        self.pods_lost.load(Ordering::Relaxed)
+    }
+
     /// Follows a change of the scaler's permission to freeze, and notifies waiters.
     pub(crate) fn permission_changed(&self, may_freeze: MayFreeze) {
         let now = Tick::of(clock::now());

@@ -40,7 +40,7 @@ pub fn register(instruments: &Instruments, registry: &Arc<Registry>) {
 
     instruments.observe(Arc::clone(registry)).gauge(
         "slimfaas_namespace_unlisted",
-        "1 for a namespace that is not served, because its objects could not be listed.",
+        "1 for a namespace in which some or all workloads could not be listed.",
         unlisted_namespaces,
     );
 
@@ -229,6 +229,11 @@ pub fn register_identity(instruments: &Instruments, registry: &Arc<Registry>) {
          unconfirmed.",
         each_function_with(|function| function.live.protection.is_unprotected()),
     );
+    instruments.observe(Arc::clone(registry)).counter(
+        "slimfaas_function_lost_pods_total",
+        "Pods of a function with FreezeSeconds whose node stopped reporting, or that did not thaw.",
+        each_function(lost_pods),
+    );
     register_services(&instruments, registry);
     register_released_requests(&instruments, registry);
 }
@@ -289,6 +294,11 @@ fn cold_starts(registry: &Arc<Registry>, series: &Series<'_>) {
             series.observe(&function_labels(&function.id), count);
         }
     }
+}
+
+fn lost_pods(function: &Function) -> Option<u64> {
+    function.spec.freeze_for?;
+    Some(function.live.freezing.pods_lost())
 }
 
 fn problem_count(function: &Function) -> Option<usize> {

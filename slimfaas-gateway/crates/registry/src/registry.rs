@@ -437,6 +437,11 @@ impl Entries {
                     *expiry = (*expiry).min(clock::now() + CORDON_AFTER_SCALE_UP);
                 }
 
+                let lost_before = entry.report.workload.lost_pods;
+                entry
+                    .live
+                    .freezing
+                    .record_lost_pods(lost_before, report.workload.lost_pods);
                 entry.report = report;
                 entry
             }

@@ -37,7 +37,22 @@ pub(super) fn another_replica_answers(fixture: &Fixture, name: &str) -> Result<(
         answer.text(),
         fixture.logs()
     );
+    ensure!(lost_pods(fixture, name)? > 0, "the lost pod is not counted");
     Ok(())
+}
+
+/// Returns the number of a function's pods that the gateway has taken for lost.
+pub(super) fn lost_pods(fixture: &Fixture, name: &str) -> Result<u64> {
+    let metrics = fixture.call("/metrics")?.text();
+    let label = format!("function=\"{name}\"");
+
+    let mut series = metrics
+        .lines()
+        .filter(|line| line.starts_with("slimfaas_function_lost_pods_total"));
+    let line = series
+        .find(|line| line.contains(&label))
+        .context("the metric is missing")?;
+    Ok(line.rsplit(' ').next().unwrap_or_default().parse()?)
 }
 
 fn drop_packets_from(network: &Path, [pod, agent]: [IpAddr; 2]) -> Result<()> {

@@ -273,10 +273,10 @@ fn free(fixture: &Fixture, node: &str, resource: &str) -> Result<u128> {
 }
 
 /// Keeps new pods off a node until it is dropped.
-struct Cordon<'a>(&'a Fixture, &'a str);
+pub(super) struct Cordon<'a>(&'a Fixture, &'a str);
 
 impl<'a> Cordon<'a> {
-    fn new(fixture: &'a Fixture, node: &'a str) -> Result<Self> {
+    pub(super) fn new(fixture: &'a Fixture, node: &'a str) -> Result<Self> {
         fixture
             .cluster
             .kubectl(&["cordon", node])

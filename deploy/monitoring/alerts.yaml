@@ -254,10 +254,10 @@ spec:
           for: 5m
           labels: {severity: warning}
           annotations:
-            summary: A gateway cannot list the namespace {{ $labels.namespace }}, and wakes nothing there.
+            summary: A gateway cannot list all workloads of the namespace {{ $labels.namespace }}, and does not wake those.
             runbook: >-
               If the namespace was deleted, remove it from the chart's `namespaces`. Otherwise `slimfaas check` names
-              the missing permission.
+              the missing permission, and the gateway's log the kind whose list fails.
         - alert: SlimFaasWatchesFailing
           expr: sum by (namespace) (increase(slimfaas_api_server_watch_failures_total[3m])) > 0
           for: 10m

@@ -544,6 +544,8 @@ fn the_agents_permissions_are_exactly_these() -> Result<()> {
         {"apiGroups": [""], "resources": ["services"], "verbs": watch},
         {"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": watch},
         {"apiGroups": ["authorization.k8s.io"], "resources": ["subjectaccessreviews"], "verbs": ["create"]},
+        {"apiGroups": ["rbac.authorization.k8s.io"], "verbs": watch,
+         "resources": ["roles", "rolebindings", "clusterroles", "clusterrolebindings"]},
         {"apiGroups": [""], "resources": ["namespaces"], "verbs": watch},
     ]);
     let local = json!([
@@ -811,6 +813,7 @@ fn permissions_are_exactly_these() -> Result<()> {
         {"apiGroups": ["batch"], "resources": ["cronjobs"], "verbs": ["patch"]},
         {"apiGroups": [""], "resources": ["namespaces"], "verbs": ["get"]},
         {"apiGroups": ["networking.k8s.io"], "resources": ["networkpolicies"], "verbs": ["list", "watch"]},
+        {"apiGroups": ["networking.k8s.io"], "resources": ["ingresses"], "verbs": ["list", "watch"]},
         {"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": ["list", "watch", "create", "patch", "delete"]},
         {"apiGroups": [""], "resources": ["services"], "verbs": ["create", "delete"]},
         {"apiGroups": ["rbac.authorization.k8s.io"], "resources": ["rolebindings"], "resourceNames": ["slimfaas-services"], "verbs": ["get"]},

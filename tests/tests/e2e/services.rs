@@ -356,3 +356,42 @@ fn an_awake_function_needs_no_gateway(fixture: &Fixture, pod: &PodInfo) -> Resul
         Ok((slices.is_empty() && redirects()? == 0.0).then_some(()))
     })
 }
+
+/// No controller serves the Ingress, so only its annotation stands in for a load balancer.
+#[test]
+fn a_function_stays_up_while_an_ingress_targets_its_pods() -> Result<()> {
+    let Some(fixture) = install("ip_targets", ClusterAccess::Agents, 1)? else {
+        return Ok(());
+    };
+    let function = Workload {
+        name: "balanced",
+        replicas: 1,
+        annotations: &[FUNCTION, WAKE, (IDLE, "1")],
+        ..Workload::default()
+    };
+    let annotations = json!({"alb.ingress.kubernetes.io/target-type": "ip"});
+    let backend = json!({"service": {"name": "balanced", "port": {"number": 80}}});
+    let ingress = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
+        "metadata": {"name": "edge", "annotations": annotations},
+        "spec": {"ingressClassName": "cloud", "defaultBackend": backend},
+    });
+
+    let scenario = || {
+        deploy(&fixture, &function, json!({}))?;
+        let callers = deploy_callers(&fixture)?;
+        fixture.wait_replicas("deployment", "balanced", 0, TIMEOUT)?;
+
+        fixture.apply(&ingress.to_string())?;
+        fixture.wait_replicas("deployment", "balanced", 1, TIMEOUT)?;
+        wait("the status names the load balancer", TIMEOUT, || {
+            let status = status(&fixture, &callers[0], "balanced")?.to_string();
+            ensure!(status.contains("targets its pods directly"), "{status}");
+            Ok(Some(()))
+        })?;
+
+        fixture.kubectl(&["delete", "ingress", "edge"])?;
+        fixture.wait_replicas("deployment", "balanced", 0, TIMEOUT)
+    };
+    scenario().with_context(|| fixture.logs())
+}

@@ -76,6 +76,10 @@ impl Cluster {
 
     /// Starts a gateway as the manifest of SlimFaas (.NET) does: without options for keys or peers.
     fn start_gateway(&self, number: u8) -> Result<Server> {
+        self.start_gateway_with(number, &[])
+    }
+
+    fn start_gateway_with(&self, number: u8, options: &[(&str, &str)]) -> Result<Server> {
         let (name, address) = (format!("slimfaas-{number}"), self.address(number));
         let dir = self.scratch.path().join(&name);
         std::fs::create_dir(&dir)?;
@@ -91,6 +95,7 @@ impl Cluster {
         command
             .env("SLIMFAAS_PORTS", self.http.to_string())
             .env("SlimFaas__Peer__Port", self.peer.to_string());
+        command.envs(options.iter().copied());
         Server::start(&name, &mut command, address, &dir)
     }
 }
@@ -215,4 +220,29 @@ fn a_gateway_reports_nothing_as_absent_before_its_first_list() -> Result<()> {
     })?;
     assert_eq!(http1::get(address, "/function/unknown/x")?.status, 404);
     Ok(())
+}
+
+#[test]
+fn a_custom_kind_whose_list_fails_is_not_reported_as_absent() -> Result<()> {
+    let cluster = Cluster::start()?;
+    cluster.show(0);
+    cluster.api.fail_lists_of(Some("rollouts"));
+    let kinds = (
+        "SlimFaas__WorkloadKinds",
+        "argoproj.io/v1alpha1/Rollout/rollouts",
+    );
+    let gateway = cluster.start_gateway_with(0, &[kinds])?;
+
+    eventually("the Deployment is served", LIMIT, || {
+        Ok((http1::get(gateway.address, "/function/f/x")?.status == 200).then_some(()))
+    })?;
+    let answer = http1::get(gateway.address, "/function/canary/x")?;
+    assert_eq!(answer.status, 503);
+    assert!(answer.text().contains("not-listed"));
+
+    // The API server now answers that the kind is not installed.
+    cluster.api.fail_lists_of(None);
+    eventually("the function is absent", LIMIT, || {
+        Ok((http1::get(gateway.address, "/function/canary/x")?.status == 404).then_some(()))
+    })
 }

@@ -1,4 +1,4 @@
-//! Joins workloads, pods, Services and autoscalers. Pure.
+//! Joins workloads, pods, Services, Ingresses and autoscalers. Pure.
 //!
 //! This file applies the changes that watches report, to the entries in `tracked`. The other
 //! submodules answer questions:
@@ -21,7 +21,7 @@ pub(crate) mod budgets;
 pub(crate) mod callers;
 mod failures;
 pub(crate) mod gateways;
-mod members;
+pub(crate) mod members;
 mod meshes;
 mod plans;
 pub(crate) mod policies;
@@ -43,19 +43,20 @@ use slimfaas_ebpf::identity::workload_digest;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::{AgentSupport, Mesh, ServiceSupport};
 use slimfaas_platform::clock::Instant;
-use slimfaas_registry::listing::Listing;
 
 use self::budgets::BudgetFacts;
+use self::members::ServedNamespaces;
 use self::policies::NetworkPolicies;
 use self::records::ReconcilerFindings;
 use self::tracked::{Eviction, MultiMap, ParsedFunction, PodByTrust, TrackedPod, TrackedWorkload};
 use crate::autoscalers::{AutoscalerFacts, Autoscalers};
 use crate::failure::StartEvents;
+use crate::ingress::IngressFacts;
 use crate::object::{PodOwner, Uid};
 use crate::pod::{PodFacts, Stage};
 use crate::readiness::ProbeResult;
 use crate::record_rules;
-use crate::services::ServiceFacts;
+use crate::services::{BalancerTargets, ServiceFacts};
 use crate::workload::Workload;
 
 /// The workloads, pods, Services and autoscalers that watches have reported, with the results of
@@ -65,10 +66,7 @@ pub(crate) struct Index {
     pub(crate) environment: PlanEnvironment,
     /// `None` for a Namespace that has never been readable.
     namespaces: BTreeMap<Arc<str>, Option<NamespaceAnnotations>>,
-    /// The namespaces whose workloads can be functions; `None` for all.
-    served: Option<BTreeSet<Arc<str>>>,
-    /// The namespaces whose objects are all here.
-    listing: Listing,
+    served: ServedNamespaces,
     /// The workload that runs the gateways, which nothing could wake.
     gateway_workload: Option<PodOwner>,
     /// The service mesh that some of its pods are in.
@@ -95,6 +93,9 @@ pub(crate) struct Index {
     services_by_namespace: MultiMap<Arc<str>, Uid>,
     /// Wake Services and those without a selector, by the function that they name.
     services_by_function: MultiMap<FunctionId, Uid>,
+    /// The Ingresses whose load balancers target pods.
+    ingresses: BTreeMap<Uid, IngressFacts>,
+    ingresses_by_namespace: MultiMap<Arc<str>, Uid>,
     /// The workloads that a Service selects; cleared when they may have changed.
     selected_workloads: BTreeMap<Uid, Vec<Uid>>,
     /// Functions for whose Services the leader has no port left.
@@ -147,8 +148,7 @@ impl Index {
             templates,
             environment,
             namespaces: BTreeMap::new(),
-            served: None,
-            listing: Listing::COMPLETE,
+            served: ServedNamespaces::ALL,
             gateway_workload: None,
             gateway_mesh: None,
             meshes: BTreeMap::new(),
@@ -167,6 +167,8 @@ impl Index {
             services: BTreeMap::new(),
             services_by_namespace: MultiMap::new(),
             services_by_function: MultiMap::new(),
+            ingresses: BTreeMap::new(),
+            ingresses_by_namespace: MultiMap::new(),
             without_gateway_port: BTreeSet::new(),
             selected_workloads: BTreeMap::new(),
             events: StartEvents::default(),
@@ -253,8 +255,12 @@ impl Index {
     pub(crate) fn set_service(
         &mut self,
         uid: &Uid,
-        service: Option<ServiceFacts>,
+        mut service: Option<ServiceFacts>,
     ) -> Vec<FunctionId> {
+        if let Some(service) = &mut service {
+            service.traits.has_pod_load_balancer = self.has_pod_load_balancer(service);
+        }
+
         let new = service.map(Arc::new);
         let old = match &new {
             Some(new) => self.services.insert(Uid::clone(uid), Arc::clone(new)),
@@ -294,6 +300,58 @@ impl Index {
             self.parse_and_store(workload);
         }
         affected
+    }
+
+    /// Stores an Ingress, and returns the functions whose Services it changes.
+    pub(crate) fn put_ingress(&mut self, ingress: IngressFacts) -> Vec<FunctionId> {
+        if self.ingresses.get(&ingress.uid) == Some(&ingress) {
+            return Vec::new();
+        }
+
+        let namespace = Arc::clone(&ingress.namespace);
+        let uid = Uid::clone(&ingress.uid);
+        if self.ingresses.insert(Uid::clone(&uid), ingress).is_none() {
+            self.ingresses_by_namespace
+                .insert(Arc::clone(&namespace), uid);
+        }
+        self.update_load_balancers(&namespace)
+    }
+
+    pub(crate) fn remove_ingress(&mut self, uid: &Uid) -> Vec<FunctionId> {
+        let Some(removed) = self.ingresses.remove(uid) else {
+            return Vec::new();
+        };
+
+        self.ingresses_by_namespace.remove(&removed.namespace, uid);
+        self.update_load_balancers(&removed.namespace)
+    }
+
+    /// Stores those Services of a namespace again whose pods have become, or are no longer, the
+    /// targets of a load balancer.
+    fn update_load_balancers(&mut self, namespace: &Arc<str>) -> Vec<FunctionId> {
+        let outdated: Vec<_> = self
+            .services_in(namespace)
+            .filter(|service| {
+                service.traits.has_pod_load_balancer != self.has_pod_load_balancer(service)
+            })
+            .map(|service| ServiceFacts::clone(service))
+            .collect();
+
+        let mut affected = Vec::new();
+        for service in outdated {
+            affected.extend(self.set_service(&Uid::clone(&service.uid), Some(service)));
+        }
+        affected
+    }
+
+    fn has_pod_load_balancer(&self, service: &ServiceFacts) -> bool {
+        let uids = self
+            .ingresses_by_namespace
+            .get(&service.namespace.as_str().into());
+        let mut ingresses = uids.filter_map(|uid| self.ingresses.get(uid));
+
+        service.balancer_targets == BalancerTargets::Pods
+            || ingresses.any(|ingress| ingress.targets_pods_of(service))
     }
 
     /// Scans the workloads of the Services' namespace, so that the frequent changes of pods and

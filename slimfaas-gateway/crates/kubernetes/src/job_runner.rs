@@ -39,9 +39,12 @@ impl KubeOrchestrator {
                 biased;
                 () = end.signaled() => return,
                 Some(changes) = changes.next() => {
-                    self.jobs.apply(changes, &self.index(), &self.permissions);
+                    self.jobs.apply(changes, &self.permissions);
                 }
-                () = self.jobs.notified() => self.jobs.publish_definitions(&self.index()),
+                () = self.jobs.notified() => {
+                    let served = self.index().served().clone();
+                    self.jobs.set_served(served);
+                }
                 Ok(()) = pods.changed() => {}
             }
             self.jobs.publish_runs(&self.index(), &own_namespace);

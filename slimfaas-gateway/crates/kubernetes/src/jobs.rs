@@ -22,6 +22,7 @@ use self::object::CronJobDefinition;
 use self::seen::ObservedRun;
 use crate::channel::send_if_changed;
 use crate::index::Index;
+use crate::index::members::ServedNamespaces;
 use crate::namespaces::{FirstLists, WatchScope};
 use crate::object::Uid;
 use crate::rbac::MissingPermissions;
@@ -44,6 +45,8 @@ struct JobsState {
     runs: BTreeMap<Uid, ObservedRun>,
     definition_lists: FirstLists<()>,
     run_lists: FirstLists<()>,
+    /// A copy from the index, so that definitions are published without its lock.
+    served: ServedNamespaces,
 }
 
 #[derive(Clone)]
@@ -72,6 +75,7 @@ impl KubeJobs {
             runs: BTreeMap::new(),
             definition_lists: FirstLists::new(scopes, &[()], clock::now()),
             run_lists: FirstLists::new(scopes, &[()], clock::now()),
+            served: ServedNamespaces::NONE,
         };
 
         Self {
@@ -98,38 +102,37 @@ impl KubeJobs {
         self.served_namespaces_changed.notified().await;
     }
 
-    /// Applies watch events, and publishes the definitions if they may have changed.
-    pub(crate) fn apply(
-        &self,
-        events: Vec<JobEvent>,
-        index: &Index,
-        permissions: &MissingPermissions,
-    ) {
+    /// Applies watch events, and publishes the definitions if they have changed.
+    pub(crate) fn apply(&self, events: Vec<JobEvent>, permissions: &MissingPermissions) {
         let mut state = self.state.lock();
         let mut definitions_changed = false;
         for event in events {
-            let has_changed = state.apply(event, index, permissions);
+            let has_changed = state.apply(event, permissions);
             definitions_changed = definitions_changed || has_changed;
         }
-        drop(state);
 
         if definitions_changed {
-            self.publish_definitions(index);
+            self.publish_definitions(&state);
         }
     }
 
-    /// Publishes the definitions of the namespaces that the `index` serves.
-    pub(crate) fn publish_definitions(&self, index: &Index) {
-        let state = self.state.lock();
+    /// Publishes the definitions of these namespaces from now on.
+    pub(crate) fn set_served(&self, served: ServedNamespaces) {
+        let mut state = self.state.lock();
+        state.served = served;
+        self.publish_definitions(&state);
+    }
+
+    fn publish_definitions(&self, state: &JobsState) {
         let jobs = state
             .definitions
             .values()
-            .filter(|definition| index.serves(&definition.id.namespace))
+            .filter(|definition| state.served.includes(&definition.id.namespace))
             .map(|definition| (definition.id.clone(), definition.job.clone()))
             .collect();
 
         let listing = state.definition_lists.listing();
-        let listing = listing.intersection(index.listing());
+        let listing = listing.intersection(&state.served.listing);
         send_if_changed(
             &self.definitions,
             Arc::new(DiscoveredJobs { listing, jobs }),
@@ -170,22 +173,17 @@ impl KubeJobs {
 
 impl JobsState {
     /// Applies an event, and returns whether the definitions must be published again.
-    fn apply(&mut self, event: JobEvent, index: &Index, permissions: &MissingPermissions) -> bool {
+    fn apply(&mut self, event: JobEvent, permissions: &MissingPermissions) -> bool {
         match event {
-            JobEvent::Definition(uid, definition) => {
-                if !index.is_foreign(&definition.id.namespace) {
-                    log_problems(&definition);
-                }
-                self.definitions.insert(uid, *definition);
-                true
-            }
+            JobEvent::Definition(uid, definition) => self.put_definition(uid, *definition),
             JobEvent::Run(uid, run) => {
                 self.runs.insert(uid, *run);
                 false
             }
             JobEvent::Notice(_, WatchNotice::Gone(uid)) => {
                 self.runs.remove(&uid);
-                self.definitions.remove(&uid).is_some()
+                let removed = self.definitions.remove(&uid);
+                removed.is_some_and(|removed| self.served.includes(&removed.id.namespace))
             }
             JobEvent::Notice(watch, WatchNotice::Listed) => {
                 self.lists_of(watch.resource)
@@ -201,6 +199,21 @@ impl JobsState {
                 false
             }
         }
+    }
+
+    /// Stores a definition, and returns whether the published ones are outdated. Most updates of
+    /// a CronJob change only its status or its template.
+    fn put_definition(&mut self, uid: Uid, definition: CronJobDefinition) -> bool {
+        let namespace = &definition.id.namespace;
+        let former = self.definitions.get(&uid);
+        let has_changed = former.is_none_or(|former| former.job != definition.job);
+        let is_served = self.served.includes(namespace);
+
+        if has_changed && !self.served.is_foreign(namespace) {
+            log_problems(&definition);
+        }
+        self.definitions.insert(uid, definition);
+        has_changed && is_served
     }
 
     fn lists_of(&mut self, resource: JobResource) -> &mut FirstLists<()> {
@@ -262,4 +275,55 @@ fn read_definition(cron_job: CronJob) -> Option<JobEvent> {
 fn read_run(job: Job) -> Option<JobEvent> {
     let run = ObservedRun::of(&job)?;
     Some(JobEvent::Run(job.uid()?.into(), Box::new(run)))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use slimfaas_registry::listing::Listing;
+
+    use super::*;
+
+    fn definition(namespace: &str, image: &str) -> JobEvent {
+        let pod = json!({"spec": {"containers": [{"name": "main", "image": image}]}});
+        let object = json!({
+            "metadata": {
+                "uid": namespace, "namespace": namespace, "name": "report",
+                "annotations": {"SlimFaas/Job": "true"},
+            },
+            "spec": {"schedule": "0 0 * * *", "suspend": true, "jobTemplate": {"spec": {"template": pod}}},
+        });
+        read_definition(serde_json::from_value(object).unwrap()).unwrap()
+    }
+
+    fn serving(namespace: &str) -> ServedNamespaces {
+        ServedNamespaces {
+            names: Some([namespace.into()].into()),
+            listing: Listing::COMPLETE,
+        }
+    }
+
+    #[test]
+    fn definitions_are_published_again_only_if_a_served_one_has_changed() {
+        let jobs = KubeJobs::new(&[WatchScope::Cluster]);
+        jobs.set_served(serving("shop"));
+
+        for (namespace, image, expected) in [
+            ("shop", "v1", true),
+            ("shop", "v1", false),
+            ("shop", "v2", true),
+            ("bank", "v1", false),
+        ] {
+            let event = definition(namespace, image);
+            let is_outdated = jobs
+                .state
+                .lock()
+                .apply(event, &MissingPermissions::default());
+            assert_eq!(is_outdated, expected, "{namespace} {image}");
+        }
+
+        jobs.set_served(serving("bank"));
+        let published = Vec::from_iter(jobs.definitions.borrow().jobs.keys().cloned());
+        assert_eq!(published, [FunctionId::new("bank", "report")]);
+    }
 }

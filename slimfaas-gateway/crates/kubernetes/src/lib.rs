@@ -6,8 +6,9 @@
 //! 1. `watches` watches the API server through `client`, for the workloads in the table of
 //!    `kinds`. `namespaces` tracks whose first lists are complete.
 //! 2. `workload`, `rollout`, `pod`, `pod_traits`, `serving`, `services`, `network_policy`,
-//!    `autoscalers` and `failure` extract facts from its objects. `program` and `pod_data` tell
-//!    which pods are workers, and which would lose data; `mesh` tells which have a proxy.
+//!    `ingress`, `autoscalers` and `failure` extract facts from its objects. `program` and
+//!    `pod_data` tell which pods are workers, and which would lose data; `mesh` tells which have a
+//!    proxy.
 //! 3. `index` joins them, and resolves each function's
 //!    [`FunctionPlan`](slimfaas_model::plan::FunctionPlan).
 //! 4. `worker` writes the registry, and probes starting pods (`readiness`).
@@ -34,6 +35,7 @@ mod drain;
 mod events;
 mod failure;
 mod index;
+mod ingress;
 mod job_runner;
 mod jobs;
 mod kinds;

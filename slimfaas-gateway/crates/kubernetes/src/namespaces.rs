@@ -72,6 +72,8 @@ impl NamespaceSelection {
 /// The watches whose first list is not complete. `K` tells the watches of one scope apart.
 pub(crate) struct FirstLists<K> {
     incomplete: BTreeMap<WatchScope, Vec<(K, ListState)>>,
+    /// The lists that are no longer awaited, although they have never succeeded.
+    skipped: Vec<(WatchScope, K)>,
     last_progress: Instant,
 }
 
@@ -89,12 +91,30 @@ impl<K: Copy + PartialEq> FirstLists<K> {
 
         Self {
             incomplete,
+            skipped: Vec::new(),
             last_progress: now,
         }
     }
 
-    /// Stops awaiting a list, and returns whether it was awaited.
+    /// Records that all objects of a list are known, and returns whether that is new.
     pub(crate) fn complete(&mut self, scope: &WatchScope, kind: K, now: Instant) -> bool {
+        let skipped_before = self.skipped.len();
+        self.skipped
+            .retain(|(other_scope, other_kind)| other_scope != scope || *other_kind != kind);
+
+        self.stop_awaiting(scope, kind, now) || self.skipped.len() < skipped_before
+    }
+
+    /// Lets a scope be served without a list that has failed. Returns whether that was awaited.
+    pub(crate) fn skip(&mut self, scope: &WatchScope, kind: K, now: Instant) -> bool {
+        let was_awaited = self.stop_awaiting(scope, kind, now);
+        if was_awaited {
+            self.skipped.push((scope.clone(), kind));
+        }
+        was_awaited
+    }
+
+    fn stop_awaiting(&mut self, scope: &WatchScope, kind: K, now: Instant) -> bool {
         let Some(lists) = self.incomplete.get_mut(scope) else {
             return false;
         };
@@ -128,6 +148,25 @@ impl<K: Copy + PartialEq> FirstLists<K> {
             && !self.incomplete.contains_key(&own_scope)
     }
 
+    /// Returns the namespaces in which an unknown object does not exist. Unlike [`Self::listing`],
+    /// that leaves out those of the `selected` ones that are served without a skipped list.
+    pub(crate) fn strict_listing(&self, selected: &BTreeSet<Arc<str>>) -> Listing {
+        let mut partial = BTreeSet::new();
+        for (scope, _) in &self.skipped {
+            match scope {
+                WatchScope::Cluster => partial.extend(selected),
+                WatchScope::Namespace(name) => partial.extend([name]),
+            }
+        }
+
+        let states = partial
+            .into_iter()
+            .map(|name| (Arc::clone(name), ListState::Partial));
+        self.listing()
+            .intersection(&Listing::AllExcept(states.collect()))
+    }
+
+    /// Returns the namespaces in which no list is awaited.
     pub(crate) fn listing(&self) -> Listing {
         let mut unlisted = BTreeMap::new();
         for (scope, lists) in &self.incomplete {
@@ -214,5 +253,27 @@ mod tests {
 
         lists.complete(&WatchScope::Cluster, "pods", now);
         assert!(lists.listing().covers("any"));
+    }
+
+    #[test]
+    fn a_skipped_list_delays_nothing_and_does_not_count_as_empty() {
+        let now = clock::now();
+        let selected = ["pr".into()].into();
+
+        for scope in [scope("pr"), WatchScope::Cluster] {
+            let mut lists = FirstLists::new(std::slice::from_ref(&scope), &["rollouts"], now);
+            assert!(lists.skip(&scope, "rollouts", now));
+            assert_eq!(lists.start_time(&"pr".into()), Some(now));
+
+            let listing = lists.strict_listing(&selected);
+            assert!(!listing.covers("pr"));
+            assert!(listing.covers("other"));
+            assert!(!listing.is_in_progress());
+
+            // A failure after the first list leaves its objects in place.
+            assert!(lists.complete(&scope, "rollouts", now));
+            assert!(!lists.skip(&scope, "rollouts", now));
+            assert_eq!(lists.strict_listing(&selected), Listing::COMPLETE);
+        }
     }
 }

@@ -33,7 +33,41 @@ pub(crate) struct ServiceFacts {
     /// Value of `publishNotReadyAddresses`.
     pub(crate) includes_unready_pods: bool,
     pub(crate) ip_families: Vec<String>,
+    pub(crate) balancer_targets: BalancerTargets,
+    /// The index also sets `has_pod_load_balancer` if an Ingress is the reason.
     pub(crate) traits: ServiceTraits,
+}
+
+/// The targets of a Service's cloud load balancers, as far as the Service itself decides them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BalancerTargets {
+    /// Its annotations show a load balancer that targets its pods.
+    Pods,
+    /// It has no node ports, so the load balancer of an Ingress can only target its pods.
+    PodsIfAny,
+    /// Its annotation selects its node ports, which overrides that of an Ingress.
+    Nodes,
+    /// An Ingress chooses between its pods and its node ports.
+    Either,
+}
+
+impl BalancerTargets {
+    fn of(annotations: &BTreeMap<String, String>, spec: &ServiceSpec) -> Self {
+        let has_node_ports = matches!(spec.type_.as_deref(), Some("NodePort" | "LoadBalancer"));
+
+        if has_aws_ip_targets(annotations, spec) || has_gke_neg(annotations) {
+            Self::Pods
+        } else if !has_node_ports {
+            Self::PodsIfAny
+        } else if annotations
+            .get(ALB_TARGET_TYPE)
+            .is_some_and(|value| value == "instance")
+        {
+            Self::Nodes
+        } else {
+            Self::Either
+        }
+    }
 }
 
 impl ServiceFacts {
@@ -61,6 +95,7 @@ impl ServiceFacts {
         };
 
         let service_annotations = metadata.annotations.unwrap_or_default();
+        let balancer_targets = BalancerTargets::of(&service_annotations, &spec);
         Some(Self {
             uid: metadata.uid?.into(),
             namespace,
@@ -69,7 +104,8 @@ impl ServiceFacts {
             is_wake_service,
             includes_unready_pods: spec.publish_not_ready_addresses == Some(true),
             ip_families: spec.ip_families.take().unwrap_or_default(),
-            traits: read_traits(metadata.name?, &service_annotations, spec),
+            balancer_targets,
+            traits: read_traits(metadata.name?, balancer_targets, spec),
         })
     }
 
@@ -113,10 +149,9 @@ impl ServiceFacts {
 
 fn read_traits(
     name: String,
-    annotations: &BTreeMap<String, String>,
+    balancer_targets: BalancerTargets,
     spec: ServiceSpec,
 ) -> ServiceTraits {
-    let has_pod_load_balancer = has_aws_ip_targets(annotations, &spec) || has_gke_neg(annotations);
     let cluster_ips = spec.cluster_ips.iter().flatten();
     // A headless Service needs no ports.
     let ports = spec.ports.unwrap_or_default();
@@ -131,7 +166,7 @@ fn read_traits(
         selects_one_pod: selector.contains_key(POD_NAME_LABEL)
             || selector.contains_key(POD_INDEX_LABEL),
         is_node_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
-        has_pod_load_balancer,
+        has_pod_load_balancer: balancer_targets == BalancerTargets::Pods,
     }
 }
 

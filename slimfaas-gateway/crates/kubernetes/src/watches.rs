@@ -23,6 +23,7 @@ use crate::autoscalers::AutoscalerFacts;
 use crate::client::RequestError;
 use crate::failure::StartEvent;
 use crate::index::budgets::BudgetFacts;
+use crate::ingress::IngressFacts;
 use crate::kinds::{self, KindInfo};
 use crate::namespaces::{NamespaceSelection, WatchScope};
 use crate::network_policy::PolicyFacts;
@@ -62,6 +63,7 @@ pub(crate) enum Change {
     Autoscaler(Box<AutoscalerFacts>),
     Budget(Box<BudgetFacts>),
     Service(Box<ServiceFacts>),
+    Ingress(Box<IngressFacts>),
     Policy(Box<PolicyFacts>),
     Notice(WatchedKind, WatchNotice),
 }
@@ -103,6 +105,7 @@ pub(crate) enum WatchedKind {
     Autoscalers,
     Budgets,
     Services,
+    Ingresses,
     Policies,
 }
 
@@ -122,6 +125,7 @@ impl WatchedKind {
             Self::Autoscalers => "horizontalpodautoscalers",
             Self::Budgets => "poddisruptionbudgets",
             Self::Services => "services",
+            Self::Ingresses => "ingresses",
             Self::Policies => "networkpolicies",
         }
     }
@@ -159,6 +163,7 @@ impl WatchedKind {
                 self.watch_as(client, scope, AutoscalerFacts::of, Change::Autoscaler)
             }
             Self::Budgets => self.watch_as(client, scope, BudgetFacts::of, Change::Budget),
+            Self::Ingresses => self.watch_as(client, scope, IngressFacts::of, Change::Ingress),
             Self::Policies => watch_policies(client, scope),
             Self::Services => self.watch_as(client, scope, ServiceFacts::of, Change::Service),
         }

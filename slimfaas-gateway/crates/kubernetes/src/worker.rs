@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use crate::channel::{replace_if_changed, send_if_changed};
-use crate::client::{FORBIDDEN, RequestError};
+use crate::client::{FORBIDDEN, NOT_FOUND, RequestError};
 use crate::index::Affected;
 use crate::index::policies::PolicyGateway;
 use crate::lease::{self, LeaseCandidate};
@@ -328,17 +328,23 @@ impl KubeWorker {
         self.publish(&functions);
 
         if namespaces_changed {
-            self.kube.registry.set_listing(self.lists.listing());
+            let listing = self.lists.strict_listing(&self.selected_namespaces());
+            self.kube.registry.set_listing(listing);
             self.kube.jobs.namespaces_changed();
             self.kube.switches.namespaces_changed();
         }
     }
 
+    fn selected_namespaces(&self) -> BTreeSet<Arc<str>> {
+        let mut selected = self.kube.namespaces.names.clone();
+        selected.extend(self.namespaces.keys().cloned());
+        selected
+    }
+
     /// Tells the index which namespaces are served, and describes this gateway to their policies.
     fn update_served_namespaces(&mut self) {
         let options = &self.kube.options;
-        let mut selected = self.kube.namespaces.names.clone();
-        selected.extend(self.namespaces.keys().cloned());
+        let selected = self.selected_namespaces();
 
         let mut index = self.kube.index();
         let listing = self.lists.listing();
@@ -380,6 +386,10 @@ impl KubeWorker {
             Change::Service(facts) => {
                 let uid = Uid::clone(&facts.uid);
                 let affected = self.kube.index().set_service(&uid, Some(*facts));
+                self.unpublished.functions.extend(affected);
+            }
+            Change::Ingress(facts) => {
+                let affected = self.kube.index().put_ingress(*facts);
                 self.unpublished.functions.extend(affected);
             }
             Change::Policy(facts) => self.kube.index().policies.put(*facts),
@@ -462,6 +472,10 @@ impl KubeWorker {
                 let affected = kube.index().remove_budget(uid);
                 unpublished.functions.extend(affected);
             }
+            WatchedKind::Ingresses => {
+                let affected = kube.index().remove_ingress(uid);
+                unpublished.functions.extend(affected);
+            }
             WatchedKind::Services => {
                 let affected = kube.index().set_service(uid, None);
                 unpublished.functions.extend(affected);
@@ -486,14 +500,16 @@ impl KubeWorker {
     fn watch_failed(&mut self, scope: &WatchScope, kind: WatchedKind, error: &watcher::Error) {
         let is_denied = self.kube.report_watch_failure(kind.plural(), error);
 
-        // Functions are served even without autoscalers or budgets. The definition of a custom
-        // resource may be missing, or its webhook down.
-        if let WatchedKind::Autoscalers
-        | WatchedKind::Budgets
-        | WatchedKind::Workloads(WorkloadKind::Custom(_)) = kind
-        {
-            self.stop_awaiting(scope, kind);
-            return;
+        match kind {
+            // Functions are served even without autoscalers or budgets.
+            WatchedKind::Autoscalers | WatchedKind::Budgets => {
+                return self.stop_awaiting(scope, kind);
+            }
+            WatchedKind::Ingresses if is_denied => return self.stop_awaiting(scope, kind),
+            WatchedKind::Workloads(WorkloadKind::Custom(_)) => {
+                return self.custom_kind_failed(scope, kind, error);
+            }
+            _ => {}
         }
 
         if let WatchedKind::Pods | WatchedKind::Workloads(_) = kind {
@@ -501,6 +517,23 @@ impl KubeWorker {
         }
         if is_denied {
             self.watch_denied(scope, kind, error);
+        }
+    }
+
+    /// Serves the other kinds without a custom one, whose conversion webhook may be down. Only a
+    /// kind that is not installed is known to have no objects.
+    fn custom_kind_failed(
+        &mut self,
+        scope: &WatchScope,
+        kind: WatchedKind,
+        error: &watcher::Error,
+    ) {
+        if let watcher::Error::InitialListFailed(kube::Error::Api(status)) = error
+            && status.code == NOT_FOUND
+        {
+            self.stop_awaiting(scope, kind);
+        } else if self.lists.skip(scope, kind, clock::now()) {
+            self.unpublished.namespaces_changed = true;
         }
     }
 
@@ -807,7 +840,7 @@ fn kinds_to_watch(options: &KubeOptions) -> Vec<WatchedKind> {
         kinds.push(WatchedKind::Namespace);
     }
     if has_groups {
-        kinds.push(WatchedKind::Policies);
+        kinds.extend([WatchedKind::Policies, WatchedKind::Ingresses]);
     }
     kinds
 }

@@ -16,6 +16,9 @@ pub enum Listing {
 /// The state of a first list that is not complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ListState {
+    /// The namespace is served, but the list of a custom kind has failed. It is retried, although
+    /// nothing waits for it.
+    Partial,
     /// The list is in progress, or is retried after a failure.
     Pending,
     /// RBAC has denied the list, as it does in a deleted namespace. It is retried too.

@@ -24,6 +24,7 @@ use crate::autoscalers::AutoscalerFacts;
 use crate::index::budgets::BudgetFacts;
 use crate::index::policies::PolicyGateway;
 use crate::index::{Index, PlanEnvironment};
+use crate::ingress::IngressFacts;
 use crate::jobs::object::definition;
 use crate::network_policy::{PodLabels, PolicyFacts};
 use crate::object::Uid;
@@ -387,6 +388,11 @@ fn add_to_index(index: &mut Index, object: &Value) {
         "Service" => {
             if let Some(service) = typed(object).and_then(ServiceFacts::of) {
                 index.set_service(&Uid::clone(&service.uid), Some(service));
+            }
+        }
+        "Ingress" => {
+            if let Some(ingress) = typed(object).and_then(IngressFacts::of) {
+                index.put_ingress(ingress);
             }
         }
         "HorizontalPodAutoscaler" => {

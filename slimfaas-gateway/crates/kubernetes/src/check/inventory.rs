@@ -286,11 +286,7 @@ impl Inventory {
     }
 
     /// Returns the Ingresses that have a Service among their backends.
-    pub(super) fn ingresses_of(
-        &self,
-        service_namespace: &str,
-        service: &str,
-    ) -> impl Iterator<Item = &Value> {
+    fn ingresses_of(&self, service_namespace: &str, service: &str) -> impl Iterator<Item = &Value> {
         self.of_kind("Ingress").filter(move |ingress| {
             namespace(ingress) == service_namespace
                 && backends(ingress).any(|backend| backend["service"]["name"] == service)

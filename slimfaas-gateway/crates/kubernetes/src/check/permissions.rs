@@ -124,6 +124,7 @@ fn rules_in(namespace: &str, gateway: &Gateway) -> Vec<Rule> {
             Rule::new("discovery.k8s.io", "endpointslices", slice_verbs),
             Rule::new("", "services", "create delete"),
             Rule::new("networking.k8s.io", "networkpolicies", "list watch"),
+            Rule::new("networking.k8s.io", "ingresses", "list watch"),
             // Groups drain their workers, and suspend their CronJobs.
             Rule::new(CORE_GROUP, "pods", "delete"),
             Rule::new("batch", "cronjobs", "patch"),

@@ -1,14 +1,13 @@
-//! Examines the service meshes of gateways and functions, and the load balancers in front of them.
+//! Examines the service meshes of gateways and functions.
 
 use serde_json::Value;
-use slimfaas_model::plan::{AgentSupport, Conflict, Ineligible, Mesh, MeshEffect};
+use slimfaas_model::plan::{AgentSupport, Conflict, Mesh, MeshEffect};
 use slimfaas_registry::view::Function;
 
 use super::finding::Finding;
 use super::inventory::Inventory;
 use super::manifest::{name, namespace, template, typed};
 use crate::mesh;
-use crate::services::ALB_TARGET_TYPE;
 
 pub(super) fn examine_gateway(inventory: &Inventory, object: &Value, findings: &mut Vec<Finding>) {
     let Some(mesh) = mesh_of(inventory, object) else {
@@ -44,8 +43,6 @@ pub(super) fn examine_function(
             findings.push(mesh_finding(object, &conflict));
         }
     }
-
-    examine_ingresses(inventory, object, function, findings);
 }
 
 fn mesh_finding(object: &Value, conflict: &Conflict) -> Finding {
@@ -55,31 +52,6 @@ fn mesh_finding(object: &Value, conflict: &Conflict) -> Finding {
             ..
         } => Finding::warning(object, conflict.to_problem()),
         _ => Finding::error(object, conflict.to_problem()),
-    }
-}
-
-/// Reports the load balancers that only an Ingress shows, since the gateways read no Ingresses.
-fn examine_ingresses(
-    inventory: &Inventory,
-    object: &Value,
-    function: &Function,
-    findings: &mut Vec<Finding>,
-) {
-    let routes = function.plan.traffic.selecting();
-    for route in routes.filter(|route| route.eligibility.is_ok()) {
-        for ingress in inventory.ingresses_of(namespace(object), &route.service) {
-            if ingress["metadata"]["annotations"][ALB_TARGET_TYPE] != "ip" {
-                continue;
-            }
-
-            let message = format!(
-                "clients of the Ingress {} cannot wake it by the Service {}: {}",
-                name(ingress),
-                route.service,
-                Ineligible::PodLoadBalancer
-            );
-            findings.push(Finding::error(object, message));
-        }
     }
 }
 

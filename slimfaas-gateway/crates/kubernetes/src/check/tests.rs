@@ -584,7 +584,10 @@ fn a_load_balancer_that_targets_pods_wakes_only_by_a_service_without_a_selector(
     let ingress = object("networking.k8s.io/v1", "Ingress", "edge", backend);
     check(&[&switched, &plain, &ingress], None);
     let ingress = with_metadata(ingress, ip_targets);
-    check(&[&switched, &plain, &ingress], Some("the Ingress edge"));
+    check(
+        &[&switched, &plain, &ingress],
+        Some("targets its pods directly"),
+    );
 
     let proxied = patched(targeted, json!({"spec": {"selector": null}}));
     let proxied = annotated(proxied, "Service", "web");

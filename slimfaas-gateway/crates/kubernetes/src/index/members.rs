@@ -11,6 +11,38 @@ use super::{Affected, Index};
 use crate::object::PodOwner;
 use crate::workload::Workload;
 
+/// The namespaces that a gateway serves at one time.
+#[derive(Clone)]
+pub(crate) struct ServedNamespaces {
+    /// The namespaces whose workloads can be functions; `None` for all.
+    pub(crate) names: Option<BTreeSet<Arc<str>>>,
+    /// The namespaces whose objects are all in the index.
+    pub(crate) listing: Listing,
+}
+
+impl ServedNamespaces {
+    pub(super) const ALL: Self = Self {
+        names: None,
+        listing: Listing::COMPLETE,
+    };
+
+    /// The state at a start.
+    pub(crate) const NONE: Self = Self {
+        names: Some(BTreeSet::new()),
+        listing: Listing::Nothing,
+    };
+
+    pub(crate) fn includes(&self, namespace: &str) -> bool {
+        let names = self.names.as_ref();
+        names.is_none_or(|names| names.contains(namespace))
+    }
+
+    /// Returns whether a namespace is known not to be served, and is not merely unlisted.
+    pub(crate) fn is_foreign(&self, namespace: &str) -> bool {
+        self.listing.covers(namespace) && !self.includes(namespace)
+    }
+}
+
 impl Index {
     /// Serves those of the `selected` namespaces that the `listing` covers. Returns the workloads of
     /// the namespaces that have joined or left.
@@ -20,9 +52,9 @@ impl Index {
         listing: Listing,
     ) -> Vec<FunctionId> {
         selected.retain(|name| listing.covers(name));
-        self.listing = listing;
+        self.served.listing = listing;
 
-        let former = self.served.replace(selected.clone());
+        let former = self.served.names.replace(selected.clone());
         self.parse_namespaces(|name| {
             let was_served = former.as_ref().is_none_or(|former| former.contains(name));
             was_served != selected.contains(name)
@@ -31,17 +63,20 @@ impl Index {
 
     /// Returns whether the workloads of a namespace can be functions.
     pub(crate) fn serves(&self, namespace: &str) -> bool {
-        let served = self.served.as_ref();
-        served.is_none_or(|served| served.contains(namespace))
+        self.served.includes(namespace)
     }
 
     /// Returns whether a namespace is known not to be served, and is not merely unlisted.
     pub(crate) fn is_foreign(&self, namespace: &str) -> bool {
-        self.listing.covers(namespace) && !self.serves(namespace)
+        self.served.is_foreign(namespace)
     }
 
     pub(crate) fn listing(&self) -> &Listing {
-        &self.listing
+        &self.served.listing
+    }
+
+    pub(crate) fn served(&self) -> &ServedNamespaces {
+        &self.served
     }
 
     /// Stores the annotations of a namespace, and returns the workloads that they may affect.
@@ -101,7 +136,7 @@ impl Index {
     /// Returns whether the objects and the annotations of a namespace are known. If not, any of its
     /// workloads may be a function or a member.
     pub(crate) fn knows_namespace(&self, name: &str) -> bool {
-        self.listing.covers(name) && self.is_readable(name)
+        self.served.listing.covers(name) && self.is_readable(name)
     }
 
     fn is_readable(&self, namespace: &str) -> bool {

@@ -1079,3 +1079,36 @@ fn a_late_confirmation_recovers_a_pod_that_never_passes_the_probe() {
     assert_eq!(states(&index, "fib"), [PodState::Ready]);
     assert_eq!(index.probe_targets(&id("fib")), []);
 }
+
+#[test]
+fn an_ingress_with_ip_targets_marks_its_service_for_as_long_as_it_exists() {
+    let is_targeted = |index: &Index| {
+        let parsed = index.function(&id("fib")).unwrap().parsed.as_ref().unwrap();
+        parsed.services[0].traits.has_pod_load_balancer
+    };
+    let ingress = |namespace: &str| {
+        let annotations = json!({"alb.ingress.kubernetes.io/target-type": "ip"});
+        let object = json!({
+            "metadata": {"uid": namespace, "namespace": namespace, "annotations": annotations},
+            "spec": {"defaultBackend": {"service": {"name": "front"}}},
+        });
+        IngressFacts::of(serde_json::from_value(object).unwrap()).unwrap()
+    };
+    let mut index = index();
+    index.put_workload(function("w", "fib"));
+    index.set_service(&"s".into(), service(DEMO, "fib"));
+
+    assert_eq!(index.put_ingress(ingress("other")), []);
+    assert!(!is_targeted(&index));
+
+    assert_eq!(index.put_ingress(ingress(DEMO)), [id("fib")]);
+    assert!(is_targeted(&index));
+
+    // The Service may also come after its Ingress.
+    index.set_service(&"s".into(), None);
+    index.set_service(&"s".into(), service(DEMO, "fib"));
+    assert!(is_targeted(&index));
+
+    assert_eq!(index.remove_ingress(&DEMO.into()), [id("fib")]);
+    assert!(!is_targeted(&index));
+}

@@ -370,9 +370,9 @@ pub enum Ineligible {
     /// A load balancer takes far longer to change its targets than a closing waits, and some accept
     /// only pods that the Service selects.
     #[error(
-        "a cloud load balancer targets its pods directly, and would not follow a switch to the \
-         gateways; route it to the gateway by host name (SlimFaas/Hosts), or to a Service without \
-         a selector"
+        "a cloud load balancer, its own or that of an Ingress, targets its pods directly, and \
+         would not follow a switch to the gateways; route it to the gateway by host name \
+         (SlimFaas/Hosts), or to a Service without a selector"
     )]
     PodLoadBalancer,
     /// The gateways have no address in one of the Service's families.

@@ -98,10 +98,13 @@ fn returns_delivery_outcomes_on_request() -> Result<()> {
         );
         let mut report: Value = serde_json::from_slice(&answer.body)?;
         assert!(report["Deliveries"][0]["Milliseconds"].take().as_f64() > Some(0.0));
-        let delivery = json!({
+        let mut delivery = json!({
             "Function": "open", "Namespace": "default", "Outcome": outcome, "Status": status, "Attempts": 1,
             "Milliseconds": null,
         });
+        if status == 503 {
+            delivery["Transient"] = json!(true);
+        }
         assert_eq!(
             report,
             json!({"Event": "reload", "Complete": true, "Deliveries": [delivery]})

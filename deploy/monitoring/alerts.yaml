@@ -67,6 +67,17 @@ spec:
             runbook: >-
               Check on the dashboard's Queues page that the queue is not paused and that the function starts; then
               allow more replicas or a higher concurrency.
+        - alert: SlimFaasQueueSuspended
+          expr: max by (namespace, function) (slimfaas_function_queue_backoff{state="suspended"}) == 1
+          for: 2m
+          labels: {severity: warning}
+          annotations:
+            summary: >-
+              Queued requests for {{ $labels.namespace }}/{{ $labels.function }} keep failing, so deliveries are
+              suspended.
+            runbook: >-
+              Read the function's log, and check the services that it needs. Deliveries resume when a probe succeeds;
+              see docs/asynchronous.md#when-a-function-fails.
         - alert: SlimFaasDeadLetters
           # A new queue has no earlier sample, so its first dead letter also fires the alert.
           expr: |-
@@ -94,7 +105,7 @@ spec:
             summary: >-
               Dead letters of {{ $labels.namespace }}/{{ $labels.function }} exceed a limit, and the oldest are lost.
             runbook: >-
-              Pause the queue until the function is corrected, then replay or delete its dead letters; see
+              The function rejects many calls with a 4xx. Correct it or its callers, then replay or delete them; see
               docs/asynchronous.md#dead-letters.
 
     - name: slimfaas-kafka

@@ -9,7 +9,7 @@ import {
 	replayButton,
 } from "./actions.js";
 import { lazy, make, patch, stateSymbol, symbol } from "./dom.js";
-import { age, bytes, count, duration, number, plural, time } from "./format.js";
+import { age, bytes, count, duration, number, plural, queueState, time } from "./format.js";
 import { functionKey } from "./stream.js";
 import { facts, plainTable, section, table } from "./table.js";
 
@@ -89,12 +89,13 @@ const byUrgency = ({ Queue: a, Name: name }, { Queue: b, Name: other }) =>
 	b.Dead - a.Dead || b.Ready - a.Ready || (name < other ? -1 : 1);
 
 function row(queues, context, fn, selected) {
-	const { Ready, Running, Waiting, Dead, OldestSeconds, Bytes, Paused } = fn.Queue;
+	const { Ready, Running, Waiting, Dead, OldestSeconds, Bytes } = fn.Queue;
 	const href = context.href(["queues", fn.Namespace, fn.Name]);
+	const state = queueState(fn.Queue);
 
 	return queues.row(
 		{ "aria-selected": fn === selected && "true" },
-		[make("a", { href }, fn.Name), Paused && make("span.tag", "paused")],
+		[make("a", { href }, fn.Name), state && make("span.tag", state)],
 		count(Ready),
 		count(Running),
 		count(Waiting),
@@ -134,13 +135,18 @@ const letterButtons = (context, fn, id) => [
 	deleteButton(context, fn, id),
 ];
 
-function describeQueue({ Dead, Paused }) {
-	if (Dead) {
-		return `${plural(Dead, "request")} failed permanently.`;
+const QUEUE_STATES = {
+	paused: "The queue is paused: requests are stored and not delivered.",
+	suspended: "Requests keep failing, so deliveries are suspended until a probe succeeds.",
+	slowed: "Deliveries are slowed: the function has answered 429, or is recovering.",
+};
+
+function describeQueue(queue) {
+	const state = QUEUE_STATES[queueState(queue)];
+	if (queue.Dead) {
+		return `${plural(queue.Dead, "request")} failed permanently. ${state ?? ""}`.trim();
 	}
-	return Paused
-		? "The queue is paused: requests are stored and not delivered."
-		: "No request has failed permanently.";
+	return state ?? "No request has failed permanently.";
 }
 
 /** Lists the first requests that wait for their start time or their ordering key. */

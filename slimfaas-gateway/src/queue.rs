@@ -13,4 +13,5 @@ pub(crate) mod rejection;
 pub(crate) mod removed;
 mod response;
 pub mod stats;
+pub(crate) mod suspensions;
 pub mod worker;

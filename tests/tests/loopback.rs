@@ -10,6 +10,7 @@ mod loopback {
     use slimfaas_tests::{backend, gateway};
 
     mod asynchronous;
+    mod backoff;
     mod backup;
     mod commands;
     mod credentials;

@@ -32,7 +32,7 @@ use crate::openapi::ApiDocuments;
 use crate::queue::intake::QueueIntake;
 use crate::queue::stats::AsyncStats;
 use crate::queue::worker::{QueueWorker, QueueWorkerOptions};
-use crate::queue::{cron, evictions, removed};
+use crate::queue::{cron, evictions, removed, suspensions};
 use crate::store_admin;
 
 /// Time with an empty peer list after which a gateway without a log assumes that it is alone.
@@ -225,6 +225,7 @@ impl QueueStorage {
             tasks.spawn(store_admin::run(self.admin)),
             tasks.spawn_on(self.documents.collect(), &self.control_runtime),
             tasks.spawn(evictions::run(store.clone())),
+            tasks.spawn(suspensions::run(store.clone())),
             tasks.spawn(removed::run(store.clone(), Arc::clone(registry))),
             tasks.spawn_on(cron_task, &self.control_runtime),
             tasks.spawn(log_unreached(self.unreachable_peers)),

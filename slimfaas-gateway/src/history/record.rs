@@ -356,6 +356,11 @@ impl FunctionRecord {
             };
             self.add(now, HistoryKind::Queue, text, None);
         }
+
+        if current.summary.is_suspended() && !before.summary.is_suspended() {
+            let text = "Deliveries suspended, because queued requests keep failing";
+            self.add_repeated(now, HistoryKind::Queue, text, 1);
+        }
     }
 
     /// Makes the next reading of the queue a baseline, which records no event.
@@ -580,6 +585,7 @@ impl QueueObservation {
                 pending: queue.pending(),
                 dead: queue.dead,
                 paused: queue.paused,
+                backoff: queue.backoff.state(),
             },
             dead_letters_total: queue.totals.died,
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use chrono::{DateTime, SecondsFormat, Utc};
 use futures::StreamExt as _;
 use slimfaas_config::jobs::schedule_id;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::cron::ConcurrencyPolicy;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::ScheduleId;
@@ -221,6 +222,7 @@ fn tick_command(
         // The store sets the position when it reads the command from the log.
         position: LogPosition::default(),
         body_file: None,
+        client: ClientId::Gateway,
     });
 
     Command::Tick {

@@ -2,7 +2,8 @@
 //!
 //! Admission is stricter than the limits in the log, which all nodes apply alike: a function may
 //! store no more than it leaves free, and uploads may only use space that queued requests do not
-//! need. Requests that are being proposed count as stored, since one that the state machine rejects
+//! need. The clients that hold most of a queue are rejected before their requests reach the log.
+//! Requests that are being proposed count as stored, since one that the state machine rejects
 //! has used the log all the same.
 
 mod event;
@@ -16,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::{BodyFile, PayloadHead, QueuedBody};
@@ -33,7 +35,8 @@ use slimfaas_store::state::queue::call::{
 };
 use slimfaas_store::state::queue::command::{Command, Enqueue, Limit, NewCall, QueueQuota, Reply};
 use slimfaas_store::state::queue::request::LogPosition;
-use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
+use slimfaas_store::state::queue::share;
+use slimfaas_store::state::version::{VERSION_BACKOFF, VERSION_DURABLE_CALLS};
 use slimfaas_store::{REQUEST_OVERHEAD_BYTES, Store, StoreError};
 
 use super::options::{self, policy};
@@ -171,27 +174,33 @@ impl IntakeShared {
     /// `head_bytes`.
     fn body_bytes_max(&self, head_bytes: u64) -> u64 {
         let overhead = head_bytes + REQUEST_OVERHEAD_BYTES;
-        let room = self.quota().function_bytes.saturating_sub(overhead);
+        let room = share::largest_share(self.quota().function_bytes).saturating_sub(overhead);
         room.min(self.body_bytes)
     }
 
     /// Checks that a request can be admitted whose body is not on the disk yet.
-    fn check_room(&self, function: &FunctionId, body_bytes: u64) -> Result<(), Rejection> {
+    fn check_room(
+        &self,
+        function: &FunctionId,
+        client: ClientId,
+        body_bytes: u64,
+    ) -> Result<(), Rejection> {
         let written_bytes = 0;
-        self.check_room_for_upload(function, body_bytes, written_bytes)
+        self.check_room_for_upload(function, client, body_bytes, written_bytes)
     }
 
     /// Checks that a body can be admitted of which `written_bytes` are already on the disk.
     fn check_room_for_upload(
         &self,
         function: &FunctionId,
+        client: ClientId,
         body_bytes: u64,
         written_bytes: u64,
     ) -> Result<(), Rejection> {
         self.store.check_accepting().map_err(store_rejection)?;
 
         let accounted_bytes = body_bytes.saturating_add(REQUEST_OVERHEAD_BYTES);
-        self.check_limits(&self.proposing.lock(), function, accounted_bytes)?;
+        self.check_limits(&self.proposing.lock(), function, client, accounted_bytes)?;
 
         let unwritten_bytes = body_bytes.saturating_sub(written_bytes);
         if self.store.has_room(unwritten_bytes) {
@@ -207,6 +216,7 @@ impl IntakeShared {
         &self,
         proposing: &ProposedBytes,
         function: &FunctionId,
+        client: ClientId,
         request_bytes: u64,
     ) -> Result<(), Rejection> {
         // Proposals wait in memory, so a slow store must push back before they exhaust it.
@@ -214,15 +224,13 @@ impl IntakeShared {
             return Err(store_rejection(StoreError::Busy));
         }
 
-        let mut function_usage = match self.store.queue(function) {
-            Some(queue) => FunctionUsage {
-                pending: queue.pending(),
-                requests: queue.pending() + queue.deferred() + queue.dead,
-                bytes: queue.bytes,
-            },
-            None => FunctionUsage::default(),
+        let queue = self.store.queue(function).unwrap_or_default();
+        let proposed_bytes = proposing.by_function.get(function).copied().unwrap_or(0);
+        let function_usage = FunctionUsage {
+            pending: queue.pending(),
+            requests: queue.pending() + queue.deferred() + queue.dead,
+            bytes: queue.quota_bytes() + proposed_bytes,
         };
-        function_usage.bytes += proposing.by_function.get(function).copied().unwrap_or(0);
 
         let (requests, stored_bytes) = self.store.totals();
         let total_usage = TotalUsage {
@@ -230,7 +238,14 @@ impl IntakeShared {
             bytes: stored_bytes + proposing.total,
         };
 
-        match limit_reached(&self.quota(), total_usage, function_usage, request_bytes) {
+        let quota = self.quota();
+        if let Some(limit) = limit_reached(&quota, total_usage, function_usage, request_bytes) {
+            return Err(queue_full(limit));
+        }
+
+        // Only the largest holders are known here. The state machine checks every client.
+        let holding = queue.holders.holding(client);
+        match queue.share_reached(&holding, request_bytes, &quota, stored_bytes) {
             Some(limit) => Err(queue_full(limit)),
             None => Ok(()),
         }
@@ -241,6 +256,7 @@ impl IntakeShared {
     fn admit(
         self: &Arc<Self>,
         function: FunctionId,
+        client: ClientId,
         head: PayloadHead,
         body: &QueuedBody,
     ) -> Result<Bytes, Rejection> {
@@ -264,7 +280,7 @@ impl IntakeShared {
         // is not reserved here, since its upload has a budget of its own.
         let reserved_bytes = encoded.len() as u64 + REQUEST_OVERHEAD_BYTES;
         let mut proposing = self.proposing.lock();
-        self.check_limits(&proposing, &function, reserved_bytes + file_bytes)?;
+        self.check_limits(&proposing, &function, client, reserved_bytes + file_bytes)?;
         proposing.total += reserved_bytes;
         *proposing.by_function.entry(function.clone()).or_default() += reserved_bytes;
         drop(proposing);
@@ -311,7 +327,7 @@ impl IntakeShared {
         // The callback will carry the response, whose size is unknown. Its queue must have room for
         // at least an empty request.
         if let Some(callback) = &options.callback {
-            self.check_room(&callback.queue, EMPTY_BODY_BYTES)?;
+            self.check_room(&callback.queue, ClientId::Gateway, EMPTY_BODY_BYTES)?;
         }
         Ok(())
     }
@@ -351,6 +367,16 @@ impl IntakeShared {
         }
     }
 
+    /// Returns the client that is stored with a request. During an upgrade, older gateways cannot
+    /// read one.
+    fn recordable(&self, client: ClientId) -> ClientId {
+        if self.store.version() >= VERSION_BACKOFF {
+            client
+        } else {
+            ClientId::Gateway
+        }
+    }
+
     /// Admits and stores a request, unless one with its idempotency key was stored before. `file`
     /// is its body if that was too large to be stored inline.
     async fn propose(
@@ -376,6 +402,7 @@ impl IntakeShared {
         retention: Option<ResultRetention>,
     ) -> Result<Admission, Rejection> {
         let function = request.function;
+        let client = self.recordable(request.client);
         let body = file.map_or(QueuedBody::Inline(request.body), QueuedBody::File);
         let resolved = options::resolve_call_options(
             &self.store,
@@ -394,8 +421,8 @@ impl IntakeShared {
             Some(options) => self.check_durable_limits(&function.id, options),
             None => Ok(()),
         };
-        let admission =
-            durable_check.and_then(|()| self.admit(function.id.clone(), request.head, &body));
+        let admission = durable_check
+            .and_then(|()| self.admit(function.id.clone(), client, request.head, &body));
         // The encoded request has a copy, so the body's memory is released before the wait.
         drop(body);
 
@@ -409,6 +436,7 @@ impl IntakeShared {
                     // The store sets the position when it reads the command from the log.
                     position: LogPosition::default(),
                     body_file: file,
+                    client,
                 };
                 Ok(Admission::New(NewCall { enqueue, options }))
             }
@@ -496,8 +524,13 @@ impl Intake for QueueIntake {
         self.0.body_bytes_max(0)
     }
 
-    fn ensure_room(&self, function: &FunctionId, bytes: u64) -> Result<(), Rejection> {
-        self.0.check_room(function, bytes)
+    fn ensure_room(
+        &self,
+        function: &FunctionId,
+        client: ClientId,
+        bytes: u64,
+    ) -> Result<(), Rejection> {
+        self.0.check_room(function, client, bytes)
     }
 
     fn store(&self, request: Accepted) -> IntakeFuture<'_, Receipt> {
@@ -518,6 +551,7 @@ impl Intake for QueueIntake {
     fn upload(
         &self,
         function: FunctionId,
+        client: ClientId,
         declared_bytes: Option<u64>,
         mut buffer: Buffer,
     ) -> IntakeFuture<'_, Box<dyn BodyUpload>> {
@@ -541,6 +575,7 @@ impl Intake for QueueIntake {
                 intake,
                 id,
                 function,
+                client,
                 written: 0,
                 upload: file_upload,
                 grant: disk_grant,
@@ -579,6 +614,10 @@ pub(super) fn upload_memory(memory_bytes: u64) -> u64 {
 }
 
 /// A request that was not rejected before its proposal.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly every value is the large variant, and a box would cost each call an allocation"
+)]
 enum Admission {
     /// The queue has room for this call.
     New(NewCall),
@@ -629,6 +668,7 @@ struct Uploading {
     intake: Arc<IntakeShared>,
     id: RequestId,
     function: FunctionId,
+    client: ClientId,
     written: u64,
     upload: Upload,
     grant: BodyGrant,
@@ -644,8 +684,12 @@ impl Uploading {
         }
 
         // Other requests may have been stored meanwhile.
-        self.intake
-            .check_room_for_upload(&self.function, self.written, self.written)?;
+        self.intake.check_room_for_upload(
+            &self.function,
+            self.client,
+            self.written,
+            self.written,
+        )?;
         self.intake.update_upload_limit();
 
         let needed = self.written - granted;
@@ -705,7 +749,7 @@ struct FunctionUsage {
     pending: u64,
     /// All requests.
     requests: u64,
-    /// Bytes without dead letters: a single large one would block a small queue until it expires.
+    /// Bytes without the dead letters that can be evicted.
     bytes: u64,
 }
 

@@ -89,9 +89,42 @@ impl AttemptKey {
     }
 }
 
-/// A proposal in progress that changes the concurrency limit of a function's queue.
-struct SlotsProposal {
+/// The limits on the deliveries of a function's queue.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct QueueCapacity {
+    /// The concurrency limit. With no slots, requests stay queued.
     slots: u32,
+    /// The rate limit, as microseconds between two attempts; zero for no limit.
+    interval_us: u64,
+}
+
+impl QueueCapacity {
+    fn of_queue(queue: &FunctionQueue) -> Self {
+        Self {
+            slots: queue.slots,
+            interval_us: queue.rate_limit.interval_us,
+        }
+    }
+
+    fn of_function(function: &Function) -> Self {
+        let slots = function.spec.queue_concurrency(function.replicas_ready());
+        // The store forgets an empty queue without slots, and with it the rate limit.
+        if slots == 0 {
+            return Self::default();
+        }
+
+        let interval = function.spec.async_options.request_interval;
+        let interval_us = interval.unwrap_or_default().as_micros();
+        Self {
+            slots,
+            interval_us: u64::try_from(interval_us).unwrap_or(u64::MAX),
+        }
+    }
+}
+
+/// A proposal in progress that changes the capacity of a function's queue.
+struct CapacityProposal {
+    capacity: QueueCapacity,
     task: AbortHandle,
 }
 
@@ -266,7 +299,7 @@ pub struct QueueWorker {
     next_core: usize,
     attempts: JoinSet<AttemptKey>,
     running_attempts: BTreeMap<AttemptKey, AbortHandle>,
-    proposed_slots: BTreeMap<FunctionId, SlotsProposal>,
+    proposed_capacities: BTreeMap<FunctionId, CapacityProposal>,
     /// Functions to update even if unchanged, such as those whose proposal has ended.
     stale_functions: BTreeSet<FunctionId>,
     /// Functions that have requests to deliver.
@@ -296,7 +329,7 @@ impl QueueWorker {
             next_core: 0,
             attempts: JoinSet::new(),
             running_attempts: BTreeMap::new(),
-            proposed_slots: BTreeMap::new(),
+            proposed_capacities: BTreeMap::new(),
             stale_functions: BTreeSet::new(),
             busy_functions: BTreeSet::new(),
             proposals: JoinSet::new(),
@@ -387,7 +420,7 @@ impl QueueWorker {
 
     fn collect_finished_proposals(&mut self) {
         let finished = self
-            .proposed_slots
+            .proposed_capacities
             .extract_if(.., |_, proposal| proposal.task.is_finished());
         self.stale_functions
             .extend(finished.map(|(function, _)| function));
@@ -499,7 +532,7 @@ impl QueueWorker {
     }
 
     fn record_wait(&self, assignment: &Assignment) {
-        if assignment.try_number == 1 {
+        if assignment.attempt == 1 {
             let waited_ms = self.store.time_ms().saturating_sub(assignment.enqueued_ms);
             let waited = Duration::from_millis(waited_ms);
             self.stats.wait_duration.record(waited.as_secs_f64(), &[]);
@@ -594,18 +627,36 @@ impl QueueWorker {
                 self.update_demand(function, demand);
             }
 
-            // Slots are the queue's concurrency limit. With none, requests stay queued until the
-            // function exists and serves.
-            let desired_slots = match function {
-                Some(function) if function.is_serving && function.spec.has_routes => {
-                    function.spec.queue_concurrency(function.replicas_ready())
-                }
-                _ => 0,
-            };
-            let current_slots = queue.map_or(0, |queue| queue.slots);
-            if self.is_leader && desired_slots != current_slots {
-                self.propose_slots(id, desired_slots);
+            if self.is_leader {
+                self.reconcile_capacity(id, function.map(Arc::as_ref), queue.as_ref());
             }
+        }
+    }
+
+    /// Proposes the capacity that a function needs, if its queue has another.
+    fn reconcile_capacity(
+        &mut self,
+        id: FunctionId,
+        function: Option<&Function>,
+        queue: Option<&FunctionQueue>,
+    ) {
+        // Requests stay queued until the function exists and serves.
+        let mut desired = match function {
+            Some(function) if function.is_serving && function.spec.has_routes => {
+                QueueCapacity::of_function(function)
+            }
+            _ => QueueCapacity::default(),
+        };
+
+        // During an upgrade, older gateways cannot apply a rate limit. It is set afterwards.
+        if desired.interval_us > 0 && self.store.version() < VERSION_BACKOFF {
+            desired.interval_us = 0;
+            self.stale_functions.insert(id.clone());
+        }
+
+        let current = queue.map(QueueCapacity::of_queue).unwrap_or_default();
+        if desired != current {
+            self.propose_capacity(id, desired);
         }
     }
 
@@ -650,7 +701,7 @@ impl QueueWorker {
         let counts = queue.map_or_else(QueueCounts::default, |queue| QueueCounts {
             pending: saturating_u32(queue.pending()),
             ready: saturating_u32(queue.ready),
-            deliverable: saturating_u32(queue.ready),
+            deliverable: saturating_u32(queue.deliverable()),
             running: saturating_u32(queue.running),
             accepted: saturating_u32(queue.accepted),
             waiting: saturating_u32(queue.waiting),
@@ -665,24 +716,32 @@ impl QueueWorker {
         }
     }
 
-    fn propose_slots(&mut self, function: FunctionId, slots: u32) {
-        if let Some(proposal) = self.proposed_slots.get(&function) {
-            if proposal.slots == slots {
+    fn propose_capacity(&mut self, id: FunctionId, capacity: QueueCapacity) {
+        if let Some(proposal) = self.proposed_capacities.get(&id) {
+            if proposal.capacity == capacity {
                 return;
             }
             proposal.task.abort();
         }
 
-        let store = self.store.clone();
-        let command = Command::Budget {
-            function: function.clone(),
-            slots,
+        let function = id.clone();
+        let QueueCapacity { slots, interval_us } = capacity;
+        let command = if self.store.version() >= VERSION_BACKOFF {
+            Command::Capacity {
+                function,
+                slots,
+                interval_us,
+            }
+        } else {
+            Command::Budget { function, slots }
         };
+
+        let store = self.store.clone();
         let task = self
             .proposals
             .spawn(async move { propose_once(&store, command).await });
-        self.proposed_slots
-            .insert(function, SlotsProposal { slots, task });
+        self.proposed_capacities
+            .insert(id, CapacityProposal { capacity, task });
     }
 }
 

@@ -32,10 +32,11 @@ pub enum Fault {
     StopAll,
     Replicas,
     ApiServer,
+    FailingFunction,
 }
 
 impl Fault {
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::Kill,
         Self::KillLeader,
         Self::LoseDisk,
@@ -52,6 +53,7 @@ impl Fault {
         Self::StopAll,
         Self::Replicas,
         Self::ApiServer,
+        Self::FailingFunction,
     ];
 }
 
@@ -170,6 +172,7 @@ impl Faults {
             Fault::StopAll => self.stop_all(world, &victim),
             Fault::Replicas => change_replicas(world),
             Fault::ApiServer => api_server_outage(world),
+            Fault::FailingFunction => fail_function(world),
         }
     }
 
@@ -369,4 +372,15 @@ fn flaky_network(world: &mut World) {
     world.fault(format!("{conditions:?}"));
     let lasts = rng.within(500..=6000);
     world.at(lasts, Action::Heal);
+}
+
+/// Lets one function answer every request with the same failure, for up to five seconds.
+fn fail_function(world: &mut World) {
+    let name = *world.rng.one_of(&FUNCTIONS).expect("there are functions");
+    let status = world.rng.weighted(&[(2, 503), (1, 500), (2, 429)]);
+    let lasts = world.rng.within(100..=5000);
+
+    world.functions.fail(name, status);
+    world.at(lasts, Action::RepairFunction(name));
+    world.fault(format!("{name} answers {status} for {lasts} ms"));
 }

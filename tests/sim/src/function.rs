@@ -1,10 +1,12 @@
 //! The functions that the queue calls. They take simulated time, and succeed or fail in all
 //! possible ways.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use slimfaas_model::delivery::CompleteResponse;
 use slimfaas_model::id::RequestId;
 use slimfaas_proxy::headers::ELEMENT_ID;
@@ -26,6 +28,8 @@ pub struct Functions {
     pub rng: SharedRng,
     /// Faults have ended: every call succeeds quickly.
     are_healthy: Arc<AtomicBool>,
+    /// The functions that answer every request with a status, by name.
+    failing: Arc<Mutex<BTreeMap<&'static str, u16>>>,
 }
 
 /// The outcome of one call.
@@ -42,6 +46,7 @@ impl Functions {
         Self {
             rng,
             are_healthy: Arc::default(),
+            failing: Arc::default(),
         }
     }
 
@@ -49,8 +54,17 @@ impl Functions {
         self.are_healthy.store(true, Ordering::Relaxed);
     }
 
-    /// Draws the duration and the outcome of a call.
-    fn draw_answer(&self) -> (Duration, Answer) {
+    /// Lets a function answer every request with `status`, until it is repaired.
+    pub fn fail(&self, name: &'static str, status: u16) {
+        self.failing.lock().insert(name, status);
+    }
+
+    pub fn repair(&self, name: &str) {
+        self.failing.lock().remove(name);
+    }
+
+    /// Draws the duration and the outcome of a call of the function `name`.
+    fn draw_answer(&self, name: &str) -> (Duration, Answer) {
         if self.are_healthy.load(Ordering::Relaxed) {
             let duration = Duration::from_millis(self.rng.within(1..=20));
             return (duration, Answer::Status(200));
@@ -60,6 +74,10 @@ impl Functions {
             .rng
             .weighted(&[(6, 1..=20), (4, 20..=300), (1, 300..=900)]);
         let duration = Duration::from_millis(self.rng.within(millis));
+        if let Some(status) = self.failing.lock().get(name) {
+            return (duration, Answer::Status(*status));
+        }
+
         let answers = [
             (60, Answer::Status(200)),
             (12, Answer::Status(202)),
@@ -73,8 +91,8 @@ impl Functions {
     }
 
     /// Takes the time of one call, and returns what the gateway observes.
-    async fn process(&self, timeout: Duration) -> Delivered {
-        let (duration, answer) = self.draw_answer();
+    async fn process(&self, name: &str, timeout: Duration) -> Delivered {
+        let (duration, answer) = self.draw_answer(name);
         match answer {
             Answer::Status(status) if duration < timeout => {
                 tokio::time::sleep(duration).await;
@@ -140,7 +158,9 @@ fn record_call(delivery: &Delivery, node: &Arc<str>, journal: &Journal) -> Reque
 /// Simulates the function's side of one delivery, and records it in the journal.
 async fn call(delivery: Delivery, node: Arc<str>, journal: Journal, functions: Functions) {
     let request_id = record_call(&delivery, &node, &journal);
-    let delivered = functions.process(delivery.timeout).await;
+    let delivered = functions
+        .process(&delivery.function.name, delivery.timeout)
+        .await;
 
     // Status 202 promises a callback with the result, but some functions never send it.
     let is_accepted = delivered == Delivered::Response(CompleteResponse::new(202));

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::Rng;
 use slimfaas_model::address::{Address, BaseUrl};
+use slimfaas_model::client::ClientId;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::id::{RequestId, RunId};
 use slimfaas_model::request::{PayloadHead, QueuedBody};
@@ -227,7 +228,7 @@ impl Workload {
             retry_delays_ms: (0..retries)
                 .map(|_| self.rng.within(RETRY_DELAY_MS))
                 .collect(),
-            retry_statuses: vec![500],
+            retry_statuses: vec![429, 500, 503],
         };
 
         let body = QueuedBody::Inline(body_of(number));
@@ -240,6 +241,7 @@ impl Workload {
             request,
             position: LogPosition::default(),
             body_file: None,
+            client: self.client(),
         };
 
         let kind = OperationKind::Enqueue {
@@ -288,6 +290,12 @@ impl Workload {
             command,
             timeout,
         }
+    }
+
+    /// Draws one of more clients than a queue has lanes for. The first one sends most requests.
+    fn client(&self) -> ClientId {
+        let number = self.rng.weighted(&[(6, 1), (2, 2), (1, 3), (1, 4), (1, 5)]);
+        ClientId::of([10, 0, 0, number].into())
     }
 
     fn function(&self) -> FunctionId {

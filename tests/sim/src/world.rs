@@ -95,6 +95,8 @@ pub enum Action {
     ReportRuns(Arc<str>),
     /// The faults of the network and the disks end.
     Heal,
+    /// A function stops failing every request.
+    RepairFunction(&'static str),
 }
 
 #[derive(Clone, Copy)]
@@ -120,7 +122,7 @@ pub struct World {
     pub keyed: KeyedClients,
     pub oracle: Oracle,
     pub trace: Trace,
-    functions: Functions,
+    pub functions: Functions,
     pub runs: Runs,
     journal: Journal,
     pub watch: Watch,
@@ -277,6 +279,7 @@ impl World {
                 }
             }
             Action::Heal => self.heal(),
+            Action::RepairFunction(name) => self.functions.repair(name),
         }
     }
 

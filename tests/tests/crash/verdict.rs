@@ -182,7 +182,9 @@ fn count_calls(request: &Request<'_>, summary: &mut Summary) {
         let is_retry = number > 1
             && request.failed_attempts.contains(&(number - 1))
             && !seen.contains(&number);
-        if is_retry {
+        // A probe of a suspended queue that has failed is repeated under the same number.
+        let follows_probe = seen.contains(&number) && request.failed_attempts.contains(&number);
+        if is_retry || follows_probe {
             summary.retries += 1;
         } else if count > 0 {
             summary.repeats += 1;

@@ -341,21 +341,49 @@ fn event_bodies_of_a_killed_gateway_are_removed() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn a_function_that_fails_leaves_room_for_others() -> Result<()> {
-    let backend = Backend::start(|request| {
-        let fails = request.target() == "/fails";
-        if fails {
-            keep("HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n")
+/// A gateway with a queue of 4 MiB, whose functions answer `/fails` with `status`.
+fn small_queue(status: u16, dir: &Scratch) -> Result<(Backend, Gateway)> {
+    let backend = Backend::start(move |request| {
+        if request.target() == "/fails" {
+            keep(&format!(
+                "HTTP/1.1 {status} No\r\ncontent-length: 0\r\n\r\n"
+            ))
         } else {
             ok("done")
         }
     })?;
-    let dir = Scratch::new("store")?;
-    let limited = gateway(&backend, &dir)
+    let limited = gateway(&backend, dir)
         .set("SlimFaas__Queue__BytesPerFunction", "1MiB")
         .set("SlimFaas__Queue__Bytes", "4MiB");
     let gateway = start(limited)?;
+    Ok((backend, gateway))
+}
+
+#[test]
+fn a_function_that_fails_leaves_room_for_others() -> Result<()> {
+    let dir = Scratch::new("store")?;
+    let (_backend, gateway) = small_queue(500, &dir)?;
+    gateway.wait_for_metric("slimfaas_store_version", &[], 3)?;
+    let fail = || post(ATTACKER, &gateway, "/async-function/f/fails", 100_000);
+
+    // The client's share holds nine of its dead letters, which are not evicted.
+    for number in 1..=9 {
+        check(fail(), 202);
+        gateway.wait_for_metric("slimfaas_function_dead_letters", &[], number)?;
+    }
+    check(fail(), 429);
+
+    check(post(OTHER, &gateway, "/async-function/f/x", 100_000), 202);
+    check(post(OTHER, &gateway, "/async-function/g/x", 700_000), 202);
+    let evicted = gateway.metric("slimfaas_async_dead_letters_evicted_total", &[])?;
+    assert_eq!(evicted, 0);
+    Ok(())
+}
+
+#[test]
+fn calls_that_a_function_rejects_leave_room_for_others() -> Result<()> {
+    let dir = Scratch::new("store")?;
+    let (_backend, gateway) = small_queue(400, &dir)?;
     let metric = |name| gateway.metric(name, &[r#"function="f""#]);
     for number in 1..=60 {
         // Together these exceed the total quota.

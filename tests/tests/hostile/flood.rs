@@ -220,7 +220,8 @@ fn check_flood(memory: u64, volume: u64) -> Result<()> {
         Ok(pending.is_empty().then_some(()))
     });
     all_delivered.with_context(logs)?;
-    let largest = usize::try_from(volume / 16 - 1024)?.min(BODY.len());
+    // A client may use eight ninths of its function's part of the volume.
+    let largest = usize::try_from(volume / 16 / 9 * 8 - 1024)?.min(BODY.len());
     for gateway in &gateways {
         for (bytes, is_chunked) in [
             (1, false),
@@ -276,7 +277,7 @@ fn the_space_of_delivered_calls_is_usable_again() -> Result<()> {
     backend.wait_for_requests(accepted + 150)?;
     gateway.restart()?;
     ensure!(disk_usage(dir.path()) < 15 * MIB, "the reserve is in use");
-    until_accepted(&gateway, "a", 1_000_000, false)
+    until_accepted(&gateway, "a", 900_000, false)
 }
 
 #[test]
@@ -288,8 +289,10 @@ fn no_429_of_a_small_queue_is_permanent() -> Result<()> {
     let gateway = fixed
         .set("SlimFaas__Store__Directory", dir.path().display())
         .start_ready()?;
-    // A function may store 640 KiB. These bodies fit, but not with their overhead and their head.
-    for bytes in [640 << 10, (640 << 10) - 260] {
+    // A client may store eight ninths of 640 KiB. These bodies fit, but not with their overhead and
+    // their head.
+    const SHARE: usize = (640 << 10) / 9 * 8;
+    for bytes in [SHARE, SHARE - 260] {
         assert_eq!(
             http1::post(gateway.address, "/async-function/a/x", &BODY[..bytes])?.status,
             413
@@ -298,7 +301,7 @@ fn no_429_of_a_small_queue_is_permanent() -> Result<()> {
     // Each becomes a dead letter of nearly half of the queue.
     ["a", "a", "b", "c", "d"]
         .into_iter()
-        .try_for_each(|function| until_accepted(&gateway, function, 630 << 10, false))
+        .try_for_each(|function| until_accepted(&gateway, function, 560 << 10, false))
 }
 
 #[test]

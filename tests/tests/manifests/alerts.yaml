@@ -45,6 +45,11 @@ tests:
       - {series: 'slimfaas_function_dead_letters{namespace="well", function="old"}', values: 3x21}
       - {series: 'slimfaas_function_dead_letters{namespace="well", function="corrected"}', values: 3x10 0x10}
 
+      # SlimFaasQueueSuspended: lasting; for a minute; only slowed.
+      - {series: 'slimfaas_function_queue_backoff{namespace="ill", function="down", state="suspended"}', values: 1x21}
+      - {series: 'slimfaas_function_queue_backoff{namespace="well", function="back", state="suspended"}', values: _x19 1 stale}
+      - {series: 'slimfaas_function_queue_backoff{namespace="well", function="busy", state="slowed"}', values: 1x21}
+
       # SlimFaasDeadLettersEvicted: before the first sample; long ago.
       - {series: 'slimfaas_async_dead_letters_evicted_total{namespace="ill", function="new"}', values: _x10 7x10}
       - {series: 'slimfaas_async_dead_letters_evicted_total{namespace="well", function="old"}', values: 7x21}
@@ -205,6 +210,7 @@ tests:
           - {value: 1, labels: '{alertname="SlimFaasQueueBehind", namespace="ill", function="broken"}'}
           - {value: 1, labels: '{alertname="SlimFaasDeadLetters", namespace="ill", function="broken"}'}
           - {value: 1, labels: '{alertname="SlimFaasDeadLetters", namespace="ill", function="new"}'}
+          - {value: 1, labels: '{alertname="SlimFaasQueueSuspended", namespace="ill", function="down"}'}
           - {value: 1, labels: '{alertname="SlimFaasDeadLettersEvicted", namespace="ill", function="new"}'}
           - {value: 1, labels: '{alertname="SlimFaasResponsesDropped", namespace="ill", function="new"}'}
           - {value: 1, labels: '{alertname="SlimFaasEventsLost", namespace="ill", event="paid", outcome="refused"}'}

@@ -1,6 +1,7 @@
 //! The queue of a function, its requests and its dead letters. Times are in RFC 3339.
 
 use serde::{Deserialize, Serialize};
+use slimfaas_model::status::BackoffState;
 use strum::{Display, IntoStaticStr};
 
 /// The response of `GET /async-functions/{name}/queue`.
@@ -37,6 +38,12 @@ pub struct QueueStatus {
     pub slots: u32,
     /// Whether an operator has stopped the deliveries.
     pub paused: bool,
+    /// The way in which the queue holds calls back by itself, if it does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backoff: Option<BackoffState>,
+    /// Rate of deliveries while the queue is slowed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backoff_requests_per_second: Option<f64>,
     /// Age of the oldest request that waits for a slot.
     pub oldest_ready_seconds: Option<u64>,
 }

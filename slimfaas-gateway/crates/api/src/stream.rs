@@ -8,7 +8,7 @@ use slimfaas_model::caller::Access;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::Resources;
 use slimfaas_model::service::ServiceStatus;
-use slimfaas_model::status::FunctionState;
+use slimfaas_model::status::{BackoffState, FunctionState};
 use slimfaas_model::visibility::Visibility;
 use strum::Display;
 
@@ -196,6 +196,9 @@ pub struct QueueOverview {
     pub bytes: u64,
     /// Whether an operator has stopped the deliveries.
     pub paused: bool,
+    /// The way in which the queue holds calls back by itself, if it does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backoff: Option<BackoffState>,
     /// Requests that wait for their start time.
     pub delayed: u64,
     /// Requests that wait for an earlier one with their ordering key.

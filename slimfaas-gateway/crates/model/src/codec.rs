@@ -72,7 +72,15 @@ macro_rules! record {
 
         impl $crate::codec::Codec for $name {
             fn write(&self, writer: &mut $crate::codec::Writer) {
-                $($crate::codec::write_field!(writer, &self.$field $(, $form)?);)*
+                // The row ends after its last field that cannot be omitted.
+                let mut end = writer.0.len();
+                $(
+                    $crate::codec::write_field!(writer, &self.$field $(, $form)?);
+                    if !$crate::codec::can_omit!(&self.$field $(, $form)?) {
+                        end = end.max(writer.0.len());
+                    }
+                )*
+                writer.0.truncate(end);
             }
 
             fn read(reader: &mut $crate::codec::Reader) -> $crate::codec::Result<Self> {
@@ -158,6 +166,17 @@ macro_rules! write_field {
 
 #[doc(hidden)]
 #[macro_export]
+macro_rules! can_omit {
+    ($value:expr, trailing) => {
+        $crate::codec::trailing::is_default($value)
+    };
+    ($value:expr $(, $form:ident)?) => {
+        false
+    };
+}
+
+#[doc(hidden)]
+#[macro_export]
 macro_rules! read_field {
     ($reader:ident, $kind:ty) => {
         <$kind as $crate::codec::Codec>::read($reader)?
@@ -177,7 +196,7 @@ macro_rules! binding {
 }
 
 #[doc(hidden)]
-pub use {binding, read_field, write_field};
+pub use {binding, can_omit, read_field, write_field};
 #[doc(inline)]
 pub use {record, tagged};
 
@@ -200,16 +219,19 @@ pub mod fixed {
     }
 }
 
-/// An encoding for a field that was added to the end of a row. The default value takes no bytes, so
-/// rows that do not use the field keep their former format.
+/// An encoding for the fields that were added to the end of a row. Default values at the end take
+/// no bytes, so rows that do not use the fields keep their former format.
 pub mod trailing {
     use super::{Codec, Reader, Result, Writer};
 
-    /// Appends the value unless it is the default.
-    pub fn write<T: Codec + Default + PartialEq>(value: &T, writer: &mut Writer) {
-        if *value != T::default() {
-            value.write(writer);
-        }
+    /// Appends the value. `record!` removes it again if only default values follow.
+    pub fn write<T: Codec>(value: &T, writer: &mut Writer) {
+        value.write(writer);
+    }
+
+    /// Returns whether the value may be omitted at the end of a row.
+    pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+        *value == T::default()
     }
 
     /// Reads the value, or returns the default at the end of the input.

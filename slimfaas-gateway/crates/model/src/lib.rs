@@ -4,8 +4,8 @@
 //! are, by topic:
 //!
 //! - access control: [`caller`], [`visibility`], [`path`], [`agent`];
-//! - queue and jobs: [`id`], [`request`], [`delivery`], [`job`], [`cron`], and their binary
-//!   encoding in [`codec`];
+//! - queue and jobs: [`id`], [`request`], [`delivery`], [`client`], [`job`], [`cron`], and their
+//!   binary encoding in [`codec`];
 //! - how the features of a function combine: [`plan`];
 //! - scaling: [`schedule`], [`trigger`], [`autoscaler`], [`freeze`], [`group`], [`workload`];
 //! - functions behind their own Services: [`service`], [`switch`];
@@ -21,6 +21,7 @@ pub mod backoff;
 pub mod call;
 pub mod callback;
 pub mod caller;
+pub mod client;
 pub mod codec;
 pub mod credentials;
 pub mod cron;

@@ -133,6 +133,8 @@ pub struct AsyncOptions {
     pub key_header: Option<HeaderName>,
     /// The requests among which an idempotency key is unique.
     pub key_scope: IdempotencyScope,
+    /// Minimum time between the starts of two attempts, from `MaxRequestsPerSecond`.
+    pub request_interval: Option<Duration>,
 }
 
 /// The requests among which an idempotency key is unique.

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use slimfaas_model::client::account_of;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock;
 use tokio::sync::Notify;
@@ -210,14 +211,6 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
             }
         }
         Ok(())
-    }
-}
-
-/// IPv6 clients are accounted by their /64 network.
-fn account_of(client: IpAddr) -> IpAddr {
-    match client.to_canonical() {
-        IpAddr::V6(address) => IpAddr::V6((u128::from(address) & !u128::from(u64::MAX)).into()),
-        address @ IpAddr::V4(_) => address,
     }
 }
 

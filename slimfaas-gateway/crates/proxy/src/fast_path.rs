@@ -383,11 +383,13 @@ async fn store(
         && !is_indirect
         && visibility::is_internal(&connection.workload().await, &function.id, &function.spec);
 
+    let client_address = connection.client_behind(|| request.forwarded_for());
     let (target, headers) = request.target_and_headers();
     let call = CallHead {
         method: request.method.as_str(),
         target: &target,
         headers: &headers,
+        client: client_address,
         host: request.host(),
         length: Some(request.length),
         is_indirect,
@@ -407,7 +409,6 @@ async fn store(
             unread
         }
     };
-    let client_address = connection.client_behind(|| request.forwarded_for());
     let stored = prepared
         .store(connection.gateway(), client_address, body)
         .await;

@@ -12,6 +12,7 @@ use slimfaas_model::freeze::{FrozenPods, MayFreeze};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::service::{DirectConnections, StopBlocker};
 use slimfaas_model::spec::{FunctionSpec, Pause};
+use slimfaas_model::status::BackoffState;
 pub use slimfaas_model::status::FunctionState;
 
 use crate::decide::{Decision, Reason, ReplicaConflict};
@@ -41,6 +42,8 @@ pub enum Concern {
     ScaleRejected,
     /// An idle function cannot sleep without a node agent.
     AgentMissing,
+    /// Queued requests keep failing, so their queue sends only probes.
+    QueueSuspended,
     /// Queued requests have failed.
     DeadLetters,
     /// An annotation is invalid or missing.
@@ -131,6 +134,15 @@ pub struct QueueSummary {
     pub dead: u64,
     /// Delivery is paused.
     pub paused: bool,
+    /// The way in which the queue holds calls back by itself, if it does.
+    pub backoff: Option<BackoffState>,
+}
+
+impl QueueSummary {
+    /// Returns whether the queue sends only probes.
+    pub fn is_suspended(&self) -> bool {
+        self.backoff == Some(BackoffState::Suspended) && !self.paused
+    }
 }
 
 /// A problem that an operator has to solve.
@@ -241,6 +253,13 @@ impl ExplainInput<'_> {
 
     /// Describes a less urgent action that an operator has to take.
     fn minor_alert(&self) -> Option<Alert> {
+        if self.queue.is_suspended() {
+            let text = "Queued requests keep failing, so deliveries are suspended until a probe \
+                        succeeds. Check the function's log."
+                .to_owned();
+            return Some(Alert::new(Concern::QueueSuspended, text));
+        }
+
         if self.queue.dead > 0 {
             let dead_letters = counted(self.queue.dead, "dead letter");
             let text = format!("{dead_letters}: replay or delete.");
@@ -272,7 +291,7 @@ impl ExplainInput<'_> {
         if self.replicas_ready > 0 && frozen >= self.replicas_ready {
             (FunctionState::Asleep, self.frozen_text())
         } else if self.replicas_ready > 0 {
-            (FunctionState::Awake, self.awake())
+            (FunctionState::Awake, self.awake() + self.and_slowed())
         } else {
             (FunctionState::Asleep, self.asleep())
         }
@@ -577,6 +596,16 @@ impl ExplainInput<'_> {
         };
         let by_call = since_call.and_then(|since| decision.idle_timeout.checked_sub(since));
         Some(needed_for.max(by_call.unwrap_or_default()))
+    }
+
+    /// Returns a suffix that explains why the queue is slowed, or nothing.
+    fn and_slowed(&self) -> &'static str {
+        match self.queue.backoff {
+            Some(BackoffState::Slowed) => {
+                " Its queue is slowed: the function has answered 429, or is recovering."
+            }
+            Some(BackoffState::Suspended) | None => "",
+        }
     }
 
     /// Returns a suffix such as ` 4 requests wait.`, or nothing.

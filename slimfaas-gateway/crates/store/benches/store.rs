@@ -18,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::peer::Peer;
@@ -130,6 +131,7 @@ fn enqueue(id: u64) -> Command {
         request: head.with_body(&body),
         position: LogPosition::default(),
         body_file: None,
+        client: ClientId::Gateway,
     })
 }
 

@@ -163,6 +163,21 @@ fn register_queues(instruments: &Instruments, store: &Store) {
             "1 while an operator has paused the queue.",
             per_queue(|queue| queue.paused.into()),
         )
+        .amount(
+            "slimfaas_function_protected_dead_letters",
+            "Dead letters that failed through the function's fault, and are not evicted.",
+            per_queue(|queue| queue.protected.count),
+        )
+        .gauge(
+            "slimfaas_function_queue_backoff",
+            "1 while the queue is suspended because calls keep failing, or slowed by 429s.",
+            observe_backoff,
+        )
+        .gauge(
+            "slimfaas_function_queue_backoff_requests_per_second",
+            "Rate of deliveries while the queue is slowed.",
+            observe_backoff_rate,
+        )
         .counter(
             "slimfaas_async_enqueued_total",
             "Requests enqueued.",
@@ -193,6 +208,23 @@ fn register_queues(instruments: &Instruments, store: &Store) {
             "Age of the queued request that has waited longest for a slot of its function.",
             observe_oldest_ready,
         );
+}
+
+fn observe_backoff(store: &Store, series: &Series<'_>) {
+    for queue in store.queues() {
+        if let Some(state) = queue.backoff.state() {
+            let mut labels = function_labels(&queue.id).to_vec();
+            labels.push(KeyValue::new("state", <&str>::from(state)));
+            series.observe(&labels, true);
+        }
+    }
+}
+
+fn observe_backoff_rate(store: &Store, series: &Series<'_>) {
+    for queue in store.queues() {
+        let rate = queue.backoff.requests_per_second();
+        series.observe(&function_labels(&queue.id), rate);
+    }
 }
 
 fn observe_oldest_ready(store: &Store, series: &Series<'_>) {

@@ -44,8 +44,6 @@ pub(crate) struct ReplicatedState {
     pub queue: Queue,
     pub jobs: JobRegistry,
     sessions: BTreeMap<u64, PeerSession>,
-    /// The cluster version, once it was raised.
-    version: Option<u32>,
     /// Latest cluster version whose rules this node has.
     supported: u32,
 }
@@ -71,23 +69,28 @@ struct ScheduleTick {
 impl ReplicatedState {
     /// Loads a state whose cluster version is at most `supported`.
     pub(crate) fn load(tables: &impl TableReader, supported: u32) -> Result<Self> {
+        // The version is checked first, since a later one may have rows that cannot be decoded.
         let version = tables.decoded(StateTable::Meta, VERSION_KEY)?;
         if let Some(version) = version {
             version::check_supported(version, supported)?;
         }
 
+        let mut queue = Queue::load(tables)?;
+        if let Some(version) = version {
+            queue.set_version(version);
+        }
+
         Ok(Self {
-            queue: Queue::load(tables)?,
+            queue,
             jobs: JobRegistry::load(tables)?,
             sessions: load_sessions(tables)?,
-            version,
             supported,
         })
     }
 
     /// Returns the cluster version, by whose rules the next command is applied.
     pub(crate) fn version(&self) -> u32 {
-        self.version.unwrap_or(version::VERSION_FIRST)
+        self.queue.version()
     }
 
     fn raise_version(&mut self, version: u32, tables: &mut impl Tables) -> Result<Reply> {
@@ -96,7 +99,7 @@ impl ReplicatedState {
         }
         version::check_supported(version, self.supported)?;
 
-        self.version = Some(version);
+        self.queue.set_version(version);
         tables.put(StateTable::Meta, VERSION_KEY, &version.to_row())?;
         Ok(Reply::Done)
     }
@@ -444,6 +447,7 @@ mod format_tests;
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_model::client::ClientId;
     use slimfaas_model::function::FunctionId;
     use slimfaas_model::id::RequestId;
 
@@ -514,6 +518,7 @@ mod tests {
             request,
             position,
             body_file: None,
+            client: ClientId::Gateway,
         })
     }
 

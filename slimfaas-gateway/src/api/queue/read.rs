@@ -36,6 +36,8 @@ pub(super) fn queue_status(store: &Store, function: &FunctionId) -> Result<Queue
         dead_bytes: queue.dead_bytes,
         slots: queue.slots,
         paused: queue.paused,
+        backoff: queue.backoff.state(),
+        backoff_requests_per_second: queue.backoff.requests_per_second(),
         oldest_ready_seconds: oldest.map(|ms| store.time_ms().saturating_sub(ms) / 1000),
     })
 }

@@ -357,6 +357,7 @@ fn queue_overview(queue: &FunctionQueue, oldest: Option<Age>) -> QueueOverview {
         oldest_seconds: oldest,
         bytes: queue.bytes + queue.dead_bytes,
         paused: queue.paused,
+        backoff: queue.backoff.state(),
         delayed: queue.retained.delayed,
         blocked: queue.retained.blocked,
         idempotency_keys: queue.retained.keys,

@@ -113,7 +113,7 @@ impl IntakeShared {
                 }
             } else {
                 for request in &requests {
-                    self.check_room(&request.function.id, body.bytes())?;
+                    self.check_room(&request.function.id, request.client, body.bytes())?;
                 }
                 self.upload_copies(&body, &ids, &mut buffer, &mut files)
                     .await?;

@@ -45,8 +45,10 @@ fn check_try_number(assignment: &Assignment, retries: usize) -> Verdict {
     }
 
     let tries_max = u32::try_from(retries).unwrap_or(u32::MAX) + 1;
-    let is_last = try_number == tries_max;
-    if try_number > tries_max || assignment.is_last_try != is_last {
+    // A probe uses no retry, so it is not announced as the last try, unless there are no retries.
+    let is_announced_early = assignment.is_last_try && try_number < tries_max;
+    let lacks_announcement = !assignment.is_last_try && retries == 0;
+    if try_number > tries_max || is_announced_early || lacks_announcement {
         return violated("attempts", format!("{id}: try {try_number} of {tries_max}"));
     }
     Ok(())

@@ -100,7 +100,11 @@ impl BudgetHistory {
             return;
         };
         for command in batches.into_iter().flat_map(|batch| batch.commands) {
-            if let Command::Budget { function, slots } = command {
+            if let Command::Budget { function, slots }
+            | Command::Capacity {
+                function, slots, ..
+            } = command
+            {
                 let budgets = self.budgets.entry(function.name.to_string()).or_default();
                 let highest = budgets.entry(index).or_default();
                 *highest = slots.max(*highest);

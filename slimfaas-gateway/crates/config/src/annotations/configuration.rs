@@ -26,6 +26,9 @@ const KEY_SCOPES: [(&str, IdempotencyScope); 3] = [
     ("None", IdempotencyScope::None),
 ];
 
+/// Range of `MaxRequestsPerSecond`. The queue spaces requests by whole microseconds.
+const REQUESTS_PER_SECOND: std::ops::RangeInclusive<f64> = 0.0001..=10_000.0;
+
 /// The section that has [`AsyncOptions`] besides its policy.
 const ASYNC_SECTION: &str = "DefaultAsync";
 
@@ -122,11 +125,30 @@ fn read_async_options(section: &mut JsonObject<'_>, last: &AsyncOptions) -> Asyn
         .word("IdempotencyKeyScope", &KEY_SCOPES, &last_scope)
         .or_default_or_last(IdempotencyScope::default(), last.key_scope);
 
+    let request_interval = read_request_interval(section, last.request_interval)
+        .map(Some)
+        .or_default_or_last(None, last.request_interval);
+
     AsyncOptions {
         accepted_is_success,
         key_header,
         key_scope,
+        request_interval,
     }
+}
+
+/// Reads the rate limit as the time between two requests.
+fn read_request_interval(
+    section: &mut JsonObject<'_>,
+    last: Option<Duration>,
+) -> JsonField<Duration> {
+    let last_rate = match last {
+        Some(interval) => format!("{:.3}", interval.as_secs_f64().recip()),
+        None => "no limit".to_owned(),
+    };
+    section
+        .real_within("MaxRequestsPerSecond", &REQUESTS_PER_SECOND, &last_rate)
+        .map(|rate| Duration::from_secs_f64(rate.recip()))
 }
 
 fn to_duration(seconds: u32) -> Duration {
@@ -141,6 +163,25 @@ fn to_status(number: u32) -> u16 {
 mod tests {
     use super::*;
     use crate::annotations::tests::{check, seconds};
+
+    #[test]
+    fn reads_a_rate_limit_above_zero() {
+        let with_rate = |rate| format!(r#"{{"DefaultAsync":{{"MaxRequestsPerSecond":{rate}}}}}"#);
+
+        check(
+            &[("Configuration", &with_rate("0.5"))],
+            |spec| spec.async_options.request_interval = Some(Duration::from_secs(2)),
+            &[],
+        );
+        check(
+            &[("Configuration", &with_rate("0"))],
+            |_| {},
+            &[
+                "SlimFaas/Configuration: DefaultAsync.MaxRequestsPerSecond: found 0; \
+               allowed: a number from 0.0001 to 10000; used instead: no limit",
+            ],
+        );
+    }
 
     #[test]
     fn reads_the_options_of_webhooks_in_default_async_only() {

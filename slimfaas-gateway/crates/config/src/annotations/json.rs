@@ -197,6 +197,24 @@ impl<'p> JsonObject<'p> {
         }
     }
 
+    pub(super) fn real_within(
+        &mut self,
+        name: &'static str,
+        range: &RangeInclusive<f64>,
+        fallback: &str,
+    ) -> JsonField<f64> {
+        let Some(value) = self.take(name) else {
+            return JsonField::Absent;
+        };
+        match value.as_f64().filter(|number| range.contains(number)) {
+            Some(number) => JsonField::Given(number),
+            None => {
+                let allowed = format!("a number from {} to {}", range.start(), range.end());
+                self.report_invalid(name, &value, &allowed, fallback)
+            }
+        }
+    }
+
     pub(super) fn flag(&mut self, name: &'static str, fallback: &str) -> JsonField<bool> {
         match self.take(name) {
             None => JsonField::Absent,

@@ -513,8 +513,9 @@ const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__BytesPerFunction"],
         default: "",
-        doc: "Maximum bytes of one function's unfinished requests, with their headers. Its dead \
-              letters may use as much in addition, or more if there is only one. When not set: \
+        doc: "Maximum bytes of one function's unfinished requests, with their headers, and of the \
+              dead letters that it has failed. One client may use eight ninths. Calls that the \
+              function has rejected may use as much in addition. When not set: \
               half of `SlimFaas__Queue__Bytes`. In any case a function may not store more than it \
               leaves free for others.",
         value: Text(QUEUE_BYTES, |draft, text| {
@@ -558,8 +559,9 @@ const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__DeadLetters"],
         default: "10000",
-        doc: "Maximum dead letters (requests whose last attempt failed) per function; beyond it \
-              the oldest are deleted.",
+        doc: "Maximum dead letters (requests whose last attempt failed) per function. Beyond it, \
+              the oldest that the function has rejected are deleted, and clients with many that \
+              it has failed get 429.",
         value: Integer(0..=1_000_000_000, |draft, n| {
             draft.config.queue.dead_letters = n
         }),
@@ -577,8 +579,8 @@ const OPTIONS: &[EnvOption] = &[
         default: "1GiB",
         doc: "Maximum body size of an asynchronous call; beyond it callers get 413. Bodies over \
               192 KiB are streamed to files on every gateway and need no memory. \
-              `SlimFaas__Limits__BodyBytes` applies too, and no body may be larger than all bytes \
-              that a function may store.",
+              `SlimFaas__Limits__BodyBytes` applies too, and no body may be larger than a \
+              client's share of `SlimFaas__Queue__BytesPerFunction`.",
         value: Bytes(192 * KIB..=1024 * TIB, |draft, n| {
             draft.config.queue.body_bytes = n
         }),
@@ -936,7 +938,8 @@ const ADVANCED_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__Bytes"],
         default: "",
-        doc: "Maximum stored bytes of all functions, of which dead letters may use half. When \
+        doc: "Maximum stored bytes of all functions, of which dead letters may use half before \
+              rejected calls are evicted. When \
               not set: an eighth of the volume, and at most 8 GiB. More than an eighth can fill \
               the volume, and is logged as a warning ([sizing.md](sizing.md)). The smallest value \
               among the gateways applies.",

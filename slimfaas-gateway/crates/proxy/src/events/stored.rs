@@ -63,6 +63,7 @@ pub(super) async fn store(
             method: head.method.as_str(),
             target: head.uri.path_and_query().map_or("/", PathAndQuery::as_str),
             headers: &headers,
+            client: origin.client,
             // Only result callbacks need the host, and events have no result.
             host: b"",
             length: Some(event.payload.bytes()),

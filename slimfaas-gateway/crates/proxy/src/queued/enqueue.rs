@@ -11,6 +11,7 @@ use http::{HeaderValue, Response, StatusCode, header, request};
 use hyper::body::Body as _;
 use slimfaas_model::call::{self, CallSecret};
 use slimfaas_model::caller::Caller;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::PayloadHead;
@@ -48,6 +49,8 @@ const TRACEPARENT_BYTES_MAX: usize = 64;
 pub struct Accepted {
     /// The called function.
     pub function: Arc<Function>,
+    /// The client to whose share of the queue the request is accounted.
+    pub client: ClientId,
     /// The head as the function will receive it, without the headers of each attempt.
     pub head: PayloadHead,
     /// The body; empty if it was uploaded separately.
@@ -109,6 +112,8 @@ pub(crate) struct CallHead<'a> {
     pub(crate) method: &'a str,
     pub(crate) target: &'a str,
     pub(crate) headers: &'a [Header<'a>],
+    /// The address to which the request is accounted.
+    pub(crate) client: IpAddr,
     /// The client's `Host`.
     pub(crate) host: &'a [u8],
     /// The declared length of the body, in bytes.
@@ -130,7 +135,12 @@ pub trait Intake: Send + Sync + 'static {
     /// # Errors
     ///
     /// Returns the rejection that storing the request would cause, such as a full queue.
-    fn ensure_room(&self, function: &FunctionId, bytes: u64) -> Result<(), Rejection>;
+    fn ensure_room(
+        &self,
+        function: &FunctionId,
+        client: ClientId,
+        bytes: u64,
+    ) -> Result<(), Rejection>;
 
     /// Resolves once the request is on the disks of a majority.
     fn store(&self, request: Accepted) -> IntakeFuture<'_, Receipt>;
@@ -144,6 +154,7 @@ pub trait Intake: Send + Sync + 'static {
     fn upload(
         &self,
         function: FunctionId,
+        client: ClientId,
         declared: Option<u64>,
         buffer: Buffer,
     ) -> IntakeFuture<'_, Box<dyn BodyUpload>>;
@@ -200,6 +211,7 @@ pub(crate) async fn serve(
         method: head.method.as_str(),
         target: head.uri.path_and_query().map_or("/", PathAndQuery::as_str),
         headers: &headers,
+        client,
         host: &host,
         length: body.size_hint().exact(),
         is_internal,
@@ -292,11 +304,12 @@ pub(crate) async fn prepare<'a>(
         outcome.record_activity(&function);
     }
 
+    let client = ClientId::of(call.client);
     // A request with an idempotency key may repeat a stored one, which needs no room. That is known
     // only once its body is read, so a full queue rejects it early only if the body is large.
     if option_headers.key.is_none() || needs_file(call.length) {
         // For a body of unknown length, this checks the room for an empty one.
-        intake.ensure_room(&function.id, call.length.unwrap_or(0))?;
+        intake.ensure_room(&function.id, client, call.length.unwrap_or(0))?;
     }
 
     let request = accept(&outcome.connection, function, "call", call, option_headers).await?;
@@ -327,6 +340,7 @@ pub(crate) async fn accept(
     let head = PayloadHead::new(call.method, call.target, call.headers).internal(call.is_internal);
     Ok(Accepted {
         function,
+        client: ClientId::of(call.client),
         head,
         body: Bytes::new(),
         options,
@@ -519,7 +533,11 @@ impl PreparedCall<'_> {
         buffer: Buffer,
     ) -> Result<Receipt, ForwardFailure> {
         let function = self.request.function.id.clone();
-        let mut upload = self.intake.upload(function, self.length, buffer).await?;
+        let client = self.request.client;
+        let mut upload = self
+            .intake
+            .upload(function, client, self.length, buffer)
+            .await?;
         while let Some(data) = body.next_data().await? {
             upload.write(data).await?;
         }

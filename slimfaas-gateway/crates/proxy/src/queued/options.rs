@@ -420,7 +420,7 @@ mod tests {
             let settings = AsyncOptions {
                 key_header: own.0.parse().ok(),
                 key_scope,
-                accepted_is_success: false,
+                ..AsyncOptions::default()
             };
 
             let parsed = CallHeaders::parse(&headers, true, &settings, || DateTime::UNIX_EPOCH);

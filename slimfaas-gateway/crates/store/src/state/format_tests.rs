@@ -4,6 +4,7 @@
 use std::fmt::Write as _;
 
 use bytes::Bytes;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RequestId, RunId, ScheduleId};
@@ -54,6 +55,7 @@ fn enqueue(number: u8, body_file: Option<BodyFile>) -> Command {
         request: Bytes::from_static(b"request"),
         position: LogPosition::default(),
         body_file,
+        client: ClientId::Gateway,
     })
 }
 

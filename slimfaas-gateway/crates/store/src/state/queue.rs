@@ -3,9 +3,12 @@
 //! peers.
 
 mod attempt;
+pub mod backoff;
 pub mod call;
 pub mod command;
 pub mod function;
+pub mod pace;
 pub(crate) mod plan;
 pub mod request;
 pub(crate) mod retry;
+pub mod share;

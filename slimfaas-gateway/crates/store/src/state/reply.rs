@@ -62,12 +62,16 @@ tagged! {
         /// Bytes of those requests, and of the function's keys and results.
         #[strum(serialize = "function_retained_bytes")]
         FunctionRetained = 8,
+        /// One client's share of the requests or bytes of a function.
+        ClientShare = 9,
+        /// Dead letters of one function that are not evicted, and of which the client has many.
+        DeadLetters = 10,
     }
 }
 
 impl Limit {
     /// All limits, in the order of their tags.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 11] = [
         Self::FunctionRequests,
         Self::FunctionBytes,
         Self::TotalRequests,
@@ -77,6 +81,8 @@ impl Limit {
         Self::JobSchedules,
         Self::FunctionDeferred,
         Self::FunctionRetained,
+        Self::ClientShare,
+        Self::DeadLetters,
     ];
 
     /// Returns the name that clients see in a rejection.

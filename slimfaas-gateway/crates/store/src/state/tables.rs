@@ -49,10 +49,12 @@ pub enum StateTable {
     Ordered = 17,
     /// Function's number, sequence number → request that is delayed or blocked.
     Deferred = 18,
+    /// Function's number, client → what the client holds in the function's queue.
+    Holdings = 19,
 }
 
 impl StateTable {
-    pub(crate) const ALL: [Self; 19] = [
+    pub(crate) const ALL: [Self; 20] = [
         Self::Meta,
         Self::Functions,
         Self::Nodes,
@@ -72,6 +74,7 @@ impl StateTable {
         Self::Results,
         Self::Ordered,
         Self::Deferred,
+        Self::Holdings,
     ];
 
     pub(crate) fn of(number: u8) -> Option<Self> {

@@ -6,6 +6,8 @@
 //! [`Command::Version`] on that raises the state to it. The leader proposes that once all members
 //! support it. The model is etcd's cluster version.
 
+use slimfaas_model::client::ClientId;
+
 use crate::state::queue::command::Command;
 use crate::state::queue::request::AttemptEnd;
 use crate::state::tables::{Result, TableError};
@@ -17,7 +19,8 @@ pub const VERSION_FIRST: u32 = 1;
 /// cron for functions.
 pub const VERSION_DURABLE_CALLS: u32 = 2;
 
-/// Version that adds stored events, 202 as a success, and the response in a dead letter.
+/// Version that adds the backoff of whole queues, rate limits, the shares of clients, stored events,
+/// 202 as a success, and the response in a dead letter.
 pub const VERSION_BACKOFF: u32 = 3;
 
 /// Latest version whose rules this release has.
@@ -27,6 +30,11 @@ impl Command {
     /// Returns the first cluster version in which the command may be proposed.
     pub(crate) fn since_version(&self) -> u32 {
         match self {
+            Self::Enqueue(enqueue) | Self::Submit { enqueue, .. }
+                if enqueue.client != ClientId::Gateway =>
+            {
+                VERSION_BACKOFF
+            }
             Self::Publish(_)
             | Self::Complete {
                 end: AttemptEnd::AcceptedAsSuccess,
@@ -61,6 +69,7 @@ impl Command {
             | Self::Cancel(_)
             | Self::KeyedJob { .. }
             | Self::Tick { .. } => VERSION_DURABLE_CALLS,
+            Self::Capacity { .. } => VERSION_BACKOFF,
         }
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::peer::Peer;
@@ -279,6 +280,7 @@ pub fn enqueue(id: RequestId, file: BodyFile) -> Command {
         request: PayloadHead::new("POST", "/", &[]).with_body(&QueuedBody::File(file)),
         position: LogPosition::default(),
         body_file: Some(file),
+        client: ClientId::Gateway,
     })
 }
 

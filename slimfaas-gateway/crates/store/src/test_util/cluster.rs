@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::peer::{DesiredNodes, Peer};
@@ -325,6 +326,7 @@ pub fn enqueue(number: u64, name: &str) -> Command {
         request,
         position: LogPosition::default(),
         body_file: None,
+        client: ClientId::Gateway,
     })
 }
 

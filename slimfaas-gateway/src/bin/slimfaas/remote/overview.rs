@@ -105,7 +105,8 @@ pub(super) async fn list_queues(gateway: &GatewayConnection, output: &OutputOpti
     }
 
     let titles = [
-        "FUNCTION", "READY", "RUNNING", "RETRYING", "DELAYED", "DEAD", "PAUSED", "OLDEST",
+        "FUNCTION", "READY", "RUNNING", "RETRYING", "DELAYED", "DEAD", "PAUSED", "BACKOFF",
+        "OLDEST",
     ];
     output.list(&queues, titles, |NamedQueue { name, queue }| {
         [
@@ -117,6 +118,7 @@ pub(super) async fn list_queues(gateway: &GatewayConnection, output: &OutputOpti
             queue.delayed.to_string(),
             queue.dead.to_string(),
             queue.paused.to_string(),
+            cell(&queue.backoff.map(<&str>::from)),
             cell(&queue.oldest_seconds.map(format_age)),
         ]
     })

@@ -5,6 +5,7 @@
 use bytes::Bytes;
 use openraft::{CommittedLeaderId, EntryPayload};
 use slimfaas_model::call::CallSecret;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::{RequestId, RunId, ScheduleId};
 use slimfaas_model::request::BodyFile;
@@ -76,6 +77,8 @@ pub(super) fn entries() -> Vec<LogEntry> {
         durable,
         ticks,
         events,
+        backoff,
+        shares,
     ] {
         part(&mut log);
     }
@@ -154,6 +157,7 @@ fn request(id: RequestId, name: &str, delays_ms: &[u64]) -> Enqueue {
         request: Bytes::from_static(b"r"),
         position: LogPosition::default(),
         body_file: None,
+        client: ClientId::Gateway,
     }
 }
 
@@ -815,4 +819,79 @@ fn ticks(log: &mut ScenarioLog) {
         }
         log.entry([Command::Job(JobCommand::Delete { id: run.id })]);
     }
+}
+
+/// Stores a request of the client with this number, which is retried twice.
+fn enqueue_from(log: &mut ScenarioLog, name: &str, client: u8) -> RequestId {
+    let id = log.id();
+    let mut enqueue = request(id, name, &[DELAY_MS, DELAY_MS]);
+    enqueue.policy.retry_statuses = vec![429, 500, 503];
+    enqueue.client = ClientId::of([10, 0, 0, client].into());
+
+    log.entry([Command::Enqueue(enqueue)]);
+    id
+}
+
+/// Lets time pass, and ends the attempts in flight with `status`.
+fn answer_all(log: &mut ScenarioLog, ids: &[RequestId], status: u16) {
+    const ATTEMPTS_MAX: u32 = 5;
+
+    log.now_ms += 700;
+    log.entry([Command::Due]);
+
+    // The attempt numbers are unknown here, and the wrong ones are ignored.
+    log.now_ms += 1;
+    let attempts = (1..=ATTEMPTS_MAX).rev();
+    log.entry(
+        attempts.flat_map(|attempt| ids.iter().map(move |id| complete(*id, attempt, status))),
+    );
+}
+
+fn backoff(log: &mut ScenarioLog) {
+    log.each([Command::Limits(QueueQuota::default()), Command::PeerUp(A)]);
+
+    // Each case has the calls, their clients, the rate limit, and the status of each round.
+    let cases: [(u8, u8, u64, &[u16]); 4] = [
+        (12, 5, 0, &[500, 503, 503, 404, 200, 200, 200]),
+        (3, 1, 0, &[503, 503, 503, 503, 200, 200, 200]),
+        (6, 2, 0, &[429, 429, 200, 429, 429, 429, 429, 200, 200]),
+        (3, 1, 300_000, &[200, 200, 200]),
+    ];
+    for (calls, clients, interval_us, statuses) in cases {
+        let name = format!("backoff-{calls}-{interval_us}");
+        log.entry([Command::Capacity {
+            function: function(&name),
+            slots: 3,
+            interval_us,
+        }]);
+
+        let ids: Vec<RequestId> = (0..calls)
+            .map(|call| enqueue_from(log, &name, call % clients))
+            .collect();
+        for status in statuses {
+            answer_all(log, &ids, *status);
+        }
+    }
+}
+
+fn shares(log: &mut ScenarioLog) {
+    let quota = QueueQuota {
+        function_requests: 9,
+        dead_letters: 1,
+        ..QueueQuota::default()
+    };
+    log.entry([Command::Limits(quota)]);
+    let ids = [1, 1, 1, 1, 1, 1, 1, 1, 1, 2].map(|client| enqueue_from(log, "shares", client));
+
+    // The first calls become protected dead letters, and the others evict each other.
+    log.entry([Command::Expire {
+        function: function("shares"),
+        max: 2,
+    }]);
+    log.entry([budget("shares", 9)]);
+    answer_all(log, &ids, 404);
+    for client in [1, 2] {
+        enqueue_from(log, "shares", client);
+    }
+    log.entry([Command::Replay(ids[0])]);
 }

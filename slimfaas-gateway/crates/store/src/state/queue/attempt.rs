@@ -76,6 +76,14 @@ impl AttemptEnd {
         }
     }
 
+    /// Returns the delay that the response has asked for, in milliseconds.
+    pub(super) fn retry_after_ms(&self) -> u64 {
+        match self {
+            Self::RetryAfter { delay_ms, .. } => *delay_ms,
+            _ => 0,
+        }
+    }
+
     /// Returns whether only the state machine may end an attempt like this, not the delivering
     /// peer.
     pub(super) fn is_decided_by_state(&self) -> bool {

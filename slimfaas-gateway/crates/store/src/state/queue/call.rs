@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use slimfaas_model::call::CallSecret;
-use slimfaas_model::codec::{record, tagged};
+use slimfaas_model::codec::{fixed, record, tagged};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
@@ -282,6 +282,13 @@ tagged! {
         Key([u8; 16]) = 1,
         /// Starts the retention of a job's key, unless its run still exists.
         JobKey(IdempotencyKey) = 2,
+        /// Starts the requests that a rate limit or a backoff has held back.
+        Dispatch {
+            /// Number of their function.
+            function: u64 as fixed,
+            /// Due time of this timer, in milliseconds of log time.
+            time_ms: u64 as fixed,
+        } = 3,
     }
 }
 

@@ -1,7 +1,8 @@
 //! Commands that are proposed to the log, their replies and their effects.
 
 use bytes::Bytes;
-use slimfaas_model::codec::{Codec, Reader, Result, Writer, record, tagged};
+use slimfaas_model::client::ClientId;
+use slimfaas_model::codec::{Codec, DecodeError, Reader, Result, Writer, record, tagged};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RequestId, ScheduleId};
 use slimfaas_model::request::BodyFile;
@@ -149,6 +150,15 @@ tagged! {
         /// whose idempotency key is known are left out. The reply is [`Reply::Changed`] with the
         /// number of stored calls.
         Publish(Vec<NewCall> as shared_requests) = 26,
+        /// Like [`Command::Budget`], and also sets the function's rate limit.
+        Capacity {
+            /// Function whose queue changes.
+            function: FunctionId,
+            /// New concurrency limit.
+            slots: u32,
+            /// Minimum time between the starts of two attempts, in microseconds; zero for no limit.
+            interval_us: u64,
+        } = 27,
     }
 }
 
@@ -235,7 +245,13 @@ pub struct Enqueue {
     pub position: LogPosition,
     /// The file that the request names as its body.
     pub body_file: Option<BodyFile>,
+    /// The client that has sent the request. Before cluster version 3, always the gateway.
+    pub client: ClientId,
 }
+
+/// The bits of the byte that announces the optional fields of an [`Enqueue`].
+const HAS_BODY_FILE: u8 = 1;
+const HAS_CLIENT: u8 = 2;
 
 impl Codec for Enqueue {
     fn write(&self, writer: &mut Writer) {
@@ -243,7 +259,22 @@ impl Codec for Enqueue {
         self.function.write(writer);
         self.policy.write(writer);
         self.request.write(writer);
-        self.body_file.write(writer);
+
+        let has_client = self.client != ClientId::Gateway;
+        let body_file_bit = if self.body_file.is_some() {
+            HAS_BODY_FILE
+        } else {
+            0
+        };
+        let client_bit = if has_client { HAS_CLIENT } else { 0 };
+        writer.byte(body_file_bit | client_bit);
+
+        if let Some(file) = &self.body_file {
+            file.write(writer);
+        }
+        if has_client {
+            self.client.write(writer);
+        }
     }
 
     fn read(reader: &mut Reader) -> Result<Self> {
@@ -260,7 +291,19 @@ impl Codec for Enqueue {
             bytes,
         };
 
-        let body_file = Codec::read(reader)?;
+        let fields = reader.byte()?;
+        if fields & !(HAS_BODY_FILE | HAS_CLIENT) != 0 {
+            return Err(DecodeError("has an unknown field of Enqueue"));
+        }
+        let body_file = match fields & HAS_BODY_FILE {
+            0 => None,
+            _ => Some(BodyFile::read(reader)?),
+        };
+        let client = match fields & HAS_CLIENT {
+            0 => ClientId::Gateway,
+            _ => ClientId::read(reader)?,
+        };
+
         Ok(Self {
             id,
             function,
@@ -268,6 +311,7 @@ impl Codec for Enqueue {
             request,
             position,
             body_file,
+            client,
         })
     }
 }
@@ -285,9 +329,11 @@ record! {
         pub total_requests: u64,
         /// Maximum bytes of all functions' requests, including dead letters.
         pub total_bytes: u64,
-        /// Maximum number of dead letters of one function; above it the oldest are deleted.
+        /// Maximum number of dead letters of one function. Above it the oldest are deleted, unless
+        /// they are protected; then their clients are rejected.
         pub dead_letters: u64,
-        /// Maximum bytes of one function's dead letters; above it the oldest are deleted.
+        /// Maximum bytes of one function's unprotected dead letters; above it the oldest are
+        /// deleted.
         pub dead_bytes: u64,
         /// Age in milliseconds at which a dead letter is deleted; zero means never.
         pub dead_age_ms: u64,

@@ -3,12 +3,18 @@
 use slimfaas_model::codec::{record, trailing};
 use slimfaas_model::function::{FunctionId, StoredPart};
 
+use crate::state::queue::backoff::QueueBackoff;
 use crate::state::queue::call::{Retained, Retention};
-use crate::state::queue::command::QueueQuota;
-use crate::state::queue::request::{QueuedRequest, RequestPhase};
+use crate::state::queue::command::{Limit, QueueQuota};
+use crate::state::queue::pace::Pace;
+use crate::state::queue::request::{AttemptKind, QueuedRequest, RequestPhase};
+use crate::state::queue::share::{self, Amount, ClientHolding, HELD_PER_FREE, LargestHolders};
 
 /// Concurrency limit of one function's callbacks to other servers.
 const CALLBACK_SLOTS: u64 = 16;
+
+/// One in this many slots may be used by a probe.
+const SLOTS_PER_PROBE: u32 = 4;
 
 record! {
     /// Requests of one function by phase, and totals of those that are gone. Also the source of
@@ -40,6 +46,21 @@ record! {
         pub totals: Totals,
         /// Counters of durable calls.
         pub retained: Retained as trailing,
+        /// The clients that hold most of the queue.
+        pub holders: LargestHolders as trailing,
+        /// The dead letters that failed through the function's fault. They are part of `dead` and
+        /// `dead_bytes`, but are never evicted, and count against the quota like queued requests.
+        pub protected: Amount as trailing,
+        /// All dead letters with a lower order are protected, so eviction starts here.
+        pub evictable_from: u64 as trailing,
+        /// Holds calls back while the function fails or is overloaded.
+        pub backoff: QueueBackoff as trailing,
+        /// Probes that are running, or await their report.
+        pub probing: u64 as trailing,
+        /// The rate limit that the function's owner has set.
+        pub rate_limit: Pace as trailing,
+        /// Due time of the latest timer for calls that are held back, in milliseconds of log time.
+        pub dispatch_timer_ms: u64 as trailing,
     }
 }
 
@@ -89,6 +110,71 @@ impl FunctionQueue {
         (share / 8 * eighths).saturating_sub(self.retained.bytes)
     }
 
+    /// Returns the bytes that count against the function's quota.
+    pub fn quota_bytes(&self) -> u64 {
+        self.bytes + self.protected.bytes
+    }
+
+    /// Returns the ready requests that more replicas would deliver sooner. There are none while the
+    /// rate limit or the backoff leaves slots unused.
+    pub fn deliverable(&self) -> u64 {
+        if self.is_throttled() && self.has_free_slot() {
+            0
+        } else {
+            self.ready
+        }
+    }
+
+    /// Returns the limit that keeps a client with this `holding` from storing `bytes` more, if all
+    /// queues hold `total_bytes`.
+    pub fn share_reached(
+        &self,
+        holding: &ClientHolding,
+        bytes: u64,
+        limits: &QueueQuota,
+        total_bytes: u64,
+    ) -> Option<Limit> {
+        // Instead of evicting protected dead letters, the queue rejects the clients that add most.
+        let has_many_dead_letters = holding.protected.count > limits.dead_letters / HELD_PER_FREE;
+        if has_many_dead_letters && self.protected.count >= limits.dead_letters {
+            return Some(Limit::DeadLetters);
+        }
+
+        // A function never uses more than it leaves free.
+        let used_bytes = self.quota_bytes();
+        let free_in_store = limits.total_bytes.saturating_sub(total_bytes);
+        let usable_bytes = limits.function_bytes.min(free_in_store);
+
+        let free = Amount {
+            count: limits.function_requests.saturating_sub(self.pending()),
+            bytes: usable_bytes.saturating_sub(used_bytes),
+        };
+        let held = Amount {
+            count: holding.pending.count,
+            bytes: holding.bytes(),
+        };
+        if share::admits(held, free, bytes) {
+            None
+        } else if holding.protected.bytes > held.bytes / 2 {
+            Some(Limit::DeadLetters)
+        } else {
+            Some(Limit::ClientShare)
+        }
+    }
+
+    /// Returns the dead letters that may be evicted to make room.
+    pub(super) fn evictable(&self) -> Amount {
+        Amount {
+            count: self.dead - self.protected.count,
+            bytes: self.dead_bytes - self.protected.bytes,
+        }
+    }
+
+    /// Returns whether anything but its slots limits the start of attempts.
+    pub(super) fn is_throttled(&self) -> bool {
+        self.rate_limit.interval_us > 0 || self.backoff.is_active()
+    }
+
     /// Returns whether the queue has nothing but totals, and can be removed.
     pub(crate) fn is_blank(&self) -> bool {
         self.pending() == 0
@@ -96,6 +182,11 @@ impl FunctionQueue {
             && self.retained.bytes == 0
             && self.slots == 0
             && !self.paused
+    }
+
+    /// Returns whether another probe may start. Probes that hang must leave slots for other calls.
+    pub(super) fn has_probe_slot(&self) -> bool {
+        self.probing < u64::from(self.slots.div_ceil(SLOTS_PER_PROBE))
     }
 
     pub(super) fn has_free_slot(&self) -> bool {
@@ -111,12 +202,20 @@ impl FunctionQueue {
         *self.counter(queued.phase) += 1;
         *self.byte_counter(queued.phase) += queued.bytes;
         self.retained.bytes += deferred_bytes(queued);
+        if queued.is_protected {
+            self.protected.add_item(queued.bytes);
+        }
+        self.probing += u64::from(is_probe_in_flight(queued));
     }
 
     pub(super) fn discount(&mut self, queued: &QueuedRequest) {
         *self.counter(queued.phase) -= 1;
         *self.byte_counter(queued.phase) -= queued.bytes;
         self.retained.bytes -= deferred_bytes(queued);
+        if queued.is_protected {
+            self.protected.remove_item(queued.bytes);
+        }
+        self.probing -= u64::from(is_probe_in_flight(queued));
     }
 
     fn counter(&mut self, phase: RequestPhase) -> &mut u64 {
@@ -138,6 +237,14 @@ impl FunctionQueue {
             &mut self.bytes
         }
     }
+}
+
+fn is_probe_in_flight(queued: &QueuedRequest) -> bool {
+    let is_in_flight = matches!(
+        queued.phase,
+        RequestPhase::Running { .. } | RequestPhase::Accepted { .. }
+    );
+    is_in_flight && queued.attempt_kind != AttemptKind::Ordinary
 }
 
 fn deferred_bytes(queued: &QueuedRequest) -> u64 {

@@ -8,13 +8,16 @@
 
 mod attempt;
 mod dead;
+mod dispatch;
 mod durable;
+mod holdings;
 mod index;
 mod peers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::{Codec, fixed, record};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
@@ -29,6 +32,7 @@ use crate::state::queue::command::{
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair};
+use crate::state::version::{VERSION_BACKOFF, VERSION_FIRST};
 
 /// Timers that one `Due` runs at most, so that no log entry takes long to apply.
 pub(crate) const DUE_MAX: u32 = 1000;
@@ -59,12 +63,15 @@ record! {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Queue {
     meta: QueueMeta,
+    /// The cluster version, once it was raised. `ReplicatedState` stores it.
+    version: Option<u32>,
     functions: BTreeMap<u64, FunctionQueue>,
     numbers: BTreeMap<FunctionId, u64>,
     peers: BTreeMap<u64, peers::DeliveryPeer>,
     /// Functions changed since the last `save`.
     changed_functions: BTreeSet<u64>,
     changed_peers: BTreeSet<u64>,
+    holdings: holdings::Holdings,
     /// Requests that have succeeded since the last `save`, with all attempts.
     succeeded: Vec<(RequestId, QueuedRequest)>,
     /// Requests that have become dead letters since the last `take_died` or `save`.
@@ -136,6 +143,20 @@ impl Queue {
         self.meta.clock_ms = self.meta.clock_ms.max(now_ms);
     }
 
+    /// Selects the rules by which the following commands are applied.
+    pub(crate) fn set_version(&mut self, version: u32) {
+        self.version = Some(version);
+    }
+
+    pub(crate) fn version(&self) -> u32 {
+        self.version.unwrap_or(VERSION_FIRST)
+    }
+
+    /// Returns whether queues back off, retries have jitter and dead letters can be protected.
+    fn has_backoff(&self) -> bool {
+        self.version() >= VERSION_BACKOFF
+    }
+
     pub(crate) fn limits(&self) -> QueueQuota {
         self.meta.limits
     }
@@ -176,6 +197,9 @@ impl Queue {
             // A function without a queue already has no slots and is not paused, so no queue is
             // created to record that.
             Command::Budget { function, slots: 0 }
+            | Command::Capacity {
+                function, slots: 0, ..
+            }
             | Command::Pause {
                 function,
                 paused: false,
@@ -183,6 +207,14 @@ impl Queue {
             Command::Budget { function, slots } => {
                 self.update_function(txn, function, |queue| queue.slots = slots)
             }
+            Command::Capacity {
+                function,
+                slots,
+                interval_us,
+            } => self.update_function(txn, function, |queue| {
+                queue.slots = slots;
+                queue.rate_limit.set_interval(interval_us);
+            }),
             Command::Pause { function, paused } => {
                 self.update_function(txn, function, |queue| queue.paused = paused)
             }
@@ -219,6 +251,10 @@ impl Queue {
     pub(crate) fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
         self.succeeded.clear();
         self.died.clear();
+
+        for ((function, client), holding) in self.holdings.save(tables)? {
+            self.function_mut(function)?.holders.update(client, holding);
+        }
 
         for number in std::mem::take(&mut self.changed_functions) {
             if let Some(function) = self.functions.get(&number)
@@ -289,7 +325,7 @@ impl Queue {
         }
 
         let bytes = stored_bytes(&enqueue);
-        if let Some(limit) = self.limit_reached(&enqueue.function, bytes) {
+        if let Some(limit) = self.limit_or_share_reached(txn.tables, &enqueue, bytes)? {
             return self.refuse(&enqueue.function, limit);
         }
 
@@ -333,6 +369,7 @@ impl Queue {
             body_file: enqueue.body_file,
             policy: enqueue.policy,
             extras,
+            client: enqueue.client,
             ..QueuedRequest::default()
         };
         self.admit(txn, enqueue.id, &mut queued)?;
@@ -351,13 +388,43 @@ impl Queue {
             return Ok(());
         }
 
+        let queue = self.function_mut(queued.function)?;
+        if queue.is_throttled() {
+            self.enter_phase(txn, id, queued, RequestPhase::Ready, None)?;
+            return self.dispatch(txn, queued.function);
+        }
+
         // With a free slot and no backlog, the request starts without becoming ready first.
-        let queue = self.functions.get(&queued.function);
-        let can_start = queue.is_some_and(|queue| queue.ready == 0 && queue.has_free_slot());
+        let can_start = queue.ready == 0 && queue.has_free_slot();
         if can_start && let Some(peer) = self.peer_for_next() {
             return self.start_attempt(txn, id, queued, peer);
         }
         self.enter_phase(txn, id, queued, RequestPhase::Ready, None)
+    }
+
+    /// Returns the first limit that a client's new request of `bytes` would exceed.
+    fn limit_or_share_reached(
+        &mut self,
+        tables: &impl TableReader,
+        enqueue: &Enqueue,
+        bytes: u64,
+    ) -> Result<Option<Limit>> {
+        if let Some(limit) = self.limit_reached(&enqueue.function, bytes) {
+            return Ok(Some(limit));
+        }
+
+        // The gateway's own requests have no share, and a new queue has no holders.
+        let Some(number) = self.number_of(&enqueue.function) else {
+            return Ok(None);
+        };
+        if enqueue.client == ClientId::Gateway {
+            return Ok(None);
+        }
+
+        let holding = *self.holdings.get_mut(tables, (number, enqueue.client))?;
+        let queue = self.functions.get(&number);
+        let limits = &self.meta.limits;
+        Ok(queue.and_then(|queue| queue.share_reached(&holding, bytes, limits, self.meta.bytes)))
     }
 
     /// Returns the first limit that a new request of `bytes` would exceed.
@@ -365,7 +432,7 @@ impl Queue {
         let limits = &self.meta.limits;
         let queue = self.function(function);
         let pending = queue.map_or(0, FunctionQueue::pending);
-        let pending_bytes = queue.map_or(0, |queue| queue.bytes);
+        let pending_bytes = queue.map_or(0, FunctionQueue::quota_bytes);
 
         if pending.saturating_add(1) > limits.function_requests {
             Some(Limit::FunctionRequests)
@@ -392,7 +459,7 @@ impl Queue {
                 return Ok(Reply::Changed { count, more: false });
             }
 
-            // A timer belongs either to an idempotency key or result, or to a request.
+            // A timer belongs either to a key, a result or a whole queue, or to a request.
             if is_expiry(&value) {
                 txn.tables.remove(StateTable::Timers, &key)?;
                 let expiry = decode(StateTable::Timers, &key, value)?;

@@ -1,6 +1,7 @@
 //! A queued request: its phase, its position in the log, and the history of its attempts.
 
 use bytes::Bytes;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::{fixed, record, tagged, trailing};
 use slimfaas_model::request::BodyFile;
 
@@ -55,6 +56,20 @@ tagged! {
         Delayed = 5,
         /// Waits for an earlier request with its ordering key.
         Blocked = 6,
+    }
+}
+
+tagged! {
+    /// The purpose of an attempt. A probe tests whether a failing function has recovered.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub enum AttemptKind {
+        /// It is the request's turn.
+        #[default]
+        Ordinary = 0,
+        /// A probe whose failure uses up no retry.
+        FreeProbe = 1,
+        /// A probe whose failure uses up a retry.
+        CountedProbe = 2,
     }
 }
 
@@ -116,6 +131,15 @@ record! {
         pub history: Vec<AttemptRecord>,
         /// The options of a durable call.
         pub extras: Option<Box<CallExtras>> as trailing,
+        /// The client that has sent the request.
+        pub client: ClientId as trailing,
+        /// Attempts since the last replay that failed through the function's fault, and used up no
+        /// retry.
+        pub excused: u32 as trailing,
+        /// This dead letter failed through the function's fault, so it is not evicted to make room.
+        pub is_protected: bool as trailing,
+        /// The purpose of the latest attempt.
+        pub attempt_kind: AttemptKind as trailing,
     }
 }
 

@@ -1,8 +1,9 @@
 //! Decides what follows the end of an attempt.
 
 use slimfaas_model::delivery::{self, ResponseClass};
+use slimfaas_model::id::RequestId;
 
-use crate::state::queue::request::{AttemptEnd, Policy};
+use crate::state::queue::request::{AttemptEnd, AttemptKind, Policy, QueuedRequest};
 
 /// Status with which a function announces that it will send a completion report.
 pub(super) const ACCEPTED: u16 = 202;
@@ -14,6 +15,17 @@ pub(crate) const RETURNED_DELAY_MS: u64 = 100;
 /// Number of attempts that may be lost with their peer without using up a retry. It is limited
 /// because the request may be what crashes the peers.
 pub(crate) const LOSSES_FREE: u32 = 5;
+
+/// Number of attempts that may fail through the function's fault without using up a retry. It is
+/// limited so that every call ends, even if a queue has only bad calls.
+pub(crate) const EXCUSED_MAX: u32 = 20;
+
+/// For this long, all probes of a suspension are free, so that a short queue outlasts it too.
+const FREE_PROBING_MS: u64 = 10 * 60 * 1000;
+
+/// Jitter lengthens a retry delay by up to this fraction, and by at most the maximum.
+const JITTER_DIVISOR: u64 = 5;
+const JITTER_MAX_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NextAction {
@@ -55,6 +67,63 @@ pub(crate) fn decide(policy: &Policy, tries: u32, losses: u32, end: &AttemptEnd)
 /// Returns whether no retry follows the attempt with this number, counted from 1.
 pub(crate) fn is_last(policy: &Policy, try_number: u32) -> bool {
     delay(policy, try_number).is_none()
+}
+
+/// Returns the kind of a probe that starts `suspended_ms` after its queue was suspended.
+pub(crate) fn probe_kind(queued: &QueuedRequest, suspended_ms: u64) -> AttemptKind {
+    // A call without retries is never sent twice.
+    let has_retries = !queued.policy.retry_delays_ms.is_empty();
+    let is_excused = queued.excused < EXCUSED_MAX || suspended_ms < FREE_PROBING_MS;
+
+    if has_retries && is_excused {
+        AttemptKind::FreeProbe
+    } else {
+        AttemptKind::CountedProbe
+    }
+}
+
+/// Returns the retry that follows an attempt that has failed through the function's fault, or
+/// `None` if `usual`, the decision of the request's policy, applies all the same.
+pub(crate) fn excuse(
+    queued: &QueuedRequest,
+    end: &AttemptEnd,
+    usual: NextAction,
+) -> Option<NextAction> {
+    match (queued.attempt_kind, usual) {
+        (AttemptKind::FreeProbe, NextAction::Retry(delay_ms)) => {
+            Some(NextAction::UncountedRetry(delay_ms))
+        }
+        (AttemptKind::FreeProbe, NextAction::Dead) => {
+            let last_delay_ms = *queued.policy.retry_delays_ms.last()?;
+            Some(NextAction::UncountedRetry(
+                last_delay_ms.max(end.retry_after_ms()),
+            ))
+        }
+        (AttemptKind::Ordinary, NextAction::Retry(delay_ms)) if queued.excused < EXCUSED_MAX => {
+            Some(NextAction::UncountedRetry(delay_ms))
+        }
+        // An attempt that was announced as the last one stays the last one.
+        _ => None,
+    }
+}
+
+/// Lengthens a retry delay by an amount that differs between requests and attempts, so that calls
+/// that failed together are not retried together. All gateways compute the same amount.
+pub(crate) fn with_jitter(delay_ms: u64, id: RequestId, attempt: u32) -> u64 {
+    let (_, random_half) = id.0.split_last_chunk().expect("an id has 16 bytes");
+    let seed = u64::from_be_bytes(*random_half).wrapping_add(attempt.into());
+
+    let jitter_max_ms = (delay_ms / JITTER_DIVISOR).min(JITTER_MAX_MS);
+    delay_ms.saturating_add(scramble(seed) % (jitter_max_ms + 1))
+}
+
+/// Maps similar seeds to unrelated numbers (SplitMix64). It is written out because a library may
+/// change its results, and an apply rule must not.
+pub(crate) fn scramble(seed: u64) -> u64 {
+    let mut bits = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    bits ^ (bits >> 31)
 }
 
 fn after_response(policy: &Policy, tries: u32, status: u16, retry_after_ms: u64) -> NextAction {

@@ -1,18 +1,19 @@
-//! Attempts: which request runs next on which peer, and what follows the end of an attempt.
+//! Attempts: their start on a peer, and what follows their end.
 
 use bytes::Bytes;
 use slimfaas_model::function::StoredPart;
 use slimfaas_model::id::RequestId;
 
-use super::{Queue, Txn, index};
+use super::{Queue, Txn};
+use crate::state::queue::backoff::{Blame, EarlierFailures, HealthSignal, ObservedAttempt};
 use crate::state::queue::call::{CallOutcome, CallResponse};
 use crate::state::queue::command::{Assignment, Reply, StateEffect};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{
-    AttemptEnd, AttemptRecord, PeerRun, QueuedRequest, RequestPhase,
+    AttemptEnd, AttemptKind, AttemptRecord, PeerRun, QueuedRequest, RequestPhase,
 };
 use crate::state::queue::retry::{self, ACCEPTED, NextAction};
-use crate::state::tables::{Result, StateTable, Tables};
+use crate::state::tables::{Result, Tables};
 
 /// Peers enforce the timeout of an attempt themselves, after up to 130 seconds in which they fetch
 /// its body and wait for a slot. If none has reported an end this long after the timeout, the
@@ -40,29 +41,6 @@ impl ActiveAttempt {
 }
 
 impl Queue {
-    /// Starts ready requests of a function while it has free slots.
-    pub(super) fn dispatch(&mut self, txn: &mut Txn<'_, impl Tables>, function: u64) -> Result<()> {
-        while self.can_dispatch(function) {
-            let Some(peer) = self.peer_for_next() else {
-                return Ok(());
-            };
-            let Some((id, mut queued)) =
-                index::first_under(txn.tables, StateTable::Ready, function)?
-            else {
-                return Ok(());
-            };
-            self.leave_phase(txn, &mut queued)?;
-            self.start_attempt(txn, id, &mut queued, peer)?;
-        }
-        Ok(())
-    }
-
-    fn can_dispatch(&self, function: u64) -> bool {
-        self.functions
-            .get(&function)
-            .is_some_and(|queue| queue.ready > 0 && queue.has_free_slot())
-    }
-
     /// Assigns a request that is in no phase to the peer `by`, with a lease for the attempt.
     pub(super) fn start_attempt(
         &mut self,
@@ -83,13 +61,18 @@ impl Queue {
         let phase = RequestPhase::Running { by, started_ms };
         self.enter_phase(txn, id, queued, phase, Some(lease_end_ms))?;
 
-        let function = self.function_mut(queued.function)?.id.clone();
+        let queue = self.function_mut(queued.function)?;
+        queue.rate_limit.record_start(started_ms);
+        queue.backoff.record_start(queued.client, started_ms);
+
+        let function = queue.id.clone();
+        let is_free_probe = queued.attempt_kind == AttemptKind::FreeProbe;
         txn.effects.push(StateEffect::Assigned(Assignment {
             to: by,
             id,
             attempt: queued.attempts,
             try_number: queued.tries,
-            is_last_try: retry::is_last(&queued.policy, queued.tries),
+            is_last_try: retry::is_last(&queued.policy, queued.tries) && !is_free_probe,
             function,
             timeout_ms: queued.policy.timeout_ms,
             // A delayed request counts as enqueued at its start time.
@@ -220,6 +203,7 @@ impl Queue {
         let queue = self.function_mut(queued.function)?;
         let action = decide_next_action(queue, &queued, &end);
         count_outcome(queue, action, &end);
+        let action = self.apply_backoff(&mut queued, attempt, &end, action)?;
 
         // The history lists only attempts that were sent and have a final outcome.
         let is_finished = action != NextAction::AwaitReport;
@@ -238,6 +222,53 @@ impl Queue {
         let function = queued.function;
         self.apply_next_action(txn, id, queued, attempt, action, response)?;
         self.dispatch(txn, function)
+    }
+
+    /// Lets the queue's backoff learn from an attempt. Returns `action`, or a retry that is not
+    /// counted if the attempt has failed through the function's fault.
+    fn apply_backoff(
+        &mut self,
+        queued: &mut QueuedRequest,
+        attempt: ActiveAttempt,
+        end: &AttemptEnd,
+        action: NextAction,
+    ) -> Result<NextAction> {
+        let has_outcome = action != NextAction::AwaitReport;
+        if !self.has_backoff() || !has_outcome {
+            return Ok(action);
+        }
+        let Some(signal) = HealthSignal::of(&queued.policy, end) else {
+            return Ok(action);
+        };
+
+        let ended_ms = self.meta.clock_ms;
+        let queue = self.function_mut(queued.function)?;
+        // Callbacks go to many servers, so one's failure says nothing about the others.
+        if queue.id.is_part(StoredPart::Callbacks) {
+            return Ok(action);
+        }
+
+        let blame = queue.backoff.record_end(&ObservedAttempt {
+            signal,
+            client: queued.client,
+            order: queued.order,
+            earlier_failures: EarlierFailures::of(queued),
+            is_probe: queued.attempt_kind != AttemptKind::Ordinary,
+            is_blocking: queued.ordering().is_some() && queue.retained.blocked > 0,
+            started_ms: attempt.started_ms,
+            ended_ms,
+            retry_after_ms: end.retry_after_ms(),
+            // The request is detached, so the queue does not count it.
+            queued_calls: queue.pending() + queue.retained.blocked + 1,
+        });
+
+        if blame == Blame::Function
+            && let Some(retry) = retry::excuse(queued, end, action)
+        {
+            queued.excused += 1;
+            return Ok(retry);
+        }
+        Ok(action)
     }
 
     /// Moves a request that has left the phase of `attempt` to its next phase, or ends it.
@@ -288,6 +319,12 @@ impl Queue {
         if delay_ms == 0 {
             return self.enter_phase(txn, id, queued, RequestPhase::Ready, None);
         }
+
+        let delay_ms = if self.has_backoff() {
+            retry::with_jitter(delay_ms, id, queued.attempts)
+        } else {
+            delay_ms
+        };
         let due = self.meta.clock_ms.saturating_add(delay_ms);
         self.enter_phase(txn, id, queued, RequestPhase::Waiting, Some(due))
     }

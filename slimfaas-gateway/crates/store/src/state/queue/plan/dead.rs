@@ -3,18 +3,18 @@
 use bytes::Bytes;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::delivery::BODY_START_BYTES;
-use slimfaas_model::function::FunctionId;
+use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::RequestId;
 
 use super::{Queue, Txn, index};
 use crate::state::queue::call::{CallOutcome, CallResponse, ResponseContent};
 use crate::state::queue::command::{DeadRequest, Reply};
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
-use crate::state::tables::{Result, StateTable, Tables};
+use crate::state::tables::{Result, StateTable, TableReader, Tables};
 
 impl Queue {
     /// Turns a request that is in no phase into a dead letter. `response` is that of its last
-    /// attempt, if it was kept. Above the limits, the oldest dead letters are deleted.
+    /// attempt, if it was kept. Above the limits, the oldest unprotected dead letters are deleted.
     pub(super) fn dead_letter(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -36,6 +36,7 @@ impl Queue {
             0 => None,
             age_ms => Some(now_ms.saturating_add(age_ms)),
         };
+        queued.is_protected = self.protects_dead_letters(queued.function) && !was_rejected(queued);
         self.enter_phase(txn, id, queued, phase, expiry_ms)?;
 
         let queue = self.function_mut(queued.function)?;
@@ -50,11 +51,23 @@ impl Queue {
         self.evict_dead_letters(txn, queued.function)
     }
 
-    /// Deletes the oldest dead letters above the limits, after the function `added_to` got one.
+    /// Returns whether the calls that this function fails are protected from eviction.
+    fn protects_dead_letters(&self, function: u64) -> bool {
+        // Any caller can name a server that fails, and fill the queue of callbacks for all others.
+        let is_for_servers = self
+            .function_by_number(function)
+            .is_some_and(|queue| queue.id.is_part(StoredPart::Callbacks));
+        // With a limit of zero, the operator wants no dead letters at all.
+        let keeps_dead_letters = self.meta.limits.dead_letters > 0;
+
+        self.has_backoff() && keeps_dead_letters && !is_for_servers
+    }
+
+    /// Deletes the oldest unprotected dead letters above the limits, after the function `added_to`
+    /// got a dead letter.
     fn evict_dead_letters(&mut self, txn: &mut Txn<'_, impl Tables>, added_to: u64) -> Result<()> {
         while let Some(function) = self.function_over_dead_limit(added_to) {
-            let Some((oldest, dead)) = index::first_under(txn.tables, StateTable::Dead, function)?
-            else {
+            let Some((oldest, dead)) = self.oldest_evictable(txn.tables, function)? else {
                 break;
             };
             cov_mark::hit!(oldest_dead_letter_makes_room);
@@ -62,6 +75,29 @@ impl Queue {
             self.function_mut(function)?.totals.dead_dropped += 1;
         }
         Ok(())
+    }
+
+    /// Searches the oldest dead letter that is not protected. No search passes a protected one twice.
+    fn oldest_evictable(
+        &mut self,
+        tables: &impl TableReader,
+        function: u64,
+    ) -> Result<Option<(RequestId, QueuedRequest)>> {
+        let queue = self.function_mut(function)?;
+        loop {
+            let from = queue.evictable_from;
+            let Some((id, dead)) = index::first_from(tables, StateTable::Dead, function, from)?
+            else {
+                return Ok(None);
+            };
+
+            match dead.phase {
+                RequestPhase::Dead { order, .. } if dead.is_protected => {
+                    queue.evictable_from = order + 1;
+                }
+                _ => return Ok(Some((id, dead))),
+            }
+        }
     }
 
     /// Dead-letters a request that waits for a slot.
@@ -75,14 +111,15 @@ impl Queue {
         self.dead_letter(txn, id, &mut queued, None)
     }
 
-    /// Returns the function that must drop a dead letter after `function_number` got one. The dead
-    /// letters of all functions may fill half of the queue, so that they never block it.
+    /// Returns the function that must drop a dead letter after `function_number` got one. Beyond
+    /// half of the queue, the dead letters of all functions leave no room for unprotected ones.
     fn function_over_dead_limit(&self, function_number: u64) -> Option<u64> {
         let limits = &self.meta.limits;
         if let Some(queue) = self.functions.get(&function_number) {
             // A single dead letter above the limit of bytes is kept until there is another one.
-            let exceeds_bytes = queue.dead > 1 && queue.dead_bytes > limits.dead_bytes;
-            if exceeds_bytes || queue.dead > limits.dead_letters {
+            let evictable = queue.evictable();
+            let exceeds_bytes = evictable.count > 1 && evictable.bytes > limits.dead_bytes;
+            if exceeds_bytes || evictable.count > limits.dead_letters {
                 return Some(function_number);
             }
         }
@@ -94,9 +131,9 @@ impl Queue {
             return None;
         }
 
-        let dead_count: u64 = self.functions().map(|queue| queue.dead).sum();
+        let dead_count: u64 = self.functions().map(|queue| queue.evictable().count).sum();
         let dead_bytes: u64 = self.functions().map(|queue| queue.dead_bytes).sum();
-        // As for one function, the only dead letter is kept whatever its size.
+        // As for one function, the only unprotected dead letter is kept whatever its size.
         if dead_count <= 1 || dead_bytes <= total_dead_bytes_max {
             return None;
         }
@@ -105,7 +142,7 @@ impl Queue {
         let (largest, _) = self
             .functions
             .iter()
-            .max_by_key(|(_, queue)| queue.dead_bytes)?;
+            .max_by_key(|(_, queue)| queue.evictable().bytes)?;
         Some(*largest)
     }
 
@@ -134,6 +171,8 @@ impl Queue {
         self.leave_phase(txn, &mut queued)?;
         queued.tries = 0;
         queued.losses = 0;
+        queued.excused = 0;
+        queued.is_protected = false;
         if queued.ordering().is_some() {
             queued.order = self.take_order();
         }
@@ -239,6 +278,18 @@ pub(crate) fn keep_response_start(
 
     attempt.body_start = Bytes::copy_from_slice(&body[..body.len().min(BODY_START_BYTES)]);
     tables.put(StateTable::QueuedRequests, &id.0, &queued.to_row())
+}
+
+/// Returns whether the function's last answer blames the request: a redirect or a 4xx that is not
+/// retried. Any other call has failed through the function's fault.
+fn was_rejected(queued: &QueuedRequest) -> bool {
+    let last_attempt = queued.history.last();
+    let Some(status) = last_attempt.and_then(|attempt| attempt.end.status()) else {
+        return false;
+    };
+
+    let is_server_error = status >= 500;
+    !is_server_error && !queued.policy.retry_statuses.contains(&status)
 }
 
 /// Returns a function's oldest ready request or, if it has none, its oldest deferred one.

@@ -4,6 +4,7 @@
 //! the callback and starts the retention of the key, all in the entry that decides the outcome.
 
 use bytes::Bytes;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::RequestId;
@@ -73,8 +74,7 @@ impl Queue {
         }
 
         let bytes = durable_bytes(&enqueue, &options);
-        let reached_limit =
-            self.durable_limit_reached(txn.tables, &enqueue.function, &options, bytes)?;
+        let reached_limit = self.durable_limit_reached(txn.tables, &enqueue, &options, bytes)?;
         if let Some(limit) = reached_limit {
             return self.refuse(&enqueue.function, limit);
         }
@@ -139,18 +139,18 @@ impl Queue {
     /// Returns the bytes that a call counts against the limits, and the first limit that it would
     /// exceed.
     fn check_call(
-        &self,
+        &mut self,
         tables: &impl TableReader,
         call: &NewCall,
     ) -> Result<(u64, Option<Limit>)> {
-        let function = &call.enqueue.function;
         let Some(options) = &call.options else {
             let bytes = stored_bytes(&call.enqueue);
-            return Ok((bytes, self.limit_reached(function, bytes)));
+            let limit = self.limit_or_share_reached(tables, &call.enqueue, bytes)?;
+            return Ok((bytes, limit));
         };
 
         let bytes = durable_bytes(&call.enqueue, options);
-        let limit = self.durable_limit_reached(tables, function, options, bytes)?;
+        let limit = self.durable_limit_reached(tables, &call.enqueue, options, bytes)?;
         Ok((bytes, limit))
     }
 
@@ -185,12 +185,14 @@ impl Queue {
 
     /// Returns the first limit that a new durable call of `bytes` would exceed.
     fn durable_limit_reached(
-        &self,
+        &mut self,
         tables: &impl TableReader,
-        function: &FunctionId,
+        enqueue: &Enqueue,
         options: &CallOptions,
         bytes: u64,
     ) -> Result<Option<Limit>> {
+        let function = &enqueue.function;
+
         // A deferred call waits for its start time, or for an earlier call with its ordering key.
         let is_deferred = would_defer(tables, options)?;
         let deferred_count = self.function(function).map_or(0, FunctionQueue::deferred);
@@ -214,7 +216,8 @@ impl Queue {
         }
 
         // The limits of plain calls apply too.
-        if let Some(limit) = self.limit_reached(function, bytes.saturating_add(key_bytes)) {
+        let total_bytes = bytes.saturating_add(key_bytes);
+        if let Some(limit) = self.limit_or_share_reached(tables, enqueue, total_bytes)? {
             return Ok(Some(limit));
         }
 
@@ -331,9 +334,18 @@ impl Queue {
             .checked_next_multiple_of(EXPIRY_STEP_MS)
             .unwrap_or(exact_ms);
 
-        let order = self.take_order();
-        tables.put(StateTable::Timers, &pair(due_ms, order), &expiry.to_row())?;
+        self.put_expiry(tables, due_ms, expiry)?;
         Ok(due_ms)
+    }
+
+    pub(super) fn put_expiry(
+        &mut self,
+        tables: &mut impl Tables,
+        due_ms: u64,
+        expiry: Expiry,
+    ) -> Result<()> {
+        let order = self.take_order();
+        tables.put(StateTable::Timers, &pair(due_ms, order), &expiry.to_row())
     }
 
     pub(super) fn run_expiry(
@@ -345,6 +357,7 @@ impl Queue {
             Expiry::CallResult(id) => self.delete_result(txn, id),
             Expiry::Key(digest) => self.delete_key(txn.tables, digest),
             Expiry::JobKey(key) => self.renew_job_key(txn.tables, key),
+            Expiry::Dispatch { function, .. } => self.dispatch(txn, function),
         }
     }
 
@@ -775,6 +788,7 @@ fn callback_request(
         request,
         position,
         body_file,
+        client: ClientId::Gateway,
     }
 }
 

@@ -1,10 +1,12 @@
 //! The index rows and counters of a request's phase.
 
+use slimfaas_model::client::ClientId;
 use slimfaas_model::id::RequestId;
 
 use super::{Queue, Txn};
 use crate::state::queue::call::{CallOutcome, CallResponse};
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
+use crate::state::queue::share::Amount;
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, pair, unpair};
 
 impl Queue {
@@ -16,6 +18,9 @@ impl Queue {
         queued: &mut QueuedRequest,
     ) -> Result<()> {
         self.function_mut(queued.function)?.discount(queued);
+        if let Some(amount) = self.held_amount(txn.tables, queued)? {
+            amount.remove_item(queued.bytes);
+        }
         if let RequestPhase::Running { by, .. } = queued.phase {
             self.adjust_running_count(by, -1);
         }
@@ -43,7 +48,14 @@ impl Queue {
         queued.phase = phase;
         queued.timer_ms = timer_ms;
 
-        self.function_mut(queued.function)?.count(queued);
+        let queue = self.function_mut(queued.function)?;
+        queue.count(queued);
+        if phase == RequestPhase::Ready {
+            queue.backoff.record_ready(queued.client, queued.order);
+        }
+        if let Some(amount) = self.held_amount(txn.tables, queued)? {
+            amount.add_item(queued.bytes);
+        }
         if let RequestPhase::Running { by, .. } = phase {
             self.meta.last_assigned = by.node;
             self.adjust_running_count(by, 1);
@@ -57,6 +69,21 @@ impl Queue {
                 .put(StateTable::Timers, &pair(due_ms, queued.order), &id.0)?;
         }
         txn.put_request(id, queued)
+    }
+
+    /// Returns the part of its client's holding in which a request counts in its present phase.
+    fn held_amount(
+        &mut self,
+        tables: &impl TableReader,
+        queued: &QueuedRequest,
+    ) -> Result<Option<&mut Amount>> {
+        if queued.client == ClientId::Gateway {
+            return Ok(None);
+        }
+        let holding = self
+            .holdings
+            .get_mut(tables, (queued.function, queued.client))?;
+        Ok(holding.amount_of(queued))
     }
 
     /// Deletes a request in any phase.
@@ -133,7 +160,17 @@ pub(super) fn first_under(
     table: StateTable,
     prefix: u64,
 ) -> Result<Option<(RequestId, QueuedRequest)>> {
-    let Some((key, value)) = tables.first(table, &pair(prefix, 0))? else {
+    first_from(tables, table, prefix, 0)
+}
+
+/// The first request of an index under `prefix` whose order is at least `order`.
+pub(super) fn first_from(
+    tables: &impl TableReader,
+    table: StateTable,
+    prefix: u64,
+    order: u64,
+) -> Result<Option<(RequestId, QueuedRequest)>> {
+    let Some((key, value)) = tables.first(table, &pair(prefix, order))? else {
         return Ok(None);
     };
     let (found, _) =

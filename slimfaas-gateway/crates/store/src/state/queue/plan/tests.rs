@@ -1,5 +1,6 @@
 //! The state machine of the queue: examples, and arbitrary commands against a model.
 
+mod backoff;
 mod durable;
 mod model;
 
@@ -93,6 +94,7 @@ fn enqueue(number: u8, name: &str) -> Command {
         request,
         position: LogPosition::default(),
         body_file: None,
+        client: ClientId::Gateway,
     })
 }
 

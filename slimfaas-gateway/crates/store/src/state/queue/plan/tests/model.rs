@@ -8,6 +8,8 @@ use super::{
     AttemptEnd, Command, FunctionId, LogPosition, PeerRun, PhaseCounts, Policy, Reply, RequestId,
     StateEffect, function, id,
 };
+use slimfaas_model::client::ClientId;
+
 use crate::state::queue::command::{Assignment, Enqueue, Limit, QueueQuota};
 use crate::state::queue::plan::{DUE_MAX, attempt::LEASE_GRACE_MS};
 use crate::state::queue::retry::{LOSSES_FREE, RETURNED_DELAY_MS};
@@ -69,7 +71,8 @@ prop_compose! {
             request: vec![number; 10].into(),
             position: LogPosition::default(),
             body_file: None,
-        }
+        client: ClientId::Gateway,
+}
     }
 }
 
@@ -331,6 +334,7 @@ impl Model {
             | Command::Publish(_)
             | Command::Cancel(_)
             | Command::KeyedJob { .. }
+            | Command::Capacity { .. }
             | Command::Tick { .. } => unreachable!("the model has no durable calls"),
         }
     }

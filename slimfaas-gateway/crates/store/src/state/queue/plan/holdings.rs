@@ -1,0 +1,74 @@
+//! The account of what each client holds in each function's queue; see
+//! [`share`](crate::state::queue::share).
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use slimfaas_model::client::ClientId;
+use slimfaas_model::codec::Codec;
+
+use crate::state::queue::share::ClientHolding;
+use crate::state::tables::{Result, StateTable, TableReader, Tables};
+
+/// The number of a function, and one of its clients.
+pub(super) type HoldingKey = (u64, ClientId);
+
+/// The holdings that the current log entry has used. Each is read and written once per entry,
+/// however many requests change it.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Holdings {
+    used: BTreeMap<HoldingKey, UsedHolding>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct UsedHolding {
+    stored: ClientHolding,
+    current: ClientHolding,
+}
+
+impl Holdings {
+    pub(super) fn get_mut(
+        &mut self,
+        tables: &impl TableReader,
+        key: HoldingKey,
+    ) -> Result<&mut ClientHolding> {
+        let used = match self.used.entry(key) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let stored = tables
+                    .decoded(StateTable::Holdings, &row_key(key))?
+                    .unwrap_or_default();
+                entry.insert(UsedHolding {
+                    stored,
+                    current: stored,
+                })
+            }
+        };
+        Ok(&mut used.current)
+    }
+
+    /// Writes the holdings that have changed, and returns them.
+    pub(super) fn save(
+        &mut self,
+        tables: &mut impl Tables,
+    ) -> Result<Vec<(HoldingKey, ClientHolding)>> {
+        let mut changed = Vec::new();
+        for (key, UsedHolding { stored, current }) in std::mem::take(&mut self.used) {
+            if current == stored {
+                continue;
+            }
+
+            if current == ClientHolding::default() {
+                tables.remove(StateTable::Holdings, &row_key(key))?;
+            } else {
+                tables.put(StateTable::Holdings, &row_key(key), &current.to_row())?;
+            }
+            changed.push((key, current));
+        }
+        Ok(changed)
+    }
+}
+
+fn row_key((function, client): HoldingKey) -> Vec<u8> {
+    [&function.to_be_bytes()[..], &client.to_row()].concat()
+}

@@ -276,3 +276,39 @@ fn callback_follows_no_redirect_and_is_external_to_gateways() -> Result<()> {
     );
     Ok(())
 }
+
+#[test]
+fn callback_has_the_whole_trace_context() -> Result<()> {
+    let backend = Backend::start(sized)?;
+    let receiver = Backend::start(|_| ok(""))?;
+    let dir = Scratch::new("store")?;
+    let url = format!("http://localhost:{}/done", receiver.address.port());
+    let gateway = configured(&backend, &dir, json!({"SlimFaas/CallbackUrls": url}))?
+        .set("SlimFaas__Queue__CallbackNetworks", "127.0.0.1")
+        .start_ready()?;
+    gateway.wait_for_metric("slimfaas_store_version", &[], 3)?;
+    let context = [
+        (
+            "traceparent",
+            "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
+        ),
+        ("tracestate", "vendor=a:b"),
+        ("baggage", "tenant=a%20b,user=7"),
+        ("x-b3-traceid", "4bf92f3577b34da6a3ce929d0e0e4736"),
+    ];
+    let lines = context.map(|(name, value)| format!("{name}: {value}\r\n"));
+    let oversized = format!("uberctx-large: {}\r\n", "x".repeat(11_000));
+
+    for path in BOTH_PATHS {
+        let headers = format!("{path}{oversized}{}{}", lines.concat(), callback(&url));
+        store(&gateway, "/200/0", &headers)?;
+    }
+
+    for request in receiver.wait_for_requests(2)? {
+        for (name, value) in context {
+            assert_eq!(request.header(name), Some(value));
+        }
+        assert_eq!(request.header("uberctx-large"), None);
+    }
+    Ok(())
+}

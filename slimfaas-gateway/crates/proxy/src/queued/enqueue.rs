@@ -18,7 +18,7 @@ use slimfaas_model::request::PayloadHead;
 use slimfaas_model::spec::IdempotencyScope;
 use slimfaas_platform::clock;
 use slimfaas_registry::view::Function;
-use slimfaas_telemetry::tracer::TRACEPARENT;
+use slimfaas_telemetry::propagation::is_context_header;
 
 use super::deliver::Content;
 use super::options::{CallHeaders, Delay, Header, KeyScope, ScopedKey, ordering_digest};
@@ -43,7 +43,8 @@ use crate::wire::headers::{ELEMENT_ID, IDEMPOTENT_REPLAYED, is_forwarded};
 /// and the store limits its size, headers included.
 pub const LOGGED_BODY_BYTES_MAX: usize = 192 * 1024;
 
-const TRACEPARENT_BYTES_MAX: usize = 64;
+/// Most bytes of context headers that are kept for a callback; W3C Baggage alone may have 8 KiB.
+const CONTEXT_BYTES_MAX: usize = 10 * 1024;
 
 /// A request to be stored.
 pub struct Accepted {
@@ -70,8 +71,8 @@ pub struct RequestedOptions {
     pub ordering: Option<[u8; 16]>,
     /// Receiver of the result.
     pub callback: Option<CallbackReceiver>,
-    /// Trace context for the callback.
-    pub traceparent: Option<Bytes>,
+    /// The headers with the trace context and the baggage, for the callback.
+    pub context: Vec<(String, Bytes)>,
 }
 
 /// The content of a 202.
@@ -418,16 +419,24 @@ async fn authorize_options(
             route::find_function(&view, name, is_by_host).cloned()
         })?;
         options.callback = Some(receiver);
-        options.traceparent = find_traceparent(call.headers);
+        options.context = context_headers(call.headers);
     }
     Ok(options)
 }
 
-fn find_traceparent(headers: &[Header<'_>]) -> Option<Bytes> {
-    let (_, value) = headers
-        .iter()
-        .find(|(name, value)| *name == TRACEPARENT && value.len() <= TRACEPARENT_BYTES_MAX)?;
-    Some(Bytes::copy_from_slice(value))
+/// Returns the headers of the trace context. A header that exceeds the limit is left out.
+fn context_headers(headers: &[Header<'_>]) -> Vec<(String, Bytes)> {
+    let mut context = Vec::new();
+    let mut free_bytes = CONTEXT_BYTES_MAX;
+    for &(name, value) in headers {
+        if is_context_header(name)
+            && let Some(rest) = free_bytes.checked_sub(name.len() + value.len())
+        {
+            free_bytes = rest;
+            context.push((name.to_owned(), Bytes::copy_from_slice(value)));
+        }
+    }
+    context
 }
 
 /// Responds with 202 and the id of the queued request, or with the failure.

@@ -663,7 +663,7 @@ fn submit(log: &mut ScenarioLog, start: Start) -> RequestId {
         target: "http://a/".to_owned(),
         policy: request(id, "", &[]).policy,
         is_internal: false,
-        traceparent: Some("t".into()),
+        context: Some("t".into()),
     });
 
     let mut reused_key = duplicate.clone();

@@ -120,8 +120,44 @@ record! {
         pub policy: Policy,
         /// The original caller is internal to the receiving function.
         pub is_internal: bool,
-        /// Trace context of the original call.
-        pub traceparent: Option<Bytes>,
+        /// Trace context of the original call, from [`CallbackTarget::encode_context`]. Before
+        /// cluster version 3, it is only the value of `traceparent`.
+        pub context: Option<Bytes>,
+    }
+}
+
+impl CallbackTarget {
+    /// Encodes the headers of a trace context as lines `name:value\n`.
+    pub fn encode_context(headers: &[(String, Bytes)]) -> Option<Bytes> {
+        if headers.is_empty() {
+            return None;
+        }
+
+        let mut lines = Vec::new();
+        for (name, value) in headers {
+            lines.extend([name.as_bytes(), b":", value, b"\n"].concat());
+        }
+        Some(lines.into())
+    }
+
+    /// Returns the headers of the trace context.
+    pub(crate) fn context_headers(&self) -> Vec<(String, Bytes)> {
+        let Some(context) = &self.context else {
+            return Vec::new();
+        };
+        // The value of a header has no line feed.
+        let Some(lines) = context.strip_suffix(b"\n") else {
+            return vec![("traceparent".to_owned(), context.clone())];
+        };
+
+        lines
+            .split(|byte| *byte == b'\n')
+            .filter_map(|line| {
+                let colon = line.iter().position(|byte| *byte == b':')?;
+                let name = std::str::from_utf8(&line[..colon]).ok()?;
+                Some((name.to_owned(), context.slice_ref(&line[colon + 1..])))
+            })
+            .collect()
     }
 }
 

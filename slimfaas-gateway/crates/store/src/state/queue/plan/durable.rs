@@ -806,9 +806,7 @@ fn callback_headers(
         header("slimfaas-call-state", end.outcome.as_str()),
         header("content-length", content_length),
     ];
-    if let Some(traceparent) = &callback.traceparent {
-        headers.push(("traceparent".to_owned(), traceparent.clone()));
-    }
+    headers.extend(callback.context_headers());
 
     let Some(response) = response else {
         return headers;

@@ -79,7 +79,7 @@ fn with_callback(number: u8, options: CallOptions) -> CallOptions {
         target: "http://hooks.test/done".to_owned(),
         policy,
         is_internal: false,
-        traceparent: None,
+        context: None,
     };
     CallOptions {
         callback: Some(callback),

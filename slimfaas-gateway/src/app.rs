@@ -544,7 +544,7 @@ fn start_telemetry(config: &Config, source: &FunctionSource) -> Telemetry {
         memory, process, ..
     } = Budgets::new(config, None);
     let registry = Arc::clone(&source.registry);
-    let Ok(telemetry) = Telemetry::start(config, memory, process.telemetry, move |id| {
+    let telemetry = Telemetry::start(config, memory, process.telemetry, move |id| {
         registry.view().function(id).is_some()
     });
 

@@ -178,6 +178,7 @@ fn the_trace_context_crosses_the_connector() -> Result<()> {
     assert_eq!(span["parentSpanId"], PRODUCER_SPAN);
     assert_eq!(attribute(&span, "messaging.destination.name"), "orders");
     assert_eq!(attribute(&span, "messaging.operation.type"), "process");
+    assert_eq!(attribute(&span, "messaging.system"), "kafka");
 
     let request = wait_for(&backend, b"b3")?;
     let b3 = request.header("b3").context("no b3")?;

@@ -73,7 +73,7 @@ async fn serve(options: &KafkaOptions) -> anyhow::Result<()> {
         tracing::warn!("{warning}");
     }
     let has_function = |_: &_| false;
-    let telemetry = Telemetry::start(&options.telemetry, None, SPAN_BACKLOG_BYTES, has_function)?;
+    let telemetry = Telemetry::start(&options.telemetry, None, SPAN_BACKLOG_BYTES, has_function);
 
     let (drain_trigger, drain_watch) = drain::channel();
     let mut workers = Workers::default();

@@ -33,7 +33,8 @@ impl<'a> ConsumerSpan<'a> {
             function: None,
         };
 
-        let trace = tracer.begin_delivery(tracer.sender(headers), message);
+        let mut trace = tracer.begin_delivery(tracer.sender(headers), message);
+        trace.read_from_kafka(*partition, *offset);
         for (name, value) in tracer.delivery_headers(&trace) {
             headers.insert(name, value);
         }

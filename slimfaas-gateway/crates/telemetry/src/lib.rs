@@ -48,15 +48,12 @@ impl Telemetry {
     /// `backlog_bytes` limits the data that is buffered while the collector is unreachable.
     /// `memory_limit` bounds the number of series, and `function_exists` hides the histograms of
     /// deleted functions. An export that cannot start is a warning.
-    ///
-    /// # Errors
-    /// Never fails.
     pub fn start(
         config: &Config,
         memory_limit: Option<u64>,
         backlog_bytes: usize,
         function_exists: impl Fn(&FunctionId) -> bool + Send + Sync + 'static,
-    ) -> Result<Self, std::convert::Infallible> {
+    ) -> Self {
         propagation::set_global(&config.otlp.propagators);
         let mut export_stats = Vec::new();
         let mut shutdown_hooks: Vec<Flush> = Vec::new();
@@ -108,11 +105,11 @@ impl Telemetry {
         }
 
         otlp::register(&metrics.instruments(), export_stats);
-        Ok(Self {
+        Self {
             metrics: Arc::new(metrics),
             tracer: tracer.map(Arc::new),
             shutdown_hooks,
-        })
+        }
     }
 
     /// Exports what remains, for at most two seconds.

@@ -134,6 +134,14 @@ pub struct DeliveryTrace {
     started: Instant,
     message: Message,
     replica: Option<Replica>,
+    kafka: Option<KafkaPosition>,
+}
+
+/// The position of a record in its topic.
+#[derive(Clone, Copy)]
+struct KafkaPosition {
+    partition: i32,
+    offset: i64,
 }
 
 /// The subject of a delivery: a queued request, an event or a run.
@@ -313,6 +321,7 @@ impl Tracer {
             started,
             message,
             replica: None,
+            kafka: None,
         })
     }
 
@@ -381,6 +390,7 @@ impl Tracer {
             started: clock::now(),
             message,
             replica: None,
+            kafka: None,
         };
         let start = UNIX_EPOCH + Duration::from_millis(unix_ms.start);
         let end = UNIX_EPOCH + Duration::from_millis(unix_ms.end);
@@ -502,23 +512,15 @@ impl RequestTrace {
 }
 
 impl DeliveryTrace {
-    /// Returns the `traceparent` to send, or `None` to keep the sender's.
-    pub fn header(&self) -> Option<http::HeaderValue> {
-        if !self.context.is_sampled && self.parent.is_some() {
-            return None;
-        }
-        self.context.header().try_into().ok()
+    /// Records that the message is a record of a Kafka topic.
+    pub fn read_from_kafka(&mut self, partition: i32, offset: i64) {
+        self.kafka = Some(KafkaPosition { partition, offset });
     }
 
     /// Records the replica that receives the delivery.
     pub fn sent_to(&mut self, replica: Replica) {
         self.replica = Some(replica);
     }
-}
-
-/// Returns the context in the header `traceparent`.
-pub fn sender(headers: &HeaderMap) -> Option<TraceContext> {
-    TraceContext::parse(headers.get(TRACEPARENT)?.as_bytes())
 }
 
 fn new_trace() -> TraceId {

@@ -194,6 +194,7 @@ impl RequestSpans<'_> {
         let ended = sent.ended.unwrap_or(self.end_instant);
 
         let mut span = self.child_span(name, SpanKind::Producer, sent.span, sent.started..ended);
+        span.set("messaging.system", MESSAGING_SYSTEM);
         span.set_messaging("send", &sent.destination, sent.id.as_deref());
         if sent.ended.is_none() {
             span.fail(self.summary.error.unwrap_or("cancelled"));
@@ -302,6 +303,16 @@ pub(super) fn delivery_span(
     }
 
     span.set_messaging("process", &message.destination, message.id.as_deref());
+    if let Some(position) = trace.kafka {
+        span.set("messaging.system", "kafka");
+        span.set(
+            "messaging.destination.partition.id",
+            position.partition.to_string(),
+        );
+        span.set("messaging.kafka.offset", position.offset);
+    } else {
+        span.set("messaging.system", MESSAGING_SYSTEM);
+    }
     span.set("slimfaas.attempt", i64::from(message.attempt));
     span.set_result(result, FIRST_SERVER_ERROR_STATUS);
     if let Some(function) = &message.function {
@@ -401,7 +412,6 @@ impl Span {
     }
 
     fn set_messaging(&mut self, operation: &'static str, destination: &Arc<str>, id: Option<&str>) {
-        self.set("messaging.system", MESSAGING_SYSTEM);
         self.set("messaging.operation.name", operation);
         self.set("messaging.operation.type", operation);
         self.set("messaging.destination.name", Arc::clone(destination));

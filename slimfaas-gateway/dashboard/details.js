@@ -265,6 +265,4 @@ function settings(fn) {
 	]);
 }
 
-function describeSubscription({ Name, Stored }) {
-	return Stored ? `${Name} (stored)` : Name;
-}
+const describeSubscription = ({ Name, Stored }) => (Stored ? `${Name} (stored)` : Name);

@@ -118,7 +118,7 @@ function showDeadLetters(context, fn) {
 	const actions = [pauseButton(context, fn, " queue"), Dead > 0 && letterButtons(context, fn)];
 	context.panel(
 		{ id: queuePath(fn), title: fn.Name, symbol: icon, back: context.href(["queues"]) },
-		make("p.verdict", describeQueue(fn.Queue)),
+		make("p.verdict", fn.Queue.Backoff ? fn.Reason : describeQueue(fn.Queue)),
 		make("div.actions", functionLink(context, fn, "Function"), context.isAdministrator && actions),
 		error && make("p.error", error.message),
 		facts([
@@ -135,18 +135,13 @@ const letterButtons = (context, fn, id) => [
 	deleteButton(context, fn, id),
 ];
 
-const QUEUE_STATES = {
-	paused: "The queue is paused: requests are stored and not delivered.",
-	suspended: "Requests keep failing, so deliveries are suspended until a probe succeeds.",
-	slowed: "Deliveries are slowed: the function has answered 429, or is recovering.",
-};
-
-function describeQueue(queue) {
-	const state = QUEUE_STATES[queueState(queue)];
-	if (queue.Dead) {
-		return `${plural(queue.Dead, "request")} failed permanently. ${state ?? ""}`.trim();
+function describeQueue({ Dead, Paused }) {
+	if (Dead) {
+		return `${plural(Dead, "request")} failed permanently.`;
 	}
-	return state ?? "No request has failed permanently.";
+	return Paused
+		? "The queue is paused: requests are stored and not delivered."
+		: "No request has failed permanently.";
 }
 
 /** Lists the first requests that wait for their start time or their ordering key. */

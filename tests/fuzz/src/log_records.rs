@@ -19,7 +19,7 @@ fn decode(bytes: &[u8]) -> Option<(u64, Vec<Batch>)> {
     let (now_ms, mut batches) = decode_entry(Bytes::copy_from_slice(bytes)).ok()?;
 
     let commands = batches.iter_mut().flat_map(|batch| &mut batch.commands);
-    for enqueue in commands.filter_map(Command::enqueued) {
+    for enqueue in commands.flat_map(Command::enqueued) {
         let offset = usize::try_from(enqueue.position.offset).expect("within the entry");
         assert!(bytes[offset..].starts_with(&enqueue.request));
         enqueue.position.offset = 0;

@@ -218,7 +218,6 @@ fn limited_api() -> Result<(Backend, Arc<Mutex<Vec<Instant>>>)> {
 
 /// `SLIMFAAS_LIMITED_CALLS` sets the number of calls. The test prints how long they took.
 #[test]
-#[expect(clippy::print_stdout, reason = "the figure is for the benchmarks page")]
 fn a_429_slows_the_whole_queue() -> Result<()> {
     let calls: u32 = std::env::var("SLIMFAAS_LIMITED_CALLS").map_or(Ok(80), |text| text.parse())?;
     let (backend, admitted) = limited_api()?;

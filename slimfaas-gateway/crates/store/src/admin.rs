@@ -116,7 +116,7 @@ impl StoreAdmin {
     /// # Errors
     ///
     /// Fails without a change if the backup is unusable or does not fit; and, unless `force` is
-    /// set, if the store holds work.
+    /// set, if the store holds work, results or idempotency keys.
     pub fn restore(&self, input: impl Read, force: bool) -> Result<(), AdminError> {
         let _permit = self.begin_exclusive()?;
         let mut reader = BackupReader::new(input)?;
@@ -186,8 +186,8 @@ impl StoreAdmin {
     ///
     /// # Errors
     ///
-    /// Fails if the files cannot be deleted; and, unless `force` is set, if work or the quorum
-    /// would be lost.
+    /// Fails if the files cannot be deleted; and, unless `force` is set, if work, results,
+    /// idempotency keys or the quorum would be lost.
     pub fn reset(&self, force: bool) -> Result<(), AdminError> {
         let _permit = self.begin_exclusive()?;
         let mut approval = self.approve(checks::reset, force)?;
@@ -311,8 +311,7 @@ impl StoreAdmin {
 
         survey.content = match me.problem(ProblemKind::Corrupt) {
             Some(corruption) => StoreContent::Unreadable(corruption.message.clone()),
-            None if files.has_work()? => StoreContent::Work,
-            None => StoreContent::Empty,
+            None => content_of(files)?,
         };
         Ok(survey)
     }
@@ -343,8 +342,8 @@ impl StoreAdmin {
         work: impl FnOnce(&Self) -> Result<(), AdminError> + Send + 'static,
     ) -> Result<(), AdminError> {
         self.with_closed_files(move |admin| {
-            if approval.survey.content == StoreContent::Empty && admin.open_files()?.has_work()? {
-                approval.survey.content = StoreContent::Work;
+            if approval.survey.content == StoreContent::Empty {
+                approval.survey.content = content_of(&admin.open_files()?)?;
             }
             approval.check()?;
             work(admin)
@@ -394,6 +393,16 @@ impl StoreAdmin {
             work(&admin)
         });
         self.runtime.block_on(done)?
+    }
+}
+
+fn content_of(files: &StoreFiles) -> tables::Result<StoreContent> {
+    if files.has_work()? {
+        Ok(StoreContent::Work)
+    } else if files.has_results()? {
+        Ok(StoreContent::Results)
+    } else {
+        Ok(StoreContent::Empty)
     }
 }
 

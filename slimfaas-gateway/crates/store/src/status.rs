@@ -237,7 +237,7 @@ impl MemberStatus {
 
     /// Returns what this member has taken over from `cluster`, once it has the bodies too. Until
     /// then it may have to fetch them from the members of that cluster.
-    pub(crate) fn inherited_from(&self, cluster: u64) -> Option<&InheritedLog> {
+    fn inherited_from(&self, cluster: u64) -> Option<&InheritedLog> {
         if !self.is_full_copy() || self.leader.is_none() || self.has(ProblemKind::Opening) {
             return None;
         }
@@ -249,6 +249,24 @@ impl MemberStatus {
         peers
             .iter()
             .find(|peer| peer.replaces.contains(&self.cluster))
+    }
+
+    /// Returns what the successor has taken over from this member's cluster. Returns `None` while
+    /// another member has a longer log, since that one may need this member's vote to deliver work
+    /// that the successor lacks.
+    pub(crate) fn inherited_among<'a>(&self, peers: &'a [Self]) -> Option<&'a InheritedLog> {
+        let is_behind = peers
+            .iter()
+            .any(|peer| peer.cluster == self.cluster && peer.log_rank() > self.log_rank());
+        if is_behind {
+            return None;
+        }
+        self.successor_among(peers)?.inherited_from(self.cluster)
+    }
+
+    /// Orders logs as Raft does: by their last term, and then by their length.
+    pub(crate) fn log_rank(&self) -> (u64, u64) {
+        (self.last_term, self.last_log)
     }
 }
 
@@ -262,8 +280,9 @@ pub(crate) fn other_cluster(local: &MemberStatus, peers: &[MemberStatus]) -> Opt
     if let Some(MemberStatus { name, .. }) = local.successor_among(peers) {
         let message = format!(
             "{name} has restored or recovered the store. This gateway joins it once its former \
-             store holds no work that the new one lacks; to discard what is left there, take a \
-             backup and run `slimfaas store reset --force` on this gateway"
+             store holds no requests, job runs or schedules that the new one lacks, and then \
+             discards that store's results and idempotency keys. To discard everything now, take \
+             a backup and run `slimfaas store reset --force` on this gateway"
         );
         return Some(StoreProblem::new(ProblemKind::Replaced, message));
     }
@@ -482,6 +501,42 @@ mod tests {
     fn check(me: &MemberStatus, peers: &[MemberStatus], expected: Option<ProblemKind>) {
         let found = other_cluster(me, peers).map(|problem| problem.kind);
         assert_eq!(found, expected, "{me:?} {peers:?}");
+    }
+
+    #[test]
+    fn a_member_stays_for_a_longer_log_of_its_former_cluster() {
+        let with_log = |(last_term, last_log), status| MemberStatus {
+            last_term,
+            last_log,
+            ..status
+        };
+        let last = LogPosition {
+            term: 2,
+            leader: 1,
+            index: 10,
+        };
+        let successor = MemberStatus {
+            replaces: vec![7],
+            votes: true,
+            leader: Some("a".to_owned()),
+            inherited: Some(InheritedLog {
+                cluster: 7,
+                epochs: vec![last],
+                last,
+            }),
+            ..with_log((9, 99), member("a", 1, 8))
+        };
+        let me = with_log((2, 10), member("b", 2, 7));
+
+        for (log, expected) in [
+            ((2, 10), true),
+            ((1, 20), true),
+            ((2, 11), false),
+            ((3, 9), false),
+        ] {
+            let peers = [successor.clone(), with_log(log, member("c", 3, 7))];
+            assert_eq!(me.inherited_among(&peers).is_some(), expected, "{log:?}");
+        }
     }
 
     #[test]

@@ -56,7 +56,8 @@ pub(super) enum StoreCommand {
     },
     /// Replace the store by a backup; run it on one gateway, which the others then join.
     ///
-    /// An unusable backup changes nothing. Refuses if the present store holds requests or jobs.
+    /// An unusable backup changes nothing. Refuses if the present store holds requests, jobs,
+    /// results or idempotency keys.
     Restore {
         /// The backup, or - for standard input.
         file: PathBuf,
@@ -70,7 +71,8 @@ pub(super) enum StoreCommand {
     Recover(RepairArguments),
     /// Delete this gateway's store, so that it joins its peers as a new member.
     ///
-    /// Refuses if requests, jobs or the quorum would be lost, or if the store cannot be read.
+    /// Refuses if requests, jobs, results, idempotency keys or the quorum would be lost, or if the
+    /// store cannot be read.
     Reset(RepairArguments),
 }
 

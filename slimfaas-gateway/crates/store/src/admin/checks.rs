@@ -51,6 +51,8 @@ pub(super) enum StoreContent {
     Empty,
     /// Queued requests, dead letters, job runs or requested schedules.
     Work,
+    /// No work, but results or idempotency keys.
+    Results,
     /// The files cannot be read, for this reason.
     Unreadable(String),
 }
@@ -95,6 +97,12 @@ pub enum UnsafeOperation {
          done, or take a backup and add --force"
     )]
     HoldsWork,
+    /// The store that would be discarded holds results or idempotency keys.
+    #[error(
+        "this gateway's store holds results or idempotency keys that would be lost, so a repeated \
+         call would run again. Wait until they expire, or take a backup and add --force"
+    )]
+    HoldsResults,
     /// The store that would be discarded cannot be read, for this reason.
     #[error(
         "this gateway's store may hold requests, but cannot be read ({0}). --force discards it"
@@ -139,6 +147,7 @@ pub(super) fn restore(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
     match &survey.content {
         StoreContent::Empty => Ok(()),
         StoreContent::Work => Err(UnsafeOperation::HoldsWork),
+        StoreContent::Results => Err(UnsafeOperation::HoldsResults),
         StoreContent::Unreadable(reason) => Err(UnsafeOperation::MayHoldWork(reason.clone())),
     }
 }
@@ -161,8 +170,8 @@ pub(super) fn recover(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
     }
 
     // The peers' copies are discarded afterwards, so none may have more entries or bodies.
-    if let Some(longest) = survey.replicas().max_by_key(|peer| log_rank(peer))
-        && log_rank(longest) > log_rank(me)
+    if let Some(longest) = survey.replicas().max_by_key(|peer| peer.log_rank())
+        && longest.log_rank() > me.log_rank()
     {
         return Err(UnsafeOperation::LongerLog(longest.name.clone()));
     }
@@ -173,11 +182,6 @@ pub(super) fn recover(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
         return Err(UnsafeOperation::FullerCopy(peer.name.clone()));
     }
     Ok(())
-}
-
-/// Orders logs as Raft does: by their last term, and then by their length.
-fn log_rank(member: &MemberStatus) -> (u64, u64) {
-    (member.last_term, member.last_log)
 }
 
 /// Returns whether `peer` has caught up further than `me`. Voters that have restarted without a

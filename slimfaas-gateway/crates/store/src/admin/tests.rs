@@ -1,10 +1,14 @@
 //! Backups and restores of real stores in one process.
 
+use slimfaas_model::id::ScheduleId;
+
 use super::*;
 use crate::backup::{BackupHeader, BackupWriter, verify};
 use crate::budget::StoreBudget;
 use crate::state::entry::{Batch, encode_entry};
-use crate::state::queue::command::{Command, QueueQuota};
+use crate::state::jobs::command::JobCommand;
+use crate::state::queue::call::{CallOptions, IdempotencyKey};
+use crate::state::queue::command::{Command, Enqueue, QueueQuota, ScheduledWork};
 use crate::state::queue::plan::queued_request;
 use crate::state::queue::request::{AttemptEnd, PeerRun, RequestPhase};
 use crate::state::tables::tests::MemoryTables;
@@ -105,7 +109,6 @@ async fn a_restored_store_accepts_requests_once_the_running_peers_have_joined() 
     cluster.nodes["a"].propose(small::enqueue(2, "f")).await;
 }
 
-/// Returns a backup without records.
 #[tokio::test]
 async fn peers_join_a_restored_store_that_has_all_their_requests() {
     let cluster = BodiesCluster::of(&["a", "b", "c"]).await;
@@ -143,6 +146,76 @@ async fn an_inherited_log_includes_a_store_until_that_gets_another_request() {
     assert!(!inheritance::includes(&inherited, &files).unwrap());
 }
 
+#[tokio::test]
+async fn an_inherited_log_lacks_the_call_of_a_later_tick() {
+    let cluster = BodiesCluster::of(&["a"]).await;
+    let admin = admin(&cluster, "a");
+    let node = &cluster.nodes["a"];
+    let schedule = ScheduleId([1; 16]);
+    let registration = JobCommand::RegisterSchedule {
+        id: schedule,
+        job: small::function("f"),
+    };
+    node.propose(Command::Job(registration)).await;
+    until("the version is raised", || {
+        node.store.status().version == VERSION_MAX
+    })
+    .await;
+    let files = admin.store.open_files().unwrap().files;
+    let inherited = inheritance::of_recovery(&files).unwrap().unwrap();
+
+    node.propose(Command::Tick {
+        schedule,
+        planned_ms: 1,
+        is_exclusive: false,
+        work: ScheduledWork::Call(request(1)),
+    })
+    .await;
+
+    assert!(!inheritance::includes(&inherited, &files).unwrap());
+}
+
+#[tokio::test]
+async fn an_idempotency_key_is_only_discarded_by_force() {
+    let mut cluster = BodiesCluster::of(&["a"]).await;
+    let admin = admin(&cluster, "a");
+    let node = cluster.nodes.get_mut("a").unwrap();
+    until("the version is raised", || {
+        node.store.status().version == VERSION_MAX
+    })
+    .await;
+    let backup = written(begin_backup(&admin).await.unwrap()).await;
+
+    let key = IdempotencyKey {
+        digest: [1; 16],
+        fingerprint: [2; 16],
+        retention_ms: 3_600_000,
+    };
+    let options = Box::new(CallOptions {
+        key: Some(key),
+        ..CallOptions::default()
+    });
+    let enqueue = request(1);
+    node.propose(small::budget("f", 1)).await;
+    node.propose(Command::Submit { enqueue, options }).await;
+    let delivery = node.deliveries.recv().await.unwrap();
+    node.complete(small::id(1), delivery.assignment.attempt)
+        .await;
+
+    let reset = admin.spawn(|admin| admin.reset(false)).await.unwrap();
+    for outcome in [reset, restore(&admin, backup.clone(), false).await] {
+        let refusal = outcome.unwrap_err().to_string();
+        assert!(refusal.contains("idempotency keys"), "{refusal}");
+    }
+    restore(&admin, backup, true).await.unwrap();
+}
+
+fn request(number: u64) -> Enqueue {
+    let mut command = small::enqueue(number, "f");
+    command.enqueued().next().unwrap().clone()
+}
+
+/// Returns a backup without records.
 fn with_header(version: u32, request_bytes: u64) -> Vec<u8> {
     let header = BackupHeader {
         version,

@@ -18,7 +18,7 @@ use super::state_database::{StateGeneration, StateImage, StateProgress};
 use super::types::Entropy;
 use crate::budget::StoreBudget;
 use crate::filesystem;
-use crate::state::entry::has_client_request;
+use crate::state::entry::adds_work;
 use crate::state::jobs::plan as jobs_plan;
 use crate::state::tables::{Result, StateTable, TableError, TableReader};
 use crate::status::{MemberStatus, ProblemKind, StoreProblem};
@@ -164,13 +164,20 @@ impl StoreFiles {
         // Entries that this node has not applied may have been acknowledged by another one.
         for entry in self.log.contents_after(image.progress()?.applied)? {
             let (_, content) = entry?;
-            if has_client_request(content) {
+            if adds_work(content) {
                 return Ok(true);
             }
         }
 
         let has_requests = image.first(StateTable::QueuedRequests, &[])?.is_some();
         Ok(has_requests || jobs_plan::view(&image)?.has_work())
+    }
+
+    /// Returns whether there are results or idempotency keys.
+    pub(crate) fn has_results(&self) -> Result<bool> {
+        let image = self.image()?;
+        Ok(image.first(StateTable::Results, &[])?.is_some()
+            || image.first(StateTable::Keys, &[])?.is_some())
     }
 
     pub(crate) fn close(&self) {

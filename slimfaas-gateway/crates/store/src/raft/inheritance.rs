@@ -3,7 +3,7 @@
 //!
 //! A former store that holds work is not deleted, but it cannot drain without a leader, or with
 //! dead letters or a paused queue. So the successor reports the log that it has taken over, and a
-//! member whose log adds no request to that one deletes its store at once.
+//! member whose log adds no work to that one deletes its store at once.
 
 use openraft::CommittedLeaderId;
 
@@ -11,7 +11,7 @@ use super::conflict;
 use super::files::StoreFiles;
 use super::types::LogId;
 use crate::backup::BackupHeader;
-use crate::state::entry::has_client_request;
+use crate::state::entry::adds_work;
 use crate::state::tables::Result;
 use crate::status::{InheritedLog, LogPosition};
 
@@ -21,8 +21,12 @@ const EPOCHS_REPORTED: usize = 32;
 /// Describes the log of closed files, all of which a recovery commits.
 pub(crate) fn of_recovery(files: &StoreFiles) -> Result<Option<InheritedLog>> {
     let image = files.image()?;
-    let saved = files.log.load(image.progress()?.purged, |_, _| {})?;
-    let epochs = conflict::epochs(&image)?;
+    let progress = image.progress()?;
+    let saved = files.log.load(progress.purged, |_, _| {})?;
+
+    // The state only records the leaders of applied entries.
+    let mut epochs = conflict::epochs(&image)?;
+    epochs.extend(files.log.epochs_after(progress.applied)?);
 
     let cluster = saved.identity.cluster;
     Ok(saved.last.map(|last| describe(cluster, &epochs, last)))
@@ -55,7 +59,7 @@ fn describe(cluster: u64, epochs: &[LogId], last: LogId) -> InheritedLog {
     }
 }
 
-/// Returns whether `inherited` has every request in `files` that may have been acknowledged.
+/// Returns whether `inherited` has all work in `files` that may have been acknowledged.
 pub(crate) fn includes(inherited: &InheritedLog, files: &StoreFiles) -> Result<bool> {
     let image = files.image()?;
     let progress = image.progress()?;
@@ -73,7 +77,7 @@ pub(crate) fn includes(inherited: &InheritedLog, files: &StoreFiles) -> Result<b
             .is_some_and(|applied| lacks(inherited, &applied)));
     };
 
-    // A longer log must continue the inherited one, without a further request. Entries that are
+    // A longer log must continue the inherited one, without further work. Entries that are
     // purged cannot be examined.
     let continues = own_last.leader_id == last.leader_id || files.log.contains(&last)?;
     if !continues
@@ -85,17 +89,24 @@ pub(crate) fn includes(inherited: &InheritedLog, files: &StoreFiles) -> Result<b
     }
     for entry in files.log.contents_after(Some(last))? {
         let (_, content) = entry?;
-        if has_client_request(content) {
+        if adds_work(content) {
             return Ok(false);
         }
     }
     Ok(true)
 }
 
-/// Returns whether the inherited log has another history than one that has committed this entry.
+/// Returns whether nothing proves that the inherited log has this entry. The proof is an entry of the
+/// same leader at or after its index (log matching, §5.3 of the Raft paper).
 fn lacks(inherited: &InheritedLog, committed: &LogId) -> bool {
-    let mut known = inherited.epochs.iter().chain([&inherited.last]);
-    known.any(|entry| conflict::excludes(&log_id(*entry), committed))
+    let covers = |first: LogPosition, end: u64| {
+        log_id(first).leader_id == committed.leader_id && committed.index < end
+    };
+
+    let mut successions = inherited.epochs.iter().zip(inherited.epochs.iter().skip(1));
+    let is_in_earlier_epoch = successions.any(|(epoch, next)| covers(*epoch, next.index));
+    let is_in_last_epoch = covers(inherited.last, inherited.last.index.saturating_add(1));
+    !is_in_earlier_epoch && !is_in_last_epoch
 }
 
 fn position(id: LogId) -> LogPosition {
@@ -123,8 +134,24 @@ mod tests {
     fn a_later_log_lacks_what_was_committed_after_its_volume_was_copied() {
         let inherited = describe(7, &[id(1, 1), id(3, 20)], id(3, 90));
 
-        for (committed, expected) in [(id(1, 19), false), (id(3, 90), false), (id(1, 50), true)] {
+        for (committed, expected) in [
+            (id(1, 19), false),
+            (id(3, 90), false),
+            (id(1, 20), true),
+            (id(1, 50), true),
+            (id(2, 15), true),
+            (id(3, 91), true),
+        ] {
             assert_eq!(lacks(&inherited, &committed), expected, "{committed}");
         }
+    }
+
+    #[test]
+    fn an_entry_before_the_reported_epochs_is_not_known_to_be_inherited() {
+        let epochs: Vec<_> = (1..=40).map(|term| id(term, 10 * term)).collect();
+        let inherited = describe(7, &epochs, id(40, 400));
+
+        assert!(lacks(&inherited, &id(8, 85)));
+        assert!(!lacks(&inherited, &id(9, 95)));
     }
 }

@@ -226,6 +226,22 @@ impl LogDatabase {
         Ok(commands.map(|(_, content)| content))
     }
 
+    /// Returns the id of each later entry whose leader is not that of the entry before it.
+    pub(super) fn epochs_after(&self, last: Option<LogId>) -> Result<Vec<LogId>> {
+        let table = self.database.read()?.open_table(ENTRIES)?;
+        let mut epochs = Vec::new();
+        let mut previous = last;
+
+        while let Some(stored) = read_entry(&table, previous.next_index())? {
+            let id = stored.entry.log_id;
+            if previous.is_none_or(|previous| previous.leader_id != id.leader_id) {
+                epochs.push(id);
+            }
+            previous = Some(id);
+        }
+        Ok(epochs)
+    }
+
     /// Returns the index and the commands of all later entries, from one read transaction.
     pub(crate) fn contents_after(
         &self,

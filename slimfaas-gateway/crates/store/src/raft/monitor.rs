@@ -485,7 +485,8 @@ fn delete_if_obsolete(
     Ok(())
 }
 
-/// Returns whether the store was replaced, and deleting it would lose nothing.
+/// Returns whether the store was replaced, and deleting it would lose no work. Results and
+/// idempotency keys do not count, since they would keep the successor waiting until they expire.
 async fn is_obsolete(inner: &StoreInner) -> bool {
     let me = inner.status();
     let Ok(node) = inner.node() else {
@@ -503,10 +504,7 @@ async fn is_obsolete(inner: &StoreInner) -> bool {
 
 /// Returns the part of this member's log that a peer has taken over into a new cluster.
 fn inherited_by_successor(inner: &StoreInner, me: &MemberStatus) -> Option<InheritedLog> {
-    let peers = inner.shared.peer_reports();
-    me.successor_among(&peers)?
-        .inherited_from(me.cluster)
-        .cloned()
+    me.inherited_among(&inner.shared.peer_reports()).cloned()
 }
 
 /// Returns whether the files hold work that the successor may lack. Blocks.

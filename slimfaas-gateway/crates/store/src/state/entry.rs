@@ -88,15 +88,15 @@ pub fn decode_entry(bytes: Bytes) -> Result<(u64, Vec<Batch>)> {
     Ok((now_ms, batches))
 }
 
-/// Returns whether an entry stores new work for a client, or cannot be decoded.
-pub(crate) fn has_client_request(entry: Bytes) -> bool {
+/// Returns whether an entry can add work to the store, or cannot be decoded.
+pub(crate) fn adds_work(entry: Bytes) -> bool {
     let Ok((_, batches)) = decode_entry(entry) else {
         return true;
     };
     batches
         .iter()
         .flat_map(|batch| &batch.commands)
-        .any(Command::is_client_request)
+        .any(Command::adds_work)
 }
 
 #[cfg(test)]

@@ -94,6 +94,24 @@ tagged! {
     }
 }
 
+impl JobCommand {
+    /// Returns whether the command can queue a run, or store a requested schedule.
+    pub(crate) fn adds_work(&self) -> bool {
+        match self {
+            Self::Run(_) | Self::Schedule { .. } => true,
+            Self::Fire { run, .. } => run.is_some(),
+            Self::Start { .. }
+            | Self::Created { .. }
+            | Self::Finish { .. }
+            | Self::Delete { .. }
+            | Self::Forget { .. }
+            | Self::Adopt { .. }
+            | Self::RegisterSchedule { .. }
+            | Self::Unschedule { .. } => false,
+        }
+    }
+}
+
 record! {
     /// A run to be queued.
     #[derive(Clone, Debug, PartialEq, Eq)]

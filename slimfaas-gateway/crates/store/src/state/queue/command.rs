@@ -426,6 +426,40 @@ impl Command {
         }
     }
 
+    /// Returns whether the command can queue a request or a run, or store a requested schedule.
+    /// Unlike [`Self::is_client_request`], that includes the work of schedules and replays.
+    pub(crate) fn adds_work(&self) -> bool {
+        match self {
+            Self::Enqueue(_)
+            | Self::Submit { .. }
+            | Self::Publish(_)
+            | Self::KeyedJob { .. }
+            | Self::Tick { .. }
+            | Self::Replay(_)
+            | Self::ReplayAll { .. } => true,
+            Self::Job(job) => job.adds_work(),
+            Self::Complete { .. }
+            | Self::CompletionReport { .. }
+            | Self::Finish { .. }
+            | Self::Due
+            | Self::PeerUp(_)
+            | Self::PeerDraining(_)
+            | Self::PeerDown(_)
+            | Self::Budget { .. }
+            | Self::Capacity { .. }
+            | Self::Pause { .. }
+            | Self::Cancel(_)
+            | Self::Delete(_)
+            | Self::DeleteDead { .. }
+            | Self::Purge { .. }
+            | Self::Expire { .. }
+            | Self::Limits(_)
+            | Self::Clock { .. }
+            | Self::Document(_)
+            | Self::Version(_) => false,
+        }
+    }
+
     /// Returns the requests that the command stores.
     pub fn enqueued(&mut self) -> impl Iterator<Item = &mut Enqueue> {
         let (single, several): (_, &mut [NewCall]) = match self {

@@ -236,9 +236,14 @@ fn a_custom_kind_whose_list_fails_is_not_reported_as_absent() -> Result<()> {
     eventually("the Deployment is served", LIMIT, || {
         Ok((http1::get(gateway.address, "/function/f/x")?.status == 200).then_some(()))
     })?;
-    let answer = http1::get(gateway.address, "/function/canary/x")?;
-    assert_eq!(answer.status, 503);
-    assert!(answer.text().contains("not-listed"));
+    for (method, path) in [
+        ("GET", "/function/canary/x"),
+        ("POST", "/publish-event/canary/x"),
+    ] {
+        let answer = http1::call(gateway.address, method, path)?;
+        assert_eq!(answer.status, 503, "{path}");
+        assert!(answer.text().contains("not-listed"), "{path}");
+    }
 
     // The API server now answers that the kind is not installed.
     cluster.api.fail_lists_of(None);

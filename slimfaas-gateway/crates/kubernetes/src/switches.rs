@@ -283,13 +283,24 @@ impl SwitchWorker {
         due.append(&mut self.switching);
         due.append(&mut self.kube.switches.take_changed());
         for id in due {
-            let is_listed = self.kube.index().listing().covers(&id.namespace);
-            if is_listed && self.lists.covers(&id.namespace) {
+            if self.is_known(&id) {
                 self.reconcile(&id);
             } else {
                 self.due.insert(id);
             }
         }
+    }
+
+    /// Returns whether a function and its slices are listed, or are known not to exist.
+    fn is_known(&self, id: &FunctionId) -> bool {
+        let is_listed = self.kube.index().listing().covers(&id.namespace);
+        if !is_listed || !self.lists.covers(&id.namespace) {
+            return false;
+        }
+
+        // An unknown function may be of a custom kind whose list has failed.
+        let view = self.kube.registry.view();
+        view.function(id).is_some() || view.listing().covers(&id.namespace)
     }
 
     /// Reads the gateways and the agents, on which the plans of functions with Services depend.

@@ -8,6 +8,7 @@ use slimfaas_model::caller::Caller;
 use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_model::visibility::{SubscriptionMode, Visibility};
+use slimfaas_registry::listing::{ListState, Listing};
 use slimfaas_registry::view::{Endpoint, Function};
 
 use crate::authorize::call::AuthorizedCall;
@@ -116,7 +117,7 @@ impl Subscribers {
             .collect();
 
         if functions.is_empty() && stored.is_empty() && external.is_empty() {
-            if view.listing().is_in_progress() {
+            if may_lack_subscribers(view.listing()) {
                 return Err(Rejection::NotListed);
             }
 
@@ -157,5 +158,13 @@ impl Subscribers {
             .map(|subscriber| subscriber.function().endpoints.len().max(1))
             .sum();
         replicas + self.external.len()
+    }
+}
+
+/// Returns whether a namespace that is served, or is about to be, may have unknown functions.
+fn may_lack_subscribers(listing: &Listing) -> bool {
+    match listing {
+        Listing::Nothing => true,
+        Listing::AllExcept(unlisted) => unlisted.values().any(|state| *state != ListState::Denied),
     }
 }

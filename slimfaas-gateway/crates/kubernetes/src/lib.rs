@@ -75,6 +75,7 @@ mod switches;
 mod thaw_monitor;
 mod victims;
 mod wake_service;
+mod watch_backoff;
 mod watches;
 mod worker;
 mod workload;

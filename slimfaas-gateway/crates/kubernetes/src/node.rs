@@ -18,7 +18,7 @@ use k8s_openapi::api::authorization::v1::ResourceAttributes;
 use k8s_openapi::api::core::v1::{Namespace, Pod, Secret, Service, ServiceAccount};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{Api, PostParams};
-use kube::runtime::{WatchStreamExt, watcher};
+use kube::runtime::watcher;
 use kube::{Client, Resource, ResourceExt};
 use slimfaas_model::function::WorkloadKind;
 
@@ -35,6 +35,7 @@ use crate::client::{
 use crate::kinds::KindInfo;
 use crate::rbac;
 use crate::slice::{self, ServiceSlice};
+use crate::watch_backoff::{ListPermission, with_backoff};
 use crate::watches::{self, WatchNotice, Watchable};
 
 /// Selects the ServiceAccounts of gateways.
@@ -140,7 +141,7 @@ impl NodeApi {
         });
 
         watches::into_changes(
-            events.default_backoff(),
+            with_backoff(events, ListPermission::Required),
             move |pod| {
                 if !runs_on(&pod, &node) {
                     return None;

@@ -11,7 +11,6 @@ use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{Event as ClusterEvent, Namespace};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{Api, DynamicObject};
-use kube::runtime::WatchStreamExt;
 use kube::runtime::watcher::{self, Event};
 use kube::{Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
@@ -30,6 +29,7 @@ use crate::network_policy::PolicyFacts;
 use crate::object::Uid;
 use crate::pod::PodFacts;
 use crate::services::ServiceFacts;
+use crate::watch_backoff::{ListPermission, with_backoff};
 use crate::workload::Workload;
 
 /// Objects per page of a list; bounds the memory of a list whose objects have 256 KiB of
@@ -179,9 +179,14 @@ impl WatchedKind {
     where
         K: Watchable<Scope = NamespaceResourceScope, DynamicType = ()>,
     {
-        follow(
-            api(client, scope),
-            config(),
+        let permission = if self == Self::Ingresses {
+            ListPermission::Optional
+        } else {
+            ListPermission::Required
+        };
+
+        into_changes(
+            with_backoff(watcher::watcher(api(client, scope), config()), permission),
             move |object| read(object).map(Box::new).map(change),
             move |notice| Change::Notice(self, notice),
         )
@@ -192,7 +197,7 @@ impl WatchedKind {
 /// reports nothing, so it would not show that the policies are current again.
 fn watch_policies(client: &Client, scope: &WatchScope) -> BoxStream<'static, Change> {
     let events = stream::repeat(api::<NetworkPolicy>(client, scope))
-        .map(|api| watcher::watcher(api, config()).default_backoff().boxed())
+        .map(|api| with_backoff(watcher::watcher(api, config()), ListPermission::Required))
         .flat_map(until_denied);
 
     into_changes(
@@ -333,7 +338,7 @@ pub(crate) fn follow<K: Watchable, C: Send + 'static>(
     read: impl Fn(K) -> Option<C> + Send + 'static,
     notify: impl Fn(WatchNotice) -> C + Send + 'static,
 ) -> BoxStream<'static, C> {
-    let events = watcher::watcher(api, config).default_backoff();
+    let events = with_backoff(watcher::watcher(api, config), ListPermission::Required);
     into_changes(events, read, notify)
 }
 

@@ -10,12 +10,13 @@ use k8s_openapi::api::rbac::v1::{
     ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, Subject,
 };
 use kube::api::{Api, PartialObjectMeta};
+use kube::runtime::watcher;
 use kube::runtime::watcher::Event;
-use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Resource, ResourceExt};
 
 use super::objects::{Installation, RbacEvent, RbacScope};
 use super::{NodeApi, paged, relist_after_errors};
+use crate::watch_backoff::{ListPermission, with_backoff};
 use crate::watches::Watchable;
 
 /// Number of kinds that [`NodeApi::follow_rbac`] watches.
@@ -59,31 +60,39 @@ impl NodeApi {
                 .collect(),
             Err(error) => vec![RbacEvent::Failed(format!("{error:#}"))],
         };
-        events
-            .default_backoff()
+        with_backoff(events, ListPermission::Optional)
             .map(convert)
             .flat_map(stream::iter)
             .boxed()
     }
 }
 
-/// The kinds whose watches work.
 #[derive(Default)]
-struct ListedKinds(BTreeSet<usize>);
+struct ListedKinds {
+    /// The kinds whose watches work.
+    listed: BTreeSet<usize>,
+    /// A failure was reported, and not all kinds have been listed since.
+    is_failing: bool,
+}
 
 impl ListedKinds {
-    /// Converts the event of one kind's watch into that of all watches.
+    /// Converts the event of one kind's watch into that of all watches. Of consecutive failures,
+    /// only the first is reported.
     fn merge(&mut self, kind: usize, event: RbacEvent) -> Option<RbacEvent> {
-        let Self(listed) = self;
         match event {
             RbacEvent::Listed => {
-                listed.insert(kind);
-                if listed.len() < KINDS {
+                self.listed.insert(kind);
+                if self.listed.len() < KINDS {
                     return None;
                 }
+                self.is_failing = false;
             }
             RbacEvent::Failed(_) => {
-                listed.remove(&kind);
+                self.listed.remove(&kind);
+                if self.is_failing {
+                    return None;
+                }
+                self.is_failing = true;
             }
             RbacEvent::Changed(_) => {}
         }
@@ -247,6 +256,21 @@ mod tests {
                 matters,
                 "{resource} {verb}"
             );
+        }
+    }
+
+    #[test]
+    fn only_the_first_failure_of_an_outage_is_reported() {
+        let failure = || RbacEvent::Failed("forbidden".to_owned());
+        let mut listed = ListedKinds::default();
+
+        for _outage in 0..2 {
+            let reports = [0, 1, 0].map(|kind| listed.merge(kind, failure()));
+            assert_eq!(reports, [Some(failure()), None, None]);
+
+            for kind in 0..KINDS {
+                listed.merge(kind, RbacEvent::Listed);
+            }
         }
     }
 

@@ -232,6 +232,11 @@ impl GrowingCluster<'_> {
     }
 
     fn measure_largest_size(&mut self, report: &mut ClusterReport) -> Result<()> {
+        // An agent reviews each namespace whose Roles change, so the idle one must start later.
+        if self.options.has(ClusterPart::Listed) {
+            charts::grant_namespaces(&mut self.plane, &self.population.namespaces())?;
+        }
+
         if !self.options.has(ClusterPart::Idle) {
             return self.measure_listed(report);
         }
@@ -259,8 +264,6 @@ impl GrowingCluster<'_> {
             return Ok(());
         }
 
-        // The ServiceAccount stays as it is, so that the idle agent sees no change.
-        charts::grant_namespaces(&mut self.plane, &self.population.namespaces())?;
         let mut gateway = self.start_gateway(Membership::List)?;
         report.listed = Some(gateway.measure(&self.plane)?);
         Ok(())

@@ -108,6 +108,9 @@ struct CachedReview {
     is_final: bool,
     /// Time from which a result includes the last change of RBAC; `None` once one has.
     confirmation_due: Option<Instant>,
+    /// A change that is still to be confirmed has named the namespace or the installation, so it is
+    /// more likely a revocation than one that may affect the whole cluster.
+    is_named: bool,
 }
 
 impl CachedReview {
@@ -118,6 +121,7 @@ impl CachedReview {
             delay: RETRY_DELAY_MIN,
             is_final: false,
             confirmation_due: None,
+            is_named: false,
         }
     }
 
@@ -146,7 +150,9 @@ impl CachedReview {
         let is_answered = result != ReviewResult::Failed;
         let is_revoked = matches!(self.state, ReviewState::Revoked(_));
         self.is_final = is_answered && !is_revoked && self.delay > RETRY_DELAY_MAX;
-        self.confirmation_due.take_if(|due| now >= *due);
+        if self.confirmation_due.take_if(|due| now >= *due).is_some() {
+            self.is_named = false;
+        }
 
         has_changed || (self.is_conclusive() && !was_conclusive && !self.is_allowed())
     }
@@ -230,6 +236,9 @@ struct DenialRank {
 struct ScheduledReview<'a> {
     at: Instant,
     priority: Priority,
+    /// Reviews with and without [`CachedReview::is_named`] take turns. So a revocation does not
+    /// wait for the backlog of a cluster-wide change, and a tenant cannot stall that backlog.
+    is_like_last: bool,
     due: Instant,
     /// The installation is in another namespace, so it is less likely to be allowed.
     is_foreign: bool,
@@ -295,6 +304,8 @@ pub(crate) struct AuthorityCache {
     namespaces: BTreeMap<Arc<str>, TrackedNamespace>,
     reviews: Reviews,
     last_review_at: Option<Instant>,
+    /// The value of [`CachedReview::is_named`] in the last review.
+    was_last_named: bool,
     /// The time and the queue of the last routine review.
     last_routine: Option<(Instant, RoutineQueue)>,
     /// The time at which each installation has regained its whole [`REPEAT_BURST`].
@@ -431,6 +442,7 @@ impl AuthorityCache {
             if is_affected {
                 review.expire();
                 review.confirmation_due = Some(now + CONFIRMATION_DELAY);
+                review.is_named |= *scope != RbacScope::Cluster;
             }
         }
     }
@@ -685,6 +697,7 @@ impl AuthorityCache {
             ScheduledReview {
                 at: review.next_due().max(earliest),
                 priority,
+                is_like_last: review.is_named == self.was_last_named,
                 due: review.next_due(),
                 is_foreign: request.is_foreign(),
                 request,
@@ -740,6 +753,7 @@ impl AuthorityCache {
         let Some(review) = self.reviews.get(request) else {
             return;
         };
+        self.was_last_named = review.is_named;
 
         match self.kind_of(request, review, now) {
             ReviewKind::First => {}

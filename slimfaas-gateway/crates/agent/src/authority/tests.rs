@@ -501,6 +501,47 @@ fn a_revocation_is_reviewed_at_once_and_ends_the_guards_after_the_grace_period()
     }
 }
 
+/// Returns a cluster in which a cluster-wide change has left hundreds of reviews of `faas` waiting.
+fn cluster_with_backlog() -> Cluster {
+    let mut cluster = Cluster::new();
+    cluster.cache.apply_rbac(&RbacEvent::Listed, cluster.now);
+    cluster.install("faas", None);
+    for number in 0..300 {
+        cluster.label(&format!("team-{number}"), &[]);
+    }
+    cluster.run(HOUR * 4, Allowed);
+
+    change_rbac(&mut cluster, RbacScope::Cluster);
+    cluster.run(ROUTINE_PACE, Allowed);
+    cluster
+}
+
+#[test]
+fn a_revocation_does_not_wait_for_the_backlog_of_a_cluster_wide_change() {
+    for name in ["shop", "team-150", "team-99"] {
+        let mut cluster = cluster_with_backlog();
+        let revoked = request("faas", Some(name));
+
+        change_rbac(&mut cluster, RbacScope::Namespace(name.into()));
+        let reviews = cluster.run(ROUTINE_PACE, Denied);
+
+        assert!(reviews.contains(&revoked), "{name}");
+    }
+}
+
+#[test]
+fn a_tenant_cannot_stall_the_backlog_of_a_cluster_wide_change() {
+    let mut cluster = cluster_with_backlog();
+
+    let mut reviewed = BTreeSet::new();
+    for _ in 0..600 {
+        change_rbac(&mut cluster, RbacScope::Namespace("shop".into()));
+        reviewed.extend(cluster.run(Duration::from_secs(1), Allowed));
+    }
+
+    assert!(reviewed.len() >= 20, "{} claims", reviewed.len());
+}
+
 #[test]
 fn a_result_just_after_a_change_or_a_failed_review_is_not_the_last() {
     for (duration, early_result) in [(PACE, Allowed), (GRACE, Failed)] {

@@ -20,7 +20,7 @@ const AWAITED_DELAY_MAX: Duration = Duration::from_secs(4);
 /// restart it: a resumed watch may report none, and a list may succeed while each watch fails.
 const DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// What depends on the permission to list a kind.
+/// The importance of the permission to list a kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ListPermission {
     /// Readiness, or a namespace that is joining, may be waiting for it.

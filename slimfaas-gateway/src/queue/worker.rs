@@ -416,6 +416,13 @@ impl QueueWorker {
         }
 
         self.report_last_attempts().await;
+
+        // The last attempts may have made dead letters, which no other gateway logs.
+        while let Ok(effect) = effects.try_recv() {
+            if matches!(effect, Effect::LogDeadLetter { .. }) {
+                self.execute(effect);
+            }
+        }
     }
 
     fn collect_finished_proposals(&mut self) {
@@ -588,7 +595,7 @@ impl QueueWorker {
         if self.store.version() >= VERSION_BACKOFF {
             Some(AttemptEnd::AcceptedAsSuccess)
         } else {
-            // During an upgrade, only the history of attempts shows another status.
+            // During an upgrade, the history of attempts and a kept result show 200 instead.
             Some(AttemptEnd::Status(StatusCode::OK.as_u16()))
         }
     }

@@ -21,7 +21,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use slimfaas_model::codec::{Codec, fixed, record};
-use slimfaas_model::delivery;
 use slimfaas_model::id::{RequestId, RunId, ScheduleId};
 
 use crate::state::entry::{Batch, BatchReply, decode_entry};
@@ -29,7 +28,7 @@ use crate::state::jobs::command::JobCommand;
 use crate::state::jobs::plan::JobRegistry;
 use crate::state::queue::call::IdempotencyKey;
 use crate::state::queue::command::{Command, Reply, ScheduledWork, StateEffect};
-use crate::state::queue::plan::{Queue, keep_response_start, queued_request};
+use crate::state::queue::plan::{Queue, queued_request};
 use crate::state::tables::{
     Result, StateTable, TableError, TableReader, Tables, decode, pair, unpair,
 };
@@ -247,22 +246,6 @@ impl ReplicatedState {
                     work,
                 };
                 self.tick(tick, tables, effects)
-            }
-            Command::Finish {
-                id, ref response, ..
-            } if self.version() >= version::VERSION_BACKOFF
-                && !delivery::is_success(response.status) =>
-            {
-                // A response that is a call's result is for its caller only.
-                let has_no_receiver =
-                    queued_request(tables, id)?.is_some_and(|queued| queued.receivers() == 0);
-                let body = response.body.clone();
-
-                let reply = self.queue.apply(command, tables, effects)?;
-                if reply == Reply::Done && has_no_receiver {
-                    keep_response_start(tables, id, &body)?;
-                }
-                Ok(reply)
             }
             // All other commands belong to the queue.
             command => self.queue.apply(command, tables, effects),

@@ -130,7 +130,10 @@ impl DeadLetterReader {
     ) -> Result<DeadLetterMessage, Rejection> {
         let record = read::find_dead(&self.store, function, id)?;
         let payload = read::payload(&self.store, &record)?;
-        Ok(self.describe(&record, payload.as_ref().map(full_request)))
+
+        let mut message = self.describe(&record, payload.as_ref().map(full_request));
+        message.last_response_body = last_response_body(&record.queued);
+        Ok(message)
     }
 
     /// Returns the body of a dead letter; `None` for a result callback, whose body is confidential.
@@ -227,7 +230,7 @@ impl DeadLetterReader {
             attempts: queued.tries,
             failure_reason: failure_reason(queued),
             last_http_status: last_status(queued),
-            last_response_body: last_response_body(queued),
+            last_response_body: None,
             request,
         }
     }

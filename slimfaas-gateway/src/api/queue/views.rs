@@ -113,7 +113,7 @@ pub(super) fn request_content(queued: &QueuedRequest, payload: RequestPayload) -
 
 /// Returns the start of the response that made a request a dead letter, if it had a body.
 pub(in crate::api) fn last_response_body(queued: &QueuedRequest) -> Option<String> {
-    let line = printable_line(&queued.history.last()?.body_start);
+    let line = printable_line(&queued.last_response_start);
     if line.is_empty() { None } else { Some(line) }
 }
 

@@ -2,6 +2,8 @@
 
 use std::time::SystemTime;
 
+use slimfaas_tests::process::Signal;
+
 use super::super::commands::{run, wait_for};
 use super::*;
 
@@ -155,7 +157,43 @@ fn a_dead_letter_has_the_start_of_the_response_and_one_warning() -> Result<()> {
             let letter = json(&send(gateway.address, "GET", &target, ADMIN, "")?)?;
             assert_eq!(letter["LastResponseBody"], expected, "{letter}");
         }
+
+        let list = send(
+            gateway.address,
+            "GET",
+            "/data/dead-letters/f/messages",
+            ADMIN,
+            "",
+        )?
+        .text();
+        assert!(list.contains(id), "{list}");
+        assert!(!list.contains("LastResponseBody"), "{list}");
     }
+    Ok(())
+}
+
+#[test]
+fn a_call_that_fails_during_a_shutdown_is_logged_as_a_dead_letter() -> Result<()> {
+    let latch = Latch::default();
+    let backend = Backend::start({
+        let latch = latch.clone();
+        move |_| {
+            latch.wait();
+            keep("HTTP/1.1 422 No\r\ncontent-length: 0\r\n\r\n")
+        }
+    })?;
+    let dir = Scratch::new("store")?;
+    let mut gateway = with_async(&backend, &dir, &json!({}))?;
+    store(&gateway, "/", "")?;
+    backend.wait_for_requests(1)?;
+
+    gateway.signal(Signal::TERM)?;
+    gateway.wait_until_draining()?;
+    latch.open();
+    gateway.wait()?;
+
+    let log = gateway.log();
+    assert!(log.contains("is a dead letter now"), "{log}");
     Ok(())
 }
 

@@ -1,7 +1,6 @@
 //! Attempts to deliver a request: their policy and their outcomes.
 
-use bytes::Bytes;
-use slimfaas_model::codec::{Codec, DecodeError, Reader, Result, Writer, record, tagged};
+use slimfaas_model::codec::{fixed, record, tagged};
 use slimfaas_model::delivery::CompleteResponse;
 use slimfaas_model::duration::millis;
 
@@ -109,56 +108,20 @@ impl From<CompleteResponse> for AttemptEnd {
     }
 }
 
-/// An attempt that ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AttemptRecord {
-    /// Number of the attempt among those that count against the retry policy. A replay restarts it
-    /// at 1.
-    pub try_number: u32,
-    /// Raft id of the node that made the attempt.
-    pub node: u64,
-    /// Start of the attempt, in milliseconds of log time.
-    pub started_ms: u64,
-    /// End of the attempt, in milliseconds of log time.
-    pub ended_ms: u64,
-    /// Outcome of the attempt.
-    pub end: AttemptEnd,
-    /// The start of the response's body, if this is the last attempt of a dead letter.
-    pub body_start: Bytes,
-}
-
-/// Announces a `body_start` in front of a record. No `try_number` is as large, so records without
-/// a body keep the format of earlier cluster versions.
-const BODY_MARKER: u64 = 1 << 32;
-
-impl Codec for AttemptRecord {
-    fn write(&self, writer: &mut Writer) {
-        if !self.body_start.is_empty() {
-            writer.number(BODY_MARKER);
-            self.body_start.write(writer);
-        }
-
-        self.try_number.write(writer);
-        writer.fixed(self.node);
-        self.started_ms.write(writer);
-        self.ended_ms.write(writer);
-        self.end.write(writer);
-    }
-
-    fn read(reader: &mut Reader) -> Result<Self> {
-        let (body_start, try_number) = match reader.number()? {
-            BODY_MARKER => (reader.bytes()?, reader.number()?),
-            try_number => (Bytes::new(), try_number),
-        };
-
-        Ok(Self {
-            try_number: u32::try_from(try_number)
-                .map_err(|_overflow| DecodeError("has a number that is too large"))?,
-            node: reader.fixed()?,
-            started_ms: Codec::read(reader)?,
-            ended_ms: Codec::read(reader)?,
-            end: Codec::read(reader)?,
-            body_start,
-        })
+record! {
+    /// An attempt that ended.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct AttemptRecord {
+        /// Number of the attempt among those that count against the retry policy. A replay restarts
+        /// it at 1.
+        pub try_number: u32,
+        /// Raft id of the node that made the attempt.
+        pub node: u64 as fixed,
+        /// Start of the attempt, in milliseconds of log time.
+        pub started_ms: u64,
+        /// End of the attempt, in milliseconds of log time.
+        pub ended_ms: u64,
+        /// Outcome of the attempt.
+        pub end: AttemptEnd,
     }
 }

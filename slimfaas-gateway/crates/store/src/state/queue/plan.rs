@@ -23,7 +23,6 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
 
-pub(crate) use self::dead::keep_response_start;
 pub(crate) use self::durable::known_key;
 use crate::state::queue::call::{CallExtras, CallResult};
 use crate::state::queue::command::{

@@ -140,6 +140,8 @@ record! {
         pub is_protected: bool as trailing,
         /// The purpose of the latest attempt.
         pub attempt_kind: AttemptKind as trailing,
+        /// The start of the response's body that has made this request a dead letter.
+        pub last_response_start: Bytes as trailing,
     }
 }
 
@@ -185,10 +187,6 @@ impl QueuedRequest {
         if self.history.len() >= ATTEMPTS_KEPT {
             self.history.remove(0);
         }
-        // A replayed dead letter keeps no earlier response.
-        if let Some(previous) = self.history.last_mut() {
-            previous.body_start = Bytes::new();
-        }
         self.history.push(attempt);
     }
 }
@@ -210,7 +208,6 @@ mod tests {
                 started_ms: 1,
                 ended_ms: 2,
                 end,
-                body_start: Bytes::new(),
             });
         }
 

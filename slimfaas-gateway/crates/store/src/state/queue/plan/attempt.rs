@@ -1,6 +1,5 @@
 //! Attempts: their start on a peer, and what follows their end.
 
-use bytes::Bytes;
 use slimfaas_model::function::StoredPart;
 use slimfaas_model::id::RequestId;
 
@@ -215,7 +214,6 @@ impl Queue {
                 started_ms: attempt.started_ms,
                 ended_ms: self.meta.clock_ms,
                 end,
-                body_start: Bytes::new(),
             });
         }
 

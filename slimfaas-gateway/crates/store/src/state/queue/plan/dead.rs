@@ -1,7 +1,6 @@
 //! Dead letters, and the commands of administrators: replay, delete, purge.
 
 use bytes::Bytes;
-use slimfaas_model::codec::Codec;
 use slimfaas_model::delivery::BODY_START_BYTES;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::RequestId;
@@ -22,6 +21,15 @@ impl Queue {
         queued: &mut QueuedRequest,
         response: Option<&CallResponse>,
     ) -> Result<()> {
+        // A response that is a call's result is for its caller only.
+        if self.has_backoff()
+            && queued.receivers() == 0
+            && let Some(ResponseContent::Inline(body)) = response.map(|response| &response.body)
+        {
+            let length = body.len().min(BODY_START_BYTES);
+            queued.last_response_start = Bytes::copy_from_slice(&body[..length]);
+        }
+
         self.record_outcome(txn, id, queued, CallOutcome::Failed, response)?;
         self.release_ordering(txn, queued)?;
 
@@ -173,6 +181,7 @@ impl Queue {
         queued.losses = 0;
         queued.excused = 0;
         queued.is_protected = false;
+        queued.last_response_start = Bytes::new();
         if queued.ordering().is_some() {
             queued.order = self.take_order();
         }
@@ -257,27 +266,6 @@ impl Queue {
         let more = index::first_under(txn.tables, table, function_number)?.is_some();
         Ok(Reply::Changed { count: max, more })
     }
-}
-
-/// Keeps the start of a response's body, if that response has turned its request into a dead
-/// letter.
-pub(crate) fn keep_response_start(
-    tables: &mut impl Tables,
-    id: RequestId,
-    body: &ResponseContent,
-) -> Result<()> {
-    let ResponseContent::Inline(body) = body else {
-        return Ok(());
-    };
-    let Some(mut queued) = super::queued_request(tables, id)?.filter(QueuedRequest::is_dead) else {
-        return Ok(());
-    };
-    let Some(attempt) = queued.history.last_mut() else {
-        return Ok(());
-    };
-
-    attempt.body_start = Bytes::copy_from_slice(&body[..body.len().min(BODY_START_BYTES)]);
-    tables.put(StateTable::QueuedRequests, &id.0, &queued.to_row())
 }
 
 /// Returns whether the function's last answer blames the request: a redirect or a 4xx that is not

@@ -173,8 +173,17 @@ impl IntakeShared {
     /// Returns the size of the largest body that an empty queue has room for, beside a head of
     /// `head_bytes`.
     fn body_bytes_max(&self, head_bytes: u64) -> u64 {
+        self.copied_body_bytes_max(head_bytes, 1)
+    }
+
+    /// Returns [`Self::body_bytes_max`] for a body that is stored in the queues of `copies`
+    /// functions.
+    fn copied_body_bytes_max(&self, head_bytes: u64, copies: u64) -> u64 {
+        let quota = self.quota();
+        let queue_bytes = quota.function_bytes.min(quota.total_bytes / copies.max(1));
+
         let overhead = head_bytes + REQUEST_OVERHEAD_BYTES;
-        let room = share::largest_share(self.quota().function_bytes).saturating_sub(overhead);
+        let room = share::largest_share(queue_bytes).saturating_sub(overhead);
         room.min(self.body_bytes)
     }
 

@@ -5,6 +5,7 @@
 
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use slimfaas_model::id::RequestId;
@@ -14,7 +15,7 @@ use slimfaas_proxy::queued::{
 };
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_store::bodies::StoredBody;
-use slimfaas_store::state::queue::command::{Command, Reply};
+use slimfaas_store::state::queue::command::{Command, NewCall, Reply};
 use slimfaas_store::state::version::VERSION_BACKOFF;
 
 use super::{
@@ -25,6 +26,23 @@ use crate::queue::rejection::store_rejection;
 
 /// Maximum memory of the copies of a body while its event is proposed.
 const COPIES_BYTES_MAX: u64 = 2 << 20;
+
+/// Maximum time from the first upload of an event to its proposal. The sweep removes a body file
+/// that precedes its request by much more than 90 seconds.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The body files of an event that is not proposed yet. They are discarded if this is dropped, as
+/// when the publisher disconnects.
+#[derive(Default)]
+struct UnproposedFiles(Vec<StoredBody>);
+
+impl Drop for UnproposedFiles {
+    fn drop(&mut self) {
+        for file in self.0.drain(..) {
+            file.discard();
+        }
+    }
+}
 
 /// The complete body of an event.
 enum EventBody {
@@ -94,19 +112,16 @@ impl IntakeShared {
         let body = EventBody::from(body);
 
         self.require_stored_events().await?;
-        let limit = self.body_bytes_max(0);
+        let limit = self.copied_body_bytes_max(0, requests.len() as u64);
         if body.bytes() > limit {
             return Err(Rejection::BodyTooLarge { limit });
         }
 
         let ids: Vec<_> = requests.iter().map(|_| self.next_id()).collect();
-        let mut files = Vec::new();
-        let stored = async {
+        let mut unproposed = UnproposedFiles::default();
+        let preparing = async {
             if fits_log(body.bytes(), &requests) {
-                buffer
-                    .grow_to(body.bytes())
-                    .await
-                    .map_err(Rejection::from)?;
+                buffer.grow_to(body.bytes()).await?;
                 let inline = body.read_at(0).await?;
                 for request in &mut requests {
                     request.body = inline.clone();
@@ -115,13 +130,19 @@ impl IntakeShared {
                 for request in &requests {
                     self.check_room(&request.function.id, request.client, body.bytes())?;
                 }
-                self.upload_copies(&body, &ids, &mut buffer, &mut files)
+                self.upload_copies(&body, &ids, &mut buffer, &mut unproposed.0)
                     .await?;
             }
-            self.propose_event(&ids, requests, &files).await
+            self.admit_event(&ids, requests, &unproposed.0).await
         };
-        let stored = stored.await;
+        let Ok(admitted) = tokio::time::timeout(PREPARE_TIMEOUT, preparing).await else {
+            return Err(Rejection::QueueUnavailable);
+        };
+        let calls = admitted?;
 
+        // From now on, the log may name the files.
+        let files = std::mem::take(&mut unproposed.0);
+        let stored = self.propose_event(&ids, calls).await;
         for file in files {
             match &stored {
                 Ok(EventReceipt::New(_)) => file.keep(),
@@ -180,14 +201,14 @@ impl IntakeShared {
         Ok(())
     }
 
-    /// Admits the requests, and waits until a majority has them. `files` is empty if they have their
+    /// Admits the requests, and returns the calls to propose. `files` is empty if they have their
     /// bodies inline.
-    async fn propose_event(
+    async fn admit_event(
         self: &Arc<Self>,
         ids: &[RequestId],
         requests: Vec<Accepted>,
         files: &[StoredBody],
-    ) -> Result<EventReceipt, NotStored> {
+    ) -> Result<Vec<NewCall>, Rejection> {
         let mut admitted = Vec::new();
         for (index, (request, id)) in requests.into_iter().zip(ids).enumerate() {
             let is_internal = request.head.is_internal();
@@ -198,13 +219,22 @@ impl IntakeShared {
                 admitted.push((is_internal, call));
             }
         }
-        if admitted.is_empty() {
-            return Ok(EventReceipt::Replayed);
-        }
 
         // The log has equal requests only once if they are adjacent.
         admitted.sort_by_key(|(is_internal, _)| *is_internal);
-        let calls: Vec<_> = admitted.into_iter().map(|(_, call)| call).collect();
+        Ok(admitted.into_iter().map(|(_, call)| call).collect())
+    }
+
+    /// Proposes the calls of an event, and waits until a majority has them.
+    async fn propose_event(
+        &self,
+        ids: &[RequestId],
+        calls: Vec<NewCall>,
+    ) -> Result<EventReceipt, NotStored> {
+        if calls.is_empty() {
+            return Ok(EventReceipt::Replayed);
+        }
+
         // The requests' sizes are reserved while a clone exists. This one lasts until the reply.
         let _reservation = calls.clone();
         let command = Command::Publish(calls);

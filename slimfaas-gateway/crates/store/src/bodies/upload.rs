@@ -34,6 +34,9 @@ const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum wait for lagging peers after the body is stored. The upload keeps its permit meanwhile.
 const LAGGARDS_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Maximum time for which a stored body keeps its permit while it waits for its request.
+const IDLE_PERMIT_MAX: Duration = Duration::from_millis(250);
+
 /// Parts that wait for a peer while one is being sent.
 const QUEUED_PARTS: usize = 2;
 
@@ -151,7 +154,7 @@ pub(super) struct UploadTask {
     declared_bytes: u64,
     pieces: mpsc::Receiver<Piece>,
     done: oneshot::Sender<Result<StoredBody, UploadError>>,
-    _permit: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 }
 
 pub(super) async fn begin(
@@ -202,7 +205,7 @@ async fn try_begin(
         declared_bytes,
         pieces: pieces_rx,
         done,
-        _permit: permit,
+        permit,
     };
     shared
         .uploads
@@ -222,8 +225,9 @@ pub(super) async fn run(shared: Arc<BodiesShared>, task: UploadTask) {
         declared_bytes,
         pieces,
         done,
-        _permit,
+        permit,
     } = task;
+    let mut permit = Some(permit);
     let mut copies = BodyCopies::begin(&shared);
     let start_offset = 0;
     let writer = UploadWriter {
@@ -235,7 +239,18 @@ pub(super) async fn run(shared: Arc<BodiesShared>, task: UploadTask) {
 
     // The client may be gone, so sending it an error may fail.
     let outcome = match writer.receive(local_file, pieces).await {
-        Ok(file) => await_request(file, done).await,
+        Ok(file) => {
+            let mut decision = std::pin::pin!(await_request(file, done));
+            match tokio::time::timeout(IDLE_PERMIT_MAX, &mut decision).await {
+                Ok(outcome) => outcome,
+                // The request may wait for further uploads, as an event does for its other copies.
+                Err(_elapsed) => {
+                    copies.finish_laggards().await;
+                    drop(permit.take());
+                    decision.await
+                }
+            }
+        }
         Err(Interruption::Abandoned) => {
             let _ = done.send(Err(UploadError::Failed));
             Err(UploadFailure::Abandoned)
@@ -571,6 +586,7 @@ impl BodyCopies {
         let ended = async { while self.tasks.join_next().await.is_some() {} };
         if tokio::time::timeout(LAGGARDS_TIMEOUT, ended).await.is_err() {
             cov_mark::hit!(lagging_peer_times_out);
+            self.tasks.abort_all();
         }
     }
 

@@ -72,7 +72,7 @@ pub enum Rejection {
     NoResult(&'static str),
     /// The request needs a cluster version that not all gateways support yet.
     #[error(
-        "durable calls need cluster version 2: finish the upgrade, and remove \
+        "this request needs a later cluster version: finish the upgrade, and remove \
          SlimFaas__Store__MaxClusterVersion"
     )]
     UpgradePending,

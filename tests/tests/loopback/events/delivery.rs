@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::super::backend::{Backend, keep, ok};
 use super::super::client::{self, Connection, eventually};
-use super::super::gateway::{loopback, start_example};
+use super::super::gateway::{Gateway, loopback, start_example};
 use super::{LIMIT, annotations, counted, deliveries, gateway, outcomes, publish, subscriber};
 
 #[test]
@@ -212,6 +213,77 @@ fn reports_failed_subscribers_and_delivers_to_the_rest() -> Result<()> {
     assert_eq!(of("broken"), ("failed", 2));
     assert_eq!(of("closed"), ("unreachable", 2));
     Ok(())
+}
+
+#[test]
+fn a_subscriber_that_should_run_but_is_not_ready_is_not_asleep() -> Result<()> {
+    let gateway = Gateway::local(
+        r#"
+  broken:
+    command: [/bin/sleep, "3600"]
+    annotations:
+      SlimFaas/Function: "true"
+      SlimFaas/ReplicasMin: "1"
+      SlimFaas/SubscribeEvents: reload
+"#,
+    )?;
+
+    // The scaler requests the replica shortly after the start.
+    let reports = eventually("the subscriber is unreachable", LIMIT, || {
+        let reports = deliveries(&gateway, "/publish-event/reload", "", b"")?;
+        Ok((outcomes(&reports) == ["unreachable"]).then_some(reports))
+    })?;
+    assert_eq!(reports[0]["Transient"], true);
+    Ok(())
+}
+
+#[test]
+fn waiting_deliveries_end_when_their_replica_is_no_longer_ready() -> Result<()> {
+    const RUNNING: usize = 16;
+    const WAITING: usize = 5;
+    let gateway = Gateway::local(
+        r#"
+  hanging:
+    command: ["${SLIMFAAS_EXE}", example-function]
+    annotations:
+      SlimFaas/Function: "true"
+      SlimFaas/ReplicasMin: "1"
+      SlimFaas/SubscribeEvents: reload
+      SlimFaas/Configuration: '{"DefaultPublish":{"HttpTimeout":3600}}'
+    health: { path: /health }
+"#,
+    )?;
+    assert_eq!(gateway.get("/function/hanging/health")?.status, 200);
+
+    // The replica passes each event on to a server that does not answer.
+    let (blocked, latch) = Backend::blocked()?;
+    let target = format!("/publish-event/reload/call?url=http://{}/", blocked.address);
+    for _ in 0..RUNNING + WAITING {
+        let answer = publish(&gateway, &target, "Prefer: respond-async\r\n", b"")?;
+        assert_eq!(answer.status, 202);
+    }
+    blocked.wait_for_requests(RUNNING)?;
+
+    let log = gateway.log();
+    let (_, start) = log
+        .split_once("started pod=hanging-0 ")
+        .context("a start")?;
+    let (_, rest) = start.split_once("pid=").context("a pid")?;
+    let pid = rest.split_whitespace().next().context("a pid")?;
+    let pid = Pid::from_raw(pid.parse()?).context("a positive pid")?;
+
+    kill_process(pid, Signal::STOP)?;
+    let ended = eventually("the waiting deliveries have ended", LIMIT, || {
+        Ok((counted(&gateway, "gone")? == WAITING as u64).then_some(()))
+    });
+    kill_process(pid, Signal::CONT)?;
+    ended?;
+
+    // The running deliveries may still finish.
+    latch.open();
+    eventually("the running deliveries have ended", LIMIT, || {
+        Ok((counted(&gateway, "delivered")? == RUNNING as u64).then_some(()))
+    })
 }
 
 #[test]

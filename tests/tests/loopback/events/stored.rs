@@ -64,6 +64,65 @@ fn each_subscriber_gets_a_queued_call_with_a_body_of_any_size() -> Result<()> {
 }
 
 #[test]
+fn a_large_event_may_have_more_subscribers_than_there_are_upload_permits() -> Result<()> {
+    const SUBSCRIBERS: usize = 70;
+    let dir = Scratch::new("store")?;
+    let backend = Backend::start(|_| ok("done"))?;
+    let names: Vec<_> = (0..SUBSCRIBERS)
+        .map(|number| format!("f{number}"))
+        .collect();
+    let functions: Vec<_> = names
+        .iter()
+        .map(|name| (name.as_str(), &backend, "Stored:reload"))
+        .collect();
+    let gateway = storing(&dir, &functions)
+        .set("SlimFaas__Queue__Bytes", "16MiB")
+        .start_ready()?;
+
+    // One queue has room for this body, but all queues together never have room for its copies.
+    let too_large = publish(&gateway, TARGET, "", &vec![b'x'; 300_000])?;
+    assert_eq!(too_large.status, 413, "{}", too_large.text());
+
+    let body = vec![b'x'; 40_000];
+    let accepted = publish(&gateway, TARGET, "", &body)?;
+    assert_eq!(accepted.status, 204, "{}", accepted.text());
+    let requests = backend.wait_for_requests(SUBSCRIBERS)?;
+    assert!(requests.iter().all(|request| request.body == body));
+    Ok(())
+}
+
+#[test]
+fn a_subscriber_cannot_make_the_keys_of_publishers_collide() -> Result<()> {
+    let dir = Scratch::new("store")?;
+    let hostile = Backend::start(|_| ok("done"))?;
+    let other = Backend::start(|_| ok("done"))?;
+    let section = json!({"IdempotencyKeyHeader": "ce-type", "IdempotencyKeyScope": "Function"});
+    let annotations = json!({
+        "SlimFaas/SubscribeEvents": "Public:Stored:reload",
+        "SlimFaas/Configuration": json!({"DefaultAsync": section}).to_string(),
+    });
+    let gateway = storing(&dir, &[("other", &other, "Stored:reload")])
+        .function(
+            "hostile",
+            format!("http://{}", hostile.address),
+            &annotations,
+        )
+        .start_ready()?;
+
+    for (headers, body) in [
+        (CLOUD_EVENT, "a"),
+        (CLOUD_EVENT, "b"),
+        ("Idempotency-Key: 7\r\nAuthorization: one\r\n", "c"),
+        ("Idempotency-Key: 7\r\nAuthorization: two\r\n", "d"),
+    ] {
+        let answer = publish(&gateway, TARGET, headers, body.as_bytes())?;
+        assert_eq!(answer.status, 204, "{body}: {}", answer.text());
+    }
+    assert_eq!(bodies(&other, 4)?, ["a", "b", "c", "d"]);
+    Ok(())
+}
+
+#[test]
 fn five_hundred_events_reach_a_slow_subscriber() -> Result<()> {
     let dir = Scratch::new("store")?;
     let (slow, latch) = Backend::blocked()?;
@@ -106,9 +165,12 @@ fn an_event_outlasts_a_failing_subscriber_and_a_killed_gateway() -> Result<()> {
     let mut gateway = storing(&dir, &[("f", &backend, "Stored:reload")]).start_ready()?;
 
     assert_eq!(publish(&gateway, TARGET, "", b"paid")?.status, 204);
-    backend.wait_for_requests(1)?;
-    is_up.store(true, Ordering::SeqCst);
+    eventually("a failed attempt", LIMIT, || {
+        let failed = gateway.metric("slimfaas_async_attempts_total", &[r#"outcome="5xx""#])?;
+        Ok((failed > 0).then_some(()))
+    })?;
     gateway.restart()?;
+    is_up.store(true, Ordering::SeqCst);
 
     eventually("a successful delivery", LIMIT, || {
         Ok(has_succeeded.load(Ordering::SeqCst).then_some(()))

@@ -61,16 +61,16 @@ impl EventBacklogs {
             .unwrap_or_default()
     }
 
-    /// Adds an event of `kib` to the backlogs of all `owners`, and returns an entry for each.
+    /// Adds an event of `kib` to the backlogs of all `subscribers`, and returns each with its entry.
     /// Returns `None`, and adds nothing, if one of them has no room.
-    pub(super) fn admit(
+    pub(super) fn admit<T>(
         &self,
-        owners: Vec<BacklogOwner>,
+        subscribers: Vec<(BacklogOwner, T)>,
         kib: usize,
         free: EventUsage,
-    ) -> Option<Vec<PendingEvent>> {
+    ) -> Option<Vec<(T, PendingEvent)>> {
         let mut all = self.0.lock();
-        for owner in &owners {
+        for (owner, _) in &subscribers {
             let Some(backlog) = all.get_mut(owner) else {
                 continue;
             };
@@ -88,16 +88,17 @@ impl EventBacklogs {
             return None;
         }
 
-        let mut entries = Vec::with_capacity(owners.len());
-        for owner in owners {
+        let mut entries = Vec::with_capacity(subscribers.len());
+        for (owner, subscriber) in subscribers {
             let backlog = &mut all.entry(owner.clone()).or_default().usage;
             backlog.events += 1;
             backlog.kib += kib;
-            entries.push(PendingEvent {
+            let entry = PendingEvent {
                 backlogs: self.clone(),
                 owner,
                 kib,
-            });
+            };
+            entries.push((subscriber, entry));
         }
         Some(entries)
     }
@@ -155,10 +156,10 @@ mod tests {
         let function = FunctionId::new("shop", "idle");
         let idle = BacklogOwner::Function(function.clone());
         let full = BacklogOwner::External("http://audit".into());
-        let admit_both = || backlogs.admit(vec![idle.clone(), full.clone()], 1, PLENTY);
+        let admit_both = || backlogs.admit(vec![(idle.clone(), ()), (full.clone(), ())], 1, PLENTY);
 
         let mut held: Vec<_> = (0..BACKLOG_MAX)
-            .map(|_| backlogs.admit(vec![full.clone()], 1, PLENTY).unwrap())
+            .map(|_| backlogs.admit(vec![(full.clone(), ())], 1, PLENTY).unwrap())
             .collect();
         assert!(admit_both().is_none());
         assert_eq!(backlogs.of(&function).events, 0);

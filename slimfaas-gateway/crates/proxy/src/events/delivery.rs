@@ -215,7 +215,12 @@ async fn wake_subscriber(
     function: &Function,
 ) -> Result<Arc<Function>, DeliveryOutcome> {
     if function.endpoints.is_empty() && !function.spec.wake_on_event {
-        return Err(DeliveryOutcome::Asleep);
+        // Replicas that are requested but not ready are starting or broken.
+        return Err(if function.replicas_requested == 0 {
+            DeliveryOutcome::Asleep
+        } else {
+            DeliveryOutcome::Unreachable
+        });
     }
 
     let policy = WakePolicy {
@@ -282,6 +287,18 @@ enum RetryDecision {
     },
 }
 
+/// Returns the outcome to report after two attempts. If a replica fails during an attempt and is
+/// absent afterwards, the event may have crashed it, which the publisher needs to know.
+fn reported_outcome(earlier: Option<DeliveryOutcome>, latest: DeliveryOutcome) -> DeliveryOutcome {
+    match (earlier, latest) {
+        (
+            Some(failure @ (DeliveryOutcome::Failed | DeliveryOutcome::TimedOut)),
+            DeliveryOutcome::Unreachable | DeliveryOutcome::Gone,
+        ) => failure,
+        _ => latest,
+    }
+}
+
 /// The delivery of an event to one endpoint.
 struct EndpointDelivery<'a> {
     core: &'a Core,
@@ -295,6 +312,7 @@ impl EndpointDelivery<'_> {
     /// Sends the event until it is delivered, fails permanently, or the policy has no retry left.
     async fn send_with_retries(&self, report: &mut DeliveryRecord) -> DeliveryOutcome {
         let mut delays = self.policy.retry_delays.iter();
+        let mut last_failure = None;
         loop {
             let attempt = self.counted_attempt(report).await;
             match &attempt {
@@ -304,11 +322,17 @@ impl EndpointDelivery<'_> {
             }
 
             match self.decide_retry(attempt) {
-                RetryDecision::Stop(outcome) => return outcome,
+                RetryDecision::Stop(outcome) => {
+                    report.is_transient = outcome == DeliveryOutcome::Gone;
+                    return reported_outcome(last_failure, outcome);
+                }
                 RetryDecision::Retry {
                     failure,
                     retry_after,
                 } => {
+                    let failure = reported_outcome(last_failure, failure);
+                    last_failure = Some(failure);
+
                     let Some(&delay) = delays.next() else {
                         report.is_transient = true;
                         return failure;
@@ -369,10 +393,19 @@ impl EndpointDelivery<'_> {
     }
 
     /// Makes one attempt, after acquiring a permit of the target, a permit for concurrent
-    /// deliveries, and a slot. These waits have no timeout, since the event was accepted.
+    /// deliveries, and a slot. These waits have no timeout, since the event was accepted, but they
+    /// end if the replica leaves.
     async fn attempt(&self, number: u32) -> EventAttempt {
-        let _target_permit = self.endpoint.deliveries.acquire().await;
-        let _gateway_permit = self.event.events.attempt_permits.acquire().await;
+        let acquire_permits = async {
+            let target_permit = self.endpoint.deliveries.acquire().await;
+            let gateway_permit = self.event.events.attempt_permits.acquire().await;
+            (target_permit, gateway_permit)
+        };
+        let _permits = tokio::select! {
+            biased; // most deliveries do not wait
+            permits = acquire_permits => permits,
+            () = self.replica_left() => return EventAttempt::Final(DeliveryOutcome::Gone),
+        };
 
         let _slot = match self.authorized.function() {
             None => None,
@@ -382,6 +415,33 @@ impl EndpointDelivery<'_> {
             },
         };
         self.send(number).await
+    }
+
+    /// Waits until the endpoint is no longer among the function's ready ones, which include those
+    /// that are cordoned. An external target never leaves.
+    async fn replica_left(&self) {
+        let Some(function) = self.authorized.function() else {
+            return std::future::pending().await;
+        };
+
+        loop {
+            // Subscribe before reading the view, so that no change is missed.
+            let mut changed = std::pin::pin!(function.live.changed());
+            changed.as_mut().enable();
+
+            let registry = &self.core.gateway.registry;
+            let is_ready = registry
+                .view()
+                .function(&function.id)
+                .is_some_and(|current| {
+                    let mut ready = current.ready_endpoints.iter();
+                    ready.any(|endpoint| endpoint.id == self.endpoint.id)
+                });
+            if !is_ready {
+                return;
+            }
+            changed.await;
+        }
     }
 
     /// Sends a copy of the event as attempt `number`, in a span of its own.
@@ -454,6 +514,32 @@ async fn acquire_slot(
             // The next round finds out whether the endpoint still exists.
             Err(Rejection::SlotTimeout { .. }) => {}
             Ok(None) | Err(_) => return Err(DeliveryOutcome::Gone),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_is_not_hidden_by_the_absence_of_the_replica() {
+        use DeliveryOutcome::{Delivered, Failed, Gone, Refused, TimedOut, Unreachable};
+
+        for (earlier, latest, expected) in [
+            (Some(Failed), Unreachable, Failed),
+            (Some(Failed), Gone, Failed),
+            (Some(TimedOut), Gone, TimedOut),
+            (Some(Failed), Delivered, Delivered),
+            (Some(Failed), Refused, Refused),
+            (Some(Refused), Unreachable, Unreachable),
+            (None, Gone, Gone),
+        ] {
+            assert_eq!(
+                reported_outcome(earlier, latest),
+                expected,
+                "{earlier:?} {latest:?}"
+            );
         }
     }
 }

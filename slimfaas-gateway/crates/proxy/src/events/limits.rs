@@ -2,13 +2,14 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 
 use http::request;
 use slimfaas_config::{Config, EventLimits};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::stats::BudgetState;
+use slimfaas_platform::clock::Instant;
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_platform::resources::ProcessBudget;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -16,7 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::backlog::{BacklogOwner, EventBacklogs, EventUsage, PendingEvent};
 use super::spool::{self, Payload, Spool, SpoolLimits};
 use super::stats::EventStats;
-use super::subscribers::{ExternalTarget, Subscribers};
+use super::subscribers::{DeliveryTarget, ExternalTarget, Subscribers};
 use crate::client::admission;
 use crate::context::connection::Connection;
 use crate::rejection::Rejection;
@@ -62,6 +63,8 @@ pub struct Events {
     /// A permit for each file that is being parsed.
     pub(super) parse_permits: Semaphore,
     pub(super) limits: EventLimits,
+    /// Arrival of the first event after the gateway's own namespace was listed.
+    pub(super) first_event_at: OnceLock<Instant>,
 }
 
 /// The directory for event bodies could not be prepared.
@@ -114,6 +117,7 @@ impl Events {
             memory_kib,
             backlogs: EventBacklogs::default(),
             limits,
+            first_event_at: OnceLock::new(),
         })
     }
 
@@ -170,8 +174,7 @@ impl Events {
     }
 
     /// Adds an event, which holds `kib` of the memory, to the backlogs of its broadcast
-    /// subscribers. Returns the entries of the functions, followed by those of the external
-    /// addresses.
+    /// subscribers. Returns the targets of each subscriber with its entry.
     ///
     /// # Errors
     ///
@@ -181,7 +184,7 @@ impl Events {
         connection: &Connection,
         subscribers: &Subscribers,
         kib: usize,
-    ) -> Result<Vec<PendingEvent>, Rejection> {
+    ) -> Result<Vec<(Vec<DeliveryTarget>, PendingEvent)>, Rejection> {
         let full = Rejection::EventsFull {
             limit: "backlog of a subscriber",
         };
@@ -194,10 +197,13 @@ impl Events {
             if !backlog.keeps_up() && !connection.admits_call(function, || backlog.events) {
                 return Err(full);
             }
-            owners.push(BacklogOwner::Function(function.id.clone()));
+
+            let targets = DeliveryTarget::all_of(subscriber.clone());
+            owners.push((BacklogOwner::Function(function.id.clone()), targets));
         }
-        for (_, endpoint) in &subscribers.external {
-            owners.push(BacklogOwner::External(Arc::clone(&endpoint.pod)));
+        for (authorized, endpoint) in &subscribers.external {
+            let targets = vec![DeliveryTarget::External(*authorized, Arc::clone(endpoint))];
+            owners.push((BacklogOwner::External(Arc::clone(&endpoint.pod)), targets));
         }
 
         let free = EventUsage {

@@ -6,18 +6,20 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::{Response, request};
 use slimfaas_model::caller::Caller;
 use slimfaas_platform::clock;
 use slimfaas_registry::listing::Listing;
+use slimfaas_registry::view::View;
 use tokio::sync::mpsc;
 
 use super::backlog::PendingEvent;
 use super::delivery::{DeliveryTask, PublishedEvent};
 use super::limits::{Events, Publishing};
 use super::prefer::Preferences;
-use super::report::{self, DeliveryRecord, PublishProgress};
+use super::report::{self, DeliveryRecord, Durability, PublishProgress};
 use super::spool::Payload;
 use super::stored::{self, EventOrigin};
 use super::subscribers::{DeliveryTarget, Subscribers};
@@ -34,6 +36,9 @@ use crate::upstream::offer::ForwardFailure;
 use crate::upstream::outbound;
 use crate::wire::headers;
 
+/// Time after a gateway's first event in which events wait for namespaces that are being listed.
+const START_WINDOW: Duration = Duration::from_secs(30);
+
 /// Publishes an event, and answers once its deliveries have ended or the publisher's wait is over.
 pub(crate) async fn serve(
     events: &Arc<Events>,
@@ -44,7 +49,7 @@ pub(crate) async fn serve(
     mut outcome: RequestOutcome,
 ) -> Response<Body> {
     let connection = Rc::clone(&outcome.connection);
-    if let Err(rejection) = wait_for_subscribers(&connection, intake).await {
+    if let Err(rejection) = wait_for_subscribers(&connection, events, intake).await {
         return outcome.reject(rejection);
     }
     let received = match receive_event(&connection, events, &call, &head, body).await {
@@ -65,31 +70,34 @@ pub(crate) async fn serve(
     outcome.answer_or_reject(answer)
 }
 
-/// Waits until the subscribers of any event are known.
+/// Waits until enough subscribers are known to publish an event.
 async fn wait_for_subscribers(
     connection: &Connection,
+    events: &Events,
     intake: Option<&dyn Intake>,
 ) -> Result<(), Rejection> {
     let has_store = intake.is_some();
+    let is_ready = |view: &View| {
+        // A starting gateway would deliver events only to external targets.
+        if !view.has_started() {
+            return false;
+        }
+        let first_event_at = events.first_event_at.get_or_init(clock::now);
+        !awaits_namespaces(view.listing(), has_store, first_event_at.elapsed())
+    };
+
     let registry = &connection.gateway().registry;
-    if registry
-        .wait_for_listing(|view| knows_subscribers(view.listing(), has_store))
-        .await
-    {
+    if registry.wait_for_listing(is_ready).await {
         Ok(())
     } else {
         Err(Rejection::NotListed)
     }
 }
 
-/// Returns whether events may be published. A starting gateway would deliver them only to external
-/// targets. With a store, any namespace that is still being listed may have a stored subscription.
-fn knows_subscribers(listing: &Listing, has_store: bool) -> bool {
-    if has_store {
-        !listing.is_in_progress()
-    } else {
-        *listing != Listing::Nothing
-    }
+/// Returns whether events wait for namespaces that may have stored subscriptions. They do so only
+/// after a start, since a namespace whose list keeps failing must not stop the events of others.
+fn awaits_namespaces(listing: &Listing, has_store: bool, since_first_event: Duration) -> bool {
+    has_store && listing.is_in_progress() && since_first_event < START_WINDOW
 }
 
 /// A valid event whose body is complete.
@@ -156,12 +164,10 @@ async fn publish(
     let publisher = received.publisher;
     let received_at = clock::unix_millis();
 
-    // A namespace may have joined while the body was read.
-    wait_for_subscribers(connection, intake).await?;
     let subscribers =
         Subscribers::find(connection, &events.external, &publisher, &name, &call.path)?;
     let memory = events.reserve(&head, &received.payload, subscribers.deliveries())?;
-    let backlog_entries = events.admit(connection, &subscribers, memory.num_permits())?;
+    let broadcasts = events.admit(connection, &subscribers, memory.num_permits())?;
 
     // Warns if private subscribers seem to be reached through an undeclared proxy.
     for function in subscribers.private(&name, &call.path) {
@@ -194,7 +200,7 @@ async fn publish(
     let mut progress = PublishProgress {
         stored: Vec::new(),
         is_replayed: false,
-        is_durable: backlog_entries.is_empty(),
+        durability: Durability::of(&subscribers),
     };
     if !subscribers.stored.is_empty() {
         let stored = &subscribers.stored;
@@ -203,9 +209,9 @@ async fn publish(
     }
     events.stats.published(&event.label);
 
-    // The queue sets this header itself.
+    // Only broadcasts get the header here, since the queue adds it to each of its deliveries.
     headers::set_received_at(&mut event.head.headers, received_at);
-    let reports = fan_out(connection, event, subscribers, backlog_entries);
+    let reports = fan_out(connection, event, broadcasts);
     // Each stored call has an id of its own, so the span has no message id.
     trace::end_send(trace, None);
 
@@ -223,13 +229,12 @@ fn rewrite_for_subscribers(
     head.extensions.clear();
 }
 
-/// Starts all broadcast deliveries of an event, with the entries from [`Events::admit`]. The
+/// Starts all broadcast deliveries of an event, as admitted by [`Events::admit`]. The
 /// channel closes after the last delivery.
 fn fan_out(
     connection: &Connection,
     event: PublishedEvent,
-    subscribers: Subscribers,
-    backlog_entries: Vec<PendingEvent>,
+    broadcasts: Vec<(Vec<DeliveryTarget>, PendingEvent)>,
 ) -> mpsc::UnboundedReceiver<DeliveryRecord> {
     let (sender, reports) = mpsc::unbounded_channel();
     let task = DeliveryTask {
@@ -239,15 +244,7 @@ fn fan_out(
         drain: connection.drain.clone(),
     };
 
-    let functions = subscribers
-        .functions
-        .into_iter()
-        .map(DeliveryTarget::all_of);
-    let external = subscribers
-        .external
-        .into_iter()
-        .map(|(authorized, endpoint)| vec![DeliveryTarget::External(authorized, endpoint)]);
-    for (targets, entry) in functions.chain(external).zip(backlog_entries) {
+    for (targets, entry) in broadcasts {
         // The event stays in the subscriber's backlog until the last of these tasks ends.
         let entry = Rc::new(entry);
         for target in targets {
@@ -264,20 +261,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_for_namespaces_that_may_have_stored_subscriptions() {
+    fn waits_for_pending_namespaces_only_after_a_start_with_a_store() {
         let except = |state| Listing::AllExcept([("shop".into(), state)].into());
 
-        for (listing, with_store, without_store) in [
-            (Listing::Nothing, false, false),
-            (except(ListState::Pending), false, true),
-            (except(ListState::Denied), true, true),
-            (Listing::COMPLETE, true, true),
+        for (listing, has_store, since_first_event, expected) in [
+            (except(ListState::Pending), true, Duration::ZERO, true),
+            (except(ListState::Pending), true, START_WINDOW, false),
+            (except(ListState::Pending), false, Duration::ZERO, false),
+            (except(ListState::Denied), true, Duration::ZERO, false),
+            (Listing::COMPLETE, true, Duration::ZERO, false),
         ] {
-            assert_eq!(knows_subscribers(&listing, true), with_store, "{listing:?}");
             assert_eq!(
-                knows_subscribers(&listing, false),
-                without_store,
-                "{listing:?}"
+                awaits_namespaces(&listing, has_store, since_first_event),
+                expected,
+                "{listing:?} {has_store} {since_first_event:?}"
             );
         }
     }

@@ -12,7 +12,7 @@ use slimfaas_registry::view::{Endpoint, Function};
 use tokio::sync::mpsc;
 
 use super::prefer::Preferences;
-use super::subscribers::DeliveryTarget;
+use super::subscribers::{DeliveryTarget, Subscribers};
 use crate::authorize::call::AuthorizedCall;
 use crate::authorize::visibility::is_inside;
 use crate::context::gateway::Gateway;
@@ -106,7 +106,10 @@ impl DeliveryRecord {
         // These outcomes say nothing about the event itself.
         self.is_transient |= matches!(
             outcome,
-            DeliveryOutcome::NotWoken | DeliveryOutcome::Gone | DeliveryOutcome::Aborted
+            DeliveryOutcome::Unreachable
+                | DeliveryOutcome::NotWoken
+                | DeliveryOutcome::Gone
+                | DeliveryOutcome::Aborted
         );
         // In microseconds, so that the number is readable.
         self.milliseconds = (took.as_secs_f64() * 1_000_000.0).round() / 1000.0;
@@ -134,8 +137,30 @@ pub(super) struct PublishProgress {
     pub(super) stored: Vec<DeliveryRecord>,
     /// All of these functions had the event before.
     pub(super) is_replayed: bool,
-    /// The event has no broadcast subscriber.
-    pub(super) is_durable: bool,
+    pub(super) durability: Durability,
+}
+
+/// The extent to which an event is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Durability {
+    /// All subscribers have stored subscriptions.
+    Stored,
+    /// All known subscribers have stored subscriptions, but a namespace is not listed.
+    StoredForListed,
+    /// At least one subscriber gets a broadcast.
+    Broadcast,
+}
+
+impl Durability {
+    pub(super) fn of(subscribers: &Subscribers) -> Self {
+        if subscribers.deliveries() > 0 {
+            Self::Broadcast
+        } else if subscribers.is_complete {
+            Self::Stored
+        } else {
+            Self::StoredForListed
+        }
+    }
 }
 
 impl PublishProgress {
@@ -183,7 +208,10 @@ pub(super) async fn respond(
     };
 
     let headers = response.headers_mut();
-    let durable = if progress.is_durable { "true" } else { "false" };
+    let durable = match progress.durability {
+        Durability::Stored => "true",
+        Durability::StoredForListed | Durability::Broadcast => "false",
+    };
     headers.insert(DURABLE, HeaderValue::from_static(durable));
     if progress.is_replayed {
         headers.insert(IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"));
@@ -201,7 +229,7 @@ pub(super) async fn respond(
     let redacted = deliveries.into_iter().map(DeliveryRecord::into_report);
     let summary = PublishReport {
         event: event.to_owned(),
-        complete: complete || progress.is_durable,
+        complete: complete || progress.durability != Durability::Broadcast,
         deliveries: redacted.collect(),
     };
     set_representation(&mut response, &summary);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use http::uri::PathAndQuery;
 use http::{header, request};
+use slimfaas_model::spec::AsyncOptions;
 use slimfaas_platform::clock;
 
 use super::delivery::PublishedEvent;
@@ -54,6 +55,9 @@ pub(super) async fn store(
         .collect();
     // Publishers may use one idempotency key for the different events of one order.
     let kind = format!("event:{}", event.name);
+    // The key belongs to the publisher. A subscriber that chose its header or its scope could make
+    // keys collide, and so have the event rejected for all others.
+    let settings = AsyncOptions::default();
 
     let mut requests = Vec::with_capacity(subscribers.len());
     for subscriber in subscribers {
@@ -73,8 +77,15 @@ pub(super) async fn store(
         };
 
         let has_callbacks = false;
-        let options = CallHeaders::parse(&headers, has_callbacks, &spec.async_options, clock::utc)?;
-        let request = enqueue::accept(connection, Arc::clone(function), &kind, &call, options);
+        let options = CallHeaders::parse(&headers, has_callbacks, &settings, clock::utc)?;
+        let request = enqueue::accept(
+            connection,
+            Arc::clone(function),
+            &kind,
+            settings.key_scope,
+            &call,
+            options,
+        );
         requests.push(request.await?);
     }
 

@@ -81,6 +81,8 @@ pub(super) struct Subscribers {
     /// Functions in whose queues the event is stored.
     pub(super) stored: Vec<AuthorizedCall>,
     pub(super) external: Vec<(AuthorizedDelivery<'static>, Arc<Endpoint>)>,
+    /// All namespaces are listed, so there is no further subscriber.
+    pub(super) is_complete: bool,
 }
 
 impl Subscribers {
@@ -134,6 +136,7 @@ impl Subscribers {
             functions,
             stored,
             external,
+            is_complete: *view.listing() == Listing::COMPLETE,
         })
     }
 

@@ -313,7 +313,16 @@ pub(crate) async fn prepare<'a>(
         intake.ensure_room(&function.id, client, call.length.unwrap_or(0))?;
     }
 
-    let request = accept(&outcome.connection, function, "call", call, option_headers).await?;
+    let key_scope = function.spec.async_options.key_scope;
+    let request = accept(
+        &outcome.connection,
+        function,
+        "call",
+        key_scope,
+        call,
+        option_headers,
+    )
+    .await?;
     Ok(PreparedCall {
         intake,
         request,
@@ -323,11 +332,12 @@ pub(crate) async fn prepare<'a>(
 }
 
 /// Builds the request to store for a call or an event, without its body. `kind` is
-/// [`KeyScope::kind`].
+/// [`KeyScope::kind`], and `key_scope` is [`KeyScope::extent`].
 pub(crate) async fn accept(
     connection: &Connection,
     function: Arc<Function>,
     kind: &str,
+    key_scope: IdempotencyScope,
     call: &CallHead<'_>,
     option_headers: CallHeaders<'_>,
 ) -> Result<Accepted, Rejection> {
@@ -335,7 +345,7 @@ pub(crate) async fn accept(
     let options = if option_headers == CallHeaders::default() {
         None
     } else {
-        Some(authorize_options(connection, &function, kind, call, option_headers).await?)
+        Some(authorize_options(connection, &function, kind, key_scope, call, option_headers).await?)
     };
 
     let head = PayloadHead::new(call.method, call.target, call.headers).internal(call.is_internal);
@@ -373,6 +383,7 @@ async fn authorize_options(
     connection: &Connection,
     function: &Function,
     kind: &str,
+    key_scope: IdempotencyScope,
     call: &CallHead<'_>,
     option_headers: CallHeaders<'_>,
 ) -> Result<Box<RequestedOptions>, Rejection> {
@@ -395,7 +406,7 @@ async fn authorize_options(
     if let Some(idempotency_key) = option_headers.key {
         let scope = KeyScope {
             kind,
-            extent: function.spec.async_options.key_scope,
+            extent: key_scope,
             workload: &function.id,
             caller: &caller,
             method: call.method,

@@ -106,12 +106,20 @@ impl<'a> CallHeaders<'a> {
     }
 }
 
-/// Returns the name of the header with the idempotency key. Requests without the function's own
-/// header, such as those of the Kafka connector, still use the standard one.
+/// Returns the name of the header with the idempotency key. The standard one takes precedence: the
+/// Kafka connector sets it, and also forwards the headers of a record.
 fn key_header<'n>(headers: &[Header<'_>], settings: &'n AsyncOptions) -> &'n str {
-    match &settings.key_header {
-        Some(own) if headers.iter().any(|(name, _)| own == *name) => own.as_str(),
-        _ => IDEMPOTENCY_KEY,
+    let Some(own) = &settings.key_header else {
+        return IDEMPOTENCY_KEY;
+    };
+
+    let has_standard_key = headers
+        .iter()
+        .any(|(name, _)| name.eq_ignore_ascii_case(IDEMPOTENCY_KEY));
+    if has_standard_key {
+        IDEMPOTENCY_KEY
+    } else {
+        own.as_str()
     }
 }
 
@@ -412,7 +420,11 @@ mod tests {
 
         for (key_scope, headers, expected) in [
             (IdempotencyScope::Caller, vec![own], Some("own")),
-            (IdempotencyScope::Caller, vec![invalid, own], Some("own")),
+            (
+                IdempotencyScope::Caller,
+                vec![own, standard],
+                Some("standard"),
+            ),
             (IdempotencyScope::Caller, vec![standard], Some("standard")),
             (IdempotencyScope::None, vec![own, standard], None),
             (IdempotencyScope::None, vec![invalid, invalid_ttl], None),

@@ -249,12 +249,14 @@ const pathRule = ({ Path, Visibility }) => `${Path} ${Visibility ? "private" : "
 function settings(fn) {
 	const maximum = fn.Scale?.ReplicaMax ? `, at most ${fn.Scale.ReplicaMax}` : "";
 	const perReplica = `${count(fn.NumberParallelRequestPerPod)} for each replica`;
+	// Zero means that only the replicas have a limit.
+	const total = fn.NumberParallelRequest ? `${count(fn.NumberParallelRequest)}, ` : "";
 	const wakeUps = fn.Schedule?.Default?.WakeUp ?? [];
 
 	return facts([
 		["Replicas", `at least ${fn.ReplicasMin}, ${fn.ReplicasAtStart} at the start${maximum}`],
 		["Sleeps after", !fn.Group && age(fn.TimeoutSecondBeforeSetReplicasMin)],
-		["Asynchronous concurrency", `${count(fn.NumberParallelRequest)}, ${perReplica}`],
+		["Asynchronous concurrency", total + perReplica],
 		["Depends on", fn.DependsOn.join(", ")],
 		["Woken at", wakeUps.length > 0 && `${wakeUps.join(", ")} ${fn.Schedule.TimeZoneID}`],
 		["Keeps results for", fn.Durable?.ResultTtlSeconds > 0 && age(fn.Durable.ResultTtlSeconds)],

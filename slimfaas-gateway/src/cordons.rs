@@ -23,6 +23,9 @@ use tokio::sync::watch;
 /// Timeout of the call to a peer, which normally takes a millisecond.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Timeout for a peer that is not ready. It may be gone, and calls that are held wait for it.
+const UNREADY_PEER_TIMEOUT: Duration = Duration::from_millis(200);
+
 /// The payload of [`CallKind::Cordon`], as JSON.
 #[derive(Serialize, Deserialize)]
 struct CordonMessage {
@@ -41,6 +44,7 @@ enum CordonAction {
         replicas: u32,
         lease_ms: u32,
     },
+    Renew,
     Clear,
 }
 
@@ -62,6 +66,7 @@ impl From<&CordonChange> for CordonAction {
                 replicas: cordon.replicas,
                 lease_ms: u32::try_from(millis(cordon.lease)).unwrap_or(u32::MAX),
             },
+            CordonChange::Renew => Self::Renew,
             CordonChange::Clear => Self::Clear,
         }
     }
@@ -82,6 +87,7 @@ impl From<CordonAction> for CordonChange {
                 replicas,
                 lease: Duration::from_millis(lease_ms.into()),
             }),
+            CordonAction::Renew => Self::Renew,
             CordonAction::Clear => Self::Clear,
         }
     }
@@ -118,8 +124,13 @@ impl PeerCordons {
         // A peer that is not ready may be shutting down, and still has calls.
         let mut peers = self.membership.borrow().to_vec();
         peers.retain(|peer| peer.address != NOWHERE);
-        let deadline = clock::now() + PEER_TIMEOUT;
         let calls = peers.iter().map(|peer| {
+            let timeout = if peer.ready {
+                PEER_TIMEOUT
+            } else {
+                UNREADY_PEER_TIMEOUT
+            };
+            let deadline = clock::now() + timeout;
             self.client
                 .call(peer.address, CallKind::Cordon, payload.clone(), deadline)
         });

@@ -18,6 +18,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::Dependency;
 use slimfaas_model::visibility::{Trust, Visibility};
 use slimfaas_orchestrator::{Orchestrator, Scaling};
+use slimfaas_registry::cordon::{Cordon, CordonChange};
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::view::{Address, Function};
 use slimfaas_registry::{CallerIndex, Registry};
@@ -432,6 +433,31 @@ async fn drains_requests_before_stopping_a_replica() {
     endpoint.in_flight.leave();
     running.until(|function| function.pods.is_empty()).await;
     assert!(std::net::TcpStream::connect(endpoint.url.address.to_string()).is_err());
+    running.end().await;
+}
+
+#[tokio::test]
+async fn drains_the_requests_of_a_cordoned_replica() {
+    let running = run(18, 3, &example(""));
+    running.scale(2).await;
+    let function = running.until_ready(2).await;
+    let endpoint = &function.endpoints[1];
+    endpoint.in_flight.enter();
+    let cordon = CordonChange::Set(Cordon {
+        pods: [Arc::clone(&endpoint.pod)].into(),
+        removals: 1,
+        replicas: 1,
+        lease: TIMEOUT,
+    });
+    running.registry.change_cordon(&fib(), &cordon);
+
+    running.scale(0).await;
+
+    for path in ["/slow?ms=700", "/hello/you"] {
+        assert!(call(&function, 1, path).await.starts_with("HTTP/1.1 200"));
+    }
+    endpoint.in_flight.leave();
+    running.until(|function| function.pods.is_empty()).await;
     running.end().await;
 }
 

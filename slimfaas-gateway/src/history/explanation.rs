@@ -55,6 +55,7 @@ impl History {
             waiting: calls.waiting,
             direct,
             stop_blocker: function.services.stop_blocker.as_ref(),
+            is_draining: function.live.is_draining(),
             // The record supplies the remaining facts.
             decision: None,
             unchanged_for: None,

@@ -620,17 +620,20 @@ impl QueueWorker {
             let queue = self.store.queue(&id);
 
             if let Some(function) = function {
-                // A paused queue delivers nothing, and neither does that of a former function that
-                // is still a member. They must not keep the workload awake.
-                let active_queue = queue
-                    .as_ref()
-                    .filter(|queue| !queue.paused && function.spec.has_routes);
-                if active_queue.is_some_and(|queue| queue.pending() > 0) {
+                // The queue of a former function that is still a member delivers nothing, so it
+                // must not keep the workload awake.
+                let routed_queue = queue.as_ref().filter(|_| function.spec.has_routes);
+                let counts = routed_queue.map(queue_counts).unwrap_or_default();
+                if counts.pending > 0 {
                     self.busy_functions.insert(id.clone());
                 }
 
                 // A partitioned node may still list requests that its peers have delivered.
-                let demand = if is_partitioned { None } else { active_queue };
+                let demand = if is_partitioned {
+                    QueueCounts::default()
+                } else {
+                    counts
+                };
                 self.update_demand(function, demand);
             }
 
@@ -649,7 +652,7 @@ impl QueueWorker {
     ) {
         // Requests stay queued until the function exists and serves.
         let mut desired = match function {
-            Some(function) if function.is_serving && function.spec.has_routes => {
+            Some(function) if function.is_awake() && function.spec.has_routes => {
                 QueueCapacity::of_function(function)
             }
             _ => QueueCapacity::default(),
@@ -704,16 +707,7 @@ impl QueueWorker {
             .any(MemberStatus::can_store)
     }
 
-    fn update_demand(&self, function: &Function, queue: Option<&FunctionQueue>) {
-        let counts = queue.map_or_else(QueueCounts::default, |queue| QueueCounts {
-            pending: saturating_u32(queue.pending()),
-            ready: saturating_u32(queue.ready),
-            deliverable: saturating_u32(queue.deliverable()),
-            running: saturating_u32(queue.running),
-            accepted: saturating_u32(queue.accepted),
-            waiting: saturating_u32(queue.waiting),
-        });
-
+    fn update_demand(&self, function: &Function, counts: QueueCounts) {
         let pending = counts.pending;
         let previously_pending = function.live.publish_queue(counts).pending;
         if pending > 0 && (previously_pending == 0 || !function.is_serving) {
@@ -880,6 +874,27 @@ fn count(stats: &AsyncStats, took: Duration, end: Option<&Delivered>) {
     });
 }
 
+/// Counts the requests of a queue for the scaler. A paused queue must not keep its function awake,
+/// but a scale-down still waits for the requests that replicas are working on.
+fn queue_counts(queue: &FunctionQueue) -> QueueCounts {
+    let in_progress = QueueCounts {
+        running: saturating_u32(queue.running),
+        accepted: saturating_u32(queue.accepted),
+        ..QueueCounts::default()
+    };
+    if queue.paused {
+        return in_progress;
+    }
+
+    QueueCounts {
+        pending: saturating_u32(queue.pending()),
+        ready: saturating_u32(queue.ready),
+        deliverable: saturating_u32(queue.deliverable()),
+        waiting: saturating_u32(queue.waiting),
+        ..in_progress
+    }
+}
+
 fn saturating_u32(count: u64) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
@@ -1012,5 +1027,21 @@ mod tests {
         tokio::time::timeout(WAIT, called)
             .await
             .expect("the function is marked as called again");
+    }
+
+    #[test]
+    fn a_paused_queue_counts_only_the_requests_in_progress() {
+        let queue = FunctionQueue {
+            paused: true,
+            ready: 5,
+            accepted: 2,
+            ..FunctionQueue::default()
+        };
+
+        let expected = QueueCounts {
+            accepted: 2,
+            ..QueueCounts::default()
+        };
+        assert_eq!(queue_counts(&queue), expected);
     }
 }

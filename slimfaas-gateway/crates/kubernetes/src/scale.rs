@@ -309,7 +309,7 @@ impl KubeOrchestrator {
 }
 
 /// Returns whether `scaling` removes replicas that must come back.
-fn is_for_sleep(function: &Function, scaling: &Scaling) -> bool {
+pub(crate) fn is_for_sleep(function: &Function, scaling: &Scaling) -> bool {
     if scaling.to == 0 {
         return true;
     }

@@ -3,7 +3,7 @@
 //! A ReplicaSet removes pods that are not ready first, and then those with the lowest deletion cost
 //! (KEP-2255).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,8 +15,9 @@ use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_orchestrator::{RemovalOrder, ScaleError, Scaling};
 use slimfaas_registry::view::Function;
 
-use crate::client::{self, FORBIDDEN, NOT_FOUND};
+use crate::client::{self, NOT_FOUND};
 use crate::pod::{DELETION_COST, PodFacts, Stage};
+use crate::scale::is_for_sleep;
 use crate::sleep_write;
 use crate::state::KubeOrchestrator;
 
@@ -38,7 +39,10 @@ impl KubeOrchestrator {
         // Behind a Service URL, the gateways do not know which pod serves a call.
         let mut urls = function.pods.iter().filter_map(|pod| pod.url.as_ref());
         let is_behind_service = urls.any(|url| url.is_service);
-        if scaling.to == 0 || is_behind_service || function.plan.sleep.drain_time.is_some() {
+        // A sleep with a drain time deletes pods by name, whatever their cost.
+        let deletes_pods =
+            function.plan.sleep.drain_time.is_some() && is_for_sleep(function, scaling);
+        if scaling.to == 0 || is_behind_service || deletes_pods {
             return Some(RemovalOrder::Unknown);
         }
 
@@ -47,14 +51,13 @@ impl KubeOrchestrator {
         Some(removal_order(function.kind, index.owned_by(&owner)))
     }
 
-    /// Gives `victims` a lower deletion cost than any other pod has, whether that cost is the
-    /// owner's or remains from a cancelled scale-down.
+    /// Ensures that `victims` have a lower deletion cost than any other pod.
     pub(crate) async fn lower_deletion_cost(
         &self,
         function: &FunctionId,
         victims: &BTreeSet<Arc<str>>,
     ) -> Result<(), ScaleError> {
-        let cost = {
+        let changes = {
             let index = self.index();
             let workload = index
                 .function_workload(function)
@@ -63,13 +66,12 @@ impl KubeOrchestrator {
                 return Ok(());
             }
             let owner = workload.as_owner();
-            let costs = index.owned_by(&owner).map(|pod| pod.deletion_cost);
-            costs.min().unwrap_or(0).saturating_sub(1)
+            cost_changes(&deletion_costs(index.owned_by(&owner)), victims)
         };
 
-        let requests = victims
+        let requests = changes
             .iter()
-            .map(|pod| self.set_deletion_cost(&function.namespace, pod, cost));
+            .map(|(pod, cost)| self.set_deletion_cost(&function.namespace, pod, *cost));
         try_join_all(requests).await?;
 
         tokio::time::sleep(COST_PROPAGATION).await;
@@ -88,22 +90,40 @@ impl KubeOrchestrator {
         let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
 
         // The status subresource accepts annotations, but gives no access to a pod's images.
-        let Err(error) = client::with_timeout(api.patch_status(pod, &params, &patch)).await else {
-            return Ok(());
-        };
-
-        // Admission control chooses its own status code.
-        let is_rejected = error
-            .status()
-            .is_some_and(|status| status.code == FORBIDDEN || status.message.contains(" denied "));
-        if is_rejected {
-            Err(ScaleError::Denied(error.to_string()))
-        } else if error.code() == Some(NOT_FOUND) {
-            Ok(())
-        } else {
-            Err(ScaleError::Refused(error.to_string()))
+        match client::with_timeout(api.patch_status(pod, &params, &patch)).await {
+            Ok(_) => Ok(()),
+            Err(error) if error.code() == Some(NOT_FOUND) => Ok(()),
+            Err(error) => Err(ScaleError::Refused(error.to_string())),
         }
     }
+}
+
+fn is_active(pod: &PodFacts) -> bool {
+    !matches!(pod.stage, Stage::Terminating | Stage::Ended)
+}
+
+fn deletion_costs<'a>(pods: impl Iterator<Item = &'a PodFacts>) -> BTreeMap<Arc<str>, i32> {
+    pods.filter(|pod| is_active(pod))
+        .map(|pod| (Arc::clone(&pod.name), pod.deletion_cost))
+        .collect()
+}
+
+/// Returns the new costs that put `victims` before all other pods. A cost that does so already is
+/// left alone, since it may be the owner's.
+fn cost_changes(
+    costs: &BTreeMap<Arc<str>, i32>,
+    victims: &BTreeSet<Arc<str>>,
+) -> Vec<(Arc<str>, i32)> {
+    let survivors = costs.iter().filter(|(pod, _)| !victims.contains(*pod));
+    let Some(lowest) = survivors.map(|(_, cost)| *cost).min() else {
+        return Vec::new();
+    };
+
+    costs
+        .iter()
+        .filter(|(pod, cost)| victims.contains(*pod) && **cost >= lowest)
+        .map(|(pod, _)| (Arc::clone(pod), lowest.saturating_sub(1)))
+        .collect()
 }
 
 fn removal_order<'a>(kind: WorkloadKind, pods: impl Iterator<Item = &'a PodFacts>) -> RemovalOrder {
@@ -113,9 +133,7 @@ fn removal_order<'a>(kind: WorkloadKind, pods: impl Iterator<Item = &'a PodFacts
         WorkloadKind::Custom(_) => return RemovalOrder::Unknown,
     }
 
-    let active: Vec<_> = pods
-        .filter(|pod| !matches!(pod.stage, Stage::Terminating | Stage::Ended))
-        .collect();
+    let active: Vec<_> = pods.filter(|pod| is_active(pod)).collect();
 
     // During a rollout, the Deployment divides a scale-down among its ReplicaSets.
     let replica_sets: BTreeSet<u64> = active.iter().map(|pod| pod.controller_hash).collect();
@@ -126,6 +144,7 @@ fn removal_order<'a>(kind: WorkloadKind, pods: impl Iterator<Item = &'a PodFacts
     let unready = active.iter().filter(|pod| !pod.ready);
     RemovalOrder::Marked {
         first: unready.map(|pod| Arc::clone(&pod.name)).collect(),
+        costs: deletion_costs(active.iter().copied()),
     }
 }
 
@@ -151,9 +170,10 @@ mod tests {
         let pods = [pod("a", "new", "True"), pod("b", "new", "False")];
 
         let first = BTreeSet::from(["b".into()]);
+        let costs = BTreeMap::from([("a".into(), 0), ("b".into(), 0)]);
         assert_eq!(
             removal_order(WorkloadKind::Deployment, pods.iter()),
-            RemovalOrder::Marked { first }
+            RemovalOrder::Marked { first, costs }
         );
     }
 
@@ -167,9 +187,23 @@ mod tests {
 
         pods[1].stage = Stage::Terminating;
         let first = BTreeSet::new();
+        let costs = BTreeMap::from([("a".into(), 0)]);
         assert_eq!(
             removal_order(WorkloadKind::Deployment, pods.iter()),
-            RemovalOrder::Marked { first }
+            RemovalOrder::Marked { first, costs }
         );
+    }
+
+    #[test]
+    fn overwrites_only_the_costs_that_would_spare_a_victim() {
+        let costs = BTreeMap::from([("a".into(), -5), ("b".into(), 7), ("c".into(), 7)]);
+        let changes = |victims: &[&str]| {
+            let victims = victims.iter().map(|name| Arc::from(*name)).collect();
+            cost_changes(&costs, &victims)
+        };
+
+        assert_eq!(changes(&["a"]), []);
+        assert_eq!(changes(&["a", "b"]), [("b".into(), 6)]);
+        assert_eq!(changes(&["c"]), [("c".into(), -6)]);
     }
 }

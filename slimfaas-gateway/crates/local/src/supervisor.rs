@@ -289,7 +289,7 @@ impl LocalOrchestrator {
         let Some(function) = view.function(id) else {
             return;
         };
-        let mut endpoints = function.endpoints.iter();
+        let mut endpoints = function.ready_endpoints.iter();
         if let Some(current) = endpoints.find(|endpoint| endpoint.pod == replica.pod.name) {
             replica.former_endpoints.push(Arc::clone(current));
         }
@@ -448,8 +448,10 @@ impl Orchestrator for LocalOrchestrator {
         if scaling.to == 0 {
             return None;
         }
-        let first = BTreeSet::new();
-        Some(RemovalOrder::Marked { first })
+        Some(RemovalOrder::Marked {
+            first: BTreeSet::new(),
+            costs: BTreeMap::new(),
+        })
     }
 
     fn dependency_ready(&self, _function: &FunctionId, name: &Dependency) -> Option<bool> {

@@ -1,6 +1,6 @@
 //! The [`Orchestrator`] trait, with the requests and errors of scaling.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -26,8 +26,7 @@ pub trait Orchestrator: Send + Sync + 'static {
         None
     }
 
-    /// Prepares the next scale-down to remove `victims`. Fails with [`ScaleError::Denied`] if the
-    /// gateway may not choose.
+    /// Prepares the next scale-down to remove `victims`. After a failure, any pod may go.
     fn mark_victims<'a>(
         &'a self,
         _function: &'a FunctionId,
@@ -116,6 +115,8 @@ pub enum RemovalOrder {
     Marked {
         /// Pods that go before all others, whatever the scaler chooses.
         first: BTreeSet<Arc<str>>,
+        /// The preference among the other pods: the lowest cost should go first. The default is 0.
+        costs: BTreeMap<Arc<str>, i32>,
     },
     /// The pod whose name ends with the highest number goes first.
     HighestOrdinal,

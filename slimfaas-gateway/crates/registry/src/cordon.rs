@@ -55,6 +55,8 @@ pub enum CordonChange {
     Keep,
     /// This cordon replaces the present one.
     Set(Cordon),
+    /// The lease of the present cordon begins again, if there still is one.
+    Renew,
     /// All pods serve again.
     Clear,
 }

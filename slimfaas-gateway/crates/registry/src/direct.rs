@@ -92,7 +92,7 @@ impl DirectTraffic {
     }
 
     /// Summarizes the reports on `pods`.
-    pub(crate) fn read(&self, pods: &[Pod], now: Tick) -> DirectConnections {
+    pub fn read(&self, pods: &[Pod], now: Tick) -> DirectConnections {
         let reports = self.pods.lock();
         let mut summary = DirectConnections::default();
 

@@ -113,11 +113,22 @@ impl Entry {
 
         let plan = self.plan();
         let is_stopped = self.report.spec.pause == Some(Pause::Stopped);
-        let hold = if self.services.holds_requests || is_stopped || is_cordoned {
+        let other_hold = if self.services.holds_requests || is_stopped {
             RequestHold::All
         } else {
             self.hold
         };
+        let hold = if is_cordoned {
+            RequestHold::All
+        } else {
+            other_hold
+        };
+
+        let keeps_replicas = self
+            .cordon
+            .as_ref()
+            .is_some_and(|cordon| cordon.replicas > 0);
+        let awaits_scale_down = is_cordoned && keeps_replicas && other_hold == RequestHold::None;
         Function {
             id: self.report.id.clone(),
             kind: self.report.kind,
@@ -131,6 +142,7 @@ impl Entry {
             autoscaler: self.report.autoscaler.clone(),
             pods: self.report.pods.clone(),
             is_serving: !endpoints.is_empty() && hold == RequestHold::None,
+            awaits_scale_down,
             hold,
             workload: self.report.workload.clone(),
             endpoints,

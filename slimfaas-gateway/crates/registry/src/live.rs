@@ -9,7 +9,7 @@
 //! | [`Decision`] | scaler | Service switches, resizer, freezers, status, metrics |
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use parking_lot::Mutex;
 use slimfaas_model::trigger::TriggerResult;
@@ -48,6 +48,7 @@ pub struct Live {
     triggers: Mutex<Arc<TriggerResult>>,
     decision: Mutex<Arc<Decision>>,
     sleep_requested_at: Mutex<Option<Tick>>,
+    is_draining: AtomicBool,
     /// Notifies requests that wait for an endpoint, at each change of the function.
     changed: Notify,
 }
@@ -90,6 +91,16 @@ impl Live {
     /// Returns the time of a [`Self::request_sleep`] that is still open.
     pub fn sleep_requested_at(&self) -> Option<Tick> {
         *self.sleep_requested_at.lock()
+    }
+
+    /// Returns whether this gateway leads a scale-down that waits for calls to end.
+    pub fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Relaxed)
+    }
+
+    /// Sets the value of [`Self::is_draining`].
+    pub fn set_draining(&self, is_draining: bool) {
+        self.is_draining.store(is_draining, Ordering::Relaxed);
     }
 
     /// Returns the function's queued requests.

@@ -171,6 +171,11 @@ fn register_scaling(instruments: &Instruments, registry: &Arc<Registry>) {
             "1 while another client keeps reverting the function's replica count.",
             each_function_with(|function| function.live.decision().conflict.is_some()),
         )
+        .amount(
+            "slimfaas_function_scale_down_waiting",
+            "1 on the leader while a scale-down of the function waits for calls to end.",
+            each_function_with(|function| function.live.is_draining()),
+        )
         .counter(
             "slimfaas_scale_decisions_total",
             "Changes of a function's replicas that were asked for, by reason.",

@@ -334,6 +334,13 @@ impl Registry {
                     .insert(id.clone(), now + cordon.lease);
                 self.set_cordon(entries, id, Some(cordon.clone()));
             }
+            CordonChange::Renew => {
+                let entry = entries.functions.get(id);
+                if let Some(cordon) = entry.and_then(|entry| entry.cordon.as_ref()) {
+                    let expiry = now + cordon.lease;
+                    entries.cordon_expiries.insert(id.clone(), expiry);
+                }
+            }
             CordonChange::Clear => self.set_cordon(entries, id, None),
         }
 

@@ -329,11 +329,18 @@ pub struct Function {
     pub hold: RequestHold,
     /// Any request may be sent: there is an endpoint, and no hold.
     pub is_serving: bool,
+    /// Requests wait only because all pods are cordoned, for a scale-down that keeps some of them.
+    pub awaits_scale_down: bool,
     /// Counters that live as long as the function, across views.
     pub live: Arc<Live>,
 }
 
 impl Function {
+    /// Returns whether the function serves, or does so again after the moment of a scale-down.
+    pub fn is_awake(&self) -> bool {
+        self.is_serving || self.awaits_scale_down
+    }
+
     /// Returns the number of replicas that can serve requests, including cordoned ones.
     pub fn replicas_ready(&self) -> u32 {
         u32::try_from(self.ready_endpoints.len()).unwrap_or(u32::MAX)

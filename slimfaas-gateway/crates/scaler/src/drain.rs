@@ -7,15 +7,17 @@
 mod victims;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::{Orchestrator, RemovalOrder, ScaleError, Scaling};
-use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_registry::Registry;
 use slimfaas_registry::cordon::{BusyPods, Cordon, CordonChange};
+use slimfaas_registry::live::Live;
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::view::Function;
 use tokio::sync::watch;
@@ -27,7 +29,7 @@ use self::victims::Candidate;
 /// Interval at which the gateways are asked for their calls.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Lease of a cordon. It outlasts the timeout of the scale request.
+/// Lease of a cordon.
 const LEASE: Duration = Duration::from_secs(15);
 
 /// Time for which idle victims wait for busy ones, so that short calls cause no extra step.
@@ -39,6 +41,9 @@ const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Lease of the cordon of a pause. It bounds the wait of calls for a slow controller.
 const PAUSE_LEASE: Duration = Duration::from_secs(3);
+
+/// Interval at which a cordon is renewed during the scale request.
+const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time before the first pause. It doubles after each one that was too short for the calls.
 const PAUSE_BACKOFF_MIN: Duration = Duration::from_secs(5);
@@ -71,8 +76,8 @@ struct DrainProgress {
     cordoned: BTreeMap<Arc<str>, Instant>,
     /// The pods that the orchestrator was told to remove next.
     marked: BTreeSet<Arc<str>>,
-    /// The orchestrator has denied that request, so it may remove any pod.
-    is_marking_denied: bool,
+    /// That request has failed, so the orchestrator may remove any pod.
+    has_marking_failed: bool,
     next_pause: Instant,
     pause_backoff: Duration,
 }
@@ -94,13 +99,14 @@ impl ScaleDown {
     /// removes only those.
     pub(crate) async fn run(self, scaling: &mut Scaling) -> Result<(), ScaleError> {
         let function = self.registry.view().function(&scaling.function).cloned();
-        let order =
-            function.and_then(|function| self.orchestrator.removal_order(&function, scaling));
-        if order.is_none() {
+        let to_drain = function
+            .filter(|function| self.orchestrator.removal_order(function, scaling).is_some());
+        let Some(function) = to_drain else {
             return self.orchestrator.scale(scaling).await;
-        }
+        };
 
-        let result = self.drain_and_scale(scaling).await;
+        let result = self.drain_and_scale(scaling, &function.live).await;
+        function.live.set_draining(false);
         if result.is_err() {
             // The cordon of a peer that misses this expires.
             let _ = self.change_cordon(scaling, &CordonChange::Clear).await;
@@ -108,26 +114,45 @@ impl ScaleDown {
         result
     }
 
-    async fn drain_and_scale(&self, scaling: &mut Scaling) -> Result<(), ScaleError> {
+    async fn drain_and_scale(&self, scaling: &mut Scaling, live: &Live) -> Result<(), ScaleError> {
         let to = scaling.to;
         let mut wanted = self.wanted.clone();
-        let needs_more = async move {
-            // The channel closes only if the function is removed.
-            let _ = wanted.wait_for(|replicas| *replicas > to).await;
+        let superseded = async move {
+            // Any other lower count waits for the next step, or a falling load would restart the
+            // drain again and again.
+            let supersedes = |replicas: &u32| *replicas > to || (*replicas == 0 && to > 0);
+            match wanted.wait_for(supersedes).await.map(|replicas| *replicas) {
+                Ok(0) => ScaleError::ReplicasChanged,
+                Ok(_) => ScaleError::CalledMeanwhile,
+                Err(_closed) => ScaleError::FunctionRemoved,
+            }
         };
 
         tokio::select! {
             biased; // an outdated decision is not executed
-            () = needs_more => return Err(ScaleError::CalledMeanwhile),
-            drained = self.drain(scaling) => drained?,
+            error = superseded => return Err(error),
+            drained = self.drain(scaling, live) => drained?,
         }
-        self.orchestrator.scale(scaling).await
+
+        tokio::select! {
+            biased;
+            result = self.orchestrator.scale(scaling) => result,
+            never = self.renew_cordon(scaling) => match never {},
+        }
+    }
+
+    /// Keeps the cordon in force, since a slow scale request may still remove its pods.
+    async fn renew_cordon(&self, scaling: &Scaling) -> Infallible {
+        loop {
+            sleep(RENEW_INTERVAL).await;
+            // The request cannot be withdrawn if a peer misses this.
+            let _ = self.change_cordon(scaling, &CordonChange::Renew).await;
+        }
     }
 
     /// Waits until pods can be removed safely, and records them in `scaling`.
-    async fn drain(&self, scaling: &mut Scaling) -> Result<(), ScaleError> {
+    async fn drain(&self, scaling: &mut Scaling, live: &Live) -> Result<(), ScaleError> {
         let mut progress = DrainProgress::new(clock::now());
-        let mut has_logged = false;
 
         loop {
             match self.run_round(scaling, &mut progress).await? {
@@ -140,8 +165,8 @@ impl ScaleDown {
                 DrainRound::Busy => sleep(POLL_INTERVAL).await,
             }
 
-            if !has_logged && progress.age() > PARTIAL_STEP_AFTER {
-                has_logged = true;
+            if !live.is_draining() && progress.age() > PARTIAL_STEP_AFTER {
+                live.set_draining(true);
                 info!(
                     function = %scaling.function, from = scaling.from, to = scaling.to,
                     "waiting for calls to end before scaling down"
@@ -164,7 +189,7 @@ impl ScaleDown {
         }
 
         let order = match self.orchestrator.removal_order(&function, scaling) {
-            Some(order) if !progress.is_marking_denied => order,
+            Some(order) if !progress.has_marking_failed => order,
             _ => RemovalOrder::Unknown,
         };
         let candidates = candidates(&function, &busy, progress);
@@ -232,14 +257,14 @@ impl ScaleDown {
         let function = &scaling.function;
         match self.orchestrator.mark_victims(function, &victims).await {
             Ok(()) => progress.marked = victims,
-            Err(ScaleError::Denied(error)) => {
+            Err(error) if error.is_superseded() => return Err(error),
+            Err(error) => {
                 warn!(
                     %function, %error,
                     "failed to choose the pods of a scale-down; it waits until all pods are idle"
                 );
-                progress.is_marking_denied = true;
+                progress.has_marking_failed = true;
             }
-            Err(error) => return Err(error),
         }
         Ok(())
     }
@@ -266,14 +291,14 @@ impl ScaleDown {
         };
         let pods = active_pods(function);
         let timeout = function.spec.longest_timeout();
-        let is_drained = |busy: &BusyPods| {
+        let is_drained = |busy: &BusyPods, waited: Duration| {
             pods.iter()
-                .all(|pod| victims::is_drained(busy.get(pod), without_new_calls, timeout))
+                .all(|pod| victims::is_drained(busy.get(pod), waited, timeout))
         };
 
         // Steady calls never leave all pods idle by themselves, so they are paused now and then.
         let is_pause_due = !is_stop && clock::now() >= progress.next_pause;
-        if !is_drained(busy) && !is_pause_due {
+        if !is_drained(busy, without_new_calls) && !is_pause_due {
             return Ok(DrainRound::Busy);
         }
 
@@ -285,12 +310,24 @@ impl ScaleDown {
             lease: if is_stop { LEASE } else { PAUSE_LEASE },
         });
         let pause_end = clock::now() + PAUSE_MAX;
-        while clock::now() < pause_end {
-            if is_drained(&self.change_cordon(scaling, &cordon).await?) {
+        loop {
+            let busy = self.change_cordon(scaling, &cordon).await?;
+            let is_pause_over = clock::now() >= pause_end;
+
+            // Streams and overlapping calls may never end, so they delay a scale-down only for the
+            // timeout. Queued calls are waited for, since their callers have been acknowledged.
+            let is_overdue = is_pause_over
+                && function.live.queue().running == 0
+                && is_drained(&busy, progress.age());
+            if is_overdue || is_drained(&busy, without_new_calls) {
                 return Ok(DrainRound::Drained {
                     replicas: scaling.to,
                     victims: BTreeSet::new(),
                 });
+            }
+
+            if is_pause_over {
+                break;
             }
             sleep(PAUSE_POLL_INTERVAL).await;
         }
@@ -324,7 +361,7 @@ impl DrainProgress {
             began: now,
             cordoned: BTreeMap::new(),
             marked: BTreeSet::new(),
-            is_marking_denied: false,
+            has_marking_failed: false,
             next_pause: now + PAUSE_BACKOFF_MIN,
             pause_backoff: PAUSE_BACKOFF_MIN,
         }
@@ -370,6 +407,9 @@ fn active_pods(function: &Function) -> BTreeSet<Arc<str>> {
 }
 
 fn candidates(function: &Function, busy: &BusyPods, progress: &DrainProgress) -> Vec<Candidate> {
+    let now = Tick::of(clock::now());
+    let direct = &function.live.direct;
+
     let pods = function.pods.iter();
     pods.filter(|pod| pod.state != PodState::Terminating)
         .map(|pod| Candidate {
@@ -377,6 +417,7 @@ fn candidates(function: &Function, busy: &BusyPods, progress: &DrainProgress) ->
             is_ready: pod.is_ready(),
             is_cordoned: progress.cordoned.contains_key(&pod.name),
             calls: busy.get(&pod.name),
+            direct_connections: direct.read(std::slice::from_ref(pod), now).open,
         })
         .collect()
 }

@@ -87,6 +87,8 @@ pub struct ExplainInput<'a> {
     pub scaled_by_others: bool,
     /// The error with which the orchestrator refuses to scale the function.
     pub refused: Option<&'a str>,
+    /// A scale-down waits for calls to end.
+    pub is_draining: bool,
     /// The failure that keeps a pod from becoming ready.
     pub failure: Option<Failure<'a>>,
     /// The step that a start is waiting for.
@@ -291,7 +293,8 @@ impl ExplainInput<'_> {
         if self.replicas_ready > 0 && frozen >= self.replicas_ready {
             (FunctionState::Asleep, self.frozen_text())
         } else if self.replicas_ready > 0 {
-            (FunctionState::Awake, self.awake() + self.and_slowed())
+            let text = self.awake() + self.and_slowed() + self.and_draining();
+            (FunctionState::Awake, text)
         } else {
             (FunctionState::Asleep, self.asleep())
         }
@@ -605,6 +608,14 @@ impl ExplainInput<'_> {
                 " Its queue is slowed: the function has answered 429, or is recovering."
             }
             Some(BackoffState::Suspended) | None => "",
+        }
+    }
+
+    fn and_draining(&self) -> &'static str {
+        if self.is_draining {
+            " A scale-down waits for calls to end."
+        } else {
+            ""
         }
     }
 

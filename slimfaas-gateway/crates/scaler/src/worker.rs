@@ -424,6 +424,12 @@ impl Scaler {
                 self.observer.refused(function, error);
                 return Err(ScalingUnsupported);
             }
+            Err(error @ ScaleError::PeerUnreachable(_)) => {
+                self.observer.refused(function, error);
+                warn!(%function, from, to, %error, "failed to scale down; check that gateway");
+                // The backoff of a refusal would delay a scale-up too.
+                self.attempts.record_settled(function, to);
+            }
             Err(error) if error.is_superseded() => {
                 debug!(%function, from, to, %error, "dropped a superseded scaling decision");
                 self.attempts.record_settled(function, to);

@@ -22,12 +22,18 @@ pub(super) fn function_settings(spec: &FunctionSpec) -> FunctionSettings {
         default_publish: call_policy(&spec.publish_calls),
     };
 
+    let default_limit = if spec.scale.is_some() {
+        0
+    } else {
+        CONCURRENCY_DEFAULT
+    };
+
     FunctionSettings {
         trust: spec.trust.as_str().to_owned(),
         replicas_min: spec.replicas_min,
         replicas_at_start: spec.replicas_at_start,
         timeout_second_before_set_replicas_min: spec.idle_timeout.as_secs(),
-        number_parallel_request: spec.concurrency.per_function.unwrap_or(CONCURRENCY_DEFAULT),
+        number_parallel_request: spec.concurrency.per_function.unwrap_or(default_limit),
         number_parallel_request_per_pod: spec.concurrency.per_pod.unwrap_or(CONCURRENCY_DEFAULT),
         resources: None,
         schedule: spec.schedule.as_ref().map(schedule_settings),

@@ -15,7 +15,7 @@ pub struct FunctionSettings {
     pub replicas_at_start: u32,
     /// Idle timeout in seconds.
     pub timeout_second_before_set_replicas_min: u64,
-    /// Concurrency limit of the function.
+    /// Concurrency limit of the function; zero if only its pods have one.
     pub number_parallel_request: u32,
     /// Concurrency limit of each pod.
     pub number_parallel_request_per_pod: u32,

@@ -37,7 +37,7 @@ use crate::forward::wake::{self, WakePolicy};
 use crate::rejection::Rejection;
 use crate::upstream::offer::ForwardFailure;
 use crate::upstream::outbound::{Outbound, OutboundFailure};
-use crate::upstream::slot::{self, Slot, SlotUse};
+use crate::upstream::slot::{self, AfterCordon, Slot, SlotUse};
 
 /// Shortest wait for a slot before a delivery asks again.
 const SLOT_WAIT_MIN: Duration = Duration::from_secs(10);
@@ -384,6 +384,18 @@ impl EndpointDelivery<'_> {
             if awaits_dns || matches!(attempt, EventAttempt::Final(_)) {
                 report.attempts -= 1;
             }
+
+            // A cordoned replica refuses slots like one that is gone, but it may stay.
+            if matches!(attempt, EventAttempt::Final(DeliveryOutcome::Gone))
+                && let Some(function) = self.authorized.function()
+            {
+                let registry = &self.core.gateway.registry;
+                match slot::wait_for_cordon(registry, function, self.endpoint).await {
+                    AfterCordon::Serving => continue,
+                    AfterCordon::Gone => return attempt,
+                }
+            }
+
             if !awaits_dns {
                 return attempt;
             }

@@ -60,7 +60,11 @@ pub(crate) async fn forward<R: Offer>(
             trace::ready(gateway, trace, None);
         } else if placement.kind == SlotUse::Passive && !connection.is_member(&function) {
             // A passive call must not wake the function.
-            return Err(ForwardFailure::Unsent(request));
+            if !function.awaits_scale_down {
+                return Err(ForwardFailure::Unsent(request));
+            }
+            function = Box::pin(wait_for_scale_down(connection, &function)).await?;
+            continue;
         } else {
             // Boxed to keep the future of other calls small.
             let ready = Box::pin(wake::wait_as_caller(connection, &function)).await?;
@@ -119,6 +123,28 @@ pub(crate) async fn forward<R: Offer>(
             }
             Err(failure) => return Err(failure),
         }
+    }
+}
+
+/// Waits without waking the function until the cordon of all its pods has ended, which its lease
+/// ensures. Returns the function's state at that time.
+async fn wait_for_scale_down(
+    connection: &Connection,
+    function: &Function,
+) -> Result<Arc<Function>, Rejection> {
+    let waiting_max = connection.gateway().limits.waiting_per_function;
+    let _waiting = WaitingRequest::enter_as(SlotUse::Passive, function, waiting_max)?;
+
+    loop {
+        // Subscribe before reading the view, so that no change is missed.
+        let mut changed = std::pin::pin!(function.live.changed());
+        changed.as_mut().enable();
+
+        let current = reload(connection, function)?;
+        if !current.awaits_scale_down {
+            return Ok(current);
+        }
+        changed.await;
     }
 }
 

@@ -131,7 +131,8 @@ enum NoSlot {
 }
 
 /// Takes a slot of `endpoint` within `timeout`, in the same queue as the function's other requests.
-/// It leaves the queue while only this endpoint is busy. `Ok(None)`: the endpoint is gone.
+/// It leaves the queue while only this endpoint is busy. `Ok(None)`: the endpoint is gone or
+/// cordoned.
 pub(crate) async fn acquire_at(
     registry: &Registry,
     id: &FunctionId,
@@ -172,6 +173,41 @@ async fn wait_at(
             QueueOutcome::EndpointGone => return Ok(None),
             QueueOutcome::Retry => {}
         }
+    }
+}
+
+/// The state of an endpoint once no cordon applies to it.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum AfterCordon {
+    Serving,
+    Gone,
+}
+
+/// Waits until a retired endpoint serves again, or has left its function.
+pub(crate) async fn wait_for_cordon(
+    registry: &Registry,
+    function: &Function,
+    endpoint: &Endpoint,
+) -> AfterCordon {
+    loop {
+        // Subscribe before reading the view, so that no change is missed.
+        let mut changed = std::pin::pin!(function.live.changed());
+        changed.as_mut().enable();
+
+        let is_ready = registry
+            .view()
+            .function(&function.id)
+            .is_some_and(|current| {
+                let mut endpoints = current.ready_endpoints.iter();
+                endpoints.any(|ready| ready.id == endpoint.id)
+            });
+        if !is_ready {
+            return AfterCordon::Gone;
+        }
+        if !endpoint.is_retired() {
+            return AfterCordon::Serving;
+        }
+        changed.await;
     }
 }
 

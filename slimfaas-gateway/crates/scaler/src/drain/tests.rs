@@ -21,6 +21,7 @@ struct TestCluster {
     follower: Arc<Registry>,
     order: RemovalOrder,
     may_mark: bool,
+    scale_takes: Duration,
     scaled: Mutex<Vec<String>>,
     /// The follower begins a call on this pod just before it gets the next cordon.
     racing_pod: Mutex<Option<&'static str>>,
@@ -32,7 +33,10 @@ impl Orchestrator for TestCluster {
         let victims: Vec<&str> = scaling.victims.iter().map(|pod| &**pod).collect();
         let request = format!("{} {victims:?}", scaling.to).replace('"', "");
         self.scaled.lock().push(request);
-        Box::pin(std::future::ready(Ok(())))
+        Box::pin(async {
+            sleep(self.scale_takes).await;
+            Ok(())
+        })
     }
 
     fn removal_order(&self, _function: &Function, _scaling: &Scaling) -> Option<RemovalOrder> {
@@ -47,7 +51,7 @@ impl Orchestrator for TestCluster {
         let result = if self.may_mark {
             Ok(())
         } else {
-            Err(ScaleError::Denied("forbidden".to_owned()))
+            Err(ScaleError::Refused("timeout".to_owned()))
         };
         Box::pin(std::future::ready(result))
     }
@@ -92,7 +96,8 @@ fn id() -> FunctionId {
 
 fn marked() -> RemovalOrder {
     let first = BTreeSet::new();
-    RemovalOrder::Marked { first }
+    let costs = BTreeMap::new();
+    RemovalOrder::Marked { first, costs }
 }
 
 impl TestCluster {
@@ -103,6 +108,7 @@ impl TestCluster {
             follower: Registry::new("demo"),
             order,
             may_mark: true,
+            scale_takes: Duration::ZERO,
             scaled: Mutex::default(),
             racing_pod: Mutex::default(),
             racing_call: Mutex::default(),
@@ -245,7 +251,8 @@ async fn a_stateful_set_shrinks_down_to_its_highest_busy_pod() {
 #[tokio::test(start_paused = true)]
 async fn waits_for_a_busy_pod_that_is_no_longer_ready_until_the_timeout() {
     let first = BTreeSet::from(["f-0".into()]);
-    let cluster = Arc::new(TestCluster::new(RemovalOrder::Marked { first }));
+    let costs = BTreeMap::new();
+    let cluster = Arc::new(TestCluster::new(RemovalOrder::Marked { first, costs }));
     let _stream = cluster.call("f-0");
     cluster.report(3, &[PodState::Starting, PodState::Ready, PodState::Ready]);
 
@@ -349,4 +356,66 @@ async fn a_cordon_expires_unless_the_controller_has_yet_to_remove_its_pod() {
         cluster.follower.expire_cordons(clock::now() + LEASE);
         assert_eq!(cluster.serving().len(), serving);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_choice_a_stream_delays_the_scale_down_for_the_timeout() {
+    let cluster = Arc::new(TestCluster::new(RemovalOrder::Unknown));
+    let live = Arc::clone(&cluster.leader.view().function(&id()).unwrap().live);
+    let _stream = cluster.call("f-0");
+
+    let _running = cluster.scale_down(2);
+
+    assert!(cluster.scaled_after(29 * MINUTE).await.is_empty());
+    assert!(live.is_draining());
+    assert_eq!(cluster.scaled_after(7 * MINUTE).await, ["2 []"]);
+    assert!(!live.is_draining());
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_choice_queued_calls_outlast_the_timeout() {
+    let cluster = Arc::new(TestCluster::new(RemovalOrder::Unknown));
+    let live = Arc::clone(&cluster.leader.view().function(&id()).unwrap().live);
+    let _call = cluster.call("f-0");
+    live.publish_queue(QueueCounts {
+        running: 1,
+        ..QueueCounts::default()
+    });
+
+    let _running = cluster.scale_down(2);
+
+    assert!(cluster.scaled_after(40 * MINUTE).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_stop_supersedes_a_drain_with_a_higher_target() {
+    let cluster = Arc::new(TestCluster::new(RemovalOrder::HighestOrdinal));
+    let _call = cluster.call("f-2");
+    let mut running = cluster.scale_down(2);
+
+    running.wanted.send_replace(1);
+    sleep(MINUTE).await;
+    assert!(running.task.try_join_next().is_none());
+
+    running.wanted.send_replace(0);
+    let result = running.task.join_next().await.unwrap().unwrap();
+    assert!(result.is_err_and(|error| error.is_superseded()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_wait_for_as_long_as_the_scale_request_takes() {
+    let cluster = Arc::new(TestCluster {
+        scale_takes: 3 * PAUSE_LEASE,
+        ..TestCluster::new(RemovalOrder::Unknown)
+    });
+    let _running = cluster.scale_down(2);
+
+    sleep(2 * PAUSE_LEASE).await;
+    cluster.follower.expire_cordons(clock::now());
+    assert!(cluster.serving().is_empty());
+    assert!(cluster.function().is_awake());
+
+    sleep(3 * PAUSE_LEASE).await;
+    cluster.follower.expire_cordons(clock::now());
+    assert_eq!(cluster.serving().len(), 3);
 }

@@ -15,6 +15,8 @@ pub(super) struct Candidate {
     pub(super) is_cordoned: bool,
     /// The calls of all gateways; `None` if the pod is idle.
     pub(super) calls: Option<PodCalls>,
+    /// Open connections that bypass the gateways. They are not drained.
+    pub(super) direct_connections: u32,
 }
 
 impl Candidate {
@@ -32,6 +34,8 @@ struct VictimRank<'a> {
     /// A drain that has begun continues, or steady load would never let one end.
     gets_calls: bool,
     is_ready: bool,
+    deletion_cost: i32,
+    direct_connections: u32,
     in_flight: u32,
     name: Reverse<(usize, &'a str)>,
 }
@@ -54,12 +58,14 @@ pub(super) fn choose(
             // The highest ordinals go even if a lower one has no pod at the moment.
             surplus.max(from.saturating_sub(to) as usize)
         }
-        RemovalOrder::Marked { first } => {
+        RemovalOrder::Marked { first, costs } => {
             ranked.sort_by_key(|pod| VictimRank {
                 can_be_spared: !first.contains(&pod.name),
                 is_busy: pod.calls.is_some(),
                 gets_calls: !pod.is_cordoned,
                 is_ready: pod.is_ready,
+                deletion_cost: costs.get(&pod.name).copied().unwrap_or(0),
+                direct_connections: pod.direct_connections,
                 in_flight: pod.calls.map_or(0, |calls| calls.in_flight),
                 name: pod.highest_first(),
             });
@@ -90,9 +96,12 @@ pub(super) fn is_drained(
 
 #[cfg(test)]
 mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
     use super::*;
 
-    /// Parses pods such as `f-0`. Each `*` is a call, `?` means not ready, and `!` cordoned.
+    /// Parses pods such as `f-0`. Each `*` is a call, `~` a direct connection, `?` means not ready,
+    /// and `!` cordoned.
     fn candidate(text: &str) -> Candidate {
         let in_flight = u32::try_from(text.matches('*').count()).unwrap();
         let calls = PodCalls {
@@ -100,10 +109,11 @@ mod tests {
             awaits_report: false,
         };
         Candidate {
-            name: text.trim_end_matches(['*', '?', '!']).into(),
+            name: text.trim_end_matches(['*', '~', '?', '!']).into(),
             is_ready: !text.contains('?'),
             is_cordoned: text.contains('!'),
             calls: (in_flight > 0).then_some(calls),
+            direct_connections: text.contains('~').into(),
         }
     }
 
@@ -116,7 +126,18 @@ mod tests {
 
     fn marked(first: &[&str]) -> RemovalOrder {
         let first = first.iter().map(|name| Arc::from(*name)).collect();
-        RemovalOrder::Marked { first }
+        let costs = BTreeMap::new();
+        RemovalOrder::Marked { first, costs }
+    }
+
+    #[test]
+    fn ranks_idle_pods_by_their_cost_and_then_by_direct_connections() {
+        let order = RemovalOrder::Marked {
+            first: BTreeSet::new(),
+            costs: BTreeMap::from([("a".into(), -1), ("d".into(), 100)]),
+        };
+        check("a b c~ d", &order, 4, 1, Some("a b c"));
+        check("a* b c d", &order, 4, 1, Some("c b d"));
     }
 
     #[test]

@@ -44,6 +44,7 @@ fn function(requested: u32, ready: u32, decision: &Decision) -> ExplainInput<'_>
         unchanged_for: Some(secs(14 * 60)),
         scaled_by_others: false,
         refused: None,
+        is_draining: false,
         failure: None,
         start_step: None,
         last_call: None,
@@ -447,4 +448,15 @@ fn an_idle_function_that_waits_for_its_agent_needs_attention() {
     let mut used = function(1, 1, &call);
     used.stop_blocker = Some(&silent);
     assert_eq!(explain(&used).state, Awake);
+}
+
+#[test]
+fn says_that_a_scale_down_waits() {
+    let fewer = decision(1, Reason::Busy, None);
+    let mut input = function(3, 3, &fewer);
+    input.in_flight = 1;
+    input.is_draining = true;
+
+    let text = "Busy: 1 request in flight. A scale-down waits for calls to end.";
+    check(&input, Awake, text);
 }

@@ -1,4 +1,4 @@
-//! Tests of the retries of a request whose pod was frozen. Time is paused.
+//! Tests of the retries of a request whose pod was frozen or cordoned. Time is paused.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -15,6 +15,7 @@ use slimfaas_platform::drain;
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_platform::net::upstream::UpstreamConnector;
 use slimfaas_platform::net::{TcpListener, TcpStream};
+use slimfaas_registry::cordon::{Cordon, CordonChange};
 use slimfaas_registry::decision::Decision;
 use slimfaas_registry::pod::{Pod, PodState};
 use slimfaas_registry::view::{Address, BaseUrl, Endpoint};
@@ -30,7 +31,9 @@ use crate::client::timeouts::ConnectionActivity;
 use crate::context::gateway::{Core, Gateway, ShutdownFlag};
 use crate::context::proxy_warnings::ProxyWarnings;
 use crate::context::stats::TrafficStats;
+use crate::forward::web::no_wake::{PassiveReason, dormant_response};
 use crate::upstream::pool::Pool;
+use crate::upstream::slot::{AfterCordon, wait_for_cordon};
 
 const WAKE_TIMEOUT: Duration = Duration::from_secs(60);
 const FROZEN: &str = "frozen";
@@ -220,4 +223,78 @@ async fn a_request_that_a_frozen_pod_has_received_is_never_sent_again() {
     let outcome = call(FreezeState::Frozen, FrozenPod::Crashes, WAKE_TIMEOUT / 2).await;
 
     assert_eq!(outcome, (false, 1));
+}
+
+/// Cordons the only pod of a new function, for a scale-down to `replicas`.
+fn put_cordoned(registry: &Registry, replicas: u32) -> Arc<Function> {
+    let id = put_function(registry, "a").id.clone();
+    let cordon = Cordon {
+        pods: ["a".into()].into(),
+        removals: 1,
+        replicas,
+        lease: WAKE_TIMEOUT,
+    };
+    registry.change_cordon(&id, &CordonChange::Set(cordon));
+    Arc::clone(registry.view().function(&id).unwrap())
+}
+
+#[test]
+fn a_cordoned_function_is_asleep_only_if_it_keeps_no_replica() {
+    for (replicas, is_asleep) in [(0, true), (1, false)] {
+        let function = put_cordoned(&Registry::new("shop"), replicas);
+
+        let response = dormant_response(&function, PassiveReason::ExemptCaller);
+        assert_eq!(response.is_some(), is_asleep);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_passive_call_waits_for_a_scale_down() {
+    let registry = Registry::new("shop");
+    let (_trigger, drain) = drain::channel();
+    let connection = connect(gateway(&registry), drain).await;
+    let function = put_cordoned(&registry, 1);
+
+    let authorized = AuthorizedCall::public(&function, || unreachable!("no private paths"));
+    let received = Cell::new(0);
+    let request = Request {
+        frozen_pod: FrozenPod::Unreachable,
+        received: &received,
+    };
+    let mut placement = Placement::ANY;
+    placement.kind = SlotUse::Passive;
+    let now = Tick::of(clock::now());
+    let trace = &mut None;
+    let forwarding = forward(
+        &connection,
+        authorized.unwrap(),
+        request,
+        placement,
+        now,
+        trace,
+    );
+    let uncordoning = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        registry.change_cordon(&function.id, &CordonChange::Clear);
+    };
+
+    let (result, ()) = futures::future::join(forwarding, uncordoning).await;
+    assert!(result.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cordoned_endpoint_is_gone_only_once_its_pod_is() {
+    for (next_pod, expected) in [("a", AfterCordon::Serving), ("b", AfterCordon::Gone)] {
+        let registry = Registry::new("shop");
+        let function = put_cordoned(&registry, 1);
+
+        let waiting = wait_for_cordon(&registry, &function, &function.endpoints[0]);
+        let scaling = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            put_function(&registry, next_pod);
+            registry.change_cordon(&function.id, &CordonChange::Clear);
+        };
+
+        assert_eq!(futures::future::join(waiting, scaling).await.0, expected);
+    }
 }

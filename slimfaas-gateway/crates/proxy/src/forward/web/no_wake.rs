@@ -94,7 +94,7 @@ fn dormant_state(function: &Function) -> Option<&'static str> {
         return Some("frozen");
     }
     // The function waits for a dependency, or is about to sleep.
-    if !function.is_serving {
+    if !function.is_awake() {
         return Some("asleep");
     }
     None

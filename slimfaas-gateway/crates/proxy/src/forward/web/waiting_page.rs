@@ -38,7 +38,7 @@ const ALMOST_READY_SECS: Range<f64> = -3.0..1.5;
 
 /// Returns whether a browser that loads a page of the function may get the waiting page.
 pub(crate) fn applies(function: &Function) -> bool {
-    function.spec.web.has_waiting_page && !function.is_serving
+    function.spec.web.has_waiting_page && !function.is_awake()
 }
 
 /// Wakes the function and waits briefly for it. [`from_rejection`] turns a failure into the page.

@@ -15,7 +15,7 @@ use openraft::raft::{
 use openraft::{AnyError, OptionalSend, Snapshot};
 use parking_lot::Mutex;
 use slimfaas_model::codec::{DecodeError, Reader, Writer};
-use slimfaas_platform::clock;
+use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::{AcquireError, Semaphore};
 
 use super::links::{PeerLinks, RaftCallError, kind};
@@ -26,8 +26,8 @@ use crate::state::tables::TableError;
 use crate::status::ProblemKind;
 use crate::transport::TransportError;
 
-/// Heartbeat interval, and the shortest timeout of `AppendEntries`: a lost call is repeated before
-/// an election starts.
+/// Heartbeat interval, also while a call is late. It is the shortest timeout of `AppendEntries` to a
+/// peer that does not answer polls.
 pub(super) const HEARTBEAT: Duration = Duration::from_millis(100);
 
 /// Shortest timeout of `AppendEntries` to a peer that answers polls. Load alone can delay a call
@@ -127,6 +127,8 @@ pub(super) struct PeerConnection {
     network: RaftPeers,
     node: u64,
     name: String,
+    /// The first failure of a call with entries since the last such call was answered.
+    failing_since: Option<Instant>,
 }
 
 impl RaftNetworkFactory<Types> for RaftPeers {
@@ -137,6 +139,7 @@ impl RaftNetworkFactory<Types> for RaftPeers {
             network: self.clone(),
             node: target,
             name: member.name.clone(),
+            failing_since: None,
         }
     }
 }
@@ -174,15 +177,17 @@ impl PeerConnection {
     async fn call_append(&self, vote: Vote, body: &[u8]) -> Result<Reader, RaftRpcError> {
         let timeouts = &self.network.timeouts;
         let timeout = *timeouts.lock().get(&self.name).unwrap_or(&HEARTBEAT);
-        let began = clock::now();
-        let answer = if self.network.is_responsive(self.node) {
-            tokio::select! {
-                biased;
-                answer = self.call(kind::APPEND, body, timeout.max(RESPONSIVE_TIMEOUT_MIN)) => answer,
-                never = self.send_heartbeats_after(timeout, vote) => match never {},
-            }
+        let call_timeout = if self.network.is_responsive(self.node) {
+            timeout.max(RESPONSIVE_TIMEOUT_MIN)
         } else {
-            self.call(kind::APPEND, body, timeout).await
+            timeout
+        };
+
+        let began = clock::now();
+        let answer = tokio::select! {
+            biased;
+            answer = self.call(kind::APPEND, body, call_timeout) => answer,
+            never = self.send_heartbeats_while_late(vote) => match never {},
         };
 
         let next = match answer {
@@ -200,16 +205,23 @@ impl PeerConnection {
 
     /// Keeps the peer from starting an election while a call is late: openraft sends no heartbeats
     /// then.
-    async fn send_heartbeats_after(&self, delay: Duration, vote: Vote) -> Infallible {
-        tokio::time::sleep(delay).await;
-        loop {
+    ///
+    /// Large calls have a connection of their own, which may fail alone. A leader whose entries do
+    /// not arrive must lose its followers, so the heartbeats end after [`CALL_TIMEOUT_MAX`] of
+    /// failures. That always outlasts two lost calls.
+    async fn send_heartbeats_while_late(&self, vote: Vote) -> Infallible {
+        let end = self.failing_since.map(|since| since + CALL_TIMEOUT_MAX);
+
+        tokio::time::sleep(HEARTBEAT).await;
+        while end.is_none_or(|end| clock::now() < end) {
             tokio::join!(self.send_heartbeat(vote), tokio::time::sleep(HEARTBEAT));
         }
+        std::future::pending().await
     }
 
     /// Sends a heartbeat that says nothing about the log. Returns whether the peer answered.
     async fn send_heartbeat(&self, vote: Vote) -> bool {
-        if self.network.is_too_slow_to_lead() {
+        if self.network.is_too_slow_to_lead() || self.network.shared.vote_above(vote).is_some() {
             return false;
         }
 
@@ -238,7 +250,6 @@ impl RaftNetwork<Types> for PeerConnection {
         mut rpc: AppendEntriesRequest<Types>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RaftRpcError> {
-        let shared = &self.network.shared;
         // Withholding the heartbeats makes the peers elect a leader with a working disk.
         if self.network.is_too_slow_to_lead() {
             let error = std::io::Error::other("this node's disk is too slow to lead");
@@ -248,16 +259,22 @@ impl RaftNetwork<Types> for PeerConnection {
         // openraft may read the log for this call after this node's leadership has ended. If
         // another leader's vote was saved before, the entries may be that leader's, and need not
         // follow `prev_log_id`.
-        if let Some(vote) = shared.vote_above(rpc.vote) {
+        if let Some(vote) = self.network.shared.vote_above(rpc.vote) {
             return Ok(AppendEntriesResponse::HigherVote(vote));
         }
 
         rpc.leader_commit = self.durable_commit(&rpc).await;
-        let mut encoded_response = self
+        let is_heartbeat = rpc.entries.is_empty();
+        let answer = self
             .call_append(rpc.vote, &wire::append_request(&rpc))
-            .await?;
-        let response = wire::read_append_response(&mut encoded_response)
-            .map_err(|error| NetworkError::new(&error))?;
+            .await;
+        if !is_heartbeat {
+            let since = self.failing_since.unwrap_or_else(clock::now);
+            self.failing_since = answer.is_err().then_some(since);
+        }
+
+        let response =
+            wire::read_append_response(&mut answer?).map_err(|error| NetworkError::new(&error))?;
         if !response.is_success() {
             return Ok(response);
         }
@@ -269,8 +286,7 @@ impl RaftNetwork<Types> for PeerConnection {
 
         // The peer needs purged entries. After a success, openraft would ask for them again; after
         // an error it sends a snapshot.
-        let is_heartbeat = rpc.entries.is_empty();
-        if is_heartbeat && matched < *shared.log.purged.borrow() {
+        if is_heartbeat && matched < *self.network.shared.log.purged.borrow() {
             let error = AnyError::error("the entries that the peer lacks were purged");
             return Err(NetworkError::new(&error).into());
         }
@@ -485,6 +501,7 @@ mod tests {
             network: RaftPeers::new(links, Arc::clone(&store.inner.shared)),
             node: 2,
             name: "b".to_owned(),
+            failing_since: None,
         }
     }
 
@@ -512,10 +529,11 @@ mod tests {
             let answer = link
                 .append_entries(rpc, RPCOption::new(Duration::from_secs(1)))
                 .await;
+            link.send_heartbeat(leader_vote).await;
 
             assert_eq!(
                 transport.0.load(Ordering::Relaxed) - before,
-                usize::from(is_sent),
+                2 * usize::from(is_sent),
                 "{vote:?}"
             );
             match answer {

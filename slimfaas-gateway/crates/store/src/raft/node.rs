@@ -36,11 +36,15 @@ use crate::types::Role;
 use crate::volume::Volume;
 
 /// Maximum wait for the log to record that this process is stopping.
-const PEER_DOWN_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const PEER_DOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum wait for this node's removal from the voters, without which the remaining nodes may have
 /// no majority.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A stopping node gives up after this many rounds in a row without a majority. A single round can
+/// also fail because a peer is busy, or slow to connect.
+const ROUNDS_WITHOUT_MAJORITY: u32 = 5;
 
 /// Maximum wait for the cause after Raft has stopped: a failed disk stops Raft first, and is
 /// reported a moment later.
@@ -427,18 +431,25 @@ fn config() -> Config {
 }
 
 impl StoreNode {
+    /// Prepares the cluster for this node's stop, unless too few voters are left to commit that.
+    pub(super) async fn leave(&self) {
+        tokio::select! {
+            biased;
+            () = self.hand_over() => {}
+            () = self.majority_lost() => {}
+        }
+    }
+
     /// Hands this process's deliveries to the peers. Leaves the voters if this node was scaled
     /// down, or if their number is even: that tolerates no more failures than one voter less, and
     /// with two voters the other one could not continue if this one returned with an empty volume.
-    pub(super) async fn leave(&self) {
+    async fn hand_over(&self) {
         let context = &self.context;
         let me = *context.shared.process.id.borrow();
         // If this fails, the leader declares the process dead a few seconds later.
-        tokio::select! {
-            biased;
-            _ = context.command(Command::PeerDown(me), PEER_DOWN_TIMEOUT) => {}
-            () = self.majority_lost(me.node) => {}
-        }
+        let _ = context
+            .command(Command::PeerDown(me), PEER_DOWN_TIMEOUT)
+            .await;
 
         let is_surplus = context.links.desired.borrow().exclude(&context.links.name);
         let voters = context.voters().len();
@@ -450,20 +461,23 @@ impl StoreNode {
 
     /// Resolves when so many voters have stopped that nothing can be committed, as for the last
     /// nodes of a cluster that stops.
-    async fn majority_lost(&self, me: u64) {
+    async fn majority_lost(&self) {
         let links = &self.context.links;
-        loop {
+        let mut rounds = 0;
+        while rounds < ROUNDS_WITHOUT_MAJORITY {
             tokio::time::sleep(HEARTBEAT).await;
 
             let voters = self.context.voters();
-            let others = voters.iter().filter(|(node, _)| **node != me);
+            let others = voters.iter().filter(|(node, _)| **node != links.node);
             let calls =
                 others.map(|(node, name)| links.call(*node, name, kind::CLOCK, &[], HEARTBEAT));
             let answers = futures::future::join_all(calls).await;
             let errors = answers.into_iter().filter_map(Result::err);
             let stopped = errors.filter(RaftCallError::was_not_served).count();
             if 2 * stopped >= voters.len() {
-                return;
+                rounds += 1;
+            } else {
+                rounds = 0;
             }
         }
     }

@@ -2,6 +2,7 @@
 
 mod replay;
 mod scenario;
+mod timeouts;
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -54,6 +54,11 @@ impl Net {
         self.snapshots.write().await
     }
 
+    /// Connects all nodes again.
+    pub fn heal(&self) {
+        self.cut.lock().clear();
+    }
+
     fn is_cut(&self, from: SocketAddr, to: SocketAddr) -> bool {
         self.cut.lock().contains(&(from, to))
     }

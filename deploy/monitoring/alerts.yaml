@@ -1,4 +1,5 @@
 # Every gateway exports the state of queues and replicas, hence `max`; it counts only its own requests, hence `sum`.
+# Earlier values are read with `last_over_time`, since one failed scrape would make a series look new.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata: {name: slimfaas, namespace: default}
@@ -36,7 +37,7 @@ spec:
           expr: |-
             sum by (namespace) (
               slimfaas_service_switches_total{outcome=~"unconfirmed|agent_missing"} > (
-                slimfaas_service_switches_total offset 15m or 0 * slimfaas_service_switches_total
+                last_over_time(slimfaas_service_switches_total[15m] offset 15m) or 0 * slimfaas_service_switches_total
               )
             )
           labels: {severity: warning}
@@ -82,7 +83,7 @@ spec:
           # A new queue has no earlier sample, so its first dead letter also fires the alert.
           expr: |-
             max by (namespace, function) (slimfaas_function_dead_letters) > (
-              max by (namespace, function) (slimfaas_function_dead_letters offset 15m)
+              max by (namespace, function) (last_over_time(slimfaas_function_dead_letters[15m] offset 15m))
               or 0 * max by (namespace, function) (slimfaas_function_dead_letters)
             )
           labels: {severity: warning}
@@ -97,7 +98,7 @@ spec:
           # `increase` would miss evictions before a new queue's first sample.
           expr: |-
             max by (namespace, function) (slimfaas_async_dead_letters_evicted_total) > (
-              max by (namespace, function) (slimfaas_async_dead_letters_evicted_total offset 15m)
+              max by (namespace, function) (last_over_time(slimfaas_async_dead_letters_evicted_total[15m] offset 15m))
               or 0 * max by (namespace, function) (slimfaas_async_dead_letters_evicted_total)
             )
           labels: {severity: critical}
@@ -130,7 +131,7 @@ spec:
           expr: |-
             count by (namespace, topic, group, outcome) (
               increase(slimfaaskafka_records_total{outcome!="delivered"}[15m]) > 0
-              or (slimfaaskafka_records_total{outcome!="delivered"} > 0 unless slimfaaskafka_records_total offset 15m)
+              or (slimfaaskafka_records_total{outcome!="delivered"} > 0 unless last_over_time(slimfaaskafka_records_total[15m] offset 15m))
             )
           labels: {severity: warning}
           annotations:
@@ -142,7 +143,7 @@ spec:
           expr: |-
             count by (namespace, topic, group) (
               increase(slimfaaskafka_truncated_records_total[15m]) > 0
-              or (slimfaaskafka_truncated_records_total > 0 unless slimfaaskafka_truncated_records_total offset 15m)
+              or (slimfaaskafka_truncated_records_total > 0 unless last_over_time(slimfaaskafka_truncated_records_total[15m] offset 15m))
             )
           labels: {severity: warning}
           annotations:
@@ -155,7 +156,7 @@ spec:
           # `increase` would miss the first drop, with which the series may begin.
           expr: |-
             max by (namespace, function) (slimfaas_async_dropped_responses_total) > (
-              max by (namespace, function) (slimfaas_async_dropped_responses_total offset 15m)
+              max by (namespace, function) (last_over_time(slimfaas_async_dropped_responses_total[15m] offset 15m))
               or 0 * max by (namespace, function) (slimfaas_async_dropped_responses_total)
             )
           labels: {severity: warning}
@@ -167,7 +168,8 @@ spec:
           expr: |-
             sum by (namespace, event, outcome) (
               increase(slimfaas_event_deliveries_total{outcome!~"delivered|asleep|gone"}[15m]) > 0
-              or (slimfaas_event_deliveries_total{outcome!~"delivered|asleep|gone"} > 0 unless slimfaas_event_deliveries_total offset 15m)
+              or (slimfaas_event_deliveries_total{outcome!~"delivered|asleep|gone"} > 0 unless last_over_time(slimfaas_event_deliveries_total[15m] offset 15m))
+              or label_replace(increase(slimfaas_event_subscribers_gone_total[15m]) > 0, "outcome", "gone", "", "")
             )
           labels: {severity: warning}
           annotations:
@@ -235,7 +237,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: No gateway in {{ $labels.namespace }} is up, so calls fail and schedules do not fire.
-            runbook: Check the gateways' pods, and that Prometheus can scrape them. After an uninstall, silence this for a day.
+            runbook: Check the gateways' pods, and that Prometheus can scrape them. After an uninstall, delete these rules.
         - alert: SlimFaasAgentDown
           expr: |-
             sum by (namespace, pod) (up == 0 and on (job, instance) last_over_time(slimfaas_agent_pinned[1d]))
@@ -411,7 +413,7 @@ spec:
           expr: |-
             count by (limit) (
               increase(slimfaas_agent_limits_exceeded_total{limit!="denials"}[15m]) > 0
-              or (slimfaas_agent_limits_exceeded_total{limit!="denials"} unless slimfaas_agent_limits_exceeded_total offset 15m)
+              or (slimfaas_agent_limits_exceeded_total{limit!="denials"} unless last_over_time(slimfaas_agent_limits_exceeded_total[15m] offset 15m))
             )
           labels: {severity: warning}
           annotations:

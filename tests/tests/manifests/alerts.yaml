@@ -43,6 +43,7 @@ tests:
       - {series: 'slimfaas_function_dead_letters{namespace="ill", function="broken"}', values: 3x10 4x10}
       - {series: 'slimfaas_function_dead_letters{namespace="ill", function="new"}', values: _x10 1x10}
       - {series: 'slimfaas_function_dead_letters{namespace="well", function="old"}', values: 3x21}
+      - {series: 'slimfaas_function_dead_letters{namespace="well", function="scrape-failed"}', values: 3x4 stale 3x15}
       - {series: 'slimfaas_function_dead_letters{namespace="well", function="corrected"}', values: 3x10 0x10}
 
       # SlimFaasQueueSuspended: lasting; for a minute; only slowed.
@@ -53,10 +54,12 @@ tests:
       # SlimFaasDeadLettersEvicted: before the first sample; long ago.
       - {series: 'slimfaas_async_dead_letters_evicted_total{namespace="ill", function="new"}', values: _x10 7x10}
       - {series: 'slimfaas_async_dead_letters_evicted_total{namespace="well", function="old"}', values: 7x21}
+      - {series: 'slimfaas_async_dead_letters_evicted_total{namespace="well", function="scrape-failed"}', values: 7x4 stale 7x15}
 
       # SlimFaasResponsesDropped: with the first sample; long ago.
       - {series: 'slimfaas_async_dropped_responses_total{namespace="ill", function="new"}', values: _x10 1x10}
       - {series: 'slimfaas_async_dropped_responses_total{namespace="well", function="old"}', values: 1x21}
+      - {series: 'slimfaas_async_dropped_responses_total{namespace="well", function="scrape-failed"}', values: 1x4 stale 1x15}
 
       # SlimFaasEventsLost: the first failures, further ones; old ones, and outcomes that are no loss.
       - {series: 'slimfaas_event_deliveries_total{namespace="ill", event="paid", outcome="refused"}', values: _x10 60x10}
@@ -64,6 +67,11 @@ tests:
       - {series: 'slimfaas_event_deliveries_total{namespace="well", event="paid", outcome="refused"}', values: 60x21}
       - {series: 'slimfaas_event_deliveries_total{namespace="well", event="paid", outcome="delivered"}', values: 0+9x21}
       - {series: 'slimfaas_event_deliveries_total{namespace="well", event="paid", outcome="asleep"}', values: 0+9x21}
+      - {series: 'slimfaas_event_deliveries_total{namespace="well", event="scrape-failed", outcome="refused"}', values: 60x4 stale 60x15}
+      # All replicas of a function had left; only some had.
+      - {series: 'slimfaas_event_subscribers_gone_total{namespace="ill"}', values: 0x10 2x10}
+      - {series: 'slimfaas_event_subscribers_gone_total{namespace="well"}', values: 0x21}
+      - {series: 'slimfaas_event_deliveries_total{namespace="well", event="paid", outcome="gone"}', values: 0+9x21}
 
       # SlimFaasWorkRejected: now; in the past.
       - {series: 'slimfaas_rejections_total{namespace="ill", pod="slimfaas-0", reason="queue-full"}', values: 0x16 3x4}
@@ -215,6 +223,7 @@ tests:
           - {value: 1, labels: '{alertname="SlimFaasResponsesDropped", namespace="ill", function="new"}'}
           - {value: 1, labels: '{alertname="SlimFaasEventsLost", namespace="ill", event="paid", outcome="refused"}'}
           - {value: 1, labels: '{alertname="SlimFaasEventsLost", namespace="ill", event="paid", outcome="cut"}'}
+          - {value: 1, labels: '{alertname="SlimFaasEventsLost", namespace="ill", outcome="gone"}'}
           - {value: 1, labels: '{alertname="SlimFaasWorkRejected", namespace="ill", reason="queue-full"}'}
           - {value: 1, labels: '{alertname="SlimFaasQueuePaused", namespace="ill", function="broken"}'}
           - {value: 1, labels: '{alertname="SlimFaasOrderedCallsStuck", namespace="ill", function="broken"}'}
@@ -281,6 +290,7 @@ tests:
       # SlimFaasKafkaRecordsTruncated: just now; long ago.
       - {series: 'slimfaaskafka_truncated_records_total{namespace="ill", topic="t"}', values: 0x15 1x6}
       - {series: 'slimfaaskafka_truncated_records_total{namespace="well", topic="t"}', values: 1x21}
+      - {series: 'slimfaaskafka_truncated_records_total{namespace="well", topic="scrape-failed"}', values: 1x4 stale 1x15}
     promql_expr_test:
       - expr: sum without (alertstate, severity) (ALERTS{alertstate="firing", alertname=~"SlimFaasKafka.*"})
         eval_time: 20m

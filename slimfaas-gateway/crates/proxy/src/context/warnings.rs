@@ -1,6 +1,8 @@
 //! Limits the rate of warnings that clients can cause.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::thread::LocalKey;
 use std::time::Duration;
 
@@ -19,4 +21,56 @@ pub(crate) fn is_warning_due(warned_until: &'static LocalKey<Cell<Option<Tick>>>
 
     warned_until.set(Some(now + WARNING_INTERVAL));
     true
+}
+
+/// Most subjects that one core warns about in one interval, for each kind of warning.
+const SUBJECTS_MAX: usize = 32;
+
+/// Limits one kind of warning for each subject, so that a flood about one does not hide the others.
+pub(crate) struct SubjectWarnings {
+    /// The end of the current interval, by the hash of the subject.
+    warned_until: RefCell<BTreeMap<u64, Tick>>,
+}
+
+impl SubjectWarnings {
+    pub(crate) const fn new() -> Self {
+        Self {
+            warned_until: RefCell::new(BTreeMap::new()),
+        }
+    }
+
+    /// Returns whether a warning about `subject` may be logged, and starts its next interval if so.
+    pub(crate) fn is_due(&self, subject: impl Hash) -> bool {
+        let now = Tick::of(clock::now());
+        let mut warned_until = self.warned_until.borrow_mut();
+        warned_until.retain(|_, until| now < *until);
+
+        let key = BuildHasherDefault::<DefaultHasher>::new().hash_one(subject);
+        if warned_until.contains_key(&key) || warned_until.len() >= SUBJECTS_MAX {
+            return false;
+        }
+
+        warned_until.insert(key, now + WARNING_INTERVAL);
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn warns_once_for_each_subject_and_interval_up_to_a_limit() {
+        let warnings = SubjectWarnings::new();
+
+        for subject in 0..SUBJECTS_MAX {
+            assert!(warnings.is_due(subject));
+            assert!(!warnings.is_due(subject));
+        }
+        assert!(!warnings.is_due(SUBJECTS_MAX));
+
+        tokio::time::advance(2 * WARNING_INTERVAL).await;
+        assert!(warnings.is_due(SUBJECTS_MAX));
+        assert!(warnings.is_due(0_usize));
+    }
 }

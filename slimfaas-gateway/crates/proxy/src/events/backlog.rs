@@ -2,6 +2,7 @@
 //! subscribers have room, so that none is dropped later for lack of it. A subscriber that hangs
 //! leaves the shared budgets to other events.
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -97,6 +98,7 @@ impl EventBacklogs {
                 backlogs: self.clone(),
                 owner,
                 kib,
+                has_found_replica: Cell::new(false),
             };
             entries.push((subscriber, entry));
         }
@@ -107,8 +109,10 @@ impl EventBacklogs {
 /// Keeps an event in a subscriber's backlog until it is dropped.
 pub(super) struct PendingEvent {
     backlogs: EventBacklogs,
-    owner: BacklogOwner,
+    pub(super) owner: BacklogOwner,
     kib: usize,
+    /// A delivery to this subscriber has ended with another outcome than `gone`.
+    pub(super) has_found_replica: Cell<bool>,
 }
 
 impl Drop for PendingEvent {

@@ -1,6 +1,5 @@
 //! Delivers an event to one replica or external address, with retries.
 
-use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +29,7 @@ use crate::authorize::delivery::AuthorizedDelivery;
 use crate::client::request_body::RequestBody;
 use crate::context::gateway::{Core, Gateway};
 use crate::context::trace;
-use crate::context::warnings::is_warning_due;
+use crate::context::warnings::SubjectWarnings;
 use crate::forward::dispatch::SERVICE_PAUSE;
 use crate::forward::exchange;
 use crate::forward::wake::{self, WakePolicy};
@@ -78,6 +77,19 @@ enum TaskResult {
     Delegated,
 }
 
+/// Records the outcome of one of a subscriber's deliveries, and returns whether it is a loss.
+///
+/// A broadcast is only for the replicas that exist, so a replica that has left is no loss, unless
+/// all have. The last delivery of a subscriber finds that out.
+fn record_loss(pending: &Rc<PendingEvent>, outcome: DeliveryOutcome) -> bool {
+    if outcome == DeliveryOutcome::Gone {
+        return Rc::strong_count(pending) == 1 && !pending.has_found_replica.get();
+    }
+
+    pending.has_found_replica.set(true);
+    !outcome.is_success() && outcome != DeliveryOutcome::Asleep
+}
+
 /// The context of the task that delivers an event to one target.
 #[derive(Clone)]
 pub(super) struct DeliveryTask {
@@ -88,7 +100,7 @@ pub(super) struct DeliveryTask {
 }
 
 thread_local! {
-    static WARNED_UNTIL: Cell<Option<Tick>> = const { Cell::new(None) };
+    static LOSS_WARNINGS: SubjectWarnings = const { SubjectWarnings::new() };
 }
 
 impl DeliveryTask {
@@ -111,38 +123,47 @@ impl DeliveryTask {
         let in_progress = InProgress::count(&stats.delivering);
         let result = tokio::select! {
             biased; // a finished delivery is reported even at the drain deadline
-            result = self.deliver(target, pending, &mut report) => result,
+            result = self.deliver(target, Rc::clone(&pending), &mut report) => result,
             () = drain.forced() => TaskResult::Finished(DeliveryOutcome::Aborted),
         };
         drop(in_progress);
 
         match result {
-            TaskResult::Finished(outcome) => self.report_outcome(report, outcome),
+            TaskResult::Finished(outcome) => self.report_outcome(report, outcome, pending),
             TaskResult::Delegated => {}
         }
     }
 
-    fn report_outcome(&self, mut report: DeliveryRecord, outcome: DeliveryOutcome) {
+    fn report_outcome(
+        &self,
+        mut report: DeliveryRecord,
+        outcome: DeliveryOutcome,
+        pending: Rc<PendingEvent>,
+    ) {
         let stats = &self.event.events.stats;
         let took = self.event.began.elapsed();
         stats.delivery_durations.record(took.as_secs_f64(), &[]);
         stats.delivered(&self.event.label, outcome);
         report.end(outcome, took);
-        match outcome {
-            DeliveryOutcome::Delivered => {}
-            // A broadcast is only for the replicas that exist.
-            DeliveryOutcome::Asleep | DeliveryOutcome::Gone => {
-                tracing::debug!(?report, "found no replica for an event");
-            }
-            _ if is_warning_due(&WARNED_UNTIL) => tracing::warn!(
+
+        let is_lost = record_loss(&pending, outcome);
+        if is_lost && outcome == DeliveryOutcome::Gone {
+            stats.subscribers_gone.add(1, &[]);
+        }
+        if is_lost && LOSS_WARNINGS.with(|warnings| warnings.is_due(&pending.owner)) {
+            tracing::warn!(
                 event = &*self.event.name,
-                function = report.function.as_deref(),
+                subscriber = %pending.owner,
                 outcome = <&str>::from(outcome),
                 attempts = report.attempts,
                 "failed to deliver an event; it is lost for this subscriber"
-            ),
-            _ => tracing::debug!(?report, "failed to deliver an event"),
+            );
+        } else if !outcome.is_success() {
+            tracing::debug!(?report, "did not deliver an event");
         }
+
+        // The publisher's next event may need the room in the backlog.
+        drop(pending);
         // The publisher may not be waiting.
         let _ = self.reports.send(report);
     }

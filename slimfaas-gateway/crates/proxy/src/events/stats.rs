@@ -23,6 +23,7 @@ pub(super) struct EventStats {
     /// Seconds from receiving the whole body to the end of a delivery.
     pub(super) delivery_durations: Histogram<f64>,
     pub(super) retries: Counter<u64>,
+    pub(super) subscribers_gone: Counter<u64>,
     pub(super) publishing: AtomicI64,
     pub(super) delivering: AtomicI64,
 }
@@ -51,6 +52,10 @@ impl EventStats {
             retries: instruments.counter(
                 "slimfaas_event_retries_total",
                 "Retries of event deliveries.",
+            ),
+            subscribers_gone: instruments.counter(
+                "slimfaas_event_subscribers_gone_total",
+                "Broadcast events that a function missed because all its replicas had left.",
             ),
             publishing: AtomicI64::new(0),
             delivering: AtomicI64::new(0),

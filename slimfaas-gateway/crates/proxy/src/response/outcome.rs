@@ -16,6 +16,7 @@ use slimfaas_telemetry::tracer::RequestSummary;
 use crate::client::admission::BudgetHolder;
 use crate::context::connection::Connection;
 use crate::context::trace::{self, Trace};
+use crate::context::warnings::SubjectWarnings;
 use crate::rejection::{Rejection, Side};
 use crate::upstream::h1::ResponseFault;
 
@@ -24,6 +25,10 @@ const CLIENT_GONE: u16 = 499;
 
 /// The `tracing` target by which log filters select the access log.
 const ACCESS_LOG: &str = "access";
+
+thread_local! {
+    static REJECTION_WARNINGS: SubjectWarnings = const { SubjectWarnings::new() };
+}
 
 /// A guard that logs and counts one request. If it is dropped unrecorded, the client has closed the
 /// connection: hyper drops a request's future for no other reason.
@@ -235,7 +240,7 @@ impl RequestOutcome {
         let span_id = trace_context.map(|context| tracing::field::display(context.span));
 
         match end {
-            RequestEnd::Rejected(rejection) if rejection.side() != Side::Client => tracing::warn!(
+            RequestEnd::Rejected(rejection) if self.is_warning_due(rejection) => tracing::warn!(
                 target: ACCESS_LOG,
                 %method, status, %peer, ?took, trace_id, span_id, function,
                 reason = rejection.name(), side = ?rejection.side(),
@@ -258,6 +263,19 @@ impl RequestOutcome {
                 %method, target = self.path.as_deref(), status, %peer, ?took, trace_id, span_id,
                 "served"
             ),
+        }
+    }
+
+    /// Returns whether a rejection is logged as a warning. Any client can make the gateway reject
+    /// requests at a high rate, for example by filling a queue.
+    fn is_warning_due(&self, rejection: &Rejection) -> bool {
+        match rejection.side() {
+            Side::Client => false,
+            Side::Function => true,
+            Side::Gateway => {
+                let function = self.function.as_ref().map(|function| &function.id);
+                REJECTION_WARNINGS.with(|warnings| warnings.is_due((rejection.name(), function)))
+            }
         }
     }
 

@@ -9,7 +9,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_store::state::queue::command::DeadRequest;
 use slimfaas_store::state::queue::request::{AttemptEnd, QueuedRequest};
-use slimfaas_telemetry::trace::TraceContext;
+use slimfaas_telemetry::propagation::{self, Carrier};
 
 /// The period to which [`LINES_MAX`] applies.
 const PERIOD: Duration = Duration::from_secs(60);
@@ -36,13 +36,13 @@ struct LoggedCounts {
 impl DeadLetterLog {
     /// Logs a dead letter, or counts it for the summary. The line has nothing of the request's or
     /// the response's content, which may be secret.
-    pub(super) fn log(&mut self, dead: &DeadRequest, traceparent: Option<&[u8]>) {
+    pub(super) fn log(&mut self, dead: &DeadRequest, headers: &dyn Carrier) {
         self.period_end.get_or_insert_with(|| clock::now() + PERIOD);
         if !self.admit_line(&dead.function) {
             return;
         }
 
-        let context = traceparent.and_then(TraceContext::parse);
+        let context = propagation::find_context(headers);
         let last_attempt = dead.queued.history.last();
         tracing::warn!(
             request = %dead.id,

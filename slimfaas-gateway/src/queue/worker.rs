@@ -466,9 +466,9 @@ impl QueueWorker {
             Effect::ReleaseBody { id, .. } => self.bodies.release(id),
             Effect::LogDeadLetter {
                 record,
-                traceparent,
+                span_headers,
             } => {
-                self.dead_letter_log.log(&record, traceparent.as_deref());
+                self.dead_letter_log.log(&record, &span_headers);
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use http::{HeaderMap, StatusCode};
 use slimfaas_kafka_record::Record;
+use slimfaas_telemetry::propagation;
 use slimfaas_telemetry::tracer::{AttemptResult, DeliveryTrace, Message, Tracer};
 
 use crate::verdict::DeliveryVerdict;
@@ -36,7 +37,7 @@ impl<'a> ConsumerSpan<'a> {
         let mut trace = tracer.begin_delivery(tracer.sender(headers), message);
         trace.read_from_kafka(*partition, *offset);
         for (name, value) in tracer.delivery_headers(&trace) {
-            headers.insert(name, value);
+            propagation::set_header(headers, name, value);
         }
         Self { tracer, trace }
     }

@@ -47,8 +47,8 @@ pub enum Effect {
     LogDeadLetter {
         /// The dead letter.
         record: Box<DeadRequest>,
-        /// The `traceparent` header of the request.
-        traceparent: Option<Bytes>,
+        /// The headers of the request that name its span, in any format.
+        span_headers: Vec<(String, Bytes)>,
     },
 }
 

@@ -51,9 +51,6 @@ const EXPONENTIAL_HISTOGRAM: Aggregation = Aggregation::Base2ExponentialHistogra
 /// default is 2,000.
 const FIXED_SERIES_MAX: usize = 100;
 
-/// Cardinality limit of a metric of the conventions; the SDK's default.
-const CONVENTION_SERIES_MAX: usize = 2_000;
-
 type FunctionFilter = Box<dyn Fn(&FunctionId) -> bool + Send + Sync>;
 
 /// All metrics of one gateway.
@@ -191,8 +188,7 @@ fn is_alias(family: &MetricFamily) -> bool {
 
 fn series_max(instrument: &Instrument, memory: Option<u64>) -> usize {
     match instrument.scope().name() {
-        WORKLOAD_SCOPE => workload_series_max(memory),
-        CONVENTIONS_SCOPE => CONVENTION_SERIES_MAX,
+        WORKLOAD_SCOPE | CONVENTIONS_SCOPE => workload_series_max(memory),
         _ => FIXED_SERIES_MAX,
     }
 }

@@ -41,6 +41,13 @@ impl Carrier for HeaderMap {
     }
 }
 
+impl<V: AsRef<[u8]>> Carrier for Vec<(String, V)> {
+    fn header(&self, name: &str) -> Option<&[u8]> {
+        let (_, value) = self.iter().find(|(other, _)| other == name)?;
+        Some(value.as_ref())
+    }
+}
+
 /// The span of a caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RemoteParent {
@@ -63,24 +70,8 @@ impl Propagators {
 
     /// Returns the valid context in the last format that has one, as a composite propagator does.
     pub(crate) fn extract(&self, carrier: &dyn Carrier) -> Option<RemoteParent> {
-        self.0.iter().rev().find_map(|format| {
-            let context = format.extract_with_context(&Context::new(), &SpanHeaders(carrier));
-            let span = context.span();
-            let parent = span.span_context();
-            if !parent.is_valid() {
-                return None;
-            }
-
-            let flags = parent.trace_flags();
-            Some(RemoteParent {
-                context: TraceContext {
-                    trace: parent.trace_id(),
-                    span: parent.span_id(),
-                    is_sampled: parent.is_sampled() || flags & B3_DEBUG == B3_DEBUG,
-                },
-                is_deferred: flags & B3_DEFERRED == B3_DEFERRED,
-            })
-        })
+        let mut formats = self.0.iter().rev();
+        formats.find_map(|format| read_parent(&**format, carrier))
     }
 
     /// Returns the headers for the children of `context`.
@@ -105,8 +96,53 @@ impl Propagators {
         for format in &self.0 {
             format.inject_context(&context, &mut headers);
         }
+        // `b3` goes last, since the other format of B3 supersedes it.
+        headers.0.sort_by_key(|(name, _)| name == "b3");
         headers.0
     }
+}
+
+fn read_parent(format: &dyn TextMapPropagator, carrier: &dyn Carrier) -> Option<RemoteParent> {
+    let context = format.extract_with_context(&Context::new(), &SpanHeaders(carrier));
+    let span = context.span();
+    let parent = span.span_context();
+    if !parent.is_valid() {
+        return None;
+    }
+
+    let flags = parent.trace_flags();
+    Some(RemoteParent {
+        context: TraceContext {
+            trace: parent.trace_id(),
+            span: parent.span_id(),
+            is_sampled: parent.is_sampled() || flags & B3_DEBUG == B3_DEBUG,
+        },
+        is_deferred: flags & B3_DEFERRED == B3_DEFERRED,
+    })
+}
+
+/// Returns the context in a format of [`set_global`], even if no traces are exported.
+pub fn find_context(carrier: &dyn Carrier) -> Option<TraceContext> {
+    let parent = global::get_text_map_propagator(|formats| read_parent(formats, carrier))?;
+    Some(parent.context)
+}
+
+/// Returns the headers that must be removed when `name` is set, since they describe the former
+/// span. Readers of B3 prefer the single header.
+pub fn superseded_by(name: &HeaderName) -> &'static [&'static str] {
+    if name == "x-b3-spanid" {
+        &["b3", "x-b3-parentspanid"]
+    } else {
+        &[]
+    }
+}
+
+/// Sets one of the [`ContextHeaders`], and removes those that it supersedes.
+pub fn set_header(headers: &mut HeaderMap, name: HeaderName, value: HeaderValue) {
+    for superseded in superseded_by(&name) {
+        headers.remove(*superseded);
+    }
+    headers.insert(name, value);
 }
 
 /// Sets the propagator of [`opentelemetry::global`], which includes baggage.
@@ -243,6 +279,51 @@ mod tests {
             extract(&[W3C, Jaeger], &[w3c, invalid]),
             parent(true, false)
         );
+    }
+
+    #[test]
+    fn leaves_no_b3_header_of_the_former_span() {
+        let caller = parent(true, false).expect("valid");
+        let own = caller.context.with_span(7.into());
+
+        for (formats, has_single) in [(&[B3Multi][..], false), (&[B3, B3Multi], true)] {
+            let mut headers = HeaderMap::new();
+            let single = HeaderValue::from_static("000000000000000a-000000000000000b-1");
+            headers.insert("b3", single);
+            headers.insert("x-b3-parentspanid", HeaderValue::from_static("c"));
+
+            let propagators = Propagators::new(formats);
+            for (name, value) in propagators.headers(own, Some(caller)) {
+                set_header(&mut headers, name, value);
+            }
+
+            let read = propagators.extract(&headers).expect("valid");
+            assert_eq!(read.context, own);
+            assert_eq!(headers.contains_key("b3"), has_single);
+            assert!(!headers.contains_key("x-b3-parentspanid"));
+        }
+    }
+
+    #[test]
+    fn finds_the_context_of_stored_headers_in_each_configured_format() {
+        set_global(&[W3C, Baggage, B3Multi, Jaeger]);
+        let b3 = [
+            ("x-b3-traceid", "000000000000000a"),
+            ("x-b3-spanid", "000000000000000b"),
+        ];
+
+        for headers in [
+            &[("traceparent", TRACEPARENT)][..],
+            &b3,
+            &[("uber-trace-id", "a:b:0:1")],
+        ] {
+            let stored: Vec<_> = headers
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), *value))
+                .collect();
+            let trace = find_context(&stored).map(|context| context.trace);
+            assert_eq!(trace, Some(10.into()), "{headers:?}");
+        }
     }
 
     #[test]

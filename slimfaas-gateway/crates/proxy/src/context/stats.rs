@@ -1,17 +1,20 @@
 //! Metrics of client requests and connections. Those that SlimFaas (.NET) has keep their names.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use http::Method;
+use parking_lot::Mutex;
 use slimfaas_ebpf::contract::Verdict;
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::stats::{METHODS, STATUS_CLASSES, StatusCounts};
 use slimfaas_platform::metrics::{
     BoundHistogram, Counter, Histogram, InProgress, Instruments, KeyValue, Series, function_labels,
 };
 use slimfaas_registry::Registry;
-use slimfaas_registry::metrics::has_zero_series;
+use slimfaas_registry::metrics::{ZERO_SERIES_FUNCTIONS_MAX, has_zero_series};
 use slimfaas_registry::start::ColdStart;
 use slimfaas_registry::view::Function;
 
@@ -60,6 +63,10 @@ const REASONS: [&str; 37] = [
 /// nodes without an agent.
 const VERDICTS: [&str; 5] = ["untagged", "known", "foreign", "forged", "no-agent"];
 
+/// Most functions that get histograms at zero during the life of a gateway. The SDK never removes
+/// these series, and functions may come and go without a call.
+const ZEROED_FUNCTIONS_MAX: usize = 2 * ZERO_SERIES_FUNCTIONS_MAX;
+
 /// The instruments of the data path. Every request updates atomics and bound histograms, which need
 /// no lookup.
 pub struct TrafficStats {
@@ -71,6 +78,8 @@ pub struct TrafficStats {
     durations: BoundHistogram<f64>,
     function_durations: Histogram<f64>,
     function_cold_starts: Histogram<f64>,
+    /// The functions that got histograms at zero, including removed ones.
+    zeroed_functions: Mutex<HashSet<FunctionId>>,
     /// Durations of the phases in `ColdStart::PARTS`, followed by the gateway's own share.
     phases: Vec<BoundHistogram<f64>>,
     rejections: Counter<u64>,
@@ -92,7 +101,7 @@ impl TrafficStats {
             .value(
                 "slimfaas_functions_start_at_zero",
                 "1 while the metrics of calls exist before a function's first call; 0 if there are \
-                 too many functions.",
+                 or were too many functions.",
                 |(stats, registry)| stats.create_zero_series(registry),
             );
 
@@ -138,6 +147,7 @@ impl TrafficStats {
                 "slimfaas_function_cold_start_duration_seconds",
                 "Wait of calls that found no ready replica; the count is the number of such calls.",
             ),
+            zeroed_functions: Mutex::default(),
             phases: phase_histograms(instruments),
 
             // Admission and access control.
@@ -188,13 +198,23 @@ impl TrafficStats {
             return false;
         }
 
+        let mut zeroed = self.zeroed_functions.lock();
+        let mut has_all = true;
         for function in view.iter() {
+            if zeroed.len() < ZEROED_FUNCTIONS_MAX {
+                zeroed.insert(function.id.clone());
+            }
+            if !zeroed.contains(&function.id) {
+                has_all = false;
+                continue;
+            }
+
             let labels = function_labels(&function.id);
             // A series outlives its binding.
             drop(self.function_durations.bind(&labels));
             drop(self.function_cold_starts.bind(&labels));
         }
-        true
+        has_all
     }
 
     fn report_requests(&self, series: &Series<'_>) {

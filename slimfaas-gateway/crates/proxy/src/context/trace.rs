@@ -9,7 +9,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::Instant;
 use slimfaas_registry::start::ColdStart;
 use slimfaas_registry::view::Endpoint;
-use slimfaas_telemetry::propagation::{Carrier, ContextHeaders};
+use slimfaas_telemetry::propagation::{self, Carrier, ContextHeaders};
 use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::{
     AttemptResult, DeliveryTrace, Message, Replica, RequestSummary, RequestTrace,
@@ -135,7 +135,7 @@ pub(crate) fn begin_delivery(
 
     let trace = tracer.begin_delivery(tracer.sender(headers), message);
     for (name, value) in tracer.delivery_headers(&trace) {
-        headers.insert(name, value);
+        propagation::set_header(headers, name, value);
     }
     Some(trace)
 }

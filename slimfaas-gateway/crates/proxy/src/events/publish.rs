@@ -13,6 +13,7 @@ use slimfaas_model::caller::Caller;
 use slimfaas_platform::clock;
 use slimfaas_registry::listing::Listing;
 use slimfaas_registry::view::View;
+use slimfaas_telemetry::propagation;
 use tokio::sync::mpsc;
 
 use super::backlog::PendingEvent;
@@ -181,7 +182,7 @@ async fn publish(
     rewrite_for_subscribers(&mut head, call, connection);
     let span = trace::begin_send(trace, &name);
     for (name, value) in span.headers {
-        head.headers.insert(name, value);
+        propagation::set_header(&mut head.headers, name, value);
     }
 
     let mut event = PublishedEvent {

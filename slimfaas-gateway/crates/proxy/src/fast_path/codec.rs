@@ -12,6 +12,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use httparse::{Header, ParserConfig, Status};
 use slimfaas_model::host::{Host, HostRules};
 use slimfaas_model::path::{self, RequestPath};
+use slimfaas_telemetry::propagation;
 
 use crate::route::router::{self, ASYNC_PREFIX, FUNCTION_PREFIX, FunctionCall};
 use crate::upstream::message::{
@@ -215,10 +216,13 @@ impl FastPathRequest {
             return;
         }
 
+        let superseded = propagation::superseded_by(name);
         let mut bytes = BytesMut::with_capacity(self.bytes.len() + ADDED_HEADER_BYTES);
         bytes.extend_from_slice(&self.bytes[..self.target_end]);
-        for (other, value) in self.headers().filter(|(other, _)| *other != name.as_str()) {
-            write_header(&mut bytes, other, value);
+        for (other, value) in self.headers() {
+            if other != name.as_str() && !superseded.contains(&other) {
+                write_header(&mut bytes, other, value);
+            }
         }
         write_header(&mut bytes, name.as_str(), value.as_bytes());
         let headers_end = bytes.len();

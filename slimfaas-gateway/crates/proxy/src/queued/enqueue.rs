@@ -18,7 +18,7 @@ use slimfaas_model::request::PayloadHead;
 use slimfaas_model::spec::IdempotencyScope;
 use slimfaas_platform::clock;
 use slimfaas_registry::view::Function;
-use slimfaas_telemetry::propagation::is_context_header;
+use slimfaas_telemetry::propagation::{self, is_context_header};
 
 use super::deliver::Content;
 use super::options::{CallHeaders, Delay, Header, KeyScope, ScopedKey, ordering_digest};
@@ -239,7 +239,7 @@ fn rewrite_for_queue(
 
     let span = trace::begin_send(&mut outcome.trace, &function.name);
     for (name, value) in span.headers {
-        head.headers.insert(name, value);
+        propagation::set_header(&mut head.headers, name, value);
     }
     // Each attempt sets the endpoint's host.
     head.headers.remove(header::HOST);

@@ -11,6 +11,7 @@ use hyper::ext::ReasonPhrase;
 use slimfaas_model::host::Host;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_registry::view::Endpoint;
+use slimfaas_telemetry::propagation;
 
 use super::h1::{self, H1Failure, H1Request, H1Upload, ResponseFault};
 use super::h2;
@@ -193,7 +194,7 @@ impl Offer for Box<Outbound> {
     type Response = UpstreamResponse;
 
     fn set_header(&mut self, name: HeaderName, value: HeaderValue) {
-        self.head.headers.insert(name, value);
+        propagation::set_header(&mut self.head.headers, name, value);
     }
 
     fn is_untimed(&self) -> bool {

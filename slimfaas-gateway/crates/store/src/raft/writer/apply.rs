@@ -202,10 +202,10 @@ fn emit(shared: &StoreShared, effect: StateEffect, tables: &impl TableReader) ->
         StateEffect::Ended(id) => shared.notify_ended(id),
         StateEffect::PeerGone(run) if run == me => shared.change_incarnation(),
         StateEffect::DeadLettered { by, record } if by == me => {
-            let traceparent = traceparent(tables, record.id)?;
+            let span_headers = span_headers(tables, record.id)?;
             shared.emit(Effect::LogDeadLetter {
                 record,
-                traceparent,
+                span_headers,
             });
         }
         StateEffect::Assigned(_)
@@ -216,24 +216,34 @@ fn emit(shared: &StoreShared, effect: StateEffect, tables: &impl TableReader) ->
     Ok(())
 }
 
-/// Reads the `traceparent` header of a request, unless the same entry has deleted the request.
-fn traceparent(tables: &impl TableReader, id: RequestId) -> Result<Option<Bytes>> {
+/// Reads the headers that name the span of a request, unless the same entry has deleted the request.
+fn span_headers(tables: &impl TableReader, id: RequestId) -> Result<Vec<(String, Bytes)>> {
+    const NAMES: [&str; 5] = [
+        "traceparent",
+        "b3",
+        "x-b3-traceid",
+        "x-b3-spanid",
+        "uber-trace-id",
+    ];
     /// Longer values are not valid, and are not copied.
     const BYTES_MAX: usize = 256;
 
     let Some(queued) = plan::queued_request(tables, id)? else {
-        return Ok(None);
+        return Ok(Vec::new());
     };
     let Ok(payload) = RequestPayload::decode(plan::request(tables, id, &queued)?) else {
-        return Ok(None);
+        return Ok(Vec::new());
     };
 
-    let header = payload
-        .headers
-        .iter()
-        .find(|(name, value)| name == "traceparent" && value.len() <= BYTES_MAX);
-    // A slice would keep the whole log entry in memory.
-    Ok(header.map(|(_, value)| Bytes::copy_from_slice(value)))
+    let headers = NAMES.into_iter().filter_map(|wanted| {
+        let (_, value) = payload
+            .headers
+            .iter()
+            .find(|(name, value)| name == wanted && value.len() <= BYTES_MAX)?;
+        // A slice would keep the whole log entry in memory.
+        Some((wanted.to_owned(), Bytes::copy_from_slice(value)))
+    });
+    Ok(headers.collect())
 }
 
 /// Passes on an assignment with its request, or postpones it if there is no memory for that.

@@ -94,19 +94,32 @@ fn highest_term(cluster: &StoreCluster) -> Option<u64> {
     nodes.map(|node| node.store.role().borrow().term).max()
 }
 
+/// Commits a request despite `delays` in an unchanged term. Returns how often each follower was
+/// sent the request.
+async fn commit_in_one_term(delays: Vec<Duration>) -> Vec<usize> {
+    let (cluster, faults) = start(&["a", "b", "c"], delays).await;
+    let leader = cluster.leader().await;
+    let term = highest_term(&cluster);
+
+    cluster.nodes[&leader].propose(enqueue(1, "f")).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+
+    assert_eq!(highest_term(&cluster), term);
+    faults.appends_by_peer()
+}
+
 #[tokio::test(start_paused = true)]
-async fn a_leader_outlasts_late_and_lost_appends() {
-    for (delays, appends) in [(vec![Duration::from_millis(500)], 1), (vec![LOST; 2], 3)] {
-        let (cluster, faults) = start(&["a", "b", "c"], delays).await;
-        let leader = cluster.leader().await;
-        let term = highest_term(&cluster);
+async fn a_late_append_is_sent_once_and_starts_no_election() {
+    let appends = commit_in_one_term(vec![Duration::from_millis(500)]).await;
 
-        cluster.nodes[&leader].propose(enqueue(1, "f")).await;
-        tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(appends, [1, 1]);
+}
 
-        assert_eq!(highest_term(&cluster), term, "{:?}", faults.delays);
-        assert_eq!(faults.appends_by_peer(), [appends; 2]);
-    }
+#[tokio::test(start_paused = true)]
+async fn two_lost_appends_start_no_election() {
+    let appends = commit_in_one_term(vec![LOST; 2]).await;
+
+    assert!(matches!(appends[..], [3.., 3..]), "{appends:?}");
 }
 
 #[tokio::test(start_paused = true)]

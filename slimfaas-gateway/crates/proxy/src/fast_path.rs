@@ -25,6 +25,7 @@ use slimfaas_config::Limits;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::view::{Function, View};
+use slimfaas_telemetry::propagation::superseded_by;
 
 use self::codec::FastPathRequest;
 use self::fast_offer::{FastPathOffer, FastPathResponse};
@@ -373,7 +374,7 @@ async fn store(
 
     // The delivery continues the trace from the producer span.
     for (name, value) in trace::begin_send(&mut outcome.trace, &function.id.name).headers {
-        request.set_header(&name, value);
+        request.set_header(&name, value, superseded_by(&name));
     }
 
     // A call made for a web page or through a proxy never counts as internal.

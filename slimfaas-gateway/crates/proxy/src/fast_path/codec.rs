@@ -12,7 +12,6 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use httparse::{Header, ParserConfig, Status};
 use slimfaas_model::host::{Host, HostRules};
 use slimfaas_model::path::{self, RequestPath};
-use slimfaas_telemetry::propagation;
 
 use crate::route::router::{self, ASYNC_PREFIX, FUNCTION_PREFIX, FunctionCall};
 use crate::upstream::message::{
@@ -209,14 +208,19 @@ impl FastPathRequest {
             .map(|(_, value)| value)
     }
 
-    /// Replaces a header for the function. This copies the head, except for `traceparent`.
-    pub(crate) fn set_header(&mut self, name: &HeaderName, value: HeaderValue) {
+    /// Replaces a header for the function, and removes the `superseded` ones. This copies the head,
+    /// except for `traceparent`.
+    pub(crate) fn set_header(
+        &mut self,
+        name: &HeaderName,
+        value: HeaderValue,
+        superseded: &[&str],
+    ) {
         if name == "traceparent" {
             self.traceparent = Some(value);
             return;
         }
 
-        let superseded = propagation::superseded_by(name);
         let mut bytes = BytesMut::with_capacity(self.bytes.len() + ADDED_HEADER_BYTES);
         bytes.extend_from_slice(&self.bytes[..self.target_end]);
         for (other, value) in self.headers() {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use slimfaas_registry::view::Endpoint;
-use slimfaas_telemetry::propagation::Carrier;
+use slimfaas_telemetry::propagation::{Carrier, superseded_by};
 
 use super::codec::{FastPathRequest, FoundHeaders, write_response};
 use crate::client::request_body::RequestBody;
@@ -56,7 +56,7 @@ impl Offer for Box<FastPathOffer> {
     type Response = FastPathResponse;
 
     fn set_header(&mut self, name: HeaderName, value: HeaderValue) {
-        self.request.set_header(&name, value);
+        self.request.set_header(&name, value, superseded_by(&name));
     }
 
     async fn send(

@@ -119,7 +119,9 @@ async fn a_late_append_is_sent_once_and_starts_no_election() {
 async fn two_lost_appends_start_no_election() {
     let appends = commit_in_one_term(vec![LOST; 2]).await;
 
-    assert!(matches!(appends[..], [3.., 3..]), "{appends:?}");
+    // The proposer repeats the request meanwhile, which may add an append.
+    assert_eq!(appends.len(), 2);
+    assert!(appends.iter().all(|count| *count > 2), "{appends:?}");
 }
 
 #[tokio::test(start_paused = true)]

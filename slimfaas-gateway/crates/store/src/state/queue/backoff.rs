@@ -240,6 +240,8 @@ record! {
         reduced_ms: u64,
         /// Reductions since the lane's last success.
         reductions: u32,
+        /// The lane has got a 429 since its last success.
+        is_rejecting: bool,
         /// Order of the only call that has got 429 so far, which may be a bad call.
         only_call: Option<u64>,
     }
@@ -589,6 +591,7 @@ impl Lane {
             return;
         };
         slowdown.reductions = 0;
+        slowdown.is_rejecting = false;
         if attempt.started_ms <= slowdown.reduced_ms {
             return;
         }
@@ -615,8 +618,8 @@ impl Lane {
 
         // The same holds for a call that gets 429 again while others succeed. If the function is
         // overloaded, the next 429 follows without a success in between.
-        if attempt.earlier_failures != EarlierFailures::None && slowdown.reductions == 0 {
-            slowdown.reductions = 1;
+        let follows_success = !std::mem::replace(&mut slowdown.is_rejecting, true);
+        if follows_success && attempt.earlier_failures != EarlierFailures::None {
             return Blame::Function;
         }
 

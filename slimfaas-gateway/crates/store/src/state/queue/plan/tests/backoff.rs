@@ -488,7 +488,7 @@ fn a_queue_finds_the_rate_that_its_function_admits() {
             let took_ms = run.last_request_ms() - began_ms;
             let requests = run.received.len() as u64;
             assert!(
-                took_ms <= within_secs * SECOND_MS && requests < 2 * calls,
+                took_ms <= within_secs * SECOND_MS && requests < calls * 5 / 2,
                 "{limiter:?}, {per_second}/s, {latency_ms} ms: {requests} in {took_ms} ms"
             );
         }

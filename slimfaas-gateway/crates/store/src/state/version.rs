@@ -3,16 +3,12 @@
 //! Replicas stay equal only if they apply each entry by the same rules, whichever release they run.
 //! So the rules of a version never change. A new command, a new form of a row, or another outcome
 //! of an existing command takes a new [`VERSION_MAX`], and applies only from the
-//! [`Command::Version`] on that raises the state to it. The leader proposes that once all members
+//! `Command::Version` on that raises the state to it. The leader proposes that once all members
 //! support it. The model is etcd's cluster version.
 
-use slimfaas_model::client::ClientId;
-
-use crate::state::queue::command::Command;
-use crate::state::queue::request::AttemptEnd;
 use crate::state::tables::{Result, TableError};
 
-/// Version of a new cluster before its first [`Command::Version`].
+/// Version of a new cluster before its first `Command::Version`.
 pub const VERSION_FIRST: u32 = 1;
 
 /// Version that adds durable calls: results, idempotency keys, delays, ordering keys, callbacks and
@@ -25,54 +21,6 @@ pub const VERSION_BACKOFF: u32 = 3;
 
 /// Latest version whose rules this release has.
 pub const VERSION_MAX: u32 = VERSION_BACKOFF;
-
-impl Command {
-    /// Returns the first cluster version in which the command may be proposed.
-    pub(crate) fn since_version(&self) -> u32 {
-        match self {
-            Self::Enqueue(enqueue) | Self::Submit { enqueue, .. }
-                if enqueue.client != ClientId::Gateway =>
-            {
-                VERSION_BACKOFF
-            }
-            Self::Publish(_)
-            | Self::Complete {
-                end: AttemptEnd::AcceptedAsSuccess,
-                ..
-            }
-            | Self::Finish {
-                end: AttemptEnd::AcceptedAsSuccess,
-                ..
-            } => VERSION_BACKOFF,
-            Self::Enqueue(_)
-            | Self::Complete { .. }
-            | Self::CompletionReport { .. }
-            | Self::Due
-            | Self::PeerUp(_)
-            | Self::PeerDraining(_)
-            | Self::PeerDown(_)
-            | Self::Budget { .. }
-            | Self::Pause { .. }
-            | Self::Replay(_)
-            | Self::ReplayAll { .. }
-            | Self::Delete(_)
-            | Self::DeleteDead { .. }
-            | Self::Purge { .. }
-            | Self::Limits(_)
-            | Self::Job(_)
-            | Self::Clock { .. }
-            | Self::Document(_)
-            | Self::Expire { .. }
-            | Self::Version(_) => VERSION_FIRST,
-            Self::Submit { .. }
-            | Self::Finish { .. }
-            | Self::Cancel(_)
-            | Self::KeyedJob { .. }
-            | Self::Tick { .. } => VERSION_DURABLE_CALLS,
-            Self::Capacity { .. } => VERSION_BACKOFF,
-        }
-    }
-}
 
 /// Fails if a node that supports versions up to `supported` must not apply entries to a state of
 /// this `version`.

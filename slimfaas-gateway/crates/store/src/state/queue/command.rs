@@ -12,6 +12,7 @@ use crate::state::jobs::command::{JobCommand, NewRun};
 use crate::state::queue::call::{CallOptions, CallResponse, IdempotencyKey, ResponseContent};
 use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy, QueuedRequest};
 pub use crate::state::reply::{Limit, Reply};
+use crate::state::version::{VERSION_BACKOFF, VERSION_DURABLE_CALLS, VERSION_FIRST};
 
 tagged! {
     /// One change of the state.
@@ -415,6 +416,52 @@ pub struct Assignment {
 }
 
 impl Command {
+    /// Returns the first cluster version in which the command may be proposed.
+    pub(crate) fn since_version(&self) -> u32 {
+        match self {
+            Self::Enqueue(enqueue) | Self::Submit { enqueue, .. }
+                if enqueue.client != ClientId::Gateway =>
+            {
+                VERSION_BACKOFF
+            }
+            Self::Publish(_)
+            | Self::Complete {
+                end: AttemptEnd::AcceptedAsSuccess,
+                ..
+            }
+            | Self::Finish {
+                end: AttemptEnd::AcceptedAsSuccess,
+                ..
+            } => VERSION_BACKOFF,
+            Self::Enqueue(_)
+            | Self::Complete { .. }
+            | Self::CompletionReport { .. }
+            | Self::Due
+            | Self::PeerUp(_)
+            | Self::PeerDraining(_)
+            | Self::PeerDown(_)
+            | Self::Budget { .. }
+            | Self::Pause { .. }
+            | Self::Replay(_)
+            | Self::ReplayAll { .. }
+            | Self::Delete(_)
+            | Self::DeleteDead { .. }
+            | Self::Purge { .. }
+            | Self::Limits(_)
+            | Self::Job(_)
+            | Self::Clock { .. }
+            | Self::Document(_)
+            | Self::Expire { .. }
+            | Self::Version(_) => VERSION_FIRST,
+            Self::Submit { .. }
+            | Self::Finish { .. }
+            | Self::Cancel(_)
+            | Self::KeyedJob { .. }
+            | Self::Tick { .. } => VERSION_DURABLE_CALLS,
+            Self::Capacity { .. } => VERSION_BACKOFF,
+        }
+    }
+
     /// Returns whether the command stores new work for a client.
     pub(crate) fn is_client_request(&self) -> bool {
         match self {

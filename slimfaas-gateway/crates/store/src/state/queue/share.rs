@@ -18,7 +18,7 @@ pub const HELD_PER_FREE: u64 = 8;
 pub(crate) const HOLDERS_KEPT: usize = 4;
 
 record! {
-    /// What one client holds in the queue of one function.
+    /// The requests that one client has in the queue of one function.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct ClientHolding {
         /// Calls that wait for an attempt, or have one in flight.

@@ -609,6 +609,23 @@ fn rejected_calls_evict_only_each_other() {
     );
 }
 
+#[test]
+fn calls_from_before_an_upgrade_get_the_backoff_too() {
+    let mut run = Run::new();
+    run.machine.queue.set_version(VERSION_BACKOFF - 1);
+    for call in 0..100 {
+        let mut enqueue = run.request(1, call, 0);
+        enqueue.client = ClientId::Gateway;
+        run.apply(Command::Enqueue(enqueue));
+    }
+    run.serve(SECOND_MS / 50, always(503));
+
+    run.machine.queue.set_version(VERSION_BACKOFF);
+    run.serve(5 * MINUTE_MS, always(503));
+    run.serve(MINUTE_MS, always(200));
+    run.assert_ended(100, 0);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 

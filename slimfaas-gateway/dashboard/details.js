@@ -262,9 +262,7 @@ function settings(fn) {
 		["Keeps results for", fn.Durable?.ResultTtlSeconds > 0 && age(fn.Durable.ResultTtlSeconds)],
 		["Callbacks to", fn.Durable?.CallbackTargets.join(", ")],
 		["Scheduled calls", fn.Durable?.Schedules.map(scheduled).join("; ")],
-		["Events", fn.SubscribeEvents.map(describeSubscription).join(", ")],
+		["Events", fn.SubscribeEvents.map(({ Name, Stored }) => (Stored ? `${Name} (stored)` : Name)).join(", ")],
 		["Other paths", fn.PathsStartWithVisibility.map(pathRule).join(", ")],
 	]);
 }
-
-const describeSubscription = ({ Name, Stored }) => (Stored ? `${Name} (stored)` : Name);

@@ -48,6 +48,8 @@ CMD ["run"]
 FROM gcr.io/distroless/cc-debian12:nonroot AS slimfaas-kafka
 COPY --from=build-kafka /source/target/release/slimfaas-kafka /usr/bin/slimfaas-kafka
 LABEL org.opencontainers.image.title="SlimFaas Kafka connector" org.opencontainers.image.licenses="MIT"
+# OpenSSL looks for the certificates of an OAuth endpoint in a directory of its own otherwise.
+ENV SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt
 EXPOSE 9090
 ENTRYPOINT ["/usr/bin/slimfaas-kafka"]
 

@@ -39,12 +39,15 @@ const GO_TOOLS: &[(&str, &str, &str)] = &[
 /// Celery and Jupyter are pinned separately, since they share dependencies.
 const PYTHON_ENVIRONMENTS: &[&str] = &["applications", "groups"];
 
-/// Binaries that the black-box suites run, each with its Debian package.
+/// Binaries that the black-box suites run or that build the Kafka connector, each with its Debian
+/// package.
 const BINARIES: &[(&str, &str)] = &[
     ("chromium", "chromium"),
     ("curl", "curl"),
+    ("g++", "g++"),
     ("ip", "iproute2"),
     ("java", "default-jre-headless"),
+    ("make", "make"),
     ("mvn", "maven"),
     ("nft", "nftables"),
     ("mkfs.ext4", "e2fsprogs"),
@@ -52,6 +55,7 @@ const BINARIES: &[(&str, &str)] = &[
     ("nginx", "nginx"),
     ("node", "nodejs"),
     ("npm", "npm"),
+    ("pkg-config", "pkg-config"),
     ("promtool", "prometheus"),
     ("python3", "python3"),
     ("ssh", "openssh-client"),

@@ -24,6 +24,9 @@ pub(crate) const PAUSE: &str = "slimfaas-pause:dev";
 
 const EXECUTABLE: u32 = 0o755;
 const READABLE: u32 = 0o644;
+/// The trusted certificates. OpenSSL finds them only through `SSL_CERT_FILE`, since the images lack
+/// its own directory.
+const CA_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
 /// The UID and GID of distroless images.
 const NONROOT: &str = "65532:65532";
 
@@ -232,9 +235,8 @@ fn base_layer(scratch: &Path, libraries: &BTreeSet<String>) -> Result<String> {
     for file in libraries {
         copy(Path::new(file), &below(&root, file), EXECUTABLE)?;
     }
-    let bundle = "/etc/ssl/certs/ca-certificates.crt";
-    if Path::new(bundle).is_file() {
-        copy(Path::new(bundle), &below(&root, bundle), READABLE)?;
+    if Path::new(CA_BUNDLE).is_file() {
+        copy(Path::new(CA_BUNDLE), &below(&root, CA_BUNDLE), READABLE)?;
     }
 
     fs::create_dir_all(root.join("etc"))?;
@@ -340,7 +342,7 @@ fn image_config(name: ImageName, layer_digests: &[String]) -> serde_json::Value 
         "os": "linux",
         "config": {
             "User": name.user(),
-            "Env": ["PATH=/usr/bin"],
+            "Env": ["PATH=/usr/bin", format!("SSL_CERT_FILE={CA_BUNDLE}")],
             "Entrypoint": name.entrypoint(),
             "Cmd": name.default_arguments(),
             "WorkingDir": "/",

@@ -138,7 +138,8 @@ spec:
             summary: "The group {{ $labels.group }} gave up on records of {{ $labels.topic }}: {{ $labels.outcome }}."
             runbook: >-
               The connector's log has their offsets. Records that were set aside are in the function's queue or among its
-              dead letters; the others remain only in Kafka. See docs/kafka.md#delivery.
+              dead letters. Expired ones were deleted by the topic's retention; the others remain only in Kafka.
+              See docs/kafka.md#delivery.
         - alert: SlimFaasKafkaRecordsTruncated
           expr: |-
             count by (namespace, topic, group) (

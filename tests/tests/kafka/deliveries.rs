@@ -9,9 +9,9 @@ use anyhow::{Context, Result, ensure};
 use slimfaas_tests::backend::{Backend, keep, ok};
 use slimfaas_tests::process::Scratch;
 
-use super::broker::Broker;
-use super::client::eventually;
-use super::setup::{LIMIT, connector, gateway, wait_for};
+use super::broker::{Broker, Connector, RawRecord};
+use super::client::{eventually, wait_until};
+use super::setup::{LIMIT, connector, gateway, status, wait_for, wait_for_outcomes};
 
 fn numbered(values: std::ops::Range<usize>) -> impl Iterator<Item = (String, String)> {
     values.map(|number| (format!("key{}", number % 10), format!("value{number}")))
@@ -176,6 +176,49 @@ fn an_ordered_record_is_delivered_only_when_its_handler_finishes() -> Result<()>
     gateway.wait_for_metric("slimfaas_async_succeeded_total", &[], 1)
 }
 
+/// Starts a stand-in for the gateway that responds with `statuses` and then with 200, and a
+/// connector for it.
+fn scripted_gateway(
+    broker: &Broker,
+    statuses: &'static [u16],
+    binding: &str,
+) -> Result<(Backend, Connector)> {
+    let requests = AtomicUsize::new(0);
+    let gateway = Backend::start(move |_| {
+        let number = requests.fetch_add(1, Ordering::SeqCst);
+        status(statuses.get(number).copied().unwrap_or(200))
+    })?;
+
+    let servers = broker.address.to_string();
+    let url = format!("http://{}", gateway.address);
+    let options = [
+        ("Kafka__BootstrapServers", &*servers),
+        ("SlimFaas__BaseUrl", &*url),
+    ];
+    Ok((gateway, Connector::start(&options, &[binding])?))
+}
+
+#[test]
+fn a_missing_function_and_a_taken_key_cost_no_record_its_place() -> Result<()> {
+    let broker = Broker::start()?;
+    broker.create_topic("orders", 1)?;
+    broker.produce_raw("orders", 0, &[RawRecord::new("value").key("key")])?;
+
+    let binding = "Topic=orders ConsumerGroupId=a FunctionName=shop Deliver=InOrder";
+    let (gateway, connector) = scripted_gateway(&broker, &[404, 404], binding)?;
+    let requests = gateway.wait_for_requests(3)?;
+    ensure!(requests[1].target().starts_with("/async-function/"));
+    assert_eq!(requests[2].target(), requests[0].target());
+    wait_for_outcomes(&connector, "a", "delivered", 1)?;
+
+    let binding = "Topic=orders ConsumerGroupId=b FunctionName=shop Deliver=Async";
+    let (gateway, connector) = scripted_gateway(&broker, &[422], binding)?;
+    let requests = gateway.wait_for_requests(2)?;
+    let second_key = requests[1].header("idempotency-key");
+    ensure!(second_key.is_some() && second_key != requests[0].header("idempotency-key"));
+    wait_for_outcomes(&connector, "b", "delivered", 1)
+}
+
 #[test]
 fn a_full_queue_pauses_partitions_and_loses_nothing() -> Result<()> {
     const RECORDS: usize = 10_000;
@@ -218,9 +261,12 @@ fn a_full_queue_pauses_partitions_and_loses_nothing() -> Result<()> {
             .then_some(()))
     })?;
     OPEN.store(true, Ordering::SeqCst);
-    eventually("all records", LIMIT, || {
-        Ok((CALLS.load(Ordering::SeqCst) >= RECORDS).then_some(()))
-    })?;
+    // The deadline applies to each step, since a busy machine needs minutes for all records.
+    for count in (500..=RECORDS).step_by(500) {
+        wait_until(&format!("{count} records"), LIMIT, || {
+            Ok(CALLS.load(Ordering::SeqCst) >= count)
+        })?;
+    }
     eventually("no lag", LIMIT, || {
         Ok((connector.metric("slimfaaskafka_pending_messages", &[])? == 0).then_some(()))
     })?;

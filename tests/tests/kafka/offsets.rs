@@ -8,7 +8,7 @@ use slimfaas_tests::process::Scratch;
 
 use super::broker::{Broker, RawRecord};
 use super::client::wait_until;
-use super::setup::{LIMIT, connector, connector_with, gateway, wait_for, wait_for_lag};
+use super::setup::{LIMIT, connector, connector_with, gateway, outcomes, wait_for, wait_for_lag};
 
 fn bodies(backend: &Backend) -> BTreeSet<Vec<u8>> {
     let requests = backend.requests().into_iter();
@@ -72,6 +72,38 @@ fn a_pattern_reads_and_commits_each_of_its_topics() -> Result<()> {
     wait_for_lag(&connector, "idle", 40)?;
     wait_for_lag(&connector, "g", 0)?;
     wait_until("all records", LIMIT, || Ok(bodies(&backend).len() == 40))
+}
+
+#[test]
+fn records_that_kafka_deletes_uncommitted_are_counted_once() -> Result<()> {
+    let broker = Broker::start()?;
+    broker.create_topic("orders", 1)?;
+    broker.produce_raw("orders", 0, &[RawRecord::new("committed")])?;
+
+    let dir = Scratch::new("store")?;
+    let backend = Backend::start(|_| ok(""))?;
+    let gateway = gateway(&backend, &dir, &[])?;
+    let waking = "Topic=orders ConsumerGroupId=g FunctionName=shop";
+    let mut consumer = connector(&broker, &gateway, &[&format!("{waking} Deliver=Async")])?;
+    wait_for_lag(&consumer, "g", 0)?;
+    ensure!(consumer.terminate()?.success());
+
+    broker.produce_raw("orders", 0, &["lost", "lost", "kept"].map(RawRecord::new))?;
+    let file = dir.path().join("delete.json");
+    let offsets = r#"{"version":1,"partitions":[{"topic":"orders","partition":0,"offset":3}]}"#;
+    std::fs::write(&file, offsets)?;
+    let server = broker.address.to_string();
+    let file = file.display().to_string();
+    let arguments = ["--bootstrap-server", &server, "--offset-json-file", &file];
+    broker.tool("org.apache.kafka.tools.DeleteRecordsCommand", &arguments)?;
+
+    let waker = connector(&broker, &gateway, &[waking])?;
+    wait_for_lag(&waker, "g", 1)?;
+    broker.produce_raw("orders", 0, &[RawRecord::new("for another measurement")])?;
+    wait_for_lag(&waker, "g", 2)?;
+    assert_eq!(outcomes(&waker, "g", "expired")?, 2);
+    ensure!(waker.log().contains("Kafka deleted records"));
+    Ok(())
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! of calls, events and records that wait for three gateways.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -88,7 +89,6 @@ fn numbered(count: usize, keys: usize) -> Vec<RawRecord> {
 fn records_outlast_an_outage_and_poison_records_do_not() -> Result<()> {
     let broker = Broker::start()?;
     let poison = ["poison 500", "poison 503"].map(|value| RawRecord::new(value).key("0"));
-    let trickled = RawRecord::new("good").key("1");
     let topics = [
         ("one-key", numbered(20, 1)),
         ("many-keys", numbered(400, 200)),
@@ -130,12 +130,22 @@ fn records_outlast_an_outage_and_poison_records_do_not() -> Result<()> {
         function.backend.wait_for_requests(1)?;
     }
     let begin = Instant::now();
-    wait_until("the poison record has failed", LIMIT, || {
-        Ok(functions[4].backend.requests().len() > 1)
+    let mut trickled = 0;
+    let mut seen_requests = 0;
+    wait_until("the poison record is set aside", LIMIT, || {
+        // A good record follows each attempt of the poison record.
+        let requests = functions[4].backend.requests().into_iter();
+        let poison_requests = requests.filter(|request| request.body.starts_with(b"poison"));
+        let poison_requests = poison_requests.count();
+        if poison_requests > seen_requests {
+            seen_requests = poison_requests;
+            trickled += 1;
+            broker.produce_raw("busy-poison", 0, &[RawRecord::new("good").key("1")])?;
+        }
+        Ok(outcomes(&connector, "busy-poison", "set_aside")? == 1)
     })?;
-    broker.produce_raw("busy-poison", 0, &[trickled])?;
 
-    for (group, delivered) in [("lone-poison", 3), ("busy-poison", 4)] {
+    for (group, delivered) in [("lone-poison", 3), ("busy-poison", 3 + trickled)] {
         wait_for_outcomes(&connector, group, "set_aside", 1)?;
         wait_for_outcomes(&connector, group, "delivered", delivered)?;
     }
@@ -195,6 +205,42 @@ fn an_event_that_its_subscriber_rejects_is_not_counted_as_delivered() -> Result<
     wait_for_lag(&connector, "g", 0)?;
     ensure!(connector.log().contains("skipped a record"));
     Ok(())
+}
+
+/// The poison record fails only after the rest of its window was delivered, and the window has more
+/// than half of the connector's memory budget.
+#[test]
+fn a_poison_event_does_not_stall_a_backlog() -> Result<()> {
+    const WINDOW: usize = 2000;
+    const GOOD_RECORDS: usize = WINDOW + 100;
+
+    let broker = Broker::start()?;
+    broker.create_topic("orders", 1)?;
+    broker.produce_raw("orders", 0, &[RawRecord::new("poison")])?;
+    let batch = [(); 100].map(|()| RawRecord::new("x".repeat(9000)));
+    for _ in 0..GOOD_RECORDS / batch.len() {
+        broker.produce_raw("orders", 0, &batch)?;
+    }
+
+    let processed = AtomicUsize::new(0);
+    let backend = Backend::start(move |request| {
+        if request.body != b"poison" {
+            processed.fetch_add(1, Ordering::SeqCst);
+            return ok("");
+        }
+        while processed.load(Ordering::SeqCst) < WINDOW - 1 {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        status(503)
+    })?;
+    let dir = Scratch::new("store")?;
+    let gateway = gateway(&backend, &dir, &[])?;
+    let binding = "Topic=orders ConsumerGroupId=g EventName=paid Deliver=Event";
+    let connector = connector(&broker, &gateway, &[binding])?;
+
+    wait_for_outcomes(&connector, "g", "skipped", 1)?;
+    wait_for_outcomes(&connector, "g", "delivered", GOOD_RECORDS as u64)?;
+    wait_for_lag(&connector, "g", 0)
 }
 
 fn find_leader(gateways: &[Gateway]) -> Result<usize> {

@@ -8,7 +8,8 @@ use slimfaas_tests::process::Scratch;
 use super::broker::{Broker, RawRecord};
 use super::client::{eventually, wait_until};
 use super::setup::{
-    LIMIT, connector, connector_with, gateway, outcomes, wait_for, wait_for_lag, wait_for_outcomes,
+    LIMIT, connector, connector_with, gateway, outcomes, status, wait_for, wait_for_lag,
+    wait_for_outcomes,
 };
 
 /// Returns unusual records, each with a part of the head that its function must get.
@@ -99,6 +100,63 @@ fn unusual_records_are_delivered_in_every_mode() -> Result<()> {
     let truncated = connector.metric("slimfaaskafka_truncated_records_total", &[])?;
     assert_eq!(truncated, 6, "two records in each mode");
     ensure!(connector.log().contains("too large for HTTP"));
+    Ok(())
+}
+
+#[test]
+fn a_head_that_the_function_rejects_is_shortened() -> Result<()> {
+    let broker = Broker::start()?;
+    broker.create_topic("orders", 1)?;
+    let record = RawRecord::new("value").header("stack", "x".repeat(20_000));
+    broker.produce_raw("orders", 0, &[record])?;
+
+    // The limit of Node.js.
+    let backend = Backend::start(|request| {
+        status(if request.head.len() > 16 << 10 {
+            431
+        } else {
+            200
+        })
+    })?;
+    let dir = Scratch::new("store")?;
+    let gateway = gateway(&backend, &dir, &[])?;
+    let bindings = [
+        "Topic=orders ConsumerGroupId=ordered FunctionName=shop Deliver=InOrder",
+        "Topic=orders ConsumerGroupId=event EventName=paid Deliver=Event",
+    ];
+    let connector = connector(&broker, &gateway, &bindings)?;
+
+    wait_for_outcomes(&connector, "ordered", "delivered", 1)?;
+    wait_for_outcomes(&connector, "event", "delivered", 1)
+}
+
+#[test]
+fn a_record_that_needs_too_much_memory_is_skipped() -> Result<()> {
+    let broker = Broker::start()?;
+    broker.create_topic("orders", 1)?;
+    let arguments = format!(
+        "--bootstrap-server {} --alter --topic orders --add-config max.message.bytes=70000000",
+        broker.address
+    );
+    let arguments: Vec<&str> = arguments.split(' ').collect();
+    broker.tool("kafka.admin.ConfigCommand", &arguments)?;
+
+    let oversized = RawRecord::new(vec![0; 65 << 20]);
+    let records = [oversized, RawRecord::new("after")];
+    wait_until("the broker applies the limit", LIMIT, || {
+        Ok(broker.produce_raw("orders", 0, &records).is_ok())
+    })?;
+
+    let dir = Scratch::new("store")?;
+    let backend = Backend::start(|_| ok(""))?;
+    let gateway = gateway(&backend, &dir, &[])?;
+    let binding = "Topic=orders ConsumerGroupId=g FunctionName=shop Deliver=InOrder";
+    let connector = connector(&broker, &gateway, &[binding])?;
+
+    wait_for(&backend, b"after")?;
+    wait_for_lag(&connector, "g", 0)?;
+    assert_eq!(outcomes(&connector, "g", "skipped")?, 1);
+    ensure!(connector.log().contains("too large for the connector"));
     Ok(())
 }
 

@@ -305,6 +305,11 @@ impl ErrorLog {
     }
 }
 
+/// Returns whether the client cannot decompress a batch of records. It keeps fetching the batch.
+pub(crate) fn is_undecodable(code: Option<RDKafkaErrorCode>) -> bool {
+    code == Some(RDKafkaErrorCode::BadCompression)
+}
+
 /// Explains an error code and what to check.
 fn describe_error(code: Option<RDKafkaErrorCode>) -> &'static str {
     use RDKafkaErrorCode as Code;
@@ -328,6 +333,10 @@ fn describe_error(code: Option<RDKafkaErrorCode>) -> &'static str {
         }
         Some(Code::GroupAuthorizationFailed) => {
             "the user may not use the consumer group: grant the operation Read on it"
+        }
+        _ if is_undecodable(code) => {
+            "failed to decompress records, so their partition waits: raise \
+             receive.message.max.bytes, or move the group's offset past them"
         }
         _ => "Kafka reports an error",
     }

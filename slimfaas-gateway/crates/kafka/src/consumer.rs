@@ -7,28 +7,25 @@ use std::time::Duration;
 
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::KafkaError;
+use rdkafka::message::Message as _;
 use rdkafka::topic_partition_list::TopicPartitionList;
-use slimfaas_kafka_record::Record;
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::drain::Watch;
 use slimfaas_platform::workers::unless_panicked;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{interval, timeout};
+use tokio::time::interval;
 
-use crate::client::{AssignmentChange, ClientSettings, KafkaConsumer};
+use crate::client::{AssignmentChange, ClientSettings, KafkaConsumer, is_undecodable};
 use crate::delivery::Deliverer;
-use crate::metrics::labels;
-use crate::partition::{Partition, WINDOW};
-use crate::record;
+use crate::metrics::{self, labels};
+use crate::partition::Partition;
+use crate::record::{self, CopiedRecord};
 use crate::start::StartOffsets;
 use crate::topics::PartitionId;
 
 /// Memory budget for the undelivered records of a binding, in KiB.
 const BUDGET_KIB: u32 = 32 * 1024;
-/// Maximum wait for permits before a partition is paused. Pausing is costly: prefetched records are
-/// fetched again.
-const FULL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Poll interval for resuming paused partitions and for ending a revocation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum wait for the requests in flight of revoked partitions. The group waits five minutes for
@@ -114,14 +111,22 @@ impl PartitionAssignment {
                     Ok(message) => {
                         settings.record_recovery();
 
+                        let id = PartitionId {
+                            topic: message.topic().to_owned(),
+                            number: message.partition(),
+                        };
                         let record = record::copy(&message);
                         // Frees librdkafka's buffer before the wait for permits.
                         drop(message);
-                        self.accept(record).await?;
+                        self.accept(id, record).await?;
                     }
                     // The client is unusable; a restart creates another.
                     Err(error @ KafkaError::MessageConsumptionFatal(_)) => {
                         return Err(io::Error::other(error));
+                    }
+                    Err(error) if is_undecodable(error.rdkafka_error_code()) => {
+                        let gateway = &self.deliverer.gateway;
+                        metrics::count(&gateway.metrics.waits, &gateway.binding, "undecodable");
                     }
                     // The client's context has logged the error.
                     Err(_) => {}
@@ -132,24 +137,19 @@ impl PartitionAssignment {
 
     /// Sends a record to its partition's task, and pauses the partition if the record gets no
     /// permits in time.
-    async fn accept(&mut self, record: Record) -> io::Result<()> {
-        let id = PartitionId {
-            topic: record.topic.clone(),
-            number: record.partition,
-        };
+    async fn accept(&mut self, id: PartitionId, record: CopiedRecord) -> io::Result<()> {
         if self.is_being_revoked(&id) {
             return Ok(());
         }
 
-        self.restart_if_rewound(&id, record.offset);
+        self.restart_if_rewound(&id, record.offset());
         let partition = self.partitions.entry(id.clone()).or_insert_with(|| {
             Partition::spawn(&id, &self.consumer, &self.deliverer, &mut self.tasks)
         });
 
-        let kib = record::kib(&record).min(BUDGET_KIB);
-        let acquiring = partition.acquire_permits(&self.budget, kib);
-        let permits = timeout(FULL_TIMEOUT, acquiring).await.ok();
-        let must_pause = permits.is_none() && !partition.is_paused;
+        let kib = record.kib().min(BUDGET_KIB);
+        let permits = partition.acquire_permits(&self.budget, kib).await;
+        let must_pause = !permits.are_complete() && !partition.is_paused;
         partition.send(record, permits)?;
 
         if must_pause {
@@ -177,7 +177,7 @@ impl PartitionAssignment {
         }
     }
 
-    /// Resumes paused partitions once half of the budget and of their window is free.
+    /// Resumes paused partitions that can take records, once half of the budget is free.
     fn resume_partitions_with_capacity(&mut self) -> io::Result<()> {
         if self.budget.available_permits() < BUDGET_KIB as usize / 2 {
             return Ok(());
@@ -185,10 +185,9 @@ impl PartitionAssignment {
 
         let mut has_resumed = false;
         for (id, partition) in &mut self.partitions {
-            if partition.is_paused && partition.window.available_permits() >= WINDOW / 2 {
+            if partition.try_resume() {
                 let list = partition_list(id);
                 self.consumer.resume(&list).map_err(io::Error::other)?;
-                partition.is_paused = false;
                 has_resumed = true;
             }
         }

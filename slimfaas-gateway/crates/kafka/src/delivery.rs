@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use http::StatusCode;
@@ -9,14 +10,16 @@ use parking_lot::Mutex;
 use slimfaas_kafka_record::Record;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use strum::IntoEnumIterator as _;
-use tokio::sync::{Notify, RwLock, Semaphore};
+use tokio::sync::{Notify, RwLock, Semaphore, SemaphorePermit};
 use tokio::time::{sleep, timeout};
 
 use crate::gateway::{GatewayClient, GatewayResult};
 use crate::metrics::{self, labels};
 use crate::options::DeliveryMode;
 use crate::outage::{AttemptNumber, Fallback, OutageDetector, RecordFailures, RetryDecision};
-use crate::verdict::{DeliveryVerdict, RouteKind, backoff};
+use crate::record::RECORD_BYTES_MAX;
+use crate::topics::PartitionId;
+use crate::verdict::{DeliveryVerdict, Failure, RouteKind, backoff};
 
 /// Minimum interval between warnings about records that wait, since many wait for the same reason.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -24,7 +27,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The fate of a record, as a metric label.
 #[derive(Clone, Copy, strum::EnumIter, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-enum RecordOutcome {
+pub(crate) enum RecordOutcome {
     /// The function or its queue has the record, or all subscribers have.
     Delivered,
     /// The function failed, and the record was moved to its queue.
@@ -32,8 +35,21 @@ enum RecordOutcome {
     MovedToQueue,
     /// Some subscribers have the event, and others rejected it or kept failing.
     Partial,
-    /// The function or all subscribers rejected the record, and it cannot be stored.
+    /// The function or all subscribers rejected the record and it cannot be stored, or it is too
+    /// large to be read.
     Skipped,
+    /// Kafka deleted the record before the group had committed it.
+    Expired,
+}
+
+/// The state that the deliveries of one partition share.
+#[derive(Default)]
+pub(crate) struct PartitionDeliveries {
+    /// Each request in flight holds a read guard. The write guard waits for them, and keeps further
+    /// requests from starting.
+    pub(crate) in_flight: RwLock<()>,
+    /// Whether a record has failed, so that only a later one can show whether the function works.
+    pub(crate) needs_evidence: AtomicBool,
 }
 
 /// The state that the deliveries of one binding share.
@@ -71,13 +87,13 @@ impl Deliverer {
         }
     }
 
-    /// Delivers a record, and returns once its offset may be committed. Each request holds a read
-    /// guard of `in_flight`.
-    pub(crate) async fn deliver(&self, record: &Record, in_flight: &RwLock<()>) {
+    /// Delivers a record, and returns once its offset may be committed.
+    pub(crate) async fn deliver(&self, record: &Record, partition: &PartitionDeliveries) {
         let mut delivery = RecordDelivery {
             deliverer: self,
             record,
-            in_flight,
+            partition,
+            permit: None,
             attempts: 0,
             is_truncated: false,
         };
@@ -104,6 +120,22 @@ impl Deliverer {
         }
     }
 
+    /// Counts and logs a record that is too large to be read.
+    pub(crate) fn skip_oversized(&self, partition: &PartitionId, offset: i64) {
+        let GatewayClient {
+            binding, metrics, ..
+        } = &*self.gateway;
+        metrics::count(&metrics.records, binding, RecordOutcome::Skipped.into());
+
+        tracing::error!(
+            topic = partition.topic,
+            partition = partition.number,
+            offset,
+            bytes_max = RECORD_BYTES_MAX,
+            "skipped a record that is too large for the connector"
+        );
+    }
+
     /// Waits until the binding is not paused, or the caller may probe the function.
     async fn wait_out_outage(&self) {
         if !self.outage.lock().is_paused() {
@@ -123,6 +155,11 @@ impl Deliverer {
         self.recovered.notify_waiters();
     }
 
+    fn record_recovery(&self) {
+        self.outage.lock().record_recovery();
+        self.recovered.notify_waiters();
+    }
+
     fn may_warn(&self) -> bool {
         let mut last_warning = self.last_warning.lock();
         let now = clock::now();
@@ -139,7 +176,9 @@ impl Deliverer {
 struct RecordDelivery<'a> {
     deliverer: &'a Deliverer,
     record: &'a Record,
-    in_flight: &'a RwLock<()>,
+    partition: &'a PartitionDeliveries,
+    /// A permit of the binding's concurrency limit. It is kept from a failed call to the queue.
+    permit: Option<SemaphorePermit<'a>>,
     attempts: u32,
     /// Whether the last request lacked the record's key or one of its headers.
     is_truncated: bool,
@@ -164,15 +203,24 @@ impl RecordDelivery<'_> {
     /// Calls the function. A record that it rejects or keeps failing on is moved to its queue,
     /// which retries it and finally keeps it as a dead letter.
     async fn deliver_in_order(&mut self) -> RecordOutcome {
-        let Err(failure) = self.call(RouteKind::Sync, Fallback::Queue).await else {
-            return RecordOutcome::Delivered;
-        };
-        if let Err(rejection) = self.enqueue().await {
-            return self.skip(&rejection);
-        }
+        let mut waits = 0;
 
-        self.warn(&failure, "the function failed; queued the record");
-        RecordOutcome::MovedToQueue
+        loop {
+            let Err(failure) = self.call(RouteKind::Sync, Fallback::Queue).await else {
+                return RecordOutcome::Delivered;
+            };
+            let Err(rejection) = self.enqueue().await else {
+                self.warn(&failure, "the function failed; queued the record");
+                return RecordOutcome::MovedToQueue;
+            };
+            if rejection.verdict != DeliveryVerdict::Wait {
+                return self.skip(&rejection);
+            }
+
+            // The function does not exist, so the record keeps its place in the order of its key.
+            sleep(backoff(waits)).await;
+            waits += 1;
+        }
     }
 
     async fn deliver_event(&mut self) -> RecordOutcome {
@@ -187,12 +235,17 @@ impl RecordDelivery<'_> {
     }
 
     /// Stores the record in the function's queue, and retries for as long as that accepts no
-    /// records. Fails with the gateway's response if it rejects the record permanently.
+    /// records. Fails with the gateway's response if it rejects the record permanently, or if it
+    /// does not know the function of an `InOrder` binding.
     async fn enqueue(&mut self) -> Result<(), GatewayResult> {
         let deliverer = self.deliverer;
         // The permit is held across retries. Otherwise the holder of `retry_lock` could wait for a
         // permit, while all permits belong to records that wait for the lock.
-        let _permit = deliverer.permits.acquire().await;
+        self.acquire_permit().await;
+        let is_in_order = matches!(
+            deliverer.gateway.binding.delivery,
+            DeliveryMode::InOrder { .. }
+        );
         let mut retry_guard = None;
         let mut waits = 0;
 
@@ -202,6 +255,10 @@ impl RecordDelivery<'_> {
                 DeliveryVerdict::Delivered => return Ok(()),
                 DeliveryVerdict::Rejected | DeliveryVerdict::Failed(_) => return Err(result),
                 DeliveryVerdict::Wait => self.report_refusal(&result),
+            }
+
+            if is_in_order && result.status == Some(StatusCode::NOT_FOUND) {
+                return Err(result);
             }
 
             // A queue that refuses this record refuses all others too, so only the holder of the
@@ -229,23 +286,30 @@ impl RecordDelivery<'_> {
                     return Ok(());
                 }
                 DeliveryVerdict::Failed(failure) => failure,
-                DeliveryVerdict::Rejected | DeliveryVerdict::Wait => return Err(result),
+                DeliveryVerdict::Rejected | DeliveryVerdict::Wait => {
+                    if result.is_from_function {
+                        self.deliverer.record_recovery();
+                    }
+                    return Err(result);
+                }
             };
 
             let now = Tick::of(clock::now());
-            let decision = self.deliverer.outage.lock().record_failure(
-                &mut failures,
-                attempt,
-                failure,
-                fallback,
-                now,
-            );
+            let decision =
+                self.deliverer
+                    .outage
+                    .lock()
+                    .record_failure(&mut failures, failure, fallback, now);
             let RetryDecision::RetryAfter(delay) = decision else {
                 return Err(result);
             };
 
-            // No permit is held here: the failure may be specific to this record, so other records
-            // proceed meanwhile.
+            // The failure may be specific to this record, so other records proceed meanwhile.
+            self.permit = None;
+            if failure != Failure::Busy {
+                self.partition.needs_evidence.store(true, Ordering::Relaxed);
+            }
+
             self.report_retry(&result, "the function is failing; records wait in Kafka");
             sleep(delay.max(result.retry_after)).await;
         }
@@ -259,7 +323,7 @@ impl RecordDelivery<'_> {
     ) -> (AttemptNumber, GatewayResult) {
         let deliverer = self.deliverer;
         // Kept during an outage and during backoff, since other records would fail too.
-        let _permit = deliverer.permits.acquire().await;
+        self.acquire_permit().await;
         let mut waits = 0;
 
         loop {
@@ -279,8 +343,14 @@ impl RecordDelivery<'_> {
         }
     }
 
+    async fn acquire_permit(&mut self) {
+        if self.permit.is_none() {
+            self.permit = self.deliverer.permits.acquire().await.ok();
+        }
+    }
+
     async fn send(&mut self, kind: RouteKind) -> GatewayResult {
-        let _in_flight = self.in_flight.read().await;
+        let _in_flight = self.partition.in_flight.read().await;
         self.attempts = self.attempts.saturating_add(1);
 
         // Boxed, since thousands of records wait and only a few have a request in flight.

@@ -22,7 +22,7 @@ use crate::metrics::ConnectorMetrics;
 use crate::options::{Binding, KafkaOptions};
 use crate::record;
 use crate::trace::ConsumerSpan;
-use crate::verdict::{DeliveryVerdict, EventReport, Failure, RouteKind, classify};
+use crate::verdict::{DeliveryVerdict, EventReport, Failure, RouteKind, classify, problem};
 
 /// Timeout for a function's response, or for all deliveries of an event. The gateway's own timeouts
 /// are shorter.
@@ -81,6 +81,10 @@ pub(crate) struct GatewayResult {
     pub(crate) has_receiver: bool,
     /// Whether the request lacked the record's key or one of its headers.
     pub(crate) is_truncated: bool,
+    /// Whether the verdict is that of a function or of subscribers, and not the gateway's own.
+    pub(crate) is_from_function: bool,
+    /// Whether the size of the head, or the CloudEvent, was rejected.
+    is_head_rejected: bool,
 }
 
 impl GatewayResult {
@@ -99,15 +103,29 @@ impl GatewayResult {
             Err(error) => return Self::incomplete(DeliveryVerdict::Wait, error.into()),
         };
 
-        let has_receiver = kind == RouteKind::Event
-            && EventReport::parse(&body_start).is_some_and(|report| report.has_receiver());
+        let status = head.status.as_u16();
+        let content_type = head.headers.get(header::CONTENT_TYPE);
+        let problem = content_type.and_then(|value| problem(value.as_bytes(), &body_start));
+        let report = match kind {
+            RouteKind::Event => EventReport::parse(&body_start),
+            RouteKind::Queue | RouteKind::Sync => None,
+        };
+        let is_head_rejected = match (kind, &report) {
+            (_, Some(report)) => report.has_status(431),
+            // Other rejections of a synchronous call may be the function's, and about the value.
+            (RouteKind::Sync, None) => status == 431,
+            (_, None) => matches!(status, 400 | 413 | 415 | 431),
+        };
+
         Self {
-            verdict: classify(kind, head.status.as_u16(), &body_start),
+            verdict: classify(kind, status, problem.as_deref(), &body_start),
             status: Some(head.status),
             detail: response_detail(&head.headers, &body_start),
             retry_after: retry_after(kind, &head.headers),
-            has_receiver,
+            has_receiver: report.as_ref().is_some_and(EventReport::has_receiver),
             is_truncated: false,
+            is_from_function: report.is_some() || (kind == RouteKind::Sync && problem.is_none()),
+            is_head_rejected,
         }
     }
 
@@ -119,13 +137,9 @@ impl GatewayResult {
             retry_after: Duration::ZERO,
             has_receiver: false,
             is_truncated: false,
+            is_from_function: false,
+            is_head_rejected: false,
         }
-    }
-
-    /// Returns whether the gateway rejects the size of the head, or the CloudEvent.
-    fn is_head_rejected(&self) -> bool {
-        self.status
-            .is_some_and(|status| matches!(status.as_u16(), 400 | 413 | 415 | 431))
     }
 
     /// Returns the status for logs and metrics.
@@ -133,11 +147,14 @@ impl GatewayResult {
         self.status.as_ref().map_or("none", StatusCode::as_str)
     }
 
-    /// Returns whether the idempotency key belongs to another request, or the gateway has no room
-    /// for keys.
-    fn is_key_rejected(&self) -> bool {
+    /// Returns whether the idempotency key belongs to another request.
+    fn is_key_taken(&self) -> bool {
         self.status == Some(StatusCode::UNPROCESSABLE_ENTITY)
-            || self.detail.contains("function_retained_bytes")
+    }
+
+    fn has_no_room_for_keys(&self) -> bool {
+        self.status == Some(StatusCode::TOO_MANY_REQUESTS)
+            && self.detail.contains("function_retained_bytes")
     }
 }
 
@@ -151,6 +168,15 @@ async fn drain_body(mut body: Incoming, bytes_max: usize) -> hyper::Result<Vec<u
         start.extend_from_slice(&data);
     }
     Ok(start)
+}
+
+fn with_key(headers: &HeaderMap, key: &str) -> HeaderMap {
+    let key = HeaderValue::from_str(key).expect("a key has only letters, digits and hyphens");
+
+    let mut headers = headers.clone();
+    headers.insert("idempotency-key", key);
+    headers.insert("slimfaas-idempotency-ttl", KEY_RETENTION_SECS.into());
+    headers
 }
 
 fn response_detail(headers: &HeaderMap, body: &[u8]) -> String {
@@ -211,9 +237,7 @@ impl GatewayClient {
         attempt: u32,
     ) -> GatewayResult {
         let result = self.send_as(Mapping::Full, kind, record, attempt).await;
-
-        // The rejection of a synchronous call may be the function's own.
-        if kind != RouteKind::Sync && result.is_head_rejected() {
+        if result.is_head_rejected {
             return self.send_as(Mapping::Minimal, kind, record, attempt).await;
         }
         result
@@ -256,20 +280,25 @@ impl GatewayClient {
     ) -> GatewayResult {
         let body = record.value.clone().unwrap_or_default();
 
-        if kind != RouteKind::Sync {
-            let key = record::idempotency_key(record, &self.binding.group);
-            let mut headers = headers.clone();
-            headers.insert("idempotency-key", key);
-            headers.insert("slimfaas-idempotency-ttl", KEY_RETENTION_SECS.into());
-
-            let result = self.send_once(kind, headers, &body).await;
-            // A possible duplicate is better than a record that is skipped because of its key.
-            if !result.is_key_rejected() {
-                return result;
-            }
+        if kind == RouteKind::Sync {
+            return self.send_once(kind, headers, &body).await;
         }
 
-        self.send_once(kind, headers, &body).await
+        let key = record::idempotency_key(record, &self.binding.group);
+        let mut result = self.send_once(kind, with_key(&headers, &key), &body).await;
+
+        // A possible duplicate is better than a record that is skipped because of its key. Without
+        // any key, the gateway would take one from the function's `IdempotencyKeyHeader`.
+        if result.is_key_taken() {
+            let unique = format!("{key}-{}", clock::utc().timestamp_micros());
+            result = self
+                .send_once(kind, with_key(&headers, &unique), &body)
+                .await;
+        }
+        if result.has_no_room_for_keys() {
+            result = self.send_once(kind, headers, &body).await;
+        }
+        result
     }
 
     async fn send_once(&self, kind: RouteKind, headers: HeaderMap, body: &Bytes) -> GatewayResult {

@@ -77,7 +77,8 @@ impl LagMonitor {
         timer.tick().await;
 
         let reader = Arc::clone(&self.reader);
-        tokio::task::spawn_blocking(move || reader.lock().measure()).await
+        let metrics = Arc::clone(&self.gateway.metrics);
+        tokio::task::spawn_blocking(move || reader.lock().measure(&metrics)).await
     }
 
     fn record(&mut self, lag: &Lag) {

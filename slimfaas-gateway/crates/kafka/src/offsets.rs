@@ -10,7 +10,9 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use slimfaas_platform::clock::{self, Instant};
 
-use crate::client::{ClientSettings, ConnectorContext};
+use crate::client::{ClientSettings, ConnectorContext, is_undecodable};
+use crate::delivery::RecordOutcome;
+use crate::metrics::{ConnectorMetrics, labels};
 use crate::options::DeliveryMode;
 use crate::topics::{PartitionId, Topics};
 
@@ -115,7 +117,7 @@ impl LagReader {
         })
     }
 
-    pub(crate) fn measure(&mut self) -> KafkaResult<Lag> {
+    pub(crate) fn measure(&mut self, metrics: &ConnectorMetrics) -> KafkaResult<Lag> {
         // Runs the client's callbacks, for example for a failed authentication.
         let _ = self.consumer.poll(Duration::ZERO);
         let offsets = committed(&self.consumer, &self.settings)?;
@@ -132,6 +134,10 @@ impl LagReader {
             let (log_start, log_end) =
                 self.consumer
                     .fetch_watermarks(&id.topic, id.number, self.settings.timeout)?;
+            if let Some(offset) = committed_offset {
+                self.report_expired(&id, offset, log_start, metrics);
+            }
+
             let next_offset = match committed_offset {
                 // Retention or truncation may have removed the committed offset from the log.
                 Some(offset) => offset.max(log_start).min(log_end),
@@ -144,6 +150,38 @@ impl LagReader {
             lag.add(id, next_offset, log_end, backlog);
         }
         Ok(lag)
+    }
+
+    /// Counts and logs the records that Kafka has deleted before the group committed them, unless
+    /// an earlier measurement has.
+    fn report_expired(
+        &self,
+        id: &PartitionId,
+        committed_offset: i64,
+        log_start: i64,
+        metrics: &ConnectorMetrics,
+    ) {
+        let first_offset = match self.partitions.get(id) {
+            Some(&(_, Backlog::EmptyUntil(accounted)) | &(accounted, _)) => {
+                committed_offset.max(accounted)
+            }
+            None => committed_offset,
+        };
+        let Ok(count @ 1..) = u64::try_from(log_start - first_offset) else {
+            return;
+        };
+
+        let binding = &self.settings.binding;
+        let labels = [&labels(binding)[..], &[RecordOutcome::Expired.into()]].concat();
+        metrics.records.with_label_values(&labels).inc_by(count);
+        tracing::warn!(
+            topic = id.topic,
+            partition = id.number,
+            group = binding.group,
+            offset = first_offset,
+            count,
+            "Kafka deleted records before they were committed: check the topic's retention"
+        );
     }
 
     /// Finds out whether the offsets up to `log_end` have records. A consumer never commits the
@@ -162,6 +200,9 @@ impl LagReader {
                 // A user who may only describe the topic gets the difference of the offsets.
                 Ok(true)
                 | Err(KafkaError::MessageConsumption(RDKafkaErrorCode::TopicAuthorizationFailed)) => {
+                    Backlog::RecordsSince(clock::now())
+                }
+                Err(error) if is_undecodable(error.rdkafka_error_code()) => {
                     Backlog::RecordsSince(clock::now())
                 }
                 Err(_) => Backlog::Unread,

@@ -11,11 +11,14 @@ use crate::verdict::Failure;
 
 /// Retries of a poison record, which take 31 seconds.
 const RETRIES: u32 = 5;
-/// Failures of a record after the evidence that the function works. The first may be that of an
-/// attempt that began during an outage.
+/// Failures of a record that each follow a new success of another record. The first may be that of
+/// an attempt that began during an outage.
 const STRIKES: u32 = 2;
 /// Different records that must fail without a success in between to pause the binding.
 const FAILING_RECORDS_TO_PAUSE: u32 = 2;
+/// Different records that must fail without a success in between to void all strikes: the earlier
+/// successes were exceptions in an outage.
+const FAILING_RECORDS_TO_ACQUIT: u32 = 10;
 /// Doublings of the delay between retries or probes, which begins with one second.
 const DOUBLINGS_MAX: u32 = 4;
 
@@ -47,21 +50,23 @@ pub(crate) struct AttemptNumber(u64);
 /// The failed attempts of one record.
 #[derive(Debug, Default)]
 pub(crate) struct RecordFailures {
-    /// A success of an attempt after this one is evidence that the function works.
+    /// The binding's last attempt when the record last failed. A success of a later attempt is
+    /// evidence that the function works.
     evidence_after: Option<AttemptNumber>,
-    /// The number of the binding's successes when the record was last counted as failing.
+    /// The number of the binding's recoveries when the record was last counted as failing.
     counted_at: Option<u64>,
     attempts: u32,
     /// The attempts that the record itself may have made fail.
     suspicious_attempts: u32,
     strikes: u32,
+    is_suspect: bool,
 }
 
 impl RecordFailures {
-    /// Returns whether the record has failed although the function works. It is then retried on
+    /// Returns whether the record's last failure was a strike. It is then retried on
     /// its own schedule, also while the binding is paused.
     pub(crate) fn is_suspect(&self) -> bool {
-        self.strikes > 0
+        self.is_suspect
     }
 }
 
@@ -70,9 +75,13 @@ impl RecordFailures {
 pub(crate) struct OutageDetector {
     last_attempt: AttemptNumber,
     latest_success: AttemptNumber,
-    successes: u64,
-    /// Different records that have failed since the last success, without the suspects.
+    /// The last attempt at which so many records were failing that earlier strikes are void.
+    latest_acquittal: AttemptNumber,
+    recoveries: u64,
+    /// Different records that have failed since the last recovery, without the suspects.
     failing_records: u32,
+    /// Those of them that were not merely told to wait.
+    accused_records: u32,
     failing_since: Option<Tick>,
     probes: u32,
 }
@@ -96,7 +105,14 @@ impl OutageDetector {
 
     pub(crate) fn record_success(&mut self, attempt: AttemptNumber) {
         self.latest_success = self.latest_success.max(attempt);
-        self.successes += 1;
+        self.record_recovery();
+    }
+
+    /// Ends a pause, since the function has responded properly. A rejection is no evidence against
+    /// other records: a function can validate requests while its database is down.
+    pub(crate) fn record_recovery(&mut self) {
+        self.recoveries += 1;
+        self.accused_records = 0;
         self.failing_records = 0;
         self.failing_since = None;
         self.probes = 0;
@@ -106,7 +122,6 @@ impl OutageDetector {
     pub(crate) fn record_failure(
         &mut self,
         record: &mut RecordFailures,
-        attempt: AttemptNumber,
         failure: Failure,
         fallback: Fallback,
         now: Tick,
@@ -114,30 +129,32 @@ impl OutageDetector {
         let retry = RetryDecision::RetryAfter(delay_after(record.attempts));
         record.attempts = record.attempts.saturating_add(1);
 
-        let evidence_after = match failure {
-            Failure::Busy => {
-                self.count_failing(record, now);
-                return retry;
-            }
-            // An attempt that was already in flight may have got in just before the outage.
-            Failure::Unavailable => self.last_attempt,
-            Failure::Error => attempt,
-        };
+        if failure == Failure::Busy {
+            record.is_suspect = false;
+            self.count_failing(record, failure, now);
+            return retry;
+        }
         record.suspicious_attempts = record.suspicious_attempts.saturating_add(1);
 
-        if self.latest_success > *record.evidence_after.get_or_insert(evidence_after) {
+        // An attempt that was already in flight may have got in just before an outage.
+        let previous_failure = record.evidence_after.replace(self.last_attempt);
+        if previous_failure.is_some_and(|previous| self.latest_acquittal >= previous) {
+            record.strikes = 0;
+        }
+        record.is_suspect = previous_failure.is_some_and(|previous| self.latest_success > previous);
+        if record.is_suspect {
             record.strikes += 1;
         } else {
-            self.count_failing(record, now);
+            self.count_failing(record, failure, now);
         }
 
         if record.suspicious_attempts <= RETRIES {
             return retry;
         }
-        if record.strikes >= STRIKES {
+        if record.strikes >= STRIKES && !self.is_paused() {
             return RetryDecision::GiveUp;
         }
-        if record.is_suspect() || fallback == Fallback::Skip {
+        if record.is_suspect || fallback == Fallback::Skip {
             return retry;
         }
 
@@ -150,11 +167,21 @@ impl OutageDetector {
         retry
     }
 
-    fn count_failing(&mut self, record: &mut RecordFailures, now: Tick) {
+    fn count_failing(&mut self, record: &mut RecordFailures, failure: Failure, now: Tick) {
         self.failing_since.get_or_insert(now);
-        if record.counted_at != Some(self.successes) {
-            record.counted_at = Some(self.successes);
-            self.failing_records = self.failing_records.saturating_add(1);
+        if record.counted_at == Some(self.recoveries) {
+            return;
+        }
+
+        record.counted_at = Some(self.recoveries);
+        self.failing_records = self.failing_records.saturating_add(1);
+
+        // Records that a crashed function never got must not acquit the one that crashed it.
+        if failure != Failure::Busy {
+            self.accused_records = self.accused_records.saturating_add(1);
+        }
+        if self.accused_records >= FAILING_RECORDS_TO_ACQUIT {
+            self.latest_acquittal = self.last_attempt;
         }
     }
 
@@ -185,14 +212,8 @@ mod tests {
     }
 
     fn fail(detector: &mut OutageDetector, record: &mut RecordFailures) -> RetryDecision {
-        let attempt = detector.begin_attempt();
-        detector.record_failure(
-            record,
-            attempt,
-            Failure::Unavailable,
-            Fallback::Queue,
-            Tick(0),
-        )
+        detector.begin_attempt();
+        detector.record_failure(record, Failure::Unavailable, Fallback::Queue, Tick(0))
     }
 
     fn succeed(detector: &mut OutageDetector) {
@@ -208,9 +229,9 @@ mod tests {
         let mut second = 0;
 
         while second < 86_400 {
-            let attempt = detector.begin_attempt();
+            detector.begin_attempt();
             let now = Tick(1000 * second);
-            match detector.record_failure(&mut record, attempt, failure, fallback, now) {
+            match detector.record_failure(&mut record, failure, fallback, now) {
                 RetryDecision::RetryAfter(delay) => second += delay.as_secs(),
                 RetryDecision::GiveUp => return Some(second),
             }
@@ -280,6 +301,62 @@ mod tests {
             assert!(record.is_suspect());
         }
         assert!(!detector.is_paused());
+    }
+
+    /// Lets each record fail once, and returns on how many the connector gives up.
+    fn fail_all(detector: &mut OutageDetector, records: &mut [RecordFailures]) -> usize {
+        records
+            .iter_mut()
+            .map(|record| fail(detector, record))
+            .filter(|decision| *decision == RetryDecision::GiveUp)
+            .count()
+    }
+
+    #[test]
+    fn stray_successes_do_not_end_an_outage() {
+        for (record_count, stray_successes) in [(1, 1), (3, 1), (50, 20)] {
+            let mut detector = OutageDetector::default();
+            let mut records = Vec::new();
+            records.resize_with(record_count, RecordFailures::default);
+
+            fail_all(&mut detector, &mut records);
+            for _ in 0..stray_successes {
+                succeed(&mut detector);
+                for _ in 0..10 {
+                    assert_eq!(fail_all(&mut detector, &mut records), 0, "{record_count}");
+                }
+                assert!(!records.iter().any(RecordFailures::is_suspect));
+            }
+        }
+    }
+
+    #[test]
+    fn rare_successes_expose_a_few_poison_records() {
+        let mut detector = OutageDetector::default();
+        let mut records = [(); 3].map(|()| RecordFailures::default());
+
+        for _ in 0..2 {
+            for _ in 0..10 {
+                assert_eq!(fail_all(&mut detector, &mut records), 0);
+            }
+            succeed(&mut detector);
+        }
+        assert_eq!(fail_all(&mut detector, &mut records), 3);
+    }
+
+    #[test]
+    fn a_rejection_ends_a_pause_and_is_no_evidence() {
+        let mut detector = OutageDetector::default();
+        let mut records = [(); 2].map(|()| RecordFailures::default());
+
+        for _ in 0..20 {
+            assert_eq!(fail_all(&mut detector, &mut records), 0);
+            assert!(detector.is_paused());
+
+            detector.begin_attempt();
+            detector.record_recovery();
+            assert!(!detector.is_paused());
+        }
     }
 
     #[test]

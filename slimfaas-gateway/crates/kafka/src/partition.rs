@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,35 +10,52 @@ use rdkafka::consumer::Consumer as _;
 use slimfaas_kafka_record::Record;
 use slimfaas_platform::workers::unless_panicked;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
-use tokio::sync::{OwnedSemaphorePermit, RwLock, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
 use crate::client::KafkaConsumer;
-use crate::delivery::Deliverer;
+use crate::delivery::{Deliverer, PartitionDeliveries};
 use crate::lanes::Lanes;
 use crate::options::DeliveryMode;
 use crate::progress::Progress;
+use crate::record::CopiedRecord;
 use crate::topics::PartitionId;
 
 /// Maximum number of records from the oldest undelivered one on. Bounds the redeliveries after a
 /// crash.
-pub(crate) const WINDOW: usize = 2000;
+const WINDOW: usize = 2000;
+
+/// Maximum wait for permits before a partition is paused. Pausing is costly: prefetched records are
+/// fetched again.
+const FULL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Time for which a closed partition still starts requests. Records that are delivered after an
 /// undelivered one are repeated by the next reader, so it is best to finish all.
 const CLOSE_GRACE: Duration = Duration::from_secs(3);
 
-/// The permits that a record holds until its offset can be committed.
+/// The permits of a record. One is `None` if the wait for it timed out.
 pub(crate) struct RecordPermits {
-    _window: OwnedSemaphorePermit,
-    _memory: OwnedSemaphorePermit,
+    /// Held until the record's offset can be committed.
+    window: Option<OwnedSemaphorePermit>,
+    /// Held until the record is delivered.
+    memory: Option<OwnedSemaphorePermit>,
+}
+
+impl RecordPermits {
+    pub(crate) fn are_complete(&self) -> bool {
+        self.window.is_some() && self.memory.is_some()
+    }
 }
 
 struct ConsumedRecord {
+    record: CopiedRecord,
+    permits: RecordPermits,
+}
+
+struct UndeliveredRecord {
     record: Record,
-    /// `None` if the wait for permits timed out.
-    permits: Option<RecordPermits>,
+    _memory: Option<OwnedSemaphorePermit>,
 }
 
 struct FinishedRecord {
@@ -49,7 +67,10 @@ struct FinishedRecord {
 /// request is in flight.
 pub(crate) struct Partition {
     records: UnboundedSender<ConsumedRecord>,
-    pub(crate) window: Arc<Semaphore>,
+    window: Arc<Semaphore>,
+    shared: Arc<PartitionDeliveries>,
+    /// The wait for room in the window that the next record gets.
+    window_timeout: Duration,
     /// The lowest offset that the next record can have.
     pub(crate) next_offset: i64,
     pub(crate) is_paused: bool,
@@ -65,11 +86,12 @@ impl Partition {
         tasks: &mut JoinSet<()>,
     ) -> Self {
         let (sender, receiver) = mpsc::unbounded_channel();
+        let shared = Arc::<PartitionDeliveries>::default();
         let worker = PartitionWorker {
             id: id.clone(),
             consumer: Arc::clone(consumer),
             deliverer: Arc::clone(deliverer),
-            in_flight: Arc::default(),
+            shared: Arc::clone(&shared),
             deliveries: JoinSet::new(),
             lanes: Lanes::default(),
             progress: Progress::default(),
@@ -78,30 +100,53 @@ impl Partition {
         Self {
             records: sender,
             window: Arc::new(Semaphore::new(WINDOW)),
+            shared,
+            window_timeout: FULL_TIMEOUT,
             next_offset: 0,
             is_paused: false,
             task: tasks.spawn(worker.run(receiver)),
         }
     }
 
-    /// Waits for room in the window, and for `kib` of the binding's memory `budget`.
-    pub(crate) async fn acquire_permits(&self, budget: &Arc<Semaphore>, kib: u32) -> RecordPermits {
-        let window = Arc::clone(&self.window).acquire_owned().await;
-        let memory = Arc::clone(budget).acquire_many_owned(kib).await;
+    /// Waits briefly for `kib` of the binding's memory `budget`, and for room in the window.
+    pub(crate) async fn acquire_permits(
+        &mut self,
+        budget: &Arc<Semaphore>,
+        kib: u32,
+    ) -> RecordPermits {
+        let window_timeout = std::mem::replace(&mut self.window_timeout, FULL_TIMEOUT);
+        let (memory, window) = tokio::join!(
+            timeout(FULL_TIMEOUT, Arc::clone(budget).acquire_many_owned(kib)),
+            timeout(window_timeout, Arc::clone(&self.window).acquire_owned()),
+        );
 
         RecordPermits {
-            _window: window.expect("the window is never closed"),
-            _memory: memory.expect("the budget is never closed"),
+            window: window.ok().and_then(Result::ok),
+            memory: memory.ok().and_then(Result::ok),
         }
     }
 
+    /// Ends the pause once half of the window is free, and returns whether it did. After a failure
+    /// it does so even if the window is full, which admits one record: without it, a poison record
+    /// could never be told from an outage.
+    pub(crate) fn try_resume(&mut self) -> bool {
+        if !self.is_paused {
+            return false;
+        }
+
+        if self.shared.needs_evidence.swap(false, Ordering::Relaxed) {
+            // The other partitions need not wait for a window that is known to be stuck.
+            self.window_timeout = Duration::ZERO;
+        } else if self.window.available_permits() < WINDOW / 2 {
+            return false;
+        }
+        self.is_paused = false;
+        true
+    }
+
     /// Passes a record to the partition's task.
-    pub(crate) fn send(
-        &mut self,
-        record: Record,
-        permits: Option<RecordPermits>,
-    ) -> io::Result<()> {
-        self.next_offset = record.offset + 1;
+    pub(crate) fn send(&mut self, record: CopiedRecord, permits: RecordPermits) -> io::Result<()> {
+        self.next_offset = record.offset() + 1;
         self.records
             .send(ConsumedRecord { record, permits })
             .map_err(|_closed| io::Error::other("a partition's task ended"))
@@ -113,12 +158,10 @@ struct PartitionWorker {
     id: PartitionId,
     consumer: Arc<KafkaConsumer>,
     deliverer: Arc<Deliverer>,
-    /// Each request in flight holds a read guard. The write guard waits for them, and keeps further
-    /// requests from starting.
-    in_flight: Arc<RwLock<()>>,
+    shared: Arc<PartitionDeliveries>,
     deliveries: JoinSet<FinishedRecord>,
-    lanes: Lanes<Record>,
-    progress: Progress<Option<RecordPermits>>,
+    lanes: Lanes<UndeliveredRecord>,
+    progress: Progress<Option<OwnedSemaphorePermit>>,
 }
 
 impl PartitionWorker {
@@ -145,8 +188,8 @@ impl PartitionWorker {
             partition = self.id.number,
             "waiting for the requests in flight of a closed partition"
         );
-        let in_flight = Arc::clone(&self.in_flight);
-        let _no_requests = in_flight.write().await;
+        let shared = Arc::clone(&self.shared);
+        let _no_requests = shared.in_flight.write().await;
         self.deliveries.abort_all();
         self.lanes = Lanes::default();
         self.finish_all().await;
@@ -159,9 +202,23 @@ impl PartitionWorker {
     }
 
     fn receive(&mut self, ConsumedRecord { record, permits }: ConsumedRecord) {
-        self.progress.receive(record.offset, permits);
+        self.progress.receive(record.offset(), permits.window);
 
-        let sendable = match self.lane_of(&record) {
+        let record = match record {
+            CopiedRecord::Complete(record) => record,
+            CopiedRecord::Oversized { offset } => {
+                self.deliverer.skip_oversized(&self.id, offset);
+                self.finish(Some(FinishedRecord { offset, lane: None }));
+                return;
+            }
+        };
+        let lane = self.lane_of(&record);
+        let record = UndeliveredRecord {
+            record,
+            _memory: permits.memory,
+        };
+
+        let sendable = match lane {
             Some(lane) => self.lanes.enter(&lane, record),
             None => Some(record),
         };
@@ -178,17 +235,17 @@ impl PartitionWorker {
         }
     }
 
-    fn deliver(&mut self, record: Record) {
+    fn deliver(&mut self, undelivered: UndeliveredRecord) {
         let deliverer = Arc::clone(&self.deliverer);
-        let in_flight = Arc::clone(&self.in_flight);
-        let lane = self.lane_of(&record);
+        let shared = Arc::clone(&self.shared);
+        let lane = self.lane_of(&undelivered.record);
 
         self.deliveries.spawn(async move {
-            deliverer.deliver(&record, &in_flight).await;
-            FinishedRecord {
-                offset: record.offset,
-                lane,
-            }
+            let offset = undelivered.record.offset;
+            deliverer.deliver(&undelivered.record, &shared).await;
+            // This also makes the task own the permit, and not only the record.
+            drop(undelivered);
+            FinishedRecord { offset, lane }
         });
     }
 

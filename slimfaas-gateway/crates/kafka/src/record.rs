@@ -4,7 +4,6 @@ use std::ffi::CStr;
 use std::{ptr, slice};
 
 use bytes::Bytes;
-use http::HeaderValue;
 use rdkafka::bindings::{rd_kafka_header_get_all, rd_kafka_message_headers};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::types::RDKafkaRespErr;
@@ -13,30 +12,65 @@ use slimfaas_kafka_record::{Record, RecordHeader};
 
 /// Estimated memory of a header besides its name and value.
 const HEADER_OVERHEAD_BYTES: usize = 96;
+/// Maximum size of a record. A broker limits only the compressed size, and a copy of a larger
+/// record would exceed the memory limit of the connector's pod after each start.
+pub(crate) const RECORD_BYTES_MAX: usize = 64 << 20;
 
-pub(crate) fn copy(message: &BorrowedMessage<'_>) -> Record {
-    Record {
-        topic: message.topic().to_owned(),
-        partition: message.partition(),
-        offset: message.offset(),
-        timestamp_ms: message.timestamp().to_millis(),
-        key: message.key().map(Bytes::copy_from_slice),
-        value: message.payload().map(Bytes::copy_from_slice),
-        headers: copy_headers(message),
+/// A record that the consumer has read.
+pub(crate) enum CopiedRecord {
+    Complete(Record),
+    /// The record exceeds [`RECORD_BYTES_MAX`], so only its position was copied.
+    Oversized {
+        offset: i64,
+    },
+}
+
+impl CopiedRecord {
+    pub(crate) fn offset(&self) -> i64 {
+        match self {
+            Self::Complete(Record { offset, .. }) | Self::Oversized { offset } => *offset,
+        }
+    }
+
+    /// Estimates the memory of the record, in KiB.
+    pub(crate) fn kib(&self) -> u32 {
+        match self {
+            Self::Complete(record) => kib(record),
+            Self::Oversized { .. } => 1,
+        }
     }
 }
 
+pub(crate) fn copy(message: &BorrowedMessage<'_>) -> CopiedRecord {
+    let offset = message.offset();
+    let room = RECORD_BYTES_MAX.checked_sub(message.key_len() + message.payload_len());
+    let Some(headers) = room.and_then(|room| copy_headers(message, room)) else {
+        return CopiedRecord::Oversized { offset };
+    };
+
+    CopiedRecord::Complete(Record {
+        topic: message.topic().to_owned(),
+        partition: message.partition(),
+        offset,
+        timestamp_ms: message.timestamp().to_millis(),
+        key: message.key().map(Bytes::copy_from_slice),
+        value: message.payload().map(Bytes::copy_from_slice),
+        headers,
+    })
+}
+
+/// Copies the headers, unless they need more than `room` bytes.
 #[expect(
     unsafe_code,
     reason = "the safe API of rdkafka panics on a header name that is not UTF-8"
 )]
-fn copy_headers(message: &BorrowedMessage<'_>) -> Vec<RecordHeader> {
+fn copy_headers(message: &BorrowedMessage<'_>, mut room: usize) -> Option<Vec<RecordHeader>> {
     const SUCCESS: RDKafkaRespErr = RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR;
 
     let mut list = ptr::null_mut();
     // SAFETY: The message is alive while it is borrowed, and it owns the list.
     if unsafe { rd_kafka_message_headers(message.ptr(), &raw mut list) } != SUCCESS {
-        return Vec::new();
+        return Some(Vec::new());
     }
 
     let mut headers = Vec::new();
@@ -50,23 +84,27 @@ fn copy_headers(message: &BorrowedMessage<'_>) -> Vec<RecordHeader> {
             rd_kafka_header_get_all(list, index, &raw mut name, &raw mut value, &raw mut size)
         };
         if status != SUCCESS {
-            return headers;
+            return Some(headers);
         }
 
         // SAFETY: After a success, `name` is a null-terminated string inside the list.
-        let name = unsafe { CStr::from_ptr(name) }.to_bytes().to_vec();
+        let name = unsafe { CStr::from_ptr(name) }.to_bytes();
+        room = room.checked_sub(HEADER_OVERHEAD_BYTES + name.len() + size)?;
+
         let value = if value.is_null() {
             None
         } else {
             // SAFETY: After a success, a value that is not null has `size` bytes inside the list.
             Some(unsafe { slice::from_raw_parts(value.cast::<u8>(), size) }.to_vec())
         };
-        headers.push(RecordHeader { name, value });
+        headers.push(RecordHeader {
+            name: name.to_vec(),
+            value,
+        });
     }
 }
 
-/// Estimates the memory of a record, in KiB.
-pub(crate) fn kib(record: &Record) -> u32 {
+fn kib(record: &Record) -> u32 {
     let mut bytes = record.value.as_ref().map_or(0, Bytes::len);
     bytes += record.key.as_ref().map_or(0, Bytes::len);
     for header in &record.headers {
@@ -78,7 +116,7 @@ pub(crate) fn kib(record: &Record) -> u32 {
 
 /// Returns the idempotency key of a record for a consumer group. It covers the content, so that no
 /// caller without the record can claim it, and a topic that was created again gets new keys.
-pub(crate) fn idempotency_key(record: &Record, group: &str) -> HeaderValue {
+pub(crate) fn idempotency_key(record: &Record, group: &str) -> String {
     let Record {
         topic,
         partition,
@@ -95,6 +133,5 @@ pub(crate) fn idempotency_key(record: &Record, group: &str) -> HeaderValue {
     let digest = context.finish();
 
     let prefix = digest.as_ref().first_chunk().expect("SHA-256 has 32 bytes");
-    let text = format!("kafka-{:032x}", u128::from_be_bytes(*prefix));
-    HeaderValue::try_from(text).expect("hexadecimal digits are printable")
+    format!("kafka-{:032x}", u128::from_be_bytes(*prefix))
 }

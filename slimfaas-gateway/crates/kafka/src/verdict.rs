@@ -9,6 +9,8 @@ use slimfaas_model::delivery;
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
+const PROBLEM_CONTENT_TYPE: &[u8] = b"application/problem+json";
+
 /// The kind of route on which a record is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RouteKind {
@@ -42,10 +44,15 @@ pub(crate) enum Failure {
     Busy,
 }
 
-/// Classifies a complete response by its status and the start of its body.
-pub(crate) fn classify(route: RouteKind, status: u16, body: &[u8]) -> DeliveryVerdict {
+/// Classifies a complete response by its status, its [`problem`] type and the start of its body.
+pub(crate) fn classify(
+    route: RouteKind,
+    status: u16,
+    problem: Option<&str>,
+    body: &[u8],
+) -> DeliveryVerdict {
     match (route, status) {
-        (RouteKind::Sync, _) => classify_call(status, problem(body).as_deref()),
+        (RouteKind::Sync, _) => classify_call(status, problem),
         (RouteKind::Queue, 200..=299) => DeliveryVerdict::Delivered,
         (RouteKind::Event, 200..=299) => {
             EventReport::parse(body).map_or(DeliveryVerdict::Wait, |report| report.verdict())
@@ -66,6 +73,8 @@ fn classify_rejection(status: u16) -> DeliveryVerdict {
 /// `problem` is the problem type if the gateway itself rejected the call.
 fn classify_call(status: u16, problem: Option<&str>) -> DeliveryVerdict {
     match problem {
+        // A function may echo a record that looks like a problem.
+        _ if delivery::is_success(status) => DeliveryVerdict::Delivered,
         None => classify_function_status(status),
         // A record may be what makes the function crash or hang.
         Some("response-failed" | "response-timeout") => DeliveryVerdict::Failed(Failure::Error),
@@ -99,6 +108,8 @@ struct ReportedDelivery {
     status: Option<u16>,
     #[serde(default)]
     transient: bool,
+    #[serde(default)]
+    attempts: u32,
 }
 
 impl EventReport {
@@ -110,6 +121,13 @@ impl EventReport {
     pub(crate) fn has_receiver(&self) -> bool {
         self.verdicts()
             .any(|verdict| verdict == DeliveryVerdict::Delivered)
+    }
+
+    /// Returns whether a subscriber responded with `status`.
+    pub(crate) fn has_status(&self, status: u16) -> bool {
+        self.deliveries
+            .iter()
+            .any(|delivery| delivery.status == Some(status))
     }
 
     fn verdict(&self) -> DeliveryVerdict {
@@ -134,7 +152,7 @@ impl EventReport {
     }
 
     /// Returns the verdict of each delivery. A subscriber that sleeps without `WakeOnEvent` has
-    /// chosen to miss events, so it has none.
+    /// chosen to miss events, so it has none. One whose replicas are not ready is `unreachable`.
     fn verdicts(&self) -> impl Iterator<Item = DeliveryVerdict> {
         self.deliveries
             .iter()
@@ -153,16 +171,22 @@ impl ReportedDelivery {
                 _ => DeliveryVerdict::Rejected,
             },
             ("failed" | "timed-out", _) => DeliveryVerdict::Failed(Failure::Error),
+            // The event may be what ended the replica.
+            ("gone", _) if self.attempts > 0 => DeliveryVerdict::Failed(Failure::Error),
             _ => DeliveryVerdict::Failed(Failure::Busy),
         }
     }
 }
 
 /// Extracts the problem type from the body of a gateway's rejection.
-fn problem(body: &[u8]) -> Option<String> {
+pub(crate) fn problem(content_type: &[u8], body: &[u8]) -> Option<String> {
     #[derive(Deserialize)]
     struct ProblemType {
         r#type: String,
+    }
+
+    if content_type != PROBLEM_CONTENT_TYPE {
+        return None;
     }
 
     let ProblemType { r#type } = serde_json::from_slice(body).ok()?;
@@ -188,10 +212,7 @@ mod tests {
 
     #[track_caller]
     fn check(route: RouteKind, status: u16, problem: Option<&str>, expected: DeliveryVerdict) {
-        let body = problem.map_or(String::new(), |name| {
-            format!(r#"{{"type":"urn:slimfaas:problem:{name}"}}"#)
-        });
-        assert_eq!(classify(route, status, body.as_bytes()), expected);
+        assert_eq!(classify(route, status, problem, b""), expected);
     }
 
     #[test]
@@ -210,6 +231,7 @@ mod tests {
         check(Event, 400, Some("invalid-event"), Rejected);
 
         check(Sync, 200, None, Delivered);
+        check(Sync, 200, Some("echoed"), Delivered);
         check(Sync, 303, None, Delivered);
         check(Sync, 302, None, Rejected);
         check(Sync, 307, None, Rejected);
@@ -227,8 +249,13 @@ mod tests {
         let ended = |outcome: &str| json!({"Outcome": outcome});
         let refused = |status: u16| json!({"Outcome": "refused", "Status": status});
         let retried = json!({"Outcome": "refused", "Status": 409, "Transient": true});
+        let not_ready = json!({"Outcome": "unreachable", "Attempts": 0, "Transient": true});
+        let gone = |attempts: u32| json!({"Outcome": "gone", "Attempts": attempts});
 
-        let cases: [(Vec<Value>, DeliveryVerdict); 9] = [
+        let cases: [(Vec<Value>, DeliveryVerdict); 12] = [
+            (vec![ended("delivered"), not_ready], Failed(Busy)),
+            (vec![gone(0)], Failed(Busy)),
+            (vec![gone(1)], Failed(Error)),
             (vec![ended("stored"), ended("delivered")], Delivered),
             (vec![ended("delivered"), ended("asleep")], Delivered),
             (vec![ended("asleep")], Failed(Busy)),
@@ -241,19 +268,20 @@ mod tests {
         ];
         for (deliveries, expected) in cases {
             let report = json!({"Deliveries": deliveries}).to_string();
-            let found = classify(RouteKind::Event, 200, report.as_bytes());
+            let found = classify(RouteKind::Event, 200, None, report.as_bytes());
             assert_eq!(found, expected, "{report}");
         }
     }
 
     #[test]
     fn a_rejection_of_the_gateway_has_a_name() {
-        assert_eq!(
-            problem(br#"{"type":"urn:slimfaas:problem:queue-full","status":429}"#).as_deref(),
-            Some("queue-full")
-        );
-        assert_eq!(problem(br#"{"type":"about:blank"}"#), None);
-        assert_eq!(problem(b"oops"), None);
+        let body = br#"{"type":"urn:slimfaas:problem:queue-full","status":429}"#;
+        let name = |body: &[u8]| problem(PROBLEM_CONTENT_TYPE, body);
+
+        assert_eq!(name(body).as_deref(), Some("queue-full"));
+        assert_eq!(name(br#"{"type":"about:blank"}"#), None);
+        assert_eq!(name(b"oops"), None);
+        assert_eq!(problem(b"application/json", body), None);
     }
 
     #[test]

@@ -586,6 +586,7 @@ impl QueueObservation {
                 dead: queue.dead,
                 paused: queue.paused,
                 backoff: queue.backoff.state(),
+                awaits_reports: queue.ready > 0 && queue.accepted > 0 && queue.running == 0,
             },
             dead_letters_total: queue.totals.died,
         }

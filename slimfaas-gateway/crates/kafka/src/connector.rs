@@ -134,7 +134,7 @@ fn start_binding(
     tracing::info!(
         topic = binding.topic,
         group = binding.group,
-        target = binding.target,
+        function = binding.target,
         delivery = ?binding.delivery,
         "started"
     );

@@ -138,6 +138,8 @@ pub struct QueueSummary {
     pub paused: bool,
     /// The way in which the queue holds calls back by itself, if it does.
     pub backoff: Option<BackoffState>,
+    /// Requests wait because the others await their completion reports.
+    pub awaits_reports: bool,
 }
 
 impl QueueSummary {
@@ -293,7 +295,7 @@ impl ExplainInput<'_> {
         if self.replicas_ready > 0 && frozen >= self.replicas_ready {
             (FunctionState::Asleep, self.frozen_text())
         } else if self.replicas_ready > 0 {
-            let text = self.awake() + self.and_slowed() + self.and_draining();
+            let text = self.awake() + self.and_queue_state() + self.and_draining();
             (FunctionState::Awake, text)
         } else {
             (FunctionState::Asleep, self.asleep())
@@ -601,8 +603,13 @@ impl ExplainInput<'_> {
         Some(needed_for.max(by_call.unwrap_or_default()))
     }
 
-    /// Returns a suffix that explains why the queue is slowed, or nothing.
-    fn and_slowed(&self) -> &'static str {
+    /// Returns a suffix that explains why queued requests wait, or nothing.
+    fn and_queue_state(&self) -> &'static str {
+        if self.queue.awaits_reports {
+            return " It has answered 202, so its queue waits for completion reports; if 202 means \
+                    done, set AcceptedIsSuccess.";
+        }
+
         match self.queue.backoff {
             Some(BackoffState::Slowed) => {
                 " Its queue is slowed: the function has answered 429, or is recovering."

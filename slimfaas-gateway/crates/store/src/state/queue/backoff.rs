@@ -16,13 +16,14 @@
 //! All of this is cluster version 3.
 
 use slimfaas_model::client::ClientId;
-use slimfaas_model::codec::record;
+use slimfaas_model::codec::{Codec, record};
 use slimfaas_model::delivery::{self, ResponseClass};
 use slimfaas_model::status::BackoffState;
 
 use crate::state::queue::attempt::{AttemptEnd, Policy};
 use crate::state::queue::pace::{Pace, US_PER_MS};
 use crate::state::queue::request::QueuedRequest;
+use crate::state::queue::retry::scramble;
 
 /// Number of clients that can have a lane of their own. Each lane costs a failing function one
 /// round of requests before it is suspended.
@@ -32,10 +33,10 @@ pub(crate) const CLIENT_LANES_MAX: usize = 3;
 /// than this are worth a suspension, and are likely to include one that can end it.
 pub(crate) const FEW_CALLS: u64 = 10;
 
-/// Different calls that must fail in a row before a queue of more than [`FEW_CALLS`] is suspended.
+/// Different calls that must fail in a row before a queue is suspended.
 const FAILED_CALLS_MIN: u64 = 2;
 
-/// The same for a shorter queue, whose function says that it is unavailable.
+/// Number of calls that are worth a suspension if the function says that it is unavailable.
 const UNAVAILABLE_CALLS_MIN: u64 = 3;
 
 /// Statuses that describe the server and not the request (RFC 9110 §15.6).
@@ -51,6 +52,13 @@ const RETRY_AFTER_MAX_MS: u64 = 60_000;
 
 /// A shorter suspension was caused by bad calls, so the function needs no time to recover.
 const OUTAGE_MIN_MS: u64 = 1000;
+
+/// Successes of its own that a lane needs after an outage. Fewer may be stray ones, as of a call that
+/// needs no database.
+const PROBATION_SUCCESSES: u32 = 3;
+
+/// Time after its failures in which a lane yields free slots to the other lanes.
+const YIELD_MS: u64 = 10_000;
 
 /// After an outage, the interval between deliveries starts at this fraction of its duration, and at
 /// most at the maximum.
@@ -214,6 +222,14 @@ record! {
     struct Lane {
         /// Different calls that have failed since the function's last success.
         failed_calls: u64,
+        /// The clients of those calls, as a Bloom filter with one bit for each.
+        failed_clients: u64,
+        /// Attempts that have failed since the lane's own last success.
+        failures_in_a_row: u32,
+        /// End of the latest of them, in milliseconds of log time.
+        last_failure_ms: u64,
+        /// Successes that the lane still needs after an outage, before its failures count again.
+        probation: u32,
         slowdown: Option<Slowdown>,
         /// No ready call of this lane has a lower order, so a search for one can start here.
         first_order: u64,
@@ -270,9 +286,12 @@ impl QueueBackoff {
             .reduce(f64::min)
     }
 
-    /// Returns whether a suspension or a pace applies to any call.
+    /// Returns whether any call may be held back, or overtaken by those of other lanes.
     pub(super) fn is_active(&self) -> bool {
-        self.suspension.is_some() || self.lanes().any(|(_, lane)| lane.is_slowed())
+        self.suspension.is_some()
+            || self
+                .lanes()
+                .any(|(_, lane)| lane.is_slowed() || lane.keeps_failing())
     }
 
     /// Learns from an attempt, and decides whom it counts against if it has failed.
@@ -293,10 +312,7 @@ impl QueueBackoff {
                 Blame::Function
             }
             HealthSignal::Overload => self.record_overload(attempt),
-            HealthSignal::Unavailable | HealthSignal::Failure => {
-                self.record_failure(attempt);
-                Blame::Call
-            }
+            HealthSignal::Unavailable | HealthSignal::Failure => self.record_failure(attempt),
         }
     }
 
@@ -304,9 +320,9 @@ impl QueueBackoff {
     /// is noticed even if calls are rare.
     pub(super) fn relax(&mut self) {
         self.suspension = None;
-        self.others.slowdown = None;
+        self.others.relax();
         for (_, lane) in &mut self.clients {
-            lane.slowdown = None;
+            lane.relax();
         }
     }
 
@@ -336,50 +352,79 @@ impl QueueBackoff {
             lane.recover(now_ms.saturating_sub(suspension.since_ms), now_ms);
         }
         lane.failed_calls = 0;
+        lane.failed_clients = 0;
 
         if self.failing_lanes().next().is_none() {
             self.suspension = None;
         }
     }
 
-    fn record_failure(&mut self, attempt: &ObservedAttempt) {
-        // A later attempt has succeeded, so the function was working.
-        if attempt.started_ms < self.healthy_at_ms {
-            return;
+    fn record_failure(&mut self, attempt: &ObservedAttempt) -> Blame {
+        let is_suspended = self.suspension.is_some();
+        let was_function_working = attempt.started_ms < self.healthy_at_ms;
+
+        let lane = self.own_lane(attempt.client, attempt.ended_ms);
+        lane.failures_in_a_row = lane.failures_in_a_row.saturating_add(1);
+        lane.last_failure_ms = attempt.ended_ms;
+        // A later attempt has succeeded, so this call is bad.
+        if was_function_working {
+            return Blame::Call;
         }
 
+        let is_on_probation = lane.probation > 0;
         let is_news = match attempt.earlier_failures {
             EarlierFailures::None => true,
             // After a long suspension, most calls have been probes.
             EarlierFailures::Excused => attempt.queued_calls > FEW_CALLS,
             EarlierFailures::Counted => false,
         };
-        if is_news || self.suspension.is_some() {
-            self.own_lane(attempt.client, attempt.ended_ms).failed_calls += 1;
+        if is_news || is_suspended || is_on_probation {
+            lane.record_failed_call(attempt.client);
+        }
+
+        // No other call can show whether the function is down, so its word is taken for it.
+        let is_unavailable = attempt.signal == HealthSignal::Unavailable;
+        let is_key_stuck = is_news && is_unavailable && attempt.is_blocking;
+        if is_key_stuck {
+            lane.mark_suspendable();
         }
         // The first probe starts at once: after a few bad calls, it ends the suspension.
-        if self.is_outage(attempt) {
+        if is_key_stuck || self.is_outage(attempt) {
             self.suspend(attempt.ended_ms, attempt.ended_ms);
+        }
+
+        if is_on_probation {
+            Blame::Function
+        } else {
+            Blame::Call
         }
     }
 
     fn record_failed_probe(&mut self, attempt: &ObservedAttempt) {
         // Another attempt may have ended the suspension meanwhile.
-        let Some(suspension) = &mut self.suspension else {
+        if self.suspension.is_none() {
             return;
-        };
-        suspension.next_probe_ms = suspension.next_probe_ms.max(attempt.retry_at_ms());
-        self.own_lane(attempt.client, attempt.ended_ms).failed_calls += 1;
+        }
+        self.own_lane(attempt.client, attempt.ended_ms)
+            .record_failed_call(attempt.client);
+
+        // One client's `Retry-After` must not delay the probes of the others.
+        let is_only_client = self.others.failed_calls == 0 && self.failing_lanes().count() == 1;
+        if is_only_client && let Some(suspension) = &mut self.suspension {
+            suspension.next_probe_ms = suspension.next_probe_ms.max(attempt.retry_at_ms());
+        }
     }
 
     fn record_overload(&mut self, attempt: &ObservedAttempt) -> Blame {
         let lane = self.own_lane(attempt.client, attempt.ended_ms);
+        let is_key_stuck = attempt.is_blocking && lane.is_only_overloaded_call(attempt.order);
         let blame = lane.record_overload(attempt);
 
         // A function that accepts nothing at any rate has used up a quota, which is an outage.
         let reductions = lane.slowdown.map_or(0, |slowdown| slowdown.reductions);
-        if reductions > REDUCTIONS_IN_A_ROW_MAX {
-            lane.failed_calls = lane.failed_calls.max(FAILED_CALLS_MIN);
+        if is_key_stuck || reductions > REDUCTIONS_IN_A_ROW_MAX {
+            lane.record_failed_call(attempt.client);
+            lane.mark_suspendable();
             self.suspend(attempt.ended_ms, attempt.retry_at_ms());
         }
         blame
@@ -397,17 +442,14 @@ impl QueueBackoff {
     /// Returns whether the calls that have failed in a row are more likely an outage than bad.
     fn is_outage(&self, attempt: &ObservedAttempt) -> bool {
         let failed_calls: u64 = self.lanes().map(|(_, lane)| lane.failed_calls).sum();
-        let is_unavailable = attempt.signal == HealthSignal::Unavailable;
+        let calls_at_stake = attempt.queued_calls.max(failed_calls);
 
-        if is_unavailable && attempt.is_blocking {
-            failed_calls > 0
-        } else if attempt.queued_calls > FEW_CALLS {
-            failed_calls >= FAILED_CALLS_MIN
-        } else if is_unavailable {
-            failed_calls >= UNAVAILABLE_CALLS_MIN
+        let calls_min = if attempt.signal == HealthSignal::Unavailable {
+            UNAVAILABLE_CALLS_MIN
         } else {
-            failed_calls > FEW_CALLS
-        }
+            FEW_CALLS + 1
+        };
+        failed_calls >= FAILED_CALLS_MIN && calls_at_stake >= calls_min
     }
 }
 
@@ -452,6 +494,18 @@ impl QueueBackoff {
             .collect()
     }
 
+    /// Returns whether a client's calls keep failing, so that those of other lanes go first. Calls
+    /// that hang would otherwise take every slot that becomes free.
+    pub(super) fn yields_slots(&self, client: ClientId, now_ms: u64) -> bool {
+        let lane = self.lane(self.lane_of(client));
+        lane.keeps_failing() && now_ms.saturating_sub(lane.last_failure_ms) < YIELD_MS
+    }
+
+    /// Returns whether a call of this client may have failed since the last success.
+    pub(super) fn may_have_failed(&self, client: ClientId) -> bool {
+        self.lane(self.lane_of(client)).failed_clients & bit_of(client) != 0
+    }
+
     /// Returns the next time after `now_ms` at which a lane opens or a probe is due.
     pub(super) fn next_opening_ms(&self, now_ms: u64) -> Option<u64> {
         let next_probe_ms = self.suspension.map(|suspension| suspension.next_probe_ms);
@@ -464,8 +518,7 @@ impl QueueBackoff {
 
     /// Returns the order at which the search for a lane's oldest ready call starts.
     pub(super) fn search_start(&self, id: LaneId) -> u64 {
-        let lane = self.lanes().find(|(other, _)| *other == id);
-        lane.map_or(0, |(_, lane)| lane.first_order)
+        self.lane(id).first_order
     }
 
     /// Records that the lane has no ready call below `order`.
@@ -506,6 +559,11 @@ impl QueueBackoff {
     fn unsuspended_lanes(&self) -> impl Iterator<Item = (LaneId, &Lane)> {
         self.lanes()
             .filter(|(_, lane)| self.suspension.is_none() || !lane.is_suspendable())
+    }
+
+    fn lane(&self, id: LaneId) -> &Lane {
+        let found = self.lanes().find(|(other, _)| *other == id);
+        found.map_or(&self.others, |(_, lane)| lane)
     }
 
     fn lane_mut(&mut self, id: LaneId) -> &mut Lane {
@@ -563,6 +621,31 @@ impl Lane {
         self.failed_calls >= FAILED_CALLS_MIN
     }
 
+    fn mark_suspendable(&mut self) {
+        self.failed_calls = self.failed_calls.max(FAILED_CALLS_MIN);
+    }
+
+    fn record_failed_call(&mut self, client: ClientId) {
+        self.failed_calls += 1;
+        self.failed_clients |= bit_of(client);
+    }
+
+    fn keeps_failing(&self) -> bool {
+        u64::from(self.failures_in_a_row) >= FAILED_CALLS_MIN
+    }
+
+    /// Returns whether this call has got 429 before, and no other call has.
+    fn is_only_overloaded_call(&self, order: u64) -> bool {
+        self.slowdown
+            .is_some_and(|slowdown| slowdown.only_call == Some(order))
+    }
+
+    fn relax(&mut self) {
+        self.slowdown = None;
+        self.failures_in_a_row = 0;
+        self.probation = 0;
+    }
+
     fn is_slowed(&self) -> bool {
         self.slowdown
             .is_some_and(|slowdown| slowdown.pace.interval_us > 0)
@@ -579,6 +662,8 @@ impl Lane {
             return;
         }
 
+        self.probation = PROBATION_SUCCESSES;
+
         let outage_us = outage_ms.saturating_mul(US_PER_MS);
         let interval_us = (outage_us / RECOVERY_INTERVAL_DIVISOR).min(RECOVERY_INTERVAL_MAX_US);
         let slowdown = self.slowdown.get_or_insert_default();
@@ -587,6 +672,9 @@ impl Lane {
     }
 
     fn record_success(&mut self, attempt: &ObservedAttempt) {
+        self.failures_in_a_row = 0;
+        self.probation = self.probation.saturating_sub(1);
+
         let Some(slowdown) = &mut self.slowdown else {
             return;
         };
@@ -653,6 +741,15 @@ impl Slowdown {
             self.pace.hold_until(attempt.retry_at_ms());
         }
     }
+}
+
+/// Returns the bit of a client in [`Lane::failed_clients`].
+fn bit_of(client: ClientId) -> u64 {
+    let bytes = client.to_row();
+    let hash = bytes
+        .into_iter()
+        .fold(0, |hash, byte| scramble(hash ^ u64::from(byte)));
+    1 << (hash % u64::from(u64::BITS))
 }
 
 /// Returns the interval after a success, `calm_ms` after the last reduction. Zero means no limit.

@@ -17,7 +17,7 @@ use crate::state::tables::{Result, StateTable, TableReader, Tables};
 const SEARCH_MAX: u32 = 256;
 
 /// Number of places in the queue from which a probe is chosen.
-const PROBE_CANDIDATES: u64 = 4;
+const PROBE_CANDIDATES: u64 = 16;
 
 type ReadyRequest = (RequestId, QueuedRequest);
 
@@ -103,15 +103,18 @@ impl Queue {
         for lane in open_lanes {
             candidates.extend(self.oldest_in_lane(txn, function, lane)?);
         }
+
+        let backoff = &self.function_mut(function)?.backoff;
         Ok(candidates
             .into_iter()
-            .min_by_key(|(_, queued)| queued.order))
+            .min_by_key(|(_, queued)| (backoff.yields_slots(queued.client, now_ms), queued.order)))
     }
 
     /// Chooses the ready request that tests whether the function has recovered, if a probe is due.
     ///
     /// The suspended lanes take turns, so that no client's bad calls can prolong the suspension of
-    /// another. Within a lane, a request that has been a probe less often goes first.
+    /// another. Within a lane, a client without failures goes first, and then a request that has
+    /// been a probe less often.
     fn take_probe(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -134,7 +137,8 @@ impl Queue {
         let backoff = &self.function_mut(function)?.backoff;
         let chosen = candidates.into_iter().min_by_key(|(_, queued)| {
             let is_in_other_lane = Some(backoff.lane_of(queued.client)) != probe.lane;
-            (is_in_other_lane, queued.excused)
+            let has_client_failed = backoff.may_have_failed(queued.client);
+            (is_in_other_lane, has_client_failed, queued.excused)
         });
         Ok(chosen.map(|(id, queued)| {
             let kind = retry::probe_kind(&queued, probe.suspended_ms);

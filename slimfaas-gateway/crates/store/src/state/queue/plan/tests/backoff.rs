@@ -371,33 +371,89 @@ fn probes_that_hang_leave_slots_for_other_clients() {
 }
 
 #[test]
-fn a_stray_success_does_not_end_the_backoff_for_good() {
+fn stray_successes_do_not_end_the_backoff() {
+    for (pinging_client, quiet_ms) in [(1, 0), (2, 0), (2, 5 * MINUTE_MS)] {
+        let mut run = Run::new();
+        run.send(1, 0..60);
+        run.serve(quiet_ms, always(503));
+        for ping in 60..70 {
+            run.serve(10 * SECOND_MS, bad_if(503, |call| call < 60));
+            run.send(pinging_client, [ping]);
+        }
+
+        run.serve(2 * MINUTE_MS, always(200));
+        run.assert_ended(70, 0);
+    }
+}
+
+#[test]
+fn calls_that_hang_yield_each_free_slot_to_other_clients() {
     let mut run = Run::new();
-    run.send(1, 0..30);
+    run.latency_ms = 15 * SECOND_MS;
+    run.send(1, 0..200);
+    run.serve(20 * SECOND_MS, always(500));
+
+    for call in 200..220 {
+        run.send(2, [call]);
+        run.serve(16 * SECOND_MS, bad_if(500, |call| call < 200));
+        assert_eq!(run.times_of(call).len(), 1, "call {call}");
+    }
+}
+
+#[test]
+fn more_failing_clients_than_lanes_do_not_starve_another() {
+    let mut run = Run::new();
+    let respond = |request: Received| match request.call {
+        100.. => AttemptEnd::Status(200),
+        _ => AttemptEnd::RetryAfter {
+            status: 429,
+            delay_ms: MINUTE_MS,
+        },
+    };
+    for sender in 1..=4 {
+        let first = u64::from(sender) * 10;
+        run.send(sender, first..first + 10);
+    }
+    run.serve(5 * MINUTE_MS, respond);
+
+    run.send(9, 100..106);
+    run.serve(3 * MINUTE_MS, respond);
+    assert_eq!(run.queue().totals.succeeded, 6);
+}
+
+#[test]
+fn a_low_rate_limit_does_not_hide_an_outage() {
+    let mut run = Run::new();
+    run.apply(Command::Capacity {
+        function: function("f"),
+        slots: SLOTS,
+        interval_us: 5_000_000,
+    });
+    run.send(1, 0..6);
     run.serve(5 * MINUTE_MS, always(503));
-    run.send(2, [30]);
-    run.serve(2 * MINUTE_MS, bad_if(503, |call| call < 30));
     run.serve(MINUTE_MS, always(200));
 
-    run.assert_ended(31, 0);
+    run.assert_ended(6, 0);
 }
 
 #[test]
 fn calls_with_one_ordering_key_outlast_an_outage_in_order() {
-    let mut run = Run::new();
-    for call in 0..3 {
-        let options = Box::new(CallOptions {
-            ordering: Some([1; 16]),
-            ..CallOptions::default()
-        });
-        let enqueue = run.request(1, call, 0);
-        run.apply(Command::Submit { enqueue, options });
-    }
+    for status in [429, 503] {
+        let mut run = Run::new();
+        for call in 0..3 {
+            let options = Box::new(CallOptions {
+                ordering: Some([1; 16]),
+                ..CallOptions::default()
+            });
+            let enqueue = run.request(1, call, 0);
+            run.apply(Command::Submit { enqueue, options });
+        }
 
-    run.serve(5 * MINUTE_MS, always(503));
-    run.serve(MINUTE_MS, always(200));
-    run.assert_ended(3, 0);
-    assert!(run.received.is_sorted_by_key(|request| request.call));
+        run.serve(5 * MINUTE_MS, always(status));
+        run.serve(MINUTE_MS, always(200));
+        run.assert_ended(3, 0);
+        assert!(run.received.is_sorted_by_key(|request| request.call));
+    }
 }
 
 #[test]

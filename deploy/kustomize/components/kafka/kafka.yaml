@@ -48,11 +48,8 @@ spec:
 # A source of SlimFaas/Scale: the lag of consumer groups.
 apiVersion: v1
 kind: Service
-metadata:
-  name: slimfaas-kafka
-  namespace: default
-  # The ServiceMonitor selects this label.
-  labels: {app.kubernetes.io/name: slimfaas}
+# The ServiceMonitor selects this label.
+metadata: {name: slimfaas-kafka, namespace: default, labels: {app.kubernetes.io/name: slimfaas}}
 spec:
   selector: {app.kubernetes.io/component: kafka}
   ports:

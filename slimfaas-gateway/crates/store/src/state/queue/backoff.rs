@@ -416,7 +416,20 @@ impl QueueBackoff {
     }
 
     fn record_overload(&mut self, attempt: &ObservedAttempt) -> Blame {
-        let lane = self.own_lane(attempt.client, attempt.ended_ms);
+        self.own_lane(attempt.client, attempt.ended_ms);
+        let id = self.lane_of(attempt.client);
+
+        // In the shared lane, one client's `Retry-After` would hold back all others.
+        let retry_after_ms = match id {
+            LaneId::Client(_) => attempt.retry_after_ms,
+            LaneId::Others => 0,
+        };
+        let attempt = &ObservedAttempt {
+            retry_after_ms,
+            ..*attempt
+        };
+
+        let lane = self.lane_mut(id);
         let is_key_stuck = attempt.is_blocking && lane.is_only_overloaded_call(attempt.order);
         let blame = lane.record_overload(attempt);
 
@@ -425,18 +438,20 @@ impl QueueBackoff {
         if is_key_stuck || reductions > REDUCTIONS_IN_A_ROW_MAX {
             lane.record_failed_call(attempt.client);
             lane.mark_suspendable();
-            self.suspend(attempt.ended_ms, attempt.retry_at_ms());
+            // An earlier suspension may be waiting for another lane's `Retry-After`.
+            let suspension = self.suspend(attempt.ended_ms, attempt.retry_at_ms());
+            suspension.next_probe_ms = suspension.next_probe_ms.min(attempt.retry_at_ms());
         }
         blame
     }
 
     /// Begins a suspension, unless one has begun already.
-    fn suspend(&mut self, now_ms: u64, first_probe_ms: u64) {
+    fn suspend(&mut self, now_ms: u64, first_probe_ms: u64) -> &mut Suspension {
         self.suspension.get_or_insert(Suspension {
             since_ms: now_ms,
             probes: 0,
             next_probe_ms: first_probe_ms,
-        });
+        })
     }
 
     /// Returns whether the calls that have failed in a row are more likely an outage than bad.

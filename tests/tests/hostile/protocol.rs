@@ -219,7 +219,8 @@ fn clients_cannot_forge_gateway_headers() -> Result<()> {
     let backend = Backend::start(|_| ok(""))?;
     let gateway = subscriber(&backend).start()?;
     let forged = "SlimFaas-Element-Id: 0190a0b0-0000-7000-8000-000000000000\r\nSlimFaas-Last-Try: true\r\n\
-        SlimFaas_Try_Number: 3\r\nX-SlimFaas-Job: j\r\nX_SlimFaas_Job: j\r\n";
+        SlimFaas_Try_Number: 3\r\nX-SlimFaas-Job: j\r\nX_SlimFaas_Job: j\r\n\
+        SlimFaas-Received-At: forged\r\n";
     let trailers = "SlimFaas-Element-Id, X-SlimFaas-Job, X-Forwarded-For, X-Sum";
     for target in ["/function/f/x", "/publish-event/e/x"] {
         backend.forget();
@@ -233,7 +234,9 @@ fn clients_cannot_forge_gateway_headers() -> Result<()> {
         let lines = request
             .head
             .to_lowercase()
-            .replace(&trailers.to_lowercase(), "");
+            .replace(&trailers.to_lowercase(), "")
+            // The gateway itself adds the time of arrival to an event.
+            .replace("slimfaas-received-at: 20", "");
         assert!(!lines.contains("slimfaas"), "{}", request.head);
         let body = String::from_utf8_lossy(&request.body);
         let expected = if target.starts_with("/function") {

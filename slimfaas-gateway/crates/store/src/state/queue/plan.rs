@@ -250,10 +250,7 @@ impl Queue {
     pub(crate) fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
         self.succeeded.clear();
         self.died.clear();
-
-        for ((function, client), holding) in self.holdings.save(tables)? {
-            self.function_mut(function)?.holders.update(client, holding);
-        }
+        self.holdings.save(tables)?;
 
         for number in std::mem::take(&mut self.changed_functions) {
             if let Some(function) = self.functions.get(&number)

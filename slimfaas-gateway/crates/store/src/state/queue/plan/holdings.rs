@@ -47,12 +47,8 @@ impl Holdings {
         Ok(&mut used.current)
     }
 
-    /// Writes the holdings that have changed, and returns them.
-    pub(super) fn save(
-        &mut self,
-        tables: &mut impl Tables,
-    ) -> Result<Vec<(HoldingKey, ClientHolding)>> {
-        let mut changed = Vec::new();
+    /// Writes the holdings that have changed.
+    pub(super) fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
         for (key, UsedHolding { stored, current }) in std::mem::take(&mut self.used) {
             if current == stored {
                 continue;
@@ -63,9 +59,8 @@ impl Holdings {
             } else {
                 tables.put(StateTable::Holdings, &row_key(key), &current.to_row())?;
             }
-            changed.push((key, current));
         }
-        Ok(changed)
+        Ok(())
     }
 }
 

@@ -18,9 +18,7 @@ impl Queue {
         queued: &mut QueuedRequest,
     ) -> Result<()> {
         self.function_mut(queued.function)?.discount(queued);
-        if let Some(amount) = self.held_amount(txn.tables, queued)? {
-            amount.remove_item(queued.bytes);
-        }
+        self.change_holding(txn.tables, queued, Amount::remove_item)?;
         if let RequestPhase::Running { by, .. } = queued.phase {
             self.adjust_running_count(by, -1);
         }
@@ -53,9 +51,7 @@ impl Queue {
         if phase == RequestPhase::Ready {
             queue.backoff.record_ready(queued.client, queued.order);
         }
-        if let Some(amount) = self.held_amount(txn.tables, queued)? {
-            amount.add_item(queued.bytes);
-        }
+        self.change_holding(txn.tables, queued, Amount::add_item)?;
         if let RequestPhase::Running { by, .. } = phase {
             self.meta.last_assigned = by.node;
             self.adjust_running_count(by, 1);
@@ -71,19 +67,28 @@ impl Queue {
         txn.put_request(id, queued)
     }
 
-    /// Returns the part of its client's holding in which a request counts in its present phase.
-    fn held_amount(
+    /// Adds a request to its client's holding, or removes it, as `change` does with its bytes.
+    fn change_holding(
         &mut self,
         tables: &impl TableReader,
         queued: &QueuedRequest,
-    ) -> Result<Option<&mut Amount>> {
+        change: fn(&mut Amount, u64),
+    ) -> Result<()> {
         if queued.client == ClientId::Gateway {
-            return Ok(None);
+            return Ok(());
         }
-        let holding = self
-            .holdings
-            .get_mut(tables, (queued.function, queued.client))?;
-        Ok(holding.amount_of(queued))
+
+        let key = (queued.function, queued.client);
+        let holding = self.holdings.get_mut(tables, key)?;
+        let Some(amount) = holding.amount_of(queued) else {
+            return Ok(());
+        };
+        change(amount, queued.bytes);
+
+        let holding = *holding;
+        let queue = self.function_mut(queued.function)?;
+        queue.holders.update(queued.client, holding);
+        Ok(())
     }
 
     /// Deletes a request in any phase.

@@ -146,8 +146,8 @@ pub trait Intake: Send + Sync + 'static {
     /// Resolves once the request is on the disks of a majority.
     fn store(&self, request: Accepted) -> IntakeFuture<'_, Receipt>;
 
-    /// Stores all calls of an event in one log entry, or none. Resolves once they are on the disks
-    /// of a majority.
+    /// Stores all calls of an event in one log entry, or none. Resolves once a majority of the
+    /// gateways has them on disk.
     fn store_event(&self, event: AcceptedEvent) -> IntakeFuture<'_, EventReceipt>;
 
     /// Starts to store a body that is too large for the log. `declared`: its length, if known.

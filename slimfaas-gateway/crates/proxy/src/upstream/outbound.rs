@@ -57,8 +57,8 @@ impl UpstreamResponse {
         self.response.status()
     }
 
-    /// Reads the whole body into `sink`, finishes the upload, and returns the head with the start
-    /// of a failure's body. Closing the connection instead would cancel the handler.
+    /// Reads the whole body into `sink`, finishes the upload, and returns the head. For a
+    /// failure, it also returns the body's start. Closing the connection would cancel the handler.
     pub(crate) async fn consume_body(
         self,
         sink: Option<&ResponseSink>,

@@ -382,7 +382,7 @@ impl QueueBackoff {
             lane.record_failed_call(attempt.client);
         }
 
-        // No other call can show whether the function is down, so its word is taken for it.
+        // No other call can show whether the function is down, so its status decides.
         let is_unavailable = attempt.signal == HealthSignal::Unavailable;
         let is_key_stuck = is_news && is_unavailable && attempt.is_blocking;
         if is_key_stuck {
@@ -719,8 +719,8 @@ impl Lane {
         }
         slowdown.only_call = None;
 
-        // The same holds for a call that gets 429 again while others succeed. If the function is
-        // overloaded, the next 429 follows without a success in between.
+        // A call that gets 429 again while others succeed may be bad too, so it does not reduce the
+        // rate. If the function is overloaded, the next 429 follows without a success in between.
         let follows_success = !std::mem::replace(&mut slowdown.is_rejecting, true);
         if follows_success && attempt.earlier_failures != EarlierFailures::None {
             return Blame::Function;

@@ -10,6 +10,7 @@ pub(crate) mod actions;
 pub mod definitions;
 mod executor;
 pub mod handle;
+mod origin;
 pub(crate) mod reasons;
 pub(crate) mod resolve;
 pub mod stats;

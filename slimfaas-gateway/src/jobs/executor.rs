@@ -20,6 +20,8 @@ use slimfaas_telemetry::tracer::Message;
 
 use super::actions::RunAction;
 use super::handle::Jobs;
+use super::origin::RunOrigin;
+use super::resolve::RunRefusal;
 use super::stats::outcome;
 use super::trace;
 
@@ -207,6 +209,11 @@ async fn create(jobs: &Jobs, name: RunName) -> Result<(), RetryLater> {
     let id = run.name.id;
     let job = &run.name.job;
 
+    if let Some(refusal) = refusal_of(jobs, &run).await? {
+        let end = RunEnd::failed(&format!("access denied: {refusal}"));
+        return propose(jobs, Command::Job(JobCommand::Finish { id, end })).await;
+    }
+
     match jobs.runner.create(&run).await {
         Ok(()) => propose(jobs, Command::Job(JobCommand::Created { id })).await,
         Err(JobError::Refused(reason)) => {
@@ -218,6 +225,28 @@ async fn create(jobs: &Jobs, name: RunName) -> Result<(), RetryLater> {
             tracing::warn!(%job, run = %id, %error, "failed to create a run; will retry");
             Err(RetryLater)
         }
+    }
+}
+
+/// Authorizes a run by the current definition of its job, and returns why it must not start.
+async fn refusal_of(jobs: &Jobs, run: &RunToStart) -> Result<Option<RunRefusal>, RetryLater> {
+    let RunName { id, job } = run.name.clone();
+    let stored = jobs
+        .store
+        .read_async(move |store| store.job_spec(id))
+        .await?;
+    // Without a spec, the run was deleted meanwhile.
+    let origin = RunOrigin::read(&stored.ok_or(RetryLater)?);
+    if origin.is_default() {
+        return Ok(None);
+    }
+
+    // The listing is read first, so that it never covers more than the definitions.
+    let is_listed = jobs.definitions.listing().covers(&job.namespace);
+    match jobs.definitions.find(&job) {
+        Some(definition) => Ok(origin.authorize(&definition.spec, &run.spec).err()),
+        None if is_listed => Ok(Some(RunRefusal::Undefined)),
+        None => Err(RetryLater),
     }
 }
 

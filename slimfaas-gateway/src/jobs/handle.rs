@@ -7,7 +7,7 @@ use bytes::Bytes;
 use slimfaas_config::JobLimits;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
-use slimfaas_model::job::{RunSpec, ScheduleRequest};
+use slimfaas_model::job::{JobSpec, RunSpec, ScheduleRequest};
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_orchestrator::jobs::JobRunner;
 use slimfaas_platform::clock;
@@ -21,6 +21,7 @@ use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::Tracer;
 
 use super::definitions::Definitions;
+use super::origin::{RunOrigin, WithOrigin};
 use super::resolve::Requester;
 use super::stats::JobStats;
 use super::trace;
@@ -142,7 +143,10 @@ impl Jobs {
         key: Option<IdempotencyKey>,
     ) -> Result<Stored<ScheduleId>, JobsError> {
         let id = ScheduleId::new(clock::unix_millis(), random());
-        let spec = self.encoded(request)?;
+        let spec = self.encoded(&WithOrigin {
+            spec: request,
+            origin: RunOrigin::of_schedule(requester),
+        })?;
         let fitting_specs = fitting(&spec, self.spec_bytes / 4);
 
         let command = JobCommand::Schedule {
@@ -169,12 +173,21 @@ impl Jobs {
         requester: Requester,
         sender: impl FnOnce(RunId) -> Option<TraceContext>,
     ) -> Result<NewRun, JobsError> {
+        let origin = match self.definitions.find(job) {
+            Some(definition) => RunOrigin::of_run(&definition.spec, &spec, requester),
+            // The job was removed a moment ago, so any part of the spec may be the requester's.
+            None => RunOrigin::of_run(&JobSpec::default(), &spec, requester),
+        };
+
         let id = RunId::new(clock::unix_millis(), random());
         if let Some(sender) = sender(id) {
             trace::store(&mut spec, &sender);
         }
 
-        let encoded = self.encoded(&spec)?;
+        let encoded = self.encoded(&WithOrigin {
+            spec: &spec,
+            origin,
+        })?;
         Ok(NewRun {
             id,
             job: job.clone(),

@@ -59,6 +59,10 @@ pub(crate) enum RunRefusal {
     ValueOfOption(String),
     #[error("more than {ENTRIES_MAX} entries of Args, Environments or DependsOn")]
     TooMany,
+    #[error("the job is private now, and the caller was not inside the cluster")]
+    Private,
+    #[error("the job is no longer defined")]
+    Undefined,
 }
 
 /// Returns the spec of the requested run, unless `requester` may not ask for it.
@@ -103,8 +107,16 @@ pub(crate) fn resolve(
 fn choose_image(job: &JobSpec, request: &RunRequest) -> Result<String, RunRefusal> {
     match request.image.as_deref().map(str::trim) {
         None | Some("") => Ok(job.image.clone()),
-        Some(image) if may_run(job, image) => Ok(image.to_owned()),
-        Some(image) => Err(RunRefusal::Image(truncated(image, QUOTED_IMAGE_CHARS))),
+        Some(image) => check_image(job, image).map(|()| image.to_owned()),
+    }
+}
+
+/// Checks that a requester may choose `image`.
+pub(super) fn check_image(job: &JobSpec, image: &str) -> Result<(), RunRefusal> {
+    if may_run(job, image) {
+        Ok(())
+    } else {
+        Err(RunRefusal::Image(truncated(image, QUOTED_IMAGE_CHARS)))
     }
 }
 

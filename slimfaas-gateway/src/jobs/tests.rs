@@ -364,10 +364,7 @@ async fn limits_concurrent_log_streams() {
     .await;
     let jobs = fixture.jobs(&fixture.stores.leader().await);
     let job = FunctionId::new("default", "report");
-    let spec = RunSpec {
-        image: "none".to_owned(),
-        ..RunSpec::default()
-    };
+    let spec = RunSpec::default();
     let id = jobs
         .run(&job, spec, Requester::Inside, None, None)
         .await
@@ -481,10 +478,7 @@ async fn a_run_starts_after_a_panic_of_the_first_attempt() {
     }
     let jobs = fixture.jobs(&fixture.stores.leader().await);
     let job = FunctionId::new("default", "report");
-    let spec = RunSpec {
-        image: "none".to_owned(),
-        ..RunSpec::default()
-    };
+    let spec = RunSpec::default();
     let id = jobs
         .run(&job, spec, Requester::Inside, None, None)
         .await

@@ -31,6 +31,7 @@ use super::executor::{
     self, DecidedAction, RetryLater, current_view, is_unfinished, propose, spec_of,
 };
 use super::handle::{Jobs, JobsError};
+use super::origin::RunOrigin;
 use super::reasons::{ReportedCauses, RunDependency};
 use super::resolve::{Requester, RunRefusal, resolve, resolve_configured};
 use super::trace::span_of;
@@ -230,7 +231,7 @@ impl JobsWorker {
         let firings = actions
             .due
             .iter()
-            .filter_map(|due| self.command_for_due_schedule(due));
+            .filter_map(|due| self.command_for_due_schedule(view, due));
         pass.commands.extend(changes.chain(firings));
 
         if let Some(next) = actions.next {
@@ -405,7 +406,7 @@ impl JobsWorker {
 
     /// Returns the command for a due instant of a schedule, or `None` if the decision must wait. An
     /// instant whose run is impossible is still recorded, so that it is not due again.
-    fn command_for_due_schedule(&self, due: &DueSchedule) -> Option<Command> {
+    fn command_for_due_schedule(&self, view: &JobsView, due: &DueSchedule) -> Option<Command> {
         let job = &due.job;
         let Some(definition) = self.jobs.definitions.find(job) else {
             // The job may be in the part of the definitions that is not known yet.
@@ -416,13 +417,14 @@ impl JobsWorker {
             return Some(skip_command(due));
         };
 
-        let run = match self.scheduled_run(due, &definition.spec) {
+        let origin = RunOrigin::read(&view.schedules.get(&due.schedule)?.spec);
+        let run = match self.scheduled_run(due, &origin, &definition.spec) {
             Ok(run) => run,
             Err(error) => {
                 tracing::warn!(
                     %job,
                     %error,
-                    "skipping a scheduled run: its spec is no longer valid"
+                    "skipping a scheduled run: the job no longer allows it"
                 );
                 return Some(skip_command(due));
             }
@@ -443,17 +445,18 @@ impl JobsWorker {
         }
     }
 
-    fn scheduled_run(&self, due: &DueSchedule, job: &JobSpec) -> Result<NewRun, ScheduledRunError> {
+    fn scheduled_run(
+        &self,
+        due: &DueSchedule,
+        origin: &RunOrigin,
+        job: &JobSpec,
+    ) -> Result<NewRun, ScheduledRunError> {
         let request = &due.request.run;
         let (spec, requester) = if due.is_configured {
             (resolve_configured(job, request)?, Requester::Inside)
         } else {
-            // The requester of a schedule is not stored. Its request was authorized when it was
-            // stored, and its runs get the smaller share of the limits.
-            (
-                resolve(job, request, Requester::Inside)?,
-                Requester::Outside,
-            )
+            let requester = origin.requester(job)?;
+            (resolve(job, request, requester)?, requester)
         };
 
         // A scheduled run begins a trace.

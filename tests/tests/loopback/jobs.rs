@@ -136,6 +136,34 @@ fn a_run_is_a_process_with_its_arguments_and_variables_and_is_forgotten_later() 
 }
 
 #[test]
+fn a_queued_run_of_an_external_caller_fails_once_its_job_is_private() -> Result<()> {
+    let gate = ScriptGate::new()?;
+    let marks = Scratch::new("marks")?;
+    let script = format!("touch '{}'/$0; {}", marks.path().display(), gate.wait());
+    let gateway = gateway(&job("report", &script, " }"))?;
+    let first = run(&gateway, "report", r#"{"Args": ["first"]}"#)?;
+    wait_status(&gateway, "report", &first, "Running")?;
+    let planted = run(&gateway, "report", r#"{"Args": ["planted"]}"#)?;
+
+    let manifest = gateway.directory().join("slimfaas.local.yaml");
+    let private = std::fs::read_to_string(&manifest)?.replace("Public", "Private");
+    std::fs::write(&manifest, private)?;
+    client::wait_until("the job is private", LIMIT, || {
+        Ok(gateway.get("/job-schedules/report")?.status == 404)
+    })?;
+    gate.open();
+
+    eventually("the end of the queued run", LIMIT, || {
+        let rows = rows(&gateway, "report")?;
+        let row = rows.iter().find(|row| row["Id"] == planted.as_str());
+        let status = row.and_then(|row| row["Status"].as_str());
+        Ok(matches!(status, Some("Failed" | "Succeeded")).then_some(()))
+    })?;
+    assert!(!marks.path().join("planted").exists());
+    gateway.wait_for_log("access denied: the job is private now")
+}
+
+#[test]
 fn retries_a_run_up_to_its_backoff_limit() -> Result<()> {
     let gateway = gateway(&job("flaky", "echo try; exit 3", " }\n    backoffLimit: 2"))?;
     let id = run(&gateway, "flaky", "{}")?;

@@ -1,0 +1,177 @@
+//! What a stored run or schedule records about its request, so that the job's current definition
+//! can authorize it again before it starts. Pure.
+//!
+//! The record is the field `Origin` beside those of the stored spec. Other readers ignore it.
+
+use serde::{Deserialize, Serialize};
+use slimfaas_model::job::{JobSpec, RunSpec};
+use slimfaas_model::visibility::Visibility;
+
+use super::resolve::{Requester, RunRefusal, check_image};
+
+/// The choices of a requester that a definition may stop allowing. The default has none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct RunOrigin {
+    is_external: bool,
+    /// The requester has chosen another image than the job's own.
+    has_other_image: bool,
+    /// The names of the variables that an external requester has set.
+    variables: Vec<String>,
+}
+
+/// A spec or schedule as it is stored.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct WithOrigin<'a, T> {
+    #[serde(flatten)]
+    pub(super) spec: &'a T,
+    #[serde(skip_serializing_if = "RunOrigin::is_default")]
+    pub(super) origin: RunOrigin,
+}
+
+impl RunOrigin {
+    /// Describes a schedule, whose request is stored whole and resolved each time it fires.
+    pub(super) fn of_schedule(requester: Requester) -> Self {
+        Self {
+            is_external: requester == Requester::Outside,
+            ..Self::default()
+        }
+    }
+
+    /// Describes a run that was resolved with the definition `job`.
+    pub(super) fn of_run(job: &JobSpec, run: &RunSpec, requester: Requester) -> Self {
+        let mut origin = Self::of_schedule(requester);
+        origin.has_other_image = run.image != job.image;
+
+        if origin.is_external {
+            origin.variables = run
+                .environments
+                .iter()
+                .filter(|variable| !job.environments.contains(variable))
+                .map(|variable| variable.name.clone())
+                .collect();
+        }
+        origin
+    }
+
+    /// Reads the origin of a stored spec. Earlier releases have stored none.
+    pub(super) fn read(stored: &[u8]) -> Self {
+        #[derive(Default, Deserialize)]
+        #[serde(rename_all = "PascalCase", default)]
+        struct Envelope {
+            origin: RunOrigin,
+        }
+
+        let envelope: Envelope = serde_json::from_slice(stored).unwrap_or_default();
+        envelope.origin
+    }
+
+    pub(super) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns the requester, unless it may no longer use `job`.
+    pub(super) fn requester(&self, job: &JobSpec) -> Result<Requester, RunRefusal> {
+        match job.visibility {
+            _ if !self.is_external => Ok(Requester::Inside),
+            Visibility::Public => Ok(Requester::Outside),
+            Visibility::Private => Err(RunRefusal::Private),
+        }
+    }
+
+    /// Checks that the current definition `job` still allows what the requester has chosen.
+    pub(super) fn authorize(&self, job: &JobSpec, run: &RunSpec) -> Result<(), RunRefusal> {
+        let requester = self.requester(job)?;
+        if self.has_other_image {
+            check_image(job, &run.image)?;
+        }
+
+        for name in &self.variables {
+            if !job.environments_whitelist.contains(name) {
+                return Err(RunRefusal::UnlistedVariable(name.clone()));
+            }
+        }
+
+        let has_arguments = run.args.as_ref().is_some_and(|args| !args.is_empty());
+        match &job.last_option {
+            Some(option) if requester == Requester::Outside && has_arguments => {
+                Err(RunRefusal::ValueOfOption(option.clone()))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use slimfaas_model::job::RunRequest;
+
+    use super::super::resolve::resolve;
+    use super::*;
+
+    /// Stores a run of a public job, applies `change` to the job, and authorizes the run again.
+    #[track_caller]
+    fn check(requester: Requester, body: &str, change: fn(&mut JobSpec), is_allowed: bool) {
+        let mut job = JobSpec {
+            image: "report:1".to_owned(),
+            images_whitelist: vec!["tool:*".to_owned()],
+            environments_whitelist: vec!["WORD".to_owned()],
+            visibility: Visibility::Public,
+            ..JobSpec::default()
+        };
+        let request: RunRequest = serde_json::from_str(body).unwrap();
+        let spec = &resolve(&job, &request, requester).unwrap();
+        let origin = RunOrigin::of_run(&job, spec, requester);
+        let stored = serde_json::to_vec(&WithOrigin { spec, origin }).unwrap();
+
+        change(&mut job);
+
+        assert_eq!(&serde_json::from_slice::<RunSpec>(&stored).unwrap(), spec);
+        let decision = RunOrigin::read(&stored).authorize(&job, spec);
+        assert_eq!(decision.is_ok(), is_allowed, "{decision:?}");
+    }
+
+    #[test]
+    fn a_stored_run_needs_the_permissions_of_the_current_definition() {
+        use Requester::{Inside, Outside};
+        let variable = r#"{"Environments": [{"Name": "WORD", "Value": "a"}]}"#;
+        let image = r#"{"Image": "tool:1"}"#;
+        let arguments = r#"{"Args": ["a"]}"#;
+
+        check(Outside, variable, |_| {}, true);
+        check(
+            Outside,
+            "{}",
+            |job| job.visibility = Visibility::Private,
+            false,
+        );
+        check(
+            Inside,
+            "{}",
+            |job| job.visibility = Visibility::Private,
+            true,
+        );
+        check(Outside, "{}", |job| job.image = "report:2".to_owned(), true);
+        check(Inside, image, |_| {}, true);
+        check(Inside, image, |job| job.images_whitelist.clear(), false);
+        check(
+            Outside,
+            variable,
+            |job| job.environments_whitelist.clear(),
+            false,
+        );
+        check(
+            Inside,
+            variable,
+            |job| job.environments_whitelist.clear(),
+            true,
+        );
+        check(
+            Outside,
+            arguments,
+            |job| job.last_option = Some("-c".to_owned()),
+            false,
+        );
+    }
+}

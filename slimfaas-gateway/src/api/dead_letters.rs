@@ -50,7 +50,7 @@ pub(super) fn route<'a>(
     rest: &[&'a str],
 ) -> Result<DeadLetterRoute<'a>, Rejection> {
     match *rest {
-        [] | [""] => allow(method, "GET").map(|()| DeadLetterRoute::Summaries),
+        [] => allow(method, "GET").map(|()| DeadLetterRoute::Summaries),
         ["-", "metrics"] => allow(method, "GET").map(|()| DeadLetterRoute::Metrics),
         [name, ref below @ ..] => {
             let action = parse_action(method, below)?;

@@ -6,7 +6,7 @@ use http::{Method, Response};
 use slimfaas_model::caller::Access;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_proxy::router::allow;
+use slimfaas_proxy::router::{allow, own_path};
 use slimfaas_proxy::{ApiFailure, ApiRequest, GatewayApi};
 use slimfaas_registry::view::View;
 
@@ -68,7 +68,9 @@ impl<'a> ApiRoute<'a> {
     /// Finds the route of a request. Routes are case sensitive and not percent-decoded.
     pub(super) fn parse(method: &Method, target: &'a PathAndQuery) -> Result<Self, Rejection> {
         const READ: &str = "GET, HEAD";
-        let path = target.path().strip_prefix('/').ok_or(Rejection::NotFound)?;
+        let path = own_path(target.path());
+        let has_trailing_slash = path != target.path();
+        let path = path.strip_prefix('/').ok_or(Rejection::NotFound)?;
         let segments: Vec<&str> = path.splitn(SEGMENTS_MAX, '/').collect();
 
         let (allowed_methods, route) = match segments[..] {
@@ -100,6 +102,12 @@ impl<'a> ApiRoute<'a> {
             ["sleep-group", group] => ("POST", Self::Sleep(ScaleSubject::Group(group))),
             ["async-calls", call, ref rest @ ..] => {
                 return calls::route(method, call, rest).map(Self::Call);
+            }
+            // A script whose variable for the id is empty must not delete all dead letters.
+            ["async-functions", _, "dead-letters"]
+                if has_trailing_slash && method == Method::DELETE =>
+            {
+                return Err(Rejection::NotFound);
             }
             // "-" stands for any function.
             ["async-functions", "-", "elements", id] => (READ, Self::QueuedRequest { id }),
@@ -199,7 +207,7 @@ impl GatewayApi for Api {
     }
 
     fn is_same_origin_only(&self, path: &str) -> bool {
-        is_confidential(path)
+        is_confidential(own_path(path))
     }
 
     fn is_api_token(&self, authorization: &[u8]) -> bool {
@@ -367,7 +375,9 @@ mod tests {
     #[test]
     fn rejects_unknown_paths_and_methods() {
         for target in [
-            "/health/",
+            "/health//",
+            "//",
+            "/Health",
             "/status-function//logs",
             "/async-functions/f",
             "/async-functions/f/dead-letters/1/replay/x",

@@ -30,6 +30,7 @@ use crate::fast_path;
 use crate::forward::tcp;
 use crate::serve::{Handlers, serve_request};
 use crate::wire::h2_limits::LimitedHttp2;
+use crate::wire::lenient_targets::LenientTargets;
 
 /// HTTP/2 flow-control windows of a stream and of a connection, in bytes.
 const H2_STREAM_WINDOW: u32 = 256 * 1024;
@@ -261,8 +262,9 @@ async fn serve_with_hyper(
         .map(Ok::<_, Infallible>)
     });
 
-    // The HTTP/2 limiter uses tokio's I/O traits, while the stream and the server use hyper's.
-    let io = TokioIo::new(LimitedHttp2::from_client(TokioIo::new(io)));
+    // The two filters use tokio's I/O traits, while the stream and the server use hyper's.
+    let io = LimitedHttp2::from_client(TokioIo::new(io));
+    let io = TokioIo::new(LenientTargets::new(io));
     let hyper_connection = pin!(server.http.serve_connection_with_upgrades(io, service));
 
     let result = supervise(connection, drain, hyper_connection, |hyper_connection| {

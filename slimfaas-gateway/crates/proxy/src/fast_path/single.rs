@@ -26,6 +26,7 @@ use crate::context::connection::Connection;
 use crate::serve::{Handlers, serve_request};
 use crate::upstream::message::parse_length;
 use crate::wire::io::ReadBuffers;
+use crate::wire::lenient_targets::TargetScanner;
 
 /// The length of the request at the start of `input`, with its body. `None`: it is not known, or
 /// the connection is used for something else afterwards.
@@ -72,7 +73,10 @@ pub(super) async fn serve(
     length: u64,
 ) -> Persistence {
     let buffers = Rc::clone(&connection.core.buffers);
-    let buffered = client.borrow_mut().take_arrived(&buffers, input, length);
+    let mut buffered = client.borrow_mut().take_arrived(&buffers, input, length);
+    if let Some(escaped) = TargetScanner::new().escape(&buffered) {
+        buffered = escaped.into();
+    }
     let is_flushed = Rc::new(Cell::new(false));
     let io = SingleRequestIo {
         buffered,

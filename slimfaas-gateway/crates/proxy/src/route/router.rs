@@ -140,6 +140,15 @@ pub(crate) fn target_of(uri: &Uri) -> PathAndQuery {
     }
 }
 
+/// Returns the path by which a route of the gateway itself is matched: without one trailing slash,
+/// as in ASP.NET. The path of a function is never changed.
+pub fn own_path(path: &str) -> &str {
+    match path.strip_suffix('/') {
+        Some(trimmed) if !trimmed.is_empty() && !trimmed.ends_with('/') => trimmed,
+        _ => path,
+    }
+}
+
 /// Returns whether a `..` in a path that is not plain could leave the function, or the base path of
 /// its URL.
 pub(crate) fn leaves_function(path: &str, is_by_host: bool) -> bool {
@@ -187,7 +196,7 @@ pub fn route<'a>(
     if let Some(rest) = path.strip_prefix(ASYNC_PREFIX) {
         return function_call(method, path, rest, parse_path).map(Route::Async);
     }
-    if let Some(rest) = path.strip_prefix(COMPLETION_PREFIX) {
+    if let Some(rest) = own_path(path).strip_prefix(COMPLETION_PREFIX) {
         return completion_report(method, rest).map(Route::Completion);
     }
 
@@ -200,7 +209,7 @@ pub fn route<'a>(
             path_offset: call.path_offset,
         }));
     }
-    if path == EVENTS_PATH {
+    if own_path(path) == EVENTS_PATH {
         // The name of the event is in the headers or the body.
         allow(method, "POST")?;
         return Ok(Route::Event(EventCall {

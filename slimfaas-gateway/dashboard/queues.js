@@ -193,6 +193,7 @@ const OUTCOMES = {
 	TimedOut: "timed out",
 	Failed: "connection failed",
 	Returned: "not delivered",
+	Denied: "access denied",
 	GatewayLost: "gateway lost",
 	NoCallback: "no callback",
 	CallbackFailed: "reported a failure",

@@ -148,6 +148,7 @@ fn callback_target(caller: &FunctionId, receiver: CallbackReceiver) -> CallbackT
             function,
             target,
             is_internal,
+            ..
         } => CallbackTarget {
             id: new_id(),
             queue: function.id.clone(),

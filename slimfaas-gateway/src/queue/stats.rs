@@ -35,7 +35,7 @@ impl AsyncStats {
                  use up no attempt.",
                 STATUS_CLASSES
                     .into_iter()
-                    .chain(["timeout", "failed", "unsent"])
+                    .chain(["timeout", "failed", "denied", "unsent"])
                     .map(outcome),
             ),
             scheduled: instruments.labelled_counter(
@@ -51,7 +51,7 @@ impl AsyncStats {
         self.scheduled.add(1, &[outcome(name)]);
     }
 
-    /// Counts an attempt by the class of its status, or as `timeout`, `failed` or `unsent`.
+    /// Counts an attempt by the class of its status, or as `timeout`, `failed`, `denied` or `unsent`.
     pub(super) fn count_attempt(&self, name: &'static str) {
         self.attempts.add(1, &[outcome(name)]);
     }

@@ -216,7 +216,9 @@ struct PendingOutcome {
 impl PendingOutcome {
     /// Waits for the outcome of the attempt, and proposes it to the log.
     async fn propose(self) {
-        let pending_outcome = wait_for_outcome(&self.stats, self.report, self.accepted_end);
+        let version = self.recorder.store.version();
+        let pending_outcome =
+            wait_for_outcome(&self.stats, self.report, self.accepted_end, version);
 
         if let Some(parts) = self.response {
             let proposal = propose_outcome_with_response(
@@ -825,6 +827,7 @@ async fn wait_for_outcome(
     stats: &AsyncStats,
     receiver: oneshot::Receiver<Delivered>,
     accepted_end: Option<AttemptEnd>,
+    cluster_version: u32,
 ) -> EndedAttempt {
     let began = clock::now();
     let report = receiver.await;
@@ -842,6 +845,11 @@ async fn wait_for_outcome(
         }
         Ok(Delivered::TimedOut) => AttemptEnd::TimedOut,
         Ok(Delivered::Failed(error)) => AttemptEnd::Failed(error),
+        Ok(Delivered::Denied(reason)) if cluster_version >= VERSION_BACKOFF => {
+            AttemptEnd::Denied(reason.to_string())
+        }
+        // During an upgrade, the request is denied again on each retry.
+        Ok(Delivered::Denied(reason)) => AttemptEnd::Failed(reason.to_string()),
         Ok(Delivered::Unsent) | Err(_) => {
             tokio::time::sleep(RETURN_AFTER).await;
             AttemptEnd::Returned
@@ -870,6 +878,7 @@ fn count(stats: &AsyncStats, took: Duration, end: Option<&Delivered>) {
         Some(Delivered::Response(response)) => STATUS_CLASSES[status_class(response.status)],
         Some(Delivered::TimedOut) => "timeout",
         Some(Delivered::Failed(_)) => "failed",
+        Some(Delivered::Denied(_)) => "denied",
         Some(Delivered::Unsent) | None => "unsent",
     });
 }

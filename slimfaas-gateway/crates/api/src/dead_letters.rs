@@ -91,6 +91,8 @@ pub enum FailureReason {
     CallbackError,
     /// The attempt timed out, or the request expired in the queue.
     DeliveryTimeout,
+    /// The request was not sent, because its caller may no longer send it.
+    AccessDenied,
 }
 
 /// The HTTP message of a dead letter, with credentials redacted.

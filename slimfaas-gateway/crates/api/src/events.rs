@@ -73,6 +73,8 @@ pub enum DeliveryOutcome {
     Overloaded,
     /// The function or the replica was removed meanwhile.
     Gone,
+    /// The subscription or the path has become private before the event was delivered.
+    Denied,
     /// The gateway shut down.
     #[serde(rename = "cut")]
     #[strum(serialize = "cut")]

@@ -156,6 +156,8 @@ pub enum AttemptOutcome {
     CallbackFailed,
     /// The function reported success after its 202.
     CalledBack,
+    /// The request was not sent, because its caller may no longer send it.
+    Denied,
 }
 
 /// The HTTP message of a dead letter, with credentials redacted.

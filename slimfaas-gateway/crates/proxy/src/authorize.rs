@@ -12,6 +12,10 @@
 //! | delivery of a queued request or an event; redirect | [`delivery`] | `AuthorizedDelivery` |
 //! | result callback | [`callback_url`] | stored, then a delivery or a check of the address |
 //!
+//! Work that has waited is decided again just before it is sent: a call by
+//! `forward::dispatch`, and all other work by [`delivery`], for which a stored request keeps its
+//! [`provenance`]. `docs/internals/access.md` lists every way in.
+//!
 //! [`visibility`] has the rules that they share. [`origin_policy`] recognizes cross-site requests,
 //! and a [`port_guard`] adds access control to a whole port. [`role`] relates a caller to a group.
 
@@ -20,6 +24,7 @@ pub(crate) mod callback_url;
 pub(crate) mod delivery;
 pub(crate) mod origin_policy;
 pub(crate) mod port_guard;
+pub(crate) mod provenance;
 pub(crate) mod role;
 pub(crate) mod service;
 

@@ -30,8 +30,7 @@ use slimfaas_telemetry::propagation::superseded_by;
 use self::codec::FastPathRequest;
 use self::fast_offer::{FastPathOffer, FastPathResponse};
 use self::reply::FastPathReply;
-use crate::authorize::call::AuthorizedCall;
-use crate::authorize::visibility;
+use crate::authorize::call::{AuthorizedCall, RequestSender};
 use crate::client::admission::SMALL_HEAD_BYTES;
 use crate::client::request_body::{BodyLimits, ClientBody, RequestBody, UnreadBody};
 use crate::client::timeouts::{Client, ClientStream};
@@ -202,7 +201,7 @@ fn needs_web_stages(request: &FastPathRequest, function: &Function) -> bool {
         return true;
     }
 
-    let is_monitor = no_wake::applies(
+    let monitor_reason = no_wake::monitor_reason(
         spec,
         &request.method,
         || request.call().path,
@@ -210,7 +209,7 @@ fn needs_web_stages(request: &FastPathRequest, function: &Function) -> bool {
     );
     let may_be_redirected =
         request.lacks_slash() && request.header("accept").is_some_and(web::accepts_html);
-    is_monitor || may_be_redirected
+    monitor_reason.is_some() || may_be_redirected
 }
 
 /// Authorizes the call if that needs no waiting. All rejections go through hyper, so that response
@@ -234,6 +233,18 @@ fn authorize(
         return None;
     }
     AuthorizedCall::internal(function, &caller).ok()
+}
+
+/// Returns for whom the connection carries a request. The fast path does not compare origins, so
+/// every page counts as foreign.
+fn sender_of(connection: &Connection, request: &FastPathRequest) -> RequestSender {
+    if connection.is_proxied(request.is_forwarded) {
+        RequestSender::Relayed
+    } else if request.origin.is_some() {
+        RequestSender::ForeignPage
+    } else {
+        RequestSender::Peer
+    }
 }
 
 /// Enqueues an asynchronous call, and sends the client the 202 or the rejection.
@@ -281,6 +292,7 @@ async fn serve_sync_call(
     let mut reply = FastPathReply::new(&offer.request, authorized.function());
     outcome.record_activity(authorized.function());
 
+    let authorized = authorized.sent_by(sender_of(connection, &offer.request));
     let core = &connection.core;
     let received_at = Tick::of(outcome.started);
     let trace = &mut outcome.trace;
@@ -379,10 +391,7 @@ async fn store(
 
     // A call made for a web page or through a proxy never counts as internal.
     let is_indirect = request.origin.is_some() || connection.is_proxied(request.is_forwarded);
-    // Identifying a caller may take milliseconds, and only matters for redirects to private paths.
-    let is_internal = function.spec.has_private_paths()
-        && !is_indirect
-        && visibility::is_internal(&connection.workload().await, &function.id, &function.spec);
+    let sender = connection.identify(sender_of(connection, &request)).await;
 
     let client_address = connection.client_behind(|| request.forwarded_for());
     let (target, headers) = request.target_and_headers();
@@ -391,10 +400,10 @@ async fn store(
         target: &target,
         headers: &headers,
         client: client_address,
-        host: request.host(),
         length: Some(request.length),
         is_indirect,
-        is_internal,
+        sender: &sender,
+        event: None,
     };
     let intake = handlers.intake.as_deref();
     let prepared = match enqueue::prepare(intake, authorized, &call, &mut outcome).await {

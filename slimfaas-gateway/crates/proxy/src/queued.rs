@@ -16,4 +16,5 @@ pub use self::enqueue::{
 };
 pub use self::options::{CallHeaders, Delay, Header, KeyScope, ScopedKey};
 pub use crate::authorize::callback_url::CallbackReceiver;
+pub use crate::authorize::delivery::DeliveryDenied;
 pub use crate::upstream::response::{ResponsePart, ResponseSink};

@@ -7,6 +7,7 @@ use slimfaas_model::credentials::redact_callback;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::RequestPayload;
+use slimfaas_proxy::headers::PROVENANCE;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_store::{RequestRecord, Store};
 
@@ -136,6 +137,9 @@ pub(in crate::api) fn payload(
     let Ok(mut payload) = RequestPayload::decode(encoded) else {
         return Ok(None);
     };
+
+    // This header is the gateway's own note, and no part of the message.
+    payload.headers.retain(|(name, _)| name != PROVENANCE);
 
     // The URLs in a result callback may contain the secrets of its caller.
     if record.queued.is_callback() {

@@ -54,7 +54,7 @@ pub(in crate::api) fn not_before(queued: &QueuedRequest) -> Option<String> {
 fn attempt_status(attempt: &AttemptRecord) -> AttemptStatus {
     let error = match &attempt.end {
         AttemptEnd::Redirected { error, .. } => Some(redact_query(error)),
-        AttemptEnd::Failed(error) => Some(error.clone()),
+        AttemptEnd::Failed(error) | AttemptEnd::Denied(error) => Some(error.clone()),
         _ => None,
     };
     let retry_after_seconds = match attempt.end {
@@ -81,6 +81,7 @@ pub(in crate::api) fn attempt_outcome(end: &AttemptEnd) -> AttemptOutcome {
         | AttemptEnd::AcceptedAsSuccess => AttemptOutcome::Status,
         AttemptEnd::TimedOut => AttemptOutcome::TimedOut,
         AttemptEnd::Failed(_) => AttemptOutcome::Failed,
+        AttemptEnd::Denied(_) => AttemptOutcome::Denied,
         AttemptEnd::Returned => AttemptOutcome::Returned,
         AttemptEnd::PeerLost => AttemptOutcome::GatewayLost,
         AttemptEnd::ReportTimedOut => AttemptOutcome::NoCallback,

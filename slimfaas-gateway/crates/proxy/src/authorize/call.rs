@@ -13,11 +13,27 @@ use slimfaas_registry::view::Function;
 use super::visibility;
 use crate::rejection::Rejection;
 
+/// The party for which a connection carries one request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequestSender {
+    /// The workload at the other end of the connection.
+    Peer,
+    /// A web page of another origin, in a browser of that workload.
+    ForeignPage,
+    /// The client of a proxy, or the caller behind a result callback. It is external whatever the
+    /// connection's identity.
+    Relayed,
+    /// A user whom the port's guard has authorized.
+    Operator,
+}
+
 /// Proof that a request may reach its function. It is unrelated to the permits of concurrency
 /// limits.
 #[derive(Clone)]
 pub(crate) struct AuthorizedCall {
     pub(super) function: Arc<Function>,
+    /// The sender by which the call is authorized again if the rules change while it waits.
+    sender: RequestSender,
 }
 
 impl AuthorizedCall {
@@ -42,7 +58,10 @@ impl AuthorizedCall {
         caller: &Caller,
     ) -> Result<Self, Rejection> {
         let function = visibility::authorize_private(caller, function.cloned())?;
-        Ok(Self { function })
+        Ok(Self {
+            function,
+            sender: RequestSender::Relayed,
+        })
     }
 
     /// Authorizes an event if the function subscribes to it, and `publisher` may send it to `path`.
@@ -86,7 +105,22 @@ impl AuthorizedCall {
     pub(super) fn new(function: &Arc<Function>) -> Self {
         Self {
             function: Arc::clone(function),
+            sender: RequestSender::Relayed,
         }
+    }
+
+    /// Records the sender. Without one, the call counts as external once the rules change.
+    pub(crate) fn sent_by(self, sender: RequestSender) -> Self {
+        Self { sender, ..self }
+    }
+
+    pub(crate) fn sender(&self) -> RequestSender {
+        self.sender
+    }
+
+    /// Returns whether `current` has the rules by which the call was authorized.
+    pub(crate) fn has_rules_of(&self, current: &Function) -> bool {
+        Arc::ptr_eq(&self.function.spec, &current.spec)
     }
 
     /// Replaces the function with its state in a later view.

@@ -1,13 +1,14 @@
 //! Authorizes the receiver that a caller names for the result of its call. Pure.
 //!
 //! A callback to a function is an ordinary queued request with the permissions of the original
-//! caller.
+//! caller. The URL alone decides what the receiver is: a path names a function of this gateway, and
+//! an absolute URL another server. The request's `Host` has no part in it.
 
 use std::sync::Arc;
 
 use http::uri::PathAndQuery;
 use http::{Method, request};
-use slimfaas_model::address::Address;
+use slimfaas_model::address::{Address, BaseUrl};
 use slimfaas_model::callback::{CallbackNetworks, CallbackUrl};
 use slimfaas_model::caller::Caller;
 use slimfaas_model::visibility::Visibility;
@@ -24,6 +25,8 @@ pub enum CallbackReceiver {
     Function {
         /// The function.
         function: Arc<Function>,
+        /// The start of the named path, such as `/function/ship`.
+        route: String,
         /// The path and query that it receives.
         target: String,
         /// The original caller is internal to it.
@@ -55,8 +58,6 @@ impl From<CallbackDenied> for Rejection {
 /// The facts that decide which receivers a call may name.
 pub(crate) struct CallbackPolicy<'a> {
     pub(crate) caller: &'a Caller,
-    /// The request's `Host`. A URL with this authority is a path on the gateway.
-    pub(crate) host: &'a [u8],
     /// The called function's `SlimFaas/CallbackUrls`.
     pub(crate) prefixes: &'a [CallbackUrl],
     pub(crate) networks: &'a CallbackNetworks,
@@ -69,34 +70,25 @@ impl CallbackPolicy<'_> {
         url: &CallbackUrl,
         lookup: impl FnOnce(&str) -> Option<Arc<Function>>,
     ) -> Result<CallbackReceiver, CallbackDenied> {
-        let target = router::target_of(&url.uri);
-        let is_gateway = self.points_to_gateway(url);
-        let is_allowed =
-            (is_gateway && self.allowlist_has_path(&target)) || self.allowlist_has_url(url);
-        if !is_allowed {
+        if !is_listed(url, self.prefixes) {
             return Err(CallbackDenied::NotListed);
         }
 
-        // A function behind this gateway is recognized by the path alone.
-        let function_host = None;
-        let route = router::route(&Method::POST, function_host, &target);
-        if is_gateway && let Ok(Route::Function(call) | Route::Async(call)) = route {
-            let function = lookup(call.name).ok_or(CallbackDenied::UnknownFunction)?;
-            return self.authorize_function(function, &call, &target);
+        if let Some(origin) = &url.origin {
+            if !may_connect(origin, self.networks) {
+                return Err(CallbackDenied::Address);
+            }
+            return Ok(CallbackReceiver::Server(url.to_string()));
         }
 
-        // Any other receiver needs an absolute URL. An IP address is checked here, and a host name
-        // each time it is resolved.
-        let origin = url
-            .origin
-            .as_ref()
-            .ok_or(CallbackDenied::NotAFunctionPath)?;
-        if let Address::Socket(address) = origin.address
-            && !self.networks.allows(address.ip())
-        {
-            return Err(CallbackDenied::Address);
-        }
-        Ok(CallbackReceiver::Server(url.to_string()))
+        let target = router::target_of(&url.uri);
+        let function_host = None;
+        let route = router::route(&Method::POST, function_host, &target);
+        let Ok(Route::Function(call) | Route::Async(call)) = route else {
+            return Err(CallbackDenied::NotAFunctionPath);
+        };
+        let function = lookup(call.name).ok_or(CallbackDenied::UnknownFunction)?;
+        self.authorize_function(function, &call, &target)
     }
 
     fn authorize_function(
@@ -111,7 +103,7 @@ impl CallbackPolicy<'_> {
             return Err(CallbackDenied::UnknownFunction);
         }
 
-        let inner = &target.as_str()[call.path_offset..];
+        let (route, inner) = target.as_str().split_at(call.path_offset);
         let target = if inner.starts_with('/') {
             inner.to_owned()
         } else {
@@ -119,26 +111,24 @@ impl CallbackPolicy<'_> {
         };
         Ok(CallbackReceiver::Function {
             function,
+            route: route.to_owned(),
             target,
             is_internal,
         })
     }
+}
 
-    fn points_to_gateway(&self, url: &CallbackUrl) -> bool {
-        match url.uri.authority() {
-            Some(authority) => self
-                .host
-                .eq_ignore_ascii_case(authority.as_str().as_bytes()),
-            None => true,
-        }
-    }
+/// Returns whether `url` is below an entry of `SlimFaas/CallbackUrls`.
+pub(super) fn is_listed(url: &CallbackUrl, prefixes: &[CallbackUrl]) -> bool {
+    prefixes.iter().any(|prefix| url.is_below(prefix))
+}
 
-    fn allowlist_has_url(&self, url: &CallbackUrl) -> bool {
-        self.prefixes.iter().any(|prefix| url.is_below(prefix))
-    }
-
-    fn allowlist_has_path(&self, target: &PathAndQuery) -> bool {
-        CallbackUrl::parse(target.as_str()).is_some_and(|path| self.allowlist_has_url(&path))
+/// Returns false if `origin` has an IP address that is not allowed. A host name is checked each
+/// time it is resolved.
+pub(crate) fn may_connect(origin: &BaseUrl, networks: &CallbackNetworks) -> bool {
+    match origin.address {
+        Address::Socket(address) => networks.allows(address.ip()),
+        Address::Host(..) => true,
     }
 }
 

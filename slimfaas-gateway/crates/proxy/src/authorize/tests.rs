@@ -19,7 +19,7 @@ use slimfaas_registry::{FunctionReport, Registry};
 
 use super::call::AuthorizedCall;
 use super::callback_url::{CallbackDenied, CallbackPolicy};
-use super::delivery::AuthorizedDelivery;
+use super::delivery::{AuthorizedDelivery, DeliveryDenied, Originator};
 use super::role::CallerRole;
 use super::service::ServiceAccess::{AllowAll, CheckEachPath, Deny};
 use super::service::ServiceTraffic::{Proxied, Switched, Unused};
@@ -205,20 +205,40 @@ fn private_external_subscribers_accept_the_namespace_of_the_gateway() {
 }
 
 #[test]
-fn redirects_have_the_permissions_of_the_original_caller() {
-    let function = function(restricted());
-    let call = AuthorizedCall::new(&function);
+fn deliveries_and_their_redirects_have_the_permissions_of_the_original_caller() {
+    let mut spec = restricted();
+    spec.subscribe_events.push(EventSubscription {
+        event: "closed".to_owned(),
+        visibility: Private,
+        mode: SubscriptionMode::Stored,
+    });
+    let function = function(spec);
     let private = RequestPath::new("/admin");
 
-    for (delivery, expected) in [
-        (AuthorizedDelivery::queued(&function, true), true),
-        (AuthorizedDelivery::queued(&function, false), false),
-        (AuthorizedDelivery::event(&call, &Caller::Operator), true),
-        (AuthorizedDelivery::event(&call, &Caller::Gateway), false),
-        (AuthorizedDelivery::event(&call, &Caller::Outside), false),
+    // The last column: whether a redirect may lead to a private path, if the delivery is allowed.
+    for (caller, event, expected) in [
+        (Caller::Operator, None, Ok(true)),
+        (pod("shop", "web"), Some("closed"), Ok(true)),
+        (pod("shop", "tracker"), None, Ok(false)),
+        (Caller::Outside, None, Ok(false)),
+        (Caller::Outside, Some("removed"), Ok(false)),
+        (
+            Caller::Outside,
+            Some("closed"),
+            Err(DeliveryDenied::Private),
+        ),
     ] {
-        assert!(delivery.allows_redirect(&RequestPath::ROOT));
-        assert_eq!(delivery.allows_redirect(&private), expected);
+        let originator = Originator {
+            caller: &caller,
+            event,
+        };
+
+        let delivery = AuthorizedDelivery::new(&function, originator, &RequestPath::ROOT);
+        let redirects = delivery.map(|delivery| delivery.allows_redirect(&private));
+        assert_eq!(redirects, expected, "{caller:?} {event:?}");
+
+        let direct = AuthorizedDelivery::new(&function, originator, &private);
+        assert_eq!(direct.is_ok(), expected == Ok(true), "{caller:?} {event:?}");
     }
 }
 
@@ -494,7 +514,8 @@ fn a_result_callback_needs_a_listed_url_that_the_caller_may_reach() {
 
     for (caller, url, expected) in [
         (outside, "/function/orders", None),
-        (outside, "http://gateway/function/orders", None),
+        (outside, "http://gateway/function/orders", Some(NotListed)),
+        (outside, "/function//orders", Some(NotAFunctionPath)),
         (outside, "/function/orders/admin", Some(UnknownFunction)),
         (inside, "/function/orders/admin", None),
         (inside, "/job/report", Some(NotAFunctionPath)),
@@ -504,7 +525,6 @@ fn a_result_callback_needs_a_listed_url_that_the_caller_may_reach() {
     ] {
         let policy = CallbackPolicy {
             caller,
-            host: b"gateway",
             prefixes: &prefixes,
             networks: &CallbackNetworks::default_for(false),
         };

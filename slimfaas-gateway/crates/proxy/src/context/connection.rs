@@ -29,6 +29,7 @@ pub(crate) use self::service::IDENTIFY_INTERVAL;
 use self::service::ServiceClient;
 use super::gateway::{Core, Gateway};
 use super::stats::IdentityProof;
+use crate::authorize::call::RequestSender;
 use crate::authorize::port_guard::PortGuard;
 use crate::client::admission::Admitted;
 use crate::client::streams::{Stream, Streams};
@@ -234,20 +235,34 @@ impl Connection {
     /// Identifies the sender of the request. Without the kernel's answer the first call may take
     /// milliseconds; the result is cached.
     pub(crate) async fn caller(&self, head: &request::Parts) -> Caller {
+        self.identify(self.sender(head)).await
+    }
+
+    /// Reads from the head that the client has sent for whom the connection carries it.
+    pub(crate) fn sender(&self, head: &request::Parts) -> RequestSender {
         // A port's guard has authorized the request.
         if head.extensions.get::<Access>().is_some() {
-            return Caller::Operator;
+            return RequestSender::Operator;
         }
-        // Forwarded requests and result callbacks are sent on behalf of others, so they are external
-        // regardless of the connection's identity.
         if self.is_proxied(is_forwarded(&head.headers)) || head.headers.contains_key(CALLBACK) {
-            return Caller::Outside;
+            return RequestSender::Relayed;
         }
+        if self.core.gateway.origin_policy.is_foreign(head) {
+            return RequestSender::ForeignPage;
+        }
+        RequestSender::Peer
+    }
 
-        match self.workload().await {
-            Caller::Outside | Caller::Gateway => Caller::Outside,
-            _ if self.core.gateway.origin_policy.is_foreign(head) => Caller::Page,
-            caller => caller,
+    /// Identifies the caller like [`Self::caller`], when the client's head is no longer at hand.
+    pub(crate) async fn identify(&self, sender: RequestSender) -> Caller {
+        match sender {
+            RequestSender::Operator => Caller::Operator,
+            RequestSender::Relayed => Caller::Outside,
+            RequestSender::ForeignPage | RequestSender::Peer => match self.workload().await {
+                Caller::Outside | Caller::Gateway => Caller::Outside,
+                _ if sender == RequestSender::ForeignPage => Caller::Page,
+                caller => caller,
+            },
         }
     }
 

@@ -10,6 +10,7 @@ use slimfaas_model::caller::Caller;
 use slimfaas_model::delivery::{
     CompleteResponse, RETRY_AFTER_IN_MEMORY_MAX, ResponseClass, classify,
 };
+use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::CallPolicy;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::drain;
@@ -25,7 +26,7 @@ use super::report::DeliveryRecord;
 use super::spool::Payload;
 use super::subscribers::DeliveryTarget;
 use crate::authorize::call::AuthorizedCall;
-use crate::authorize::delivery::AuthorizedDelivery;
+use crate::authorize::delivery::{AuthorizedDelivery, Originator};
 use crate::client::request_body::RequestBody;
 use crate::context::gateway::{Core, Gateway};
 use crate::context::trace;
@@ -178,11 +179,12 @@ impl DeliveryTask {
     ) -> TaskResult {
         match &target {
             DeliveryTarget::Replica(subscriber, endpoint) => {
-                let authorized = AuthorizedDelivery::event(subscriber, &self.event.publisher);
-                TaskResult::Finished(self.send_to(authorized, endpoint, report).await)
+                let receiver = EventReceiver::Function(subscriber.function());
+                TaskResult::Finished(self.send_to(receiver, endpoint, report).await)
             }
             DeliveryTarget::External(authorized, endpoint) => {
-                TaskResult::Finished(self.send_to(*authorized, endpoint, report).await)
+                let receiver = EventReceiver::External(*authorized);
+                TaskResult::Finished(self.send_to(receiver, endpoint, report).await)
             }
             DeliveryTarget::Asleep(subscriber) => {
                 match self.wake_and_spawn(subscriber.clone(), pending).await {
@@ -196,19 +198,19 @@ impl DeliveryTask {
     /// Sends the event under the function's retry policy, or the default for an external target.
     async fn send_to(
         &self,
-        authorized: AuthorizedDelivery<'_>,
+        receiver: EventReceiver<'_>,
         endpoint: &Arc<Endpoint>,
         report: &mut DeliveryRecord,
     ) -> DeliveryOutcome {
         let external_policy = CallPolicy::queued_default();
-        let policy = match authorized.function() {
+        let policy = match receiver.function() {
             Some(function) => &function.spec.publish_calls,
             None => &external_policy,
         };
         let delivery = EndpointDelivery {
             core: &self.core,
             event: &self.event,
-            authorized,
+            receiver,
             endpoint,
             policy,
         };
@@ -320,11 +322,28 @@ fn reported_outcome(earlier: Option<DeliveryOutcome>, latest: DeliveryOutcome) -
     }
 }
 
+/// The subscriber to which an endpoint belongs.
+#[derive(Clone, Copy)]
+enum EventReceiver<'a> {
+    /// A function, whose rules may change, so that each attempt is authorized again.
+    Function(&'a Function),
+    External(AuthorizedDelivery<'static>),
+}
+
+impl<'a> EventReceiver<'a> {
+    fn function(self) -> Option<&'a Function> {
+        match self {
+            Self::Function(function) => Some(function),
+            Self::External(_) => None,
+        }
+    }
+}
+
 /// The delivery of an event to one endpoint.
 struct EndpointDelivery<'a> {
     core: &'a Core,
     event: &'a PublishedEvent,
-    authorized: AuthorizedDelivery<'a>,
+    receiver: EventReceiver<'a>,
     endpoint: &'a Arc<Endpoint>,
     policy: &'a CallPolicy,
 }
@@ -408,7 +427,7 @@ impl EndpointDelivery<'_> {
 
             // A cordoned replica refuses slots like one that is gone, but it may stay.
             if matches!(attempt, EventAttempt::Final(DeliveryOutcome::Gone))
-                && let Some(function) = self.authorized.function()
+                && let Some(function) = self.receiver.function()
             {
                 let registry = &self.core.gateway.registry;
                 match slot::wait_for_cordon(registry, function, self.endpoint).await {
@@ -440,20 +459,42 @@ impl EndpointDelivery<'_> {
             () = self.replica_left() => return EventAttempt::Final(DeliveryOutcome::Gone),
         };
 
-        let _slot = match self.authorized.function() {
+        let _slot = match self.receiver.function() {
             None => None,
             Some(function) => match acquire_slot(self.core, function, self.endpoint).await {
                 Ok(slot) => Some(slot),
                 Err(outcome) => return EventAttempt::Final(outcome),
             },
         };
-        self.send(number).await
+        self.authorize_and_send(number).await
+    }
+
+    /// Sends the event if the subscriber's current rules allow it.
+    async fn authorize_and_send(&self, number: u32) -> EventAttempt {
+        let id = match self.receiver {
+            EventReceiver::Function(function) => &function.id,
+            EventReceiver::External(authorized) => return self.send(authorized, number).await,
+        };
+        let registry = &self.core.gateway.registry;
+        let Some(current) = registry.view().routed_function(id).cloned() else {
+            return EventAttempt::Final(DeliveryOutcome::Denied);
+        };
+
+        let originator = Originator {
+            caller: &self.event.publisher,
+            event: Some(&self.event.name),
+        };
+        let path = RequestPath::new(self.event.head.uri.path());
+        match AuthorizedDelivery::new(&current, originator, &path) {
+            Ok(authorized) => self.send(authorized, number).await,
+            Err(_denied) => EventAttempt::Final(DeliveryOutcome::Denied),
+        }
     }
 
     /// Waits until the endpoint is no longer among the function's ready ones, which include those
     /// that are cordoned. An external target never leaves.
     async fn replica_left(&self) {
-        let Some(function) = self.authorized.function() else {
+        let Some(function) = self.receiver.function() else {
             return std::future::pending().await;
         };
 
@@ -478,9 +519,9 @@ impl EndpointDelivery<'_> {
     }
 
     /// Sends a copy of the event as attempt `number`, in a span of its own.
-    async fn send(&self, number: u32) -> EventAttempt {
+    async fn send(&self, authorized: AuthorizedDelivery<'_>, number: u32) -> EventAttempt {
         // An external target has no function.
-        let function = self.authorized.function();
+        let function = self.receiver.function();
         let mut outbound = match self.event.outbound() {
             Ok(outbound) => outbound,
             Err(error) => {
@@ -503,7 +544,7 @@ impl EndpointDelivery<'_> {
         );
         let timeout = self.policy.http_timeout;
         // Subscribers' response bodies are discarded, so there is no sink.
-        let sent = exchange::send(pool, self.authorized, endpoint, &outbound, timeout, None).await;
+        let sent = exchange::send(pool, authorized, endpoint, &outbound, timeout, None).await;
         let attempt = EventAttempt::of(sent);
 
         trace::end_delivery(gateway, trace, Some(attempt.span_result()));
@@ -516,7 +557,7 @@ impl EndpointDelivery<'_> {
 
     /// Describes an attempt for its span.
     fn message(&self, attempt: u32) -> Message {
-        let function = self.authorized.function();
+        let function = self.receiver.function();
         Message {
             destination: Arc::clone(&self.event.name),
             id: None,

@@ -12,7 +12,6 @@ use slimfaas_platform::clock;
 use super::delivery::PublishedEvent;
 use super::spool::{Payload, SpoolError};
 use crate::authorize::call::AuthorizedCall;
-use crate::authorize::visibility;
 use crate::budget::body::Purpose;
 use crate::context::connection::Connection;
 use crate::queued::enqueue::{self, CallHead};
@@ -62,17 +61,14 @@ pub(super) async fn store(
     let mut requests = Vec::with_capacity(subscribers.len());
     for subscriber in subscribers {
         let function = subscriber.function();
-        let spec = &function.spec;
         let call = CallHead {
             method: head.method.as_str(),
             target: head.uri.path_and_query().map_or("/", PathAndQuery::as_str),
             headers: &headers,
             client: origin.client,
-            // Only result callbacks need the host, and events have no result.
-            host: b"",
             length: Some(event.payload.bytes()),
-            is_internal: spec.has_private_paths()
-                && visibility::is_internal(&event.publisher, &function.id, spec),
+            sender: &event.publisher,
+            event: Some(&event.name),
             is_indirect: origin.is_indirect,
         };
 

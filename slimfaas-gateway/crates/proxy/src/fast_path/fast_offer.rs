@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderName, HeaderValue, Method, StatusCode};
+use slimfaas_model::path::RequestPath;
 use slimfaas_registry::view::Endpoint;
 use slimfaas_telemetry::propagation::{Carrier, superseded_by};
 
@@ -57,6 +58,10 @@ impl Offer for Box<FastPathOffer> {
 
     fn set_header(&mut self, name: HeaderName, value: HeaderValue) {
         self.request.set_header(&name, value, superseded_by(&name));
+    }
+
+    fn path(&self) -> Option<RequestPath<'_>> {
+        Some(self.request.call().path)
     }
 
     async fn send(

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use slimfaas_model::path::RequestPath;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_registry::pod::ThawStatus;
 use slimfaas_registry::start::ColdStart;
@@ -51,7 +52,7 @@ pub(crate) async fn forward<R: Offer>(
 ) -> Result<Forwarded<R::Response>, ForwardFailure<R>> {
     let core = &*connection.core;
     let gateway = &*core.gateway;
-    let mut function = authorized.into_function();
+    let mut function = Arc::clone(authorized.function());
     let mut failed_connects = 0;
     let mut cold_start = None;
 
@@ -90,6 +91,18 @@ pub(crate) async fn forward<R: Offer>(
             continue;
         };
 
+        // The call may have waited for a wake, a slot or a retry.
+        if let Some(current) = with_other_rules(connection, &authorized)? {
+            // Boxed to keep the future of other calls small.
+            Box::pin(reauthorize(
+                connection,
+                &authorized,
+                current,
+                request.path(),
+            ))
+            .await?;
+        }
+
         let timeout = response_timeout(&function, &request);
         let was_frozen = is_frozen(&function, &slot, received_at);
         trace::begin_attempt(trace, &slot, &mut request);
@@ -124,6 +137,51 @@ pub(crate) async fn forward<R: Offer>(
             Err(failure) => return Err(failure),
         }
     }
+}
+
+/// Returns the current state of a call's function, if its rules have changed since the call was
+/// authorized.
+#[inline]
+fn with_other_rules(
+    connection: &Connection,
+    authorized: &AuthorizedCall,
+) -> Result<Option<Arc<Function>>, Rejection> {
+    let view = connection.gateway().registry.view();
+    let current = view
+        .function(&authorized.function().id)
+        .ok_or(Rejection::FunctionRemoved)?;
+    if authorized.has_rules_of(current) {
+        return Ok(None);
+    }
+    Ok(Some(Arc::clone(current)))
+}
+
+/// Authorizes a call by the rules of `current`, as if it arrived now. A tunnel has no `path`.
+async fn reauthorize(
+    connection: &Connection,
+    authorized: &AuthorizedCall,
+    current: Arc<Function>,
+    path: Option<RequestPath<'_>>,
+) -> Result<(), Rejection> {
+    match &connection.service {
+        Some(service)
+            if service
+                .authorization
+                .authorize_all_paths(&current)
+                .is_some() =>
+        {
+            return Ok(());
+        }
+        None if current.spec.is_tcp || !current.spec.has_routes => return Err(Rejection::NotFound),
+        _ => {}
+    }
+
+    let path = path.ok_or(Rejection::NotFound)?;
+    if AuthorizedCall::public(&current, || path).is_none() {
+        let caller = connection.identify(authorized.sender()).await;
+        AuthorizedCall::internal(Some(&current), &caller)?;
+    }
+    Ok(())
 }
 
 /// Waits without waking the function until the cordon of all its pods has ended, which its lease

@@ -38,7 +38,7 @@ const SCRAPE_HEADER: &str = "x-prometheus-scrape-timeout-seconds";
 /// Answers in place of the function where its annotations say so, and forwards the call otherwise.
 /// `pending_events` counts the undelivered events of a function.
 pub(crate) async fn serve(
-    mut authorized: AuthorizedCall,
+    authorized: AuthorizedCall,
     call: FunctionCall<'_>,
     head: request::Parts,
     body: ClientBody,
@@ -47,6 +47,7 @@ pub(crate) async fn serve(
 ) -> Response<Body> {
     let connection = Rc::clone(&outcome.connection);
     let gateway = connection.gateway();
+    let mut authorized = authorized.sent_by(connection.sender(&head));
     let function = authorized.function();
 
     // A passive call, such as a health check, must not wake the function or keep it awake.
@@ -83,7 +84,10 @@ pub(crate) async fn serve(
         // Boxed to keep the future of other calls small.
         match Box::pin(waiting_page::wait(gateway, function, &mut outcome.trace)).await {
             Ok(ready) => {
-                authorized.refresh(connection.view_of(&ready.function));
+                // A proof with outdated rules is kept, so that forwarding notices the change.
+                if authorized.has_rules_of(&ready.function) {
+                    authorized.refresh(connection.view_of(&ready.function));
+                }
                 cold_start = ready.cold_start;
             }
             Err(rejection) => {
@@ -294,13 +298,12 @@ fn passive_reason(
         }
     }
 
-    let is_monitor = no_wake::applies(
+    no_wake::monitor_reason(
         &function.spec.web,
         &head.method,
         || call.path.clone(),
         || headers.get(header::USER_AGENT).map(HeaderValue::as_bytes),
-    );
-    is_monitor.then_some(PassiveReason::Monitor)
+    )
 }
 
 /// Redirects a browser from `/function/name` to `/function/name/`.

@@ -7,16 +7,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{StatusCode, request};
 use http_body_util::Full;
+use slimfaas_model::callback::CallbackUrl;
+use slimfaas_model::caller::Caller;
 use slimfaas_model::delivery::CompleteResponse;
 use slimfaas_model::function::{FunctionId, StoredPart};
+use slimfaas_model::path::RequestPath;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
-use slimfaas_registry::view::{Endpoint, Function};
+use slimfaas_registry::view::{Endpoint, View};
 use slimfaas_telemetry::tracer::AttemptResult;
 use tokio::sync::{mpsc, oneshot};
 
 use super::result_callback::{self, CallbackBody};
-use crate::authorize::delivery::AuthorizedDelivery;
+use crate::authorize::callback_url::may_connect;
+use crate::authorize::delivery::{
+    AuthorizedDelivery, DeliveryDenied, Originator, authorize_callback,
+};
+use crate::authorize::provenance::Provenance;
 use crate::client::request_body::{FileBody, RequestBody};
 use crate::context::gateway::{Core, Gateway};
 use crate::context::trace::{self, AttemptTrace};
@@ -43,7 +50,7 @@ pub struct Delivery {
     pub head: request::Parts,
     /// The request body.
     pub body: Content,
-    /// The caller was internal, so redirects may lead to the function's private paths.
+    /// The caller was internal to the function when the request was stored.
     pub is_internal: bool,
     /// Maximum time from sending the request to the end of the response.
     pub timeout: Duration,
@@ -92,6 +99,8 @@ pub enum Delivered {
     TimedOut,
     /// The request was sent and got no complete response, for this reason.
     Failed(String),
+    /// Nothing was sent, because the caller may no longer send the request.
+    Denied(DeliveryDenied),
     /// Nothing was sent: no slot was free, or no replica accepted a connection.
     Unsent,
 }
@@ -124,6 +133,7 @@ async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch
     let gateway = &core.gateway;
     let function = &delivery.function;
     let timeout = delivery.timeout;
+    let provenance = Provenance::take(&mut delivery.head.headers);
     let mut trace = trace::begin_delivery(gateway, function, &mut delivery.head.headers);
 
     let attempt = async {
@@ -133,6 +143,7 @@ async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch
             // Boxed to keep the future of other deliveries small.
             Box::pin(send_callback(
                 gateway,
+                &function.owner(),
                 delivery.head,
                 delivery.body,
                 timeout,
@@ -145,7 +156,8 @@ async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch
             let call = QueuedAttempt {
                 function,
                 outbound: Outbound::new(delivery.head, delivery.body.into_request_body()),
-                is_internal: delivery.is_internal,
+                caller: provenance.caller(function, delivery.is_internal),
+                provenance,
                 timeout,
                 sink,
             };
@@ -168,16 +180,45 @@ async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch
 
 async fn send_callback(
     gateway: &Gateway,
+    source: &FunctionId,
     head: request::Parts,
     body: Content,
     timeout: Duration,
 ) -> Delivered {
-    let sending = result_callback::send(gateway, head, body.into_callback_body());
+    let url = match listed_receiver(gateway, source, &head.uri.to_string()).await {
+        Ok(url) => url,
+        Err(outcome) => return outcome,
+    };
+    if let Some(origin) = &url.origin
+        && !may_connect(origin, &gateway.callback_networks)
+    {
+        return Delivered::Denied(DeliveryDenied::CallbackAddress);
+    }
+
+    let sending = result_callback::send(gateway, &url, head, body.into_callback_body());
     match tokio::time::timeout(timeout, sending).await {
         Ok(Ok(response)) => Delivered::Response(response),
         Ok(Err(error)) => Delivered::Failed(error.to_string()),
         Err(_elapsed) => Delivered::TimedOut,
     }
+}
+
+/// Authorizes the receiver of a result of `source`. The error is the outcome of the attempt.
+async fn listed_receiver(
+    gateway: &Gateway,
+    source: &FunctionId,
+    receiver: &str,
+) -> Result<CallbackUrl, Delivered> {
+    // A function that has not been listed yet is not one that was removed.
+    let is_listed = |view: &View| view.listing().covers(&source.namespace);
+    let was_listed = gateway.registry.wait_for_listing(is_listed).await;
+    let view = gateway.registry.view();
+    if !was_listed && view.listing().is_in_progress() {
+        return Err(Delivered::Unsent);
+    }
+
+    let function = view.routed_function(source).map(Arc::as_ref);
+    authorize_callback(function, receiver).map_err(Delivered::Denied)
 }
 
 /// Returns a sink whose URLs lead to the function's synchronous route.
@@ -197,6 +238,7 @@ fn span_result(delivered: &Delivered) -> Option<AttemptResult> {
         Delivered::Response(response) => Some(AttemptResult::Status(response.status)),
         Delivered::TimedOut => Some(AttemptResult::Failed("response-timeout")),
         Delivered::Failed(_) => Some(AttemptResult::Failed("response-failed")),
+        Delivered::Denied(_) => Some(AttemptResult::Failed("denied")),
         Delivered::Unsent => None,
     }
 }
@@ -205,7 +247,8 @@ fn span_result(delivered: &Delivered) -> Option<AttemptResult> {
 struct QueuedAttempt<'a> {
     function: &'a FunctionId,
     outbound: Box<Outbound>,
-    is_internal: bool,
+    caller: Caller,
+    provenance: Provenance,
     timeout: Duration,
     sink: Option<ResultSink>,
 }
@@ -215,6 +258,15 @@ impl QueuedAttempt<'_> {
     /// ready replica or a slot, the request is reported as unsent and stays in its queue.
     async fn send(mut self, core: &Core, trace: &mut AttemptTrace) -> Delivered {
         let gateway = &*core.gateway;
+        if let Some(source) = &self.provenance.callback {
+            let receiver = format!("{}{}", source.route, self.outbound.head.uri.path());
+            // Boxed to keep the future of other deliveries small.
+            let listing = Box::pin(listed_receiver(gateway, &source.function, &receiver));
+            if let Err(outcome) = listing.await {
+                return outcome;
+            }
+        }
+
         let slot_deadline = clock::now() + gateway.limits.slot_timeout.min(SLOT_WAIT_MAX);
         let placement = self.apply_web_options(gateway);
 
@@ -239,9 +291,7 @@ impl QueuedAttempt<'_> {
                 trace.sent_to(trace::replica(&slot.endpoint));
             }
 
-            let outcome = self
-                .send_to(core, &function, placement.endpoint(&slot))
-                .await;
+            let outcome = self.send_to(core, placement.endpoint(&slot)).await;
             if let Delivered::Response(response) = &outcome
                 && response.status == StatusCode::ACCEPTED.as_u16()
                 && !function.spec.async_options.accepted_is_success
@@ -274,14 +324,24 @@ impl QueuedAttempt<'_> {
         }
     }
 
-    /// Sends the request to one endpoint, whose slot the caller holds, and classifies the result.
-    async fn send_to(
-        &self,
-        core: &Core,
-        function: &Function,
-        endpoint: &Arc<Endpoint>,
-    ) -> Delivered {
-        let authorized = AuthorizedDelivery::queued(function, self.is_internal);
+    /// Authorizes the request, sends it to one endpoint, whose slot the caller holds, and classifies
+    /// the result.
+    async fn send_to(&self, core: &Core, endpoint: &Arc<Endpoint>) -> Delivered {
+        // The rules may have changed during the wait for the slot.
+        let registry = &core.gateway.registry;
+        let Some(function) = registry.view().routed_function(self.function).cloned() else {
+            return Delivered::Unsent;
+        };
+        let originator = Originator {
+            caller: &self.caller,
+            event: self.provenance.event.as_deref(),
+        };
+        let path = RequestPath::new(self.outbound.head.uri.path());
+        let authorized = match AuthorizedDelivery::new(&function, originator, &path) {
+            Ok(authorized) => authorized,
+            Err(reason) => return Delivered::Denied(reason),
+        };
+
         let sent = exchange::send(
             &core.pool,
             authorized,

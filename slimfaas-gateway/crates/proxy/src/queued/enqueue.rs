@@ -24,6 +24,7 @@ use super::deliver::Content;
 use super::options::{CallHeaders, Delay, Header, KeyScope, ScopedKey, ordering_digest};
 use crate::authorize::call::AuthorizedCall;
 use crate::authorize::callback_url::{CallbackPolicy, CallbackReceiver};
+use crate::authorize::provenance::{CallbackSource, Provenance};
 use crate::authorize::visibility;
 use crate::budget::body::{Buffer, Purpose};
 use crate::client::request_body::{BodyLimits, Buffered, ClientBody, RequestBody};
@@ -37,7 +38,7 @@ use crate::route;
 use crate::route::router::CompletionReport;
 use crate::upstream::offer::ForwardFailure;
 use crate::upstream::outbound;
-use crate::wire::headers::{ELEMENT_ID, IDEMPOTENT_REPLAYED, is_forwarded};
+use crate::wire::headers::{ELEMENT_ID, IDEMPOTENT_REPLAYED, PROVENANCE, is_forwarded};
 
 /// Largest body in the log; larger ones are stored in files. A log entry delays those behind it,
 /// and the store limits its size, headers included.
@@ -71,7 +72,7 @@ pub struct RequestedOptions {
     pub ordering: Option<[u8; 16]>,
     /// Receiver of the result.
     pub callback: Option<CallbackReceiver>,
-    /// The headers with the trace context and the baggage, for the callback.
+    /// The headers that the callback gets: trace context, baggage and provenance.
     pub context: Vec<(String, Bytes)>,
 }
 
@@ -115,12 +116,12 @@ pub(crate) struct CallHead<'a> {
     pub(crate) headers: &'a [Header<'a>],
     /// The address to which the request is accounted.
     pub(crate) client: IpAddr,
-    /// The client's `Host`.
-    pub(crate) host: &'a [u8],
     /// The declared length of the body, in bytes.
     pub(crate) length: Option<u64>,
-    /// The caller is internal to the function, so redirects may lead to private paths.
-    pub(crate) is_internal: bool,
+    /// The sender. It is identified even for a public path, which may be private at the delivery.
+    pub(crate) sender: &'a Caller,
+    /// The name of the event; `None` for a call.
+    pub(crate) event: Option<&'a str>,
     /// A page or a client of a proxy has sent it, which do not get the permissions of the workload
     /// that connects.
     pub(crate) is_indirect: bool,
@@ -197,9 +198,8 @@ pub(crate) async fn serve(
 
     // These describe the client's request, so they are read before it is rewritten.
     let client = connection.client(&head.headers);
-    let host = requested_host(&head).to_vec();
     let is_indirect = is_indirect(&connection, &head);
-    let is_internal = may_reach_private_paths(&connection, function, &head).await;
+    let sender = connection.caller(&head).await;
 
     rewrite_for_queue(&mut head, path_offset, &function.id, &mut outcome);
 
@@ -213,9 +213,9 @@ pub(crate) async fn serve(
         target: head.uri.path_and_query().map_or("/", PathAndQuery::as_str),
         headers: &headers,
         client,
-        host: &host,
         length: body.size_hint().exact(),
-        is_internal,
+        sender: &sender,
+        event: None,
         is_indirect,
     };
     let prepared = match prepare(intake, authorized, &call, &mut outcome).await {
@@ -248,27 +248,6 @@ fn rewrite_for_queue(
 /// Returns [`CallHead::is_indirect`] from the head that the client sent.
 pub(crate) fn is_indirect(connection: &Connection, head: &request::Parts) -> bool {
     head.headers.contains_key(header::ORIGIN) || connection.is_proxied(is_forwarded(&head.headers))
-}
-
-fn requested_host(head: &request::Parts) -> &[u8] {
-    match (head.uri.authority(), head.headers.get(header::HOST)) {
-        (Some(authority), _) => authority.as_str().as_bytes(),
-        (None, Some(host)) => host.as_bytes(),
-        (None, None) => b"",
-    }
-}
-
-async fn may_reach_private_paths(
-    connection: &Connection,
-    function: &Function,
-    head: &request::Parts,
-) -> bool {
-    // Identifying a caller may take milliseconds.
-    if !function.spec.has_private_paths() {
-        return false;
-    }
-    let caller = connection.caller(head).await;
-    visibility::is_internal(&caller, &function.id, &function.spec)
 }
 
 /// A call that has passed all checks of its head. Its body is not read yet.
@@ -348,7 +327,7 @@ pub(crate) async fn accept(
         Some(authorize_options(connection, &function, kind, key_scope, call, option_headers).await?)
     };
 
-    let head = PayloadHead::new(call.method, call.target, call.headers).internal(call.is_internal);
+    let head = stored_head(&function, call);
     Ok(Accepted {
         function,
         client: ClientId::of(call.client),
@@ -356,6 +335,27 @@ pub(crate) async fn accept(
         body: Bytes::new(),
         options,
     })
+}
+
+/// Encodes the head of a request, with the facts by which its delivery is authorized.
+fn stored_head(function: &Function, call: &CallHead<'_>) -> PayloadHead {
+    let provenance = Provenance {
+        event: call.event.map(str::to_owned),
+        ..Provenance::of(call.sender)
+    };
+    let head = match provenance.encode() {
+        Some(value) => {
+            let headers = [call.headers, &[(PROVENANCE, value.as_bytes())]].concat();
+            PayloadHead::new(call.method, call.target, &headers)
+        }
+        None => PayloadHead::new(call.method, call.target, call.headers),
+    };
+
+    head.internal(visibility::is_internal(
+        call.sender,
+        &function.id,
+        &function.spec,
+    ))
 }
 
 /// Rejects a declared length above the limit of the gateway or of the store. Returns the limits for
@@ -420,7 +420,6 @@ async fn authorize_options(
     if let Some(url) = option_headers.callback {
         let policy = CallbackPolicy {
             caller: &caller,
-            host: call.host,
             prefixes: &function.spec.durable.callback_urls,
             networks: &gateway.callback_networks,
         };
@@ -429,10 +428,34 @@ async fn authorize_options(
             let is_by_host = false;
             route::find_function(&view, name, is_by_host).cloned()
         })?;
-        options.callback = Some(receiver);
         options.context = context_headers(call.headers);
+        options
+            .context
+            .extend(callback_provenance(function, &caller, &receiver));
+        options.callback = Some(receiver);
     }
     Ok(options)
+}
+
+/// Returns the header with which a callback to a function is authorized at its delivery. A callback
+/// to a server needs none: its queue names the `source`, and its target is the whole URL.
+fn callback_provenance(
+    source: &Function,
+    caller: &Caller,
+    receiver: &CallbackReceiver,
+) -> Option<(String, Bytes)> {
+    let CallbackReceiver::Function { route, .. } = receiver else {
+        return None;
+    };
+
+    let provenance = Provenance {
+        callback: Some(CallbackSource {
+            function: source.id.clone(),
+            route: route.clone(),
+        }),
+        ..Provenance::of(caller)
+    };
+    Some((PROVENANCE.to_owned(), provenance.encode()?.into()))
 }
 
 /// Returns the headers of the trace context. A header that exceeds the limit is left out.

@@ -65,14 +65,15 @@ impl From<EgressError> for CallbackError {
     }
 }
 
-/// Makes one attempt to send a callback to the absolute URL in `head`. The caller sets the timeout.
+/// Makes one attempt to send a callback to `url`, which is authorized. The caller sets the timeout.
 pub(super) async fn send(
     gateway: &Gateway,
+    url: &CallbackUrl,
     head: request::Parts,
     body: CallbackBody,
 ) -> Result<CompleteResponse, CallbackError> {
-    let server = head.uri.authority().cloned();
-    let sent = round_trip(gateway, head, body).await;
+    let server = url.uri.authority();
+    let sent = round_trip(gateway, url, head, body).await;
 
     if let Err(error) = &sent
         && is_warning_due(&WARNED_UNTIL)
@@ -85,15 +86,16 @@ pub(super) async fn send(
 /// Sends the callback over a new connection, and discards the response body up to a limit.
 async fn round_trip(
     gateway: &Gateway,
+    url: &CallbackUrl,
     mut head: request::Parts,
     body: CallbackBody,
 ) -> Result<CompleteResponse, CallbackError> {
-    let origin = take_origin(&mut head).ok_or(CallbackError::InvalidUrl)?;
+    let origin = address_to(url, &mut head).ok_or(CallbackError::InvalidUrl)?;
     // A gateway that receives this header treats the request as external.
     head.headers
         .insert(CALLBACK, HeaderValue::from_static("true"));
 
-    let stream = connect(gateway, &origin).await?;
+    let stream = connect(gateway, origin).await?;
     let request = Request::from_parts(head, body);
     let protocol = UpstreamProtocol::Http1;
     let mut response = client::open(stream, protocol, client::BUFFER_BYTES, request).await?;
@@ -118,13 +120,12 @@ async fn round_trip(
     })
 }
 
-/// Moves the authority of an absolute URL into `Host`, and returns the server that it names.
-fn take_origin(head: &mut request::Parts) -> Option<BaseUrl> {
-    let origin = CallbackUrl::parse(&head.uri.to_string())?.origin?;
-    let host = HeaderValue::from_str(head.uri.authority()?.as_str()).ok()?;
+/// Writes `Host` and the target for an absolute URL, and returns the server that it names.
+fn address_to<'u>(url: &'u CallbackUrl, head: &mut request::Parts) -> Option<&'u BaseUrl> {
+    let host = HeaderValue::from_str(url.uri.authority()?.as_str()).ok()?;
     head.headers.insert(header::HOST, host);
-    head.uri = router::target_of(&head.uri).into();
-    Some(origin)
+    head.uri = router::target_of(&url.uri).into();
+    url.origin.as_ref()
 }
 
 /// Connects to the first allowed address of a server that accepts.

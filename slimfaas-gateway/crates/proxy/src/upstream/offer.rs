@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, StatusCode};
+use slimfaas_model::path::RequestPath;
 use slimfaas_registry::view::Endpoint;
 
 use super::pool::Pool;
@@ -18,6 +19,11 @@ pub(crate) trait Offer: Sized {
     type Response;
 
     fn set_header(&mut self, name: HeaderName, value: HeaderValue);
+
+    /// Returns the path that the function receives, or `None` for a tunnel, which hides its paths.
+    fn path(&self) -> Option<RequestPath<'_>> {
+        None
+    }
 
     /// Returns whether the function's `HttpTimeout` does not apply.
     fn is_untimed(&self) -> bool {

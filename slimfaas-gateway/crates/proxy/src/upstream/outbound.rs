@@ -9,6 +9,7 @@ use http::{HeaderName, HeaderValue, Method, Response, StatusCode, Uri, Version, 
 use hyper::body::Body as _;
 use hyper::ext::ReasonPhrase;
 use slimfaas_model::host::Host;
+use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_registry::view::Endpoint;
 use slimfaas_telemetry::propagation;
@@ -195,6 +196,11 @@ impl Offer for Box<Outbound> {
 
     fn set_header(&mut self, name: HeaderName, value: HeaderValue) {
         propagation::set_header(&mut self.head.headers, name, value);
+    }
+
+    fn path(&self) -> Option<RequestPath<'_>> {
+        let target = self.inner.as_ref().unwrap_or(&self.head.uri);
+        Some(RequestPath::new(target.path()))
     }
 
     fn is_untimed(&self) -> bool {

@@ -21,6 +21,9 @@ pub(crate) const DURABLE: HeaderName = HeaderName::from_static("slimfaas-durable
 /// Header of a result callback. A gateway that receives it treats the request as external.
 pub(crate) const CALLBACK: HeaderName = HeaderName::from_static("slimfaas-callback");
 
+/// Header in which a stored request records its sender. No function receives it.
+pub const PROVENANCE: &str = "slimfaas-provenance";
+
 /// Header of a response that repeats the one to an earlier request with the same idempotency key.
 pub const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 
@@ -143,7 +146,8 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
 
 /// Headers that clients cannot send to functions: functions trust them to come from this gateway or
 /// from SlimFaas (.NET), or they are addressed to the gateway.
-const RESERVED: [&str; 12] = [
+const RESERVED: [&str; 13] = [
+    PROVENANCE,
     "slimfaas-callback",
     "slimfaas-call-state",
     "slimfaas-scheduled-at",

@@ -13,45 +13,47 @@ use crate::wire::headers::STATE;
 /// The reason why a request lets its function sleep.
 #[derive(Clone, Copy)]
 pub(crate) enum PassiveReason {
-    /// Its path or user agent is listed. A sleeping function counts as healthy.
-    Monitor,
+    /// The owner has listed its path, for which a sleeping function counts as healthy.
+    MonitoredPath,
+    /// Its user agent is listed. Any client can claim that for any path, such as the one that a
+    /// proxy asks whether a user is signed in, so the gateway reports no success.
+    MonitorAgent,
     /// It came by a Service from a client that needs the function's real response.
     ExemptCaller,
     /// It came by a Service from the function's group, and waits for a start that is under way.
     Member,
 }
 
-/// Returns whether the request matches the function's no-wake paths or user agents. `path` and
-/// `user_agent` are lazy, since most functions configure neither.
-pub(crate) fn applies<'a>(
+/// Returns whether the request matches the function's no-wake paths or user agents, and which.
+/// `path` and `user_agent` are lazy, since most functions configure neither.
+pub(crate) fn monitor_reason<'a>(
     spec: &WebSpec,
     method: &Method,
     path: impl FnOnce() -> RequestPath<'a>,
     user_agent: impl FnOnce() -> Option<&'a [u8]>,
-) -> bool {
+) -> Option<PassiveReason> {
     // Other methods may change state, so the gateway never answers them in place of the function.
     if !matches!(*method, Method::GET | Method::HEAD) {
-        return false;
+        return None;
     }
 
     let prefixes = &spec.no_wake_paths;
     if !prefixes.is_empty() {
         let request_path = path();
         if prefixes.iter().any(|prefix| request_path.is_below(prefix)) {
-            return true;
+            return Some(PassiveReason::MonitoredPath);
         }
     }
 
     let patterns = &spec.no_wake_user_agents;
     if patterns.is_empty() {
-        return false;
+        return None;
     }
-    let Some(agent) = user_agent() else {
-        return false;
-    };
-    patterns
+    let agent = user_agent()?;
+    let is_listed = patterns
         .iter()
-        .any(|pattern| contains_ignoring_case(agent, pattern.as_bytes()))
+        .any(|pattern| contains_ignoring_case(agent, pattern.as_bytes()));
+    is_listed.then_some(PassiveReason::MonitorAgent)
 }
 
 /// Searches `text` for a `part` that is not empty.
@@ -66,8 +68,10 @@ pub(crate) fn dormant_response(
     reason: PassiveReason,
 ) -> Option<Result<Response<Body>, Rejection>> {
     let status = match reason {
-        PassiveReason::Monitor => StatusCode::OK,
-        PassiveReason::ExemptCaller => StatusCode::SERVICE_UNAVAILABLE,
+        PassiveReason::MonitoredPath => StatusCode::OK,
+        PassiveReason::MonitorAgent | PassiveReason::ExemptCaller => {
+            StatusCode::SERVICE_UNAVAILABLE
+        }
         PassiveReason::Member => return None,
     };
     if function.endpoints.is_empty() && function.live.start.progress().has_failed {

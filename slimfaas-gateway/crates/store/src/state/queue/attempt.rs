@@ -60,6 +60,8 @@ tagged! {
         } = 9,
         /// The function responded with 202, and has declared that this is a success.
         AcceptedAsSuccess = 10,
+        /// The request was not sent, because its caller may no longer send it.
+        Denied(String as error_text) = 11,
     }
 }
 

@@ -109,7 +109,7 @@ impl HealthSignal {
         }
 
         match end {
-            AttemptEnd::Returned | AttemptEnd::PeerLost => None,
+            AttemptEnd::Returned | AttemptEnd::PeerLost | AttemptEnd::Denied(_) => None,
             AttemptEnd::ReportedSuccess => Some(Self::Success),
             _ => Some(Self::Failure),
         }

@@ -426,11 +426,11 @@ impl Command {
             }
             Self::Publish(_)
             | Self::Complete {
-                end: AttemptEnd::AcceptedAsSuccess,
+                end: AttemptEnd::AcceptedAsSuccess | AttemptEnd::Denied(_),
                 ..
             }
             | Self::Finish {
-                end: AttemptEnd::AcceptedAsSuccess,
+                end: AttemptEnd::AcceptedAsSuccess | AttemptEnd::Denied(_),
                 ..
             } => VERSION_BACKOFF,
             Self::Enqueue(_)

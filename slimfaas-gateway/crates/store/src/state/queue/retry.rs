@@ -52,6 +52,7 @@ pub(crate) fn decide(policy: &Policy, tries: u32, losses: u32, end: &AttemptEnd)
             after_response(policy, tries, *status, *delay_ms)
         }
         AttemptEnd::ReportedSuccess | AttemptEnd::AcceptedAsSuccess => NextAction::Done,
+        AttemptEnd::Denied(_) => NextAction::Dead,
         AttemptEnd::Returned => NextAction::UncountedRetry(RETURNED_DELAY_MS),
         AttemptEnd::PeerLost if losses <= LOSSES_FREE => NextAction::UncountedRetry(0),
         // The function may not have finished: delivery is at least once, whatever `retry_statuses`
@@ -179,6 +180,7 @@ mod tests {
         check(1, AttemptEnd::Status(202), NextAction::AwaitReport);
         check(1, AttemptEnd::AcceptedAsSuccess, NextAction::Done);
         check(1, AttemptEnd::Status(400), NextAction::Dead);
+        check(1, AttemptEnd::Denied(String::new()), NextAction::Dead);
         check(1, AttemptEnd::Status(504), NextAction::Dead);
 
         check(1, AttemptEnd::Status(404), NextAction::Retry(20));

@@ -8,7 +8,7 @@ use slimfaas_model::id::RequestId;
 use super::{Queue, Txn, index};
 use crate::state::queue::call::{CallOutcome, CallResponse, ResponseContent};
 use crate::state::queue::command::{DeadRequest, Reply};
-use crate::state::queue::request::{QueuedRequest, RequestPhase};
+use crate::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, TableReader, Tables};
 
 impl Queue {
@@ -271,8 +271,11 @@ impl Queue {
 /// Returns whether the function's last answer blames the request: a redirect or a 4xx that is not
 /// retried. Any other call has failed through the function's fault.
 fn was_rejected(queued: &QueuedRequest) -> bool {
-    let last_attempt = queued.history.last();
-    let Some(status) = last_attempt.and_then(|attempt| attempt.end.status()) else {
+    let last_end = queued.history.last().map(|attempt| &attempt.end);
+    if matches!(last_end, Some(AttemptEnd::Denied(_))) {
+        return true;
+    }
+    let Some(status) = last_end.and_then(AttemptEnd::status) else {
         return false;
     };
 

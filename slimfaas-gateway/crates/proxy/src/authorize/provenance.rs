@@ -1,0 +1,145 @@
+//! What a stored request records about its sender, so that its delivery can be authorized by the
+//! rules of that time. Pure.
+//!
+//! The record is the reserved header [`PROVENANCE`]. It never makes a caller internal: only the
+//! stored request's flag `is_internal` does.
+
+use http::HeaderMap;
+use slimfaas_model::caller::Caller;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::percent;
+use slimfaas_model::visibility::Trust;
+
+use crate::wire::headers::PROVENANCE;
+
+/// The sender of a stored request, and its way in. The default is a call that no pod has sent.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Provenance {
+    /// The name of the caller's workload, which a function may exclude later.
+    pub(crate) workload: Option<String>,
+    /// The name of the event, if the request is one.
+    pub(crate) event: Option<String>,
+    /// The call whose result the request carries to a function.
+    pub(crate) callback: Option<CallbackSource>,
+}
+
+/// The facts with which a callback to a function is compared with `SlimFaas/CallbackUrls` again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct CallbackSource {
+    /// The function whose result the callback carries.
+    pub(crate) function: FunctionId,
+    /// The start of the path that the caller has named, such as `/function/ship`.
+    pub(crate) route: String,
+}
+
+impl Provenance {
+    /// Describes a call of `caller`.
+    pub(crate) fn of(caller: &Caller) -> Self {
+        let workload = match caller {
+            Caller::Pod { workload, .. } => Some(workload.name.to_string()),
+            _ => None,
+        };
+        Self {
+            workload,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the value of the header, or `None` if there is nothing to record.
+    pub(crate) fn encode(&self) -> Option<String> {
+        let callback = self.callback.as_ref();
+        let fields = [
+            ("workload", self.workload.as_deref()),
+            ("event", self.event.as_deref()),
+            (
+                "namespace",
+                callback.map(|source| &*source.function.namespace),
+            ),
+            ("function", callback.map(|source| &*source.function.name)),
+            ("route", callback.map(|source| source.route.as_str())),
+        ];
+
+        let mut encoded = Vec::new();
+        for (name, value) in fields {
+            if let Some(value) = value {
+                encoded.push(format!("{name}={}", percent::encode(value.as_bytes())));
+            }
+        }
+        if encoded.is_empty() {
+            return None;
+        }
+        Some(encoded.join(" "))
+    }
+
+    /// Removes the header from a stored request, and parses it.
+    pub(crate) fn take(stored_headers: &mut HeaderMap) -> Self {
+        let Some(value) = stored_headers.remove(PROVENANCE) else {
+            return Self::default();
+        };
+        let text = value.to_str().unwrap_or_default();
+
+        let source = (
+            field(text, "namespace"),
+            field(text, "function"),
+            field(text, "route"),
+        );
+        let callback = match source {
+            (Some(namespace), Some(name), Some(route)) => Some(CallbackSource {
+                function: FunctionId::new(&namespace, &name),
+                route,
+            }),
+            _ => None,
+        };
+        Self {
+            workload: field(text, "workload"),
+            event: field(text, "event"),
+            callback,
+        }
+    }
+
+    /// Restores the caller of a request for `function`. A caller that was not internal when the
+    /// request was stored stays external.
+    pub(crate) fn caller(&self, function: &FunctionId, was_internal: bool) -> Caller {
+        if !was_internal {
+            return Caller::Outside;
+        }
+
+        match &self.workload {
+            Some(name) => Caller::Pod {
+                workload: FunctionId::new(&function.namespace, name),
+                trust: Trust::Trusted,
+            },
+            // A function cannot exclude operators, jobs and its own schedules.
+            None => Caller::Operator,
+        }
+    }
+}
+
+fn field(text: &str, name: &str) -> Option<String> {
+    let mut fields = text.split(' ').filter_map(|field| field.split_once('='));
+    let (_, value) = fields.find(|(key, _)| *key == name)?;
+    percent::decode(value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn survives_the_store_and_leaves_no_header() {
+        let provenance = Provenance {
+            workload: Some("web".to_owned()),
+            event: Some("paid workload=é%".to_owned()),
+            callback: Some(CallbackSource {
+                function: FunctionId::new("shop", "orders"),
+                route: "/function/ship".to_owned(),
+            }),
+        };
+        let mut stored = HeaderMap::new();
+        stored.insert(PROVENANCE, provenance.encode().unwrap().parse().unwrap());
+
+        assert_eq!(Provenance::take(&mut stored), provenance);
+        assert!(stored.is_empty());
+        assert_eq!(Provenance::default().encode(), None);
+    }
+}

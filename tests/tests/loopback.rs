@@ -9,6 +9,7 @@ mod loopback {
     use slimfaas_tests::http1 as client;
     use slimfaas_tests::{backend, gateway};
 
+    mod access;
     mod asynchronous;
     mod backoff;
     mod backup;
@@ -43,6 +44,7 @@ mod loopback {
     mod sessions;
     mod slowness;
     mod smuggling;
+    mod spellings;
     mod status_stream;
     mod streaming;
     mod telemetry;

@@ -177,8 +177,7 @@ fn a_monitor_that_polls_lets_the_function_sleep() -> Result<()> {
             send(&gateway, "GET /slow?ms=200", agent)?,
         ])
     };
-    let is_asleep =
-        |answer: &Answer| answer.status == 200 && answer.header("slimfaas-state") == Some("asleep");
+    let is_asleep = |answer: &Answer| answer.header("slimfaas-state") == Some("asleep");
     assert!(poll()?.iter().all(is_asleep));
     assert_eq!(status(&gateway, "NumberRequested")?, 0);
 
@@ -187,8 +186,12 @@ fn a_monitor_that_polls_lets_the_function_sleep() -> Result<()> {
     drop(call);
     eventually("the function sleeps although it is polled", LIMIT, || {
         let answers = poll()?;
-        assert!(
-            answers.iter().all(|answer| answer.status == 200),
+        let [by_path, by_agent] = &answers;
+        let is_forwarded = by_agent.header("slimfaas-state").is_none();
+        assert_eq!(by_path.status, 200, "{answers:?}");
+        assert_eq!(
+            by_agent.status,
+            if is_forwarded { 200 } else { 503 },
             "{answers:?}"
         );
         Ok(answers.iter().all(is_asleep).then_some(()))
@@ -197,6 +200,37 @@ fn a_monitor_that_polls_lets_the_function_sleep() -> Result<()> {
         send(&gateway, "POST /echo", agent)?.header("slimfaas-state"),
         None
     );
+    Ok(())
+}
+
+/// nginx's `auth_request` copies the client's headers, and takes any 2xx for a login.
+#[test]
+fn no_header_gets_a_success_from_a_sleeping_function() -> Result<()> {
+    let annotations = json!({
+        "SlimFaas/NoWake": "Path:/health, UserAgent:UptimeRobot",
+        "SlimFaas/WaitingPage": "true",
+    });
+    let gateway = start(EXAMPLE, annotations)?;
+
+    for line in [
+        "GET /status/401",
+        "HEAD /status/401",
+        "GET /health/../status/401",
+    ] {
+        for more in ["", "Accept: text/html\r\n"] {
+            let mut connection = client::Connection::open(gateway.address)?;
+            connection.send(format!(
+                "{line} HTTP/1.1\r\nHost: app.localhost\r\nUser-Agent: UptimeRobot/2.0\r\n{more}\r\n"
+            ))?;
+            assert_eq!(client::status_of(&connection.head()?)?, 503, "{line}");
+        }
+    }
+
+    assert_eq!(
+        send(&gateway, "GET /health", "User-Agent: UptimeRobot\r\n")?.status,
+        200
+    );
+    assert_eq!(status(&gateway, "NumberRequested")?, 0);
     Ok(())
 }
 

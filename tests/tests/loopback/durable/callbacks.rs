@@ -137,7 +137,7 @@ fn callback_to_a_function_has_the_permissions_of_the_caller() -> Result<()> {
     let unknown = post(&gateway, "/", &callback("/function/none"))?;
     for url in [
         "/function/private",
-        "http://h/function/private/x",
+        "/function/private/x",
         "/function/g/admin",
         "/function/g/%61dmin",
     ] {
@@ -157,7 +157,7 @@ fn callback_to_a_function_has_the_permissions_of_the_caller() -> Result<()> {
     }
     for (path, url) in BOTH_PATHS
         .into_iter()
-        .zip(["/function/g/done", "http://h/function/g/done"])
+        .zip(["/function/g/done", "/function/g/done"])
     {
         store(&gateway, "/200/3", &format!("{path}{}", callback(url)))?;
     }
@@ -167,6 +167,36 @@ fn callback_to_a_function_has_the_permissions_of_the_caller() -> Result<()> {
             .iter()
             .all(|request| request.target() == "/done" && request.body == b"rrr")
     );
+    Ok(())
+}
+
+#[test]
+fn a_forged_host_makes_no_server_a_receiver() -> Result<()> {
+    let backend = Backend::start(sized)?;
+    let server = Backend::start(sized)?;
+    let dir = Scratch::new("store")?;
+    let prefixes = json!({"SlimFaas/CallbackUrls": "/function/,/hooks/"});
+    let gateway = configured(&backend, &dir, prefixes)?
+        .set("SlimFaas__Queue__CallbackNetworks", "127.0.0.1")
+        .start_ready()?;
+
+    let host = server.address;
+    for http_path in BOTH_PATHS {
+        for path in [
+            "/function//any?a=b",
+            "/function/",
+            "/hooks/x",
+            "/function/f/x",
+        ] {
+            let url = callback(format!("http://{host}{path}"));
+            let request =
+                format!("POST /async-function/f/ HTTP/1.1\r\nHost: {host}\r\n{http_path}{url}\r\n");
+
+            let answer = client::request(gateway.address, &request)?;
+            assert_eq!(answer.status, 400, "{path}");
+        }
+    }
+    assert_eq!(server.requests(), []);
     Ok(())
 }
 

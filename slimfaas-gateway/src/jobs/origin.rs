@@ -1,5 +1,5 @@
-//! What a stored run or schedule records about its request, so that the job's current definition
-//! can authorize it again before it starts. Pure.
+//! The record of the request for a stored run or schedule, with which the job's current definition
+//! authorizes it again before it starts. Pure.
 //!
 //! The record is the field `Origin` beside those of the stored spec. Other readers ignore it.
 

@@ -1,5 +1,5 @@
-//! What a stored request records about its sender, so that its delivery can be authorized by the
-//! rules of that time. Pure.
+//! The record of a stored request's sender, with which its delivery is authorized by the rules of
+//! that time. Pure.
 //!
 //! The record is the reserved header [`PROVENANCE`]. It never makes a caller internal: only the
 //! stored request's flag `is_internal` does.

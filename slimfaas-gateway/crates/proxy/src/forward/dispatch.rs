@@ -176,8 +176,11 @@ async fn reauthorize(
         _ => {}
     }
 
-    let path = path.ok_or(Rejection::NotFound)?;
-    if AuthorizedCall::public(&current, || path).is_none() {
+    let is_public = match path {
+        Some(path) => AuthorizedCall::public(&current, || path).is_some(),
+        None => !current.spec.has_private_paths(),
+    };
+    if !is_public {
         let caller = connection.identify(authorized.sender()).await;
         AuthorizedCall::internal(Some(&current), &caller)?;
     }

@@ -166,7 +166,8 @@ async fn find(store: &Store, id: RequestId, secret: CallSecret) -> Result<CallRe
     }
 }
 
-/// Reads a call once it has ended, or once the time of `Prefer: wait` (RFC 7240) has passed.
+/// Reads a call once it has ended, or once the time of `Prefer: wait` (RFC 7240) has passed. A
+/// request that exceeds a share of the connections is answered at once.
 async fn poll(
     store: &Store,
     id: RequestId,
@@ -182,7 +183,10 @@ async fn poll(
         // The watch starts before the read, so that an end in between is not missed.
         let mut watch = store.watch_result(id);
         let record = find(store, id, secret).await?;
-        if matches!(record, CallRecord::Ended(_)) || !may_wait(request, deadline) {
+        let CallRecord::Queued(queued) = &record else {
+            return Ok(record);
+        };
+        if !may_wait(request, deadline) || request.admit_long_poll(queued.function).is_err() {
             return Ok(record);
         }
 

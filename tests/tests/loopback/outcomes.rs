@@ -287,7 +287,8 @@ fn retries_wait_for_retry_after() -> Result<()> {
 #[test]
 fn a_replica_postpones_a_limited_number_of_events() -> Result<()> {
     let setup = RetryingGateway::start(&Backend::start(busy)?)?;
-    let limit = slimfaas_registry::deliveries::BACKLOG_MAX as u64;
+    // One publisher may hold eight ninths of the backlog.
+    let limit = (slimfaas_registry::deliveries::BACKLOG_MAX as u64 * 8).div_ceil(9);
     for _ in 0..limit {
         assert_eq!(
             setup

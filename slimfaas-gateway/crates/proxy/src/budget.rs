@@ -164,7 +164,7 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
         self.held_by(client) > most / 2
     }
 
-    fn count_refusal(&self) {
+    pub(crate) fn count_refusal(&self) {
         self.refused.fetch_add(1, Ordering::Relaxed);
     }
 

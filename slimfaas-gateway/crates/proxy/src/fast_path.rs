@@ -88,7 +88,7 @@ pub(crate) async fn serve(
             Ok(call) if call.offer.request.is_async => {
                 serve_async_call(connection, handlers, &client, call, &mut scratch).await
             }
-            Ok(call) => serve_sync_call(connection, &client, call, &mut scratch).await,
+            Ok(call) => serve_sync_call(connection, handlers, &client, call, &mut scratch).await,
             Err(NeedsHyper(input)) => {
                 // hyper can hand the connection back only after a request of known length.
                 let header_bytes = connection.gateway().limits.header_bytes;
@@ -280,6 +280,7 @@ async fn serve_async_call(
 /// If the client disconnects, dropping the outcome records that.
 async fn serve_sync_call(
     connection: &Rc<Connection>,
+    handlers: &Handlers,
     client: &Client,
     call: FastPathCall,
     scratch: &mut BytesMut,
@@ -290,7 +291,20 @@ async fn serve_sync_call(
     } = call;
     let mut outcome = begin_outcome(connection, &offer.request);
     let mut reply = FastPathReply::new(&offer.request, authorized.function());
-    outcome.record_activity(authorized.function());
+    let function = authorized.function();
+    outcome.record_activity(function);
+
+    let client_address = || connection.client_behind(|| offer.request.forwarded_for());
+    let pending_events = || handlers.events.backlog(&function.id);
+    match connection.admit_call(function, client_address, pending_events) {
+        Ok(share) => outcome.share = share,
+        Err(rejection) => {
+            let response = outcome.reject(rejection);
+            return reply
+                .send_local(connection, client, response, scratch)
+                .await;
+        }
+    }
 
     let authorized = authorized.sent_by(sender_of(connection, &offer.request));
     let core = &connection.core;

@@ -1,6 +1,7 @@
 //! The interface to the gateway API: the routes that the gateway answers itself. The proxy knows
 //! none of them, and passes on every request that is not for a function.
 
+use std::cell::Cell;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -15,8 +16,9 @@ use slimfaas_telemetry::trace::TraceContext;
 use crate::authorize::origin_policy::OriginPolicy;
 use crate::budget::body::Purpose;
 use crate::client::request_body::{BodyLimits, Buffered, ClientBody, RequestBody};
+use crate::client::shares::Destination;
 use crate::client::streams::Stream;
-use crate::context::connection::Connection;
+use crate::context::connection::{Connection, RequestShare};
 use crate::context::trace::{self, Trace};
 use crate::rejection::Rejection;
 use crate::response::body::Body;
@@ -65,6 +67,7 @@ pub struct ApiRequest<'a> {
     stream: Option<&'a Stream>,
     body: Option<ClientBody>,
     trace: &'a mut Trace,
+    share: &'a Cell<RequestShare>,
 }
 
 impl ApiRequest<'_> {
@@ -73,9 +76,29 @@ impl ApiRequest<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Rejection::TooManyConnections`] if the budget is exhausted.
+    /// Returns [`Rejection::TooManyConnections`] if the budget or a share of it is exhausted.
     pub fn admit(&self) -> Result<(), Rejection> {
-        self.connection.admit(self.stream)
+        self.connection.admit(self.stream)?;
+        self.admit_to(Destination::GatewayApi)
+    }
+
+    /// Moves the request into the share of the long polls for a function, which is given by its
+    /// number in the store.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request must not wait, since that share or the client's is exhausted.
+    pub fn admit_long_poll(&self, function: u64) -> Result<(), Rejection> {
+        self.admit_to(Destination::LongPoll(function))
+    }
+
+    fn admit_to(&self, destination: Destination) -> Result<(), Rejection> {
+        // The request must not compete with itself.
+        drop(self.share.take());
+
+        let share = self.connection.admit_to(|| destination, || self.client())?;
+        self.share.set(share);
+        Ok(())
     }
 
     /// Returns the address that the request's resources are accounted to. It gives no permissions.
@@ -188,6 +211,7 @@ pub(crate) async fn serve(
     body: ClientBody,
     mut outcome: RequestOutcome,
 ) -> Response<Body> {
+    let share = Cell::default();
     let request = ApiRequest {
         head,
         target,
@@ -195,9 +219,12 @@ pub(crate) async fn serve(
         stream,
         body: Some(body),
         trace: &mut outcome.trace,
+        share: &share,
     };
 
     let served = api.serve(request).await;
+    // A streamed response stays in the shares until its end.
+    outcome.share = share.take();
     match served {
         Ok(response) => outcome.answer(response),
         Err(ApiFailure::Rejected(rejection)) => outcome.reject(rejection),

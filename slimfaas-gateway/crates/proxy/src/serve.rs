@@ -15,6 +15,7 @@ use slimfaas_registry::view::{Function, View};
 use crate::authorize::call::AuthorizedCall;
 use crate::authorize::callback_url;
 use crate::client::request_body::ClientBody;
+use crate::client::shares::Destination;
 use crate::client::streams::Stream;
 use crate::context::connection::Connection;
 use crate::context::stats;
@@ -118,7 +119,13 @@ pub(crate) async fn serve_request(
             Box::pin(storing).await
         }
         Ok(AuthorizedRoute::Completion(authorized, report)) => {
-            Box::pin(enqueue::complete(intake, authorized, report, outcome)).await
+            let destination = || Destination::Queue(authorized.function().id.clone());
+            match connection.admit_to(destination, || connection.client(&head.headers)) {
+                Ok(_share) => {
+                    Box::pin(enqueue::complete(intake, authorized, report, outcome)).await
+                }
+                Err(rejection) => outcome.reject(rejection),
+            }
         }
         Ok(AuthorizedRoute::Event(call)) => {
             Box::pin(publish::serve(events, intake, call, head, body, outcome)).await

@@ -8,6 +8,9 @@ use super::super::client::{self, Connection, eventually};
 use super::super::gateway::{Fixed, Gateway};
 use super::{CLOUD_EVENT, LIMIT, counted, gateway, publish, subscriber};
 
+/// Events of one publisher that a subscriber may be behind: eight ninths of its 272.
+const PUBLISHER_SHARE: u64 = 242;
+
 fn publish_async(gateway: &Gateway, body: &[u8]) -> Result<u16> {
     Ok(publish(
         gateway,
@@ -135,7 +138,7 @@ fn rejects_large_events_on_a_full_disk() -> Result<()> {
     Ok(())
 }
 
-/// 16 deliveries run concurrently and 256 wait, for longer than a call would. Further events are
+/// 16 deliveries run concurrently and the rest wait, for longer than a call would. Further events are
 /// rejected, and reach no subscriber.
 #[test]
 fn limits_deliveries_per_replica() -> Result<()> {
@@ -147,15 +150,19 @@ fn limits_deliveries_per_replica() -> Result<()> {
         .start()?;
     for number in 0..500 {
         let status = publish_async(&gateway, number.to_string().as_bytes())?;
-        assert_eq!(status, if number < 16 + 256 { 202 } else { 429 });
+        assert_eq!(status, if number < PUBLISHER_SHARE { 202 } else { 429 });
     }
     gateway.wait_for_log("subscriber is too far behind")?;
     // Events are delivered in order, so the other subscriber receives them all.
     eventually("the other subscriber", LIMIT, || {
-        Ok((counted(&gateway, "delivered")? == 272).then_some(()))
+        Ok((counted(&gateway, "delivered")? == PUBLISHER_SHARE).then_some(()))
     })?;
     assert_eq!(blocked.wait_for_requests(16)?.len(), 16);
-    gateway.wait_for_metric("slimfaas_event_deliveries_in_progress", &[], 272)?;
+    gateway.wait_for_metric(
+        "slimfaas_event_deliveries_in_progress",
+        &[],
+        PUBLISHER_SHARE,
+    )?;
     // Event deliveries do not delay synchronous calls of the function.
     let call = std::thread::scope(|scope| {
         let call = scope.spawn(|| client::get(gateway.address, "/function/f/direct"));
@@ -166,11 +173,14 @@ fn limits_deliveries_per_replica() -> Result<()> {
     })?;
     assert_eq!(call.status, 200);
     eventually("all are delivered", LIMIT, || {
-        Ok((counted(&gateway, "delivered")? == 272 + 272).then_some(()))
+        Ok((counted(&gateway, "delivered")? == 2 * PUBLISHER_SHARE).then_some(()))
     })?;
     assert_eq!(
-        (blocked.requests().len(), other.requests().len()),
-        (273, 272)
+        (
+            blocked.requests().len() as u64,
+            other.requests().len() as u64
+        ),
+        (PUBLISHER_SHARE + 1, PUBLISHER_SHARE)
     );
     Ok(())
 }
@@ -185,7 +195,7 @@ fn limits_the_backlog_of_an_external_subscriber() -> Result<()> {
         )
         .start()?;
 
-    for _ in 0..16 + 256 {
+    for _ in 0..PUBLISHER_SHARE {
         let accepted = publish(
             &gateway,
             "/publish-event/reload",
@@ -198,7 +208,7 @@ fn limits_the_backlog_of_an_external_subscriber() -> Result<()> {
     assert_eq!(publish_async(&gateway, b"x")?, 429);
 
     latch.open();
-    blocked.wait_for_requests(16 + 256)?;
+    blocked.wait_for_requests(usize::try_from(PUBLISHER_SHARE)?)?;
     Ok(())
 }
 
@@ -251,15 +261,19 @@ fn never_ready(timeout_secs: u32) -> Result<Gateway> {
     ))
 }
 
-/// At most 272 events wait for one function, so that it cannot exhaust the limit that all events
+/// A limited number of events wait for one function, so that it cannot exhaust the limit that all events
 /// share.
 #[test]
 fn limits_events_that_wait_for_a_start() -> Result<()> {
     let gateway = never_ready(3600)?;
-    for _ in 0..272 {
+    for _ in 0..PUBLISHER_SHARE {
         assert_eq!(publish_async(&gateway, b"x")?, 202);
     }
-    gateway.wait_for_metric("slimfaas_event_deliveries_in_progress", &[], 272)?;
+    gateway.wait_for_metric(
+        "slimfaas_event_deliveries_in_progress",
+        &[],
+        PUBLISHER_SHARE,
+    )?;
     assert_eq!(publish_async(&gateway, b"x")?, 429);
     Ok(())
 }
@@ -267,10 +281,10 @@ fn limits_events_that_wait_for_a_start() -> Result<()> {
 #[test]
 fn events_that_wait_for_a_start_time_out() -> Result<()> {
     let gateway = never_ready(1)?;
-    for _ in 0..256 {
+    for _ in 0..PUBLISHER_SHARE {
         assert_eq!(publish_async(&gateway, b"x")?, 202);
     }
     eventually("all have timed out", LIMIT, || {
-        Ok((counted(&gateway, "not-woken")? == 256).then_some(()))
+        Ok((counted(&gateway, "not-woken")? == PUBLISHER_SHARE).then_some(()))
     })
 }

@@ -4,8 +4,8 @@
 //! When the budget is exhausted, connections are accepted in a small reserve, which serves health
 //! probes only. So probes always succeed, and other clients get a 503 instead of a reset.
 //!
-//! One client, such as an ingress, may call many functions. The last eighth of the budget is kept
-//! for those with few calls, so that a function that hangs does not take all connections.
+//! One peer, such as an ingress, may have many clients and call many functions. [`super::shares`]
+//! divides the budget among those.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,21 +17,15 @@ use parking_lot::Mutex;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::resources::CONNECTION_BYTES;
-use slimfaas_registry::live::Live;
 use tokio::task::AbortHandle;
 
+use super::shares::{ConnectionUsage, RequestShares};
 use super::timeouts::ConnectionActivity;
 use crate::budget::{Budget, Exhausted, Grant, Holding, Priority};
 
 /// Number of connections accepted beyond the budget. A new one evicts the oldest, so this many may
 /// arrive between a probe's connection and its request.
 const RESERVE: u64 = 64;
-
-/// Number of concurrent calls that a function may have as long as any connection is free.
-const CALLS_MIN: u64 = 8;
-
-/// One part in this many of the budget is kept for functions with few calls.
-const HEADROOM_DIVISOR: u64 = 8;
 
 /// Size in bytes of the largest head that the budget of its connection covers.
 pub(crate) const SMALL_HEAD_BYTES: usize = 16 << 10;
@@ -48,6 +42,7 @@ pub struct Admission {
     large_heads: Arc<AtomicU64>,
     /// Open HTTP/1.1 connections to functions, including those of queued requests and events.
     upstreams: Arc<AtomicU64>,
+    shares: RequestShares,
 }
 
 /// Adds an amount to a gauge until it is dropped.
@@ -81,6 +76,7 @@ impl Admission {
             reserve: Budget::new(RESERVE),
             large_heads: Arc::default(),
             upstreams: Arc::default(),
+            shares: RequestShares::default(),
         }
     }
 
@@ -131,36 +127,33 @@ impl Admission {
         Ok(Some((admitted, GaugeGuard::add(&self.large_heads, amount))))
     }
 
-    /// Returns whether the last eighth of the budget is in use. Connections that are accepted
-    /// before then need no [`Self::admits_call`], which keeps it off the fast path.
-    pub(crate) fn is_nearly_full(&self) -> bool {
-        self.open.used() + self.headroom() > self.open.limit()
-    }
-
-    fn headroom(&self) -> u64 {
-        self.open.limit() / HEADROOM_DIVISOR
-    }
-
-    /// Returns whether a function gets another synchronous call while `requests` are in progress.
-    /// In the last eighth, it may not hold more than remains free. Small clients are exempt, so
-    /// that an attacker cannot lock them out. Its undelivered `events` count as calls, since their
-    /// publishers may be waiting.
-    pub(crate) fn admits_call(
-        &self,
-        client: IpAddr,
-        function: &Live,
-        requests: u64,
-        events: impl FnOnce() -> usize,
-    ) -> bool {
-        // Idle connections count as free, since they can be evicted.
-        let in_use = requests + self.large_heads.load(Ordering::Relaxed);
-        let free = self.open.limit().saturating_sub(in_use);
-        if free >= self.headroom() {
-            return true;
+    /// Returns the usage of the budget while `requests` are in progress.
+    #[inline]
+    pub(crate) fn usage(&self, requests: u64) -> ConnectionUsage {
+        ConnectionUsage {
+            used: requests + self.large_heads.load(Ordering::Relaxed),
+            limit: self.open.limit(),
         }
+    }
 
-        let calls = u64::from(function.calls.local_requests()) + events() as u64;
-        calls < free.max(CALLS_MIN) || !self.open.is_among_largest(client)
+    pub(crate) fn shares(&self) -> &RequestShares {
+        &self.shares
+    }
+
+    /// Returns whether a destination that has `held` requests gets another one from `peer`. Peers
+    /// with few connections are exempt, so that an attacker cannot lock them out.
+    pub(crate) fn admits_destination(
+        &self,
+        usage: ConnectionUsage,
+        held: u64,
+        peer: IpAddr,
+    ) -> bool {
+        usage.admits_destination(held) || !self.open.is_among_largest(peer)
+    }
+
+    /// Counts a request that exceeds its share in the metrics of the budget.
+    pub(crate) fn count_refusal(&self) {
+        self.open.count_refusal();
     }
 
     /// Counts an HTTP/1.1 connection to a function.

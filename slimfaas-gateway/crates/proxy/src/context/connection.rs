@@ -1,12 +1,12 @@
 //! An accepted connection, which identifies the caller: once, and only if a decision depends on it.
 
 mod service;
+mod shares;
 
 use std::cell::{Cell, RefCell};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::Waker;
 
 use http::{HeaderMap, HeaderValue, request};
@@ -27,6 +27,7 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
 pub(crate) use self::service::IDENTIFY_INTERVAL;
 use self::service::ServiceClient;
+pub(crate) use self::shares::RequestShare;
 use super::gateway::{Core, Gateway};
 use super::stats::IdentityProof;
 use crate::authorize::call::RequestSender;
@@ -141,7 +142,6 @@ impl Connection {
             && self.guard().is_none()
             && self.service.is_none()
             && !self.admitted.holding().is_reserve()
-            && !gateway.admission.is_nearly_full()
     }
 
     /// Returns whether the connection may use wide HTTP/2 windows. It is called before the first
@@ -173,19 +173,6 @@ impl Connection {
             stream.hold(admitted.map_err(|_exhausted| Rejection::TooManyConnections)?);
         }
         Ok(())
-    }
-
-    /// Applies [`crate::Admission::admits_call`] to a call on this connection.
-    pub(crate) fn admits_call(
-        &self,
-        function: &Function,
-        pending_events: impl FnOnce() -> usize,
-    ) -> bool {
-        let Gateway {
-            admission, stats, ..
-        } = self.gateway();
-        let requests = stats.in_progress.load(Ordering::Relaxed).unsigned_abs();
-        admission.admits_call(self.peer.ip(), &function.live, requests, pending_events)
     }
 
     /// Returns whether the connection closes after the current response. HTTP/2 clients get a

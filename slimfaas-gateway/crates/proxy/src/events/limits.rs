@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use http::request;
 use slimfaas_config::{Config, EventLimits};
+use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock::Instant;
@@ -173,7 +174,7 @@ impl Events {
         })
     }
 
-    /// Adds an event, which holds `kib` of the memory, to the backlogs of its broadcast
+    /// Adds an event of `client`, which holds `kib` of the memory, to the backlogs of its broadcast
     /// subscribers. Returns the targets of each subscriber with its entry.
     ///
     /// # Errors
@@ -182,6 +183,7 @@ impl Events {
     pub(super) fn admit(
         &self,
         connection: &Connection,
+        client: ClientId,
         subscribers: &Subscribers,
         kib: usize,
     ) -> Result<Vec<(Vec<DeliveryTarget>, PendingEvent)>, Rejection> {
@@ -194,7 +196,7 @@ impl Events {
             // Publishers may wait for the backlog, so it uses the function's share of connections.
             let function = subscriber.function();
             let backlog = self.backlogs.of(&function.id);
-            if !backlog.keeps_up() && !connection.admits_call(function, || backlog.events) {
+            if !backlog.keeps_up() && !connection.admits_function(function, || backlog.events) {
                 return Err(full);
             }
 
@@ -210,7 +212,7 @@ impl Events {
             events: self.event_permits.available_permits(),
             kib: self.memory.available_permits() + kib,
         };
-        self.backlogs.admit(owners, kib, free).ok_or(full)
+        self.backlogs.admit(client, owners, kib, free).ok_or(full)
     }
 }
 

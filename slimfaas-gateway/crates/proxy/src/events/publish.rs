@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use http::{Response, request};
 use slimfaas_model::caller::Caller;
+use slimfaas_model::client::ClientId;
 use slimfaas_platform::clock;
 use slimfaas_registry::listing::Listing;
 use slimfaas_registry::view::View;
@@ -26,6 +27,7 @@ use super::stored::{self, EventOrigin};
 use super::subscribers::{DeliveryTarget, Subscribers};
 use super::{cloud_event, receive};
 use crate::client::request_body::ClientBody;
+use crate::client::shares::Destination;
 use crate::context::connection::Connection;
 use crate::context::trace::{self, Trace};
 use crate::queued::Intake;
@@ -50,6 +52,12 @@ pub(crate) async fn serve(
     mut outcome: RequestOutcome,
 ) -> Response<Body> {
     let connection = Rc::clone(&outcome.connection);
+    let destination = || Destination::Event(call.event.map(Box::from));
+    match connection.admit_to(destination, || connection.client(&head.headers)) {
+        Ok(share) => outcome.share = share,
+        Err(rejection) => return outcome.reject(rejection),
+    }
+
     if let Err(rejection) = wait_for_subscribers(&connection, events, intake).await {
         return outcome.reject(rejection);
     }
@@ -168,7 +176,8 @@ async fn publish(
     let subscribers =
         Subscribers::find(connection, &events.external, &publisher, &name, &call.path)?;
     let memory = events.reserve(&head, &received.payload, subscribers.deliveries())?;
-    let broadcasts = events.admit(connection, &subscribers, memory.num_permits())?;
+    let client = ClientId::of(connection.client(&head.headers));
+    let broadcasts = events.admit(connection, client, &subscribers, memory.num_permits())?;
 
     // Warns if private subscribers seem to be reached through an undeclared proxy.
     for function in subscribers.private(&name, &call.path) {

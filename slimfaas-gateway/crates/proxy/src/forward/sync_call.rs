@@ -66,8 +66,10 @@ pub(crate) async fn serve(
         return outcome.answer(redirect);
     }
 
-    if !connection.admits_call(function, || pending_events(&function.id)) {
-        return outcome.reject(Rejection::TooManyConnections);
+    let client = || connection.client(&head.headers);
+    match connection.admit_call(function, client, || pending_events(&function.id)) {
+        Ok(share) => outcome.share = share,
+        Err(rejection) => return outcome.reject(rejection),
     }
     let body_limits = call_body_limits(&connection, function, &head);
     if let Err(rejection) = body.check_size(body_limits.bytes) {

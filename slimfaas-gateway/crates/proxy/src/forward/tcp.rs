@@ -16,7 +16,7 @@ use super::web::affinity::Placement;
 use crate::authorize::call::AuthorizedCall;
 use crate::authorize::role::CallerRole;
 use crate::authorize::service::ServiceAuthorization;
-use crate::context::connection::{Connection, IDENTIFY_INTERVAL};
+use crate::context::connection::{Connection, IDENTIFY_INTERVAL, RequestShare};
 use crate::context::stats;
 use crate::rejection::Rejection;
 use crate::response::outcome::RequestOutcome;
@@ -107,8 +107,9 @@ pub(crate) async fn relay(
         &http::HeaderMap::new(),
     );
 
-    if !admits_tunnel(connection, &function) {
-        return outcome.record_rejection(&Rejection::TooManyConnections);
+    match admit_tunnel(connection, &function) {
+        Ok(share) => outcome.share = share,
+        Err(rejection) => return outcome.record_rejection(&rejection),
     }
     // A tunnel hides its paths from the gateway, so the client must be allowed to use all of them.
     let Some(authorized) = service.authorize_all_paths(&function) else {
@@ -145,11 +146,12 @@ pub(crate) async fn relay(
     }
 }
 
-/// Returns whether the connection budget, and the function's share of it, have room for a tunnel.
-fn admits_tunnel(connection: &Connection, function: &Function) -> bool {
+/// Admits a tunnel into the connection budget, and into the shares of it.
+fn admit_tunnel(connection: &Connection, function: &Function) -> Result<RequestShare, Rejection> {
     let h2_stream = None;
     let pending_events = || 0;
-    connection.admit(h2_stream).is_ok() && connection.admits_call(function, pending_events)
+    connection.admit(h2_stream)?;
+    connection.admit_call(function, || connection.peer.ip(), pending_events)
 }
 
 /// A tunnel that has ended, cleanly or with an I/O error on either side.

@@ -28,6 +28,7 @@ use crate::authorize::provenance::{CallbackSource, Provenance};
 use crate::authorize::visibility;
 use crate::budget::body::{Buffer, Purpose};
 use crate::client::request_body::{BodyLimits, Buffered, ClientBody, RequestBody};
+use crate::client::shares::Destination;
 use crate::context::connection::Connection;
 use crate::context::gateway::Gateway;
 use crate::context::trace;
@@ -269,6 +270,9 @@ pub(crate) async fn prepare<'a>(
     let function = authorized.into_function();
     outcome.attribute_without_waking(&function);
     let intake = intake.ok_or(Rejection::QueueUnavailable)?;
+
+    let destination = || Destination::Queue(function.id.clone());
+    outcome.share = outcome.connection.admit_to(destination, || call.client)?;
 
     let limits = check_body_size(outcome.connection.gateway(), intake, call)?;
 

@@ -14,7 +14,7 @@ use slimfaas_telemetry::propagation::Carrier;
 use slimfaas_telemetry::tracer::RequestSummary;
 
 use crate::client::admission::BudgetHolder;
-use crate::context::connection::Connection;
+use crate::context::connection::{Connection, RequestShare};
 use crate::context::trace::{self, Trace};
 use crate::context::warnings::SubjectWarnings;
 use crate::rejection::{Rejection, Side};
@@ -43,6 +43,8 @@ pub(crate) struct RequestOutcome {
     pub(crate) started: Instant,
     pub(crate) trace: Trace,
     pub(crate) status: u16,
+    /// Counts the request in the shares of the connection budget until it ends.
+    pub(crate) share: RequestShare,
     is_recorded: bool,
     /// The request does not count as activity of its function.
     is_passive: bool,
@@ -112,6 +114,7 @@ impl RequestOutcome {
             trace,
             // Replaced by the status of the response, unless the client disconnects first.
             status: CLIENT_GONE,
+            share: None,
             is_recorded: false,
             is_passive: false,
         }

@@ -1,0 +1,225 @@
+//! Shares of the connection budget for requests in progress, on every route and both HTTP paths.
+//!
+//! [`super::admission`] accounts a connection to its peer, and evicts those of the largest peer.
+//! That does not help if the peer is an ingress, whose connections serve many clients and
+//! functions. So parts of the budget are kept free by rejecting requests:
+//!
+//! - the last quarter is for those clients of a trusted proxy that have few requests;
+//! - the last eighth is for [`Destination`]s with few requests.
+//!
+//! A single client therefore stops before its function does, and the function's other clients are
+//! still served.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use slimfaas_model::function::FunctionId;
+
+/// Number of concurrent requests that a client or a destination may have as long as any connection
+/// is free.
+const REQUESTS_MIN: u64 = 8;
+
+/// One part in this many of the budget is kept for clients with few requests.
+const CLIENT_HEADROOM_DIVISOR: u64 = 4;
+
+/// One part in this many of the budget is kept for destinations with few requests.
+const DESTINATION_HEADROOM_DIVISOR: u64 = 8;
+
+/// Requests are counted once one part in this many of the budget is in use. Below that, they take
+/// no lock.
+const COUNTED_DIVISOR: u64 = 8;
+
+/// Ratio of what a client may hold of a queue to what it must leave free, as in the store's queues.
+pub(crate) const HELD_PER_FREE: u64 = 8;
+
+/// The part of the gateway for which a request holds its connection. Each has a share of its own.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Destination {
+    /// A synchronous call of this function, or a tunnel to it.
+    Call(FunctionId),
+    /// An asynchronous call of this function that is being received or stored, or a report of its
+    /// completion.
+    Queue(FunctionId),
+    /// A long poll for a call of the function with this number in the store.
+    LongPoll(u64),
+    /// An event, with its name unless that is in the body.
+    Event(Option<Box<str>>),
+    /// Any other request that the gateway answers itself.
+    GatewayApi,
+}
+
+/// The usage of the connection budget by requests. Idle connections count as free, since they can
+/// be evicted.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ConnectionUsage {
+    pub(crate) used: u64,
+    pub(crate) limit: u64,
+}
+
+impl ConnectionUsage {
+    /// Returns whether so few requests are in progress that no share can be exceeded soon.
+    #[inline]
+    pub(crate) fn is_light(self) -> bool {
+        self.used < self.limit / COUNTED_DIVISOR
+    }
+
+    /// Returns whether a client of a trusted proxy that has `held` requests gets another one.
+    pub(crate) fn admits_client(self, held: u64) -> bool {
+        self.admits(held, CLIENT_HEADROOM_DIVISOR)
+    }
+
+    /// Returns whether a destination that has `held` requests gets another one.
+    pub(crate) fn admits_destination(self, held: u64) -> bool {
+        self.admits(held, DESTINATION_HEADROOM_DIVISOR)
+    }
+
+    /// Within the headroom, a holder may not have more than remains free.
+    fn admits(self, held: u64, headroom_divisor: u64) -> bool {
+        let free = self.limit.saturating_sub(self.used);
+        free >= self.limit / headroom_divisor || held < free.max(REQUESTS_MIN)
+    }
+}
+
+/// Returns whether a client with `held` requests may call a function for which `waiting` of at most
+/// `waiting_max` requests wait. All of its requests are taken to be among those.
+pub(crate) fn admits_waiting(held: u64, waiting: u32, waiting_max: u32) -> bool {
+    let free = u64::from(waiting_max.saturating_sub(waiting));
+    held.min(u64::from(waiting)) <= free * HELD_PER_FREE
+}
+
+/// The requests in progress, by client and by destination. Clones share the counts.
+#[derive(Clone, Default)]
+pub(crate) struct RequestShares(Arc<Mutex<RequestCounts>>);
+
+#[derive(Default)]
+struct RequestCounts {
+    by_client: BTreeMap<IpAddr, u64>,
+    by_destination: BTreeMap<Destination, u64>,
+}
+
+/// The numbers of other requests that were in progress when a request was counted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct OtherRequests {
+    pub(crate) of_client: u64,
+    pub(crate) of_destination: u64,
+}
+
+impl RequestShares {
+    /// Counts a request until the returned guard is dropped. `client` is an account.
+    pub(crate) fn count(
+        &self,
+        client: IpAddr,
+        destination: Destination,
+    ) -> (CountedRequest, OtherRequests) {
+        let mut counts = self.0.lock();
+        let others = OtherRequests {
+            of_client: increment(&mut counts.by_client, client),
+            of_destination: increment(&mut counts.by_destination, destination.clone()),
+        };
+
+        let counted = CountedRequest {
+            shares: self.clone(),
+            client,
+            destination,
+        };
+        (counted, others)
+    }
+}
+
+/// Keeps a request in the shares of its client and its destination until it is dropped.
+pub(crate) struct CountedRequest {
+    shares: RequestShares,
+    client: IpAddr,
+    destination: Destination,
+}
+
+impl Drop for CountedRequest {
+    fn drop(&mut self) {
+        let mut counts = self.shares.0.lock();
+        decrement(&mut counts.by_client, &self.client);
+        decrement(&mut counts.by_destination, &self.destination);
+    }
+}
+
+/// Returns the former count.
+fn increment<K: Ord>(counts: &mut BTreeMap<K, u64>, key: K) -> u64 {
+    let count = counts.entry(key).or_default();
+    *count += 1;
+    *count - 1
+}
+
+fn decrement<K: Ord>(counts: &mut BTreeMap<K, u64>, key: &K) {
+    let Some(count) = counts.get_mut(key) else {
+        return;
+    };
+
+    *count -= 1;
+    if *count == 0 {
+        counts.remove(key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_stops_before_its_destination() {
+        for (used, held, client, destination) in [
+            (600, 599, true, true),
+            (601, 600, false, true),
+            (601, 198, true, true),
+            (601, 199, false, true),
+            (700, 699, false, true),
+            (701, 700, false, false),
+            (701, 98, true, true),
+            (800, REQUESTS_MIN - 1, true, true),
+            (800, REQUESTS_MIN, false, false),
+        ] {
+            let usage = ConnectionUsage { used, limit: 800 };
+
+            assert_eq!(usage.admits_client(held), client, "{used} {held}");
+            assert_eq!(usage.admits_destination(held), destination, "{used} {held}");
+        }
+    }
+
+    #[test]
+    fn a_client_leaves_room_among_the_waiting_requests() {
+        for (held, waiting, expected) in [
+            (80, 80, true),
+            (81, 81, false),
+            (1, 89, true),
+            (5000, 80, true),
+            (5000, 0, true),
+            (0, 90, true),
+        ] {
+            assert_eq!(
+                admits_waiting(held, waiting, 90),
+                expected,
+                "{held} {waiting}"
+            );
+        }
+    }
+
+    #[test]
+    fn counts_requests_until_they_end() {
+        let shares = RequestShares::default();
+        let count = |host: u8, function| {
+            shares.count([10, 0, 0, host].into(), Destination::LongPoll(function))
+        };
+        let others = |of_client, of_destination| OtherRequests {
+            of_client,
+            of_destination,
+        };
+
+        let held = [count(1, 7), count(1, 8), count(2, 7)];
+        assert_eq!(count(1, 7).1, others(2, 2));
+        assert_eq!(count(2, 9).1, others(1, 0));
+
+        drop(held);
+        let counts = shares.0.lock();
+        assert!(counts.by_client.is_empty() && counts.by_destination.is_empty());
+    }
+}

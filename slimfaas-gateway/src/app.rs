@@ -20,6 +20,7 @@ use std::thread;
 
 use slimfaas_config::{Config, Limits, OrchestratorConfig};
 use slimfaas_model::callback::CallbackNetworks;
+use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::logs::{self, LogStreamer};
 use slimfaas_peer::BindError;
 use slimfaas_platform::drain;
@@ -30,6 +31,7 @@ use slimfaas_platform::readiness::Readiness;
 use slimfaas_platform::resources::{ProcessResources, fit_allocator};
 use slimfaas_platform::workers::Workers;
 use slimfaas_proxy::budget::body::BodyMemory;
+use slimfaas_proxy::budget::{Budget, Revocation};
 use slimfaas_proxy::events::{Events, EventsError};
 use slimfaas_proxy::queued::{Deliveries, Delivery, Intake};
 use slimfaas_proxy::{
@@ -345,6 +347,7 @@ impl Foundation {
             sleep_requests,
             samples: scraper.reader(),
             logs,
+            job_log_readers: job_log_readers(&self.instruments),
 
             // Access and monitoring.
             tokens: self.tokens.clone(),
@@ -646,6 +649,15 @@ fn admission(config: &Config, connections: u64, instruments: &Instruments) -> (A
     limits.waiting_per_function = limits.waiting_per_function.min(waiting_max);
 
     (admission, limits)
+}
+
+/// Creates the budget of log streams for callers of jobs. The other half is for administrators.
+fn job_log_readers(instruments: &Instruments) -> Arc<Budget<FunctionId, Revocation>> {
+    let readers = Budget::new(logs::STREAMS_MAX as u64 / 2);
+
+    let for_metrics = Arc::clone(&readers);
+    instruments.budget("job_log_readers", move || for_metrics.state());
+    readers
 }
 
 fn body_memory(budgets: &Budgets, instruments: &Instruments) -> Arc<BodyMemory> {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use slimfaas_api::jobs::{JobStatus, RunRow, RunStatus, RunningJob, ScheduleRow, ScheduleStatus};
+use slimfaas_model::client::ClientId;
 use slimfaas_model::cron::Cron;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
@@ -16,7 +17,7 @@ use slimfaas_store::state::jobs::command::RunEnd;
 use slimfaas_store::state::jobs::plan::{JobRun, JobSchedule, JobsView, RunPhase};
 
 use super::audience::Audience;
-use crate::jobs::actions::in_order;
+use crate::jobs::actions::{in_order, queued_in_start_order};
 use crate::jobs::handle::Jobs;
 use crate::jobs::reasons::dependency_failure;
 use crate::queue::rejection::store_rejection;
@@ -27,12 +28,23 @@ const EXPLAINED_QUEUED_MAX: i64 = 32;
 /// The start time of a run that has not started, as in SlimFaas (.NET).
 const NOT_STARTED: i64 = -1;
 
-/// The level of detail in a list of runs.
+/// The level of detail in a list of runs or schedules.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RunDetail {
     StatusOnly,
     /// Only for callers that may use the job, since reasons can name Secrets and other objects.
     WithReasons,
+    /// Reasons and clients. Only for administrators, since a client is an address.
+    WithClients,
+}
+
+impl RunDetail {
+    fn client(self, client: ClientId) -> Option<String> {
+        match self {
+            Self::WithClients => Some(client.to_string()),
+            Self::StatusOnly | Self::WithReasons => None,
+        }
+    }
 }
 
 /// Lists the runs of one job: the created ones, newest first, and then its queue. Blocks.
@@ -51,22 +63,25 @@ pub(super) fn runs(
         return Err(Rejection::NotFound);
     }
 
-    let with_reasons = detail == RunDetail::WithReasons;
+    let with_reasons = detail != RunDetail::StatusOnly;
     let mut rows = Vec::new();
 
     // The API numbers created runs -1, -2 and so on.
     let created = runs.iter().rev().filter(|(_, run)| is_created(run));
     for (&(id, run), rank) in created.zip(1_i64..) {
         let mut row = run_row(id, run, &observed_runs, -rank);
+        row.client = detail.client(run.client);
         if with_reasons {
             row.reason = reason(jobs, id, run, &observed_runs);
         }
         rows.push(row);
     }
 
-    let queued = runs.iter().filter(|(_, run)| run.phase == RunPhase::Queued);
-    for (&(id, run), position) in queued.zip(0..) {
+    let mut queued = queued_in_start_order(&view);
+    queued.retain(|(_, run)| run.job == *job);
+    for ((id, run), position) in queued.into_iter().zip(0..) {
         let mut row = run_row(id, run, &observed_runs, position);
+        row.client = detail.client(run.client);
         if with_reasons && position < EXPLAINED_QUEUED_MAX {
             row.reason = reason(jobs, id, run, &observed_runs);
         }
@@ -89,6 +104,7 @@ fn run_row(id: RunId, run: &JobRun, observed_runs: &SeenRuns, position_in_queue:
         in_queue_timestamp: ticks(run.queued_ms),
         start_timestamp: run.started_ms().map_or(NOT_STARTED, ticks),
         reason: None,
+        client: None,
     }
 }
 
@@ -298,6 +314,7 @@ pub(super) fn schedules(
     jobs: &Jobs,
     job: &FunctionId,
     definition: &JobDefinition,
+    detail: RunDetail,
 ) -> Result<Vec<ScheduleRow>, Rejection> {
     let view = jobs.store.jobs().map_err(store_rejection)?;
     let spec = &definition.spec;
@@ -315,6 +332,7 @@ pub(super) fn schedules(
         resources: request.run.resources,
         environments: request.run.environments,
         depends_on: request.run.depends_on,
+        client: detail.client(view.schedules[&id].client),
     });
     Ok(rows.collect())
 }

@@ -2,13 +2,17 @@
 
 mod request;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::try_join_all;
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
 use slimfaas_api::jobs::{CreatedId, JobStatus};
+use slimfaas_api::queue::ChangedCount;
 use slimfaas_config::jobs::is_name;
 use slimfaas_model::caller::Caller;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::cron::Cron;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
@@ -21,13 +25,14 @@ use slimfaas_orchestrator::jobs::{JobDefinition, RunName};
 use slimfaas_orchestrator::logs::LogError;
 use slimfaas_platform::clock;
 use slimfaas_proxy::body::Body;
+use slimfaas_proxy::budget::{Grant, Revocation};
 use slimfaas_proxy::headers::IDEMPOTENT_REPLAYED;
 use slimfaas_proxy::queued::{CallHeaders, KeyScope, ScopedKey};
 use slimfaas_proxy::rejection::{Rejection, Untrusted};
 use slimfaas_proxy::router::allow;
 use slimfaas_proxy::visibility::is_inside;
 use slimfaas_proxy::{ApiFailure, ApiRequest};
-use slimfaas_store::state::jobs::plan::{JobsView, RunPhase};
+use slimfaas_store::state::jobs::plan::{JobRun, JobsView, RunPhase};
 use slimfaas_store::state::queue::call::IdempotencyKey;
 use slimfaas_store::state::queue::command::Limit;
 use slimfaas_telemetry::trace::TraceContext;
@@ -35,15 +40,20 @@ use slimfaas_telemetry::trace::TraceContext;
 use self::request::JobRequest;
 use super::access;
 use super::job_views::{self, RunDetail};
-use super::message::{PLAIN_TEXT, empty, json, json_with_status, no_content, ok, set_header, text};
+use super::message::{
+    PLAIN_TEXT, empty, json, json_with_status, no_content, ok, parameter, problem, set_header, text,
+};
 use super::state::{Api, catch_up};
-use crate::jobs::handle::{Jobs, JobsError, Stored};
+use crate::jobs::handle::{Jobs, JobsError, Stored, Submitter};
 use crate::jobs::resolve::{Requester, resolve};
 use crate::queue::options::idempotency_key;
 use crate::queue::rejection::store_rejection;
 
 /// Lists unknown fields of the body.
 const IGNORED: HeaderName = HeaderName::from_static("slimfaas-ignored-fields");
+
+/// The query parameter that selects a client, as the lists show it.
+const CLIENT: &str = "client";
 
 /// Maximum number of characters of an invalid name that an error repeats.
 const QUOTED_NAME_MAX: usize = 64;
@@ -69,9 +79,20 @@ pub(super) enum JobRoute<'a> {
 pub(super) enum JobAction<'a> {
     ListRuns,
     DeleteRun(&'a str),
-    Logs { id: &'a str, query: Option<&'a str> },
+    Logs {
+        id: &'a str,
+        query: Option<&'a str>,
+    },
     ListSchedules,
     DeleteSchedule(&'a str),
+    /// Deletes the unfinished runs of the client that the query names.
+    DeleteRunsOfClient {
+        query: Option<&'a str>,
+    },
+    /// Deletes the schedules of the client that the query names.
+    DeleteSchedulesOfClient {
+        query: Option<&'a str>,
+    },
 }
 
 /// Parses all segments of a path.
@@ -83,14 +104,22 @@ pub(super) fn route<'a>(
     const READ: &str = "GET, HEAD";
     const READ_OR_POST: &str = "GET, HEAD, POST";
     let is_post = method == Method::POST;
+    let deletes_by_client = method == Method::DELETE && parameter(query, CLIENT).is_some();
 
     let (allowed, route) = match *segments {
         ["jobs", "status"] | ["status-jobs"] => (READ, JobRoute::StatusAll),
         ["job", name] if is_post => (READ_OR_POST, JobRoute::CreateRun { name }),
+        ["job", name] if deletes_by_client => {
+            ("DELETE", JobAction::DeleteRunsOfClient { query }.of(name))
+        }
         ["job", name] => (READ_OR_POST, JobAction::ListRuns.of(name)),
         ["job", name, id] => ("DELETE", JobAction::DeleteRun(id).of(name)),
         ["job", name, id, "logs"] => (READ, JobAction::Logs { id, query }.of(name)),
         ["job-schedules", name] if is_post => (READ_OR_POST, JobRoute::CreateSchedule { name }),
+        ["job-schedules", name] if deletes_by_client => (
+            "DELETE",
+            JobAction::DeleteSchedulesOfClient { query }.of(name),
+        ),
         ["job-schedules", name] => (READ_OR_POST, JobAction::ListSchedules.of(name)),
         ["job-schedules", name, id] => ("DELETE", JobAction::DeleteSchedule(id).of(name)),
         _ => return Err(Rejection::NotFound),
@@ -182,6 +211,10 @@ async fn manage(
         JobAction::Logs { id, query } => handler.read_logs(id, query).await,
         JobAction::ListSchedules => handler.list_schedules().await,
         JobAction::DeleteSchedule(id) => handler.delete_schedule(id).await,
+        JobAction::DeleteRunsOfClient { query } => handler.delete_runs_of_client(query).await,
+        JobAction::DeleteSchedulesOfClient { query } => {
+            handler.delete_schedules_of_client(query).await
+        }
     }
 }
 
@@ -214,6 +247,8 @@ struct JobHandler<'a> {
     jobs: &'a Jobs,
     job: FunctionId,
     caller: Caller,
+    /// The address to which the request is accounted.
+    client: IpAddr,
     /// The request has a token that allows it to use every job.
     is_operator: bool,
     /// The definitions of the job's namespace were complete before the job was looked up.
@@ -236,6 +271,7 @@ impl<'a> JobHandler<'a> {
             was_listed: jobs.definitions.listing().covers(&job.namespace),
             job,
             caller,
+            client: request.client(),
             is_operator: api.tokens.is_authorized(request.head),
         })
     }
@@ -245,6 +281,30 @@ impl<'a> JobHandler<'a> {
             Requester::Inside
         } else {
             Requester::Outside
+        }
+    }
+
+    fn submitter(&self) -> Submitter {
+        Submitter {
+            requester: self.requester(),
+            client: ClientId::of(self.client),
+        }
+    }
+
+    /// Returns whether the caller may delete a run or a schedule of `owner`. Every client may use a
+    /// public job, so an external one must not remove the work of others.
+    fn may_delete(&self, owner: ClientId) -> bool {
+        self.requester() == Requester::Inside
+            || owner == ClientId::of(self.client)
+            || !self.jobs.records_clients()
+    }
+
+    /// Returns the detail for a caller that may use the job.
+    fn detail(&self) -> RunDetail {
+        if self.is_operator {
+            RunDetail::WithClients
+        } else {
+            RunDetail::WithReasons
         }
     }
 
@@ -342,7 +402,7 @@ impl<'a> JobHandler<'a> {
 
         let run = self
             .jobs
-            .run(&self.job, spec, self.requester(), trace, submission.key)
+            .run(&self.job, spec, self.submitter(), trace, submission.key)
             .await
             .map_err(jobs_rejection)?;
 
@@ -367,7 +427,7 @@ impl<'a> JobHandler<'a> {
 
         let schedule = self
             .jobs
-            .schedule(&self.job, &request, self.requester(), submission.key)
+            .schedule(&self.job, &request, self.submitter(), submission.key)
             .await
             .map_err(jobs_rejection)?;
         Ok(self.created(StatusCode::CREATED, schedule, &ignored))
@@ -415,7 +475,7 @@ impl<'a> JobHandler<'a> {
 
         // Internal callers also see the reasons of runs whose definition was removed.
         let detail = if is_authorized || self.requester() == Requester::Inside {
-            RunDetail::WithReasons
+            self.detail()
         } else {
             RunDetail::StatusOnly
         };
@@ -429,7 +489,10 @@ impl<'a> JobHandler<'a> {
 
     async fn delete_run(&self, id: &str) -> Result<Response<Body>, Rejection> {
         self.authorize()?;
-        let (id, _phase) = self.find_run(id).await?;
+        let (id, run) = self.find_run(id).await?;
+        if !self.may_delete(run.client) {
+            return Ok(of_another_client());
+        }
 
         let existed = self.jobs.delete(id).await.map_err(jobs_rejection)?;
         if !existed {
@@ -438,14 +501,56 @@ impl<'a> JobHandler<'a> {
         Ok(empty(StatusCode::OK))
     }
 
+    async fn delete_runs_of_client(
+        &self,
+        query: Option<&str>,
+    ) -> Result<Response<Body>, Rejection> {
+        let client = self.selected_client(query)?;
+
+        let mut deletions = Vec::new();
+        for (id, run) in self.read_view().await?.runs {
+            let is_unfinished = matches!(run.phase, RunPhase::Queued | RunPhase::Started { .. });
+            if is_unfinished && run.job == self.job && run.client.to_string() == client {
+                deletions.push(self.jobs.delete(id));
+            }
+        }
+        count_deleted(deletions).await
+    }
+
+    async fn delete_schedules_of_client(
+        &self,
+        query: Option<&str>,
+    ) -> Result<Response<Body>, Rejection> {
+        let client = self.selected_client(query)?;
+
+        let mut deletions = Vec::new();
+        for (id, schedule) in self.read_view().await?.schedules {
+            let is_of_job = job_views::is_http_schedule_of(&self.job, &schedule);
+            if is_of_job && schedule.client.to_string() == client {
+                deletions.push(self.jobs.unschedule(id));
+            }
+        }
+        count_deleted(deletions).await
+    }
+
+    /// Returns the client that an administrator has named. For other callers the route does not
+    /// exist.
+    fn selected_client(&self, query: Option<&str>) -> Result<String, Rejection> {
+        match parameter(query, CLIENT) {
+            Some(client) if self.is_operator => Ok(client.into_owned()),
+            _ => Err(Rejection::NotFound),
+        }
+    }
+
     /// Streams the output of a run. The log is empty if the run is still queued, or if the
     /// orchestrator has no output for it.
     async fn read_logs(&self, id: &str, query: Option<&str>) -> Result<Response<Body>, Rejection> {
         self.authorize()?;
-        let (id, phase) = self.find_run(id).await?;
-        if phase == RunPhase::Queued {
+        let (id, stored) = self.find_run(id).await?;
+        if stored.phase == RunPhase::Queued {
             return Ok(empty_log());
         }
+        let grant = self.admit_log_reader()?;
 
         let runner = Arc::clone(&self.jobs.runner);
         let run = RunName {
@@ -456,7 +561,13 @@ impl<'a> JobHandler<'a> {
         let open_log = async move { Ok(runner.logs(&run, follow).await?) };
 
         match self.api.logs.read(open_log).await {
-            Ok(chunks) => Ok(ok(PLAIN_TEXT, Body::chunks(chunks))),
+            Ok(chunks) => {
+                let mut body = Body::chunks(chunks);
+                if let Some(grant) = grant {
+                    body.end_at(async move { grant.holding().revoked().await });
+                }
+                Ok(ok(PLAIN_TEXT, body))
+            }
             Err(LogError::Unknown) => Ok(empty_log()),
             Err(error) => {
                 let job = &self.job;
@@ -466,10 +577,24 @@ impl<'a> JobHandler<'a> {
         }
     }
 
+    /// Accounts a log stream to its client, unless that is an administrator.
+    fn admit_log_reader(&self) -> Result<Option<Grant<FunctionId, Revocation>>, Rejection> {
+        if self.is_operator {
+            return Ok(None);
+        }
+
+        let readers = &self.api.job_log_readers;
+        match readers.take(self.client, self.job.clone(), 1, Arc::default()) {
+            Ok(grant) => Ok(Some(grant)),
+            Err(_exhausted) => Err(Rejection::LogUnavailable),
+        }
+    }
+
     async fn list_schedules(&self) -> Result<Response<Body>, Rejection> {
         let definition = self.authorize()?;
+        let detail = self.detail();
         let schedules = self
-            .read(move |jobs, job| job_views::schedules(jobs, job, &definition))
+            .read(move |jobs, job| job_views::schedules(jobs, job, &definition, detail))
             .await?;
         Ok(json(&schedules))
     }
@@ -479,9 +604,14 @@ impl<'a> JobHandler<'a> {
         let id = ScheduleId::parse(id).ok_or(Rejection::NotFound)?;
 
         // Schedules of a definition cannot be deleted.
-        match self.read_view().await?.schedules.get(&id) {
-            Some(schedule) if job_views::is_http_schedule_of(&self.job, schedule) => {}
+        let owner = match self.read_view().await?.schedules.get(&id) {
+            Some(schedule) if job_views::is_http_schedule_of(&self.job, schedule) => {
+                schedule.client
+            }
             _ => return Err(Rejection::NotFound),
+        };
+        if !self.may_delete(owner) {
+            return Ok(of_another_client());
         }
 
         let existed = self.jobs.unschedule(id).await.map_err(jobs_rejection)?;
@@ -492,7 +622,7 @@ impl<'a> JobHandler<'a> {
     }
 
     /// Finds a run of this job that is not being deleted.
-    async fn find_run(&self, id: &str) -> Result<(RunId, RunPhase), Rejection> {
+    async fn find_run(&self, id: &str) -> Result<(RunId, JobRun), Rejection> {
         let id = RunId::parse(id).ok_or(Rejection::NotFound)?;
         let mut view = self.read_view().await?;
         let run = view.runs.remove(&id).ok_or(Rejection::NotFound)?;
@@ -500,7 +630,7 @@ impl<'a> JobHandler<'a> {
         if run.job != self.job || matches!(run.phase, RunPhase::Deleting { .. }) {
             return Err(Rejection::NotFound);
         }
-        Ok((id, run.phase))
+        Ok((id, run))
     }
 
     async fn read_view(&self) -> Result<JobsView, Rejection> {
@@ -536,6 +666,21 @@ fn field_list(names: &[String]) -> HeaderValue {
     let mut list = names.join(", ");
     list.retain(|symbol| symbol.is_ascii_graphic() || symbol == ' ');
     HeaderValue::from_str(&list).expect("visible ASCII is a header value")
+}
+
+/// Awaits deletions, and responds with the number of runs or schedules that existed.
+async fn count_deleted(
+    deletions: Vec<impl Future<Output = Result<bool, JobsError>>>,
+) -> Result<Response<Body>, Rejection> {
+    let outcomes = try_join_all(deletions).await.map_err(jobs_rejection)?;
+    let changed = outcomes.into_iter().filter(|existed| *existed).count() as u64;
+    Ok(json(&ChangedCount { changed }))
+}
+
+fn of_another_client() -> Response<Body> {
+    let detail = "external callers may delete only the runs and schedules that their own address \
+                  has created; use the admin token";
+    problem(StatusCode::FORBIDDEN, "Cannot delete", detail.to_owned())
 }
 
 fn empty_log() -> Response<Body> {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_config::Config;
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
 use slimfaas_orchestrator::Orchestrator;
@@ -11,6 +12,7 @@ use slimfaas_orchestrator::logs::LogReader;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::readiness::Readiness;
 use slimfaas_proxy::body::Body;
+use slimfaas_proxy::budget::{Budget, Revocation};
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_registry::Registry;
 use slimfaas_registry::view::Function;
@@ -56,6 +58,8 @@ pub(crate) struct Api {
     /// The job service, if this gateway can run jobs.
     pub jobs: Option<Jobs>,
     pub logs: LogReader,
+    /// The part of the log streams that callers without the admin token share, by job.
+    pub job_log_readers: Arc<Budget<FunctionId, Revocation>>,
     /// The OpenAPI documents; `None` if this gateway has no store.
     pub documents: Option<Arc<ApiDocuments>>,
     pub merge_threads: BlockingWork,

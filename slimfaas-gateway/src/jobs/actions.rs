@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
+use slimfaas_model::client::ClientId;
 use slimfaas_model::cron::Cron;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::{RunId, ScheduleId};
@@ -179,16 +180,15 @@ fn slot_usage<'a>(input: &RunsInput<'a>) -> BTreeMap<&'a FunctionId, SlotUsage> 
     by_job
 }
 
-/// Starts the oldest queued runs of each job. Blocked runs do not delay later ones. Neither do runs
+/// Starts the next queued runs of each job. Blocked runs do not delay later ones. Neither do runs
 /// whose image cannot be pulled, but a job has at most as many of these as it has slots: a wrong
 /// image must not fill Kubernetes with Jobs.
 fn start_commands(input: &RunsInput<'_>) -> Vec<JobCommand> {
     let mut usage_by_job = slot_usage(input);
     let mut commands = Vec::new();
 
-    for (id, run) in in_order(input.view) {
-        let must_wait = input.blocked.contains(&id) || input.busy.contains(&id);
-        if run.phase != RunPhase::Queued || must_wait {
+    for (id, run) in queued_in_start_order(input.view) {
+        if input.blocked.contains(&id) || input.busy.contains(&id) {
             continue;
         }
         let Some(&slots) = input.concurrency.get(&run.job) else {
@@ -213,6 +213,15 @@ pub(crate) fn in_order(view: &JobsView) -> Vec<(RunId, &JobRun)> {
     runs
 }
 
+/// The queued runs in the order in which they start: clients take turns, and the runs of one client
+/// keep their order.
+pub(crate) fn queued_in_start_order(view: &JobsView) -> Vec<(RunId, &JobRun)> {
+    let mut runs = in_order(view);
+    runs.retain(|(_, run)| run.phase == RunPhase::Queued);
+    runs.sort_by_key(|(_, run)| run.round);
+    runs
+}
+
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct ScheduleActions {
     /// Commands to propose to the log.
@@ -229,6 +238,8 @@ pub(crate) struct DueSchedule {
     pub request: ScheduleRequest,
     /// True if the schedule belongs to the job's definition, and was not created over HTTP.
     pub is_configured: bool,
+    /// The client that has created the schedule.
+    pub client: ClientId,
 }
 
 /// Reconciles the stored schedules with those configured in `jobs`, and finds the ones that are
@@ -311,6 +322,7 @@ impl ScheduleActions {
                 planned_ms,
                 request,
                 is_configured: is_configured(schedule),
+                client: schedule.client,
             });
         }
     }
@@ -389,6 +401,9 @@ mod tests {
             queued_ms: 1,
             ttl_ms: 100,
             phase,
+            client: ClientId::Gateway,
+            spec_bytes: 0,
+            round: 0,
         }
     }
 
@@ -690,6 +705,7 @@ mod tests {
             last_ms: ms(last),
             spec: spec.clone(),
             last_work: None,
+            client: ClientId::Gateway,
         };
 
         let now = at("2026-03-03T01:00:00Z");
@@ -716,6 +732,7 @@ mod tests {
             ..JobsView::default()
         };
         let due = |schedule, is_configured, planned: &str| DueSchedule {
+            client: ClientId::Gateway,
             schedule,
             job: job(),
             planned_ms: ms(planned),

@@ -13,7 +13,7 @@ use slimfaas_orchestrator::seen_runs::SeenRun;
 use slimfaas_platform::clock;
 use slimfaas_store::state::jobs::command::{JobCommand, NewRun, RunEnd};
 use slimfaas_store::state::jobs::plan::{JobRun, JobsView, RunPhase};
-use slimfaas_store::state::queue::command::{Command, Reply, ScheduledWork};
+use slimfaas_store::state::queue::command::{Command, Limit, Reply, ScheduledWork};
 use slimfaas_store::{Store, StoreError};
 use slimfaas_telemetry::trace::{SpanId, TraceContext};
 use slimfaas_telemetry::tracer::Message;
@@ -60,6 +60,11 @@ pub(super) async fn propose(jobs: &Jobs, command: Command) -> Result<(), RetryLa
             }
             Ok(())
         }
+        // Any client of a public job can cause this, twice a second for each of its schedules.
+        Reply::Refused(Limit::ClientShare) => {
+            tracing::debug!("client has too many queued runs; will retry its schedule");
+            Err(RetryLater)
+        }
         Reply::Refused(limit) => {
             tracing::warn!(
                 limit = limit.as_str(),
@@ -78,7 +83,7 @@ fn scheduled_run(command: &Command) -> Option<&NewRun> {
     match command {
         Command::Job(JobCommand::Fire { run, .. }) => run.as_ref(),
         Command::Tick {
-            work: ScheduledWork::Run(run),
+            work: ScheduledWork::Run(run) | ScheduledWork::RunWithin { run, .. },
             ..
         } => Some(run),
         _ => None,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use slimfaas_config::JobLimits;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{JobSpec, RunSpec, ScheduleRequest};
@@ -12,10 +13,11 @@ use slimfaas_orchestrator::Orchestrator;
 use slimfaas_orchestrator::jobs::JobRunner;
 use slimfaas_platform::clock;
 use slimfaas_registry::Registry;
-use slimfaas_store::state::jobs::command::{JobCommand, NewRun};
+use slimfaas_store::state::jobs::command::{JobCommand, JobShare, NewRun, NewSchedule};
+use slimfaas_store::state::jobs::share::ROW_BYTES;
 use slimfaas_store::state::queue::call::IdempotencyKey;
 use slimfaas_store::state::queue::command::{Command, Limit, Reply};
-use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
+use slimfaas_store::state::version::{VERSION_BACKOFF, VERSION_DURABLE_CALLS};
 use slimfaas_store::{Store, StoreError};
 use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::Tracer;
@@ -29,9 +31,6 @@ use crate::random::random;
 
 /// Maximum wait for a majority to store a command.
 const TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Approximate size in bytes of a run's or schedule's rows, without its spec.
-const ROW_BYTES: u64 = 256;
 
 /// Handle that creates and deletes runs and schedules. Cheap to clone.
 #[derive(Clone)]
@@ -73,6 +72,36 @@ pub enum JobsError {
     Store(#[from] StoreError),
 }
 
+/// The sender of a request for a run or a schedule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Submitter {
+    /// Decides which part of the limits the request may fill.
+    pub requester: Requester,
+    /// The client to whose share it is accounted.
+    pub client: ClientId,
+}
+
+impl Submitter {
+    /// The owner of a job, whose definition has the schedule.
+    pub const OWNER: Self = Self {
+        requester: Requester::Inside,
+        client: ClientId::Gateway,
+    };
+}
+
+/// A run that is ready to be proposed.
+pub(super) struct PreparedRun {
+    pub(super) run: NewRun,
+    /// `None` during an upgrade, while older gateways cannot apply shares.
+    pub(super) share: Option<JobShare>,
+}
+
+/// The limits of all jobs, in the form that the cluster version takes.
+struct TotalLimits {
+    count: u32,
+    share: Option<JobShare>,
+}
+
 /// A run or a schedule that a majority has on its disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stored<T> {
@@ -102,13 +131,17 @@ impl Jobs {
         &self,
         job: &FunctionId,
         spec: RunSpec,
-        requester: Requester,
+        submitter: Submitter,
         sender: Option<TraceContext>,
         key: Option<IdempotencyKey>,
     ) -> Result<Stored<RunId>, JobsError> {
-        let run = self.new_run(job, spec, requester, |_id| sender)?;
+        let PreparedRun { run, share } = self.new_run(job, spec, submitter, |_id| sender)?;
         let id = run.id;
-        let stored = self.store_once(JobCommand::Run(run), key).await;
+        let command = match share {
+            Some(share) => JobCommand::RunWithin { run, share },
+            None => JobCommand::Run(run),
+        };
+        let stored = self.store_once(command, key).await;
 
         let counter = if stored.is_ok() {
             &self.stats.enqueued_runs
@@ -139,22 +172,26 @@ impl Jobs {
         &self,
         job: &FunctionId,
         request: &ScheduleRequest,
-        requester: Requester,
+        submitter: Submitter,
         key: Option<IdempotencyKey>,
     ) -> Result<Stored<ScheduleId>, JobsError> {
         let id = ScheduleId::new(clock::unix_millis(), random());
         let spec = self.encoded(&WithOrigin {
             spec: request,
-            origin: RunOrigin::of_schedule(requester),
+            origin: RunOrigin::of_schedule(submitter.requester),
         })?;
-        let fitting_specs = fitting(&spec, self.spec_bytes / 4);
+        let total = self.total_limits(submitter, &spec, self.limits.schedules, self.spec_bytes / 4);
 
-        let command = JobCommand::Schedule {
+        let schedule = NewSchedule {
             id,
             job: job.clone(),
             spec,
-            job_max: requester.share(self.limits.schedules_per_job),
-            total_max: requester.share(self.limits.schedules.min(fitting_specs)),
+            job_max: submitter.requester.share(self.limits.schedules_per_job),
+            total_max: total.count,
+        };
+        let command = match total.share {
+            Some(share) => JobCommand::ScheduleWithin { schedule, share },
+            None => JobCommand::Schedule(schedule),
         };
         let earlier = self.store_once(command, key).await?;
         Ok(Stored::of(id, earlier.map(ScheduleId)))
@@ -170,9 +207,10 @@ impl Jobs {
         &self,
         job: &FunctionId,
         mut spec: RunSpec,
-        requester: Requester,
+        submitter: Submitter,
         sender: impl FnOnce(RunId) -> Option<TraceContext>,
-    ) -> Result<NewRun, JobsError> {
+    ) -> Result<PreparedRun, JobsError> {
+        let requester = submitter.requester;
         let origin = match self.definitions.find(job) {
             Some(definition) => RunOrigin::of_run(&definition.spec, &spec, requester),
             // The job was removed a moment ago, so any part of the spec may be the requester's.
@@ -188,14 +226,51 @@ impl Jobs {
             spec: &spec,
             origin,
         })?;
-        Ok(NewRun {
+        let total = self.total_limits(submitter, &encoded, self.limits.waiting, self.spec_bytes);
+        let run = NewRun {
             id,
             job: job.clone(),
             ttl_ms: u64::from(spec.ttl_seconds) * 1000,
             job_max: requester.share(self.limits.waiting_per_job),
-            total_max: requester.share(self.limits.waiting.min(fitting(&encoded, self.spec_bytes))),
+            total_max: total.count,
             spec: encoded,
+        };
+        Ok(PreparedRun {
+            run,
+            share: total.share,
         })
+    }
+
+    /// Returns the limits for `spec`, if all jobs together may have `count` specs of `bytes`.
+    fn total_limits(
+        &self,
+        submitter: Submitter,
+        spec: &[u8],
+        count: u32,
+        bytes: u64,
+    ) -> TotalLimits {
+        let requester = submitter.requester;
+        if !self.records_clients() {
+            return TotalLimits {
+                count: requester.share(count.min(fitting(spec, bytes))),
+                share: None,
+            };
+        }
+
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        TotalLimits {
+            count: requester.share(count),
+            share: Some(JobShare {
+                client: submitter.client,
+                total_bytes: u64::from(requester.share(bytes)),
+            }),
+        }
+    }
+
+    /// Returns whether runs and schedules are stored with their client, which needs cluster
+    /// version 3.
+    pub(crate) fn records_clients(&self) -> bool {
+        self.store.version() >= VERSION_BACKOFF
     }
 
     fn encoded(&self, value: &impl serde::Serialize) -> Result<Bytes, JobsError> {
@@ -254,8 +329,8 @@ impl Requester {
     }
 }
 
-/// Returns how many specs of this size fit `bytes`, and at least one. As the limit in a command, it
-/// lets the n-th spec take `bytes / n` at most, which bounds the total on all nodes alike.
+/// Returns how many specs of this size fit `bytes`, and at least one. Before cluster version 3,
+/// this is the limit in a command. It lets the n-th spec take `bytes / n` at most, which bounds the total on all nodes alike.
 fn fitting(spec: &[u8], bytes: u64) -> u32 {
     u32::try_from(bytes / (spec.len() as u64 + ROW_BYTES))
         .unwrap_or(u32::MAX)

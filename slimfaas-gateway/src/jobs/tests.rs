@@ -31,8 +31,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::definitions::Definitions;
-use super::handle::Jobs;
-use super::resolve::Requester;
+use super::handle::{Jobs, Submitter};
 use super::worker::JobsWorker;
 
 const NODES: [&str; 3] = ["a", "b", "c"];
@@ -253,7 +252,7 @@ async fn fires_once(planned: DateTime<Utc>, kill_after_ms: i64) {
     };
     fixture
         .jobs(&leader)
-        .schedule(&job, &asked, Requester::Inside, None)
+        .schedule(&job, &asked, Submitter::OWNER, None)
         .await
         .unwrap();
     let store = fixture.stores.store(&leader);
@@ -277,7 +276,7 @@ async fn fires_once(planned: DateTime<Utc>, kill_after_ms: i64) {
     };
     fixture
         .jobs(&leader)
-        .schedule(&job, &far, Requester::Inside, None)
+        .schedule(&job, &far, Submitter::OWNER, None)
         .await
         .unwrap();
     let wait = planned + chrono::TimeDelta::milliseconds(kill_after_ms) - clock::utc();
@@ -366,7 +365,7 @@ async fn limits_concurrent_log_streams() {
     let job = FunctionId::new("default", "report");
     let spec = RunSpec::default();
     let id = jobs
-        .run(&job, spec, Requester::Inside, None, None)
+        .run(&job, spec, Submitter::OWNER, None, None)
         .await
         .unwrap()
         .id;
@@ -442,7 +441,7 @@ async fn missed_instants_fire_once() {
         .schedule(
             &FunctionId::new("default", "report"),
             &far,
-            Requester::Inside,
+            Submitter::OWNER,
             None,
         )
         .await
@@ -480,7 +479,7 @@ async fn a_run_starts_after_a_panic_of_the_first_attempt() {
     let job = FunctionId::new("default", "report");
     let spec = RunSpec::default();
     let id = jobs
-        .run(&job, spec, Requester::Inside, None, None)
+        .run(&job, spec, Submitter::OWNER, None, None)
         .await
         .unwrap()
         .id;

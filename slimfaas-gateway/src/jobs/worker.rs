@@ -30,10 +30,10 @@ use super::actions::{self, DueSchedule, RunAction, RunActions, RunsInput};
 use super::executor::{
     self, DecidedAction, RetryLater, current_view, is_unfinished, propose, spec_of,
 };
-use super::handle::{Jobs, JobsError};
+use super::handle::{Jobs, JobsError, PreparedRun, Submitter};
 use super::origin::RunOrigin;
 use super::reasons::{ReportedCauses, RunDependency};
-use super::resolve::{Requester, RunRefusal, resolve, resolve_configured};
+use super::resolve::{RunRefusal, resolve, resolve_configured};
 use super::trace::span_of;
 use crate::grace_period::GracePeriods;
 
@@ -418,8 +418,8 @@ impl JobsWorker {
         };
 
         let origin = RunOrigin::read(&view.schedules.get(&due.schedule)?.spec);
-        let run = match self.scheduled_run(due, &origin, &definition.spec) {
-            Ok(run) => run,
+        let PreparedRun { run, share } = match self.scheduled_run(due, &origin, &definition.spec) {
+            Ok(prepared) => prepared,
             Err(error) => {
                 tracing::warn!(
                     %job,
@@ -433,16 +433,19 @@ impl JobsWorker {
         // `Tick` can skip the instant while the last run is unfinished. During an upgrade, older
         // gateways cannot apply that command, so runs may overlap until all are upgraded.
         let forbids_overlap = due.request.concurrency_policy == Some(ConcurrencyPolicy::Forbid);
-        if forbids_overlap && self.jobs.store.version() >= VERSION_DURABLE_CALLS {
-            Some(Command::Tick {
-                schedule: due.schedule,
-                planned_ms: due.planned_ms,
-                is_exclusive: true,
-                work: ScheduledWork::Run(run),
-            })
-        } else {
-            Some(fire_command(due, run))
-        }
+        let work = match share {
+            Some(share) => ScheduledWork::RunWithin { run, share },
+            None if forbids_overlap && self.jobs.store.version() >= VERSION_DURABLE_CALLS => {
+                ScheduledWork::Run(run)
+            }
+            None => return Some(fire_command(due, run)),
+        };
+        Some(Command::Tick {
+            schedule: due.schedule,
+            planned_ms: due.planned_ms,
+            is_exclusive: forbids_overlap,
+            work,
+        })
     }
 
     fn scheduled_run(
@@ -450,18 +453,21 @@ impl JobsWorker {
         due: &DueSchedule,
         origin: &RunOrigin,
         job: &JobSpec,
-    ) -> Result<NewRun, ScheduledRunError> {
+    ) -> Result<PreparedRun, ScheduledRunError> {
         let request = &due.request.run;
-        let (spec, requester) = if due.is_configured {
-            (resolve_configured(job, request)?, Requester::Inside)
+        let (spec, submitter) = if due.is_configured {
+            (resolve_configured(job, request)?, Submitter::OWNER)
         } else {
-            let requester = origin.requester(job)?;
-            (resolve(job, request, requester)?, requester)
+            let submitter = Submitter {
+                requester: origin.requester(job)?,
+                client: due.client,
+            };
+            (resolve(job, request, submitter.requester)?, submitter)
         };
 
         // A scheduled run begins a trace.
         let tracer = self.jobs.tracer.as_ref();
-        let run = self.jobs.new_run(&due.job, spec, requester, |id| {
+        let run = self.jobs.new_run(&due.job, spec, submitter, |id| {
             tracer.map(|tracer| tracer.begin_run(span_of(id)))
         })?;
         Ok(run)

@@ -54,6 +54,9 @@ pub struct RunRow {
     /// The reason why the run has failed or does not start.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// The client to which the run is accounted; only for administrators.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client: Option<String>,
 }
 
 /// An item of `GET /jobs/status`.
@@ -157,4 +160,7 @@ pub struct ScheduleRow {
     /// The requested dependencies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub depends_on: Option<Vec<String>>,
+    /// The client that has created the schedule; only for administrators.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client: Option<String>,
 }

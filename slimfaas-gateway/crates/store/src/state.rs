@@ -13,6 +13,7 @@ mod error_text;
 pub mod jobs;
 pub mod queue;
 mod reply;
+mod share;
 pub mod snapshot;
 pub mod tables;
 pub mod version;
@@ -258,11 +259,10 @@ impl ReplicatedState {
         command: JobCommand,
         tables: &mut impl Tables,
     ) -> Result<Reply> {
-        let (id, job) = match &command {
-            JobCommand::Run(run) => (run.id.0, run.job.clone()),
-            JobCommand::Schedule { id, job, .. } => (id.0, job.clone()),
-            _ => return Ok(Reply::Stale),
+        let Some((id, job)) = command.requested() else {
+            return Ok(Reply::Stale);
         };
+        let job = job.clone();
 
         if let Some(reply) = self.queue.check_job_key(tables, &key, &job)? {
             return Ok(reply);
@@ -299,6 +299,9 @@ impl ReplicatedState {
 
         let (work_id, command) = match tick.work {
             ScheduledWork::Run(run) => (run.id.0, Command::Job(JobCommand::Run(run))),
+            ScheduledWork::RunWithin { run, share } => {
+                (run.id.0, Command::Job(JobCommand::RunWithin { run, share }))
+            }
             ScheduledWork::Call(call) => (call.id.0, Command::Enqueue(call)),
         };
         let reply = self.apply_command(command, now_ms, tables, effects)?;
@@ -319,7 +322,9 @@ impl ReplicatedState {
         tables: &impl TableReader,
     ) -> Result<bool> {
         match work {
-            ScheduledWork::Run(_) => Ok(self.jobs.is_unfinished(RunId(id))),
+            ScheduledWork::Run(_) | ScheduledWork::RunWithin { .. } => {
+                Ok(self.jobs.is_unfinished(RunId(id)))
+            }
             ScheduledWork::Call(_) => {
                 let queued = queued_request(tables, RequestId(id))?;
                 Ok(queued.is_some_and(|queued| !queued.is_dead()))

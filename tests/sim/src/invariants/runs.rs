@@ -8,7 +8,7 @@ use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_store::state::entry::decode_entry;
 use slimfaas_store::state::jobs::command::JobCommand;
 use slimfaas_store::state::jobs::plan::{JobsView, RunPhase};
-use slimfaas_store::state::queue::command::Command;
+use slimfaas_store::state::queue::command::{Command, ScheduledWork};
 
 use super::{NodeObservation, Verdict, violated};
 use crate::journal::Event;
@@ -96,7 +96,13 @@ impl Runs {
                     schedule,
                     planned_ms,
                     run: Some(run),
-                }) = command
+                })
+                | Command::Tick {
+                    schedule,
+                    planned_ms,
+                    work: ScheduledWork::RunWithin { run, .. },
+                    ..
+                } = command
                 {
                     self.firings.insert(run.id, (schedule, planned_ms));
                 }

@@ -13,7 +13,7 @@ use slimfaas_model::request::{BodyFile, PayloadHead, QueuedBody, RequestPayload}
 use super::ReplicatedState;
 use crate::state::documents::command::{DocumentCommand, DocumentPart};
 use crate::state::entry::{Batch, BatchReply, decode_entry, encode_entry};
-use crate::state::jobs::command::{self as job, JobCommand, NewRun};
+use crate::state::jobs::command::{self as job, JobCommand, NewRun, NewSchedule};
 use crate::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply};
 use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy};
 use crate::state::tables::tests::MemoryTables;
@@ -225,13 +225,13 @@ fn fire(number: u8, planned_ms: u64, run: Option<NewRun>) -> JobCommand {
 }
 
 fn job_entries() -> Vec<Entry> {
-    let schedule = JobCommand::Schedule {
+    let schedule = JobCommand::Schedule(NewSchedule {
         id: schedule_id(41),
         job: function(),
         spec: "{}".into(),
         job_max: 1,
         total_max: 1000,
-    };
+    });
 
     let mut first = run_commands();
     first.push(schedule.clone());

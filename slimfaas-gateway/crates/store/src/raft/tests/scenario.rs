@@ -14,7 +14,7 @@ use crate::raft::conflict::EPOCHS_KEPT;
 use crate::raft::types::{EntryContent, LogEntry, LogId, Membership, Types};
 use crate::state::documents::command::{DocumentCommand, DocumentPart};
 use crate::state::entry::{Batch, encode_entry};
-use crate::state::jobs::command::{JobCommand, NewRun, RunEnd};
+use crate::state::jobs::command::{JobCommand, NewRun, NewSchedule, RunEnd};
 use crate::state::jobs::plan::AHEAD_MAX_MS;
 use crate::state::queue::call::{
     CallOptions, CallResponse, CallbackTarget, DropReason, IdempotencyKey, ResponseContent,
@@ -574,13 +574,13 @@ fn schedules(log: &mut ScenarioLog) {
     log.each([register.clone(), register]);
 
     for (number, name) in [(1, "a"), (1, "a"), (2, "a"), (3, "b"), (4, "c")] {
-        log.entry([Command::Job(JobCommand::Schedule {
+        log.entry([Command::Job(JobCommand::Schedule(NewSchedule {
             id: schedule_id(number),
             job: function(name),
             spec: "{}".into(),
             job_max: 1,
             total_max: 2,
-        })]);
+        }))]);
     }
 
     log.now_ms += 10;

@@ -1,6 +1,7 @@
 //! Commands of jobs.
 
 use bytes::Bytes;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::{record, tagged};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
@@ -57,18 +58,7 @@ tagged! {
             ttl_ms: u64,
         } = 7,
         /// Stores a schedule that a caller asked for.
-        Schedule {
-            /// Id of the schedule.
-            id: ScheduleId,
-            /// Job whose runs the schedule queues.
-            job: FunctionId,
-            /// A [`slimfaas_model::job::ScheduleRequest`] as JSON.
-            spec: Bytes,
-            /// Maximum number of requested schedules of this job.
-            job_max: u32,
-            /// Maximum number of requested schedules of all jobs.
-            total_max: u32,
-        } = 8,
+        Schedule(NewSchedule) = 8,
         /// Adds a schedule of a definition. It does not fire for instants before this.
         RegisterSchedule {
             /// Id of the schedule.
@@ -91,14 +81,50 @@ tagged! {
             /// Run to queue; `None` skips the instant.
             run: Option<NewRun>,
         } = 11,
+        /// Like [`Self::Run`], within the shares of the job and the client. Cluster version 3.
+        RunWithin {
+            /// Run to queue.
+            run: NewRun,
+            /// The share to which it is accounted.
+            share: JobShare,
+        } = 12,
+        /// Like [`Self::Schedule`], within the shares of the job and the client. Cluster version 3.
+        ScheduleWithin {
+            /// Schedule to store.
+            schedule: NewSchedule,
+            /// The share to which it is accounted.
+            share: JobShare,
+        } = 13,
     }
 }
 
 impl JobCommand {
+    /// Returns the id and the job of the run or schedule that a caller has asked for, if any.
+    pub(crate) fn requested(&self) -> Option<([u8; 16], &FunctionId)> {
+        match self {
+            Self::Run(run) | Self::RunWithin { run, .. } => Some((run.id.0, &run.job)),
+            Self::Schedule(schedule) | Self::ScheduleWithin { schedule, .. } => {
+                Some((schedule.id.0, &schedule.job))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the share to which the command is accounted, if any.
+    pub(crate) fn share(&self) -> Option<JobShare> {
+        match self {
+            Self::RunWithin { share, .. } | Self::ScheduleWithin { share, .. } => Some(*share),
+            _ => None,
+        }
+    }
+
     /// Returns whether the command can queue a run, or store a requested schedule.
     pub(crate) fn adds_work(&self) -> bool {
         match self {
-            Self::Run(_) | Self::Schedule { .. } => true,
+            Self::Run(_)
+            | Self::RunWithin { .. }
+            | Self::Schedule(_)
+            | Self::ScheduleWithin { .. } => true,
             Self::Fire { run, .. } => run.is_some(),
             Self::Start { .. }
             | Self::Created { .. }
@@ -131,6 +157,34 @@ record! {
     }
 }
 
+record! {
+    /// A schedule that a caller has asked for.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct NewSchedule {
+        /// Id of the schedule.
+        pub id: ScheduleId,
+        /// Job whose runs the schedule queues.
+        pub job: FunctionId,
+        /// A [`slimfaas_model::job::ScheduleRequest`] as JSON.
+        pub spec: Bytes,
+        /// Maximum number of requested schedules of this job.
+        pub job_max: u32,
+        /// Maximum number of requested schedules of all jobs.
+        pub total_max: u32,
+    }
+}
+
+record! {
+    /// The accounting of a new run or schedule; see [`crate::state::jobs::share`].
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct JobShare {
+        /// The client that has asked for it, or for its schedule.
+        pub client: ClientId,
+        /// Limit of the queued runs, or of the requested schedules, of all jobs in bytes.
+        pub total_bytes: u64,
+    }
+}
+
 tagged! {
     /// Outcome of a run.
     #[derive(Clone, Debug, PartialEq, Eq)]
@@ -153,8 +207,12 @@ impl JobCommand {
     /// The approximate size of its encoded form.
     pub(crate) fn size_hint(&self) -> usize {
         match self {
-            Self::Run(run) | Self::Fire { run: Some(run), .. } => run.spec.len() + 256,
-            Self::Schedule { spec, .. } => spec.len() + 256,
+            Self::Run(run) | Self::RunWithin { run, .. } | Self::Fire { run: Some(run), .. } => {
+                run.spec.len() + 256
+            }
+            Self::Schedule(schedule) | Self::ScheduleWithin { schedule, .. } => {
+                schedule.spec.len() + 256
+            }
             Self::Finish { .. } => error_text::BYTES_MAX + 64,
             _ => 192,
         }

@@ -8,12 +8,15 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::{Codec, record, tagged, trailing};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 
-use crate::state::jobs::command::{JobCommand, NewRun, RunEnd};
+use crate::state::jobs::command::{JobCommand, JobShare, NewRun, NewSchedule, RunEnd};
+use crate::state::jobs::share::{ItemLimits, JobItem, check_room};
 use crate::state::reply::{Limit, Reply};
+use crate::state::share::Amount;
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode};
 
 const META_KEY: &[u8] = b"jobs";
@@ -29,7 +32,7 @@ record! {
     pub struct JobRun {
         /// Job to which the run belongs.
         pub job: FunctionId,
-        /// Runs of a job start in this order.
+        /// Position among the runs of all jobs, by arrival.
         pub order: u64,
         /// Time at which the run was queued, in milliseconds of log time.
         pub queued_ms: u64,
@@ -37,6 +40,13 @@ record! {
         pub ttl_ms: u64,
         /// Current phase of the run.
         pub phase: RunPhase,
+        /// The client that has asked for the run, or for its schedule.
+        pub client: ClientId as trailing,
+        /// Size of the spec in bytes; zero before cluster version 3.
+        pub spec_bytes: u64 as trailing,
+        /// Runs of a job start by round, and then by `order`. A client has one run in each round, so
+        /// that clients take turns.
+        pub round: u64 as trailing,
     }
 }
 
@@ -73,6 +83,14 @@ tagged! {
 }
 
 impl JobRun {
+    fn item(&self) -> JobItem<'_> {
+        JobItem {
+            job: &self.job,
+            client: self.client,
+            spec_bytes: self.spec_bytes,
+        }
+    }
+
     /// Returns whether the run counts against its job's concurrency limit.
     pub fn holds_slot(&self) -> bool {
         matches!(
@@ -111,6 +129,8 @@ record! {
         pub spec: Bytes,
         /// Id of the last run or call that [`crate::state::queue::command::Command::Tick`] queued.
         pub last_work: Option<[u8; 16]> as trailing,
+        /// The client that has requested the schedule. Its runs are accounted to that client too.
+        pub client: ClientId as trailing,
     }
 }
 
@@ -121,6 +141,15 @@ impl JobSchedule {
             last_ms: now_ms,
             spec,
             last_work: None,
+            client: ClientId::Gateway,
+        }
+    }
+
+    fn item(&self) -> JobItem<'_> {
+        JobItem {
+            job: &self.job,
+            client: self.client,
+            spec_bytes: self.spec.len() as u64,
         }
     }
 
@@ -199,6 +228,9 @@ impl JobRegistry {
 
         let reply = match command {
             JobCommand::Run(run) => self.queue_run(run, now_ms, tables)?,
+            JobCommand::RunWithin { run, share } => {
+                self.queue_run_within(run, share, now_ms, tables)?
+            }
             JobCommand::Start { id, concurrency } => self.start(id, concurrency, now_ms, tables)?,
             JobCommand::Created { id } => self.mark_created(id, tables)?,
             JobCommand::Finish { id, end } => self.finish(id, end, now_ms, tables)?,
@@ -223,19 +255,16 @@ impl JobRegistry {
                     queued_ms,
                     ttl_ms,
                     phase,
+                    client: ClientId::Gateway,
+                    spec_bytes: 0,
+                    round: 0,
                 };
                 self.put(id, run, tables)?
             }
 
-            JobCommand::Schedule {
-                id,
-                job,
-                spec,
-                job_max,
-                total_max,
-            } => {
-                let schedule = JobSchedule::new(job, spec, now_ms);
-                self.schedule(id, schedule, job_max, total_max, tables)?
+            JobCommand::Schedule(schedule) => self.schedule(schedule, now_ms, tables)?,
+            JobCommand::ScheduleWithin { schedule, share } => {
+                self.schedule_within(schedule, share, now_ms, tables)?
             }
             // Only requested schedules store a spec.
             JobCommand::RegisterSchedule { id, .. } if self.schedules.contains_key(&id) => {
@@ -315,8 +344,59 @@ impl JobRegistry {
             queued_ms: now_ms,
             ttl_ms: run.ttl_ms,
             phase: RunPhase::Queued,
+            client: ClientId::Gateway,
+            spec_bytes: 0,
+            round: 0,
         };
         self.put(run.id, queued, tables)
+    }
+
+    fn queue_run_within(
+        &mut self,
+        run: NewRun,
+        share: JobShare,
+        now_ms: u64,
+        tables: &mut impl Tables,
+    ) -> Result<Reply> {
+        if self.runs.contains_key(&run.id) {
+            return Ok(Reply::Done);
+        }
+
+        let queued = JobRun {
+            round: self.next_round(&run.job, share.client),
+            job: run.job,
+            order: self.next_order,
+            queued_ms: now_ms,
+            ttl_ms: run.ttl_ms,
+            phase: RunPhase::Queued,
+            client: share.client,
+            spec_bytes: run.spec.len() as u64,
+        };
+        let limits = item_limits(run.job_max, run.total_max, share);
+        let stored = self.queued_runs().map(JobRun::item);
+        if let Err(exceeded) = check_room(queued.item(), stored, limits) {
+            return Ok(Reply::Refused(exceeded.limit_of_runs()));
+        }
+
+        tables.put(StateTable::JobSpecs, &run.id.0, &run.spec)?;
+        self.put(run.id, queued, tables)
+    }
+
+    fn queued_runs(&self) -> impl Iterator<Item = &JobRun> {
+        let runs = self.runs.values();
+        runs.filter(|run| run.phase == RunPhase::Queued)
+    }
+
+    /// Returns the round of a new run: the one after the client's last queued run, or else the
+    /// job's current one. This is start-time fair queuing (Goyal, Vin and Cheng, 1996).
+    fn next_round(&self, job: &FunctionId, client: ClientId) -> u64 {
+        let of_job = || self.queued_runs().filter(|run| run.job == *job);
+
+        let of_client = of_job().filter(|run| run.client == client);
+        match of_client.map(|run| run.round).max() {
+            Some(last) => last + 1,
+            None => of_job().map(|run| run.round).min().unwrap_or(0),
+        }
     }
 
     fn start(
@@ -403,24 +483,47 @@ impl JobRegistry {
 
     fn schedule(
         &mut self,
-        id: ScheduleId,
-        schedule: JobSchedule,
-        job_max: u32,
-        total_max: u32,
+        new: NewSchedule,
+        now_ms: u64,
         tables: &mut impl Tables,
     ) -> Result<Reply> {
-        if self.schedules.contains_key(&id) {
+        if self.schedules.contains_key(&new.id) {
             return Ok(Reply::Done);
         }
 
         let requested = self.schedules.values().filter(|other| other.is_requested());
         let total = requested.clone().count();
-        let of_job = requested.filter(|other| other.job == schedule.job).count();
-        if of_job >= job_max as usize || total >= total_max as usize {
+        let of_job = requested.filter(|other| other.job == new.job).count();
+        if of_job >= new.job_max as usize || total >= new.total_max as usize {
             return Ok(Reply::Refused(Limit::JobSchedules));
         }
 
-        self.put_schedule(id, schedule, tables)
+        self.put_schedule(new.id, JobSchedule::new(new.job, new.spec, now_ms), tables)
+    }
+
+    fn schedule_within(
+        &mut self,
+        new: NewSchedule,
+        share: JobShare,
+        now_ms: u64,
+        tables: &mut impl Tables,
+    ) -> Result<Reply> {
+        if self.schedules.contains_key(&new.id) {
+            return Ok(Reply::Done);
+        }
+
+        let schedule = JobSchedule {
+            client: share.client,
+            ..JobSchedule::new(new.job, new.spec, now_ms)
+        };
+        let limits = item_limits(new.job_max, new.total_max, share);
+        let requested = self.schedules.values().filter(|other| other.is_requested());
+        if let Err(exceeded) = check_room(schedule.item(), requested.map(JobSchedule::item), limits)
+        {
+            return Ok(Reply::Refused(exceeded.limit_of_schedules()));
+        }
+
+        self.put_schedule(new.id, schedule, tables)
     }
 
     fn unschedule(&mut self, id: ScheduleId, tables: &mut impl Tables) -> Result<Reply> {
@@ -546,6 +649,16 @@ impl JobRegistry {
         if *counts == RunCounts::default() {
             self.counts.remove(&run.job);
         }
+    }
+}
+
+fn item_limits(job_max: u32, total_max: u32, share: JobShare) -> ItemLimits {
+    ItemLimits {
+        job_max,
+        total: Amount {
+            count: u64::from(total_max),
+            bytes: share.total_bytes,
+        },
     }
 }
 

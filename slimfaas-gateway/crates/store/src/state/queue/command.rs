@@ -8,7 +8,7 @@ use slimfaas_model::id::{RequestId, ScheduleId};
 use slimfaas_model::request::BodyFile;
 
 use crate::state::documents::command::{DocumentCommand, PART_BYTES};
-use crate::state::jobs::command::{JobCommand, NewRun};
+use crate::state::jobs::command::{JobCommand, JobShare, NewRun};
 use crate::state::queue::call::{CallOptions, CallResponse, IdempotencyKey, ResponseContent};
 use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy, QueuedRequest};
 pub use crate::state::reply::{Limit, Reply};
@@ -227,6 +227,13 @@ tagged! {
         Run(NewRun) = 0,
         /// An asynchronous call of a function.
         Call(Enqueue) = 1,
+        /// A run of a job, as in [`JobCommand::RunWithin`].
+        RunWithin {
+            /// Run to queue.
+            run: NewRun,
+            /// The share to which it is accounted.
+            share: JobShare,
+        } = 2,
     }
 }
 
@@ -424,7 +431,14 @@ impl Command {
             {
                 VERSION_BACKOFF
             }
+            Self::Job(command) | Self::KeyedJob { command, .. } if command.share().is_some() => {
+                VERSION_BACKOFF
+            }
             Self::Publish(_)
+            | Self::Tick {
+                work: ScheduledWork::RunWithin { .. },
+                ..
+            }
             | Self::Complete {
                 end: AttemptEnd::AcceptedAsSuccess | AttemptEnd::Denied(_),
                 ..
@@ -468,7 +482,7 @@ impl Command {
             Self::Enqueue(_) | Self::Submit { .. } | Self::Publish(_) | Self::KeyedJob { .. } => {
                 true
             }
-            Self::Job(job) => matches!(job, JobCommand::Run(_) | JobCommand::Schedule { .. }),
+            Self::Job(job) => job.requested().is_some(),
             _ => false,
         }
     }
@@ -547,7 +561,9 @@ impl Command {
             },
             Self::Tick { work, .. } => match work {
                 ScheduledWork::Call(enqueue) => enqueue.request.len() + HEADER_BYTES,
-                ScheduledWork::Run(run) => run.spec.len() + LONG_HEADER_BYTES,
+                ScheduledWork::Run(run) | ScheduledWork::RunWithin { run, .. } => {
+                    run.spec.len() + LONG_HEADER_BYTES
+                }
             },
             Self::Job(command) | Self::KeyedJob { command, .. } => command.size_hint() + TAG_BYTES,
             Self::Document(DocumentCommand::Put(_)) => PART_BYTES + HEADER_BYTES,

@@ -11,8 +11,8 @@ use slimfaas_model::codec::record;
 
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
 
-/// Ratio of what a client may hold to what it must leave free.
-pub const HELD_PER_FREE: u64 = 8;
+pub(super) use crate::state::share::admits;
+pub use crate::state::share::{Amount, HELD_PER_FREE};
 
 /// Number of a function's largest holders that every gateway has in memory.
 pub(crate) const HOLDERS_KEPT: usize = 4;
@@ -27,29 +27,6 @@ record! {
         pub deferred: Amount,
         /// Dead letters that failed through the function's fault.
         pub protected: Amount,
-    }
-}
-
-record! {
-    /// A number of stored items, and their size.
-    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-    pub struct Amount {
-        /// Number of items.
-        pub count: u64,
-        /// Their size in bytes.
-        pub bytes: u64,
-    }
-}
-
-impl Amount {
-    pub(super) fn add_item(&mut self, bytes: u64) {
-        self.count += 1;
-        self.bytes += bytes;
-    }
-
-    pub(super) fn remove_item(&mut self, bytes: u64) {
-        self.count -= 1;
-        self.bytes -= bytes;
     }
 }
 
@@ -101,15 +78,6 @@ impl LargestHolders {
         self.holders.insert(position, (client, holding));
         self.holders.truncate(HOLDERS_KEPT);
     }
-}
-
-/// Returns whether a client that holds `held` may add an item of `bytes` where `free` is left.
-pub(super) fn admits(held: Amount, free: Amount, bytes: u64) -> bool {
-    let held_bytes_after = held.bytes.saturating_add(bytes);
-    let free_bytes_after = free.bytes.saturating_sub(bytes);
-
-    held.count < free.count.saturating_mul(HELD_PER_FREE)
-        && held_bytes_after <= free_bytes_after.saturating_mul(HELD_PER_FREE)
 }
 
 /// Returns the most bytes that one client can hold under a limit of `limit_bytes`.

@@ -291,13 +291,13 @@ impl Step {
 
             Self::Schedule(number) => {
                 let spec = Bytes::from_static(b"{}");
-                JobCommand::Schedule {
+                JobCommand::Schedule(NewSchedule {
                     id: schedule_id(number),
                     job: job(number),
                     spec,
                     job_max: 1,
                     total_max: 10,
-                }
+                })
             }
             Self::RegisterSchedule(number) => JobCommand::RegisterSchedule {
                 id: schedule_id(number),
@@ -466,4 +466,30 @@ fn schedules_created_while_the_log_was_behind_do_not_fire_for_the_past() {
 
     assert_eq!(machine.last_ms(8), 1000);
     assert_eq!(machine.last_ms(9), 9000);
+}
+
+#[test]
+fn clients_take_turns_and_their_runs_survive_a_restart() {
+    let mut machine = Machine::default();
+    let hosts = [1, 1, 1, 2, 2, 3];
+    for (number, host) in (0..).zip(hosts) {
+        let run = NewRun {
+            job: job(0),
+            job_max: 100,
+            total_max: 100,
+            ..new_run(number)
+        };
+        let share = JobShare {
+            client: ClientId::of([192, 0, 2, host].into()),
+            total_bytes: 1 << 20,
+        };
+        assert_eq!(
+            machine.apply(JobCommand::RunWithin { run, share }, 1),
+            Reply::Done
+        );
+    }
+
+    let rounds: Vec<u64> = machine.view().runs.values().map(|run| run.round).collect();
+    assert_eq!(rounds, [0, 1, 2, 0, 1, 0]);
+    assert_eq!(JobRegistry::load(&machine.tables).unwrap(), machine.jobs);
 }

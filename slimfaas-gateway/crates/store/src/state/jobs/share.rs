@@ -1,0 +1,220 @@
+//! Fair shares of queued runs and of requested schedules, by the same rule as in the queue.
+//!
+//! A job may hold only a part of the limit of all jobs, and a client only a part of what its job
+//! may hold. So the largest holder is rejected first.
+//!
+//! All of this is cluster version 3.
+
+use slimfaas_model::client::ClientId;
+use slimfaas_model::function::FunctionId;
+
+use crate::state::reply::Limit;
+use crate::state::share::{Amount, HELD_PER_FREE, admits};
+
+/// Approximate size in bytes of a run's or schedule's rows, without its spec.
+pub const ROW_BYTES: u64 = 256;
+
+/// A queued run or a requested schedule.
+#[derive(Clone, Copy)]
+pub(super) struct JobItem<'a> {
+    pub(super) job: &'a FunctionId,
+    pub(super) client: ClientId,
+    pub(super) spec_bytes: u64,
+}
+
+impl JobItem<'_> {
+    fn add_to(self, amount: &mut Amount) {
+        amount.count += 1;
+        amount.bytes += self.spec_bytes + ROW_BYTES;
+    }
+}
+
+/// The limits of one kind of item.
+#[derive(Clone, Copy)]
+pub(super) struct ItemLimits {
+    /// Number of items of one job.
+    pub(super) job_max: u32,
+    /// Items of all jobs.
+    pub(super) total: Amount,
+}
+
+/// The limit or share that a new item would exceed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Exceeded {
+    Job,
+    AllJobs,
+    Client,
+}
+
+impl Exceeded {
+    pub(super) fn limit_of_runs(self) -> Limit {
+        match self {
+            Self::Job => Limit::JobRuns,
+            Self::AllJobs => Limit::AllJobRuns,
+            Self::Client => Limit::ClientShare,
+        }
+    }
+
+    pub(super) fn limit_of_schedules(self) -> Limit {
+        match self {
+            Self::Job | Self::AllJobs => Limit::JobSchedules,
+            Self::Client => Limit::ClientShare,
+        }
+    }
+}
+
+/// The stored items that a new one competes with.
+#[derive(Default)]
+struct JobHoldings {
+    total: Amount,
+    of_job: Amount,
+    /// The client's items of all jobs.
+    of_client: Amount,
+    of_client_in_job: Amount,
+}
+
+impl JobHoldings {
+    fn around<'a>(new: JobItem<'_>, stored: impl Iterator<Item = JobItem<'a>>) -> Self {
+        let mut holdings = Self::default();
+        for item in stored {
+            let is_of_job = item.job == new.job;
+            let is_of_client = item.client == new.client;
+
+            item.add_to(&mut holdings.total);
+            if is_of_job {
+                item.add_to(&mut holdings.of_job);
+            }
+            if is_of_client {
+                item.add_to(&mut holdings.of_client);
+            }
+            if is_of_job && is_of_client {
+                item.add_to(&mut holdings.of_client_in_job);
+            }
+        }
+        holdings
+    }
+}
+
+/// Checks that `new` may be added to the `stored` items of its kind.
+pub(super) fn check_room<'a>(
+    new: JobItem<'_>,
+    stored: impl Iterator<Item = JobItem<'a>>,
+    limits: ItemLimits,
+) -> Result<(), Exceeded> {
+    let held = JobHoldings::around(new, stored);
+    let bytes = new.spec_bytes + ROW_BYTES;
+
+    let free_in_job = u64::from(limits.job_max).saturating_sub(held.of_job.count);
+    if free_in_job == 0 {
+        return Err(Exceeded::Job);
+    }
+    // One item always fits, so that no retry of a large one is futile.
+    if held.total.count == 0 {
+        return Ok(());
+    }
+
+    let room_of_job = Amount {
+        count: room(held.of_job.count, held.total.count, limits.total.count),
+        bytes: room(held.of_job.bytes, held.total.bytes, limits.total.bytes),
+    };
+    if room_of_job.count == 0 || room_of_job.bytes < bytes {
+        return Err(Exceeded::AllJobs);
+    }
+
+    // A client's items count twice, so that the room that it leaves is enough for large specs.
+    let of_client = Amount {
+        count: 2 * held.of_client.count,
+        bytes: 2 * held.of_client.bytes,
+    };
+    let leaves_room_in_job = held.of_client_in_job.count < free_in_job * HELD_PER_FREE;
+    if leaves_room_in_job && admits(of_client, room_of_job, bytes) {
+        Ok(())
+    } else {
+        Err(Exceeded::Client)
+    }
+}
+
+/// Returns how much a job that has `held` of the `used` part of `limit` may add, until it holds
+/// [`HELD_PER_FREE`] times what is free.
+fn room(held: u64, used: u64, limit: u64) -> u64 {
+    let free = limit.saturating_sub(used);
+    free.saturating_mul(HELD_PER_FREE)
+        .saturating_sub(held)
+        .div_ceil(HELD_PER_FREE + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMITS: ItemLimits = ItemLimits {
+        job_max: 90,
+        total: Amount {
+            count: 200,
+            bytes: 1 << 20,
+        },
+    };
+
+    fn item(job: &FunctionId, host: u8, spec_bytes: u64) -> JobItem<'_> {
+        JobItem {
+            job,
+            client: ClientId::of([192, 0, 2, host].into()),
+            spec_bytes,
+        }
+    }
+
+    fn check(stored: &[JobItem<'_>], new: JobItem<'_>) -> Result<(), Exceeded> {
+        check_room(new, stored.iter().copied(), LIMITS)
+    }
+
+    fn fill<'a>(stored: &mut Vec<JobItem<'a>>, new: JobItem<'a>) {
+        while check(stored, new).is_ok() {
+            stored.push(new);
+        }
+    }
+
+    fn jobs() -> [FunctionId; 5] {
+        ["a", "b", "c", "d", "e"].map(|name| FunctionId::new("demo", name))
+    }
+
+    #[test]
+    fn one_client_leaves_room_in_every_job() {
+        let jobs = jobs();
+        for sizes in [[2, 2], [65_536, 2], [2, 65_536], [10_000, 500]] {
+            let mut stored = Vec::new();
+            for job in &jobs {
+                for spec_bytes in sizes {
+                    fill(&mut stored, item(job, 1, spec_bytes));
+                }
+            }
+
+            for job in &jobs {
+                assert_eq!(check(&stored, item(job, 1, 65_536)), Err(Exceeded::Client));
+                assert_eq!(check(&stored, item(job, 2, 65_536)), Ok(()), "{sizes:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn many_clients_of_one_job_leave_room_for_other_jobs() {
+        let [flooded, other, ..] = jobs();
+        for (spec_bytes, exceeded) in [(2, Exceeded::Job), (30_000, Exceeded::AllJobs)] {
+            let mut stored = Vec::new();
+            for host in 1..100 {
+                fill(&mut stored, item(&flooded, host, spec_bytes));
+            }
+
+            assert_eq!(check(&stored, item(&flooded, 100, 65_536)), Err(exceeded));
+            assert_eq!(check(&stored, item(&other, 100, 65_536)), Ok(()));
+        }
+    }
+
+    #[test]
+    fn one_item_fits_whatever_its_size() {
+        let [job, ..] = jobs();
+        let large = item(&job, 1, 2 << 20);
+
+        assert_eq!(check(&[], large), Ok(()));
+        assert_eq!(check(&[large], item(&job, 2, 2)), Err(Exceeded::AllJobs));
+    }
+}

@@ -12,11 +12,14 @@ mod hostile {
     mod fragments;
     mod gateways;
     mod jobs;
+    mod neighbours;
     mod paths;
     mod protocol;
+    mod proxied;
     mod responses;
     mod scrapes;
     mod servers;
+    mod shares;
     mod store;
     mod storm;
     mod together;

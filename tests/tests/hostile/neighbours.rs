@@ -1,0 +1,729 @@
+//! One anonymous client behind a trusted proxy sends random combinations of every option, size and
+//! route to a function whose owner allows all of them. An honest client of that function and one of
+//! another function get no rejection, and lose nothing.
+//!
+//! The attack has phases, each of which lasts until it has reached its limit. The last one mixes
+//! everything.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde_json::json;
+use slimfaas_tests::backend::Backend;
+use slimfaas_tests::gateway::Gateway;
+use slimfaas_tests::http1::{Answer, Connection, header, wait_until};
+use slimfaas_tests::process::Scratch;
+use slimfaas_tests::random::Random;
+use slimfaas_tests::report;
+
+use super::proxied::{
+    ATTACKER, HONEST, PROXY, ProxiedClient, TIMEOUT, close_answered, created_id, location,
+};
+
+/// Environment variable with the duration in seconds. If it is set, the volume has the chart's size.
+const SECONDS: &str = "SLIMFAAS_NEIGHBOUR_SECONDS";
+const SEED: &str = "SLIMFAAS_NEIGHBOUR_SEED";
+
+const MIB: usize = 1 << 20;
+const TOKEN: &str = "hostile-neighbours-hostile-neighbours";
+const WAIT: &str = "Prefer: wait=55\r\n";
+
+/// Concurrent requests of the attacker, besides those that it leaves hanging.
+const ATTACKERS: usize = 12;
+
+/// Pause of the attacker after a rejection, which leaves the machine some CPU and ephemeral ports.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// Most requests that the attacker leaves hanging; more than the 1,163 connections of 256 MiB.
+const HANGING_MAX: usize = 1250;
+
+/// Least bytes that a finished call with a key retains.
+const RETAINED_BYTES: usize = 384;
+
+/// Calls that an honest client stores in each phase. They stay far below any share.
+const HONEST_CALLS_PER_PHASE: usize = 6;
+
+static FILLER: [u8; 64 << 10] = [b'x'; 64 << 10];
+
+struct Scale {
+    duration: Duration,
+    volume: usize,
+}
+
+impl Scale {
+    fn from_environment() -> Result<Self> {
+        let (seconds, volume) = match std::env::var(SECONDS) {
+            Ok(text) => (text.parse().context(SECONDS)?, 2048 * MIB),
+            Err(_unset) => (20, 16 * MIB),
+        };
+        Ok(Self {
+            duration: Duration::from_secs(seconds),
+            volume,
+        })
+    }
+
+    /// Returns the bytes that one function may store.
+    fn quota(&self) -> usize {
+        self.volume / 16
+    }
+}
+
+fn write_filler(mut stream: &TcpStream, mut bytes: usize) -> std::io::Result<()> {
+    while bytes > 0 {
+        let piece = bytes.min(FILLER.len());
+        stream.write_all(&FILLER[..piece])?;
+        bytes -= piece;
+    }
+    Ok(())
+}
+
+/// Serves `/{status}/{bytes of the response}` and `/hang`, without keeping bodies in memory.
+fn serve_function(stream: &TcpStream, first_head: &str) -> Result<()> {
+    let mut reader = BufReader::new(stream);
+    let mut head = first_head.to_owned();
+    stream.set_nodelay(true)?;
+
+    loop {
+        let length = header(&head, "content-length").map_or(Ok(0), str::parse)?;
+        std::io::copy(&mut reader.by_ref().take(length), &mut std::io::sink())?;
+
+        let target = head.split(' ').nth(1).context("no target")?;
+        if target == "/hang" {
+            // Returns when the gateway closes the connection.
+            reader.fill_buf()?;
+            return Ok(());
+        }
+        let (status, bytes) = target[1..].split_once('/').unwrap_or(("200", "0"));
+        let response = format!("HTTP/1.1 {status} Status\r\ncontent-length: {bytes}\r\n\r\n");
+        reader.get_mut().write_all(response.as_bytes())?;
+        write_filler(stream, bytes.parse()?)?;
+
+        head.clear();
+        while !head.ends_with("\r\n\r\n") {
+            ensure!(reader.read_line(&mut head)? > 0, "the connection ended");
+        }
+    }
+}
+
+fn start_gateway(backend: &Backend, scratch: &Scratch, scale: &Scale) -> Result<Gateway> {
+    let policy = json!({ "HttpTimeout": 2, "TimeoutRetries": [] });
+    let function = |event: &str| {
+        json!({
+            "debugUrl": format!("http://{}", backend.address),
+            "annotations": {
+                "SlimFaas/Function": "true",
+                "SlimFaas/ResultTtlSeconds": "86400",
+                "SlimFaas/ExternalOptions": "Delay:2592000,OrderingKey",
+                "SlimFaas/CallbackUrls": format!("/function/sink,http://{}", backend.address),
+                "SlimFaas/SubscribeEvents": event,
+                "SlimFaas/Configuration":
+                    json!({ "DefaultAsync": policy, "DefaultPublish": policy }).to_string(),
+            },
+        })
+    };
+    let job = json!({
+        "command": ["/bin/sh", "-c", "exec sleep 10000", "sh"],
+        "annotations": { "SlimFaas/Job": "true", "SlimFaas/DefaultVisibility": "Public" },
+    });
+    let manifest = json!({
+        "schemaVersion": 1,
+        "name": "neighbours",
+        "functions": { "attacked": function("attacked"), "other": function("other"), "sink": function("sink") },
+        "jobs": { "attacked-job": job, "other-job": job },
+    });
+
+    let token_file = scratch.path().join("token");
+    std::fs::write(&token_file, TOKEN)?;
+    let volume = scale.volume.to_string();
+    let environment = [
+        (
+            "SlimFaas__AdminTokenFile",
+            token_file.to_str().context("a path")?,
+        ),
+        ("SlimFaas__TrustedProxies", PROXY),
+        ("SlimFaas__Limits__MemoryBytes", "256MiB"),
+        ("SlimFaas__Store__VolumeBytes", &volume),
+    ];
+    Gateway::local_manifest(&manifest.to_string(), &environment)
+}
+
+/// The resource at which the attacker aims.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Results,
+    Keys,
+    DeadLetters,
+    Delays,
+    Jobs,
+    Events,
+    Connections,
+    Everything,
+}
+
+impl Phase {
+    fn holds_connections(self) -> bool {
+        matches!(self, Self::Connections | Self::Everything)
+    }
+}
+
+const PHASES: [Phase; 8] = [
+    Phase::Results,
+    Phase::Keys,
+    Phase::DeadLetters,
+    Phase::Delays,
+    Phase::Jobs,
+    Phase::Events,
+    Phase::Connections,
+    Phase::Everything,
+];
+
+/// A request of the attacker.
+struct Attempt {
+    line: String,
+    headers: String,
+    body: AttemptBody,
+    /// Bytes that the gateway retains if it accepts the request.
+    retained: usize,
+}
+
+enum AttemptBody {
+    Filler(usize),
+    Json(String),
+}
+
+/// The state of one phase, which all threads of the attacker share.
+struct Attack<'a> {
+    phase: Phase,
+    scale: &'a Scale,
+    client: ProxiedClient,
+    /// The URL of a server outside of the gateway that callbacks may name.
+    callback_server: &'a str,
+    /// The status URL of a delayed call, for long polls.
+    delayed_call: &'a str,
+    is_over: AtomicBool,
+    rejections: AtomicUsize,
+    retained: AtomicUsize,
+    /// The number of responses by status, and for a rejection by its text.
+    responses: Mutex<BTreeMap<String, usize>>,
+}
+
+impl Attack<'_> {
+    /// Returns whether the attacker was rejected, or has stored so much that some was evicted.
+    fn has_reached_limit(&self) -> bool {
+        self.rejections.load(Ordering::Relaxed) >= ATTACKERS
+            || self.retained.load(Ordering::Relaxed) > self.scale.quota()
+    }
+
+    fn count(&self, response: String, times: usize) {
+        let mut responses = self
+            .responses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        *responses.entry(response).or_default() += times;
+    }
+
+    /// Returns a size up to `max`, where each order of magnitude is equally likely.
+    fn size(random: &mut Random, max: usize) -> usize {
+        let limit = max >> random.below(max.ilog2() as usize + 1);
+        random.below(limit + 1)
+    }
+
+    fn options(&self, random: &mut Random) -> String {
+        let number = random.below(1 << 30);
+        let callback = random.pick(&["/function/sink", self.callback_server]);
+        let options = [
+            format!("SlimFaas-Delay: {}\r\n", Self::size(random, 2_592_000)),
+            format!("SlimFaas-Ordering-Key: {}\r\n", number % 16),
+            format!("Idempotency-Key: {number}\r\n"),
+            format!(
+                "X-Callback-Url: {callback}/{}/0\r\n",
+                random.pick(&["200", "404", "500"])
+            ),
+            "Prefer: wait=1\r\n".to_owned(),
+        ];
+
+        let chosen = options.into_iter().filter(|_| random.below(3) == 0);
+        chosen.collect()
+    }
+
+    fn call(path: &str, headers: String, bytes: usize, retained: usize) -> Attempt {
+        Attempt {
+            line: format!("POST /async-function/attacked/{path}"),
+            headers,
+            body: AttemptBody::Filler(bytes),
+            retained,
+        }
+    }
+
+    fn attempt(&self, phase: Phase, random: &mut Random, last_call: &str) -> Attempt {
+        let quota = self.scale.quota();
+        let bytes = Self::size(random, quota);
+        let result_bytes = Self::size(random, (quota / 4).min(16 * MIB));
+        let key = format!("Idempotency-Key: {}\r\n", random.below(1 << 30));
+        let other = |line: String, headers: &str, body| Attempt {
+            line,
+            headers: headers.to_owned(),
+            body,
+            retained: 0,
+        };
+
+        match phase {
+            Phase::Results => Self::call(
+                &format!("200/{result_bytes}"),
+                String::new(),
+                0,
+                result_bytes,
+            ),
+            Phase::Keys => Self::call("200/0", key, 0, RETAINED_BYTES),
+            Phase::DeadLetters => Self::call(
+                random.pick(&["404/0", "401/0"]),
+                String::new(),
+                bytes,
+                bytes / 2,
+            ),
+            Phase::Delays => {
+                Self::call("200/0", "SlimFaas-Delay: 2592000\r\n".to_owned(), bytes, 0)
+            }
+            Phase::Jobs => {
+                let mut body = json!({ "Args": ["x".repeat(Self::size(random, 65_000))] });
+                let route = random.pick(&["job", "job-schedules"]);
+                if route == "job-schedules" {
+                    body["Schedule"] = json!("* * * * *");
+                }
+                let line = format!(
+                    "POST /{route}/{}",
+                    random.pick(&["attacked-job", "other-job"])
+                );
+                other(
+                    line,
+                    random.pick(&["", &key]),
+                    AttemptBody::Json(body.to_string()),
+                )
+            }
+            Phase::Events => {
+                let line = "POST /publish-event/attacked/hang".to_owned();
+                let body = AttemptBody::Filler(Self::size(random, 65_536));
+                other(line, "Prefer: respond-async\r\n", body)
+            }
+            Phase::Connections => {
+                let line = format!("POST /function/attacked/200/{result_bytes}");
+                other(line, "", AttemptBody::Filler(bytes))
+            }
+            Phase::Everything => match random.below(8) {
+                0 => other(format!("DELETE {last_call}"), "", AttemptBody::Filler(0)),
+                1 => other(
+                    format!("GET {last_call}/result"),
+                    "Prefer: wait=1\r\n",
+                    AttemptBody::Filler(0),
+                ),
+                2 => self.attempt(PHASES[random.below(PHASES.len())], random, last_call),
+                _ => {
+                    let large = format!("200/{result_bytes}");
+                    let paths = ["200/2", &large, "202/0", "404/0", "401/0", "500/0", "hang"];
+                    Self::call(random.pick(&paths), self.options(random), bytes, 0)
+                }
+            },
+        }
+    }
+
+    fn send(&self, connection: &mut Connection, attempt: &Attempt) -> Result<Answer> {
+        let head = |length| self.client.head(&attempt.line, &attempt.headers, length);
+        match &attempt.body {
+            AttemptBody::Json(text) => connection.send(head(text.len()) + text)?,
+            AttemptBody::Filler(bytes) => {
+                connection.send(head(*bytes))?;
+                // A rejection may end the upload early.
+                let _sent = write_filler(connection.stream(), *bytes);
+            }
+        }
+        connection.answer()
+    }
+
+    /// Sends requests one after another until the phase is over.
+    fn send_requests(&self, mut random: Random) -> Result<()> {
+        let mut connection = self.client.connect()?;
+        let mut last_call = "/async-calls/unknown".to_owned();
+
+        while !self.is_over.load(Ordering::Relaxed) {
+            let attempt = self.attempt(self.phase, &mut random, &last_call);
+            let Ok(answer) = self.send(&mut connection, &attempt) else {
+                self.count("closed".to_owned(), 1);
+                std::thread::sleep(PAUSE);
+                connection = self.client.connect()?;
+                continue;
+            };
+
+            if answer.status == 429 {
+                let text = answer.text();
+                let detail = text.split('"').find(|part| part.contains("limit"));
+                self.count(format!("429 {}", detail.unwrap_or_default()), 1);
+                // A rejected large request says nothing about the room for small ones.
+                if !matches!(attempt.body, AttemptBody::Filler(bytes) if bytes > 1024) {
+                    self.rejections.fetch_add(1, Ordering::Relaxed);
+                }
+            } else {
+                self.count(answer.status.to_string(), 1);
+            }
+            if answer.status == 202 {
+                self.retained.fetch_add(attempt.retained, Ordering::Relaxed);
+                last_call = location(&answer).unwrap_or(last_call);
+            }
+            if answer.status != 202 {
+                std::thread::sleep(PAUSE);
+            }
+            if answer.header("connection") == Some("close") {
+                connection = self.client.connect()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves as many requests hanging as the gateway holds, until the phase is over.
+    fn hold_connections(&self, mut random: Random) -> Result<()> {
+        let long_poll = self
+            .client
+            .head(&format!("GET {}", self.delayed_call), WAIT, 0);
+        let call = self.client.head("GET /function/attacked/hang", "", 0);
+        let upload = self.client.head("POST /function/attacked/200/0", "", 1000);
+        // The last phase leaves a part of the attacker's share to its other requests.
+        let held_max = match self.phase {
+            Phase::Connections => HANGING_MAX,
+            _ => HANGING_MAX / 2,
+        };
+        let mut held = Vec::new();
+
+        while !self.is_over.load(Ordering::Relaxed) {
+            for _ in 0..(held_max - held.len()).min(32) {
+                let mut connection = self.client.connect()?;
+                connection
+                    .send(random.pick(&[&long_poll, &long_poll, &long_poll, &call, &upload]))?;
+                held.push(connection);
+            }
+            self.client.request("GET /health", "", "")?;
+
+            // Only a refusal among many held requests is due to their number.
+            let refused = close_answered(&mut held);
+            if refused > 0 && held.len() > HANGING_MAX / 2 {
+                self.count("not held".to_owned(), refused);
+                self.rejections.fetch_add(refused, Ordering::Relaxed);
+            }
+            if refused > 0 || held.len() == held_max {
+                std::thread::sleep(4 * PAUSE);
+            }
+        }
+        self.count("held at the end".to_owned(), held.len());
+        Ok(())
+    }
+}
+
+/// An asynchronous call of an honest client, which has an idempotency key.
+struct StoredCall {
+    path: &'static str,
+    headers: String,
+    id: String,
+    location: String,
+}
+
+/// An honest client, and all that it must not lose.
+struct Neighbour {
+    client: ProxiedClient,
+    function: &'static str,
+    calls: Vec<StoredCall>,
+    /// The calls with these indices had ended before the attack.
+    finished: std::ops::Range<usize>,
+    requests: usize,
+    problems: Vec<String>,
+}
+
+impl Neighbour {
+    const SUCCESS: &'static str = "200/100";
+    const DELAY: &'static str = "SlimFaas-Delay: 86400\r\n";
+
+    /// Stores an unread result, dead letters of both kinds, and a delayed call.
+    fn prepare(client: ProxiedClient, function: &'static str) -> Result<Self> {
+        let mut neighbour = Self {
+            client,
+            function,
+            calls: Vec::new(),
+            finished: 0..4,
+            requests: 0,
+            problems: Vec::new(),
+        };
+
+        for path in [Self::SUCCESS, "404/0", "500/0", Self::SUCCESS] {
+            neighbour.store(path, "")?;
+            let status = format!(
+                "GET {}",
+                neighbour.calls[neighbour.calls.len() - 1].location
+            );
+            wait_until(&format!("the end of {path}"), TIMEOUT, || {
+                let answer = client.expect(200, &status, "Prefer: wait=5\r\n", "")?;
+                Ok(matches!(
+                    answer.header("slimfaas-call-state"),
+                    Some("Succeeded" | "Failed")
+                ))
+            })?;
+        }
+        neighbour.store(Self::SUCCESS, Self::DELAY)?;
+        Ok(neighbour)
+    }
+
+    fn enqueue(&self, path: &str, headers: &str) -> Result<Answer> {
+        let line = format!("POST /async-function/{}/{path}", self.function);
+        self.client.expect(202, &line, headers, "an honest body")
+    }
+
+    fn store(&mut self, path: &'static str, options: &str) -> Result<()> {
+        let headers = format!("{options}Idempotency-Key: honest-{}\r\n", self.calls.len());
+        let answer = self.enqueue(path, &headers)?;
+        self.calls.push(StoredCall {
+            path,
+            headers,
+            id: answer
+                .header("slimfaas-element-id")
+                .context("no id")?
+                .to_owned(),
+            location: location(&answer)?,
+        });
+        Ok(())
+    }
+
+    fn create_and_delete(&self, route: &str, created: u16, deleted: u16, body: &str) -> Result<()> {
+        let path = format!("/{route}/{}-job", self.function);
+        let key = format!("Idempotency-Key: honest-{}\r\n", self.requests);
+        let id = created_id(
+            &self
+                .client
+                .expect(created, &format!("POST {path}"), &key, body)?,
+        )?;
+        self.client
+            .expect(deleted, &format!("DELETE {path}/{id}"), "", "")?;
+        Ok(())
+    }
+
+    /// Checks that a long poll for the delayed call is held for its whole second.
+    fn long_poll(&self) -> Result<()> {
+        let line = format!("GET {}", self.calls[self.finished.end].location);
+        let began = Instant::now();
+        self.client.expect(200, &line, "Prefer: wait=1\r\n", "")?;
+        ensure!(
+            began.elapsed() >= Duration::from_secs(1),
+            "a long poll was answered at once"
+        );
+        Ok(())
+    }
+
+    /// Uses every route once. Only the first rounds of a phase store something.
+    fn use_all_routes(&mut self, phase: Phase, round: usize) {
+        let function = self.function;
+        let call = format!("GET /function/{function}/200/2");
+        let mut results = vec![self.client.expect(200, &call, "", "").map(drop)];
+
+        if round < HONEST_CALLS_PER_PHASE {
+            let options = ["", Self::DELAY, "SlimFaas-Ordering-Key: honest\r\n"];
+            let publish = format!("POST /publish-event/{function}/200/0");
+            results.extend([
+                self.store(Self::SUCCESS, options[round % options.len()]),
+                self.client
+                    .expect(202, &publish, "Prefer: respond-async\r\n", "event")
+                    .map(drop),
+                self.create_and_delete("job", 202, 200, "{}"),
+                self.create_and_delete("job-schedules", 201, 204, r#"{"Schedule":"0 0 29 2 *"}"#),
+            ]);
+        }
+        if phase.holds_connections() {
+            results.push(self.long_poll());
+        } else {
+            std::thread::sleep(4 * PAUSE);
+        }
+
+        self.requests += results.len();
+        for error in results.into_iter().filter_map(Result::err) {
+            self.problems.push(format!("{phase:?}: {error:#}"));
+        }
+    }
+
+    /// Checks that the gateway still has the key of a call, and its result or dead letter.
+    fn check_call(&self, index: usize) -> Result<()> {
+        let call = &self.calls[index];
+        let result = self
+            .client
+            .request(&format!("GET {}/result", call.location), "", "")?;
+        let state = result.header("slimfaas-call-state").unwrap_or("unknown");
+
+        match (call.path, state) {
+            (Self::SUCCESS, "Succeeded") => ensure!(
+                result.status == 200 && result.body.len() == 100,
+                "the result is lost: {}",
+                result.text()
+            ),
+            // The call may wait behind those of the attacker.
+            (Self::SUCCESS, _) => ensure!(
+                result.status == 202 && !self.finished.contains(&index),
+                "the call is {state}: {}",
+                result.text()
+            ),
+            (_, _) => {
+                ensure!(state == "Failed", "the call is {state}: {}", result.text());
+                let line = format!(
+                    "GET /async-functions/{}/dead-letters/{}",
+                    self.function, call.id
+                );
+                let authorization = format!("Authorization: Bearer {TOKEN}\r\n");
+                self.client
+                    .expect(200, &line, &authorization, "")
+                    .context("the dead letter is lost")?;
+            }
+        }
+
+        let repeated = self.enqueue(call.path, &call.headers)?;
+        ensure!(
+            repeated.header("slimfaas-element-id") == Some(&call.id),
+            "the key is lost"
+        );
+        Ok(())
+    }
+
+    fn check_calls(&mut self) {
+        for index in 0..self.calls.len() {
+            if let Err(error) = self.check_call(index) {
+                let path = self.calls[index].path;
+                self.problems.push(format!(
+                    "call {index} of {}/{path}: {error:#}",
+                    self.function
+                ));
+            }
+        }
+    }
+}
+
+/// Runs one phase, while the neighbours use the gateway. Their first round starts with the attack,
+/// and their last one after it has reached its limit.
+fn run_phase(attack: &Attack<'_>, seed: u64, neighbours: &mut [Neighbour]) -> Result<()> {
+    let phase = attack.phase;
+    let began = Instant::now();
+    let duration = attack.scale.duration / u32::try_from(PHASES.len())?;
+    let deadline = began + TIMEOUT.max(attack.scale.duration);
+
+    std::thread::scope(|scope| {
+        let mut attackers = Vec::new();
+        for number in 0..ATTACKERS as u64 {
+            let random = Random::new(seed + number);
+            attackers.push(scope.spawn(move || attack.send_requests(random)));
+        }
+        if phase.holds_connections() {
+            attackers.push(scope.spawn(|| attack.hold_connections(Random::new(seed))));
+        }
+
+        let mut honest = Vec::new();
+        for neighbour in neighbours {
+            honest.push(scope.spawn(move || {
+                // Rounds are counted from the limit on, so that calls are stored under pressure.
+                neighbour.use_all_routes(phase, 0);
+                while !attack.has_reached_limit() && Instant::now() < deadline {
+                    neighbour.use_all_routes(phase, HONEST_CALLS_PER_PHASE);
+                }
+                let mut round = 1;
+                while round < 3 || began.elapsed() < duration {
+                    neighbour.use_all_routes(phase, round);
+                    round += 1;
+                }
+            }));
+        }
+
+        for thread in honest {
+            thread.join().expect("no neighbour panics");
+        }
+        attack.is_over.store(true, Ordering::Relaxed);
+        for thread in attackers {
+            thread.join().expect("no attacker panics")?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn honest_clients_lose_nothing_to_a_client_that_tries_everything() -> Result<()> {
+    let files = getrlimit(Resource::Nofile);
+    let all_files = Rlimit {
+        current: files.maximum,
+        ..files
+    };
+    setrlimit(Resource::Nofile, all_files)?;
+
+    let scale = Scale::from_environment()?;
+    let mut random = Random::from_environment(SEED)?;
+    report::line(format!(
+        "{SEED}={}, volume: {} MiB",
+        random.seed,
+        scale.volume / MIB
+    ));
+
+    let backend = Backend::raw(|stream, head| {
+        // The gateway closes connections when attempts time out.
+        let _ended = serve_function(&stream, head);
+    })?;
+    let scratch = Scratch::new("neighbours")?;
+    let mut gateway = start_gateway(&backend, &scratch, &scale)?;
+
+    let client = |address| ProxiedClient::new(gateway.address, address);
+    let mut neighbours = [
+        Neighbour::prepare(client(HONEST), "attacked").with_context(|| gateway.log())?,
+        Neighbour::prepare(client("198.51.100.2"), "other").with_context(|| gateway.log())?,
+    ];
+    let attacker = client(ATTACKER);
+    let delayed = attacker.expect(
+        202,
+        "POST /async-function/attacked/200/0",
+        Neighbour::DELAY,
+        "",
+    )?;
+
+    let mut problems = Vec::new();
+    for phase in PHASES {
+        let attack = Attack {
+            phase,
+            scale: &scale,
+            client: attacker,
+            callback_server: &format!("http://{}", backend.address),
+            delayed_call: &location(&delayed)?,
+            is_over: AtomicBool::new(false),
+            rejections: AtomicUsize::new(0),
+            retained: AtomicUsize::new(0),
+            responses: Mutex::default(),
+        };
+        let began = Instant::now();
+        run_phase(&attack, random.below(1 << 30) as u64, &mut neighbours)?;
+        backend.forget();
+
+        report::line(format!("{phase:?}, {:.1?}:", began.elapsed()));
+        for (response, count) in &*attack.responses.lock().expect("no attacker panics") {
+            report::line(format!("{count:>8} {response}"));
+        }
+        if !attack.has_reached_limit() {
+            problems.push(format!("{phase:?}: the attack reached no limit"));
+        }
+    }
+    gateway.check_alive()?;
+
+    for mut neighbour in neighbours {
+        neighbour.check_calls();
+        report::line(format!(
+            "client of {}: {} requests, {} stored calls, {} problems",
+            neighbour.function,
+            neighbour.requests,
+            neighbour.calls.len(),
+            neighbour.problems.len()
+        ));
+        problems.extend(neighbour.problems.into_iter().take(20));
+    }
+    report::line(format!("peak RSS: {} MiB", gateway.peak_memory()? >> 10));
+    ensure!(problems.is_empty(), "{}", problems.join("\n"));
+    Ok(())
+}

@@ -135,6 +135,33 @@ fn a_run_is_a_process_with_its_arguments_and_variables_and_is_forgotten_later() 
     Ok(())
 }
 
+/// Edits the manifest, and waits until the job `report` is private.
+fn make_report_private(gateway: &Gateway) -> Result<()> {
+    let manifest = gateway.directory().join("slimfaas.local.yaml");
+    let private = std::fs::read_to_string(&manifest)?.replace("Public", "Private");
+    std::fs::write(&manifest, private)?;
+    client::wait_until("the job is private", LIMIT, || {
+        Ok(gateway.get("/job-schedules/report")?.status == 404)
+    })
+}
+
+#[test]
+fn a_schedule_of_an_external_caller_starts_no_run_once_its_job_is_private() -> Result<()> {
+    let gateway = gateway(&job("report", "true", " }"))?;
+    let body = r#"{"Schedule": "* * * * *"}"#;
+    assert_eq!(
+        send(&gateway, "POST", "/job-schedules/report", body)?.status,
+        201
+    );
+
+    make_report_private(&gateway)?;
+
+    client::wait_until("a skipped run", 2 * LIMIT, || {
+        let log = gateway.log();
+        Ok(log.contains("skipping a scheduled run") && log.contains("the job is private now"))
+    })
+}
+
 #[test]
 fn a_queued_run_of_an_external_caller_fails_once_its_job_is_private() -> Result<()> {
     let gate = ScriptGate::new()?;
@@ -145,12 +172,7 @@ fn a_queued_run_of_an_external_caller_fails_once_its_job_is_private() -> Result<
     wait_status(&gateway, "report", &first, "Running")?;
     let planted = run(&gateway, "report", r#"{"Args": ["planted"]}"#)?;
 
-    let manifest = gateway.directory().join("slimfaas.local.yaml");
-    let private = std::fs::read_to_string(&manifest)?.replace("Public", "Private");
-    std::fs::write(&manifest, private)?;
-    client::wait_until("the job is private", LIMIT, || {
-        Ok(gateway.get("/job-schedules/report")?.status == 404)
-    })?;
+    make_report_private(&gateway)?;
     gate.open();
 
     eventually("the end of the queued run", LIMIT, || {

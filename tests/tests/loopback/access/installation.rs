@@ -337,6 +337,10 @@ impl Installation {
 
         wait_until(&format!("an empty queue of {name}"), TIMEOUT, || {
             let queue = self.queue(name)?;
+            ensure!(
+                queue["Backoff"].is_null(),
+                "a denial is no failure: {queue}"
+            );
             Ok(PHASES.iter().all(|phase| queue[phase] == 0))
         })
         .with_context(|| format!("{:?}", self.queue(name)))

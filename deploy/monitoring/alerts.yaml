@@ -344,6 +344,15 @@ spec:
               {{ $labels.namespace }}/{{ $labels.pod }} reports a missing copy of the store: {{ $labels.kind }}.
             runbook: >-
               Restart no other gateway. Run `slimfaas store status`, and see docs/operations.md#troubleshooting.
+        - alert: SlimFaasClockOffset
+          expr: abs(slimfaas_store_clock_offset_seconds) > 60
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: >-
+              The clock of {{ $labels.namespace }}/{{ $labels.pod }} differs from the store's time by
+              {{ $value | humanizeDuration }}.
+            runbook: Check the time synchronization of the nodes, and see docs/operations.md#wrong-clocks.
         - alert: SlimFaasQueueNearlyFull
           expr: max by (namespace) (slimfaas_store_queued_bytes / slimfaas_store_quota_bytes) > 0.8
           for: 10m

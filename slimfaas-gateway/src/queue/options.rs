@@ -35,6 +35,9 @@ const CALLBACK_RETRY_STATUSES: [u16; 6] = [408, 429, 500, 502, 503, 504];
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Lead of the log time over this gateway's wall clock up to which both count as the same clock.
+const SAME_CLOCK_MS: u64 = 1000;
+
 pub(super) fn new_id() -> RequestId {
     RequestId::new(clock::unix_millis(), random())
 }
@@ -124,7 +127,20 @@ async fn start(store: &Store, delay: Option<Delay>) -> Start {
     match delay {
         None | Some(Delay::For(Duration::ZERO)) => Start::Now,
         Some(Delay::For(delay)) => start_after(store, millis(delay) + 1).await,
-        Some(Delay::Until(time)) => Start::At(time.timestamp_millis().try_into().unwrap_or(0) + 1),
+        Some(Delay::Until(time)) => {
+            let time_ms = time.timestamp_millis().try_into().unwrap_or(0) + 1;
+            start_at(time_ms, clock::unix_millis(), store.time_ms())
+        }
+    }
+}
+
+/// Returns the start for a time of the wall clock. If the log time is ahead of that clock, the
+/// store may not know it yet, so the time becomes a delay.
+fn start_at(time_ms: u64, wall_ms: u64, log_ms: u64) -> Start {
+    if log_ms > wall_ms.saturating_add(SAME_CLOCK_MS) {
+        Start::After(time_ms.saturating_sub(wall_ms))
+    } else {
+        Start::At(time_ms)
     }
 }
 
@@ -135,7 +151,8 @@ async fn start_after(store: &Store, delay_ms: u64) -> Start {
     while !store.is_time_settled() && clock::now() < deadline {
         // A single gateway takes minutes to trust its clock.
         if store.role().borrow().voters == 1 {
-            return Start::At(clock::unix_millis().max(store.time_ms()) + delay_ms);
+            let wall_ms = clock::unix_millis();
+            return start_at(wall_ms + delay_ms, wall_ms, store.time_ms());
         }
         tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
     }
@@ -179,6 +196,18 @@ fn server_callback_policy() -> Policy {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_time_is_never_compared_with_a_log_that_is_ahead() {
+        for (time_ms, log_ms, expected) in [
+            (8000, 5000, Start::At(8000)),
+            (8000, 1000, Start::At(8000)),
+            (8000, 9000, Start::After(3000)),
+            (4000, 9000, Start::After(0)),
+        ] {
+            assert_eq!(start_at(time_ms, 5000, log_ms), expected);
+        }
+    }
 
     #[test]
     fn policies_are_in_milliseconds() {

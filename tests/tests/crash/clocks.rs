@@ -4,9 +4,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
-use slimfaas_tests::gateway::Gateway;
+use chrono::{TimeDelta, Utc};
+use serde_json::{Value, json};
+use slimfaas_tests::backend::{Backend, ok};
+use slimfaas_tests::gateway::{Fixed, Gateway};
 use slimfaas_tests::http1;
+use slimfaas_tests::nodes::PeerGroup;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::require::skip_or_fail;
 
@@ -24,12 +27,7 @@ const JUMPS: &[&str] = &["+1h", "-1h", "+0", "+30d", "-2m", "+5m"];
 
 #[test]
 fn wall_clocks_jump() -> Result<()> {
-    let Some(library) = LIBRARIES.iter().find(|path| Path::new(path).is_file()) else {
-        skip_or_fail(
-            SUITE,
-            "wall_clocks_jump",
-            "libfaketime is missing: install the package libfaketime",
-        );
+    let Some(library) = find_library("wall_clocks_jump") else {
         return Ok(());
     };
     let mut scenario = Scenario::on_loopback("clock-jumps")?;
@@ -38,7 +36,7 @@ fn wall_clocks_jump() -> Result<()> {
         let file = clock(&scenario.cluster, number);
         let node = &mut scenario.cluster.nodes[number];
         for (name, value) in [
-            ("LD_PRELOAD", (*library).to_owned()),
+            ("LD_PRELOAD", library.to_owned()),
             ("FAKETIME_TIMESTAMP_FILE", file.display().to_string()),
             // How soon a jump is noticed, in seconds.
             ("FAKETIME_CACHE_DURATION", "1".to_owned()),
@@ -95,19 +93,14 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// Starts a gateway for [`MANIFEST`], and returns it with the file of its clock's offset. `None`:
 /// the test is skipped.
 fn local_gateway(test: &str) -> Result<Option<(Gateway, Scratch, PathBuf)>> {
-    let Some(library) = LIBRARIES.iter().find(|path| Path::new(path).is_file()) else {
-        skip_or_fail(
-            SUITE,
-            test,
-            "libfaketime is missing: install the package libfaketime",
-        );
+    let Some(library) = find_library(test) else {
         return Ok(None);
     };
     let scratch = Scratch::new("clock")?;
     let file = scratch.path().join("offset");
     write_offset(&file, "+0")?;
     let environment = [
-        ("LD_PRELOAD", *library),
+        ("LD_PRELOAD", library),
         (
             "FAKETIME_TIMESTAMP_FILE",
             file.to_str().context("a path in UTF-8")?,
@@ -182,6 +175,165 @@ fn a_clock_that_was_a_month_ahead_for_a_minute_changes_nothing() -> Result<()> {
         "the dead letter was deleted after a minute instead of a week"
     );
     Ok(())
+}
+
+const TOKEN: &str = "clocks-clocks-clocks-clocks-clocks";
+
+/// A function that keeps its results, and the wall clock that all its gateways share.
+struct FakeClockSite {
+    library: &'static str,
+    backend: Backend,
+    scratch: Scratch,
+}
+
+impl FakeClockSite {
+    /// Returns `None` if the test is skipped.
+    fn new(test: &str, offset: &str) -> Result<Option<Self>> {
+        let Some(library) = find_library(test) else {
+            return Ok(None);
+        };
+        let site = Self {
+            library,
+            backend: Backend::start(|_| ok("done"))?,
+            scratch: Scratch::new("clock")?,
+        };
+
+        std::fs::write(site.path("token"), TOKEN)?;
+        write_offset(&site.path("offset"), offset)?;
+        Ok(Some(site))
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.scratch.path().join(name)
+    }
+
+    fn gateway(&self) -> Fixed<'static> {
+        let annotations = json!({"SlimFaas/ResultTtlSeconds": "600"});
+        Fixed::new()
+            .function(
+                "f",
+                format!("http://{}", self.backend.address),
+                &annotations,
+            )
+            .set("SlimFaas__Store__Directory", self.path("store").display())
+            .set("SlimFaas__AdminTokenFile", self.path("token").display())
+            .set("LD_PRELOAD", self.library)
+            .set("FAKETIME_TIMESTAMP_FILE", self.path("offset").display())
+            .set("FAKETIME_CACHE_DURATION", 1)
+            .set("FAKETIME_DONT_FAKE_MONOTONIC", 1)
+    }
+
+    /// Returns the paths of the delivered calls, sorted.
+    fn delivered(&self) -> Vec<String> {
+        let requests = self.backend.requests();
+        let mut paths: Vec<_> = requests
+            .iter()
+            .map(|request| request.target().to_owned())
+            .collect();
+        paths.sort();
+        paths.dedup();
+        paths
+    }
+}
+
+fn send(gateway: &Gateway, target: &str, header: &str) -> Result<http1::Answer> {
+    let request = format!(
+        "GET {target} HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer {TOKEN}\r\n{header}\r\n\r\n"
+    );
+    http1::request(gateway.address, &request)
+}
+
+/// Stores a call with this header, and returns its `Location`.
+fn store_call(gateway: &Gateway, path: &str, header: &str) -> Result<String> {
+    poll("the call is stored", MINUTE, || {
+        let answer = send(gateway, &format!("/async-function/f{path}"), header)?;
+        Ok(answer.header("location").map(str::to_owned))
+    })
+}
+
+fn until_result(gateway: &Gateway, location: &str) -> Result<()> {
+    let result = send(gateway, &format!("{location}/result"), "Prefer: wait=50")?;
+    ensure!(result.text() == "done", "{}", result.head);
+    Ok(())
+}
+
+/// Returns the header for a start this many seconds after the true time.
+fn not_before(secs: i64) -> String {
+    let time = Utc::now() + TimeDelta::seconds(secs);
+    format!("SlimFaas-Not-Before: {}", time.to_rfc3339())
+}
+
+#[test]
+fn no_call_is_early_after_a_clock_that_was_ahead_is_corrected() -> Result<()> {
+    let Some(site) = FakeClockSite::new("no_call_is_early_after_a_clock", "+2h")? else {
+        return Ok(());
+    };
+    let mut gateway = site.gateway().start_ready()?;
+    // By the wrong clock, the first call is due before the second.
+    store_call(&gateway, "/stored-before", &not_before(2 * 3600 + 15))?;
+    let delayed = store_call(&gateway, "/delayed", "SlimFaas-Delay: 16")?;
+
+    write_offset(&site.path("offset"), "+0")?;
+    gateway.restart()?;
+    store_call(&gateway, "/stored-after", &not_before(3600))?;
+    let soon = store_call(&gateway, "/soon", &not_before(2))?;
+
+    until_result(&gateway, &soon)?;
+    until_result(&gateway, &delayed)?;
+    assert_eq!(site.delivered(), ["/delayed", "/soon"]);
+
+    gateway.wait_for_log("the log time is ahead of this node's wall clock")?;
+    let metrics = gateway.get("/metrics")?.text();
+    ensure!(
+        metrics.contains("slimfaas_store_clock_offset_seconds -7"),
+        "{metrics}"
+    );
+    Ok(())
+}
+
+#[test]
+fn nothing_is_due_early_when_all_clocks_jump_ahead() -> Result<()> {
+    let Some(site) = FakeClockSite::new("nothing_is_due_early", "+0")? else {
+        return Ok(());
+    };
+    let peers = PeerGroup::new(&site.scratch)?;
+    let mut gateways = Vec::new();
+    for node in 0..3 {
+        gateways.push(peers.member(node, site.gateway()).start()?);
+    }
+    let gateway = &gateways[0];
+    gateway.wait_for_metric("slimfaas_store_voters", &[], 3)?;
+
+    let key = "Idempotency-Key: order-7";
+    let keyed = store_call(gateway, "/keyed", key)?;
+    until_result(gateway, &keyed)?;
+    store_call(gateway, "/delayed", "SlimFaas-Delay: 3600")?;
+    store_call(gateway, "/not-before", &not_before(3600))?;
+
+    write_offset(&site.path("offset"), "+40d")?;
+    poll("the log follows the clocks", MINUTE, || {
+        let log: String = gateways.iter().map(Gateway::log).collect();
+        let follows = log.contains("were set forward") || log.contains("advancing the log time");
+        Ok(follows.then_some(()))
+    })?;
+
+    // Timers fire in the order of their times, so those that the jump has made due precede this.
+    let last = store_call(gateway, "/last", "SlimFaas-Delay: 2")?;
+    until_result(gateway, &last)?;
+    assert_eq!(site.delivered(), ["/keyed", "/last"]);
+    until_result(gateway, &keyed)?;
+    assert_eq!(store_call(gateway, "/keyed", key)?, keyed);
+    Ok(())
+}
+
+/// Returns the path of libfaketime, or reports that the test is skipped.
+fn find_library(test: &str) -> Option<&'static str> {
+    let library = LIBRARIES.iter().find(|path| Path::new(path).is_file());
+    if library.is_none() {
+        let reason = "libfaketime is missing: install the package libfaketime";
+        skip_or_fail(SUITE, test, reason);
+    }
+    library.copied()
 }
 
 fn clock(cluster: &Cluster, node: usize) -> PathBuf {

@@ -166,6 +166,12 @@ tests:
       - {series: 'slimfaas_store_leads{namespace="split", pod="slimfaas-0"}', values: 1x21}
       - {series: 'slimfaas_store_leads{namespace="split", pod="slimfaas-1"}', values: 1x21}
 
+      # SlimFaasClockOffset: behind; ahead; a little ahead; while a restarted gateway verifies its clock.
+      - {series: 'slimfaas_store_clock_offset_seconds{namespace="ill", pod="slimfaas-0"}', values: -7200x21}
+      - {series: 'slimfaas_store_clock_offset_seconds{namespace="ill", pod="slimfaas-1"}', values: 61x21}
+      - {series: 'slimfaas_store_clock_offset_seconds{namespace="well", pod="slimfaas-0"}', values: 9x21}
+      - {series: 'slimfaas_store_clock_offset_seconds{namespace="well", pod="slimfaas-1"}', values: 0x18 600x3}
+
       # SlimFaasQueueNearlyFull
       - {series: 'slimfaas_store_queued_bytes{namespace="ill"}', values: 81x21}
       - {series: 'slimfaas_store_quota_bytes{namespace="ill"}', values: 100x21}
@@ -256,6 +262,8 @@ tests:
           - {value: 1, labels: '{alertname="SlimFaasSplitBrain", namespace="ill"}'}
           - {value: 1, labels: '{alertname="SlimFaasSplitBrain", namespace="split"}'}
           - {value: 1, labels: '{alertname="SlimFaasDiskFull", namespace="ill", pod="slimfaas-1"}'}
+          - {value: 1, labels: '{alertname="SlimFaasClockOffset", namespace="ill", pod="slimfaas-0"}'}
+          - {value: 1, labels: '{alertname="SlimFaasClockOffset", namespace="ill", pod="slimfaas-1"}'}
           - {value: 1, labels: '{alertname="SlimFaasQueueNearlyFull", namespace="ill"}'}
           - {value: 1, labels: '{alertname="SlimFaasGatewaySilent", namespace="ill"}'}
           - {value: 1, labels: '{alertname="SlimFaasStoreBehind", namespace="ill", node="slimfaas-1"}'}

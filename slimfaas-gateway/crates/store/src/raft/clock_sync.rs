@@ -1,9 +1,11 @@
-//! Corrects the log time when the wall clocks of most voters contradict it.
+//! Corrects the log time when the wall clocks of most voters contradict it, and records how far it
+//! is ahead of them: it never goes back.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
+use rustix::time::{ClockId, clock_gettime};
 use slimfaas_model::codec::Reader;
 use slimfaas_platform::clock::{self, Instant};
 
@@ -13,6 +15,7 @@ use super::proposer::StoreContext;
 use super::time::STEP_MAX_MS;
 use crate::state::jobs::plan::AHEAD_MAX_MS;
 use crate::state::queue::command::Command;
+use crate::state::version::VERSION_BACKOFF;
 
 /// A gateway without peers has only its own clock as evidence. It accepts a larger difference than
 /// [`RESTART_MS`] after this time: most wrong clocks are corrected within a minute of a start.
@@ -25,6 +28,15 @@ const CLOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Schedules that are created while the log is ahead of the clocks are corrected at this interval.
 const CORRECT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Smallest change of the log time's lead that is recorded. Smaller ones are measurement errors.
+const AHEAD_CHANGE_MIN_MS: u64 = 1000;
+
+/// Interval at which a leader compares the voters' clocks although its own shows no change.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Time of suspension below which the system counts as having run without interruption.
+const SUSPENDED_MIN: Duration = Duration::from_secs(1);
 
 /// Returns whether the wall clock differs from the log time by more than the log follows, or than
 /// schedules tolerate.
@@ -58,6 +70,27 @@ fn confirmed(mut clocks: Vec<u64>, voters: usize, log_ms: u64) -> Option<u64> {
     }
 }
 
+/// Returns how far the log time is ahead of a majority of the voters' clocks, unless that is what
+/// `recorded_ms` says, or too few have answered.
+fn changed_ahead(
+    mut clocks: Vec<u64>,
+    voters: usize,
+    log_ms: u64,
+    recorded_ms: u64,
+) -> Option<u64> {
+    clocks.sort_unstable();
+    let not_passed = clocks.get(voters / 2)?;
+    let ahead_ms = log_ms.saturating_sub(*not_passed);
+    (ahead_ms.abs_diff(recorded_ms) >= AHEAD_CHANGE_MIN_MS).then_some(ahead_ms)
+}
+
+/// Returns for how long the system was suspended since its boot, which the monotonic clock omits.
+fn suspended_for() -> Duration {
+    let since_boot = Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default();
+    let running = Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default();
+    since_boot.saturating_sub(running)
+}
+
 /// Corrects the log time, if this node leads and most wall clocks contradict it: because no node
 /// ran for a while, or because the log began with a wrong clock.
 pub(super) async fn run(context: StoreContext, trusts_clock_at_start: bool) {
@@ -67,8 +100,12 @@ pub(super) async fn run(context: StoreContext, trusts_clock_at_start: bool) {
         off_since: None,
         agreed_before: false,
         has_warned: false,
+        suspended_at_agreement: Duration::ZERO,
+        is_behind_log: false,
+        compared_at: None,
     };
     loop {
+        sync.check_ahead().await;
         sync.check().await;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -83,15 +120,68 @@ struct ClockSync {
     agreed_before: bool,
     /// True if the last correction was backwards. Those repeat, and are logged once.
     has_warned: bool,
+    /// The value of [`suspended_for`] when this node's clock last agreed with the log time.
+    suspended_at_agreement: Duration,
+    /// True while the log time is ahead of this node's clock, which is logged once.
+    is_behind_log: bool,
+    /// Last time at which this node has compared the voters' clocks for [`Command::ClockAhead`].
+    compared_at: Option<Instant>,
 }
 
 impl ClockSync {
+    /// Warns if the log time is ahead of this node's clock. As the leader, records by how much it
+    /// is ahead of most clocks. That needs no waiting period, since it can be undone.
+    async fn check_ahead(&mut self) {
+        let shared = &self.context.shared;
+        let own_ahead_ms = shared.time_ms().saturating_sub(clock::unix_millis());
+
+        let is_behind_log = own_ahead_ms > STEP_MAX_MS;
+        if is_behind_log && !self.is_behind_log {
+            tracing::warn!(
+                ahead_secs = own_ahead_ms / 1000,
+                "the log time is ahead of this node's wall clock; calls are not delivered early, \
+                 but schedules may pause for that long: check the time synchronization"
+            );
+        }
+        self.is_behind_log = is_behind_log;
+
+        let recorded_ms = shared.applied.lock().ahead_ms;
+        let has_changed = own_ahead_ms.abs_diff(recorded_ms) >= AHEAD_CHANGE_MIN_MS;
+        let is_due = self
+            .compared_at
+            .is_none_or(|last| clock::now() >= last + COMPARE_INTERVAL);
+        if !self.context.is_leader() || !self.has_clock_commands() || !(has_changed || is_due) {
+            return;
+        }
+        self.compared_at = Some(clock::now());
+
+        // The log time is read first, so that a voter that does not answer causes no error.
+        let log_ms = shared.time_ms();
+        let (clocks, voters) = voters_clocks(&self.context, clock::unix_millis()).await;
+        if let Some(ahead_ms) = changed_ahead(clocks, voters, log_ms, recorded_ms) {
+            // A later check repeats a proposal that has failed.
+            let command = Command::ClockAhead(ahead_ms);
+            let _ = self.context.command(command, PROPOSE_TIMEOUT).await;
+        }
+    }
+
+    fn has_clock_commands(&self) -> bool {
+        self.context.shared.applied.lock().version >= VERSION_BACKOFF
+    }
+
+    /// Returns whether the monotonic clock has measured all time since the wall clock agreed with
+    /// the log time. A wall clock that is ahead now has then been set forward.
+    fn has_missed_no_time(&self) -> bool {
+        self.agreed_before && suspended_for() < self.suspended_at_agreement + SUSPENDED_MIN
+    }
+
     async fn check(&mut self) {
         let wall_ms = clock::unix_millis();
         let log_ms = self.context.shared.time_ms();
 
         if !is_off(wall_ms, log_ms) {
             self.agreed_before = true;
+            self.suspended_at_agreement = suspended_for();
             self.off_since = None;
             self.mark_settled();
         } else if self.context.is_leader() {
@@ -132,7 +222,14 @@ impl ClockSync {
     async fn correct(&mut self, now_ms: u64, log_ms: u64, off_secs: i64) {
         // A backward correction repeats while the difference lasts, so only the first is logged.
         let is_backwards = now_ms < log_ms;
-        if !is_backwards {
+        let is_step = !is_backwards && self.has_missed_no_time() && self.has_clock_commands();
+        if is_step {
+            tracing::warn!(
+                off_secs,
+                "most gateways' clocks were set forward; delayed calls, retries, results and keys \
+                 keep their remaining time"
+            );
+        } else if !is_backwards {
             tracing::info!(off_secs, "advancing the log time to the gateways' clocks");
         } else if !self.has_warned {
             tracing::warn!(
@@ -143,7 +240,11 @@ impl ClockSync {
         self.has_warned = is_backwards;
 
         let since_ms = self.context.shared.agreed_ms();
-        let command = Command::Clock { now_ms, since_ms };
+        let command = if is_step {
+            Command::ClockStep { now_ms, since_ms }
+        } else {
+            Command::Clock { now_ms, since_ms }
+        };
         let result = self.context.command(command, PROPOSE_TIMEOUT).await;
         if result.is_err() {
             // The next check proposes the correction again.
@@ -245,6 +346,27 @@ mod tests {
                 expected,
                 "{clocks:?} {voters} {log_ms}"
             );
+        }
+    }
+
+    #[test]
+    fn records_how_far_the_log_is_ahead_of_a_majority_of_clocks() {
+        let log_ms = 100 * DAY;
+        let behind = log_ms - MINUTE;
+
+        for (clocks, voters, recorded_ms, expected) in [
+            (vec![behind], 1, 0, Some(MINUTE)),
+            (vec![log_ms, behind, behind], 3, 0, Some(MINUTE)),
+            (vec![behind - 999], 1, MINUTE, None),
+            // One wrong clock changes nothing.
+            (vec![behind, log_ms, log_ms], 3, 0, None),
+            (vec![behind, log_ms], 3, 0, None),
+            (vec![behind], 3, 0, None),
+            // The clocks have caught up.
+            (vec![log_ms + MINUTE], 1, MINUTE, Some(0)),
+        ] {
+            let found = changed_ahead(clocks.clone(), voters, log_ms, recorded_ms);
+            assert_eq!(found, expected, "{clocks:?} {voters} {recorded_ms}");
         }
     }
 

@@ -168,6 +168,8 @@ pub(super) struct AppliedState {
     pub(super) membership: StoredMembership,
     pub(super) version: u32,
     pub(super) quota: QueueQuota,
+    /// Milliseconds by which the log time is recorded to be ahead of the wall clocks.
+    pub(super) ahead_ms: u64,
     /// Indices of the most recent entries in ascending order, with the digest of the state after
     /// each.
     pub(super) digests: VecDeque<(u64, u64)>,
@@ -546,6 +548,7 @@ impl StoreShared {
         applied.last = progress.applied;
         applied.version = state.version();
         applied.quota = state.queue.limits();
+        applied.ahead_ms = state.queue.ahead_ms();
         if applied.membership != progress.membership {
             applied.membership = progress.membership.clone();
         }

@@ -79,6 +79,7 @@ pub(super) fn entries() -> Vec<LogEntry> {
         events,
         backoff,
         shares,
+        wrong_clocks,
     ] {
         part(&mut log);
     }
@@ -749,6 +750,23 @@ fn durable(log: &mut ScenarioLog) {
             log.entry([Command::Due]);
         }
     }
+}
+
+/// Corrects the time while calls, results and keys wait.
+fn wrong_clocks(log: &mut ScenarioLog) {
+    submit(log, Start::At(log.now_ms + DAY_MS));
+    submit(log, Start::After(DELAY_MS));
+
+    let since_ms = log.now_ms;
+    let now_ms = since_ms + DAY_MS;
+    let step = Command::ClockStep { now_ms, since_ms };
+    log.each([
+        Command::ClockAhead(DELAY_MS),
+        step.clone(),
+        step,
+        Command::ClockAhead(0),
+    ]);
+    log.now_ms = now_ms;
 }
 
 /// Ends three ordered calls: by this response, by an early completion report, and by a purge.

@@ -90,7 +90,7 @@ tagged! {
         Now = 0,
         /// This many milliseconds after the call is stored.
         After(u64) = 1,
-        /// At this time, in milliseconds of log time.
+        /// At this time of the gateways' wall clocks, in Unix milliseconds.
         At(u64) = 2,
     }
 }

@@ -89,14 +89,24 @@ tagged! {
         Limits(QueueQuota) = 15,
         /// Changes jobs, which have a state machine of their own.
         Job(JobCommand) = 16,
-        /// Sets the log time to the one on which the gateways' clocks agree. No other command makes
-        /// it jump.
+        /// Sets the log time to the one on which the gateways' clocks agree, because that much time
+        /// has passed.
         Clock {
             /// Agreed time in Unix milliseconds.
             now_ms: u64,
             /// Last log time that was known to be correct, in Unix milliseconds.
             since_ms: u64,
         } = 17,
+        /// Like [`Command::Clock`], if the clocks were set forward and no time has passed. Timers
+        /// keep their remaining time.
+        ClockStep {
+            /// Agreed time in Unix milliseconds.
+            now_ms: u64,
+            /// Last log time that was known to be correct, in Unix milliseconds.
+            since_ms: u64,
+        } = 30,
+        /// Records the milliseconds by which the log time is ahead of the gateways' clocks.
+        ClockAhead(u64) = 31,
         /// Changes the API document of a function.
         Document(DocumentCommand) = 18,
         /// Dead-letters up to `max` requests of a function that wait for a slot, the oldest first.
@@ -467,6 +477,7 @@ impl Command {
             | Self::Document(_)
             | Self::Expire { .. }
             | Self::Version(_) => VERSION_FIRST,
+            Self::ClockStep { .. } | Self::ClockAhead(_) => VERSION_BACKOFF,
             Self::Submit { .. }
             | Self::Finish { .. }
             | Self::Cancel(_)
@@ -516,6 +527,8 @@ impl Command {
             | Self::Expire { .. }
             | Self::Limits(_)
             | Self::Clock { .. }
+            | Self::ClockStep { .. }
+            | Self::ClockAhead(_)
             | Self::Document(_)
             | Self::Version(_) => false,
         }

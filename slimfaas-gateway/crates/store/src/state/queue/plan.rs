@@ -7,6 +7,7 @@
 //! the request is *detached*.
 
 mod attempt;
+mod clock;
 mod dead;
 mod dispatch;
 mod durable;
@@ -18,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use slimfaas_model::client::ClientId;
-use slimfaas_model::codec::{Codec, fixed, record};
+use slimfaas_model::codec::{Codec, fixed, record, trailing};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
@@ -55,6 +56,8 @@ record! {
         /// The peer that got the last request; ties go to the one after it.
         last_assigned: u64 as fixed,
         limits: QueueQuota,
+        /// Time by which `clock_ms` is ahead of the gateways' wall clocks.
+        ahead_ms: u64 as trailing,
     }
 }
 
@@ -236,6 +239,8 @@ impl Queue {
                 Ok(Reply::Done)
             }
             Command::Clock { now_ms, .. } => self.skip_time(txn, now_ms),
+            Command::ClockStep { now_ms, .. } => self.step_time(txn, now_ms),
+            Command::ClockAhead(ahead_ms) => self.set_ahead(txn, ahead_ms),
             // `ReplicatedState` applies these elsewhere.
             Command::Job(_)
             | Command::KeyedJob { .. }
@@ -521,7 +526,7 @@ impl Queue {
             running.push(index::id_in(StateTable::Held, &key, &value)?);
         }
         for id in running {
-            shift_attempt(txn, id, now_ms - self.meta.clock_ms)?;
+            shift_timer(txn, id, now_ms - self.meta.clock_ms)?;
         }
 
         self.meta.clock_ms = now_ms;
@@ -632,8 +637,8 @@ impl Queue {
     }
 }
 
-/// Moves the start and the lease of a running attempt into the future.
-fn shift_attempt(txn: &mut Txn<'_, impl Tables>, id: RequestId, by_ms: u64) -> Result<()> {
+/// Moves the timer of a request, and the start of its running attempt, into the future.
+fn shift_timer(txn: &mut Txn<'_, impl Tables>, id: RequestId, by_ms: u64) -> Result<()> {
     let Some(mut queued) = queued_request(txn.tables, id)? else {
         return Ok(());
     };

@@ -437,7 +437,7 @@ impl Queue {
         id: RequestId,
         queued: &mut QueuedRequest,
     ) -> Result<bool> {
-        let due = queued.due_ms();
+        let due = self.start_ms(queued);
         if due <= self.meta.clock_ms {
             return Ok(false);
         }

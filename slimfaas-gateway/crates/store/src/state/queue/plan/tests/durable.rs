@@ -68,6 +68,67 @@ fn starting(start: Start, options: CallOptions) -> CallOptions {
     CallOptions { start, ..options }
 }
 
+const HOUR_MS: u64 = 3_600_000;
+
+#[test]
+fn a_start_time_follows_the_wall_clocks_while_the_log_is_ahead() {
+    let mut machine = machine(9);
+    let at = Start::At(HOUR_MS);
+    machine.apply(0, submit(1, starting(at, kept())));
+    machine.apply(0, submit(2, ordered(1)));
+    machine.apply(0, submit(3, starting(at, ordered(1))));
+    machine.apply(0, submit(4, starting(Start::After(HOUR_MS), kept())));
+
+    // A correction that was itself wrong is undone by the next one.
+    machine.apply(0, Command::ClockAhead(99 * HOUR_MS));
+    machine.apply(0, Command::ClockAhead(2 * HOUR_MS));
+    machine.apply(0, complete(2, 1, 200));
+
+    assert_eq!(machine.assigned(HOUR_MS, Command::Due), [(4, 1, false)]);
+    machine.apply(HOUR_MS, complete(4, 1, 200));
+    assert_eq!(machine.assigned(3 * HOUR_MS - 1, Command::Due), []);
+    assert_eq!(
+        machine.assigned(3 * HOUR_MS, Command::Due),
+        [(1, 1, false), (3, 1, false)]
+    );
+}
+
+#[test]
+fn everything_keeps_its_remaining_time_when_the_clocks_are_set_forward() {
+    let mut machine = machine(9);
+    machine.apply(0, submit(1, keyed(1, 1)));
+    machine.apply(0, complete(1, 1, 200));
+    machine.apply(0, submit(2, ordered(1)));
+    machine.apply(0, complete(2, 1, 500));
+    machine.apply(0, submit(3, starting(Start::After(500), ordered(1))));
+    machine.apply(0, submit(4, starting(Start::At(600), kept())));
+
+    let step = Command::ClockStep {
+        now_ms: HOUR_MS,
+        since_ms: 0,
+    };
+    assert_eq!(machine.reply(0, step.clone()), Reply::Done);
+    assert_eq!(machine.reply(0, step), Reply::Stale);
+    // The clocks return, which must not postpone the start time twice.
+    machine.apply(HOUR_MS, Command::ClockAhead(HOUR_MS));
+
+    for (after_ms, number, attempt) in [(200, 2, 2), (500, 3, 1), (600, 4, 1)] {
+        let due_ms = HOUR_MS + after_ms;
+        assert_eq!(machine.assigned(due_ms - 1, Command::Due), []);
+        assert_eq!(
+            machine.assigned(due_ms, Command::Due),
+            [(number, attempt, false)]
+        );
+        machine.apply(due_ms, complete(number, attempt, 200));
+    }
+
+    for (after_ms, keys, results) in [(TTL_MS - 1, 1, 4), (TTL_MS, 0, 3)] {
+        machine.apply(HOUR_MS + after_ms, Command::Due);
+        let retained = machine.of("a").retained;
+        assert_eq!((retained.keys, retained.results), (keys, results));
+    }
+}
+
 fn with_callback(number: u8, options: CallOptions) -> CallOptions {
     let policy = Policy {
         timeout_ms: 1000,

@@ -335,6 +335,8 @@ impl Model {
             | Command::Cancel(_)
             | Command::KeyedJob { .. }
             | Command::Capacity { .. }
+            | Command::ClockStep { .. }
+            | Command::ClockAhead(_)
             | Command::Tick { .. } => unreachable!("the model has no durable calls"),
         }
     }

@@ -141,6 +141,7 @@ impl QueueStorage {
         instruments: &Instruments,
     ) -> io::Result<Self> {
         prepare_directory(dir).await?;
+        warn_of_original_store(dir, &config.pod_name);
         let volume = Volume {
             dir: dir.to_owned(),
             limit: config.store_volume_bytes,
@@ -338,6 +339,19 @@ async fn prepare_directory(dir: &Path) -> io::Result<()> {
         );
     }
     Ok(())
+}
+
+/// Warns if SlimFaas (.NET) has left its store on the volume, in a directory named after the pod.
+fn warn_of_original_store(dir: &Path, pod_name: &str) {
+    let original = dir.join(pod_name);
+    let has_files = std::fs::read_dir(&original).is_ok_and(|mut files| files.next().is_some());
+    if has_files {
+        tracing::warn!(
+            directory = %original.display(),
+            "found a store of SlimFaas (.NET); its queued requests and jobs are not imported, and \
+             it still takes space on the volume: delete it once it is no longer needed"
+        );
+    }
 }
 
 /// Logs each gateway that becomes unreachable while it runs.

@@ -18,7 +18,8 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use slimfaas_store::{StoreAdmin, filesystem};
+use slimfaas_store::state::inventory::Inventory;
+use slimfaas_store::{AdminError, StoreAdmin, filesystem};
 use tokio::sync::Semaphore;
 
 pub(crate) use self::status::store_status;
@@ -62,7 +63,8 @@ pub struct AdminRequest {
     pub force: bool,
 }
 
-/// The server's message. The status or a backup follows it, if the request was for one.
+/// The server's message. The status or a backup follows it, if the request was for one. A restore
+/// or a reset is followed by the description of what it has discarded, or by null.
 pub type AdminReply = Result<(), String>;
 
 /// Writes a message.
@@ -191,9 +193,9 @@ fn execute(admin: &StoreAdmin, stream: &UnixStream) -> io::Result<()> {
             send(stream, &store_status(&admin.status()))
         }
         AdminOperation::Backup => send_backup(admin, stream),
-        AdminOperation::Restore => send_reply(stream, admin.restore(input, force)),
+        AdminOperation::Restore => send_discarded(stream, admin.restore(input, force)),
         AdminOperation::Recover => send_reply(stream, admin.recover(force)),
-        AdminOperation::Reset => send_reply(stream, admin.reset(force)),
+        AdminOperation::Reset => send_discarded(stream, admin.reset(force)),
     }
 }
 
@@ -206,6 +208,17 @@ fn send_backup(admin: &StoreAdmin, stream: &UnixStream) -> io::Result<()> {
         }
         Err(error) => send_reply(stream, Err(error)),
     }
+}
+
+fn send_discarded(stream: &UnixStream, outcome: Result<Inventory, AdminError>) -> io::Result<()> {
+    let discarded = match outcome {
+        Ok(discarded) if discarded.is_empty() => None,
+        Ok(discarded) => Some(discarded.to_string()),
+        Err(error) => return send_reply(stream, Err(error)),
+    };
+
+    send(stream, &AdminReply::Ok(()))?;
+    send(stream, &discarded)
 }
 
 fn send_reply(stream: &UnixStream, outcome: Result<(), impl ToString>) -> io::Result<()> {

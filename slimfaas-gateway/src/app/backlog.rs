@@ -1,17 +1,15 @@
 //! Handles the work that is still stored at shutdown: delivers it if the last copy is about to be
 //! deleted, and logs what is left.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_config::Config;
-use slimfaas_model::function::{FunctionId, StoredPart};
+use slimfaas_model::function::FunctionId;
 use slimfaas_registry::Registry;
-use slimfaas_store::state::jobs::plan::{JobRun, RunPhase};
-use slimfaas_store::state::queue::function::FunctionQueue;
+use slimfaas_store::Store;
+use slimfaas_store::state::inventory::{Inventory, StateKind, StoreInventory};
 use slimfaas_store::status::ProblemKind;
-use slimfaas_store::{JobsView, Store};
 use tokio::time::{sleep, timeout};
 
 /// Part of the grace period that is kept for the shutdown after the drain delay.
@@ -22,7 +20,7 @@ const ANNOUNCE_DELAY: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Maximum wait for the state of jobs, so that a hanging disk does not use up the grace period.
+/// Maximum wait for the inventory, so that a hanging disk does not use up the grace period.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct StoreBacklog {
@@ -31,15 +29,6 @@ pub(super) struct StoreBacklog {
     is_ephemeral: bool,
     /// Maximum time by which deliveries delay the shutdown.
     limit: Duration,
-}
-
-/// The stored work of one function or job.
-#[derive(Default)]
-struct RemainingWork {
-    requests: u64,
-    dead_letters: u64,
-    job_runs: u64,
-    schedules: u64,
 }
 
 impl StoreBacklog {
@@ -113,91 +102,64 @@ impl StoreBacklog {
             return false;
         }
 
-        let queues = self.store.queues();
-        queues.iter().any(|queue| self.is_deliverable(queue))
-            || self.jobs().await.runs.values().any(is_only_stored)
+        // A slow disk must not end the deliveries.
+        let Some(inventory) = self.inventory().await else {
+            return true;
+        };
+        inventory
+            .owners
+            .iter()
+            .any(|(owner, inventory)| self.is_deliverable(owner, inventory))
     }
 
-    fn is_deliverable(&self, queue: &FunctionQueue) -> bool {
-        let has_receiver = queue.id.is_part(StoredPart::Callbacks)
-            || self.registry.view().function(&queue.id).is_some();
-        queue.pending() > 0 && !queue.paused && has_receiver
+    fn is_deliverable(&self, owner: &FunctionId, inventory: &Inventory) -> bool {
+        let calls_without_receiver = match self.registry.view().function(owner) {
+            Some(_) => 0,
+            None => inventory.count(StateKind::QueuedCalls),
+        };
+        inventory.deliverable() > calls_without_receiver
     }
 
-    /// Logs the remaining work of each function and job, and whether it is lost.
+    /// Logs what the store holds for each function and job, and whether it is lost.
     pub(super) async fn log(&self) {
-        let remaining = self.remaining_work().await;
         // The store ends if this gateway loses its volume, and too few voters remain without it.
         let will_be_lost = self.store.is_ending();
 
-        for (function, work) in remaining {
-            let RemainingWork {
-                requests,
-                dead_letters,
-                job_runs,
-                schedules,
-            } = work;
+        let Some(inventory) = self.inventory().await else {
+            if will_be_lost {
+                let (requests, _) = self.store.totals();
+                tracing::error!(
+                    requests,
+                    "failed to read the store; its content will be lost with this gateway's \
+                     ephemeral volume"
+                );
+            }
+            return;
+        };
+
+        for (function, inventory) in inventory.owners {
+            let stored = inventory.loss();
+            if stored.is_empty() {
+                continue;
+            }
 
             if will_be_lost {
                 tracing::error!(
-                    %function, requests, dead_letters, job_runs, schedules,
+                    %function, %stored,
                     "unfinished work will be lost with this gateway's ephemeral volume"
                 );
             } else {
-                tracing::info!(
-                    %function, requests, dead_letters, job_runs, schedules,
-                    "unfinished work stays stored"
-                );
+                tracing::info!(%function, %stored, "unfinished work stays stored");
             }
         }
     }
 
-    /// Counts, for each function and job, the work that exists only in the store.
-    async fn remaining_work(&self) -> BTreeMap<FunctionId, RemainingWork> {
-        let JobsView { runs, schedules } = self.jobs().await;
-        let mut remaining: BTreeMap<FunctionId, RemainingWork> = BTreeMap::new();
-
-        for queue in self.store.queues() {
-            let requests = queue.pending() + queue.deferred();
-            if requests > 0 || queue.dead > 0 {
-                let work = remaining.entry(queue.id).or_default();
-                work.requests = requests;
-                work.dead_letters = queue.dead;
-            }
-        }
-
-        for run in runs.into_values().filter(is_only_stored) {
-            remaining.entry(run.job).or_default().job_runs += 1;
-        }
-
-        for schedule in schedules.into_values() {
-            // Only schedules that were created over HTTP store a spec. The others come from a
-            // definition, from which a new store recreates them.
-            let was_created_over_http = !schedule.spec.is_empty();
-            if was_created_over_http {
-                remaining.entry(schedule.job).or_default().schedules += 1;
-            }
-        }
-
-        remaining
+    /// Returns `None` if the store cannot be read in time, which the store reports.
+    async fn inventory(&self) -> Option<StoreInventory> {
+        let read = async {
+            self.store.make_readable().await?;
+            self.store.read_async(Store::inventory).await
+        };
+        timeout(READ_TIMEOUT, read).await.ok()?.ok()
     }
-
-    /// Returns no jobs if they cannot be read, which the store reports.
-    async fn jobs(&self) -> JobsView {
-        let read = timeout(READ_TIMEOUT, self.store.read_async(Store::jobs)).await;
-        read.ok().and_then(Result::ok).unwrap_or_default()
-    }
-}
-
-/// Returns whether a run does not exist in the orchestrator yet. The others continue, and a new
-/// store adopts them.
-fn is_only_stored(run: &JobRun) -> bool {
-    matches!(
-        run.phase,
-        RunPhase::Queued
-            | RunPhase::Started {
-                is_created: false,
-                ..
-            }
-    )
 }

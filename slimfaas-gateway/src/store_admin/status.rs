@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use slimfaas_api::store::{MemberRole, StoreMember, StoreStatus};
+use slimfaas_api::store::{MemberInventory, MemberRole, StoreMember, StoreStatus};
 use slimfaas_store::ClusterStatus;
 use slimfaas_store::status::MemberStatus;
 use tabwriter::TabWriter;
@@ -20,7 +20,22 @@ pub(crate) fn store_status(status: &ClusterStatus) -> StoreStatus {
         healthy: status.is_healthy(),
         members,
         unreachable: status.silent.clone(),
+        inventory: member_inventory(status),
     }
+}
+
+fn member_inventory(status: &ClusterStatus) -> Option<MemberInventory> {
+    let inventory = status.inventory.as_ref()?;
+    let counts = inventory
+        .iter()
+        .map(|(kind, count)| (kind.as_str().to_owned(), count))
+        .collect();
+
+    Some(MemberInventory {
+        name: status.me.name.clone(),
+        counts,
+        summary: inventory.to_string(),
+    })
 }
 
 fn store_member(member: &MemberStatus) -> StoreMember {
@@ -72,9 +87,13 @@ fn format_id(id: u64) -> Option<String> {
     }
 }
 
-/// Formats the status for people: a table of the members, followed by their problems.
+/// Formats the status for people: a table of the members, the inventory, and the problems.
 pub fn format_status(status: &StoreStatus) -> String {
     let mut text = member_table(status);
+
+    if let Some(MemberInventory { name, summary, .. }) = &status.inventory {
+        text += &format!("\n{name} holds {summary}.\n");
+    }
 
     for member in &status.members {
         for (kind, message) in &member.problems {
@@ -156,6 +175,7 @@ pub fn format_bytes(bytes: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_store::state::inventory::StateKind;
     use slimfaas_store::status::{ProblemKind, StoreProblem};
 
     use super::*;
@@ -187,13 +207,23 @@ mod tests {
         }];
         let silent = ["c".to_owned()].into();
 
-        let status = store_status(&ClusterStatus { me, peers, silent });
+        let counts = [(StateKind::DeadLetters, 2), (StateKind::Results, 1)];
+        let inventory = Some(counts.into_iter().collect());
+
+        let status = store_status(&ClusterStatus {
+            me,
+            peers,
+            silent,
+            inventory,
+        });
 
         let expected = "\
 NAME  ROLE         CLUSTER           TERM  LOG  APPLIED  REQUESTS  QUEUED   FREE  RELEASE  VERSION  PROBLEMS
 a     leader       000000000000000a  0     0    0        0         1.5 KiB  -     -        0/0      -
 b     closed       ?                 ?     ?    ?        ?         ?        -     -        ?/0      log_conflict
 c     unreachable
+
+a holds 2 dead letters, 1 result.
 
 b (log_conflict): recover it
 

@@ -15,6 +15,20 @@ pub struct StoreStatus {
     pub members: Vec<StoreMember>,
     /// Names of the members that did not respond.
     pub unreachable: BTreeSet<String>,
+    /// The content of the member that was asked; null if it cannot be read at present.
+    pub inventory: Option<MemberInventory>,
+}
+
+/// Everything that the store of one gateway holds.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct MemberInventory {
+    /// Name of the gateway.
+    pub name: String,
+    /// The number of items of each kind that has any, such as `DeadLetters`.
+    pub counts: BTreeMap<String, u64>,
+    /// The same for people, such as `2 dead letters, 1 result`.
+    pub summary: String,
 }
 
 /// The store of one gateway. Ids are hexadecimal, since JSON numbers have only 53 bits.

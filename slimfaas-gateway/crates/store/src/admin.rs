@@ -28,8 +28,9 @@ use crate::filesystem;
 use crate::raft::files::{self, StoreFiles};
 use crate::raft::rebuild::bootstrap_successor;
 use crate::raft::{SnapshotSource, Store, StoreOptions, StoreWorker, inheritance};
+use crate::state::inventory::Inventory;
 use crate::state::{ReplicatedState, tables};
-use crate::status::{MemberStatus, ProblemKind, StoreProblem};
+use crate::status::{MemberStatus, ProblemKind, StoreProblem, UNSET};
 use crate::volume::Volume;
 
 /// Maximum wait for a leader to confirm that it has a majority; several elections.
@@ -102,22 +103,32 @@ impl StoreAdmin {
         self.runtime.spawn_blocking(move || work(&admin))
     }
 
-    /// Asks all members for their status. In a running gateway, it does not wait for the disk.
+    /// Asks all members for their status, and counts this member's content. In a running gateway,
+    /// it waits for the disk for at most a second.
     pub fn status(&self) -> ClusterStatus {
-        if self.offline.is_some() {
-            self.survey().status
-        } else {
-            self.poll_members()
+        if self.offline.is_none() {
+            let inventory = self.store.try_read(Store::inventory);
+            return ClusterStatus {
+                inventory: inventory.map(|inventory| inventory.total),
+                ..self.poll_members()
+            };
         }
+
+        let mut survey = self.survey();
+        if let StoreContent::Counted(inventory) = survey.content {
+            survey.status.inventory = Some(inventory);
+        }
+        survey.status
     }
 
-    /// Replaces the store by a backup, as the only voter of a new cluster.
+    /// Replaces the store by a backup, as the only voter of a new cluster. Returns what was
+    /// discarded.
     ///
     /// # Errors
     ///
     /// Fails without a change if the backup is unusable or does not fit; and, unless `force` is
-    /// set, if the store holds work, results or idempotency keys.
-    pub fn restore(&self, input: impl Read, force: bool) -> Result<(), AdminError> {
+    /// set, if anything would be lost.
+    pub fn restore(&self, input: impl Read, force: bool) -> Result<Inventory, AdminError> {
         let _permit = self.begin_exclusive()?;
         let mut reader = BackupReader::new(input)?;
 
@@ -130,11 +141,18 @@ impl StoreAdmin {
         // Members of the replaced clusters, which include the backup's, will join the new one.
         let mut replaced_clusters = self.known_clusters(&approval.survey);
         replaced_clusters.insert(reader.summary.header.cluster);
+
+        // The other members of this cluster have the content that the operator has given up.
+        let own_cluster = approval.survey.status.me.cluster;
+        let discarded_cluster = (force && own_cluster != UNSET).then_some(own_cluster);
+        let discarded = approval.survey.loss();
+
         let inherited = inheritance::of_restore(&staged.files, &reader.summary.header)?;
         bootstrap_successor(
             &staged.files,
             &self.options().name,
             replaced_clusters,
+            discarded_cluster,
             inherited,
         )?;
         staged.files.close();
@@ -151,9 +169,10 @@ impl StoreAdmin {
         tracing::warn!(
             force,
             requests = reader.summary.header.requests,
+            %discarded,
             "restored a backup as a new cluster"
         );
-        Ok(())
+        Ok(discarded)
     }
 
     /// Makes this member the only voter of a new cluster that has its whole log, like etcd's
@@ -171,7 +190,7 @@ impl StoreAdmin {
         self.change(approval, move |admin| {
             let store = admin.open_files()?;
             let inherited = inheritance::of_recovery(&store)?;
-            bootstrap_successor(&store, &admin.options().name, replaced, inherited)?;
+            bootstrap_successor(&store, &admin.options().name, replaced, None, inherited)?;
             drop(store);
 
             files::unmark(&admin.volume.dir)?;
@@ -182,13 +201,14 @@ impl StoreAdmin {
         Ok(())
     }
 
-    /// Deletes this member's store and bodies, so that it starts as a new node.
+    /// Deletes this member's store and bodies, so that it starts as a new node. Returns what was
+    /// discarded, unless the peers have it too.
     ///
     /// # Errors
     ///
-    /// Fails if the files cannot be deleted; and, unless `force` is set, if work, results,
-    /// idempotency keys or the quorum would be lost.
-    pub fn reset(&self, force: bool) -> Result<(), AdminError> {
+    /// Fails if the files cannot be deleted; and, unless `force` is set, if any content or the
+    /// quorum would be lost.
+    pub fn reset(&self, force: bool) -> Result<Inventory, AdminError> {
         let _permit = self.begin_exclusive()?;
         let mut approval = self.approve(checks::reset, force)?;
 
@@ -199,6 +219,12 @@ impl StoreAdmin {
             approval = self.approve(checks::reset, force)?;
         }
 
+        let discarded = if approval.survey.is_redundant() {
+            Inventory::default()
+        } else {
+            approval.survey.loss()
+        };
+
         self.change(approval, |admin| {
             let dir = &admin.volume.dir;
             let hold = BodyHold::all(&admin.bodies);
@@ -208,9 +234,10 @@ impl StoreAdmin {
 
         tracing::warn!(
             force,
+            %discarded,
             "deleted this gateway's store on an administrator's request"
         );
-        Ok(())
+        Ok(discarded)
     }
 
     fn options(&self) -> &StoreOptions {
@@ -247,7 +274,12 @@ impl StoreAdmin {
         for member in peers.iter().chain([&me]) {
             silent.remove(&member.name);
         }
-        ClusterStatus { me, peers, silent }
+        ClusterStatus {
+            me,
+            peers,
+            silent,
+            inventory: None,
+        }
     }
 
     /// Collects what the checks need, from the peers and from the open or closed files.
@@ -284,7 +316,7 @@ impl StoreAdmin {
         }
     }
 
-    /// Adds what only the files tell to a survey: the voters, whether the store holds work and, if
+    /// Adds what only the files tell to a survey: the voters, the content and, if
     /// the store is closed, this member's progress.
     fn complete_survey(
         &self,
@@ -311,7 +343,7 @@ impl StoreAdmin {
 
         survey.content = match me.problem(ProblemKind::Corrupt) {
             Some(corruption) => StoreContent::Unreadable(corruption.message.clone()),
-            None => content_of(files)?,
+            None => StoreContent::Counted(files.inventory()?),
         };
         Ok(survey)
     }
@@ -342,8 +374,10 @@ impl StoreAdmin {
         work: impl FnOnce(&Self) -> Result<(), AdminError> + Send + 'static,
     ) -> Result<(), AdminError> {
         self.with_closed_files(move |admin| {
-            if approval.survey.content == StoreContent::Empty {
-                approval.survey.content = content_of(&admin.open_files()?)?;
+            if approval.check.is_some()
+                && let StoreContent::Counted(inventory) = &mut approval.survey.content
+            {
+                *inventory = admin.open_files()?.inventory()?;
             }
             approval.check()?;
             work(admin)
@@ -393,16 +427,6 @@ impl StoreAdmin {
             work(&admin)
         });
         self.runtime.block_on(done)?
-    }
-}
-
-fn content_of(files: &StoreFiles) -> tables::Result<StoreContent> {
-    if files.has_work()? {
-        Ok(StoreContent::Work)
-    } else if files.has_results()? {
-        Ok(StoreContent::Results)
-    } else {
-        Ok(StoreContent::Empty)
     }
 }
 

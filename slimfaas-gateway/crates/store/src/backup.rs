@@ -5,8 +5,10 @@ use std::io::{self, Read, Write};
 
 use bytes::Bytes;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
-use slimfaas_model::codec::{Codec, fixed, record, tagged};
+use slimfaas_model::codec::{Codec, fixed, record, tagged, trailing};
 use slimfaas_model::id::RequestId;
+
+use crate::state::inventory::Inventory;
 
 const MAGIC: &[u8; 16] = b"SlimFaas backup\n";
 
@@ -38,6 +40,8 @@ record! {
         pub requests: u64,
         /// Bytes of those requests with their bodies, which is about the size of the backup.
         pub request_bytes: u64,
+        /// Everything that the state holds.
+        pub inventory: Inventory as trailing,
     }
 }
 

@@ -39,6 +39,7 @@ mod snapshot;
 mod spool;
 mod state_database;
 mod store;
+mod succession;
 mod time;
 mod types;
 mod wire;

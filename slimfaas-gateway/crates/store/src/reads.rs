@@ -9,6 +9,7 @@ use slimfaas_model::request::BodyFile;
 
 use crate::raft::{StateImage, Store};
 use crate::state::documents::{self, DocumentTotals};
+use crate::state::inventory::StoreInventory;
 use crate::state::jobs::plan::{self as jobs_plan, JobsView};
 use crate::state::queue::call::IdempotencyKey;
 use crate::state::queue::command::Reply;
@@ -236,6 +237,15 @@ impl Store {
     /// [`StoreError::Unavailable`] if the state cannot be read.
     pub fn document(&self, function: &FunctionId) -> Result<Option<Vec<u8>>, StoreError> {
         self.read(|image| documents::text(image, function))
+    }
+
+    /// Counts everything that the state holds.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn inventory(&self) -> Result<StoreInventory, StoreError> {
+        self.read(StoreInventory::take)
     }
 
     /// Returns a consistent view of the whole state, as of the current value of [`Store::applied`].

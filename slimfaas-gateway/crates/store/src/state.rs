@@ -4,12 +4,13 @@
 //! Pure. Each gateway applies the same log entries and gets the same rows in the ordered
 //! [`tables`], which `raft` implements over its database.
 //!
-//! Reading order: [`tables`], [`entry`], [`queue`], [`jobs`], [`documents`], [`snapshot`],
-//! [`version`].
+//! Reading order: [`tables`], [`entry`], [`queue`], [`jobs`], [`documents`], [`inventory`],
+//! [`snapshot`], [`version`].
 
 pub mod documents;
 pub mod entry;
 mod error_text;
+pub mod inventory;
 pub mod jobs;
 pub mod queue;
 mod reply;
@@ -226,6 +227,10 @@ impl ReplicatedState {
             Command::Document(command) => documents::apply(command, tables),
             // A correction of the time concerns both the schedules and the queue.
             Command::Clock {
+                now_ms: corrected_ms,
+                since_ms,
+            }
+            | Command::ClockStep {
                 now_ms: corrected_ms,
                 since_ms,
             } => {

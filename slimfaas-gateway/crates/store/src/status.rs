@@ -208,6 +208,8 @@ record! {
         pub loses_volume: bool,
         /// The log with which this member has created its cluster, by a restore or a recovery.
         pub inherited: Option<InheritedLog> as trailing,
+        /// The cluster whose content an operator has given up, by forcing a restore on this member.
+        pub discards: Option<u64> as trailing,
     }
 }
 
@@ -238,10 +240,22 @@ impl MemberStatus {
     /// Returns what this member has taken over from `cluster`, once it has the bodies too. Until
     /// then it may have to fetch them from the members of that cluster.
     fn inherited_from(&self, cluster: u64) -> Option<&InheritedLog> {
-        if !self.is_full_copy() || self.leader.is_none() || self.has(ProblemKind::Opening) {
+        if !self.is_established() {
             return None;
         }
         self.inherited.as_ref().filter(|log| log.cluster == cluster)
+    }
+
+    /// Returns whether this member's store works, and needs nothing from a former one.
+    fn is_established(&self) -> bool {
+        self.is_full_copy() && self.leader.is_some() && !self.has(ProblemKind::Opening)
+    }
+
+    /// Returns whether a peer has replaced this member's cluster by a forced restore.
+    pub(crate) fn is_discarded_by(&self, peers: &[Self]) -> bool {
+        peers
+            .iter()
+            .any(|peer| peer.discards == Some(self.cluster) && peer.is_established())
     }
 
     /// Returns the peer that has replaced this member's cluster by a restore or a recovery.
@@ -277,13 +291,21 @@ pub(crate) fn other_cluster(local: &MemberStatus, peers: &[MemberStatus]) -> Opt
         return None;
     }
 
-    if let Some(MemberStatus { name, .. }) = local.successor_among(peers) {
-        let message = format!(
-            "{name} has restored or recovered the store. This gateway joins it once its former \
-             store holds no requests, job runs or schedules that the new one lacks, and then \
-             discards that store's results and idempotency keys. To discard everything now, take \
-             a backup and run `slimfaas store reset --force` on this gateway"
-        );
+    if let Some(successor) = local.successor_among(peers) {
+        let name = &successor.name;
+        let message = if successor.discards == Some(local.cluster) {
+            format!(
+                "{name} has restored the store with --force. This gateway delivers what it can, \
+                 discards the rest of its former store, and joins the new one"
+            )
+        } else {
+            format!(
+                "{name} has restored or recovered the store. This gateway joins it once its former \
+                 store holds nothing that the new one may lack; `slimfaas store status` on this \
+                 gateway lists what it holds. To discard that, take a backup and run \
+                 `slimfaas store reset --force` on this gateway"
+            )
+        };
         return Some(StoreProblem::new(ProblemKind::Replaced, message));
     }
 

@@ -4,7 +4,7 @@
 mod backup;
 mod target;
 
-use std::io::{self, Write};
+use std::io::{self, BufRead, Write};
 use std::net::Shutdown;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use clap::{Args, Subcommand};
 use slimfaas_api::store::StoreStatus;
-use slimfaas_gateway::store_admin::{AdminOperation, AdminRequest, format_status};
+use slimfaas_gateway::store_admin::{AdminOperation, AdminRequest, format_status, receive};
 use slimfaas_platform::clock;
 use slimfaas_store::backup::BackupSummary;
 use tokio::runtime::Runtime;
@@ -33,7 +33,7 @@ Runbooks: docs/operations.md";
 
 #[derive(Subcommand)]
 pub(super) enum StoreCommand {
-    /// Show all members, their problems and the next steps.
+    /// Show all members, their problems and the next steps, and what this gateway's store holds.
     ///
     /// The exit code is 0 if all members are healthy voters, 3 if not, and 1 if the status is
     /// unavailable.
@@ -56,8 +56,8 @@ pub(super) enum StoreCommand {
     },
     /// Replace the store by a backup; run it on one gateway, which the others then join.
     ///
-    /// An unusable backup changes nothing. Refuses if the present store holds requests, jobs,
-    /// results or idempotency keys.
+    /// An unusable backup changes nothing. Refuses if anything in the present store would be lost,
+    /// and names it; --force discards that on all gateways.
     Restore {
         /// The backup, or - for standard input.
         file: PathBuf,
@@ -71,8 +71,8 @@ pub(super) enum StoreCommand {
     Recover(RepairArguments),
     /// Delete this gateway's store, so that it joins its peers as a new member.
     ///
-    /// Refuses if requests, jobs, results, idempotency keys or the quorum would be lost, or if the
-    /// store cannot be read.
+    /// Refuses if any content or the quorum would be lost, and names it, or if the store cannot be
+    /// read.
     Reset(RepairArguments),
 }
 
@@ -105,11 +105,10 @@ impl RepairArguments {
         }
     }
 
-    /// Executes an operation that needs no input.
-    fn execute(&self, runtime: &Runtime, operation: AdminOperation) -> Result<()> {
+    /// Executes an operation that needs no input. Returns the rest of the gateway's answer.
+    fn execute(&self, runtime: &Runtime, operation: AdminOperation) -> Result<impl BufRead> {
         let stream = self.target.send(runtime, &self.request(operation))?;
-        await_reply(stream)?;
-        Ok(())
+        await_reply(stream)
     }
 }
 
@@ -135,7 +134,7 @@ pub(super) fn run(runtime: &Runtime, command: StoreCommand) -> Result<(), CliFai
             confirm_repair("Recovered the store");
         }
         StoreCommand::Reset(repair) => {
-            repair.execute(runtime, AdminOperation::Reset)?;
+            report_discarded(repair.execute(runtime, AdminOperation::Reset)?);
             confirm_repair("Deleted this gateway's store");
         }
     }
@@ -194,8 +193,15 @@ fn restore(runtime: &Runtime, repair: &RepairArguments, file: &Path) -> Result<(
     let _ = stream.shutdown(Shutdown::Write);
 
     // The gateway's error comes first: a refusal also breaks the transfer.
-    await_reply(stream)?;
+    report_discarded(await_reply(stream)?);
     backup::describe(&copied?, io::stdout())
+}
+
+/// Prints what a restore or a reset has discarded. The repair has succeeded even if that fails.
+fn report_discarded(answer: impl BufRead) {
+    if let Ok(Some(discarded)) = receive::<Option<String>>(answer) {
+        let _ = writeln!(io::stdout(), "Discarded the former store with {discarded}.");
+    }
 }
 
 /// Describes a backup, and fails if it lacks bodies.

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::state::inventory::Inventory;
 use crate::status::{MemberStatus, ProblemKind, UNSET};
 
 /// The status of all members, as one of them sees it.
@@ -15,6 +16,8 @@ pub struct ClusterStatus {
     pub peers: Vec<MemberStatus>,
     /// Names of the voters and listed peers that did not answer.
     pub silent: BTreeSet<String>,
+    /// The content of the member that was asked; `None` if it cannot be read at present.
+    pub inventory: Option<Inventory>,
 }
 
 impl ClusterStatus {
@@ -45,16 +48,17 @@ impl ClusterStatus {
     }
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum StoreContent {
-    #[default]
-    Empty,
-    /// Queued requests, dead letters, job runs or requested schedules.
-    Work,
-    /// No work, but results or idempotency keys.
-    Results,
+    Counted(Inventory),
     /// The files cannot be read, for this reason.
     Unreadable(String),
+}
+
+impl Default for StoreContent {
+    fn default() -> Self {
+        Self::Counted(Inventory::default())
+    }
 }
 
 /// The facts on which the checks decide.
@@ -84,6 +88,19 @@ impl StoreSurvey {
             .filter(|peer| counts(peer) && self.voters.contains(&peer.node));
         2 * voters.count() > self.voters.len()
     }
+
+    /// Returns whether the cluster keeps its content and its quorum without this member.
+    pub(super) fn is_redundant(&self) -> bool {
+        self.has_other_majority(|peer| peer.can_store() && peer.is_full_copy())
+    }
+
+    /// Returns what is known to be lost with this member's store.
+    pub(super) fn loss(&self) -> Inventory {
+        match &self.content {
+            StoreContent::Counted(inventory) => inventory.loss(),
+            StoreContent::Unreadable(_) => Inventory::default(),
+        }
+    }
 }
 
 const RECOVERY_ADVICE: &str = "See `slimfaas store status`; --force recovers here anyway";
@@ -91,18 +108,12 @@ const RECOVERY_ADVICE: &str = "See `slimfaas store status`; --force recovers her
 /// The reason why an operation needs `--force`. The text names the next step.
 #[derive(Debug, thiserror::Error)]
 pub enum UnsafeOperation {
-    /// The store that would be discarded holds work.
+    /// The store that would be discarded holds these items.
     #[error(
-        "this gateway's store holds requests or jobs that would be lost. Wait until they are \
-         done, or take a backup and add --force"
+        "the content of this gateway's store would be lost: {0}. Wait until that is delivered or \
+         has expired, or take a backup and add --force"
     )]
-    HoldsWork,
-    /// The store that would be discarded holds results or idempotency keys.
-    #[error(
-        "this gateway's store holds results or idempotency keys that would be lost, so a repeated \
-         call would run again. Wait until they expire, or take a backup and add --force"
-    )]
-    HoldsResults,
+    WouldLose(Inventory),
     /// The store that would be discarded cannot be read, for this reason.
     #[error(
         "this gateway's store may hold requests, but cannot be read ({0}). --force discards it"
@@ -135,20 +146,24 @@ pub enum UnsafeOperation {
     /// The cluster needs this member's vote or content.
     #[error(
         "the other voters are not a working majority that has caught up, so the store would lose \
-         its quorum or requests. Wait until `slimfaas store status` shows them healthy, or add \
-         --force"
+         its quorum and may lose what this gateway holds: {0}. Wait until \
+         `slimfaas store status` shows them healthy, or add --force"
     )]
-    LosesQuorum,
+    LosesQuorum(Inventory),
 }
 
 pub(super) type SafetyCheck = fn(&StoreSurvey) -> Result<(), UnsafeOperation>;
 
 pub(super) fn restore(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
-    match &survey.content {
-        StoreContent::Empty => Ok(()),
-        StoreContent::Work => Err(UnsafeOperation::HoldsWork),
-        StoreContent::Results => Err(UnsafeOperation::HoldsResults),
-        StoreContent::Unreadable(reason) => Err(UnsafeOperation::MayHoldWork(reason.clone())),
+    if let StoreContent::Unreadable(reason) = &survey.content {
+        return Err(UnsafeOperation::MayHoldWork(reason.clone()));
+    }
+
+    let loss = survey.loss();
+    if loss.is_empty() {
+        Ok(())
+    } else {
+        Err(UnsafeOperation::WouldLose(loss))
     }
 }
 
@@ -191,7 +206,7 @@ fn has_more_complete_copy(peer: &MemberStatus, me: &MemberStatus) -> bool {
 }
 
 pub(super) fn reset(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
-    if survey.has_other_majority(|peer| peer.can_store() && peer.is_full_copy()) {
+    if survey.is_redundant() {
         return Ok(());
     }
 
@@ -202,7 +217,7 @@ pub(super) fn reset(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
         || me.has(ProblemKind::Replaced)
         || me.has(ProblemKind::LogConflict);
     if is_needed_by_peers && !is_leaving {
-        return Err(UnsafeOperation::LosesQuorum);
+        return Err(UnsafeOperation::LosesQuorum(survey.loss()));
     }
 
     // The content is discarded, as by a restore.
@@ -212,6 +227,7 @@ pub(super) fn reset(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::inventory::StateKind;
     use crate::status::StoreProblem;
 
     /// Returns the survey of `a` in a healthy cluster of three that holds work.
@@ -228,13 +244,13 @@ mod tests {
         let status = ClusterStatus {
             me,
             peers: vec![b, c],
-            silent: BTreeSet::new(),
+            ..ClusterStatus::default()
         };
         StoreSurvey {
             status,
             voters: [1, 2, 3].into(),
             has_leader: true,
-            content: StoreContent::Work,
+            content: StoreContent::Counted(Inventory::from_iter([(StateKind::Results, 2)])),
         }
     }
 
@@ -324,11 +340,11 @@ mod tests {
         check(
             reset,
             &with_problem(ProblemKind::LogConflict, healthy()),
-            "would be lost",
+            "would be lost: 2 results.",
         );
 
         let mut degraded = StoreSurvey {
-            content: StoreContent::Empty,
+            content: StoreContent::default(),
             ..healthy()
         };
         degraded.status.peers[1].node = 9;
@@ -342,7 +358,7 @@ mod tests {
         check(
             reset,
             &with_problem(ProblemKind::Replaced, without_quorum()),
-            "would be lost",
+            "would be lost: 2 results.",
         );
 
         let unreadable = StoreSurvey {

@@ -19,6 +19,7 @@ use crate::raft::files::StoreFiles;
 use crate::raft::{SnapshotSource, Spool, StateImage};
 use crate::state::ReplicatedState;
 use crate::state::entry::{Batch, decode_entry, encode_entry};
+use crate::state::inventory::StoreInventory;
 use crate::state::queue::command::Command;
 use crate::state::queue::plan;
 use crate::state::queue::request::{AttemptEnd, PeerRun};
@@ -150,6 +151,7 @@ impl StoreAdmin {
             is_linearizable: false,
             requests,
             request_bytes,
+            inventory: StoreInventory::take(image)?.total,
         })
     }
 

@@ -203,9 +203,12 @@ async fn an_idempotency_key_is_only_discarded_by_force() {
         .await;
 
     let reset = admin.spawn(|admin| admin.reset(false)).await.unwrap();
-    for outcome in [reset, restore(&admin, backup.clone(), false).await] {
+    for outcome in [
+        reset.map(drop),
+        restore(&admin, backup.clone(), false).await,
+    ] {
         let refusal = outcome.unwrap_err().to_string();
-        assert!(refusal.contains("idempotency keys"), "{refusal}");
+        assert!(refusal.contains("lost: 1 idempotency key."), "{refusal}");
     }
     restore(&admin, backup, true).await.unwrap();
 }

@@ -18,9 +18,11 @@ use super::state_database::{StateGeneration, StateImage, StateProgress};
 use super::types::Entropy;
 use crate::budget::StoreBudget;
 use crate::filesystem;
-use crate::state::entry::adds_work;
-use crate::state::jobs::plan as jobs_plan;
-use crate::state::tables::{Result, StateTable, TableError, TableReader};
+use crate::state::ReplicatedState;
+use crate::state::inventory::{Inventory, StoreInventory};
+use crate::state::tables::overlay::OverlayTables;
+use crate::state::tables::{Result, TableError};
+use crate::state::version::VERSION_MAX;
 use crate::status::{MemberStatus, ProblemKind, StoreProblem};
 
 /// Version of the format in `docs/storage-format.md`.
@@ -158,26 +160,19 @@ impl StoreFiles {
         Ok(())
     }
 
-    /// Returns whether there are queued requests, dead letters, job runs or requested schedules.
-    pub(crate) fn has_work(&self) -> Result<bool> {
+    /// Counts what the state holds once the whole log is applied. Entries that this node has not
+    /// applied may have been acknowledged, by a peer or before a crash.
+    pub(crate) fn inventory(&self) -> Result<Inventory> {
         let image = self.image()?;
-        // Entries that this node has not applied may have been acknowledged by another one.
+        let mut state = ReplicatedState::load(&image, VERSION_MAX)?;
+        let mut tables = OverlayTables::new(&image);
+
         for entry in self.log.contents_after(image.progress()?.applied)? {
-            let (_, content) = entry?;
-            if adds_work(content) {
-                return Ok(true);
-            }
+            let (index, content) = entry?;
+            state.apply(index, content, &mut tables, &mut Vec::new())?;
+            state.save(&mut tables)?;
         }
-
-        let has_requests = image.first(StateTable::QueuedRequests, &[])?.is_some();
-        Ok(has_requests || jobs_plan::view(&image)?.has_work())
-    }
-
-    /// Returns whether there are results or idempotency keys.
-    pub(crate) fn has_results(&self) -> Result<bool> {
-        let image = self.image()?;
-        Ok(image.first(StateTable::Results, &[])?.is_some()
-            || image.first(StateTable::Keys, &[])?.is_some())
+        Ok(StoreInventory::take(&tables)?.total)
     }
 
     pub(crate) fn close(&self) {

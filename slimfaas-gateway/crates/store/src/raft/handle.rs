@@ -111,6 +111,7 @@ impl StoreInner {
             node: links.node,
             cluster: links.cluster(),
             replaces: node.replaces.clone(),
+            discards: node.discards,
             inherited: node.inherited.clone(),
             // A node that is about to bootstrap claims a log, so that its peers wait for it.
             has_log: links.cluster() != UNSET || links.is_bootstrapping.load(Ordering::Acquire),

@@ -11,7 +11,7 @@ use openraft::{EntryPayload, LogIdOptionExt};
 use parking_lot::Mutex;
 use rand::RngCore;
 use redb::{ReadableTable, WriteTransaction};
-use slimfaas_model::codec::{self, Codec, Reader, fixed, record};
+use slimfaas_model::codec::{self, Codec, Reader, fixed, record, trailing};
 
 use super::database::{self, CHECKSUM_MISMATCH, Database, ReadTable, TableName};
 use super::types::{Entropy, LogEntry, LogId, Vote};
@@ -36,6 +36,8 @@ record! {
         pub(crate) cluster: u64 as fixed,
         /// Clusters that this node replaced by a restore or a recovery.
         pub(super) replaces: Vec<u64>,
+        /// The one of them whose content an operator has given up, by forcing a restore.
+        pub(super) discards: Option<u64> as trailing,
     }
 }
 
@@ -51,6 +53,7 @@ impl NodeIdentity {
             node,
             cluster: UNSET,
             replaces: Vec::new(),
+            discards: None,
         }
     }
 }

@@ -8,21 +8,19 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use slimfaas_platform::clock;
-use slimfaas_platform::workers::{changed_or_pending, wait_or_pending};
+use slimfaas_platform::workers::changed_or_pending;
 
-use super::files::{self, StoreFiles};
+use super::files;
 use super::handle::{NodeState, StoreInner};
-use super::inheritance;
 use super::links::PeerLinks;
 use super::maintenance::{POLL_INTERVAL, PROPOSE_TIMEOUT};
 use super::node::StoreNode;
-use super::options::StoreOptions;
 use super::proposer::StoreContext;
 use super::shared::{StoreShared, send_if_changed};
+use super::succession::join_successor;
 use super::writer::StateChange;
 use crate::state::queue::command::Command;
-use crate::state::tables;
-use crate::status::{self, InheritedLog, MemberStatus, ProblemKind, StoreProblem, UNSET};
+use crate::status::{self, MemberStatus, ProblemKind, StoreProblem, UNSET};
 use crate::volume::Volume;
 
 /// A write that takes longer is a problem. Slow network volumes need a second.
@@ -33,10 +31,6 @@ const OPENING_MAX: Duration = Duration::from_secs(30);
 
 /// Time without a leader after which that is a problem; several elections.
 const LEADERLESS_AFTER: Duration = Duration::from_secs(5);
-
-/// A replaced store is deleted after it was obsolete for this long, so that its other members have
-/// the last commit too.
-const OBSOLETE_FOR: Duration = Duration::from_secs(2);
 
 /// Free bytes that compaction needs for its own commits.
 const RECLAIM_FREE_BYTES: u64 = 256 << 10;
@@ -436,86 +430,4 @@ async fn propose_limits_and_version(context: &StoreContext, local: &MemberStatus
             );
         }
     }
-}
-
-/// Deletes a store that was replaced and holds no work that its successor lacks, so that this node
-/// joins the successor.
-async fn join_successor(inner: &StoreInner) {
-    let mut problems = inner.shared.health.problems.subscribe();
-    loop {
-        wait_or_pending(&mut problems, |all| ProblemKind::Replaced.is_among(all)).await;
-        tokio::time::sleep(POLL_INTERVAL).await;
-        if !is_obsolete(inner).await {
-            continue;
-        }
-
-        // Gives the other members of the former store time to learn of its last commit.
-        tokio::time::sleep(OBSOLETE_FOR).await;
-        let me = inner.status();
-        if !is_obsolete(inner).await {
-            continue;
-        }
-
-        let options = inner.options.clone();
-        let inherited = inherited_by_successor(inner, &me);
-        let deleted = inner.with_closed_files(move |volume| {
-            delete_if_obsolete(volume, &options, me.node, inherited.as_ref())
-        });
-        if let Ok(Err(error)) = deleted.await {
-            tracing::warn!(%error, "failed to delete the former store; will retry");
-        }
-    }
-}
-
-/// Deletes the closed store of `node`, unless a request or a restore came before it was closed.
-fn delete_if_obsolete(
-    volume: &Volume,
-    options: &StoreOptions,
-    node: u64,
-    inherited: Option<&InheritedLog>,
-) -> tables::Result<()> {
-    let store = StoreFiles::open(&volume.dir, &options.name, &options.budget)?;
-    if store.log.identity()?.node != node || has_exclusive_work(&store, inherited)? {
-        return Ok(());
-    }
-    drop(store);
-
-    files::reset(&volume.dir)?;
-    tracing::info!("deleted the former store, which had no further work; joining its successor");
-    Ok(())
-}
-
-/// Returns whether the store was replaced, and deleting it would lose no work. Results and
-/// idempotency keys do not count, since they would keep the successor waiting until they expire.
-async fn is_obsolete(inner: &StoreInner) -> bool {
-    let me = inner.status();
-    let Ok(node) = inner.node() else {
-        return false;
-    };
-    let inherited = inherited_by_successor(inner, &me);
-    if !me.has(ProblemKind::Replaced) || (me.requests > 0 && inherited.is_none()) {
-        return false;
-    }
-
-    let files = Arc::clone(&node.source.files);
-    let has_work = move || has_exclusive_work(&files, inherited.as_ref());
-    matches!(inner.shared.blocking(has_work).await, Ok(false))
-}
-
-/// Returns the part of this member's log that a peer has taken over into a new cluster.
-fn inherited_by_successor(inner: &StoreInner, me: &MemberStatus) -> Option<InheritedLog> {
-    me.inherited_among(&inner.shared.peer_reports()).cloned()
-}
-
-/// Returns whether the files hold work that the successor may lack. Blocks.
-fn has_exclusive_work(
-    files: &StoreFiles,
-    inherited: Option<&InheritedLog>,
-) -> tables::Result<bool> {
-    if let Some(inherited) = inherited
-        && inheritance::includes(inherited, files)?
-    {
-        return Ok(false);
-    }
-    files.has_work()
 }

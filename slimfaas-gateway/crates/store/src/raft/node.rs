@@ -58,6 +58,8 @@ pub(super) struct StoreNode {
     pub(super) source: SnapshotSource,
     /// Clusters that this node replaced by a restore or a recovery.
     pub(super) replaces: Vec<u64>,
+    /// See `MemberStatus::discards`.
+    pub(super) discards: Option<u64>,
     /// The log that this restore or recovery has taken over.
     pub(super) inherited: Option<InheritedLog>,
     /// True from that restore or recovery until all gateways have voted. Later changes are ordinary
@@ -309,6 +311,7 @@ impl RunningNode {
             proposals,
             source: files.source,
             replaces,
+            discards: files.identity.discards,
             inherited: files.inherited,
             is_recovering: AtomicBool::new(is_recovering),
             opened_at,

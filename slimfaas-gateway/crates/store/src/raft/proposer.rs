@@ -174,6 +174,7 @@ impl StoreContext {
             node: self.links.node,
             cluster,
             replaces: Vec::new(),
+            discards: None,
         };
         self.disk
             .ask(|done| Job::Log(LogChange::SaveIdentity(identity, done)))

@@ -23,6 +23,7 @@ pub(crate) fn bootstrap_successor(
     files: &StoreFiles,
     name: &str,
     replaced_clusters: BTreeSet<u64>,
+    discarded_cluster: Option<u64>,
     inherited: Option<InheritedLog>,
 ) -> tables::Result<()> {
     let purged = files.image()?.progress()?.purged;
@@ -31,6 +32,7 @@ pub(crate) fn bootstrap_successor(
     let identity = NodeIdentity {
         cluster: Entropy::cluster_id(),
         replaces: Vec::from_iter(replaced_clusters),
+        discards: discarded_cluster,
         ..NodeIdentity::new(name)
     };
     let node = identity.node;

@@ -1,5 +1,7 @@
 //! The storage of the state machines: ordered tables of bytes that change in one transaction.
 
+pub(crate) mod overlay;
+
 use bytes::Bytes;
 use slimfaas_model::codec::{Codec, DecodeError};
 

@@ -154,7 +154,7 @@ impl JobSchedule {
     }
 
     /// Returns whether a client has requested the schedule, instead of a definition having it.
-    fn is_requested(&self) -> bool {
+    pub(crate) fn is_requested(&self) -> bool {
         !self.spec.is_empty()
     }
 }
@@ -185,18 +185,6 @@ pub struct JobsView {
     pub runs: BTreeMap<RunId, JobRun>,
     /// Schedules of all jobs, both configured and requested.
     pub schedules: BTreeMap<ScheduleId, JobSchedule>,
-}
-
-impl JobsView {
-    /// Returns whether there is a run that has not ended, or a schedule that a client has
-    /// requested.
-    pub fn has_work(&self) -> bool {
-        let has_run = self
-            .runs
-            .values()
-            .any(|run| matches!(run.phase, RunPhase::Queued | RunPhase::Started { .. }));
-        has_run || self.schedules.values().any(JobSchedule::is_requested)
-    }
 }
 
 impl JobRegistry {

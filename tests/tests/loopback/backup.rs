@@ -1,6 +1,7 @@
 //! `slimfaas store`: backups, and the recovery from lost, reverted and foreign volumes.
 
-mod quorum_loss;
+mod every_kind;
+mod runbooks;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -14,7 +15,7 @@ use serde_json::Value;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::tools;
 
-use super::backend::{Backend, keep, ok};
+use super::backend::{Backend, ok};
 use super::client::{self, eventually};
 use super::gateway::{Fixed, Gateway};
 use super::nodes::Nodes;
@@ -24,25 +25,22 @@ const LIMIT: Duration = Duration::from_secs(60);
 const TOKEN: &str = "admin-admin-admin-admin-admin-admin";
 const VIEWER_TOKEN: &str = "viewer-viewer-viewer-viewer-viewer";
 
-/// The path at which the function rejects every call.
-const REJECTED: &str = "/rejected";
-
 /// The bodies of acknowledged requests, by id.
 type Acknowledged = BTreeMap<String, Vec<u8>>;
 
 /// A function, and the directories of its gateways.
 struct Installation {
     backend: Backend,
+    /// The server behind the functions of [`every_kind`].
+    others: Backend,
     scratch: Scratch,
 }
 
 impl Installation {
     fn new() -> Result<Self> {
         let site = Self {
-            backend: Backend::start(|request| match request.target() {
-                REJECTED => keep("HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n"),
-                _ => ok("done"),
-            })?,
+            backend: Backend::start(|_| ok("done"))?,
+            others: every_kind::start_backend()?,
             scratch: Scratch::new("backup")?,
         };
         fs::write(site.path("token"), TOKEN)?;
@@ -55,7 +53,9 @@ impl Installation {
     }
 
     fn start_three(&self) -> Result<(Nodes<'_>, [Gateway; 3])> {
-        let nodes = Nodes::new(self.backend.address, &self.scratch)?;
+        let others = self.others.address;
+        let nodes = Nodes::new(self.backend.address, &self.scratch)?
+            .with_base(move || every_kind::with_functions(Fixed::new(), others));
         let gateways = [nodes.start(0)?, nodes.start(1)?, nodes.start(2)?];
         self.until_healthy()?;
         Ok((nodes, gateways))
@@ -77,6 +77,7 @@ impl Installation {
         let mut command = Command::new(tools::gateway_binary()?);
         command
             .env_clear()
+            .env("SlimFaas__Hostname", format!("slimfaas-{node}"))
             .env("SlimFaas__Store__Directory", self.path(node))
             .current_dir(self.scratch.path());
         if let Ok(backup) = File::open(self.path("backup")) {
@@ -373,5 +374,28 @@ fn only_administrators_can_take_a_backup() -> Result<()> {
             "{file}"
         );
     }
+    Ok(())
+}
+
+#[test]
+fn warns_of_the_store_that_the_original_has_left() -> Result<()> {
+    const WARNING: &str = "found a store of SlimFaas (.NET)";
+    let site = Installation::new()?;
+    let mut gateway = site.start_single()?;
+    ensure!(!gateway.log().contains(WARNING), "{}", gateway.log());
+
+    let original = site.path("0/single");
+    fs::create_dir_all(original.join("wal"))?;
+    fs::write(original.join("wal/0"), "queued")?;
+    gateway.restart()?;
+
+    let log = gateway.log();
+    let warning = log.lines().find(|line| line.contains(WARNING));
+    let warning = warning.with_context(|| log.clone())?;
+    let directory = original.display().to_string();
+    for expected in ["WARN", "not imported", "takes space", &directory] {
+        assert!(warning.contains(expected), "{warning}");
+    }
+    assert_eq!(fs::read(original.join("wal/0"))?, b"queued");
     Ok(())
 }

@@ -2,9 +2,11 @@
 //! is ephemeral.
 
 use anyhow::{Context, Result};
+use serde_json::json;
 use slimfaas_tests::process::{Scratch, Signal};
 
-use super::backend::{Backend, keep};
+use super::backend::{Backend, keep, ok};
+use super::client;
 use super::gateway::{Fixed, Gateway};
 
 const CALL: &str = "/async-function/f/x";
@@ -66,12 +68,36 @@ fn logs_the_requests_that_are_left() -> Result<()> {
             .lines()
             .find(|line| line.contains(fate))
             .with_context(|| log.clone())?;
-        assert!(line.contains(&format!("requests={CALLS} ")), "{line}");
+        assert!(line.contains(&format!("{CALLS} queued calls")), "{line}");
         assert_eq!(
             log.contains("the store is on ephemeral storage"),
             is_ephemeral,
             "{log}"
         );
     }
+    Ok(())
+}
+
+#[test]
+fn logs_the_results_and_keys_that_are_lost() -> Result<()> {
+    let function = Backend::start(|_| ok("done"))?;
+    let dir = Scratch::new("store")?;
+    let annotations = json!({"SlimFaas/ResultTtlSeconds": "600"});
+    let mut gateway = Fixed::new()
+        .function("f", format!("http://{}", function.address), &annotations)
+        .set("SlimFaas__Store__Directory", dir.path().display())
+        .set("SlimFaas__Store__Ephemeral", true)
+        .start_ready()?;
+    let request = format!(
+        "GET {CALL} HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer a\r\nIdempotency-Key: 7\r\n\r\n"
+    );
+    assert_eq!(client::request(gateway.address, &request)?.status, 202);
+
+    gateway.terminate()?;
+
+    let log = gateway.log();
+    let line = log.lines().find(|line| line.contains("work will be lost"));
+    let line = line.with_context(|| log.clone())?;
+    assert!(line.contains("1 result, 1 idempotency key"), "{line}");
     Ok(())
 }

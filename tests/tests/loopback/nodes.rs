@@ -22,6 +22,8 @@ pub(super) struct Nodes<'a> {
     function: SocketAddr,
     scratch: &'a Scratch,
     peers: PeerGroup,
+    /// Creates the settings to which those of a node are added.
+    base: Box<dyn Fn() -> Fixed<'static>>,
 }
 
 impl<'a> Nodes<'a> {
@@ -30,14 +32,20 @@ impl<'a> Nodes<'a> {
             function,
             scratch,
             peers: PeerGroup::new(scratch)?,
+            base: Box::new(Fixed::new),
         })
+    }
+
+    pub(super) fn with_base(mut self, base: impl Fn() -> Fixed<'static> + 'static) -> Self {
+        self.base = Box::new(base);
+        self
     }
 
     pub(super) fn start(&self, node: u16) -> Result<Gateway> {
         let retries =
             json!({"DefaultAsync": {"HttpTimeout": 5, "TimeoutRetries": [1, 1, 1]}}).to_string();
         self.peers
-            .member(node, Fixed::new())
+            .member(node, (self.base)())
             .function(
                 "f",
                 format!("http://{}", self.function),

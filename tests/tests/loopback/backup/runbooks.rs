@@ -5,6 +5,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
+use slimfaas_tests::process::Signal;
 
 use super::super::client::eventually;
 use super::super::gateway::Gateway;
@@ -204,12 +205,24 @@ fn restore_and_reset_name_the_result_and_the_key_that_they_would_lose() -> Resul
 
 #[test]
 fn a_former_member_keeps_a_result_and_a_key_until_it_is_reset_by_force() -> Result<()> {
+    check_former_member(Signal::TERM)
+}
+
+/// After a crash, the result and the key are only in the log.
+#[test]
+fn a_former_member_names_the_result_and_the_key_that_it_has_not_applied() -> Result<()> {
+    check_former_member(Signal::KILL)
+}
+
+fn check_former_member(stop: Signal) -> Result<()> {
     let site = Installation::new()?;
-    let (nodes, [survivor, former, lost]) = site.start_three()?;
+    let (nodes, [survivor, mut former, lost]) = site.start_three()?;
     drop(survivor);
     // This waits for the election of a leader.
     change_queue(&former, "resume")?;
     finish_keyed_call(&former)?;
+    former.signal(stop)?;
+    former.wait()?;
     drop((former, lost));
     fs::remove_dir_all(site.path("2"))?;
 

@@ -252,6 +252,9 @@ impl ClockSync {
         }
 
         self.mark_settled();
+        // The wait for the next timer was computed from the former time.
+        self.context.shared.next_due.send_modify(|_| {});
+
         // The log time never goes back: a backward correction only resets schedules. The next check
         // would find the same difference, so it is delayed.
         if is_backwards {

@@ -54,7 +54,7 @@ pub enum StateKind {
     ApiDocuments,
 }
 
-/// What becomes of a kind of state when its store is given up.
+/// The fate of a kind of state whose store is given up.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StateFate {
     /// A running store delivers it soon; otherwise it is lost.

@@ -233,6 +233,9 @@ fn apply_option(draft: &mut ConfigDraft, option: &EnvOption, assignments: &[Assi
         // The value is not quoted, since endpoints and headers may contain tokens.
         draft.warn(name, format!("ignored, so the default applies; {error}"));
         apply_default(draft, option);
+    } else if first.text.trim_start().starts_with(['{', '[']) && first.text.contains('"') {
+        // A JSON document may contain environment variables and arguments.
+        draft.reject(name, error.to_string());
     } else {
         draft.reject(name, format!("found {}; {error}", quoted(&first.text)));
     }

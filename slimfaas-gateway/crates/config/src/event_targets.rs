@@ -5,7 +5,7 @@ use serde::Serialize;
 use slimfaas_model::address::BaseUrl;
 use slimfaas_model::visibility::Visibility;
 
-use crate::text::entries;
+use crate::text::{entries, quoted};
 use crate::url_template::{UrlError, UrlTemplate, UrlValues};
 
 const TARGETS_MAX: usize = 256;
@@ -16,19 +16,19 @@ const SYNTAX: &str = "allowed: event=>url;url, separated by commas";
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EventTargetError {
     /// The separator between event and URLs is missing.
-    #[error("{SYNTAX}; there is no => in {0:?}")]
+    #[error("{SYNTAX}; there is no => in {}", quoted(.0))]
     NoSeparator(String),
     /// The event's name is empty.
-    #[error("{SYNTAX}; there is no event in {0:?}")]
+    #[error("{SYNTAX}; there is no event in {}", quoted(.0))]
     NoEvent(String),
     /// The list of URLs is empty.
-    #[error("{SYNTAX}; there is no URL in {0:?}")]
+    #[error("{SYNTAX}; there is no URL in {}", quoted(.0))]
     NoUrl(String),
     /// A URL has placeholders, which have values only for functions.
-    #[error("{SYNTAX}; a URL has placeholders in {0:?}")]
+    #[error("{SYNTAX}; a URL has placeholders in {}", quoted(.0))]
     Placeholders(String),
     /// A URL is malformed.
-    #[error("{SYNTAX}; a URL cannot be used ({1}) in {0:?}")]
+    #[error("{SYNTAX}; a URL cannot be used ({reason}) in {entry}", entry = quoted(.0), reason = .1)]
     Url(String, UrlError),
     /// The list has too many targets.
     #[error("allowed: at most {TARGETS_MAX} URLs")]

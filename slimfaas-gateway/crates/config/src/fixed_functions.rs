@@ -10,6 +10,7 @@ use slimfaas_model::spec::{FunctionSpec, ScaleSpec};
 
 use crate::annotations;
 use crate::suggest;
+use crate::text::describe_json_error;
 use crate::url_template::{UrlError, UrlTemplate, UrlTemplates, UrlValues, is_host_name};
 
 /// The name of the variable.
@@ -105,7 +106,10 @@ pub fn parse(
     namespace: &str,
 ) -> Result<FixedFunctions, Vec<Problem>> {
     let document: FunctionsDocument = serde_json::from_str(text).map_err(|error| {
-        let message = format!("it must look like {EXAMPLE}: {error}");
+        let message = format!(
+            "it must look like {EXAMPLE}: {}",
+            describe_json_error(&error)
+        );
         vec![Problem::new(KEY, message)]
     })?;
 

@@ -15,7 +15,10 @@ use slimfaas_model::problem::Problem;
 use slimfaas_model::visibility::Visibility;
 
 use crate::suggest;
-use crate::text::{NAMES_SYNTAX, OVERSIZED, entries, invalid_message, names, quoted, within_limit};
+use crate::text::{
+    NAMES_SYNTAX, OVERSIZED, describe_document, describe_json_error, entries, invalid_message,
+    names, quoted, within_limit,
+};
 
 /// The name of the variable.
 pub(crate) const KEY: &str = "SLIMFAAS_JOBS_CONFIGURATION";
@@ -123,7 +126,7 @@ const EXAMPLE: &str =
 #[derive(Debug, thiserror::Error)]
 pub enum JobsConfigError {
     /// The text is not JSON of the expected shape.
-    #[error("it must look like {EXAMPLE}: {0}")]
+    #[error("it must look like {EXAMPLE}: {}", describe_json_error(.0))]
     Json(serde_json::Error),
     /// This job name is invalid.
     #[error("{0:?} is not a valid job name: use 3 to 30 letters, digits, '_' and '-'")]
@@ -151,7 +154,7 @@ pub enum JobsConfigError {
 /// The reason why an entry of `SlimFaas/Schedules` is skipped.
 #[derive(Debug, thiserror::Error)]
 enum JobScheduleError {
-    #[error(transparent)]
+    #[error("{}", describe_json_error(.0))]
     Json(#[from] serde_json::Error),
     #[error(transparent)]
     Cron(#[from] CronError),
@@ -493,19 +496,19 @@ fn read_schedules(name: &str, spec: &mut JobSpec, text: &str, problems: &mut Vec
     let entries: Vec<Value> = match serde_json::from_str(text) {
         Ok(entries) => entries,
         Err(error) => {
-            let found = format!("{text} ({error})");
+            let found = describe_document(text, &error);
             let allowed = r#"a JSON array such as [{"Schedule":"0 4 * * *"}]"#;
-            problems.push(invalid(SCHEDULES, &found, allowed, "none"));
+            let message = invalid_message(&found, allowed, "none");
+            problems.push(Problem::new(SCHEDULES, message));
             return;
         }
     };
 
-    for entry in entries {
+    for (entry, number) in entries.into_iter().zip(1..) {
         match parse_schedule(&entry) {
             Ok(request) => spec.schedules.push(configured(name, request)),
             Err(error) => {
-                let found = quoted(&entry.to_string());
-                let message = format!("found {found} ({error}); the entry is skipped");
+                let message = format!("entry {number} is skipped: {error}");
                 problems.push(Problem::new(SCHEDULES, message));
             }
         }

@@ -25,6 +25,7 @@ pub use crate::settings::{
     Config, CorsOrigins, DashboardAccess, DashboardOptions, EventLimits, JobLimits, Limits, Listen,
     Log, LogFormat, OrchestratorConfig, PeerConfig, PeerNode, QueueLimits,
 };
+pub use crate::text::{describe_json_error, quoted, without_query};
 
 /// Fails unless the file, named from the repository's root, holds `text`; with `UPDATE_DOCS=1` it
 /// is written.

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use http::uri::PathAndQuery;
 use slimfaas_model::address::{Address, BaseUrl};
 
+use crate::text::quoted;
+
 /// A valid template. It is split before values are inserted, so that values cannot change its
 /// structure.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,13 +125,14 @@ pub enum UrlError {
     #[error("{{{0}}} has no value here")]
     NoValue(String),
     /// The host is neither a DNS name nor an IP address.
-    #[error("{0:?} is not a host name or an address (IPv6 addresses need brackets)")]
+    #[error("{} is not a host name or an address (IPv6 addresses need brackets)", quoted(.0))]
     Host(String),
-    /// The port is not a number from 1 to 65535.
-    #[error("{0:?} is not a port from 1 to 65535")]
+    /// The port is not a number from 1 to 65535. The message omits it, since it may be the start of
+    /// a password.
+    #[error("its port is not a number from 1 to 65535")]
     Port(String),
     /// The path is malformed, or has a query or a fragment.
-    #[error("{0:?} is not a path (a query or a fragment cannot be part of it)")]
+    #[error("{} is not a path (a query or a fragment cannot be part of it)", quoted(.0))]
     Path(String),
 }
 

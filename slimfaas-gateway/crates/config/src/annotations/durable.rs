@@ -10,7 +10,7 @@ use slimfaas_model::spec::ScheduledCall;
 
 use super::draft::{AnnotationText, SpecDraft};
 use super::lists::short_list;
-use crate::text::quoted;
+use crate::text::{describe_document, describe_json_error, quoted};
 
 /// Maximum retention of a result: 30 days.
 const RESULT_TTL_SECS_MAX: u32 = 30 * 24 * 3600;
@@ -25,7 +25,7 @@ const REASON_MAX: usize = 300;
 /// The reason why an entry of `SlimFaas/ScheduledCalls` is skipped.
 #[derive(Debug, thiserror::Error)]
 enum ScheduledCallError {
-    #[error(transparent)]
+    #[error("{}", describe_json_error(.0))]
     Json(#[from] serde_json::Error),
     #[error(transparent)]
     Cron(#[from] CronError),
@@ -63,7 +63,12 @@ fn callback_prefix(entry: &str) -> Option<CallbackUrl> {
 pub(super) fn schedules(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     let entries = match serde_json::from_str::<Vec<Value>>(from.text) {
         Ok(entries) if entries.len() <= SCHEDULES_MAX => entries,
-        _ => return keep_last_schedules(draft, from),
+        Ok(entries) => {
+            return keep_last_schedules(draft, from, &format!("{} entries", entries.len()));
+        }
+        Err(error) => {
+            return keep_last_schedules(draft, from, &describe_document(from.text, &error));
+        }
     };
 
     for (entry, number) in entries.into_iter().zip(1..) {
@@ -78,7 +83,7 @@ pub(super) fn schedules(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     }
 }
 
-fn keep_last_schedules(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+fn keep_last_schedules(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>, found: &str) {
     let last = &draft.last.durable.schedules;
     draft.spec.durable.schedules.clone_from(last);
 
@@ -89,9 +94,7 @@ fn keep_last_schedules(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     } else {
         "the former"
     };
-    draft
-        .problems
-        .invalid(from.key, &quoted(from.text), allowed, fallback);
+    draft.problems.invalid(from.key, found, allowed, fallback);
 }
 
 fn scheduled_call(entry: Value) -> Result<ScheduledCall, ScheduledCallError> {

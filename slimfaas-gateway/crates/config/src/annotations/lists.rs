@@ -1,6 +1,7 @@
 //! Parses lists of names, paths and events.
 
-use slimfaas_model::path::PathPrefix;
+use slimfaas_model::path::{PathPrefix, RequestPath};
+use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::Dependency;
 use slimfaas_model::visibility::{
     ALL_WORKLOADS, CallerSelector, EventSubscription, PathRule, SubscriptionMode, Visibility,
@@ -8,6 +9,9 @@ use slimfaas_model::visibility::{
 
 use super::draft::{AnnotationText, SKIPPED, SpecDraft};
 use crate::text::{NAMES_SYNTAX, entries, excerpt, names, quoted};
+
+/// Annotation with the workloads whose calls count as external.
+pub const EXCLUDED_CALLERS: &str = "SlimFaas/ExcludeDeploymentsFromVisibilityPrivate";
 
 /// Maximum entries per list. Path rules are checked one by one for each request.
 const ENTRIES_MAX: usize = 256;
@@ -105,6 +109,16 @@ pub(super) fn excluded_callers(draft: &mut SpecDraft<'_>, annotation: Annotation
     }
 
     draft.spec.excluded_callers = entries(annotation.text).map(str::to_owned).collect();
+}
+
+/// Returns the problem of an exclusion whose `name` no caller has. `known` describes the callers
+/// that were compared.
+pub fn unmatched_exclusion(name: &str, known: &str) -> Problem {
+    let message = format!(
+        "{} excludes no caller, since it is not the name of {known}; check its spelling",
+        quoted(name)
+    );
+    Problem::new(EXCLUDED_CALLERS, message)
 }
 
 pub(super) fn open_ports(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
@@ -209,6 +223,27 @@ pub(super) fn subscribe_events(draft: &mut SpecDraft<'_>, annotation: Annotation
 
         draft.spec.subscribe_events.push(subscription);
     }
+
+    report_overridden_subscriptions(draft, annotation);
+}
+
+/// Reports private subscriptions to events that a public one delivers anyway.
+fn report_overridden_subscriptions(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
+    let all = &draft.spec.subscribe_events;
+    for private in all {
+        let is_also_public = all
+            .iter()
+            .any(|other| other.event == private.event && other.visibility == Visibility::Public);
+
+        if private.visibility == Visibility::Private && is_also_public {
+            let message = format!(
+                "the event {} is listed as private and as public, so external callers reach the \
+                 function with it; remove one entry",
+                quoted(&private.event)
+            );
+            draft.problems.push(annotation.key, message);
+        }
+    }
 }
 
 fn read_subscription(
@@ -266,6 +301,10 @@ fn read_path_rule(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>, ent
     let prefixes = "Public: or Private: or no prefix";
     let (visibility, path) = split_visibility(draft, annotation, entry, prefixes);
     let Some(literal) = literal_prefix(path) else {
+        if let Some(mistake) = ineffective_rule(&draft.spec.path_rules, path, visibility) {
+            let message = format!("{} does not protect its path: {mistake}", quoted(entry));
+            draft.problems.push(annotation.key, message);
+        }
         add_path_rule(draft, path, visibility);
         return;
     };
@@ -282,6 +321,57 @@ fn read_path_rule(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>, ent
     draft
         .problems
         .invalid(annotation.key, &quoted(entry), allowed, &fallback);
+}
+
+/// The reason why a valid path rule leaves public what its author wants to be private.
+#[derive(Debug, thiserror::Error)]
+enum IneffectiveRule {
+    #[error("the earlier entry Public:{} decides; move it before that entry", excerpt(.0))]
+    Shadowed(String),
+    #[error("write Private:/path, and separate the entries with commas")]
+    Separator,
+    #[error("a path has no placeholders or patterns; end it before the part that varies")]
+    Pattern,
+    #[error("write the path that the function receives, without a host and /function/NAME")]
+    Url,
+}
+
+/// Finds the mistake in a rule that follows the `earlier` ones.
+fn ineffective_rule(
+    earlier: &[PathRule],
+    path: &str,
+    visibility: Visibility,
+) -> Option<IneffectiveRule> {
+    let lowercase = path.to_ascii_lowercase();
+    let lacks_colon = lowercase.starts_with("private ") || lowercase.starts_with("private=");
+    if lacks_colon || lowercase.contains("private:/") {
+        return Some(IneffectiveRule::Separator);
+    }
+    if visibility == Visibility::Public {
+        return None;
+    }
+
+    let has_route = path.starts_with("/function/") || path.starts_with("/async-function/");
+    if has_route || path.contains("://") {
+        return Some(IneffectiveRule::Url);
+    }
+    if path.contains(['{', '<', '[', '(', '^', '|']) || path.contains("/:") {
+        return Some(IneffectiveRule::Pattern);
+    }
+    if path.contains(" /") || path.contains("\n/") {
+        return Some(IneffectiveRule::Separator);
+    }
+
+    let text = PathPrefix::new(path).to_string();
+    let covered = RequestPath::new(&text);
+    let first_match = earlier.iter().find(|rule| match rule.visibility {
+        Visibility::Private => covered.may_be_below(&rule.prefix),
+        Visibility::Public => covered.is_below(&rule.prefix),
+    })?;
+    match first_match.visibility {
+        Visibility::Public => Some(IneffectiveRule::Shadowed(first_match.prefix.to_string())),
+        Visibility::Private => None,
+    }
 }
 
 fn add_path_rule(draft: &mut SpecDraft<'_>, path: &str, visibility: Visibility) {

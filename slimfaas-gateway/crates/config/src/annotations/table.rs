@@ -187,7 +187,8 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         default: "empty",
         doc: "Visibility of paths. `Private:/admin` covers every path that starts with this \
               text, such as `/admin.json`; `Private:/admin/` and `Public:/admin` cover only \
-              `/admin` and paths below it. The first matching entry decides. Entries without a \
+              `/admin` and paths below it. The first matching entry decides, and a private \
+              entry that cannot match is reported. Entries without a \
               prefix have `DefaultVisibility`; an unknown prefix counts as `Private:`. A private \
               entry also covers other spellings of its path (case, encodings, `;x`), a public one \
               only its own. A path with a `..` segment (also encoded), with two leading slashes, \
@@ -197,11 +198,12 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         read: lists::path_rules,
     },
     Annotation {
-        name: "SlimFaas/ExcludeDeploymentsFromVisibilityPrivate",
+        name: lists::EXCLUDED_CALLERS,
         allowed: "comma-separated names",
         default: "empty",
-        doc: "Workloads whose calls to this function count as external. With more than 256, all \
-              workloads do.",
+        doc: "[Workloads and jobs](identity.md#names-of-callers) of the function's namespace whose \
+              calls to it count as external. A name that matches none is reported. With more \
+              than 256 names, all workloads count as external.",
         read: lists::excluded_callers,
     },
     Annotation {

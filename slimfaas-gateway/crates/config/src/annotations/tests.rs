@@ -552,7 +552,10 @@ fn the_old_name_of_path_rules_counts_after_the_new_one() {
                 rule("/mypath2", Visibility::Public),
             ];
         },
-        &[],
+        &[
+            "SlimFaas/UrlsPathStartWithVisibility: \"Private:/a\" does not protect its path: the \
+           earlier entry Public:/a decides; move it before that entry",
+        ],
     );
 
     check(
@@ -592,6 +595,47 @@ fn excess_path_rules_fail_closed() {
              replaced by Private:/",
         ],
     );
+}
+
+#[test]
+fn reports_private_entries_without_effect() {
+    const PATHS: &str = "SlimFaas/PathsStartWithVisibility";
+    const EVENTS: &str = "SlimFaas/SubscribeEvents";
+
+    for (key, text, expected) in [
+        (PATHS, "Public:/,Private:/admin", Some("Public:/ decides")),
+        (
+            PATHS,
+            "/api,Private:/api/admin/",
+            Some("Public:/api decides"),
+        ),
+        (PATHS, "Private:/api/admin,Public:/api", None),
+        (PATHS, "Public:/api,Private:/apidocs", None),
+        (PATHS, "Private:/a,Public:/,Private:/a/b", None),
+        (PATHS, "Public:/a Private:/b", Some("with commas")),
+        (PATHS, "Private:/a /b", Some("with commas")),
+        (PATHS, "Private /admin", Some("with commas")),
+        (PATHS, "Private:/users/{id}/keys", Some("placeholders")),
+        (PATHS, "Private:/users/:id", Some("placeholders")),
+        (PATHS, "Private:^/admin", Some("placeholders")),
+        (PATHS, "Private:/function/shop/admin", Some("receives")),
+        (
+            PATHS,
+            "Private:https://shop.example/admin",
+            Some("receives"),
+        ),
+        (PATHS, "Private:/my files,Private:/$metadata", None),
+        (EVENTS, "Private:paid,Public:paid", Some("as public")),
+        (EVENTS, "Private:paid,Public:news", None),
+    ] {
+        let (_, problems) = parse(&BTreeMap::from([(key.to_owned(), text.to_owned())]));
+
+        match (&problems[..], expected) {
+            ([], None) => {}
+            ([problem], Some(part)) if problem.message.contains(part) => {}
+            _ => panic!("{text}: {problems:?}"),
+        }
+    }
 }
 
 #[test]

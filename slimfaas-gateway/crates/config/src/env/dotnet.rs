@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use slimfaas_model::problem::Problem;
 
 use super::options::{LISTEN_ADDRESS, LOG_FILTER, PORTS};
+use crate::text::quoted;
 
 const URLS: &str = "ASPNETCORE_URLS";
 const HTTP_PORTS: &str = "ASPNETCORE_HTTP_PORTS";
@@ -67,7 +68,8 @@ fn listen_options(urls: &str, warnings: &mut Vec<Problem>) -> Vec<ImpliedOption>
     for url in urls.split(';').map(str::trim).filter(|url| !url.is_empty()) {
         let Some((host, port)) = host_and_port(url) else {
             let message = format!(
-                "{url:?} is ignored; allowed: http://host:port (terminate TLS at an ingress)"
+                "{} is ignored; allowed: http://host:port (terminate TLS at an ingress)",
+                quoted(url)
             );
             warnings.push(Problem::new(URLS, message));
             continue;

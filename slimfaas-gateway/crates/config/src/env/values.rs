@@ -15,7 +15,7 @@ use crate::event_targets::EventTargetError;
 use crate::jobs::JobsConfigError;
 use crate::namespace_label::NamespaceLabel;
 use crate::settings::{CorsOrigins, PeerNode};
-use crate::text::entries;
+use crate::text::{entries, quoted};
 use crate::url_template::{UrlError, is_host_byte};
 
 /// Maximum listeners per core; each is a socket and a task.
@@ -36,7 +36,7 @@ pub enum OptionError {
     #[error("allowed: {0}")]
     Allowed(String),
     /// One entry of a list is invalid.
-    #[error("allowed: {allowed}; found {found:?}")]
+    #[error("allowed: {allowed}; found {}", quoted(.found))]
     Entry {
         /// Description of the valid entries.
         allowed: &'static str,
@@ -44,19 +44,19 @@ pub enum OptionError {
         found: String,
     },
     /// This entry is not a port.
-    #[error("allowed: ports from 0 (any free one) to 65535, separated by commas; {0:?} is not one")]
+    #[error("allowed: ports from 0 (any free one) to 65535, separated by commas; {} is not one", quoted(.0))]
     Port(String),
     /// This port is listed twice.
     #[error("port {0} is repeated")]
     RepeatedPort(u16),
     /// This entry does not describe a peer.
-    #[error("allowed: name=host:port, separated by commas; {0:?} is not one")]
+    #[error("allowed: name=host:port, separated by commas; {} is not one", quoted(.0))]
     Node(String),
     /// This entry has the name or the address of an earlier peer.
-    #[error("the name or the address of {0:?} is repeated")]
+    #[error("the name or the address of {} is repeated", quoted(.0))]
     RepeatedNode(String),
     /// This entry is not an IP network.
-    #[error("{0:?} {1}")]
+    #[error("{entry} {reason}", entry = quoted(.0), reason = .1)]
     Network(String, NotANetwork),
     /// The value selects the Docker orchestrator of SlimFaas (.NET).
     #[error(

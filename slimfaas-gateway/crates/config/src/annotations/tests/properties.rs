@@ -294,6 +294,13 @@ prop_compose! {
         protocol in prop::sample::select(vec![UpstreamProtocol::Http1, UpstreamProtocol::H2c]),
         direct_access in direct_access(),
     ) -> FunctionSpec {
+        // A private entry that a public one overrides would be reported.
+        let mut path_rules = path_rules;
+        path_rules.sort_by_key(|rule| rule.visibility == Visibility::Public);
+        let mut subscribe_events = subscribe_events;
+        subscribe_events.sort_by(|one, other| one.event.cmp(&other.event));
+        subscribe_events.dedup_by(|one, other| one.event == other.event);
+
         FunctionSpec {
             depends_on: depends_on.into_iter().collect(),
             subscribe_events,

@@ -71,7 +71,7 @@ pub(crate) struct Entry {
     pub(crate) plan: Option<Arc<FunctionPlan>>,
     pub(crate) services: Arc<FunctionServices>,
     pub(crate) resources: FunctionResources,
-    /// The names of `SlimFaas/Hosts` that the function did not get.
+    /// The host names that the function did not get.
     pub(crate) host_problems: Vec<Problem>,
 }
 

@@ -1,5 +1,8 @@
 //! Decides which function gets a name that `SlimFaas/Hosts` lists. Pure.
 //!
+//! The oldest workload that lists a name or has it as its automatic name gets it. Among workloads of
+//! the same age, a listed name outranks an automatic one.
+//!
 //! The result depends only on the current functions, so all gateways reach it without coordination.
 
 use std::collections::BTreeMap;
@@ -24,11 +27,11 @@ pub(crate) struct HostClaim<'a> {
 #[derive(Default)]
 pub(crate) struct HostAssignment {
     pub(crate) owners: BTreeMap<String, FunctionId>,
-    /// The refused claims of each function.
+    /// The listed and automatic names that each function does not get.
     pub(crate) problems: BTreeMap<FunctionId, Vec<Problem>>,
 }
 
-/// The reason why a function does not get a name that it lists.
+/// The reason why a function does not get a name.
 #[derive(Debug, thiserror::Error)]
 enum HostRefusal {
     #[error("it is a name of the gateway; choose another one")]
@@ -37,25 +40,27 @@ enum HostRefusal {
     ForeignDomain,
     #[error("it could name a Service; choose another one")]
     ResemblesService,
-    #[error("it is the automatic name of {0}; choose another one")]
+    #[error("it is the automatic name of {0}, which is older; choose another one")]
     AutomaticName(FunctionId),
     #[error("the older workload {0} lists it too; remove it from one of them")]
     OlderClaim(FunctionId),
+    #[error("{0} lists it in SlimFaas/Hosts; remove it there, or list another name here")]
+    Listed(FunctionId),
 }
 
 /// Assigns the claimed names. `named` returns the function whose automatic name has these labels.
-pub(crate) fn assign(
+pub(crate) fn assign<'a>(
     rules: &HostRules,
     mut claims: Vec<HostClaim<'_>>,
-    named: impl Fn(&str) -> Option<FunctionId>,
+    named: impl Fn(&str) -> Option<HostClaim<'a>>,
 ) -> HostAssignment {
     claims.sort_unstable();
 
     let mut assignment = HostAssignment::default();
-    for claim in claims {
+    for claim in &claims {
         for host in claim.hosts {
             let granted = claimable_labels(rules, host)
-                .and_then(|labels| assignment.grant(host, claim.function, named(labels)));
+                .and_then(|labels| assignment.grant(host, claim, named(labels)));
             if let Err(refusal) = granted {
                 assignment.refuse(host, claim.function, &refusal);
             }
@@ -78,18 +83,27 @@ impl HostAssignment {
     fn grant(
         &mut self,
         host: &str,
-        function: &FunctionId,
-        automatic_owner: Option<FunctionId>,
+        claim: &HostClaim<'_>,
+        automatic: Option<HostClaim<'_>>,
     ) -> Result<(), HostRefusal> {
-        match (automatic_owner, self.owners.get(host)) {
-            (Some(owner), _) if owner == *function => Ok(()),
-            (Some(owner), _) => Err(HostRefusal::AutomaticName(owner)),
-            (None, Some(owner)) if owner != function => Err(HostRefusal::OlderClaim(owner.clone())),
-            (None, _) => {
-                self.owners.insert(host.to_owned(), function.clone());
-                Ok(())
-            }
+        match self.owners.get(host) {
+            Some(owner) if owner == claim.function => return Ok(()),
+            Some(owner) => return Err(HostRefusal::OlderClaim(owner.clone())),
+            None => {}
         }
+
+        if let Some(automatic) = automatic
+            && automatic.function != claim.function
+        {
+            if automatic.created < claim.created {
+                return Err(HostRefusal::AutomaticName(automatic.function.clone()));
+            }
+            let refusal = HostRefusal::Listed(claim.function.clone());
+            self.refuse(host, automatic.function, &refusal);
+        }
+
+        self.owners.insert(host.to_owned(), claim.function.clone());
+        Ok(())
     }
 
     fn refuse(&mut self, host: &str, function: &FunctionId, refusal: &HostRefusal) {

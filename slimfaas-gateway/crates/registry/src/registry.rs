@@ -65,7 +65,7 @@ struct Entries {
     /// Pairs of a caller and a function that are counted.
     caller_pairs: Arc<AtomicU32>,
     allocation: Allocation,
-    /// The functions that list host names.
+    /// The functions that list host names, or have lost an automatic one.
     claimants: BTreeSet<FunctionId>,
     /// The end of each cordon's lease.
     cordon_expiries: BTreeMap<FunctionId, Instant>,
@@ -203,8 +203,8 @@ impl Registry {
         self.publish(entries, change)
     }
 
-    /// Returns why a function did not get names of its `SlimFaas/Hosts`. Its problems in the view
-    /// include these.
+    /// Returns why a function did not get some of its host names. Its problems in the view include
+    /// these.
     pub fn host_problems(&self, id: &FunctionId) -> Vec<Problem> {
         self.entries
             .lock()
@@ -489,9 +489,10 @@ impl Entries {
             .collect();
         let mut assignment = hosts::assign(view.host_rules(), claims, |labels| {
             let function = view.find_by_labels(labels)?;
-            Some(function.id.clone())
+            Some(self.functions.get(&function.id)?.report.host_claim())
         });
         view.host_owners = Arc::new(assignment.owners);
+        self.claimants.extend(assignment.problems.keys().cloned());
 
         let mut rebuilt_ids = Vec::new();
         for id in &self.claimants {
@@ -508,8 +509,10 @@ impl Entries {
         }
 
         // Former claimants were kept until here, so that their problems are cleared.
-        self.claimants
-            .retain(|id| self.functions.get(id).is_some_and(Entry::lists_hosts));
+        self.claimants.retain(|id| {
+            let entry = self.functions.get(id);
+            entry.is_some_and(|entry| entry.lists_hosts() || !entry.host_problems.is_empty())
+        });
         rebuilt_ids
     }
 
@@ -573,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listed_host_goes_to_the_oldest_function_unless_one_has_its_name() {
+    fn a_contested_host_goes_to_the_oldest_function() {
         let rules = HostRules {
             function_domains: vec!["apps.example".to_owned()],
             ..HostRules::default()
@@ -588,9 +591,17 @@ mod tests {
         assert_eq!(problems(&registry, "blog"), 1);
         assert_eq!(problems(&registry, "shop"), 0);
 
-        claim(&registry, "www", 3, &[]);
+        for created in [3, 1] {
+            claim(&registry, "www", created, &[]);
+            assert_eq!(owner(&registry), Some(id("shop")));
+            assert_eq!(problems(&registry, "shop"), 0);
+            assert_eq!(problems(&registry, "www"), 1);
+        }
+
+        claim(&registry, "www", 0, &[]);
         assert_eq!(owner(&registry), Some(id("www")));
         assert_eq!(problems(&registry, "shop"), 1);
+        assert_eq!(problems(&registry, "www"), 0);
 
         registry.remove(&id("www"));
         claim(&registry, "shop", 1, &[]);

@@ -125,15 +125,17 @@ impl View {
             })
     }
 
-    /// Resolves a normalized host name: an automatic one, or else one that `SlimFaas/Hosts` lists.
+    /// Resolves a normalized host name: one that `SlimFaas/Hosts` has got, or else an automatic one.
     pub fn route_host(&self, host: &str) -> Option<&Arc<Function>> {
         let labels = self.host_rules.function_labels(host)?;
         if self.host_rules.resembles_service(host) {
             return None;
         }
 
-        self.find_by_labels(labels)
-            .or_else(|| self.routed_function(self.host_owners.get(host)?))
+        match self.host_owners.get(host) {
+            Some(owner) => self.routed_function(owner),
+            None => self.find_by_labels(labels),
+        }
     }
 
     /// Resolves the labels in front of a function domain. `name.namespace` comes first, so that a

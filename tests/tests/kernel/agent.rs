@@ -24,6 +24,8 @@ use super::network::Network;
 const AGENT: &str = "slimfaas-agent";
 /// Ports of the private function: an undeclared one, its scrape port, and an exempted one.
 const PORTS: [u16; 3] = [8080, 9090, 7070];
+/// The end of the name of a Job that a CronJob has created.
+const SCHEDULED_TIME: &str = "-29460960";
 /// Timeout for a change to be in force.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -170,7 +172,9 @@ impl Shop {
             .split_once('/')
             .context("the workload has no namespace")?;
         let uid = format!("{namespace:0<18}{name:0<18}");
-        let mut pod = pod(&uid, namespace, "StatefulSet", name);
+        let is_scheduled = name.ends_with(SCHEDULED_TIME);
+        let kind = if is_scheduled { "Job" } else { "StatefulSet" };
+        let mut pod = pod(&uid, namespace, kind, name);
         pod["metadata"]["annotations"] = annotations;
         pod["spec"]["serviceAccountName"] = name.into();
         self.setup.api.add_object("pods", pod);
@@ -225,6 +229,8 @@ fn guards_follow_annotations_and_authority() {
             ("faas/other", json!({}), exempted),
             ("evil/slimfaas", json!({}), exempted),
             ("shop/tracker", json!({}), exempted),
+            ("shop/report-29460960", json!({}), all),
+            ("shop/tracker-29460960", json!({}), exempted),
             (
                 "shop/ingress",
                 json!({"SlimFaas/DefaultTrust": "Untrusted"}),

@@ -171,6 +171,7 @@ impl NodePolicy {
 fn workload_entry(observed: &ObservedState, workload: &PodOwner) -> IdentityEntry {
     let namespace = &workload.namespace;
     let mut entry = entry_of(namespace, &workload.kind, &workload.name);
+    entry.name = name_digest(namespace, workload.caller_name());
 
     for traits in observed.pods.traits_of(workload) {
         if let Some(installation) = observed.installation_with(namespace, traits) {

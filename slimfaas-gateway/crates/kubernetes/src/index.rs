@@ -11,6 +11,7 @@
 //! - `thaws`: which frozen pods do not come back;
 //! - `addresses`: which addresses must wake a function;
 //! - `callers` and `policies`: which pod has an address, and whether NetworkPolicies admit it;
+//! - `exclusions`: which excluded callers do not exist;
 //! - `budgets`: whether frozen pods would block the drain of a node;
 //! - `gateways`: which gateways exist;
 //! - `meshes`: which pods are in a service mesh;
@@ -19,6 +20,7 @@
 pub(crate) mod addresses;
 pub(crate) mod budgets;
 pub(crate) mod callers;
+mod exclusions;
 mod failures;
 pub(crate) mod gateways;
 pub(crate) mod members;
@@ -45,6 +47,7 @@ use slimfaas_model::plan::{AgentSupport, Mesh, ServiceSupport};
 use slimfaas_platform::clock::Instant;
 
 use self::budgets::BudgetFacts;
+use self::exclusions::Exclusions;
 use self::members::ServedNamespaces;
 use self::policies::NetworkPolicies;
 use self::records::ReconcilerFindings;
@@ -87,6 +90,7 @@ pub(crate) struct Index {
     pods_without_ip: MultiMap<Arc<str>, Uid>,
     pub(crate) policies: NetworkPolicies,
     pods_by_digest: MultiMap<NameDigest, PodByTrust>,
+    pub(crate) exclusions: Exclusions,
     autoscalers: Autoscalers,
     budgets: BTreeMap<Uid, BudgetFacts>,
     services: BTreeMap<Uid, Arc<ServiceFacts>>,
@@ -162,6 +166,7 @@ impl Index {
             pods_without_ip: MultiMap::new(),
             policies: NetworkPolicies::default(),
             pods_by_digest: MultiMap::new(),
+            exclusions: Exclusions::new(),
             autoscalers: Autoscalers::default(),
             budgets: BTreeMap::new(),
             services: BTreeMap::new(),
@@ -216,13 +221,17 @@ impl Index {
     /// Stores a workload whose annotations or Services may have changed.
     fn parse_and_store(&mut self, workload: Workload) {
         let former = self.workloads.remove(&workload.uid);
+        if let Some(former) = &former {
+            self.exclusions.remove_workload(former);
+        }
         let last_good = former.and_then(|former| Some(former.parsed?.spec));
         let parsed = self.parse(&workload, last_good.as_deref());
 
         let pods: Vec<PodFacts> = self.owned_by(&workload.as_owner()).cloned().collect();
         let uid = Uid::clone(&workload.uid);
-        self.workloads
-            .insert(uid, Box::new(TrackedWorkload { workload, parsed }));
+        let tracked = TrackedWorkload { workload, parsed };
+        self.exclusions.add_workload(&tracked);
+        self.workloads.insert(uid, Box::new(tracked));
 
         // The ports of the pods depend on the workload's Services.
         for pod in pods {
@@ -234,6 +243,7 @@ impl Index {
         let Some(removed) = self.workloads.remove(uid) else {
             return Affected::default();
         };
+        self.exclusions.remove_workload(&removed);
         let workload = removed.workload;
 
         self.policies.note_workload(&workload.id.namespace);
@@ -381,6 +391,7 @@ impl Index {
 
         self.pods_by_owner
             .insert(facts.owner.clone(), Uid::clone(&uid));
+        self.exclusions.add_caller(facts.owner.caller_id(), &uid);
         for ip in facts.caller_addresses() {
             self.pods_by_ip.insert(ip, Uid::clone(&uid));
         }
@@ -423,6 +434,7 @@ impl Index {
 
         self.pods_without_ip.remove(&facts.namespace, uid);
         self.pods_by_owner.remove(&facts.owner, uid);
+        self.exclusions.remove_caller(&facts.owner.caller_id(), uid);
         self.pods_by_digest
             .remove(&digest(&facts.owner), &PodByTrust::of(facts));
         for ip in facts.caller_addresses() {

@@ -1,5 +1,6 @@
 //! Identifies Kubernetes objects, their owners, and the gateway as their writer. Pure.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use slimfaas_model::function::{FunctionId, WorkloadKind};
@@ -21,8 +22,15 @@ pub(crate) const BARE_POD: &str = "Pod";
 /// The owner's kind for the pods of a run.
 pub(crate) const JOB: &str = "Job";
 
-/// The owner of a pod: its controller, or the workload of the ReplicaSet that controls it. A pod
-/// without a controller is its own owner.
+/// Separates the names of a SlimFaas job and its run in the name of a Job.
+const RUN_INFIX: &str = "-slimfaas-job-";
+
+/// The times since 2019 that a CronJob appends to the names of its Jobs, in Unix minutes. Dates such
+/// as 20260131 are smaller.
+const SCHEDULED_MINUTES: Range<u64> = 26_000_000..100_000_000;
+
+/// The owner of a pod: its controller, or the workload of the ReplicaSet or ReplicationController
+/// that controls it. A pod without a controller is its own owner.
 ///
 /// A user who can create pods in a namespace can imitate any workload of that namespace, but none
 /// of another.
@@ -52,6 +60,31 @@ impl PodOwner {
         format!("{}/{name}", self.namespace)
     }
 
+    /// Returns the name by which annotations refer to the owner's pods as callers: for a Job, that
+    /// of the CronJob or the SlimFaas job that has created it. Gateways and agents both use it.
+    pub fn caller_name(&self) -> &str {
+        if !matches!(&*self.kind, JOB | "BroadcastJob") {
+            return &self.name;
+        }
+        if let Some((job, _run)) = self.name.rsplit_once(RUN_INFIX) {
+            return job;
+        }
+
+        match self.name.rsplit_once('-') {
+            Some((cron_job, suffix)) if is_scheduled_time(suffix) => cron_job,
+            _ => &self.name,
+        }
+    }
+
+    /// Returns the namespace with the [`Self::caller_name`].
+    pub(crate) fn caller_id(&self) -> FunctionId {
+        let name = self.caller_name();
+        if name == &*self.name {
+            return self.id();
+        }
+        FunctionId::new(&self.namespace, name)
+    }
+
     pub(crate) fn id(&self) -> FunctionId {
         FunctionId {
             namespace: Arc::clone(&self.namespace),
@@ -67,5 +100,33 @@ impl PodOwner {
     /// Returns whether the owner's pods come back under their names, with their volumes.
     pub(crate) fn has_stable_pods(&self) -> bool {
         KindInfo::named(&self.kind).is_some_and(|info| info.has_stable_pods)
+    }
+}
+
+/// Returns whether the suffix of a Job's name is the time for which it was scheduled. OpenKruise's
+/// AdvancedCronJob counts seconds.
+fn is_scheduled_time(suffix: &str) -> bool {
+    suffix.parse::<u64>().is_ok_and(|time| {
+        SCHEDULED_MINUTES.contains(&time) || SCHEDULED_MINUTES.contains(&(time / 60))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_calls_under_the_name_of_its_creator() {
+        for (kind, name, expected) in [
+            ("Job", "nightly-29460960", "nightly"),
+            ("Job", "sync-2-29460960", "sync-2"),
+            ("Job", "report-slimfaas-job-0a1b2c", "report"),
+            ("BroadcastJob", "clean-1767657600", "clean"),
+            ("Job", "migrate-2", "migrate-2"),
+            ("Job", "migrate-20260131", "migrate-20260131"),
+            ("Deployment", "web-29460960", "web-29460960"),
+        ] {
+            assert_eq!(PodOwner::new("shop", kind, name).caller_name(), expected);
+        }
     }
 }

@@ -183,6 +183,11 @@ fn owner(pod: &PodObject) -> Option<PodOwner> {
     {
         return Some(PodOwner::new(&namespace, kind, name));
     }
+    if controller.kind == "ReplicationController"
+        && let Some(name) = deployment_config(pod, &controller.name)
+    {
+        return Some(PodOwner::new(&namespace, "DeploymentConfig", name));
+    }
     Some(PodOwner::new(
         &namespace,
         &controller.kind,
@@ -211,6 +216,16 @@ fn replica_set_owner<'a>(pod: &PodObject, replica_set: &'a str) -> Option<(&'sta
         let name = replica_set.strip_suffix(hash.as_str())?.strip_suffix('-')?;
         Some((kind, name))
     })
+}
+
+/// Returns the name of the OpenShift DeploymentConfig that has created a pod's
+/// ReplicationController, which is named after it and a revision.
+fn deployment_config<'a>(pod: &PodObject, controller: &'a str) -> Option<&'a str> {
+    let (name, _revision) = controller.rsplit_once('-')?;
+    let annotated = pod.annotations().get("openshift.io/deployment-config.name");
+    let declared = annotated.or_else(|| pod.labels().get("deploymentconfig"))?;
+
+    if declared == name { Some(name) } else { None }
 }
 
 fn secondary_ip(status: &PodStatus) -> Option<IpAddr> {
@@ -382,11 +397,21 @@ mod tests {
         }}));
         assert_eq!(of_rollout.owner, PodOwner::new("demo", "Rollout", "fib"));
 
+        let of_config = facts(json!({"metadata": {
+            "labels": {"deploymentconfig": "web"},
+            "ownerReferences": [controller("ReplicationController", "web-3")],
+        }}));
+        assert_eq!(
+            of_config.owner,
+            PodOwner::new("demo", "DeploymentConfig", "web")
+        );
+
         // These have no Deployment, whatever their names look like.
         for (kind, name, hash) in [
             ("ReplicaSet", "orders-api", None),
             ("ReplicaSet", "orders-api", Some("5d4f8")),
             ("StatefulSet", "data-base", Some("base")),
+            ("ReplicationController", "web-3", None),
             ("Job", "nightly-28391", None),
         ] {
             let owner = owner_of(&[controller(kind, name)], hash);

@@ -325,6 +325,7 @@ impl KubeWorker {
 
         let mut functions = std::mem::take(&mut self.unpublished.functions);
         functions.extend(self.kube.index().take_policy_changes());
+        functions.extend(self.kube.index().take_exclusion_changes());
         self.publish(&functions);
 
         if namespaces_changed {
@@ -691,6 +692,7 @@ impl KubeWorker {
         function_problems.extend(self.kube.registry.host_problems(id));
 
         let index = self.kube.index();
+        function_problems.extend(index.exclusion_problems(id));
         let function_uid = index.function_workload(id).map(|workload| &workload.uid);
         for (workload, mut problems) in index.problems(id) {
             if Some(&workload.uid) == function_uid {

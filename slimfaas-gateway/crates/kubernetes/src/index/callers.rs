@@ -71,7 +71,7 @@ impl Index {
             return Caller::Outside;
         }
 
-        let workload = facts.owner.id();
+        let workload = facts.owner.caller_id();
         if facts.trust == Trust::Untrusted {
             return Caller::Pod {
                 workload,

@@ -31,12 +31,15 @@ impl Index {
             .collect();
         pods.sort_by(|a, b| a.name.cmp(&b.name));
 
+        let mut problems = parsed.problems.clone();
+        problems.extend(self.exclusion_problems(id));
+
         Some(FunctionReport {
             id: id.clone(),
             kind: workload.kind,
             created: workload.created_unix_seconds,
             spec: Arc::clone(&parsed.spec),
-            problems: parsed.problems.as_slice().into(),
+            problems: problems.into(),
             image: workload.function.as_ref()?.image.clone(),
             replicas_requested: workload.replicas_requested,
             workload: WorkloadState {

@@ -175,7 +175,7 @@ impl ServicePeer<'_> {
             return false;
         }
 
-        if let Caller::Pod { workload, .. } = self.caller
+        if let Caller::Pod { workload, .. } | Caller::Job { job: workload } = self.caller
             && workload.namespace == function.id.namespace
             && function.spec.excluded_callers.contains(&*workload.name)
         {

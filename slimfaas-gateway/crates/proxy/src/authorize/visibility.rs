@@ -50,14 +50,18 @@ pub fn is_internal(caller: &Caller, function: &FunctionId, spec: &FunctionSpec) 
     match caller {
         Caller::Outside | Caller::Page | Caller::Gateway => false,
         Caller::Operator => true,
-        Caller::Job { job } => job.namespace == function.namespace,
+        Caller::Job { job } => job.namespace == function.namespace && !is_excluded(job, spec),
         Caller::Pod { workload, trust } => {
             workload.namespace == function.namespace
                 && *trust == Trust::Trusted
-                && !spec.excluded_callers.contains(&*workload.name)
-                && !spec.excluded_callers.contains(ALL_WORKLOADS)
+                && !is_excluded(workload, spec)
         }
     }
+}
+
+/// Returns whether a function excludes a workload or a job of its own namespace.
+fn is_excluded(caller: &FunctionId, spec: &FunctionSpec) -> bool {
+    spec.excluded_callers.contains(&*caller.name) || spec.excluded_callers.contains(ALL_WORKLOADS)
 }
 
 /// Returns whether `caller` counts as internal to a job in `namespace`. Jobs cannot exclude
@@ -225,6 +229,12 @@ mod tests {
                     job: FunctionId::new("shop", "nightly"),
                 },
                 true,
+            ),
+            (
+                Caller::Job {
+                    job: FunctionId::new("shop", "tracker"),
+                },
+                false,
             ),
             (
                 Caller::Job {

@@ -367,15 +367,16 @@ impl CallerCounters {
 /// Names the rule by which `caller` is not internal to `function`.
 fn denial_rule(caller: &Caller, function: &FunctionId) -> &'static str {
     match caller {
-        Caller::Pod { workload, .. } if workload.namespace != function.namespace => {
+        Caller::Pod { workload, .. } | Caller::Job { job: workload }
+            if workload.namespace != function.namespace =>
+        {
             "other namespace"
         }
-        Caller::Job { .. } => "other namespace",
         Caller::Pod {
             trust: Trust::Untrusted,
             ..
         } => "untrusted",
-        Caller::Pod { .. } => "excluded",
+        Caller::Pod { .. } | Caller::Job { .. } => "excluded",
         Caller::Page => "cross-site page",
         Caller::Outside | Caller::Gateway | Caller::Operator => "external",
     }

@@ -1,0 +1,110 @@
+//! Finds the exclusions that match no caller. Pure.
+
+use std::collections::BTreeSet;
+
+use slimfaas_config::annotations;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::problem::Problem;
+use slimfaas_model::visibility::ALL_WORKLOADS;
+
+use super::Index;
+use super::tracked::{MultiMap, TrackedWorkload};
+use crate::object::Uid;
+
+/// Maximum number of names that are reported for one function.
+const UNMATCHED_MAX: usize = 8;
+
+/// The names of callers, and the functions that exclude them.
+pub(crate) struct Exclusions {
+    /// The workloads and pods that call under each name.
+    callers: MultiMap<FunctionId, Uid>,
+    /// The workloads that exclude each name.
+    excluders: MultiMap<FunctionId, Uid>,
+    /// The workloads for which an excluded name has appeared or disappeared.
+    outdated: BTreeSet<Uid>,
+}
+
+impl Exclusions {
+    pub(super) fn new() -> Self {
+        Self {
+            callers: MultiMap::new(),
+            excluders: MultiMap::new(),
+            outdated: BTreeSet::new(),
+        }
+    }
+
+    /// Records that the object `uid` calls under `name`.
+    pub(crate) fn add_caller(&mut self, name: FunctionId, uid: &Uid) {
+        self.note_if_unknown(&name);
+        self.callers.insert(name, Uid::clone(uid));
+    }
+
+    pub(super) fn remove_caller(&mut self, name: &FunctionId, uid: &Uid) {
+        self.callers.remove(name, uid);
+        self.note_if_unknown(name);
+    }
+
+    pub(super) fn add_workload(&mut self, tracked: &TrackedWorkload) {
+        let uid = &tracked.workload.uid;
+        self.add_caller(tracked.workload.id.clone(), uid);
+        for name in excluded_by(tracked) {
+            self.excluders.insert(name, Uid::clone(uid));
+        }
+    }
+
+    pub(super) fn remove_workload(&mut self, tracked: &TrackedWorkload) {
+        let uid = &tracked.workload.uid;
+        for name in excluded_by(tracked) {
+            self.excluders.remove(&name, uid);
+        }
+        self.remove_caller(&tracked.workload.id, uid);
+    }
+
+    fn is_known(&self, name: &FunctionId) -> bool {
+        self.callers.get(name).next().is_some()
+    }
+
+    fn note_if_unknown(&mut self, name: &FunctionId) {
+        if !self.is_known(name) {
+            self.outdated.extend(self.excluders.get(name).cloned());
+        }
+    }
+}
+
+fn excluded_by(tracked: &TrackedWorkload) -> impl Iterator<Item = FunctionId> {
+    let names = tracked.parsed.iter();
+    names
+        .flat_map(|parsed| &parsed.spec.excluded_callers)
+        .filter(|name| *name != ALL_WORKLOADS)
+        .map(|name| FunctionId::new(&tracked.workload.id.namespace, name))
+}
+
+impl Index {
+    /// Returns a problem for each name that a function excludes and no caller has. `known` describes
+    /// the callers in the index.
+    pub(crate) fn unmatched_exclusions(&self, id: &FunctionId, known: &str) -> Vec<Problem> {
+        self.function(id)
+            .into_iter()
+            .flat_map(excluded_by)
+            .filter(|excluded| !self.exclusions.is_known(excluded))
+            .take(UNMATCHED_MAX)
+            .map(|excluded| annotations::unmatched_exclusion(&excluded.name, known))
+            .collect()
+    }
+
+    /// Returns the [`Self::unmatched_exclusions`] of a gateway, which watches pods and workloads.
+    pub(crate) fn exclusion_problems(&self, id: &FunctionId) -> Vec<Problem> {
+        let known = "a workload of this namespace, or of a job that has pods there now";
+        self.unmatched_exclusions(id, known)
+    }
+
+    /// Returns the functions whose unmatched exclusions may have changed since the last call.
+    pub(crate) fn take_exclusion_changes(&mut self) -> Vec<FunctionId> {
+        let outdated = std::mem::take(&mut self.exclusions.outdated);
+        outdated
+            .iter()
+            .filter_map(|uid| self.workloads.get(uid))
+            .map(|tracked| tracked.workload.id.clone())
+            .collect()
+    }
+}

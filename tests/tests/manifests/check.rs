@@ -110,7 +110,6 @@ spec:
     let scratch = Scratch::new("check")?;
     for (dir, file, text) in [
         ("shop/orders", "all.yaml", FUNCTION),
-        ("chart", "Chart.yaml", "{{"),
         (".git", "a.json", "{{"),
     ] {
         std::fs::create_dir_all(scratch.path().join(dir))?;
@@ -124,7 +123,7 @@ spec:
         output.stdout == b"0 installations, 1 function, 0 errors, 0 warnings\n",
         "{output:?}"
     );
-    ensure!(String::from_utf8(output.stderr)?.contains("chart: pipe `helm template`"));
+    ensure!(String::from_utf8(output.stderr)?.contains("Skipped the hidden directory"));
     Ok(())
 }
 
@@ -208,7 +207,7 @@ fn planted_mistakes_are_found() -> Result<()> {
     finds("cannot be a function", &|all| {
         all[0]["kind"] = json!("Rollout")
     })?;
-    finds(r#"invalid type: string "80""#, &|all| {
+    finds("containerPort: invalid value, expected i32", &|all| {
         let mut other = workload("cart", "cart:1", &json!({}));
         other["spec"]["template"]["spec"]["containers"][0]["ports"][0]["containerPort"] =
             json!("80");

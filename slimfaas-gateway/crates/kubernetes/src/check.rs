@@ -4,7 +4,8 @@
 //! gateway would. `placement` finds annotations that a gateway would not see, `installation`
 //! examines the gateways and agents, and `permissions` their RBAC. `groups` describes the effect of
 //! each group, and `relays` that of meshes and load balancers. All read the objects from
-//! `inventory`.
+//! `inventory`. Before them, `stream` parses manifests, and `schema` finds the objects that they
+//! could not read.
 
 mod finding;
 mod functions;
@@ -16,6 +17,8 @@ mod manifest;
 mod permissions;
 mod placement;
 mod relays;
+mod schema;
+mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,8 +31,9 @@ use self::gateway::Gateway;
 pub use self::groups::{GroupPreview, SleepObstacle, SleepingMember};
 use self::inventory::Inventory;
 pub use self::inventory::Origin;
-pub use self::manifest::{ManifestError, only_namespace, parse};
+pub use self::manifest::only_namespace;
 pub use self::permissions::Permission;
+pub use self::stream::Manifests;
 
 /// The objects under examination.
 pub struct Examination {
@@ -71,6 +75,11 @@ impl Examination {
     pub fn assume_groups(&mut self) {
         self.inventory.assume_groups();
         self.previews_groups = true;
+    }
+
+    /// Adds findings about input that is not among the objects.
+    pub fn report_unread(&mut self, unread: Vec<Finding>) {
+        self.findings.extend(unread);
     }
 
     /// Returns the permissions that the gateways need.

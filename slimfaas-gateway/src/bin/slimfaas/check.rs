@@ -1,14 +1,15 @@
 //! `slimfaas check`: finds mistakes in an installation or in manifests.
 
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::json;
 use slimfaas_kubernetes::check::{
-    self, CheckReport, Examination, Finding, GroupPreview, Origin, Permission, ScalerRules,
-    Severity, SleepObstacle, SleepingMember,
+    self, CheckReport, Examination, Finding, GroupPreview, Manifests, Origin, Permission,
+    ScalerRules, Severity, SleepObstacle, SleepingMember,
 };
 use slimfaas_scaler::dependency_problems;
 use slimfaas_scaler::scraper::query_problems;
@@ -30,6 +31,26 @@ const SCALER_RULES: ScalerRules = ScalerRules {
 
 /// Files that mark a directory whose manifests must be rendered first.
 const TEMPLATE_MARKERS: [&str; 3] = ["Chart.yaml", "kustomization.yaml", "kustomization.yml"];
+
+const STANDARD_INPUT: &str = "-";
+
+/// Maximum size of one file or stream, in bytes.
+const FILE_BYTES_MAX: u64 = 1 << 30;
+
+/// The reason why a file or a directory is not examined.
+#[derive(Debug, thiserror::Error)]
+enum UnreadInput {
+    #[error("cannot be read: {0}")]
+    Io(#[from] io::Error),
+    #[error("is larger than 1 GiB; split it into several files")]
+    TooLarge,
+    #[error("contains no Kubernetes object; check the command that has produced it")]
+    Empty,
+    #[error("was not examined: pipe `helm template` or `kubectl kustomize` into --file -")]
+    Template,
+    #[error("is a symbolic link to a directory, which is only followed if --file names it")]
+    Link,
+}
 
 #[derive(Args)]
 pub(super) struct CheckArguments {
@@ -63,7 +84,7 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
             .await
             .context("cannot examine the cluster; examine manifests with --file")?
     } else {
-        check_files(&arguments)?
+        check_files(&arguments)
     };
 
     let value = if arguments.as_group {
@@ -95,16 +116,17 @@ async fn check_cluster(arguments: &CheckArguments) -> Result<CheckReport> {
     let options = &arguments.cluster;
     let cluster = options.connect().await?;
     let listing = cluster.objects().await?;
-    if !listing.forbidden.is_empty() {
-        let kinds = Vec::from_iter(listing.forbidden).join(", ");
-        note(&format!(
-            "You may not list every {kinds}, so findings may be missing or wrong."
-        ));
-    }
+    let unread = listing.forbidden.iter().map(|kind| Finding {
+        severity: Severity::Warning,
+        object: kind.to_string(),
+        message: "you may not list all objects of this kind, so findings may be missing or wrong"
+            .to_owned(),
+    });
 
     // The empty namespace selects the gateways of all namespaces.
     let namespace = options.namespace.as_deref().unwrap_or_default();
     let mut examination = Examination::new(listing.objects, Origin::Cluster, namespace);
+    examination.report_unread(unread.collect());
     if arguments.as_group {
         examination.assume_groups();
     }
@@ -122,15 +144,12 @@ async fn check_cluster(arguments: &CheckArguments) -> Result<CheckReport> {
     Ok(examination.finish(&denied, SCALER_RULES))
 }
 
-fn check_files(arguments: &CheckArguments) -> Result<CheckReport> {
-    let mut objects = Vec::new();
+fn check_files(arguments: &CheckArguments) -> CheckReport {
+    let mut manifests = Manifests::default();
     for path in &arguments.file {
-        objects.extend(read(path)?);
+        read_argument(path, &mut manifests);
     }
-    ensure!(
-        !objects.is_empty(),
-        "the files contain no Kubernetes object; render charts and kustomizations first"
-    );
+    let Manifests { objects, unread } = manifests;
 
     let namespace = match &arguments.cluster.namespace {
         None if arguments.as_group => check::only_namespace(&objects),
@@ -138,6 +157,7 @@ fn check_files(arguments: &CheckArguments) -> Result<CheckReport> {
     };
     let namespace = namespace.as_deref().unwrap_or("default");
     let mut examination = Examination::new(objects, Origin::Manifests, namespace);
+    examination.report_unread(unread);
     if arguments.as_group {
         examination.assume_groups();
     }
@@ -147,51 +167,94 @@ fn check_files(arguments: &CheckArguments) -> Result<CheckReport> {
         .into_iter()
         .filter(|permission| !examination.grants(permission))
         .collect();
-    Ok(examination.finish(&denied, SCALER_RULES))
+    examination.finish(&denied, SCALER_RULES)
 }
 
-fn read(path: &Path) -> Result<Vec<Value>> {
+/// Reads an argument of `--file`, which must contain an object.
+fn read_argument(path: &Path, manifests: &mut Manifests) {
+    let before = manifests.objects.len() + manifests.unread.len();
     if path.is_dir() {
-        return read_directory(path);
+        read_directory(path, manifests);
+    } else {
+        read_file(path, manifests);
     }
 
-    let text = if path.as_os_str() == "-" {
-        io::read_to_string(io::stdin())
-    } else {
-        fs::read_to_string(path)
-    };
-    let text = text.with_context(|| format!("cannot read {}", path.display()))?;
-    check::parse(&text).map_err(|error| anyhow!("{}: {error}", path.display()))
+    if manifests.objects.len() + manifests.unread.len() == before {
+        manifests.skip(source_name(path), UnreadInput::Empty);
+    }
 }
 
-/// Reads the manifests in and below a directory, except for hidden subdirectories and those that
-/// must be rendered.
-fn read_directory(dir: &Path) -> Result<Vec<Value>> {
-    let mut objects = Vec::new();
-    for entry in fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))? {
-        let entry = entry?;
-        let path = entry.path();
-        let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+fn read_file(path: &Path, manifests: &mut Manifests) {
+    match read_text(path) {
+        Ok(text) => manifests.parse(&source_name(path), &text),
+        Err(error) => manifests.skip(source_name(path), error),
+    }
+}
 
-        if !entry.file_type()?.is_dir() {
+fn read_text(path: &Path) -> Result<String, UnreadInput> {
+    let input: Box<dyn Read> = if path.as_os_str() == STANDARD_INPUT {
+        Box::new(io::stdin())
+    } else {
+        Box::new(fs::File::open(path)?)
+    };
+
+    let mut limited = input.take(FILE_BYTES_MAX + 1);
+    let text = io::read_to_string(&mut limited)?;
+    if limited.limit() == 0 {
+        return Err(UnreadInput::TooLarge);
+    }
+    Ok(text)
+}
+
+/// Reads the manifests in and below a directory, and reports the subdirectories that it skips.
+fn read_directory(dir: &Path, manifests: &mut Manifests) {
+    let paths = match list_directory(dir) {
+        Ok(paths) => paths,
+        Err(error) => return manifests.skip(source_name(dir), error),
+    };
+
+    for path in paths {
+        let name = path.file_name().unwrap_or_default();
+        let is_hidden = name.as_encoded_bytes().starts_with(b".");
+
+        if !path.is_dir() {
             if is_manifest(&path) {
-                objects.extend(read(&path)?);
+                read_file(&path, manifests);
             }
-        } else if needs_rendering(&path) {
-            note(&format!(
-                "Skipped {}: pipe `helm template` or `kubectl kustomize` into --file -.",
-                path.display()
-            ));
-        } else if !is_hidden {
-            objects.extend(read_directory(&path)?);
+        } else if is_hidden {
+            note(&format!("Skipped the hidden directory {}.", path.display()));
+        } else if path.is_symlink() {
+            manifests.skip(source_name(&path), UnreadInput::Link);
+        } else {
+            read_directory(&path, manifests);
         }
     }
-    Ok(objects)
+}
+
+fn list_directory(dir: &Path) -> Result<Vec<PathBuf>, UnreadInput> {
+    if needs_rendering(dir) {
+        return Err(UnreadInput::Template);
+    }
+
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        paths.push(entry?.path());
+    }
+    paths.sort();
+    Ok(paths)
+}
+
+fn source_name(path: &Path) -> String {
+    if path.as_os_str() == STANDARD_INPUT {
+        "standard input".to_owned()
+    } else {
+        path.display().to_string()
+    }
 }
 
 fn is_manifest(path: &Path) -> bool {
-    let extension = path.extension().and_then(|extension| extension.to_str());
-    matches!(extension, Some("yaml" | "yml" | "json"))
+    let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
+    matches!(extension.to_str(), Some("yaml" | "yml" | "json"))
 }
 
 fn needs_rendering(dir: &Path) -> bool {

@@ -22,7 +22,7 @@ pub enum Severity {
 pub struct Finding {
     /// Its seriousness.
     pub severity: Severity,
-    /// The object, as `Kind namespace/name`.
+    /// The object, as `Kind namespace/name`; for unreadable input, its file and position.
     pub object: String,
     /// The mistake, followed by its remedy.
     pub message: String,

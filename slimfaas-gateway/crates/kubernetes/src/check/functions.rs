@@ -18,7 +18,7 @@ use slimfaas_registry::view::Function;
 
 use super::finding::Finding;
 use super::inventory::Inventory;
-use super::manifest::{is_function, kind, name, namespace, template, typed};
+use super::manifest::{creates_pods, is_function, kind, name, namespace, template, text, typed};
 use super::relays;
 use crate::autoscalers::AutoscalerFacts;
 use crate::index::budgets::BudgetFacts;
@@ -27,7 +27,7 @@ use crate::index::{Index, PlanEnvironment};
 use crate::ingress::IngressFacts;
 use crate::jobs::object::definition;
 use crate::network_policy::{PodLabels, PolicyFacts};
-use crate::object::Uid;
+use crate::object::{PodOwner, Uid};
 use crate::pod_data;
 use crate::services::ServiceFacts;
 use crate::workload::Workload;
@@ -164,6 +164,7 @@ impl<'a> SimulatedGateway<'a> {
             }
 
             self.examine_configuration(object, &id, findings);
+            self.examine_exclusions(object, &id, findings);
             self.examine_plan(object, function, findings);
             self.examine_hidden_data(object, function, findings);
             self.examine_target_ports(object, findings);
@@ -195,6 +196,19 @@ impl<'a> SimulatedGateway<'a> {
             let message = "no gateway serves its namespace; install one there, add it to the \
                            chart's value namespaces, or give it the chart's namespaceLabel";
             findings.push(self.inventory.dangling_reference(object, message));
+        }
+    }
+
+    /// Warns of exclusions that match nothing. The caller may be among the objects that were not read.
+    fn examine_exclusions(&self, object: &Value, id: &FunctionId, findings: &mut Vec<Finding>) {
+        let known = if self.inventory.is_cluster() {
+            "a Deployment, StatefulSet, DaemonSet or CronJob (`slimfaas status` knows all kinds)"
+        } else {
+            "a workload or a job of this namespace in these manifests"
+        };
+
+        for problem in self.workloads.index.unmatched_exclusions(id, known) {
+            findings.push(Finding::warning(object, problem));
         }
     }
 
@@ -384,6 +398,12 @@ fn url_templates(config: Option<&Config>) -> UrlTemplates {
 }
 
 fn add_to_index(index: &mut Index, object: &Value) {
+    if creates_pods(object) {
+        let owner = PodOwner::new(namespace(object), kind(object), name(object));
+        let uid = text(&object["metadata"]["uid"]).into();
+        index.exclusions.add_caller(owner.caller_id(), &uid);
+    }
+
     match kind(object) {
         "Service" => {
             if let Some(service) = typed(object).and_then(ServiceFacts::of) {

@@ -36,6 +36,11 @@ pub(super) struct Inventory {
     /// The `SlimFaas/…` annotations of each namespace.
     namespaces: BTreeMap<String, BTreeMap<String, String>>,
     origin: Origin,
+    /// Positions in `objects`, so that no rule reads all objects for each function.
+    by_kind: BTreeMap<String, Vec<usize>>,
+    by_namespace: BTreeMap<String, Vec<usize>>,
+    /// The Services of each namespace, with their positions.
+    services: BTreeMap<String, Vec<(usize, ServiceFacts)>>,
 }
 
 impl Inventory {
@@ -76,11 +81,32 @@ impl Inventory {
             .filter(|object| kind(object) == "Namespace")
             .map(|object| (name(object).to_owned(), slimfaas_annotations(object)))
             .collect();
-        Self {
+        let mut inventory = Self {
             objects,
             gateways,
             namespaces,
             origin,
+            by_kind: BTreeMap::new(),
+            by_namespace: BTreeMap::new(),
+            services: BTreeMap::new(),
+        };
+        inventory.index_objects();
+        inventory
+    }
+
+    fn index_objects(&mut self) {
+        for (position, object) in self.objects.iter().enumerate() {
+            let of_kind = self.by_kind.entry(kind(object).to_owned());
+            of_kind.or_default().push(position);
+            let in_namespace = self.by_namespace.entry(namespace(object).to_owned());
+            in_namespace.or_default().push(position);
+
+            if kind(object) == "Service"
+                && let Some(facts) = typed(object).and_then(ServiceFacts::of)
+            {
+                let services = self.services.entry(namespace(object).to_owned());
+                services.or_default().push((position, facts));
+            }
         }
     }
 
@@ -141,15 +167,13 @@ impl Inventory {
     }
 
     pub(super) fn of_kind(&self, wanted: &'static str) -> impl Iterator<Item = &Value> {
-        self.objects
-            .iter()
-            .filter(move |object| kind(object) == wanted)
+        let positions = self.by_kind.get(wanted).into_iter().flatten();
+        positions.map(|position| &self.objects[*position])
     }
 
     pub(super) fn in_namespace(&self, wanted: &str) -> impl Iterator<Item = &Value> {
-        self.objects
-            .iter()
-            .filter(move |object| namespace(object) == wanted)
+        let positions = self.by_namespace.get(wanted).into_iter().flatten();
+        positions.map(|position| &self.objects[*position])
     }
 
     pub(super) fn gateway_for(&self, namespace: &str) -> Option<&Gateway> {
@@ -263,10 +287,10 @@ impl Inventory {
             KindInfo::named(kind(workload)).map_or(WorkloadKind::Deployment, |info| info.kind);
         let labels = pod_labels(workload);
 
-        self.of_kind("Service").filter(move |service| {
-            let facts = typed(service).and_then(ServiceFacts::of);
-            facts.is_some_and(|facts| facts.selects(&id, kind, &labels))
-        })
+        let services = self.services.get(namespace(workload)).into_iter().flatten();
+        services
+            .filter(move |(_, facts)| facts.selects(&id, kind, &labels))
+            .map(|(position, _)| &self.objects[*position])
     }
 
     /// Returns the name of a Service by which external clients reach a workload's pods.

@@ -1,4 +1,4 @@
-//! Parses manifests, and reads their fields without requiring them to be valid.
+//! Reads the fields of manifests without requiring them to be valid.
 
 use std::collections::BTreeMap;
 
@@ -8,36 +8,6 @@ use serde_json::{Map, Value, json};
 use slimfaas_config::annotations;
 
 use crate::kinds::{self, KindInfo};
-
-/// The parser's message about a text that is neither YAML nor JSON.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct ManifestError(String);
-
-/// Parses YAML or JSON documents, and unpacks lists. Documents that are no Kubernetes objects are
-/// skipped.
-///
-/// # Errors
-/// Returns the parser's message, with the line.
-pub fn parse(text: &str) -> Result<Vec<Value>, ManifestError> {
-    // kubectl reads YAML 1.1, in which a file mode such as 0644 is octal.
-    // An error quotes no lines, since they may belong to a Secret.
-    let options = serde_saphyr::options! { legacy_octal_numbers: true, with_snippet: false };
-    let documents: Vec<Value> = serde_saphyr::from_multiple_with_options(text, options)
-        .map_err(|error| error.render_with_formatter(&serde_saphyr::UserMessageFormatter))
-        .map_err(ManifestError)?;
-
-    let mut objects = Vec::new();
-    for document in documents {
-        match document["items"].as_array() {
-            Some(items) => objects.extend_from_slice(items),
-            None => objects.push(document),
-        }
-    }
-
-    objects.retain(|object| object["kind"].is_string() && object["metadata"]["name"].is_string());
-    Ok(objects)
-}
 
 /// Returns the namespace that the objects name, if they name exactly one. `helm template` leaves it
 /// out of some objects of a release.
@@ -73,6 +43,13 @@ pub(super) fn stringify(value: &mut Value, unquoted: &mut Vec<String>) {
 
 fn stringify_field(name: &str, field: &mut Value, unquoted: &mut Vec<String>) {
     match (name, &mut *field) {
+        ("target", Value::Object(target)) => {
+            for (name, quantity) in target {
+                if quantity.is_number() && matches!(&**name, "value" | "averageValue") {
+                    *quantity = json!(quantity.to_string());
+                }
+            }
+        }
         ("divisor" | "sizeLimit", Value::Number(number)) => *field = json!(number.to_string()),
         ("annotations" | "requests" | "limits" | "overhead", Value::Object(entries)) => {
             stringify_entries(entries, unquoted)
@@ -142,6 +119,16 @@ pub(super) fn is_scalable(object: &Value) -> bool {
 /// Returns whether the object keeps pods running.
 pub(super) fn runs_pods(object: &Value) -> bool {
     is_scalable(object) || kind(object) == "DaemonSet"
+}
+
+/// Returns whether the object is a pod, or creates pods that call under its name.
+pub(super) fn creates_pods(object: &Value) -> bool {
+    match kind(object) {
+        "Pod" | "CronJob" | "AdvancedCronJob" | "Rollout" => true,
+        // The pods of a Knative Service belong to Deployments with other names.
+        "Service" => false,
+        _ => pod_template(object)["spec"]["containers"].is_array(),
+    }
 }
 
 pub(super) fn is_function(object: &Value) -> bool {

@@ -2,32 +2,47 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::PodTemplateSpec;
-use serde::Deserialize;
 use serde_json::Value;
 use slimfaas_config::{annotations, jobs};
 use slimfaas_model::function::CustomKind;
 
 use super::finding::Finding;
 use super::inventory::Inventory;
-use super::manifest::{is_scalable, kind, name, namespace, runs_pods, slimfaas_annotations};
+use super::manifest::{is_scalable, kind, name, namespace, runs_pods, slimfaas_annotations, text};
+use super::schema::{self, SchemaError};
+use crate::jobs::object::RUN_ID;
 use crate::kinds;
 use crate::workload::Workload;
 
-/// Ends of the paths below which a `SlimFaas/…` key is in its place.
-const KEY_MAPS: [&str; 4] = [
-    "metadata.annotations.",
-    "metadata.labels.",
-    "selector.",
-    "nodeSelector.",
-];
+/// The fields whose keys are labels.
+const LABEL_MAPS: [&str; 4] = ["labels", "matchLabels", "selector", "nodeSelector"];
+
+/// The path of an object's own annotations.
+const OWN_ANNOTATIONS: &str = "metadata.annotations.";
+
+/// A `SlimFaas/…` key anywhere in an object.
+struct PlacedKey<'a> {
+    /// The path of the key's map, with a final dot.
+    parent: String,
+    key: &'a str,
+    value: &'a Value,
+}
+
+impl PlacedKey<'_> {
+    fn path(&self) -> String {
+        format!("{}{}", self.parent, self.key)
+    }
+}
 
 #[derive(Debug, thiserror::Error)]
 enum Misplacement {
     #[error("{0} is not an annotation; check its indentation")]
     StrayKey(String),
-    #[error("has an invalid pod template: {0}; see `kubectl apply --dry-run=server`")]
-    InvalidTemplate(#[from] serde_json::Error),
+    #[error(
+        "{0} is not read on this kind of object; move it to a workload's pod template, or check \
+         the objects that this one creates"
+    )]
+    UnreadKey(String),
     #[error("is not a valid workload; see `kubectl apply --dry-run=server`")]
     InvalidWorkload,
     #[error("{0} does not make it a function; annotate its pods with SlimFaas/Function: \"true\"")]
@@ -61,8 +76,16 @@ enum Misplacement {
 
 pub(super) fn examine(inventory: &Inventory, findings: &mut Vec<Finding>) {
     for object in &inventory.objects {
-        if let Err(mistake) = check_object(inventory, object) {
-            findings.push(Finding::error(object, mistake));
+        let mistake = check_object(inventory, object).err();
+        match (schema::validate(object), mistake) {
+            // An invalid object is the cause of most other mistakes.
+            (Err(error @ SchemaError::Field { .. }), _) => {
+                findings.push(Finding::error(object, error));
+            }
+            (_, Some(mistake)) => findings.push(Finding::error(object, mistake)),
+            // The API server may convert another version.
+            (Err(error), None) => findings.push(Finding::warning(object, error)),
+            (Ok(()), None) => {}
         }
         findings.extend(unlisted_kind(inventory, object));
     }
@@ -96,8 +119,9 @@ fn unlisted_kind(inventory: &Inventory, object: &Value) -> Option<Finding> {
 }
 
 fn check_object(inventory: &Inventory, object: &Value) -> Result<(), Misplacement> {
-    if runs_pods(object) || matches!(kind(object), "CronJob" | "Service") {
-        check_structure(object)?;
+    let keys = placed_keys(object);
+    if runs_pods(object) || matches!(kind(object), "CronJob" | "Job" | "Namespace" | "Service") {
+        check_indentation(object, &keys)?;
     }
 
     let mut pod_annotations = slimfaas_annotations(&object["spec"]["template"]);
@@ -112,38 +136,91 @@ fn check_object(inventory: &Inventory, object: &Value) -> Result<(), Misplacemen
     match kind(object) {
         _ if is_scalable(object) => check_workload(inventory, object, &pod_annotations),
         "Namespace" => check_namespace(object),
+        _ if has_owner && kind(object) != "Service" && kind(object) != "CronJob" => Ok(()),
+        _ if annotations::is_function(&pod_annotations) => Err(Misplacement::UnsupportedKind),
         "Service" => check_service(object),
-        _ if annotations::is_function(&pod_annotations) && !has_owner => {
-            Err(Misplacement::UnsupportedKind)
-        }
-        "CronJob" => check_cron_job(object),
-        _ => Ok(()),
+        "CronJob" => check_cron_job(object).and_then(|()| check_other_kind(object, &keys)),
+        _ => check_other_kind(object, &keys),
     }
 }
 
-/// Checks that the other rules can read an object, and find its annotations.
-fn check_structure(object: &Value) -> Result<(), Misplacement> {
-    if let Some(path) = stray_key(object, "") {
-        return Err(Misplacement::StrayKey(path));
-    }
+/// Returns the `SlimFaas/…` keys of an object that are not labels.
+fn placed_keys(object: &Value) -> Vec<PlacedKey<'_>> {
+    let mut keys = Vec::new();
+    collect_keys(object, "", &mut keys);
+    keys
+}
 
-    Option::<PodTemplateSpec>::deserialize(&object["spec"]["template"])?;
+fn collect_keys<'a>(value: &'a Value, path: &str, keys: &mut Vec<PlacedKey<'a>>) {
+    match value {
+        Value::Array(items) => {
+            let list = path.trim_end_matches('.');
+            for (index, item) in items.iter().enumerate() {
+                collect_keys(item, &format!("{list}[{index}]."), keys);
+            }
+        }
+        Value::Object(fields) => {
+            for (key, value) in fields {
+                if annotations::is_ours(key) {
+                    let parent = path.to_owned();
+                    keys.push(PlacedKey { parent, key, value });
+                } else if !LABEL_MAPS.contains(&key.as_str()) {
+                    collect_keys(value, &format!("{path}{key}."), keys);
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Returns the path of the annotations of an object's pods.
+fn pod_annotations_path(object: &Value) -> &'static str {
+    match kind(object) {
+        "Pod" => OWN_ANNOTATIONS,
+        "CronJob" => "spec.jobTemplate.spec.template.metadata.annotations.",
+        _ => "spec.template.metadata.annotations.",
+    }
+}
+
+/// Checks that all `keys` of an object are annotations, of the object or of its pods.
+fn check_indentation(object: &Value, keys: &[PlacedKey<'_>]) -> Result<(), Misplacement> {
+    let of_pods = pod_annotations_path(object);
+    let mut keys = keys.iter();
+    match keys.find(|key| key.parent != OWN_ANNOTATIONS && key.parent != of_pods) {
+        Some(stray) => Err(Misplacement::StrayKey(stray.path())),
+        None => Ok(()),
+    }
+}
+
+/// Checks the `keys` of an object that cannot be a function.
+fn check_other_kind(object: &Value, keys: &[PlacedKey<'_>]) -> Result<(), Misplacement> {
+    let defines_job =
+        kind(object) == "CronJob" && slimfaas_annotations(object).contains_key(jobs::JOB);
+    let is_run = object["metadata"]["labels"].get(RUN_ID).is_some();
+
+    for key in keys {
+        let is_read = if key.parent == pod_annotations_path(object) {
+            applies_to_any_pod(key)
+        } else if key.parent == OWN_ANNOTATIONS {
+            defines_job || is_run || annotations::WORKLOAD_ANNOTATIONS.contains(&key.key)
+        } else {
+            // An operator copies such annotations to its pods, from a field of its choice.
+            applies_to_any_pod(key) && key.parent.to_lowercase().ends_with("annotations.")
+        };
+        if !is_read {
+            return Err(Misplacement::UnreadKey(key.path()));
+        }
+    }
     Ok(())
 }
 
-/// Returns the path of a `SlimFaas/…` key below `value` that is neither an annotation nor a label.
-fn stray_key(value: &Value, path: &str) -> Option<String> {
-    if KEY_MAPS.iter().any(|end| path.ends_with(end)) {
-        return None;
+/// Returns whether an annotation has a meaning on pods that belong to no function.
+fn applies_to_any_pod(key: &PlacedKey<'_>) -> bool {
+    match key.key {
+        "SlimFaas/DefaultTrust" | "SlimFaas/DefaultTrusted" | annotations::GROUP => true,
+        "SlimFaas/Function" => text(key.value).trim().eq_ignore_ascii_case("false"),
+        other => annotations::WORKLOAD_ANNOTATIONS.contains(&other),
     }
-
-    value.as_object()?.iter().find_map(|(key, field)| {
-        if annotations::is_ours(key) {
-            Some(format!("{path}{key}"))
-        } else {
-            stray_key(field, &format!("{path}{key}."))
-        }
-    })
 }
 
 /// Looks for a label or an annotation of the pods that resembles `SlimFaas/Function`.

@@ -308,13 +308,98 @@ fn finds_a_loss_that_only_a_secret_shows_without_its_value() {
 }
 
 #[test]
-fn a_syntax_error_quotes_no_secret() {
-    let error = parse("kind: Secret\nstringData:\n  a: hunter2\n  b: [\n").unwrap_err();
+fn finds_annotations_that_no_rule_reads() {
+    let daemons = workload("DaemonSet", "logs", "serve");
+    let job = patched(
+        workload("Job", "seed", "serve"),
+        json!({"apiVersion": "batch/v1"}),
+    );
+    let config = object("v1", "ConfigMap", "settings", json!({}));
+    let values = json!({"values": {"podAnnotations": {"SlimFaas/Function": "true"}}});
+    let release = object("helm.example/v2", "HelmRelease", "shop", values);
+    let mut in_container = deployment("web", "serve");
+    in_container["spec"]["template"]["spec"]["containers"][0]["SlimFaas/Function"] = json!("true");
+    let nested = json!({"metadata": {"annotations": {"SlimFaas/Function": "true"}}});
+    let in_spec = patched(deployment("web", "serve"), json!({"spec": nested}));
 
-    let message = error.to_string();
-    assert!(
-        message.contains("line") && !message.contains("hunter2"),
-        "{message}"
+    for (object, expected) in [
+        (on_pods(daemons.clone(), "DefaultTrust", "Untrusted"), None),
+        (on_pods(job.clone(), "Group", "shop"), None),
+        (on_pods(job.clone(), "Function", "false"), None),
+        (
+            annotated(daemons.clone(), "DefaultTrust", "Untrusted"),
+            Some("is not read"),
+        ),
+        (
+            on_pods(daemons, "DefaultVisibility", "Private"),
+            Some("is not read"),
+        ),
+        (annotated(job, "Job", "true"), Some("is not read")),
+        (annotated(config, "Function", "true"), Some("is not read")),
+        (
+            release,
+            Some("spec.values.podAnnotations.SlimFaas/Function"),
+        ),
+        (in_container, Some("containers[0].SlimFaas/Function")),
+        (in_spec, Some("spec.metadata.annotations.SlimFaas/Function")),
+    ] {
+        check(&[&object], expected);
+    }
+}
+
+#[test]
+fn finds_objects_that_the_rules_cannot_decode() {
+    let named_port = json!({"spec": {"ports": [{"port": "hunter2"}]}});
+    let broken = patched(service("web", "http"), named_port);
+    check(
+        &[&broken],
+        Some("spec.ports[0].port: invalid value, expected i32"),
+    );
+
+    let old = object(
+        "autoscaling/v1",
+        "HorizontalPodAutoscaler",
+        "web",
+        json!({}),
+    );
+    check(&[&old], Some("autoscaling/v2"));
+
+    let target = json!({"type": "AverageValue", "averageValue": 100});
+    let metrics = json!({"metrics": [{"type": "Pods", "pods": {"target": target}}]});
+    check(
+        &[&object(
+            "autoscaling/v2",
+            "HorizontalPodAutoscaler",
+            "web",
+            metrics,
+        )],
+        None,
+    );
+    check(
+        &[&object(
+            "projectcalico.org/v3",
+            "NetworkPolicy",
+            "all",
+            json!({}),
+        )],
+        None,
+    );
+}
+
+#[test]
+fn warns_of_an_exclusion_that_matches_no_workload() {
+    let function = on_pods(deployment("orders", "serve"), "Function", "true");
+    let function = on_pods(function, "ExcludeDeploymentsFromVisibilityPrivate", "web");
+
+    check(&[&function], Some("\"web\" excludes no caller"));
+    check(
+        &[&function, &object("v1", "ConfigMap", "web", json!({}))],
+        Some("excludes no caller"),
+    );
+    check(&[&function, &workload("DaemonSet", "web", "serve")], None);
+    check(
+        &[&function, &object("batch/v1", "CronJob", "web", json!({}))],
+        None,
     );
 }
 

@@ -163,12 +163,14 @@ impl LocalPorts {
         })
     }
 
-    /// Returns a manifest that overrides the ports of another.
+    /// Returns a manifest that overrides the ports of another, and keeps its state in the test's
+    /// directory.
     fn overlay(&self) -> String {
         format!(
             "cluster: {{ entrypointPort: {}, nodeHttpPortBase: {}, raftPortBase: {}, \
              allowedHosts: {HOSTS} }}\n\
-             processPorts: {{ from: {}, to: {} }}\n",
+             processPorts: {{ from: {}, to: {} }}\n\
+             state: {{ directory: .slimfaas/test }}\n",
             self.entrypoint, self.http, self.raft, self.first_process, self.last_process
         )
     }

@@ -33,7 +33,7 @@ use crate::fixed::{FixedOrchestrator, FixedPeers};
 
 /// Token file in the state directory of local mode, which keeps the dashboard link valid across
 /// restarts.
-const DASHBOARD_TOKEN: &str = "dashboard-token";
+pub const DASHBOARD_TOKEN: &str = "dashboard-token";
 
 /// An orchestrator with everything that depends on its type.
 pub struct FunctionSource {

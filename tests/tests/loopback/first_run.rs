@@ -290,6 +290,81 @@ fn commands_address_only_a_gateway_that_runs() -> Result<()> {
     Ok(())
 }
 
+/// Starts `slimfaas local up` for a manifest whose function `app` has these annotations, and whose
+/// `state` section is `state`.
+fn up(project: &Project, state: &str, annotations: &str) -> Result<(Server, SocketAddr)> {
+    let port = claim_ports(4)?;
+    let manifest = format!(
+        "cluster: {{entrypointPort: {port}, nodeHttpPortBase: {port}}}\n\
+         processPorts: {{from: {}, to: {}}}\n\
+         state: {{{state}}}\n\
+         functions:\n  \
+           app:\n    \
+             command: [slimfaas, example-function]\n    \
+             annotations: {{SlimFaas/Function: 'true', {annotations}}}\n",
+        port + 1,
+        port + 3
+    );
+    // Commands cannot learn the state directory from a manifest with another name.
+    fs::write(project.dir.join("other.yaml"), manifest)?;
+
+    let address = loopback(port);
+    let mut command = project.shell("exec slimfaas local up -f other.yaml");
+    let gateway = Server::start("gateway", &mut command, address, project.home.path())?;
+    eventually("it is ready and found", LIMIT, || {
+        let is_ready = call(address, "/ready")?.status == 200;
+        Ok(project.run("slimfaas status").ok().filter(|_| is_ready))
+    })
+    .with_context(|| gateway.output())?;
+    Ok((gateway, address))
+}
+
+#[test]
+fn up_writes_nothing_into_the_project() -> Result<()> {
+    let project = Project::new()?;
+    let (gateway, _) = up(&project, "", "")?;
+
+    assert_eq!(project.run("ls -A")?, "other.yaml\n");
+    ensure!(
+        !gateway.output().contains("exposes"),
+        "{}",
+        gateway.output()
+    );
+    Ok(())
+}
+
+#[test]
+fn up_moves_earlier_state_out_of_the_project_with_its_calls() -> Result<()> {
+    let project = Project::new()?;
+    let former_default = "directory: .slimfaas/slimfaas-local";
+    let never_starts = "SlimFaas/DependsOn: absent";
+    let (mut earlier, address) = up(&project, former_default, never_starts)?;
+    let request = "POST /async-function/app/ HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    assert_eq!(client::request(address, request)?.status, 202);
+    let former_token = project.run("cat .slimfaas/*/dashboard-token")?;
+    earlier.terminate(LIMIT)?;
+    let earlier_output = earlier.output();
+
+    let (gateway, address) = up(&project, "", never_starts)?;
+
+    assert_eq!(project.run("find . -type f")?, "./other.yaml\n");
+    assert_ne!(
+        project.run("cat ~/.local/state/slimfaas/*/dashboard-token")?,
+        former_token
+    );
+    eventually("the call is still queued", LIMIT, || {
+        let metrics = call(address, "/metrics")?.text();
+        let mut lines = metrics.lines();
+        let is_queued = lines.any(|line| {
+            line.starts_with("slimfaas_function_queue_ready_items") && line.ends_with(" 1")
+        });
+        Ok(is_queued.then_some(()))
+    })?;
+    ensure!(gateway.output().contains("moved the state"));
+    ensure!(earlier_output.contains("exposes them"), "{earlier_output}");
+    Ok(())
+}
+
 /// Returns the command lines of the processes that run in `dir`.
 fn processes_in(dir: &Path) -> Vec<String> {
     let all = fs::read_dir("/proc")

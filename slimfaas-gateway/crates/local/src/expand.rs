@@ -11,8 +11,9 @@ use crate::schema::join;
 enum ExpandError {
     #[error("${{ without }}; write $$ for a dollar sign")]
     Unclosed,
-    #[error("${{{0}}} is not a variable's name; write $$ for a dollar sign")]
-    InvalidName(String),
+    /// The text is not quoted: in `${NAME:-default}` it contains a value.
+    #[error("${{…}} must contain only a variable's name; write $$ for a dollar sign")]
+    InvalidName,
     #[error(
         "variable {0} is not set: set it in the environment or in a file given with --env-file"
     )]
@@ -75,7 +76,7 @@ fn look_up<'a>(
     layers: &[&'a BTreeMap<String, String>],
 ) -> Result<&'a str, ExpandError> {
     if !is_name(name) {
-        return Err(ExpandError::InvalidName(name.to_owned()));
+        return Err(ExpandError::InvalidName);
     }
     match layers.iter().find_map(|layer| layer.get(name)) {
         Some(value) => Ok(value),
@@ -139,8 +140,8 @@ mod tests {
 
         check("${A", Err("${ without }; write $$ for a dollar sign"));
         check(
-            "${}",
-            Err("${} is not a variable's name; write $$ for a dollar sign"),
+            "${A:-hunter2}",
+            Err("${…} must contain only a variable's name; write $$ for a dollar sign"),
         );
         check(
             "${NO}",

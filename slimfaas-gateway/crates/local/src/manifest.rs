@@ -1,6 +1,6 @@
 //! Reads `slimfaas.local.yaml` into a [`Manifest`] and reports all problems at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -12,6 +12,7 @@ use slimfaas_config::{CorsOrigins, annotations, env, jobs, suggest};
 use slimfaas_model::job::{self, JobSpec};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::{Dependency, FunctionSpec};
+use slimfaas_model::visibility::ALL_WORKLOADS;
 use slimfaas_registry::view::Address;
 
 use crate::document::{self, ManifestReport, SourcePosition, YamlError, YamlNode};
@@ -19,6 +20,7 @@ use crate::env_file;
 use crate::expand::expand_all;
 use crate::reading::Cursor;
 use crate::schema::{ROOT, conform, merge};
+use crate::starter::STATE_VARIABLE;
 use crate::watch::WatchPattern;
 
 /// File name of the manifest if the command line names none.
@@ -26,6 +28,9 @@ pub const DEFAULT_FILE: &str = "slimfaas.local.yaml";
 
 /// Variable with the path of the running binary, which includes the example function.
 const EXE_VARIABLE: &str = "SLIMFAAS_EXE";
+
+/// The file that marks a state directory.
+pub(crate) const STATE_MARKER: &str = ".slimfaas-local.json";
 
 /// Maximum size of a file, in bytes; protects against a wrong `-f`.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -97,6 +102,31 @@ pub struct Manifest {
     pub(crate) jobs: BTreeMap<String, JobEntry>,
 }
 
+impl Manifest {
+    /// Returns the name of a function or a process whose working directory contains `path`.
+    pub fn process_that_could_serve(&self, path: &Path) -> Option<&str> {
+        let path = path.canonicalize().ok()?;
+
+        let functions = self
+            .functions
+            .iter()
+            .filter_map(|(name, entry)| match &entry.runtime {
+                FunctionRuntime::Processes(launch) => Some((name, launch)),
+                FunctionRuntime::External(_) => None,
+            });
+        let processes = self
+            .processes
+            .iter()
+            .map(|(name, entry)| (name, &entry.launch));
+
+        let (name, _) = functions.chain(processes).find(|(_, launch)| {
+            let directory = launch.directory.canonicalize();
+            directory.is_ok_and(|directory| path.starts_with(directory))
+        })?;
+        Some(name)
+    }
+}
+
 /// The `state` section of a manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateOptions {
@@ -104,6 +134,8 @@ pub struct StateOptions {
     pub persistent: bool,
     /// Path of the state directory, resolved against the first manifest file.
     pub directory: PathBuf,
+    /// The default directory, if `directory` is one that an earlier version created in the project.
+    pub destination: Option<PathBuf>,
 }
 
 /// An entry of the `functions` section.
@@ -276,7 +308,9 @@ fn combine(
     layers.push(&built_in);
     expand_all(&mut root, &layers, ROOT_PATH, &report);
 
-    let manifest = read_manifest(&Cursor::root(&root, &report), base);
+    let state_home = layers.iter().find_map(|layer| layer.get(STATE_VARIABLE));
+    let root = Cursor::root(&root, &report);
+    let manifest = read_manifest(&root, base, state_home.map(String::as_str));
     report.finish(manifest)
 }
 
@@ -339,13 +373,13 @@ fn check_schema_version(cursor: &Cursor<'_>) {
 
 /// Reads all sections, and checks them against each other. Invalid values are reported through the
 /// cursor and replaced by defaults, so that one pass finds every problem.
-fn read_manifest(root: &Cursor<'_>, base: &Path) -> Manifest {
+fn read_manifest(root: &Cursor<'_>, base: &Path, state_home: Option<&str>) -> Manifest {
     check_schema_version(&root.child("schemaVersion"));
 
     let name = read_name(&root.child("name"));
-    let state = read_state(&root.child("state"), &name, base);
+    let state = read_state(&root.child("state"), &name, base, state_home);
     let cluster = root.child("cluster");
-    let manifest = Manifest {
+    let mut manifest = Manifest {
         name,
         state,
         nodes: cluster
@@ -366,6 +400,7 @@ fn read_manifest(root: &Cursor<'_>, base: &Path) -> Manifest {
     check_gateway_ports(&manifest, &cluster);
     check_process_ports(&manifest, &root.child("processes"));
     check_dependencies(&manifest, &root.child("functions"));
+    check_exclusions(&mut manifest, &root.child("functions"));
     manifest
 }
 
@@ -373,13 +408,33 @@ fn read_port(cursor: &Cursor<'_>, default: u16) -> u16 {
     cursor.number(&PORTS, default)
 }
 
-fn read_state(cursor: &Cursor<'_>, name: &str, base: &Path) -> StateOptions {
-    let directory = cursor.child("directory").text();
+/// Reads the `state` section. `state_home` is the value of [`STATE_VARIABLE`].
+fn read_state(
+    cursor: &Cursor<'_>,
+    name: &str,
+    base: &Path,
+    state_home: Option<&str>,
+) -> StateOptions {
     let modes = [("persistent", true), ("ephemeral", false)];
+    let persistent = cursor.child("mode").choice(&modes).unwrap_or(true);
 
+    let in_project = base.join(".slimfaas").join(name);
+    // Beside the directory of `local run`, whose `--clean` would delete a subdirectory.
+    let default =
+        state_home.map(|home| base.join(format!("{}.{name}", home.trim_end_matches('/'))));
+
+    let (directory, destination) = match (cursor.child("directory").text(), default) {
+        (Some(chosen), _) => (base.join(chosen), None),
+        (None, Some(default)) if in_project.join(STATE_MARKER).is_file() => {
+            (in_project, Some(default))
+        }
+        (None, Some(default)) => (default, None),
+        (None, None) => (in_project, None),
+    };
     StateOptions {
-        persistent: cursor.child("mode").choice(&modes).unwrap_or(true),
-        directory: base.join(directory.unwrap_or_else(|| format!(".slimfaas/{name}"))),
+        persistent,
+        directory,
+        destination,
     }
 }
 
@@ -415,7 +470,7 @@ fn read_names<T>(cursor: &Cursor<'_>, read: fn(&str) -> Result<T, env::OptionErr
     match read(&texts.join(",")) {
         Ok(value) => Some(value),
         Err(error) => {
-            cursor.problem(error.to_string());
+            cursor.problem(cursor.without_variables(error.to_string()));
             None
         }
     }
@@ -518,6 +573,25 @@ fn check_dependency(manifest: &Manifest, dependency: &Dependency, cursor: &Curso
     }
 }
 
+/// Reports the excluded callers that the manifest does not define, also in the function's status.
+fn check_exclusions(manifest: &mut Manifest, functions: &Cursor<'_>) {
+    let mut known = BTreeSet::from([ALL_WORKLOADS.to_owned()]);
+    known.extend(manifest.functions.keys().cloned());
+    known.extend(manifest.processes.keys().cloned());
+    known.extend(manifest.jobs.keys().cloned());
+
+    for (name, entry) in &mut manifest.functions {
+        let unmatched = entry.spec.excluded_callers.difference(&known);
+        let problems = unmatched
+            .map(|name| annotations::unmatched_exclusion(name, "a function, a process or a job"))
+            .collect();
+
+        let section = functions.child(name).child("annotations");
+        let added = warn_about_annotations(&section, problems);
+        entry.problems = entry.problems.iter().cloned().chain(added).collect();
+    }
+}
+
 /// Reads a section whose entries the user names.
 fn read_named<T>(
     section: &Cursor<'_>,
@@ -532,10 +606,16 @@ fn read_named<T>(
 }
 
 /// Reports invalid annotations as warnings: as on Kubernetes, they prevent nothing from running.
-fn warn_about_annotations(section: &Cursor<'_>, problems: &[Problem]) {
-    for problem in problems {
-        section.child(&problem.key).warning(&problem.message);
+/// Returns the problems without the values of variables.
+fn warn_about_annotations(section: &Cursor<'_>, problems: Vec<Problem>) -> Vec<Problem> {
+    let mut reported = Vec::new();
+    for Problem { key, message } in problems {
+        let cursor = section.child(&key);
+        let message = cursor.without_variables(message);
+        cursor.warning(&message);
+        reported.push(Problem { key, message });
     }
+    reported
 }
 
 /// Reads one entry of `functions`, and reports its problems through `cursor`. Paths are relative to
@@ -558,7 +638,7 @@ fn read_function(name: &str, cursor: &Cursor<'_>, base: &Path) -> FunctionEntry 
         annotations_cursor.problem("SlimFaas/Function: \"true\" is required");
     }
     let (spec, problems) = annotations::parse(&annotation_texts);
-    warn_about_annotations(&annotations_cursor, &problems);
+    let problems = warn_about_annotations(&annotations_cursor, problems);
 
     FunctionEntry {
         watch: read_watch(&cursor.child("watch"), &runtime),
@@ -734,7 +814,7 @@ fn read_job(name: &str, cursor: &Cursor<'_>, base: &Path) -> JobEntry {
         section.problem("SlimFaas/Job: \"true\" is required");
     }
     let problems = jobs::annotate(name, &mut spec, &texts);
-    warn_about_annotations(&section, &problems);
+    let problems = warn_about_annotations(&section, problems);
 
     let launch = read_launch(cursor, base);
     spec.last_option = job::last_option(&launch.command);

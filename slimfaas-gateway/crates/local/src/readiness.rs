@@ -166,6 +166,7 @@ impl<'a> ReplicaProber<'a> {
 
         let is_listening = self.passes(address, &Probe::Tcp).await;
         if is_listening && let Probe::Http { path, .. } = &self.probe {
+            let path = slimfaas_config::without_query(&path.to_string());
             return Some(format!(
                 "the health check at {address}{path} fails: {error}"
             ));

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-use slimfaas_config::suggest;
+use slimfaas_config::{quoted, suggest};
 
 use crate::document::{ManifestReport, SourcePosition, Text, YamlNode, YamlValue};
 use crate::schema::join;
@@ -40,6 +40,28 @@ impl<'a> Cursor<'a> {
 
     pub(crate) fn warning(&self, message: impl Into<String>) {
         self.report.warning(self.at, &self.path, message);
+    }
+
+    /// Returns a parser's `message` about this node. If variables were expanded in the node, the
+    /// message may quote their values, and is replaced.
+    pub(crate) fn without_variables(&self, message: String) -> String {
+        let Some(written) = self.expanded_text() else {
+            return message;
+        };
+
+        format!(
+            "{} is invalid or has no effect with the values of its variables, which are not shown",
+            quoted(written)
+        )
+    }
+
+    /// Returns the written form of the node, or of an item, that its variables have changed.
+    fn expanded_text(&self) -> Option<&'a str> {
+        match &self.node?.value {
+            YamlValue::Text(text) if text.value != text.written => Some(&text.written),
+            YamlValue::List(_) => self.items().iter().find_map(Self::expanded_text),
+            _ => None,
+        }
     }
 
     pub(crate) fn child(&self, key: &str) -> Self {
@@ -98,8 +120,8 @@ impl<'a> Cursor<'a> {
                 let from = allowed.start();
                 let to = allowed.end();
                 self.problem(format!(
-                    "{:?} is not a whole number from {from} to {to}",
-                    text.written
+                    "{} is not a whole number from {from} to {to}",
+                    quoted(&text.written)
                 ));
                 default
             }
@@ -118,7 +140,10 @@ impl<'a> Cursor<'a> {
         let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
         let allowed = names.join(", ");
         let hint = suggest::did_you_mean(&text.written, names);
-        self.problem(format!("{:?} is not one of {allowed}{hint}", text.written));
+        self.problem(format!(
+            "{} is not one of {allowed}{hint}",
+            quoted(&text.written)
+        ));
         None
     }
 
@@ -134,8 +159,8 @@ impl<'a> Cursor<'a> {
         }
 
         self.problem(format!(
-            "{:?} is not a URL path: start it with / and percent-encode what is not ASCII",
-            text.written
+            "{} is not a URL path: start it with / and percent-encode what is not ASCII",
+            quoted(&text.written)
         ));
         default.to_owned()
     }

@@ -126,7 +126,8 @@ const STATE: &[Key] = &[
     (
         "directory",
         Scalar,
-        "Path, relative to the first manifest file. Default: `.slimfaas/NAME`.",
+        "Path, relative to the first manifest file. Default: `${SLIMFAAS_STATE}.NAME`, outside of \
+         the project.",
     ),
 ];
 

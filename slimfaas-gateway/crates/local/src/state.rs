@@ -9,10 +9,9 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::{Deserialize, Serialize};
 
-use crate::manifest::Manifest;
+use crate::manifest::{Manifest, STATE_MARKER as MARKER};
 use crate::procfs;
 
-const MARKER: &str = ".slimfaas-local.json";
 const MARKER_SCHEMA: u32 = 2;
 const LOCK: &str = "lock";
 /// One file per running process, named by its pid and containing its start time. The pid is also
@@ -142,6 +141,20 @@ impl StateDirectory {
         })?;
         fs::create_dir_all(path.join(CHILDREN)).map_err(io_error(&path))?;
         Ok(directory)
+    }
+
+    /// Moves a state directory in one step, so that a crash leaves it complete in one place.
+    ///
+    /// # Errors
+    /// Fails if the directory is locked or a symbolic link, or if `to` has content or is on another
+    /// file system.
+    pub fn relocate(from: &Path, to: &Path) -> Result<(), StateError> {
+        if from.is_symlink() {
+            return Err(io_error(from)(io::Error::other("it is a symbolic link")));
+        }
+
+        let _lock = acquire_lock(from)?;
+        fs::rename(from, to).map_err(io_error(to))
     }
 
     /// Returns the absolute path of the directory.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -13,9 +13,9 @@ use slimfaas_config::Config;
 use slimfaas_config::env::{self, Loaded};
 use slimfaas_gateway::app::source::{self, FunctionSource};
 use slimfaas_gateway::app::{App, BuildError};
-use slimfaas_local::manifest::{self, Manifest};
+use slimfaas_local::manifest::{self, Manifest, StateOptions};
 use slimfaas_local::starter::{self, Starter};
-use slimfaas_local::{ManifestReload, schema};
+use slimfaas_local::{ManifestReload, StateDirectory, schema};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::visibility::Visibility;
 use slimfaas_platform::net;
@@ -211,9 +211,10 @@ fn init(text: &str) -> Result<(), CliFailure> {
 
 fn up(files: ManifestFiles, serving: &ServingArguments) -> Result<(), CliFailure> {
     let variables = files.variables();
-    let (manifest, warnings) = files.load(&variables)?;
+    let (mut manifest, warnings) = files.load(&variables)?;
     let config = configure(&manifest, serving)?;
     gateway::log_warnings(&warnings);
+    move_out_of_project(&mut manifest.state)?;
 
     let reload = ManifestReload {
         files: files.file,
@@ -224,6 +225,63 @@ fn up(files: ManifestFiles, serving: &ServingArguments) -> Result<(), CliFailure
     let port_settings = "cluster.entrypointPort and cluster.nodeHttpPortBase";
     serve(manifest, Some(reload), serving, &config)
         .map_err(|error| with_port_advice(error, port_settings))
+}
+
+/// Moves the state that an earlier version kept in the project. If that fails, it stays in use,
+/// since it may hold acknowledged calls.
+fn move_out_of_project(state: &mut StateOptions) -> Result<()> {
+    let Some(destination) = state.destination.clone() else {
+        return Ok(());
+    };
+    let from = state.directory.display().to_string();
+    let to = destination.display().to_string();
+
+    if let Err(error) = StateDirectory::relocate(&state.directory, &destination) {
+        tracing::warn!(
+            %error,
+            "failed to move the state out of the project, so it stays in use there; stop the \
+             gateway, move {from} to {to}, and delete its file {}",
+            source::DASHBOARD_TOKEN
+        );
+        return Ok(());
+    }
+    tracing::warn!(
+        from,
+        to,
+        "moved the state out of the project, and replaced its admin token"
+    );
+
+    // A function may have served the token.
+    let token = destination.join(source::DASHBOARD_TOKEN);
+    if let Err(error) = fs::remove_file(&token)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(error).with_context(|| format!("cannot delete {}", token.display()));
+    }
+
+    state.directory = destination;
+    state.destination = None;
+    Ok(())
+}
+
+/// Warns of the gateway's secrets that a function would expose if it served its own directory.
+fn warn_of_servable_secrets(manifest: &Manifest, config: &Config) {
+    let secrets = [
+        Some(&manifest.state.directory),
+        config.store_directory.as_ref(),
+        config.admin_token_file.as_ref(),
+        config.viewer_token_file.as_ref(),
+    ];
+
+    for path in secrets.into_iter().flatten() {
+        if let Some(name) = manifest.process_that_could_serve(path) {
+            tracing::warn!(
+                path = %path.display(),
+                "a token or queued calls are stored in the working directory of {name}, which \
+                 exposes them if it serves files; choose a path outside of it"
+            );
+        }
+    }
 }
 
 fn validate(files: &ManifestFiles) -> Result<(), CliFailure> {
@@ -288,7 +346,9 @@ fn serve(
     let state_dir = manifest.state.directory.clone();
     let urls = gateway_urls(&manifest, serving.listen);
 
-    let gateways = source::local(manifest, reload, serving.clean, config)?;
+    let gateways = source::local(manifest.clone(), reload, serving.clean, config)?;
+    warn_of_servable_secrets(&manifest, config);
+
     let mut endpoint = LocalEndpoint {
         urls,
         token_file: admin_token_file(&gateways).unwrap_or_default(),

@@ -85,6 +85,20 @@ fn state_directories(project: &Path) -> Vec<PathBuf> {
     directories
 }
 
+/// Lists the default state directories of a project's manifests. Each is named after the project's
+/// `state_dir`, a dot and the manifest.
+fn manifest_directories(state_dir: &Path) -> Vec<PathBuf> {
+    let Some(Ok(siblings)) = state_dir.parent().map(fs::read_dir) else {
+        return Vec::new();
+    };
+
+    siblings
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|path| path.file_prefix() == state_dir.file_name() && path != state_dir)
+        .collect()
+}
+
 /// Returns the user's state directory by the XDG Base Directory Specification.
 fn state_home() -> Option<PathBuf> {
     if let Some(dir) = absolute_path_variable("XDG_STATE_HOME") {
@@ -128,7 +142,10 @@ impl LocalEndpoint {
         if let Ok(entries) = fs::read_dir(project.join(".slimfaas")) {
             directories.extend(entries.flatten().map(|entry| entry.path()));
         }
-        directories.extend(state_directories(project));
+        for dir in state_directories(project) {
+            directories.extend(manifest_directories(&dir));
+            directories.push(dir);
+        }
 
         directories.iter().find_map(|dir| Self::read(dir))
     }

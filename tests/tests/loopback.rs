@@ -13,6 +13,7 @@ mod loopback {
     mod asynchronous;
     mod backoff;
     mod backup;
+    mod check_input;
     mod commands;
     mod credentials;
     mod dashboard;
@@ -34,6 +35,7 @@ mod loopback {
     mod local;
     mod malformed;
     mod monitoring;
+    mod names;
     mod nodes;
     mod old_stores;
     mod openapi;

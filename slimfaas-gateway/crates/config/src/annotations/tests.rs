@@ -552,10 +552,7 @@ fn the_old_name_of_path_rules_counts_after_the_new_one() {
                 rule("/mypath2", Visibility::Public),
             ];
         },
-        &[
-            "SlimFaas/UrlsPathStartWithVisibility: \"Private:/a\" does not protect its path: the \
-           earlier entry Public:/a decides; move it before that entry",
-        ],
+        &[],
     );
 
     check(
@@ -569,7 +566,10 @@ fn the_old_name_of_path_rules_counts_after_the_new_one() {
                 rule("/a", Visibility::Private),
             ]
         },
-        &[],
+        &[
+            "SlimFaas/UrlsPathStartWithVisibility: \"Private:/a\" does not protect its path: the \
+             earlier entry Public:/a decides; move it before that entry",
+        ],
     );
 }
 

@@ -389,6 +389,7 @@ fn finds_objects_that_the_rules_cannot_decode() {
 #[test]
 fn warns_of_an_exclusion_that_matches_no_workload() {
     let function = on_pods(deployment("orders", "serve"), "Function", "true");
+    let function = on_pods(function, "Port", "8080");
     let function = on_pods(function, "ExcludeDeploymentsFromVisibilityPrivate", "web");
 
     check(&[&function], Some("\"web\" excludes no caller"));

@@ -15,7 +15,7 @@ use crate::wire::headers::PROVENANCE;
 /// The sender of a stored request, and its way in. The default is a call that no pod has sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Provenance {
-    /// The name of the caller's workload, which a function may exclude later.
+    /// The name of the caller's workload or job, which a function may exclude later.
     pub(crate) workload: Option<String>,
     /// The name of the event, if the request is one.
     pub(crate) event: Option<String>,
@@ -36,7 +36,9 @@ impl Provenance {
     /// Describes a call of `caller`.
     pub(crate) fn of(caller: &Caller) -> Self {
         let workload = match caller {
-            Caller::Pod { workload, .. } => Some(workload.name.to_string()),
+            Caller::Pod { workload, .. } | Caller::Job { job: workload } => {
+                Some(workload.name.to_string())
+            }
             _ => None,
         };
         Self {
@@ -109,7 +111,7 @@ impl Provenance {
                 workload: FunctionId::new(&function.namespace, name),
                 trust: Trust::Trusted,
             },
-            // A function cannot exclude operators, jobs and its own schedules.
+            // A function cannot exclude operators and its own schedules.
             None => Caller::Operator,
         }
     }

@@ -270,7 +270,7 @@ fn drop_message(reason: DropReason) -> &'static str {
     match reason {
         DropReason::TooLarge => "the body of the response was dropped: it exceeds 16 MiB",
         DropReason::Quota => {
-            "the body of the response was dropped: the function's results fill their quota"
+            "the body of the response was dropped: the store had no room to keep it"
         }
         DropReason::NotStored => {
             "the body of the response was dropped: the gateways could not store it"

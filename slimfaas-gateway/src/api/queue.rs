@@ -8,6 +8,7 @@ use std::time::Duration;
 use http::{Method, Response};
 use slimfaas_api::history::HistoryKind;
 use slimfaas_api::queue::ChangedCount;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::RequestId;
 use slimfaas_proxy::body::Body;
@@ -16,7 +17,7 @@ use slimfaas_proxy::router::allow;
 use slimfaas_proxy::{ApiRequest, visibility};
 use slimfaas_store::Store;
 use slimfaas_store::state::queue::command::{Command, Reply};
-use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
+use slimfaas_store::state::version::{VERSION_BACKOFF, VERSION_DURABLE_CALLS};
 
 use super::blocking::BlockingWork;
 use super::message::{json, no_content, parameter};
@@ -43,6 +44,12 @@ pub(super) enum QueueAction<'a> {
     Status,
     /// Deletes the requests that wait for a slot, a start time or an ordering key.
     Purge,
+    /// Lists the clients that hold most of the queue.
+    Clients,
+    /// Deletes everything that one client holds.
+    PurgeClient(ClientId),
+    /// Deletes all requests, dead letters, results and idempotency keys.
+    PurgeAll,
     /// Lists the first requests that wait for a start time or an ordering key.
     Deferred,
     QueuedRequest(&'a str),
@@ -72,6 +79,9 @@ pub(super) fn route<'a>(
     let (allowed_methods, action) = match *rest {
         ["queue"] if is_delete => (READ_OR_DELETE, QueueAction::Purge),
         ["queue"] => (READ_OR_DELETE, QueueAction::Status),
+        ["clients"] if is_delete => (READ_OR_DELETE, QueueAction::PurgeAll),
+        ["clients"] => (READ_OR_DELETE, QueueAction::Clients),
+        ["clients", client] => ("DELETE", QueueAction::PurgeClient(parse_client(client)?)),
         ["deferred"] => ("GET, HEAD", QueueAction::Deferred),
         ["elements", id] if is_delete => (READ_OR_DELETE, QueueAction::Cancel(id)),
         ["elements", id] => (READ_OR_DELETE, QueueAction::QueuedRequest(id)),
@@ -90,8 +100,19 @@ pub(super) fn route<'a>(
     Ok(QueueRoute { name, action })
 }
 
+/// Parses a percent-encoded address, or a client as the API shows it.
+fn parse_client(segment: &str) -> Result<ClientId, Rejection> {
+    let text = percent_encoding::percent_decode_str(segment).decode_utf8_lossy();
+    let address = text.strip_suffix("/64").unwrap_or(&text);
+    match address.parse() {
+        Ok(address) => Ok(ClientId::of(address)),
+        Err(_) => Err(Rejection::NotFound),
+    }
+}
+
 impl QueueAction<'_> {
-    /// Returns whether the action changes the queue or shows the content of a request.
+    /// Returns whether the action changes the queue, or shows the content or the sender of a
+    /// request.
     pub(super) fn needs_administrator(self) -> bool {
         !matches!(
             self,
@@ -176,6 +197,8 @@ pub(super) async fn handle(
 /// Records a successful action in the function's history.
 fn record_action(history: &History, id: &FunctionId, action: QueueAction<'_>) {
     let (text, request) = match action {
+        QueueAction::PurgeClient(_) => ("The data of one client deleted by an operator", None),
+        QueueAction::PurgeAll => ("The data of all clients deleted by an operator", None),
         QueueAction::ReplayDeadLetter(request) => ("Dead letter replayed", Some(request)),
         QueueAction::ReplayAllDeadLetters => ("All dead letters replayed", None),
         QueueAction::DeleteDeadLetter(request) => ("Dead letter deleted", Some(request)),
@@ -185,6 +208,7 @@ fn record_action(history: &History, id: &FunctionId, action: QueueAction<'_>) {
         QueueAction::Pause => ("Queue paused by an operator", None),
         QueueAction::Resume => ("Queue resumed by an operator", None),
         QueueAction::Status
+        | QueueAction::Clients
         | QueueAction::Deferred
         | QueueAction::QueuedRequest(_)
         | QueueAction::DeadLetters { .. }
@@ -237,6 +261,7 @@ impl QueueHandler<'_> {
 
         match action {
             QueueAction::Status => Ok(json(&self.read(read::queue_status).await?)),
+            QueueAction::Clients => Ok(json(&self.read(read::clients).await?)),
             QueueAction::Deferred => Ok(json(&self.read(read::deferred).await?)),
             QueueAction::DeadLetters { query } => self.list_dead_letters(query).await,
             QueueAction::DeadLetter(id) => {
@@ -258,6 +283,8 @@ impl QueueHandler<'_> {
             }
 
             QueueAction::Purge => self.change_all(Command::Purge { function, max }).await,
+            QueueAction::PurgeClient(client) => self.purge_holdings(Some(client)).await,
+            QueueAction::PurgeAll => self.purge_holdings(None).await,
             QueueAction::ReplayAllDeadLetters => {
                 self.change_all(Command::ReplayAll { function, max }).await
             }
@@ -300,8 +327,59 @@ impl QueueHandler<'_> {
         }
     }
 
-    /// Repeats the command for one batch until no request is left.
+    /// Deletes the requests, results and idempotency keys of one client, or of all.
+    async fn purge_holdings(&self, client: Option<ClientId>) -> Result<Response<Body>, Rejection> {
+        if self.store.version() < VERSION_BACKOFF {
+            return Err(Rejection::UpgradePending);
+        }
+
+        // A deleted call leaves a result and a key, so the requests go first.
+        let requests = self.delete_requests(client).await?;
+        let forget = Command::Forget {
+            function: self.function.clone(),
+            client,
+            max: BATCH_SIZE,
+        };
+        let changed = requests + self.repeat(forget).await?;
+        Ok(json(&ChangedCount { changed }))
+    }
+
+    /// Deletes the requests in all phases, and returns their number. Requests that arrive meanwhile
+    /// stay, so that a flood cannot prolong this.
+    async fn delete_requests(&self, client: Option<ClientId>) -> Result<u64, Rejection> {
+        let started_ms = self.store.time_ms();
+        let mut deleted = 0;
+        let mut next_page = Some(RequestId([0; 16]));
+
+        while let Some(from) = next_page {
+            let (page, next) = self
+                .read(move |store, function| {
+                    let page = store.requests(function, from, BATCH_SIZE as usize);
+                    page.map_err(store_rejection)
+                })
+                .await?;
+            next_page = next;
+
+            let ids: Vec<_> = page
+                .iter()
+                .filter(|record| record.queued.enqueued_ms <= started_ms)
+                .filter(|record| client.is_none_or(|client| client == record.queued.client))
+                .map(|record| record.id)
+                .collect();
+            if !ids.is_empty() {
+                deleted += self.repeat(Command::DeleteMany(ids)).await?;
+            }
+        }
+        Ok(deleted)
+    }
+
     async fn change_all(&self, batch: Command) -> Result<Response<Body>, Rejection> {
+        let changed = self.repeat(batch).await?;
+        Ok(json(&ChangedCount { changed }))
+    }
+
+    /// Repeats the command for one batch until nothing is left. Returns the number of changes.
+    async fn repeat(&self, batch: Command) -> Result<u64, Rejection> {
         let mut changed = 0;
         while let Reply::Changed { count, more } = self.propose(batch.clone()).await? {
             changed += u64::from(count);
@@ -309,7 +387,7 @@ impl QueueHandler<'_> {
                 break;
             }
         }
-        Ok(json(&ChangedCount { changed }))
+        Ok(changed)
     }
 
     async fn propose(&self, command: Command) -> Result<Reply, Rejection> {

@@ -1,5 +1,5 @@
-//! Warns of the dead letters and response bodies that the state machine has dropped because of a
-//! limit.
+//! Warns of the dead letters, results, idempotency keys and response bodies that the state machine
+//! has dropped because of a limit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,6 +39,8 @@ pub(crate) async fn run(store: Store) {
 struct QueueLosses {
     dead_letters: u64,
     response_bodies: u64,
+    results: u64,
+    keys: u64,
 }
 
 fn warn_of_new_losses(function: &FunctionId, previous: QueueLosses, current: QueueLosses) {
@@ -47,8 +49,8 @@ fn warn_of_new_losses(function: &FunctionId, previous: QueueLosses, current: Que
         tracing::warn!(
             %function,
             count,
-            "evicted the oldest dead letters at a limit; replay or delete the others, or raise \
-             SlimFaas__Queue__DeadLetters or the queue's size"
+            "evicted dead letters of the largest holder at a limit; replay or delete the others, \
+             or raise SlimFaas__Queue__DeadLetters or the queue's size"
         );
     }
 
@@ -59,6 +61,18 @@ fn warn_of_new_losses(function: &FunctionId, previous: QueueLosses, current: Que
             count,
             "dropped response bodies that were too large or found no room; their results and \
              callbacks have only the status"
+        );
+    }
+
+    let results = increase(previous.results, current.results);
+    let keys = increase(previous.keys, current.keys);
+    if results > 0 || keys > 0 {
+        tracing::warn!(
+            %function,
+            results,
+            keys,
+            "evicted results or idempotency keys of the largest holder before their expiry; see \
+             `slimfaas queue clients`, and shorten their retention or enlarge the volume"
         );
     }
 }
@@ -74,6 +88,8 @@ fn totals(store: &Store) -> BTreeMap<FunctionId, QueueLosses> {
         let losses = QueueLosses {
             dead_letters: queue.totals.dead_dropped,
             response_bodies: queue.retained.dropped_bodies,
+            results: queue.evicted_results,
+            keys: queue.evicted_keys,
         };
         totals.insert(queue.id, losses);
     }

@@ -1,16 +1,15 @@
 //! Accepts asynchronous requests and stores them through the replicated log.
 //!
-//! Admission is stricter than the limits in the log, which all nodes apply alike: a function may
-//! store no more than it leaves free, and uploads may only use space that queued requests do not
-//! need. The clients that hold most of a queue are rejected before their requests reach the log.
-//! Requests that are being proposed count as stored, since one that the state machine rejects
-//! has used the log all the same.
+//! The rule of [`admission`] is applied here first, so that the clients that hold most of a queue
+//! are rejected before their requests reach the log. Requests that are being proposed count as
+//! stored, since one that the state machine rejects has used the log all the same. Uploads may only
+//! use space that queued requests do not need.
 
 mod event;
 
 use std::collections::HashMap;
 use std::collections::hash_map::RandomState;
-use std::hash::BuildHasher;
+use std::hash::{BuildHasher, Hash};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -30,9 +29,8 @@ use slimfaas_proxy::queued::{
 };
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_store::bodies::{Bodies, StoredBody, Upload, UploadError};
-use slimfaas_store::state::queue::call::{
-    CallOptions, IdempotencyKey, KEY_BYTES, ResultRetention, Start,
-};
+use slimfaas_store::state::queue::admission::{self, FirstPhase, NewWork, StoredWork};
+use slimfaas_store::state::queue::call::{CallOptions, IdempotencyKey, ResultRetention, Start};
 use slimfaas_store::state::queue::command::{Command, Enqueue, Limit, NewCall, QueueQuota, Reply};
 use slimfaas_store::state::queue::request::LogPosition;
 use slimfaas_store::state::queue::share;
@@ -86,12 +84,38 @@ struct IntakeShared {
 struct ProposedBytes {
     total: u64,
     by_function: HashMap<FunctionId, u64>,
+    by_client: HashMap<ClientId, u64>,
+}
+
+impl ProposedBytes {
+    fn add(&mut self, function: &FunctionId, client: ClientId, bytes: u64) {
+        self.total += bytes;
+        *self.by_function.entry(function.clone()).or_default() += bytes;
+        *self.by_client.entry(client).or_default() += bytes;
+    }
+
+    fn remove(&mut self, function: &FunctionId, client: ClientId, bytes: u64) {
+        self.total -= bytes;
+        subtract(&mut self.by_function, function, bytes);
+        subtract(&mut self.by_client, &client, bytes);
+    }
+}
+
+/// Reduces the amount of `key`, and removes the key at zero.
+fn subtract<K: Eq + Hash>(amounts: &mut HashMap<K, u64>, key: &K, bytes: u64) {
+    match amounts.get_mut(key) {
+        Some(amount) if *amount > bytes => *amount -= bytes,
+        _ => {
+            amounts.remove(key);
+        }
+    }
 }
 
 /// An encoded request, which counts in [`ProposedBytes`] until it is dropped.
 struct ProposedRequest {
     intake: Arc<IntakeShared>,
     function: FunctionId,
+    client: ClientId,
     encoded: Bytes,
 }
 
@@ -105,13 +129,7 @@ impl Drop for ProposedRequest {
     fn drop(&mut self) {
         let bytes = self.encoded.len() as u64 + REQUEST_OVERHEAD_BYTES;
         let mut proposing = self.intake.proposing.lock();
-        proposing.total -= bytes;
-        match proposing.by_function.get_mut(&self.function) {
-            Some(proposed) if *proposed > bytes => *proposed -= bytes,
-            _ => {
-                proposing.by_function.remove(&self.function);
-            }
-        }
+        proposing.remove(&self.function, self.client, bytes);
     }
 }
 
@@ -208,8 +226,12 @@ impl IntakeShared {
     ) -> Result<(), Rejection> {
         self.store.check_accepting().map_err(store_rejection)?;
 
-        let accounted_bytes = body_bytes.saturating_add(REQUEST_OVERHEAD_BYTES);
-        self.check_limits(&self.proposing.lock(), function, client, accounted_bytes)?;
+        let work = NewWork {
+            client,
+            bytes: body_bytes.saturating_add(REQUEST_OVERHEAD_BYTES),
+            phase: FirstPhase::Pending,
+        };
+        self.check_limits(&self.proposing.lock(), function, work)?;
 
         let unwritten_bytes = body_bytes.saturating_sub(written_bytes);
         if self.store.has_room(unwritten_bytes) {
@@ -225,36 +247,31 @@ impl IntakeShared {
         &self,
         proposing: &ProposedBytes,
         function: &FunctionId,
-        client: ClientId,
-        request_bytes: u64,
+        work: NewWork,
     ) -> Result<(), Rejection> {
         // Proposals wait in memory, so a slow store must push back before they exhaust it.
         if proposing.total > self.memory_bytes {
             return Err(store_rejection(StoreError::Busy));
         }
 
-        let queue = self.store.queue(function).unwrap_or_default();
-        let proposed_bytes = proposing.by_function.get(function).copied().unwrap_or(0);
-        let function_usage = FunctionUsage {
-            pending: queue.pending(),
-            requests: queue.pending() + queue.deferred() + queue.dead,
-            bytes: queue.quota_bytes() + proposed_bytes,
-        };
-
-        let (requests, stored_bytes) = self.store.totals();
-        let total_usage = TotalUsage {
-            requests,
-            bytes: stored_bytes + proposing.total,
-        };
-
-        let quota = self.quota();
-        if let Some(limit) = limit_reached(&quota, total_usage, function_usage, request_bytes) {
-            return Err(queue_full(limit));
-        }
-
+        let mut store = self.store.work();
+        let mut queue = self.store.queue(function).unwrap_or_default();
         // Only the largest holders are known here. The state machine checks every client.
-        let holding = queue.holders.holding(client);
-        match queue.share_reached(&holding, request_bytes, &quota, stored_bytes) {
+        let mut holding = queue.holders.holding(work.client);
+
+        let for_function = proposing.by_function.get(function).copied().unwrap_or(0);
+        let by_client = proposing.by_client.get(&work.client).copied().unwrap_or(0);
+        store.bytes += proposing.total;
+        queue.bytes += for_function;
+        holding.pending.bytes += by_client.min(for_function);
+
+        let stored = StoredWork {
+            store,
+            queue: &queue,
+            holding,
+        };
+        let client_bytes = || self.store.client_work_bytes(work.client) + by_client;
+        match admission::limit_reached(&self.quota(), &stored, work, client_bytes) {
             Some(limit) => Err(queue_full(limit)),
             None => Ok(()),
         }
@@ -266,6 +283,7 @@ impl IntakeShared {
         self: &Arc<Self>,
         function: FunctionId,
         client: ClientId,
+        phase: FirstPhase,
         head: PayloadHead,
         body: &QueuedBody,
     ) -> Result<Bytes, Rejection> {
@@ -288,57 +306,42 @@ impl IntakeShared {
         // One lock covers the check and the reservation. A body file counts against the limits, but
         // is not reserved here, since its upload has a budget of its own.
         let reserved_bytes = encoded.len() as u64 + REQUEST_OVERHEAD_BYTES;
+        let work = NewWork {
+            client,
+            bytes: reserved_bytes + file_bytes,
+            phase,
+        };
         let mut proposing = self.proposing.lock();
-        self.check_limits(&proposing, &function, client, reserved_bytes + file_bytes)?;
-        proposing.total += reserved_bytes;
-        *proposing.by_function.entry(function.clone()).or_default() += reserved_bytes;
+        self.check_limits(&proposing, &function, work)?;
+        proposing.add(&function, client, reserved_bytes);
         drop(proposing);
 
         Ok(Bytes::from_owner(ProposedRequest {
             intake: Arc::clone(self),
             function,
+            client,
             encoded,
         }))
     }
 
     /// Limits uploads to the space that queued requests do not need.
     fn update_upload_limit(&self) {
-        let (_, stored) = self.store.totals();
+        let work_bytes = self.store.work().bytes;
         self.uploading
-            .set_limit(self.quota().total_bytes.saturating_sub(stored));
+            .set_limit(self.quota().total_bytes.saturating_sub(work_bytes));
     }
 
-    /// Checks the limits of a durable call that are known before it is proposed.
-    fn check_durable_limits(
+    /// Checks that the queue of a call's callback has room for an empty request. The size of the
+    /// response that the callback will carry is unknown.
+    fn check_callback_room(
         &self,
-        function: &FunctionId,
-        options: &CallOptions,
+        client: ClientId,
+        options: Option<&CallOptions>,
     ) -> Result<(), Rejection> {
-        let queue = self.store.queue(function).unwrap_or_default();
-        let quota = self.quota();
-
-        // Deferred calls are counted apart from pending ones, against the same limit.
-        let is_delayed = options.start != Start::Now;
-        if is_delayed && queue.deferred() >= quota.function_requests {
-            return Err(queue_full(Limit::FunctionDeferred));
+        match options.and_then(|options| options.callback.as_ref()) {
+            Some(callback) => self.check_room(&callback.queue, client, EMPTY_BODY_BYTES),
+            None => Ok(()),
         }
-
-        // Delayed calls, idempotency keys and results share the function's quota for retained data.
-        // Their final size is unknown here, so the call needs room for at least a key.
-        if let Some(retention) = options.retention(is_delayed) {
-            let (_, stored_bytes) = self.store.totals();
-            let free_bytes = queue.retained_room(retention, &quota, stored_bytes);
-            if free_bytes < KEY_BYTES {
-                return Err(queue_full(Limit::FunctionRetained));
-            }
-        }
-
-        // The callback will carry the response, whose size is unknown. Its queue must have room for
-        // at least an empty request.
-        if let Some(callback) = &options.callback {
-            self.check_room(&callback.queue, ClientId::Gateway, EMPTY_BODY_BYTES)?;
-        }
-        Ok(())
     }
 
     /// Returns the options with which a call can be stored, or `None` to store it as a plain
@@ -426,12 +429,14 @@ impl IntakeShared {
             None => None,
         };
 
-        let durable_check = match options.as_deref() {
-            Some(options) => self.check_durable_limits(&function.id, options),
-            None => Ok(()),
+        // Only the state machine knows whether an ordering key will block the call.
+        let phase = match &options {
+            Some(options) if options.start != Start::Now => FirstPhase::Deferred,
+            _ => FirstPhase::Pending,
         };
-        let admission = durable_check
-            .and_then(|()| self.admit(function.id.clone(), client, request.head, &body));
+        let admission = self
+            .check_callback_room(client, options.as_deref())
+            .and_then(|()| self.admit(function.id.clone(), client, phase, request.head, &body));
         // The encoded request has a copy, so the body's memory is released before the wait.
         drop(body);
 
@@ -751,53 +756,6 @@ impl BodyUpload for Uploading {
     }
 }
 
-/// The queued requests of a function.
-#[derive(Clone, Copy, Debug, Default)]
-struct FunctionUsage {
-    /// Requests that are not dead.
-    pending: u64,
-    /// All requests.
-    requests: u64,
-    /// Bytes without the dead letters that can be evicted.
-    bytes: u64,
-}
-
-/// The queued requests of all functions.
-#[derive(Clone, Copy, Debug)]
-struct TotalUsage {
-    requests: u64,
-    bytes: u64,
-}
-
-/// Returns the limit that another request of `request_bytes` would exceed, or `None` if it fits.
-fn limit_reached(
-    limits: &QueueQuota,
-    total: TotalUsage,
-    function: FunctionUsage,
-    request_bytes: u64,
-) -> Option<Limit> {
-    let function_bytes_after = function.bytes.saturating_add(request_bytes);
-    if function.pending >= limits.function_requests {
-        return Some(Limit::FunctionRequests);
-    }
-    if function_bytes_after > limits.function_bytes {
-        return Some(Limit::FunctionBytes);
-    }
-
-    // A function never uses more than it leaves free, so flooded functions cannot take the room of
-    // others.
-    let free_requests = limits.total_requests.saturating_sub(total.requests);
-    let free_bytes = limits.total_bytes.saturating_sub(total.bytes);
-    if function.requests >= free_requests {
-        return Some(Limit::TotalRequests);
-    }
-    if function_bytes_after > free_bytes {
-        return Some(Limit::TotalBytes);
-    }
-
-    None
-}
-
 fn queue_full(limit: Limit) -> Rejection {
     Rejection::QueueFull {
         limit: limit.as_str(),
@@ -818,74 +776,5 @@ fn upload_rejection(error: UploadError) -> Rejection {
         },
         UploadError::Full => Rejection::StorageFull,
         UploadError::NoMajority | UploadError::Failed => Rejection::QueueUnavailable,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_function_uses_no_more_than_it_leaves_free() {
-        let limits = QueueQuota {
-            function_requests: 30,
-            function_bytes: 300,
-            total_requests: 100,
-            total_bytes: 1000,
-            ..QueueQuota::default()
-        };
-
-        #[track_caller]
-        fn check(
-            limits: &QueueQuota,
-            total: (u64, u64),
-            own: (u64, u64, u64),
-            bytes: u64,
-            expected: Option<Limit>,
-        ) {
-            let total = TotalUsage {
-                requests: total.0,
-                bytes: total.1,
-            };
-            let own = FunctionUsage {
-                pending: own.0,
-                requests: own.1,
-                bytes: own.2,
-            };
-            assert_eq!(
-                limit_reached(limits, total, own, bytes),
-                expected,
-                "{total:?} {own:?} {bytes}"
-            );
-        }
-
-        check(&limits, (0, 0), (0, 0, 0), 300, None);
-        check(&limits, (0, 0), (0, 0, 0), 301, Some(Limit::FunctionBytes));
-        check(&limits, (29, 29), (29, 29, 29), 1, None);
-        check(
-            &limits,
-            (30, 30),
-            (30, 30, 30),
-            1,
-            Some(Limit::FunctionRequests),
-        );
-
-        // With three functions at their limits, the fourth gets the rest, and a fifth still has
-        // room.
-        check(&limits, (90, 900), (0, 0, 0), 100, None);
-        check(&limits, (90, 900), (0, 0, 0), 101, Some(Limit::TotalBytes));
-        check(
-            &limits,
-            (95, 950),
-            (5, 5, 50),
-            1,
-            Some(Limit::TotalRequests),
-        );
-        check(&limits, (50, 950), (5, 5, 50), 1, Some(Limit::TotalBytes));
-        check(&limits, (95, 950), (0, 0, 0), 50, None);
-
-        // Dead letters count only in the total.
-        check(&limits, (20, 290), (0, 20, 0), 300, None);
-        check(&limits, (100, 0), (0, 0, 0), 0, Some(Limit::TotalRequests));
     }
 }

@@ -12,8 +12,9 @@ use slimfaas_proxy::queued::ResponsePart;
 use slimfaas_store::Store;
 use slimfaas_store::bodies::{Bodies, StoredBody, Upload};
 use slimfaas_store::state::queue::call::{
-    CallResponse, DropReason, INLINE_RESPONSE_BYTES_MAX, ResponseContent, Retention,
+    CallResponse, DropReason, INLINE_RESPONSE_BYTES_MAX, ResponseContent,
 };
+use slimfaas_store::state::queue::eviction;
 use tokio::sync::mpsc;
 
 use super::intake::upload_memory;
@@ -84,10 +85,8 @@ impl Recorder {
         first_chunk: Bytes,
         parts: mpsc::Receiver<ResponsePart>,
     ) -> Result<RecordedBody, DropReason> {
-        let queue = self.store.queue(function).unwrap_or_default();
-        let (_, stored_bytes) = self.store.totals();
         let free_quota_bytes =
-            queue.retained_room(Retention::Bulk, &self.store.quota(), stored_bytes);
+            eviction::result_body_bytes_max(&self.store.quota(), self.store.work().bytes);
 
         let buffer = self.reserve_memory(function, receiver_count).await?;
         let write_files = async {
@@ -139,7 +138,7 @@ impl Recorder {
 }
 
 /// Writes `first_chunk` and the following `parts` to all uploads. Fails if the body exceeds the
-/// limit for responses, or the function's `free_quota_bytes`.
+/// limit for responses, or the store's `free_quota_bytes`.
 async fn copy_body(
     first_chunk: Bytes,
     mut parts: mpsc::Receiver<ResponsePart>,

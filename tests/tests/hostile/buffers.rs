@@ -403,5 +403,5 @@ fn calls_that_a_function_rejects_leave_room_for_others() -> Result<()> {
         "a MiB holds ten"
     );
     assert_eq!(metric("slimfaas_async_dead_letters_evicted_total")?, 50);
-    gateway.wait_for_log("evicted the oldest dead letters")
+    gateway.wait_for_log("evicted dead letters")
 }

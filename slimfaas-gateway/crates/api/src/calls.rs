@@ -52,7 +52,7 @@ pub struct ResultSummary {
 pub enum BodyDropped {
     /// The body exceeds the size limit.
     TooLarge,
-    /// The function's results fill their quota.
+    /// The store had no room for it, or has evicted it.
     Quota,
     /// The gateways could not store the body.
     NotStored,

@@ -30,7 +30,7 @@ pub struct QueueStatus {
     pub idempotency_keys: u64,
     /// Number of retained results.
     pub results: u64,
-    /// Size of the queued requests.
+    /// Size of the queued requests, idempotency keys and results.
     pub bytes: u64,
     /// Size of the dead letters.
     pub dead_bytes: u64,
@@ -46,6 +46,27 @@ pub struct QueueStatus {
     pub backoff_requests_per_second: Option<f64>,
     /// Age of the oldest request that waits for a slot.
     pub oldest_ready_seconds: Option<u64>,
+}
+
+/// An item of the response of `GET /async-functions/{name}/clients`: the data that one client holds
+/// in a function's queue.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct QueueClientStatus {
+    /// An IPv4 address, or an IPv6 /64 network.
+    pub client: String,
+    /// Requests that wait for an attempt, or have one in flight.
+    pub pending: u64,
+    /// Requests that wait for their start time or their ordering key.
+    pub deferred: u64,
+    /// Number of dead letters.
+    pub dead: u64,
+    /// Number of retained results.
+    pub results: u64,
+    /// Number of retained idempotency keys of calls that have ended.
+    pub idempotency_keys: u64,
+    /// Size of all of these.
+    pub bytes: u64,
 }
 
 /// The state of an asynchronous request.
@@ -190,6 +211,6 @@ pub struct DeadLetterPage<Item = QueuedRequestStatus> {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ChangedCount {
-    /// Number of affected requests.
+    /// Number of affected requests, results and idempotency keys.
     pub changed: u64,
 }

@@ -6,6 +6,7 @@ use slimfaas_platform::metrics::{Instruments, KeyValue, Reader, Series, function
 
 use crate::bodies::Bodies;
 use crate::raft::Store;
+use crate::state::queue::admission;
 use crate::state::queue::call::Retained;
 use crate::state::queue::function::FunctionQueue;
 use crate::status::{MemberStatus, ProblemKind};
@@ -109,6 +110,14 @@ fn register_status(instruments: &Instruments, store: &Store) {
             |store| open_status(store).map(|status| status.request_bytes),
         )
         .value(
+            "slimfaas_store_evictable_bytes",
+            "Size of the results, idempotency keys and dead letters that make room for new calls.",
+            |store| {
+                let status = open_status(store)?;
+                Some(status.request_bytes.saturating_sub(store.work().bytes))
+            },
+        )
+        .value(
             "slimfaas_store_quota_bytes",
             "Limit of queued requests and dead letters.",
             |store| open_status(store).map(|_| store.quota().total_bytes),
@@ -169,6 +178,11 @@ fn register_queues(instruments: &Instruments, store: &Store) {
             per_queue(|queue| queue.protected.count),
         )
         .gauge(
+            "slimfaas_function_largest_client_ratio",
+            "Part of its share of the queue that the client with most unfinished work uses.",
+            observe_largest_client,
+        )
+        .gauge(
             "slimfaas_function_queue_backoff",
             "1 while the queue is suspended because calls keep failing, or slowed by 429s.",
             observe_backoff,
@@ -210,6 +224,16 @@ fn register_queues(instruments: &Instruments, store: &Store) {
         );
 }
 
+fn observe_largest_client(store: &Store, series: &Series<'_>) {
+    let limits = store.quota();
+    for queue in store.queues() {
+        if queue.totals.enqueued > 0 {
+            let ratio = admission::largest_share_used(&limits, &queue);
+            series.observe(&function_labels(&queue.id), ratio);
+        }
+    }
+}
+
 fn observe_backoff(store: &Store, series: &Series<'_>) {
     for queue in store.queues() {
         if let Some(state) = queue.backoff.state() {
@@ -247,37 +271,47 @@ fn register_durable(instruments: &Instruments, store: &Store) {
         .amount(
             "slimfaas_function_queue_delayed_items",
             "Queued requests that wait for their start time.",
-            per_durable_queue(|retained| retained.delayed),
+            per_durable_queue(|queue| queue.retained.delayed),
         )
         .amount(
             "slimfaas_function_queue_blocked_items",
             "Queued requests that wait for an earlier one with their ordering key.",
-            per_durable_queue(|retained| retained.blocked),
+            per_durable_queue(|queue| queue.retained.blocked),
         )
         .amount(
             "slimfaas_function_idempotency_keys",
             "Idempotency keys that are remembered.",
-            per_durable_queue(|retained| retained.keys),
+            per_durable_queue(|queue| queue.retained.keys),
         )
         .amount(
             "slimfaas_function_results",
             "Results of asynchronous calls that are kept.",
-            per_durable_queue(|retained| retained.results),
+            per_durable_queue(|queue| queue.retained.results),
         )
         .amount(
             "slimfaas_function_retained_bytes",
             "Size of delayed and blocked requests, idempotency keys and results.",
-            per_durable_queue(|retained| retained.bytes),
+            per_durable_queue(FunctionQueue::retained_bytes),
         )
         .counter(
             "slimfaas_async_duplicates_total",
             "Requests that were answered from an idempotency key.",
-            per_durable_queue(|retained| retained.duplicates),
+            per_durable_queue(|queue| queue.retained.duplicates),
         )
         .counter(
             "slimfaas_async_dropped_responses_total",
             "Response bodies that were not kept for a result or a callback.",
-            per_durable_queue(|retained| retained.dropped_bodies),
+            per_durable_queue(|queue| queue.retained.dropped_bodies),
+        )
+        .counter(
+            "slimfaas_async_results_evicted_total",
+            "Results deleted before their expiry, to make room.",
+            per_durable_queue(|queue| queue.evicted_results),
+        )
+        .counter(
+            "slimfaas_async_idempotency_keys_evicted_total",
+            "Idempotency keys deleted before their expiry, to make room.",
+            per_durable_queue(|queue| queue.evicted_keys),
         );
 }
 
@@ -295,11 +329,11 @@ fn per_queue(read: fn(&FunctionQueue) -> u64) -> impl Reader<Store> {
 
 /// Reports a series for each queue that has durable calls, or has had a duplicate or a dropped
 /// body.
-fn per_durable_queue(read: fn(&Retained) -> u64) -> impl Reader<Store> {
+fn per_durable_queue(read: fn(&FunctionQueue) -> u64) -> impl Reader<Store> {
     move |store: &Store, series: &Series<'_>| {
         for queue in store.queues() {
             if queue.retained != Retained::default() {
-                series.observe(&function_labels(&queue.id), read(&queue.retained));
+                series.observe(&function_labels(&queue.id), read(&queue));
             }
         }
     }

@@ -1,8 +1,10 @@
 //! Queries of the replicated state.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RequestId, RunId};
 use slimfaas_model::request::BodyFile;
@@ -15,6 +17,7 @@ use crate::state::queue::call::IdempotencyKey;
 use crate::state::queue::command::Reply;
 use crate::state::queue::plan;
 use crate::state::queue::request::QueuedRequest;
+use crate::state::queue::share::ClientHolding;
 use crate::state::tables::{StateTable, TableError, TableReader, pair, unpair};
 use crate::types::{CallRecord, RequestRecord, StoreError};
 
@@ -104,6 +107,62 @@ impl Store {
         let rows =
             self.read(|image| self.scan_index(image, StateTable::Deferred, number, 0, max))?;
         Ok(rows.into_iter().map(|row| row.record).collect())
+    }
+
+    /// Lists the `max` clients that hold most bytes in the queue of a function, the largest first.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn largest_holders(
+        &self,
+        function: &FunctionId,
+        max: usize,
+    ) -> Result<Vec<(ClientId, ClientHolding)>, StoreError> {
+        let mut largest: Vec<(ClientId, ClientHolding)> = Vec::new();
+        let Some(number) = self.function_number(function) else {
+            return Ok(largest);
+        };
+
+        self.read(|image| {
+            plan::holdings_of(image, number, |client, holding| {
+                largest.push((client, holding));
+                largest.sort_by_key(|(_, holding)| Reverse(holding.bytes()));
+                largest.truncate(max);
+            })
+        })?;
+        Ok(largest)
+    }
+
+    /// Reads up to `max` requests of all functions, in id order from `from` on. Returns those of
+    /// `function`, and the start of the next page.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn requests(
+        &self,
+        function: &FunctionId,
+        from: RequestId,
+        max: usize,
+    ) -> Result<(Vec<RequestRecord>, Option<RequestId>), StoreError> {
+        let mut page = Vec::new();
+        let Some(number) = self.function_number(function) else {
+            return Ok((page, None));
+        };
+
+        self.read(|image| {
+            for (position, row) in plan::requests_from(image, &from).enumerate() {
+                let (id, queued) = row?;
+                if position == max {
+                    return Ok((page, Some(id)));
+                }
+                if queued.function == number {
+                    page.extend(self.with_function(id, queued));
+                }
+            }
+            Ok((page, None))
+        })
     }
 
     /// Returns the encoded [`slimfaas_model::request::RequestPayload`] of a queued request.

@@ -22,6 +22,7 @@ pub mod version;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::{Codec, fixed, record};
 use slimfaas_model::id::{RequestId, RunId, ScheduleId};
 
@@ -238,7 +239,7 @@ impl ReplicatedState {
                     .correct_schedules(corrected_ms, since_ms, tables)?;
                 self.queue.apply(command, tables, effects)
             }
-            Command::KeyedJob { key, command } => self.keyed_job(key, command, tables),
+            Command::KeyedJob { key, command } => self.keyed_job(key, command, tables, effects),
             Command::Tick {
                 schedule,
                 planned_ms,
@@ -263,6 +264,7 @@ impl ReplicatedState {
         key: IdempotencyKey,
         command: JobCommand,
         tables: &mut impl Tables,
+        effects: &mut Vec<StateEffect>,
     ) -> Result<Reply> {
         let Some((id, job)) = command.requested() else {
             return Ok(Reply::Stale);
@@ -275,7 +277,8 @@ impl ReplicatedState {
 
         let reply = self.jobs.apply(command, self.queue.clock_ms(), tables)?;
         if reply == Reply::Done {
-            self.queue.put_job_key(tables, key, &job, id)?;
+            self.queue
+                .put_job_key(tables, effects, key, &job, id, ClientId::Gateway)?;
         }
         Ok(reply)
     }

@@ -1,7 +1,7 @@
 //! Reads queues and their requests from the store. All functions block.
 
 use slimfaas_api::queue::{
-    DeadLetterPage, FoundRequest, QueueStatus, QueuedRequestStatus, RequestState,
+    DeadLetterPage, FoundRequest, QueueClientStatus, QueueStatus, QueuedRequestStatus, RequestState,
 };
 use slimfaas_model::credentials::redact_callback;
 use slimfaas_model::function::FunctionId;
@@ -11,7 +11,7 @@ use slimfaas_proxy::headers::PROVENANCE;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_store::{RequestRecord, Store};
 
-use super::views::{last_response_body, request_content, request_status};
+use super::views::{client_status, last_response_body, request_content, request_status};
 use crate::queue::rejection::store_rejection;
 
 /// Maximum number of requests in a list.
@@ -33,7 +33,7 @@ pub(super) fn queue_status(store: &Store, function: &FunctionId) -> Result<Queue
         dead: queue.dead,
         idempotency_keys: queue.retained.keys,
         results: queue.retained.results,
-        bytes: queue.bytes,
+        bytes: queue.bytes + queue.evictable_keys.bytes + queue.evictable_results.bytes,
         dead_bytes: queue.dead_bytes,
         slots: queue.slots,
         paused: queue.paused,
@@ -41,6 +41,16 @@ pub(super) fn queue_status(store: &Store, function: &FunctionId) -> Result<Queue
         backoff_requests_per_second: queue.backoff.requests_per_second(),
         oldest_ready_seconds: oldest.map(|ms| store.time_ms().saturating_sub(ms) / 1000),
     })
+}
+
+pub(super) fn clients(
+    store: &Store,
+    function: &FunctionId,
+) -> Result<Vec<QueueClientStatus>, Rejection> {
+    let holders = store
+        .largest_holders(function, PAGE_SIZE)
+        .map_err(store_rejection)?;
+    Ok(holders.iter().map(client_status).collect())
 }
 
 pub(super) fn deferred(

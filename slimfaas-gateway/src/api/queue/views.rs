@@ -2,17 +2,32 @@
 
 use chrono::{DateTime, SecondsFormat};
 use slimfaas_api::queue::{
-    AttemptOutcome, AttemptStatus, QueuedRequestStatus, RequestContent, RequestState,
+    AttemptOutcome, AttemptStatus, QueueClientStatus, QueuedRequestStatus, RequestContent,
+    RequestState,
 };
+use slimfaas_model::client::ClientId;
 use slimfaas_model::credentials::{redact_header, redact_query};
 use slimfaas_model::request::{QueuedBody, RequestPayload};
 use slimfaas_store::RequestRecord;
 use slimfaas_store::state::queue::request::{
     AttemptEnd, AttemptRecord, QueuedRequest, RequestPhase,
 };
+use slimfaas_store::state::queue::share::ClientHolding;
 
 /// Maximum size in bytes of the preview of a body.
 const PREVIEW_BYTES_MAX: usize = 4096;
+
+pub(super) fn client_status((client, holding): &(ClientId, ClientHolding)) -> QueueClientStatus {
+    QueueClientStatus {
+        client: client.to_string(),
+        pending: holding.pending.count,
+        deferred: holding.deferred.count,
+        dead: holding.protected.count + holding.evictable.dead_letters.count,
+        results: holding.evictable.results.count,
+        idempotency_keys: holding.evictable.keys.count,
+        bytes: holding.bytes(),
+    }
+}
 
 pub(super) fn request_status(record: &RequestRecord) -> QueuedRequestStatus {
     let queued = &record.queued;

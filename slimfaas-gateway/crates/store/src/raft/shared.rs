@@ -28,6 +28,7 @@ use crate::state::queue::command::QueueQuota;
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::plan::Queue;
 use crate::state::queue::request::PeerRun;
+use crate::state::queue::share::Amount;
 use crate::state::tables::TableError;
 use crate::state::version::VERSION_MAX;
 use crate::status::{MemberStatus, ProblemKind, StoreProblem, UNSET};
@@ -246,6 +247,8 @@ pub(super) struct QueueCounters {
     pub(super) changed: Option<BTreeSet<FunctionId>>,
     pub(super) requests: u64,
     pub(super) bytes: u64,
+    /// The part of them that is not evictable.
+    pub(super) work: Amount,
 }
 
 impl QueueCounters {
@@ -571,6 +574,7 @@ impl StoreShared {
         let mut queues = QueueCounters {
             requests,
             bytes,
+            work: state.work(),
             ..QueueCounters::default()
         };
         for queue in state.functions() {
@@ -596,6 +600,7 @@ impl StoreShared {
             }
         }
         (queues.requests, queues.bytes) = state.totals();
+        queues.work = state.work();
     }
 
     fn publish_succeeded(&self, state: &Queue) {

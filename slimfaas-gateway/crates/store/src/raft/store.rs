@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
@@ -28,9 +29,11 @@ use super::state_database::StateImage;
 use super::worker::StoreWorker;
 use crate::budget::REQUEST_BYTES_MAX;
 use crate::filesystem;
+use crate::state::queue::admission;
 use crate::state::queue::command::{Command, QueueQuota, Reply};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::PeerRun;
+use crate::state::queue::share::Amount;
 use crate::state::tables::TableError;
 use crate::status::{MemberStatus, ProblemKind, StoreProblem, UNSET, survives_on};
 use crate::types::{Effects, RequestRecord, Role, StoreError};
@@ -560,6 +563,17 @@ impl Store {
     /// Returns the number and bytes of all queued requests, including dead letters.
     pub fn totals(&self) -> (u64, u64) {
         self.shared().totals()
+    }
+
+    /// Returns the part of [`Store::totals`] that is not evicted to make room.
+    pub fn work(&self) -> Amount {
+        self.shared().queues.lock().work
+    }
+
+    /// Returns the size of a client's work in all queues; see [`admission::client_work_bytes`].
+    pub fn client_work_bytes(&self, client: ClientId) -> u64 {
+        let queues = self.shared().queues.lock();
+        admission::client_work_bytes(queues.functions.values(), client)
     }
 
     /// Returns the limits of the queue that are in force: those that every member can hold.

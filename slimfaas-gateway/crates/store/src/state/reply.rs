@@ -59,10 +59,10 @@ tagged! {
         /// Requests of one function that wait for their start time or their ordering key.
         #[strum(serialize = "function_deferred_elements")]
         FunctionDeferred = 7,
-        /// Bytes of those requests, and of the function's keys and results.
+        /// Bytes of those requests. In cluster version 2, they include keys and results.
         #[strum(serialize = "function_retained_bytes")]
         FunctionRetained = 8,
-        /// One client's share of the requests or bytes of a function.
+        /// One client's share of a function's queue, or of all queues.
         ClientShare = 9,
         /// Dead letters of one function that are not evicted, and of which the client has many.
         DeadLetters = 10,

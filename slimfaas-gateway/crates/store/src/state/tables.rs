@@ -53,10 +53,13 @@ pub enum StateTable {
     Deferred = 18,
     /// Function's number, client → what the client holds in the function's queue.
     Holdings = 19,
+    /// Function's number, client or all clients, kind, sequence number → result, idempotency key or
+    /// dead letter that may be evicted.
+    Evictable = 20,
 }
 
 impl StateTable {
-    pub(crate) const ALL: [Self; 20] = [
+    pub(crate) const ALL: [Self; 21] = [
         Self::Meta,
         Self::Functions,
         Self::Nodes,
@@ -77,6 +80,7 @@ impl StateTable {
         Self::Ordered,
         Self::Deferred,
         Self::Holdings,
+        Self::Evictable,
     ];
 
     pub(crate) fn of(number: u8) -> Option<Self> {

@@ -1,11 +1,13 @@
 //! `slimfaas queue`: inspects and changes the queue of a function.
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use clap::{Args, Subcommand};
 use http::Method;
 use slimfaas_api::queue::{
-    AttemptStatus, ChangedCount, DeadLetterPage, QueuedRequestStatus, RequestState,
+    AttemptStatus, ChangedCount, DeadLetterPage, QueueClientStatus, QueueStatus,
+    QueuedRequestStatus, RequestState,
 };
+use slimfaas_gateway::store_admin::format_bytes;
 
 use super::function::FunctionName;
 use super::overview;
@@ -37,14 +39,25 @@ enum QueueCommand {
     Replay(DeadLetterSelection),
     /// Delete dead letters.
     Delete(DeadLetterSelection),
-    /// Delete all requests that wait for their first attempt.
-    Purge {
-        #[command(flatten)]
-        name: FunctionName,
-        /// Confirm that these requests are never delivered.
-        #[arg(long, required = true)]
-        yes: bool,
-    },
+    /// List the clients that hold most of a function's queue.
+    Clients(FunctionName),
+    /// Delete the requests that wait for a slot, a start time or an ordering key.
+    Purge(PurgeArguments),
+}
+
+#[derive(Args)]
+struct PurgeArguments {
+    #[command(flatten)]
+    name: FunctionName,
+    /// Also delete all other requests, dead letters, results and idempotency keys.
+    #[arg(long)]
+    all: bool,
+    /// Like --all, but only for this client of `slimfaas queue clients`.
+    #[arg(long, value_name = "ADDRESS", conflicts_with = "all")]
+    client: Option<String>,
+    /// Confirm the loss. Without it, the command only names what would be lost.
+    #[arg(long)]
+    yes: bool,
 }
 
 #[derive(Args)]
@@ -100,7 +113,8 @@ pub(super) async fn run(
         QueueCommand::DeadLetters(name) => client.list_dead_letters(&name).await,
         QueueCommand::Pause(name) => client.post(&name, "/pause", "paused").await,
         QueueCommand::Resume(name) => client.post(&name, "/resume", "resumed").await,
-        QueueCommand::Purge { name, .. } => client.delete(&name, "/queue", "deleted").await,
+        QueueCommand::Clients(name) => client.list_clients(&name).await,
+        QueueCommand::Purge(arguments) => client.purge(&arguments).await,
         QueueCommand::Cancel(request) => {
             let path = item_path("/elements", &request.id)?;
             client.delete(&request.name, &path, "cancelled").await
@@ -155,6 +169,74 @@ impl QueueClient<'_> {
         })
     }
 
+    async fn list_clients(&self, name: &FunctionName) -> Result<()> {
+        let clients = self.fetch_clients(name).await?;
+
+        let titles = [
+            "CLIENT", "PENDING", "DEFERRED", "DEAD", "RESULTS", "KEYS", "SIZE",
+        ];
+        self.output.list(&clients, titles, |client| {
+            [
+                cell(&client.client),
+                client.pending.to_string(),
+                client.deferred.to_string(),
+                client.dead.to_string(),
+                client.results.to_string(),
+                client.idempotency_keys.to_string(),
+                format_bytes(client.bytes),
+            ]
+        })
+    }
+
+    async fn fetch_clients(&self, name: &FunctionName) -> Result<Vec<Received<QueueClientStatus>>> {
+        let path = name.path(ROUTE, "/clients");
+        self.gateway.get(&path, &name.subject()).await
+    }
+
+    async fn purge(&self, arguments: &PurgeArguments) -> Result<()> {
+        if !arguments.yes {
+            let loss = self.describe_purge(arguments).await?;
+            bail!("this would delete {loss}: add --yes to confirm");
+        }
+
+        let path = match &arguments.client {
+            Some(client) => item_path("/clients", client)?,
+            None if arguments.all => "/clients".to_owned(),
+            None => "/queue".to_owned(),
+        };
+        self.delete(&arguments.name, &path, "deleted").await
+    }
+
+    /// Names the data that a purge would delete.
+    async fn describe_purge(&self, arguments: &PurgeArguments) -> Result<String> {
+        let name = &arguments.name;
+        if let Some(address) = &arguments.client {
+            let clients = self.fetch_clients(name).await?;
+            let Some(held) = clients.iter().find(|held| held.client == *address) else {
+                return Ok(format!(
+                    "all that {address} holds, which is not a large part"
+                ));
+            };
+            let requests = held.pending + held.deferred;
+            let loss = describe_all(requests, held.dead, held.results, held.idempotency_keys);
+            return Ok(loss);
+        }
+
+        let path = name.path(ROUTE, "/queue");
+        let queue: Received<QueueStatus> = self.gateway.get(&path, &name.subject()).await?;
+        if !arguments.all {
+            return Ok(format!(
+                "{} ready, {} delayed and {} blocked requests",
+                queue.ready, queue.delayed, queue.blocked
+            ));
+        }
+
+        let pending = queue.ready + queue.running + queue.accepted + queue.waiting;
+        let requests = pending + queue.delayed + queue.blocked;
+        let loss = describe_all(requests, queue.dead, queue.results, queue.idempotency_keys);
+        Ok(loss)
+    }
+
     /// Reads all pages of a function's dead letters.
     async fn fetch_dead_letters(
         &self,
@@ -199,6 +281,13 @@ impl QueueClient<'_> {
             None => format!("{confirmation}\n"),
         })
     }
+}
+
+fn describe_all(requests: u64, dead: u64, results: u64, keys: u64) -> String {
+    format!(
+        "{requests} unfinished requests, {dead} dead letters, {results} results and {keys} \
+         idempotency keys"
+    )
 }
 
 fn describe_request(request: &QueuedRequestStatus) -> String {

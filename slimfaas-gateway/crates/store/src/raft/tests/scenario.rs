@@ -80,6 +80,7 @@ pub(super) fn entries() -> Vec<LogEntry> {
         backoff,
         shares,
         wrong_clocks,
+        evictions,
     ] {
         part(&mut log);
     }
@@ -912,4 +913,72 @@ fn shares(log: &mut ScenarioLog) {
         enqueue_from(log, "shares", client);
     }
     log.entry([Command::Replay(ids[0])]);
+}
+
+/// Fills a small store with results, keys, dead letters and delayed calls of several clients.
+fn evictions(log: &mut ScenarioLog) {
+    const FUNCTION_BYTES: u64 = 16 << 10;
+
+    let quota = QueueQuota {
+        function_bytes: FUNCTION_BYTES,
+        dead_bytes: FUNCTION_BYTES,
+        total_bytes: 4 * FUNCTION_BYTES,
+        dead_letters: 3,
+        ..QueueQuota::default()
+    };
+    log.entry([Command::Limits(quota)]);
+
+    let mut delayed = Vec::new();
+    for name in ["evictions", "evictions-2", "evictions-3"] {
+        log.entry([budget(name, 9)]);
+        for call in 0..48_u8 {
+            // One client dominates at first, and then each call has another one.
+            let client = if call < 12 { 0 } else { call };
+            let id = submit_from(log, name, client, Start::Now);
+            let response = CallResponse {
+                status: if call % 6 == 5 { 404 } else { 200 },
+                headers: Vec::new(),
+                body: ResponseContent::Inline(vec![0; if call < 3 { 5000 } else { 0 }].into()),
+            };
+            log.entry([Command::Finish {
+                id,
+                attempt: 1,
+                end: AttemptEnd::Status(response.status),
+                response,
+            }]);
+        }
+        for _ in 0..24 {
+            delayed.push(submit_from(log, name, 0, Start::After(DAY_MS)));
+        }
+    }
+
+    log.entry([Command::DeleteMany(delayed)]);
+    for client in [Some(ClientId::of([10, 0, 0, 0].into())), None] {
+        log.entry([Command::Forget {
+            function: function("evictions"),
+            client,
+            max: 20,
+        }]);
+    }
+    log.now_ms += DAY_MS;
+    log.entry([Command::Due]);
+}
+
+/// Stores a call of the client with this number, which leaves a result and a key.
+fn submit_from(log: &mut ScenarioLog, name: &str, client: u8, start: Start) -> RequestId {
+    let id = log.id();
+    let mut enqueue = request(id, name, &[]);
+    enqueue.client = ClientId::of([10, 0, 0, client].into());
+
+    let options = Box::new(CallOptions {
+        key: Some(key(id.0, 1)),
+        start,
+        result: Some(ResultRetention {
+            secret: CallSecret { bytes: id.0 },
+            ttl_ms: TIMEOUT_MS,
+        }),
+        ..CallOptions::default()
+    });
+    log.entry([Command::Submit { enqueue, options }]);
+    id
 }

@@ -3,7 +3,8 @@
 
 use bytes::Bytes;
 use slimfaas_model::call::CallSecret;
-use slimfaas_model::codec::{fixed, record, tagged};
+use slimfaas_model::client::ClientId;
+use slimfaas_model::codec::{fixed, record, tagged, trailing};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
@@ -12,6 +13,9 @@ use crate::state::queue::attempt::{AttemptEnd, Policy};
 
 /// Approximate size of an idempotency key's rows.
 pub const KEY_BYTES: u64 = 128;
+
+/// Approximate size of an evictable key's rows, which include those of the eviction index.
+pub const EVICTABLE_KEY_BYTES: u64 = 256;
 
 /// Maximum size of a response body in a row. Larger bodies are files.
 pub const INLINE_RESPONSE_BYTES_MAX: usize = 64 << 10;
@@ -43,7 +47,7 @@ impl CallOptions {
 
     /// Returns the kind of retained data that limits this call, if it has any. `is_deferred`: it
     /// must wait.
-    pub fn retention(&self, is_deferred: bool) -> Option<Retention> {
+    pub(super) fn retention(&self, is_deferred: bool) -> Option<Retention> {
         if is_deferred {
             Some(Retention::Bulk)
         } else if self.key.is_some() {
@@ -57,9 +61,9 @@ impl CallOptions {
 }
 
 /// A kind of [`Retained`] data. Its value is the number of eighths of the function's share up to
-/// which it is admitted, so that no kind can exclude the later ones.
+/// which cluster version 2 admits it, so that no kind can exclude the later ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Retention {
+pub(super) enum Retention {
     /// Delayed and blocked requests, and response bodies.
     Bulk = 6,
     /// Idempotency keys.
@@ -235,7 +239,7 @@ tagged! {
     pub enum DropReason {
         /// It exceeds the size limit of results.
         TooLarge = 0,
-        /// The function's share of the store is used up.
+        /// The store had no room for it, or has evicted it.
         Quota = 1,
         /// Its file could not be written on a majority.
         NotStored = 2,
@@ -270,7 +274,8 @@ impl CallOutcome {
 }
 
 record! {
-    /// The row of a call that has ended. It never changes. Times are milliseconds of log time.
+    /// The row of a call that has ended. It never changes, except that its body may be evicted.
+    /// Times are milliseconds of log time.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct CallResult {
         /// The number that the state machine gave its function.
@@ -291,6 +296,22 @@ record! {
         pub last_attempt: Option<AttemptEnd>,
         /// The response that ended the call.
         pub response: Option<CallResponse>,
+        /// Set for results that were stored since cluster version 3.
+        pub evictable: Option<EvictableEntry> as trailing,
+    }
+}
+
+record! {
+    /// The keys of the rows that refer to an evictable result or idempotency key: its timer, and
+    /// its rows in the eviction index.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct EvictableEntry {
+        /// The client to which it is accounted.
+        pub client: ClientId,
+        /// Its position among all evictable data, by age.
+        pub order: u64,
+        /// Due time of its timer, in milliseconds of log time.
+        pub timer_ms: u64,
     }
 }
 
@@ -304,6 +325,8 @@ record! {
         /// Id of the call, run or schedule.
         pub id: [u8; 16],
         pub secret: Option<CallSecret>,
+        /// Set from cluster version 3 on, once the key's retention has started.
+        pub evictable: Option<EvictableEntry> as trailing,
     }
 }
 
@@ -329,7 +352,7 @@ tagged! {
 }
 
 record! {
-    /// The long-lived data of a function. Together it may use half of the function's quota.
+    /// The long-lived data of a function.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Retained {
         /// Requests that wait for their start time.
@@ -340,7 +363,7 @@ record! {
         pub keys: u64,
         /// Results of calls.
         pub results: u64,
-        /// Bytes of all of these.
+        /// Bytes of all of these, except the keys and results that are evictable.
         pub bytes: u64,
         /// Cumulative number of requests that were answered from an idempotency key.
         pub duplicates: u64,

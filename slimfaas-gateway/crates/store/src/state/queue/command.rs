@@ -170,6 +170,17 @@ tagged! {
             /// Minimum time between the starts of two attempts, in microseconds; zero for no limit.
             interval_us: u64,
         } = 27,
+        /// Deletes these requests, in any phase. No request starts before all are deleted.
+        DeleteMany(Vec<RequestId>) = 28,
+        /// Deletes up to `max` evictable results and idempotency keys of a function.
+        Forget {
+            /// Function whose queue changes.
+            function: FunctionId,
+            /// The client that holds them, or `None` for all clients.
+            client: Option<ClientId>,
+            /// Maximum number of items to delete.
+            max: u32,
+        } = 29,
     }
 }
 
@@ -343,15 +354,15 @@ record! {
         pub function_requests: u64,
         /// Maximum bytes of one function's requests, without dead letters.
         pub function_bytes: u64,
-        /// Maximum number of requests of all functions, including dead letters.
+        /// Maximum number of requests of all functions, including protected dead letters.
         pub total_requests: u64,
-        /// Maximum bytes of all functions' requests, including dead letters.
+        /// Maximum bytes of all functions' requests, dead letters, results and idempotency keys.
         pub total_bytes: u64,
-        /// Maximum number of dead letters of one function. Above it the oldest are deleted, unless
+        /// Maximum number of dead letters of one function. Above it some are evicted, unless
         /// they are protected; then their clients are rejected.
         pub dead_letters: u64,
-        /// Maximum bytes of one function's unprotected dead letters; above it the oldest are
-        /// deleted.
+        /// Maximum bytes of one function's evictable data: unprotected dead letters and, from
+        /// cluster version 3 on, results and idempotency keys.
         pub dead_bytes: u64,
         /// Age in milliseconds at which a dead letter is deleted; zero means never.
         pub dead_age_ms: u64,
@@ -483,7 +494,7 @@ impl Command {
             | Self::Cancel(_)
             | Self::KeyedJob { .. }
             | Self::Tick { .. } => VERSION_DURABLE_CALLS,
-            Self::Capacity { .. } => VERSION_BACKOFF,
+            Self::Capacity { .. } | Self::DeleteMany(_) | Self::Forget { .. } => VERSION_BACKOFF,
         }
     }
 
@@ -522,6 +533,8 @@ impl Command {
             | Self::Pause { .. }
             | Self::Cancel(_)
             | Self::Delete(_)
+            | Self::DeleteMany(_)
+            | Self::Forget { .. }
             | Self::DeleteDead { .. }
             | Self::Purge { .. }
             | Self::Expire { .. }
@@ -580,6 +593,7 @@ impl Command {
             },
             Self::Job(command) | Self::KeyedJob { command, .. } => command.size_hint() + TAG_BYTES,
             Self::Document(DocumentCommand::Put(_)) => PART_BYTES + HEADER_BYTES,
+            Self::DeleteMany(ids) => size_of_val(&ids[..]) + PLAIN_BYTES,
             _ => PLAIN_BYTES,
         }
     }

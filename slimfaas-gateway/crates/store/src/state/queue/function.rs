@@ -5,10 +5,10 @@ use slimfaas_model::function::{FunctionId, StoredPart};
 
 use crate::state::queue::backoff::QueueBackoff;
 use crate::state::queue::call::{Retained, Retention};
-use crate::state::queue::command::{Limit, QueueQuota};
+use crate::state::queue::command::QueueQuota;
 use crate::state::queue::pace::Pace;
 use crate::state::queue::request::{AttemptKind, QueuedRequest, RequestPhase};
-use crate::state::queue::share::{self, Amount, ClientHolding, HELD_PER_FREE, LargestHolders};
+use crate::state::queue::share::{Amount, EvictableAmounts, LargestHolders};
 
 /// Concurrency limit of one function's callbacks to other servers.
 const CALLBACK_SLOTS: u64 = 16;
@@ -38,7 +38,8 @@ record! {
         pub waiting: u64,
         /// Number of dead letters.
         pub dead: u64,
-        /// Bytes of all requests except dead letters, with keys and results.
+        /// Bytes of all requests except dead letters, with the keys and results that are not
+        /// evictable.
         pub bytes: u64,
         /// Bytes of the dead letters.
         pub dead_bytes: u64,
@@ -61,6 +62,14 @@ record! {
         pub rate_limit: Pace as trailing,
         /// Due time of the latest timer for calls that are held back, in milliseconds of log time.
         pub dispatch_timer_ms: u64 as trailing,
+        /// The idempotency keys that may be evicted.
+        pub evictable_keys: Amount as trailing,
+        /// The results that may be evicted: all that were stored since cluster version 3.
+        pub evictable_results: Amount as trailing,
+        /// Cumulative number of idempotency keys that were evicted before they expired.
+        pub evicted_keys: u64 as trailing,
+        /// Cumulative number of results that were evicted before they expired.
+        pub evicted_results: u64 as trailing,
     }
 }
 
@@ -97,9 +106,13 @@ impl FunctionQueue {
     }
 
     /// Returns how many more bytes of this kind the function may retain, if all queues hold
-    /// `total_bytes`. Its share is half of what it may use, so that its other calls always have
-    /// room.
-    pub fn retained_room(&self, kind: Retention, limits: &QueueQuota, total_bytes: u64) -> u64 {
+    /// `total_bytes`. This is the rule of cluster version 2.
+    pub(super) fn retained_room(
+        &self,
+        kind: Retention,
+        limits: &QueueQuota,
+        total_bytes: u64,
+    ) -> u64 {
         let used_by_others = total_bytes.saturating_sub(self.bytes);
         let available = limits.total_bytes.saturating_sub(used_by_others);
 
@@ -125,49 +138,22 @@ impl FunctionQueue {
         }
     }
 
-    /// Returns the limit that keeps a client with this `holding` from storing `bytes` more, if all
-    /// queues hold `total_bytes`.
-    pub fn share_reached(
-        &self,
-        holding: &ClientHolding,
-        bytes: u64,
-        limits: &QueueQuota,
-        total_bytes: u64,
-    ) -> Option<Limit> {
-        // Instead of evicting protected dead letters, the queue rejects the clients that add most.
-        let has_many_dead_letters = holding.protected.count > limits.dead_letters / HELD_PER_FREE;
-        if has_many_dead_letters && self.protected.count >= limits.dead_letters {
-            return Some(Limit::DeadLetters);
-        }
-
-        // A function never uses more than it leaves free.
-        let used_bytes = self.quota_bytes();
-        let free_in_store = limits.total_bytes.saturating_sub(total_bytes);
-        let usable_bytes = limits.function_bytes.min(free_in_store);
-
-        let free = Amount {
-            count: limits.function_requests.saturating_sub(self.pending()),
-            bytes: usable_bytes.saturating_sub(used_bytes),
+    /// Returns the data that may be evicted to make room.
+    pub fn evictable(&self) -> EvictableAmounts {
+        let dead_letters = Amount {
+            count: self.dead - self.protected.count,
+            bytes: self.dead_bytes - self.protected.bytes,
         };
-        let held = Amount {
-            count: holding.pending.count,
-            bytes: holding.bytes(),
-        };
-        if share::admits(held, free, bytes) {
-            None
-        } else if holding.protected.bytes > held.bytes / 2 {
-            Some(Limit::DeadLetters)
-        } else {
-            Some(Limit::ClientShare)
+        EvictableAmounts {
+            dead_letters,
+            keys: self.evictable_keys,
+            results: self.evictable_results,
         }
     }
 
-    /// Returns the dead letters that may be evicted to make room.
-    pub(super) fn evictable(&self) -> Amount {
-        Amount {
-            count: self.dead - self.protected.count,
-            bytes: self.dead_bytes - self.protected.bytes,
-        }
+    /// Returns the size of the deferred requests, idempotency keys and results.
+    pub fn retained_bytes(&self) -> u64 {
+        self.retained.bytes + self.evictable_keys.bytes + self.evictable_results.bytes
     }
 
     /// Returns whether anything but its slots limits the start of attempts.
@@ -179,7 +165,7 @@ impl FunctionQueue {
     pub(crate) fn is_blank(&self) -> bool {
         self.pending() == 0
             && self.dead == 0
-            && self.retained.bytes == 0
+            && self.retained_bytes() == 0
             && self.slots == 0
             && !self.paused
     }

@@ -11,6 +11,7 @@ mod clock;
 mod dead;
 mod dispatch;
 mod durable;
+mod evict;
 mod holdings;
 mod index;
 mod peers;
@@ -25,12 +26,15 @@ use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
 
 pub(crate) use self::durable::known_key;
+pub(crate) use self::holdings::holdings_of;
+use crate::state::queue::admission::{self, FirstPhase, NewWork, StoredWork};
 use crate::state::queue::call::{CallExtras, CallResult};
 use crate::state::queue::command::{
     Command, DeadRequest, Enqueue, Limit, QueueQuota, Reply, StateEffect,
 };
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
+use crate::state::queue::share::{Amount, ClientHolding};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair};
 use crate::state::version::{VERSION_BACKOFF, VERSION_FIRST};
 
@@ -74,6 +78,8 @@ pub(crate) struct Queue {
     changed_functions: BTreeSet<u64>,
     changed_peers: BTreeSet<u64>,
     holdings: holdings::Holdings,
+    /// The number of all functions' evictable dead letters, and the size of all evictable data.
+    evictable: Amount,
     /// Requests that have succeeded since the last `save`, with all attempts.
     succeeded: Vec<(RequestId, QueuedRequest)>,
     /// Requests that have become dead letters since the last `take_died` or `save`.
@@ -127,6 +133,8 @@ impl Queue {
             let (key, value) = row?;
             let function: FunctionQueue = decode(StateTable::Functions, &key, value)?;
             let number = first_number(StateTable::Functions, &key)?;
+            queue.evictable.count += function.evictable().dead_letters.count;
+            queue.evictable.bytes += function.evictable().bytes();
             queue.numbers.insert(function.id.clone(), number);
             queue.functions.insert(number, function);
         }
@@ -159,6 +167,11 @@ impl Queue {
         self.version() >= VERSION_BACKOFF
     }
 
+    /// Returns whether clients have shares, and the data of ended calls makes room for new ones.
+    fn has_shares(&self) -> bool {
+        self.version() >= VERSION_BACKOFF
+    }
+
     pub(crate) fn limits(&self) -> QueueQuota {
         self.meta.limits
     }
@@ -175,6 +188,12 @@ impl Queue {
         effects: &mut Vec<StateEffect>,
     ) -> Result<Reply> {
         let txn = &mut Txn { tables, effects };
+        let reply = self.apply_command(txn, command)?;
+        self.evict_above_limits(txn)?;
+        Ok(reply)
+    }
+
+    fn apply_command(&mut self, txn: &mut Txn<'_, impl Tables>, command: Command) -> Result<Reply> {
         match command {
             Command::Enqueue(enqueue) => self.enqueue(txn, enqueue),
             Command::Complete { id, attempt, end } => self.complete(txn, id, attempt, end, None),
@@ -226,6 +245,12 @@ impl Queue {
                 self.apply_to_oldest(txn, &function, max, StateTable::Dead, Self::requeue)
             }
             Command::Delete(id) => self.delete(txn, id),
+            Command::DeleteMany(ids) => self.delete_many(txn, &ids),
+            Command::Forget {
+                function,
+                client,
+                max,
+            } => self.forget(txn, &function, client, max),
             Command::DeleteDead { function, max } => {
                 self.apply_to_oldest(txn, &function, max, StateTable::Dead, Self::remove)
             }
@@ -287,6 +312,19 @@ impl Queue {
         (self.meta.requests, self.meta.bytes)
     }
 
+    /// Returns the requests and bytes that count against the limits of all functions.
+    pub(crate) fn work(&self) -> Amount {
+        let evictable = if self.has_shares() {
+            self.evictable
+        } else {
+            Amount::default()
+        };
+        Amount {
+            count: self.meta.requests - evictable.count,
+            bytes: self.meta.bytes - evictable.bytes,
+        }
+    }
+
     pub(crate) fn functions(&self) -> impl Iterator<Item = &FunctionQueue> {
         self.functions.values()
     }
@@ -326,7 +364,8 @@ impl Queue {
         }
 
         let bytes = stored_bytes(&enqueue);
-        if let Some(limit) = self.limit_or_share_reached(txn.tables, &enqueue, bytes)? {
+        let work = pending_work(enqueue.client, bytes);
+        if let Some(limit) = self.limit_or_share_reached(txn.tables, &enqueue.function, work)? {
             return self.refuse(&enqueue.function, limit);
         }
 
@@ -403,29 +442,36 @@ impl Queue {
         self.enter_phase(txn, id, queued, RequestPhase::Ready, None)
     }
 
-    /// Returns the first limit that a client's new request of `bytes` would exceed.
+    /// Returns the first limit that a client's new request would exceed.
     fn limit_or_share_reached(
         &mut self,
         tables: &impl TableReader,
-        enqueue: &Enqueue,
-        bytes: u64,
+        function: &FunctionId,
+        work: NewWork,
     ) -> Result<Option<Limit>> {
-        if let Some(limit) = self.limit_reached(&enqueue.function, bytes) {
-            return Ok(Some(limit));
+        // The gateway's own requests have no share. Before cluster version 3, those are all.
+        if work.client == ClientId::Gateway && work.phase == FirstPhase::Pending {
+            return Ok(self.limit_reached(function, work.bytes));
         }
 
-        // The gateway's own requests have no share, and a new queue has no holders.
-        let Some(number) = self.number_of(&enqueue.function) else {
-            return Ok(None);
+        let holding = match self.number_of(function) {
+            Some(number) => *self.holdings.get_mut(tables, (number, work.client))?,
+            None => ClientHolding::default(),
         };
-        if enqueue.client == ClientId::Gateway {
-            return Ok(None);
-        }
+        let new_queue = FunctionQueue::default();
+        let stored = StoredWork {
+            store: self.work(),
+            queue: self.function(function).unwrap_or(&new_queue),
+            holding,
+        };
 
-        let holding = *self.holdings.get_mut(tables, (number, enqueue.client))?;
-        let queue = self.functions.get(&number);
-        let limits = &self.meta.limits;
-        Ok(queue.and_then(|queue| queue.share_reached(&holding, bytes, limits, self.meta.bytes)))
+        let client_bytes = || admission::client_work_bytes(self.functions(), work.client);
+        Ok(admission::limit_reached(
+            &self.meta.limits,
+            &stored,
+            work,
+            client_bytes,
+        ))
     }
 
     /// Returns the first limit that a new request of `bytes` would exceed.
@@ -434,14 +480,15 @@ impl Queue {
         let queue = self.function(function);
         let pending = queue.map_or(0, FunctionQueue::pending);
         let pending_bytes = queue.map_or(0, FunctionQueue::quota_bytes);
+        let work = self.work();
 
         if pending.saturating_add(1) > limits.function_requests {
             Some(Limit::FunctionRequests)
         } else if pending_bytes.saturating_add(bytes) > limits.function_bytes {
             Some(Limit::FunctionBytes)
-        } else if self.meta.requests.saturating_add(1) > limits.total_requests {
+        } else if work.count.saturating_add(1) > limits.total_requests {
             Some(Limit::TotalRequests)
-        } else if self.meta.bytes.saturating_add(bytes) > limits.total_bytes {
+        } else if work.bytes.saturating_add(bytes) > limits.total_bytes {
             Some(Limit::TotalBytes)
         } else {
             None
@@ -661,6 +708,14 @@ fn is_expiry(timer: &[u8]) -> bool {
     timer.len() > size_of::<RequestId>()
 }
 
+fn pending_work(client: ClientId, bytes: u64) -> NewWork {
+    NewWork {
+        client,
+        bytes,
+        phase: FirstPhase::Pending,
+    }
+}
+
 /// Returns the bytes that a request counts against the limits.
 fn stored_bytes(enqueue: &Enqueue) -> u64 {
     let body = enqueue.body_file.map_or(0, |file| file.bytes);
@@ -714,6 +769,21 @@ pub(crate) fn queued_request(
 /// The result of a call, until it expires.
 pub(crate) fn result(tables: &impl TableReader, id: RequestId) -> Result<Option<CallResult>> {
     tables.decoded(StateTable::Results, &id.0)
+}
+
+/// All requests of all functions from the id `from` on.
+pub(crate) fn requests_from(
+    tables: &impl TableReader,
+    from: &RequestId,
+) -> impl Iterator<Item = Result<(RequestId, QueuedRequest)>> {
+    let table = StateTable::QueuedRequests;
+    tables.scan(table, &from.0).map(move |row| {
+        let (key, value) = row?;
+        Ok((
+            index::id_in(table, &key, &key)?,
+            decode(table, &key, value)?,
+        ))
+    })
 }
 
 /// The first request from `from` on, by id, whose body is a file.

@@ -183,6 +183,10 @@ impl QueuedRequest {
         matches!(self.phase, RequestPhase::Dead { .. })
     }
 
+    pub(crate) fn is_evictable(&self) -> bool {
+        self.is_dead() && !self.is_protected
+    }
+
     pub(crate) fn record_attempt(&mut self, attempt: AttemptRecord) {
         if self.history.len() >= ATTEMPTS_KEPT {
             self.history.remove(0);

@@ -1,5 +1,7 @@
 //! Dead letters, and the commands of administrators: replay, delete, purge.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use slimfaas_model::delivery::BODY_START_BYTES;
 use slimfaas_model::function::{FunctionId, StoredPart};
@@ -13,7 +15,7 @@ use crate::state::tables::{Result, StateTable, TableReader, Tables};
 
 impl Queue {
     /// Turns a request that is in no phase into a dead letter. `response` is that of its last
-    /// attempt, if it was kept. Above the limits, the oldest unprotected dead letters are deleted.
+    /// attempt, if it was kept.
     pub(super) fn dead_letter(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -56,7 +58,11 @@ impl Queue {
             queued: queued.clone(),
         });
 
-        self.evict_dead_letters(txn, queued.function)
+        // With shares, all eviction follows the command.
+        if !self.has_shares() {
+            self.evict_dead_letters(txn, queued.function)?;
+        }
+        Ok(())
     }
 
     /// Returns whether the calls that this function fails are protected from eviction.
@@ -71,8 +77,8 @@ impl Queue {
         self.has_backoff() && keeps_dead_letters && !is_for_servers
     }
 
-    /// Deletes the oldest unprotected dead letters above the limits, after the function `added_to`
-    /// got a dead letter.
+    /// Deletes the oldest dead letters above the limits, after the function `added_to` got one. This
+    /// is the rule before cluster version 3.
     fn evict_dead_letters(&mut self, txn: &mut Txn<'_, impl Tables>, added_to: u64) -> Result<()> {
         while let Some(function) = self.function_over_dead_limit(added_to) {
             let Some((oldest, dead)) = self.oldest_evictable(txn.tables, function)? else {
@@ -86,7 +92,7 @@ impl Queue {
     }
 
     /// Searches the oldest dead letter that is not protected. No search passes a protected one twice.
-    fn oldest_evictable(
+    pub(super) fn oldest_evictable(
         &mut self,
         tables: &impl TableReader,
         function: u64,
@@ -125,7 +131,7 @@ impl Queue {
         let limits = &self.meta.limits;
         if let Some(queue) = self.functions.get(&function_number) {
             // A single dead letter above the limit of bytes is kept until there is another one.
-            let evictable = queue.evictable();
+            let evictable = queue.evictable().dead_letters;
             let exceeds_bytes = evictable.count > 1 && evictable.bytes > limits.dead_bytes;
             if exceeds_bytes || evictable.count > limits.dead_letters {
                 return Some(function_number);
@@ -139,7 +145,7 @@ impl Queue {
             return None;
         }
 
-        let dead_count: u64 = self.functions().map(|queue| queue.evictable().count).sum();
+        let dead_count: u64 = self.functions().map(|queue| queue.dead).sum();
         let dead_bytes: u64 = self.functions().map(|queue| queue.dead_bytes).sum();
         // As for one function, the only unprotected dead letter is kept whatever its size.
         if dead_count <= 1 || dead_bytes <= total_dead_bytes_max {
@@ -150,7 +156,7 @@ impl Queue {
         let (largest, _) = self
             .functions
             .iter()
-            .max_by_key(|(_, queue)| queue.evictable().bytes)?;
+            .max_by_key(|(_, queue)| queue.dead_bytes)?;
         Some(*largest)
     }
 
@@ -207,6 +213,29 @@ impl Queue {
         self.remove(txn, id, queued)?;
         self.dispatch(txn, function)?;
         Ok(Reply::Done)
+    }
+
+    pub(super) fn delete_many(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        ids: &[RequestId],
+    ) -> Result<Reply> {
+        let mut count = 0;
+        let mut functions = BTreeSet::new();
+        for &id in ids {
+            let Some(queued) = super::queued_request(txn.tables, id)? else {
+                continue;
+            };
+            txn.revoke_attempt(id, &queued);
+            functions.insert(queued.function);
+            self.remove(txn, id, queued)?;
+            count += 1;
+        }
+
+        for function in functions {
+            self.dispatch(txn, function)?;
+        }
+        Ok(Reply::Changed { count, more: false })
     }
 
     /// Deletes up to `max` requests that wait for a slot, a start time or an ordering key.

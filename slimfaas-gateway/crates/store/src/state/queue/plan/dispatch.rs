@@ -191,7 +191,8 @@ impl Queue {
         // A later timer may exist. It stays, and finds nothing to do.
         queue.dispatch_timer_ms = time_ms;
         let timer = Expiry::Dispatch { function, time_ms };
-        self.put_expiry(txn.tables, time_ms, timer)
+        self.put_expiry(txn.tables, time_ms, timer)?;
+        Ok(())
     }
 }
 

@@ -10,15 +10,19 @@ use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::{PayloadHead, QueuedBody};
 
-use super::{Queue, REQUEST_OVERHEAD_BYTES, Txn, index, stored_bytes};
+use super::evict::EvictableItem;
+use super::{Queue, REQUEST_OVERHEAD_BYTES, Txn, index, pending_work, stored_bytes};
+use crate::state::queue::admission::FirstPhase;
 use crate::state::queue::call::{
     CallExtras, CallOptions, CallOutcome, CallResponse, CallResult, CallbackTarget, DropReason,
-    Expiry, IdempotencyKey, KEY_BYTES, KeyRecord, ResponseContent, ResultRetention, Retained,
-    Retention, Start,
+    EVICTABLE_KEY_BYTES, Expiry, IdempotencyKey, KEY_BYTES, KeyRecord, ResponseContent,
+    ResultRetention, Retained, Retention, Start,
 };
 use crate::state::queue::command::{Enqueue, Limit, NewCall, Reply, StateEffect};
+use crate::state::queue::eviction;
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{AttemptEnd, LogPosition, QueuedRequest, RequestPhase};
+use crate::state::queue::share::EvictableKind;
 use crate::state::tables::{Result, StateTable, TableReader, Tables, pair};
 
 /// Receiver of a copy of a call's response.
@@ -42,6 +46,10 @@ impl ResponseReceiver {
 /// Expiries are rounded up to a multiple of this, so that a busy function causes few log entries
 /// for them.
 const EXPIRY_STEP_MS: u64 = 500;
+
+/// An evicted result with a body above this size loses only the body at first, so that its caller
+/// still learns the outcome.
+const LARGE_BODY_BYTES: u64 = 4 << 10;
 
 /// The end of a call, as its result and its callback report it.
 #[derive(Clone, Copy)]
@@ -91,8 +99,8 @@ impl Queue {
         calls: Vec<NewCall>,
     ) -> Result<Reply> {
         let mut admitted = Vec::new();
-        let mut total_requests = self.meta.requests;
-        let mut total_bytes = self.meta.bytes;
+        let mut total_requests = self.work().count;
+        let mut total_bytes = self.work().bytes;
 
         for call in calls {
             let function = &call.enqueue.function;
@@ -145,7 +153,8 @@ impl Queue {
     ) -> Result<(u64, Option<Limit>)> {
         let Some(options) = &call.options else {
             let bytes = stored_bytes(&call.enqueue);
-            let limit = self.limit_or_share_reached(tables, &call.enqueue, bytes)?;
+            let work = pending_work(call.enqueue.client, bytes);
+            let limit = self.limit_or_share_reached(tables, &call.enqueue.function, work)?;
             return Ok((bytes, limit));
         };
 
@@ -177,6 +186,7 @@ impl Queue {
                 fingerprint: key.fingerprint,
                 id: id.0,
                 secret,
+                evictable: None,
             };
             self.put_key(txn.tables, key.digest, record)?;
         }
@@ -192,40 +202,56 @@ impl Queue {
         bytes: u64,
     ) -> Result<Option<Limit>> {
         let function = &enqueue.function;
-
-        // A deferred call waits for its start time, or for an earlier call with its ordering key.
         let is_deferred = would_defer(tables, options)?;
-        let deferred_count = self.function(function).map_or(0, FunctionQueue::deferred);
-        if is_deferred && deferred_count >= self.meta.limits.function_requests {
-            return Ok(Some(Limit::FunctionDeferred));
+        let key_bytes = if options.key.is_some() { KEY_BYTES } else { 0 };
+        let mut work = pending_work(enqueue.client, bytes.saturating_add(key_bytes));
+
+        if !self.has_shares() {
+            if let Some(limit) = self.retained_limit_reached(function, options, is_deferred, bytes)
+            {
+                return Ok(Some(limit));
+            }
+        } else if is_deferred {
+            work.phase = FirstPhase::Deferred;
+        }
+        if let Some(limit) = self.limit_or_share_reached(tables, function, work)? {
+            return Ok(Some(limit));
         }
 
-        // Keys, results and deferred requests stay for long, so they share a separate quota.
-        let key_bytes = if options.key.is_some() { KEY_BYTES } else { 0 };
-        let mut retained_bytes = key_bytes;
+        // The callback cannot be rejected when the call ends, so its queue is checked now.
+        let Some(callback) = &options.callback else {
+            return Ok(None);
+        };
+        let empty_callback = pending_work(enqueue.client, REQUEST_OVERHEAD_BYTES);
+        self.limit_or_share_reached(tables, &callback.queue, empty_callback)
+    }
+
+    /// Checks the quota that keys, results and deferred requests share in cluster version 2.
+    fn retained_limit_reached(
+        &self,
+        function: &FunctionId,
+        options: &CallOptions,
+        is_deferred: bool,
+        bytes: u64,
+    ) -> Option<Limit> {
+        let deferred_count = self.function(function).map_or(0, FunctionQueue::deferred);
+        if is_deferred && deferred_count >= self.meta.limits.function_requests {
+            return Some(Limit::FunctionDeferred);
+        }
+
+        let mut retained_bytes = if options.key.is_some() { KEY_BYTES } else { 0 };
         if options.result.is_some() {
             retained_bytes += REQUEST_OVERHEAD_BYTES;
         }
         if is_deferred {
             retained_bytes = retained_bytes.saturating_add(bytes);
         }
-        if let Some(kind) = options.retention(is_deferred)
-            && retained_bytes > self.retained_room(function, kind)
-        {
-            return Ok(Some(Limit::FunctionRetained));
-        }
 
-        // The limits of plain calls apply too.
-        let total_bytes = bytes.saturating_add(key_bytes);
-        if let Some(limit) = self.limit_or_share_reached(tables, enqueue, total_bytes)? {
-            return Ok(Some(limit));
+        let kind = options.retention(is_deferred)?;
+        if retained_bytes > self.retained_room(function, kind) {
+            return Some(Limit::FunctionRetained);
         }
-
-        // The callback cannot be rejected when the call ends, so its queue is checked now.
-        match &options.callback {
-            Some(callback) => Ok(self.limit_reached(&callback.queue, REQUEST_OVERHEAD_BYTES)),
-            None => Ok(None),
-        }
+        None
     }
 
     fn retained_room(&self, function: &FunctionId, kind: Retention) -> u64 {
@@ -236,7 +262,8 @@ impl Queue {
         }
     }
 
-    /// Counts the bytes of a key or a result against the quota. Returns the function's counters.
+    /// Counts a key or a result that is not evictable against the quota. Returns the function's
+    /// counters.
     fn charge_retained(&mut self, function: u64, bytes: u64) -> Result<&mut Retained> {
         self.meta.bytes += bytes;
         let queue = self.function_mut(function)?;
@@ -246,12 +273,12 @@ impl Queue {
     }
 
     /// Reverses [`Queue::charge_retained`].
-    fn refund_retained(&mut self, function: u64, bytes: u64) -> Result<&mut Retained> {
+    fn refund_retained(&mut self, function: u64, bytes: u64) -> Result<()> {
         self.meta.bytes -= bytes;
         let queue = self.function_mut(function)?;
         queue.bytes -= bytes;
         queue.retained.bytes -= bytes;
-        Ok(&mut queue.retained)
+        Ok(())
     }
 }
 
@@ -284,7 +311,8 @@ impl Queue {
         tables.put(StateTable::Keys, &digest, &record.to_row())
     }
 
-    /// Returns the reply to a request of a job whose key is known, or has no room.
+    /// Returns the reply to a request of a job whose key is known or, in cluster version 2, has no
+    /// room.
     pub(crate) fn check_job_key(
         &mut self,
         tables: &impl TableReader,
@@ -295,19 +323,21 @@ impl Queue {
         if let Some(reply) = self.check_key(tables, key, &account)? {
             return Ok(Some(reply));
         }
-        if self.retained_room(&account, Retention::Key) < KEY_BYTES {
+        if !self.has_shares() && self.retained_room(&account, Retention::Key) < KEY_BYTES {
             return Ok(Some(Reply::Refused(Limit::FunctionRetained)));
         }
         Ok(None)
     }
 
-    /// Stores the key of the run or schedule with this id.
+    /// Stores the key of the run or schedule with this id, which `client` has requested.
     pub(crate) fn put_job_key(
         &mut self,
         tables: &mut impl Tables,
+        effects: &mut Vec<StateEffect>,
         key: IdempotencyKey,
         job: &FunctionId,
         id: [u8; 16],
+        client: ClientId,
     ) -> Result<()> {
         let function = self.ensure_function(job_keys(job));
         let record = KeyRecord {
@@ -315,37 +345,69 @@ impl Queue {
             fingerprint: key.fingerprint,
             id,
             secret: None,
+            evictable: None,
         };
         self.put_key(tables, key.digest, record)?;
 
-        self.set_expiry(tables, key.retention_ms, Expiry::JobKey(key))?;
-        Ok(())
+        self.retain_key(tables, key, client, Expiry::JobKey(key))?;
+        self.evict_above_limits(&mut Txn { tables, effects })
     }
 
-    /// Sets a timer, and returns its time.
-    fn set_expiry(
+    /// Starts the retention of a key, after which `expiry` runs. From cluster version 3 on, the key
+    /// becomes evictable data of `client`.
+    fn retain_key(
         &mut self,
         tables: &mut impl Tables,
-        after_ms: u64,
+        key: IdempotencyKey,
+        client: ClientId,
         expiry: Expiry,
-    ) -> Result<u64> {
-        let exact_ms = self.meta.clock_ms.saturating_add(after_ms);
-        let due_ms = exact_ms
-            .checked_next_multiple_of(EXPIRY_STEP_MS)
-            .unwrap_or(exact_ms);
+    ) -> Result<()> {
+        let due_ms = self.expiry_ms(key.retention_ms);
+        if !self.has_shares() {
+            self.put_expiry(tables, due_ms, expiry)?;
+            return Ok(());
+        }
+        let Some(mut record) = key_record(tables, &key.digest)? else {
+            return Ok(());
+        };
 
-        self.put_expiry(tables, due_ms, expiry)?;
-        Ok(due_ms)
+        self.refund_key(tables, key.digest, record)?;
+        let item = key_item(key.digest, record);
+        record.evictable = Some(self.add_evictable(tables, item, client, due_ms, expiry)?);
+        tables.put(StateTable::Keys, &key.digest, &record.to_row())
     }
 
+    /// Removes the bytes of a key from the account in which they count.
+    fn refund_key(
+        &mut self,
+        tables: &mut impl Tables,
+        digest: [u8; 16],
+        record: KeyRecord,
+    ) -> Result<()> {
+        if let Some(entry) = record.evictable {
+            return self.remove_evictable(tables, key_item(digest, record), entry);
+        }
+        self.refund_retained(record.function, KEY_BYTES)
+    }
+
+    /// Returns the time at which something expires that is kept for `after_ms`.
+    fn expiry_ms(&self, after_ms: u64) -> u64 {
+        let exact_ms = self.meta.clock_ms.saturating_add(after_ms);
+        exact_ms
+            .checked_next_multiple_of(EXPIRY_STEP_MS)
+            .unwrap_or(exact_ms)
+    }
+
+    /// Sets a timer, and returns its sequence number.
     pub(super) fn put_expiry(
         &mut self,
         tables: &mut impl Tables,
         due_ms: u64,
         expiry: Expiry,
-    ) -> Result<()> {
+    ) -> Result<u64> {
         let order = self.take_order();
-        tables.put(StateTable::Timers, &pair(due_ms, order), &expiry.to_row())
+        tables.put(StateTable::Timers, &pair(due_ms, order), &expiry.to_row())?;
+        Ok(order)
     }
 
     pub(super) fn run_expiry(
@@ -361,14 +423,22 @@ impl Queue {
         }
     }
 
-    fn delete_result(&mut self, txn: &mut Txn<'_, impl Tables>, id: RequestId) -> Result<()> {
+    pub(super) fn delete_result(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        id: RequestId,
+    ) -> Result<()> {
         let Some(result) = super::result(txn.tables, id)? else {
             return Ok(());
         };
 
-        let retained =
-            self.refund_retained(result.function, result_bytes(result.response.as_ref()))?;
-        retained.results -= 1;
+        let item = result_item(id, &result);
+        if let Some(entry) = result.evictable {
+            self.remove_evictable(txn.tables, item, entry)?;
+        } else {
+            self.refund_retained(result.function, item.bytes)?;
+        }
+        self.function_mut(result.function)?.retained.results -= 1;
 
         if let Some(response) = &result.response {
             for (file_id, file) in response.body.files() {
@@ -378,13 +448,37 @@ impl Queue {
         txn.tables.remove(StateTable::Results, &id.0)
     }
 
-    fn delete_key(&mut self, tables: &mut impl Tables, digest: [u8; 16]) -> Result<()> {
+    /// Deletes a result before it expires. One with a large body is stored again without it.
+    pub(super) fn evict_result(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        id: RequestId,
+    ) -> Result<()> {
+        let Some(mut result) = super::result(txn.tables, id)? else {
+            return Ok(());
+        };
+        self.delete_result(txn, id)?;
+
+        let queue = self.function_mut(result.function)?;
+        if let Some(entry) = result.evictable
+            && let Some(response) = &mut result.response
+            && response.body.bytes() > LARGE_BODY_BYTES
+        {
+            response.body = ResponseContent::Dropped(DropReason::Quota);
+            queue.retained.dropped_bodies += 1;
+            return self.put_result(txn.tables, id, result, entry.client);
+        }
+        queue.evicted_results += 1;
+        Ok(())
+    }
+
+    pub(super) fn delete_key(&mut self, tables: &mut impl Tables, digest: [u8; 16]) -> Result<()> {
         let Some(record) = key_record(tables, &digest)? else {
             return Ok(());
         };
 
-        let retained = self.refund_retained(record.function, KEY_BYTES)?;
-        retained.keys -= 1;
+        self.refund_key(tables, digest, record)?;
+        self.function_mut(record.function)?.retained.keys -= 1;
         tables.remove(StateTable::Keys, &digest)
     }
 
@@ -400,8 +494,12 @@ impl Queue {
             Expiry::Key(key.digest)
         };
         // Without a delay, the timer would be due again within the same command.
-        self.set_expiry(tables, key.retention_ms.max(1), next)?;
-        Ok(())
+        let key = IdempotencyKey {
+            retention_ms: key.retention_ms.max(1),
+            ..key
+        };
+        let client = record.evictable.map(|entry| entry.client);
+        self.retain_key(tables, key, client.unwrap_or_default(), next)
     }
 }
 
@@ -553,7 +651,7 @@ impl Queue {
         };
 
         if let Some(key) = key {
-            self.set_expiry(txn.tables, key.retention_ms, Expiry::Key(key.digest))?;
+            self.retain_key(txn.tables, key, queued.client, Expiry::Key(key.digest))?;
         }
         if let Some(retention) = retention {
             self.store_result(txn, &function, end, retention)?;
@@ -578,21 +676,13 @@ impl Queue {
         retention: ResultRetention,
     ) -> Result<()> {
         let queued = end.queued;
-        let available_bytes = self.retained_room(function, Retention::Bulk);
+        let available_bytes = if self.has_shares() {
+            eviction::result_body_bytes_max(&self.meta.limits, self.work().bytes)
+        } else {
+            self.retained_room(function, Retention::Bulk)
+        };
         let response = Self::response_for_receiver(end, ResponseReceiver::Result, available_bytes);
         self.count_dropped_body(queued.function, response.as_ref())?;
-
-        // A row in `Bodies` keeps the response's file from being removed.
-        if let Some(response) = &response {
-            for (id, file) in response.body.files() {
-                txn.tables.put(StateTable::Bodies, &id.0, &file.to_row())?;
-            }
-        }
-
-        let retained = self.charge_retained(queued.function, result_bytes(response.as_ref()))?;
-        retained.results += 1;
-        let expiry = Expiry::CallResult(end.id);
-        let expires_ms = self.set_expiry(txn.tables, retention.ttl_ms, expiry)?;
 
         let result = CallResult {
             function: queued.function,
@@ -600,15 +690,44 @@ impl Queue {
             outcome: end.outcome,
             enqueued_ms: queued.enqueued_ms,
             ended_ms: self.meta.clock_ms,
-            expires_ms,
+            expires_ms: self.expiry_ms(retention.ttl_ms),
             tries: queued.tries,
             last_attempt: queued.history.last().map(|attempt| attempt.end.clone()),
             response,
+            evictable: None,
         };
-        txn.tables
-            .put(StateTable::Results, &end.id.0, &result.to_row())?;
+        self.put_result(txn.tables, end.id, result, queued.client)?;
         txn.effects.push(StateEffect::Ended(end.id));
         Ok(())
+    }
+
+    /// Writes a result with its timer. From cluster version 3 on, it is evictable data of `client`.
+    fn put_result(
+        &mut self,
+        tables: &mut impl Tables,
+        id: RequestId,
+        mut result: CallResult,
+        client: ClientId,
+    ) -> Result<()> {
+        // A row in `Bodies` keeps the response's file from being removed.
+        if let Some(response) = &result.response {
+            for (id, file) in response.body.files() {
+                tables.put(StateTable::Bodies, &id.0, &file.to_row())?;
+            }
+        }
+
+        let item = result_item(id, &result);
+        let expiry = Expiry::CallResult(id);
+        if self.has_shares() {
+            let entry = self.add_evictable(tables, item, client, result.expires_ms, expiry)?;
+            result.evictable = Some(entry);
+        } else {
+            self.charge_retained(result.function, item.bytes)?;
+            self.put_expiry(tables, result.expires_ms, expiry)?;
+        }
+
+        self.function_mut(result.function)?.retained.results += 1;
+        tables.put(StateTable::Results, &id.0, &result.to_row())
     }
 
     /// Queues the request that sends the outcome of a call to its callback target.
@@ -620,12 +739,7 @@ impl Queue {
         callback: CallbackTarget,
         receiver: ResponseReceiver,
     ) -> Result<()> {
-        // Queued callbacks hold responses too, so their bytes reduce the room for this one.
-        let queue = self.function(&callback.queue);
-        let queued_bytes = queue.map_or(0, |queue| queue.bytes);
-        let available_bytes = self
-            .retained_room(&callback.queue, Retention::Bulk)
-            .saturating_sub(queued_bytes);
+        let available_bytes = self.callback_room(txn.tables, &callback.queue, end)?;
         let response = Self::response_for_receiver(end, receiver, available_bytes);
         self.count_dropped_body(end.queued.function, response.as_ref())?;
 
@@ -641,6 +755,28 @@ impl Queue {
         });
         self.insert(txn, enqueue, bytes, Some(extras))?;
         Ok(())
+    }
+
+    /// Returns the size of the largest body that the callback of a call may have.
+    fn callback_room(
+        &mut self,
+        tables: &impl TableReader,
+        queue: &FunctionId,
+        end: CallEnd<'_>,
+    ) -> Result<u64> {
+        if !self.has_shares() {
+            // Queued callbacks hold responses too, so their bytes reduce the room for this one.
+            let queued_bytes = self.function(queue).map_or(0, |queue| queue.bytes);
+            let room = self.retained_room(queue, Retention::Bulk);
+            return Ok(room.saturating_sub(queued_bytes));
+        }
+
+        let body_bytes = end.response.map_or(0, |response| response.body.bytes());
+        let work = pending_work(end.queued.client, body_bytes + REQUEST_OVERHEAD_BYTES);
+        match self.limit_or_share_reached(tables, queue, work)? {
+            Some(_) => Ok(0),
+            None => Ok(body_bytes),
+        }
     }
 
     /// Returns one receiver's copy of a call's response. A body above `available_bytes` is dropped.
@@ -710,6 +846,24 @@ fn key_record(tables: &impl TableReader, digest: &[u8; 16]) -> Result<Option<Key
 /// has one.
 fn job_keys(job: &FunctionId) -> FunctionId {
     FunctionId::new(&job.namespace, "").part(StoredPart::JobKeys)
+}
+
+fn key_item(digest: [u8; 16], record: KeyRecord) -> EvictableItem {
+    EvictableItem {
+        function: record.function,
+        kind: EvictableKind::Key,
+        name: digest,
+        bytes: EVICTABLE_KEY_BYTES,
+    }
+}
+
+fn result_item(id: RequestId, result: &CallResult) -> EvictableItem {
+    EvictableItem {
+        function: result.function,
+        kind: EvictableKind::CallResult,
+        name: id.0,
+        bytes: result_bytes(result.response.as_ref()),
+    }
 }
 
 fn result_bytes(response: Option<&CallResponse>) -> u64 {
@@ -788,7 +942,7 @@ fn callback_request(
         request,
         position,
         body_file,
-        client: ClientId::Gateway,
+        client: end.queued.client,
     }
 }
 

@@ -8,7 +8,7 @@ use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::Codec;
 
 use crate::state::queue::share::ClientHolding;
-use crate::state::tables::{Result, StateTable, TableReader, Tables};
+use crate::state::tables::{Result, StateTable, TableReader, Tables, decode};
 
 /// The number of a function, and one of its clients.
 pub(super) type HoldingKey = (u64, ClientId);
@@ -62,6 +62,26 @@ impl Holdings {
         }
         Ok(())
     }
+}
+
+/// Calls `visit` for each client that holds anything in the queue of a function.
+pub(crate) fn holdings_of(
+    tables: &impl TableReader,
+    function: u64,
+    mut visit: impl FnMut(ClientId, ClientHolding),
+) -> Result<()> {
+    let table = StateTable::Holdings;
+    let prefix = function.to_be_bytes();
+
+    for row in tables.scan(table, &prefix) {
+        let (key, value) = row?;
+        let Some(client) = key.strip_prefix(&prefix) else {
+            break;
+        };
+        let client = decode(table, &key, client.to_vec().into())?;
+        visit(client, decode(table, &key, value)?);
+    }
+    Ok(())
 }
 
 fn row_key((function, client): HoldingKey) -> Vec<u8> {

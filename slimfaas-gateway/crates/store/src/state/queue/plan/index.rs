@@ -1,12 +1,13 @@
 //! The index rows and counters of a request's phase.
 
 use slimfaas_model::client::ClientId;
+use slimfaas_model::codec::Codec;
 use slimfaas_model::id::RequestId;
 
 use super::{Queue, Txn};
 use crate::state::queue::call::{CallOutcome, CallResponse};
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
-use crate::state::queue::share::Amount;
+use crate::state::queue::share::{Amount, ClientHolding, EvictableKind};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, pair, unpair};
 
 impl Queue {
@@ -18,13 +19,16 @@ impl Queue {
         queued: &mut QueuedRequest,
     ) -> Result<()> {
         self.function_mut(queued.function)?.discount(queued);
-        self.change_holding(txn.tables, queued, Amount::remove_item)?;
+        self.account(txn.tables, queued, Amount::remove_item)?;
         if let RequestPhase::Running { by, .. } = queued.phase {
             self.adjust_running_count(by, -1);
         }
 
         if let Some((table, key)) = index_row(queued) {
             txn.tables.remove(table, &key)?;
+        }
+        if let Some(key) = eviction_row(queued) {
+            txn.tables.remove(StateTable::Evictable, &key)?;
         }
         if let Some(time) = queued.timer_ms.take() {
             txn.tables
@@ -51,7 +55,7 @@ impl Queue {
         if phase == RequestPhase::Ready {
             queue.backoff.record_ready(queued.client, queued.order);
         }
-        self.change_holding(txn.tables, queued, Amount::add_item)?;
+        self.account(txn.tables, queued, Amount::add_item)?;
         if let RequestPhase::Running { by, .. } = phase {
             self.meta.last_assigned = by.node;
             self.adjust_running_count(by, 1);
@@ -60,6 +64,9 @@ impl Queue {
         if let Some((table, key)) = index_row(queued) {
             txn.tables.put(table, &key, &id.0)?;
         }
+        if let Some(key) = eviction_row(queued) {
+            txn.tables.put(StateTable::Evictable, &key, &id.0)?;
+        }
         if let Some(due_ms) = timer_ms {
             txn.tables
                 .put(StateTable::Timers, &pair(due_ms, queued.order), &id.0)?;
@@ -67,27 +74,38 @@ impl Queue {
         txn.put_request(id, queued)
     }
 
-    /// Adds a request to its client's holding, or removes it, as `change` does with its bytes.
-    fn change_holding(
+    /// Adds a request to its client's holding and to the total of evictable data, or removes it, as
+    /// `change` does with its bytes.
+    fn account(
         &mut self,
         tables: &impl TableReader,
         queued: &QueuedRequest,
         change: fn(&mut Amount, u64),
     ) -> Result<()> {
-        if queued.client == ClientId::Gateway {
+        if queued.is_evictable() {
+            change(&mut self.evictable, queued.bytes);
+        }
+        self.change_holding(tables, queued.function, queued.client, |holding| {
+            change(holding.amount_of(queued), queued.bytes);
+        })
+    }
+
+    pub(super) fn change_holding(
+        &mut self,
+        tables: &impl TableReader,
+        function: u64,
+        client: ClientId,
+        change: impl FnOnce(&mut ClientHolding),
+    ) -> Result<()> {
+        if client == ClientId::Gateway {
             return Ok(());
         }
 
-        let key = (queued.function, queued.client);
-        let holding = self.holdings.get_mut(tables, key)?;
-        let Some(amount) = holding.amount_of(queued) else {
-            return Ok(());
-        };
-        change(amount, queued.bytes);
+        let holding = self.holdings.get_mut(tables, (function, client))?;
+        change(holding);
 
         let holding = *holding;
-        let queue = self.function_mut(queued.function)?;
-        queue.holders.update(queued.client, holding);
+        self.function_mut(function)?.holders.update(client, holding);
         Ok(())
     }
 
@@ -139,6 +157,36 @@ fn index_row(queued: &QueuedRequest) -> Option<(StateTable, [u8; 16])> {
         RequestPhase::Dead { order, .. } => Some((StateTable::Dead, pair(queued.function, order))),
         RequestPhase::Accepted { .. } | RequestPhase::Waiting => None,
     }
+}
+
+/// Returns the key under which a client's evictable dead letter is in the eviction index. Those of
+/// all clients are found through [`StateTable::Dead`].
+fn eviction_row(queued: &QueuedRequest) -> Option<Vec<u8>> {
+    let RequestPhase::Dead { order, .. } = queued.phase else {
+        return None;
+    };
+    if queued.is_protected || queued.client == ClientId::Gateway {
+        return None;
+    }
+
+    let client = Some(queued.client);
+    let prefix = eviction_prefix(queued.function, client, EvictableKind::DeadLetter);
+    Some([&prefix[..], &order.to_be_bytes()].concat())
+}
+
+/// Returns the start of the keys under which the eviction index lists one kind of a function's data
+/// by age: that of one client, or that of all.
+pub(super) fn eviction_prefix(
+    function: u64,
+    client: Option<ClientId>,
+    kind: EvictableKind,
+) -> Vec<u8> {
+    [
+        &function.to_be_bytes()[..],
+        &client.to_row(),
+        &kind.to_row(),
+    ]
+    .concat()
 }
 
 /// Reads the request that the index row at `key` of `table` names.

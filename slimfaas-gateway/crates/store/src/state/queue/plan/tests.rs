@@ -3,6 +3,7 @@
 mod backoff;
 mod durable;
 mod model;
+mod shares;
 
 use proptest::prelude::*;
 use slimfaas_model::request::BodyFile;

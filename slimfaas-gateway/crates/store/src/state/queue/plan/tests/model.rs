@@ -337,6 +337,8 @@ impl Model {
             | Command::Capacity { .. }
             | Command::ClockStep { .. }
             | Command::ClockAhead(_)
+            | Command::DeleteMany(_)
+            | Command::Forget { .. }
             | Command::Tick { .. } => unreachable!("the model has no durable calls"),
         }
     }

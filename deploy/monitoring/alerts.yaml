@@ -104,10 +104,21 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: >-
-              Dead letters of {{ $labels.namespace }}/{{ $labels.function }} exceed a limit, and the oldest are lost.
+              Dead letters of {{ $labels.namespace }}/{{ $labels.function }} exceed a limit, and some are lost.
             runbook: >-
-              The function rejects many calls with a 4xx. Correct it or its callers, then replay or delete them; see
-              docs/asynchronous.md#dead-letters.
+              The function rejects many calls with a 4xx. `slimfaas queue clients` shows the largest holder, which loses
+              them first. Correct the function or that caller; see docs/fair-shares.md.
+        - alert: SlimFaasClientFillsQueue
+          expr: max by (namespace, function) (slimfaas_function_largest_client_ratio) > 0.5
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: >-
+              One client uses {{ $value | humanizePercentage }} of its share of the queue of
+              {{ $labels.namespace }}/{{ $labels.function }}.
+            runbook: >-
+              That client gets 429 at the limit. `slimfaas queue clients` names it, and `slimfaas queue purge --client`
+              deletes what it holds; see docs/fair-shares.md.
 
     - name: slimfaas-kafka
       rules:
@@ -163,7 +174,25 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: Results or callbacks of {{ $labels.namespace }}/{{ $labels.function }} lack the body of their response.
-            runbook: The bodies are too large, or the quota of results is used up; see docs/durable-calls.md.
+            runbook: The bodies are too large, or the store has no room for them; see docs/fair-shares.md.
+        - alert: SlimFaasResultsEvicted
+          # `increase` would miss evictions before a new queue's first sample.
+          expr: |-
+            max by (namespace, function) (
+              slimfaas_async_results_evicted_total + slimfaas_async_idempotency_keys_evicted_total
+            ) > (
+              max by (namespace, function) (
+                last_over_time(slimfaas_async_results_evicted_total[15m] offset 15m)
+                + last_over_time(slimfaas_async_idempotency_keys_evicted_total[15m] offset 15m)
+              )
+              or 0 * max by (namespace, function) (slimfaas_async_results_evicted_total)
+            )
+          labels: {severity: warning}
+          annotations:
+            summary: Results or idempotency keys of {{ $labels.namespace }}/{{ $labels.function }} are evicted before they expire.
+            runbook: >-
+              `slimfaas queue clients` shows the largest holder, which loses them first. Shorten their retention, or enlarge
+              the volume; see docs/fair-shares.md.
         - alert: SlimFaasEventsLost
           # A series begins with its first delivery, which `increase` does not see.
           expr: |-
@@ -354,7 +383,10 @@ spec:
               {{ $value | humanizeDuration }}.
             runbook: Check the time synchronization of the nodes, and see docs/operations.md#wrong-clocks.
         - alert: SlimFaasQueueNearlyFull
-          expr: max by (namespace) (slimfaas_store_queued_bytes / slimfaas_store_quota_bytes) > 0.8
+          expr: |-
+            max by (namespace) (
+              (slimfaas_store_queued_bytes - slimfaas_store_evictable_bytes) / slimfaas_store_quota_bytes
+            ) > 0.8
           for: 10m
           labels: {severity: warning}
           annotations:

@@ -56,6 +56,18 @@ tests:
       - {series: 'slimfaas_async_dead_letters_evicted_total{namespace="well", function="old"}', values: 7x21}
       - {series: 'slimfaas_async_dead_letters_evicted_total{namespace="well", function="scrape-failed"}', values: 7x4 stale 7x15}
 
+      # SlimFaasClientFillsQueue: lasting; a short burst.
+      - {series: 'slimfaas_function_largest_client_ratio{namespace="ill", function="flooded"}', values: 0.9x21}
+      - {series: 'slimfaas_function_largest_client_ratio{namespace="well", function="busy"}', values: 0x17 0.9x4}
+
+      # SlimFaasResultsEvicted: results before the first sample, further keys; long ago.
+      - {series: 'slimfaas_async_results_evicted_total{namespace="ill", function="new"}', values: _x10 7x10}
+      - {series: 'slimfaas_async_idempotency_keys_evicted_total{namespace="ill", function="new"}', values: _x10 0x10}
+      - {series: 'slimfaas_async_results_evicted_total{namespace="ill", function="flooded"}', values: 0x21}
+      - {series: 'slimfaas_async_idempotency_keys_evicted_total{namespace="ill", function="flooded"}', values: 0+5x21}
+      - {series: 'slimfaas_async_results_evicted_total{namespace="well", function="old"}', values: 7x21}
+      - {series: 'slimfaas_async_idempotency_keys_evicted_total{namespace="well", function="old"}', values: 7x21}
+
       # SlimFaasResponsesDropped: with the first sample; long ago.
       - {series: 'slimfaas_async_dropped_responses_total{namespace="ill", function="new"}', values: _x10 1x10}
       - {series: 'slimfaas_async_dropped_responses_total{namespace="well", function="old"}', values: 1x21}
@@ -175,7 +187,9 @@ tests:
       # SlimFaasQueueNearlyFull
       - {series: 'slimfaas_store_queued_bytes{namespace="ill"}', values: 81x21}
       - {series: 'slimfaas_store_quota_bytes{namespace="ill"}', values: 100x21}
-      - {series: 'slimfaas_store_queued_bytes{namespace="well"}', values: 79x21}
+      - {series: 'slimfaas_store_evictable_bytes{namespace="ill"}', values: 0x21}
+      - {series: 'slimfaas_store_queued_bytes{namespace="well"}', values: 99x21}
+      - {series: 'slimfaas_store_evictable_bytes{namespace="well"}', values: 20x21}
       - {series: 'slimfaas_store_quota_bytes{namespace="well"}', values: 100x21}
 
       # SlimFaasGatewaySilent: for long, and for a minute.
@@ -226,6 +240,9 @@ tests:
           - {value: 1, labels: '{alertname="SlimFaasDeadLetters", namespace="ill", function="new"}'}
           - {value: 1, labels: '{alertname="SlimFaasQueueSuspended", namespace="ill", function="down"}'}
           - {value: 1, labels: '{alertname="SlimFaasDeadLettersEvicted", namespace="ill", function="new"}'}
+          - {value: 1, labels: '{alertname="SlimFaasClientFillsQueue", namespace="ill", function="flooded"}'}
+          - {value: 1, labels: '{alertname="SlimFaasResultsEvicted", namespace="ill", function="new"}'}
+          - {value: 1, labels: '{alertname="SlimFaasResultsEvicted", namespace="ill", function="flooded"}'}
           - {value: 1, labels: '{alertname="SlimFaasResponsesDropped", namespace="ill", function="new"}'}
           - {value: 1, labels: '{alertname="SlimFaasEventsLost", namespace="ill", event="paid", outcome="refused"}'}
           - {value: 1, labels: '{alertname="SlimFaasEventsLost", namespace="ill", event="paid", outcome="cut"}'}

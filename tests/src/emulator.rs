@@ -48,12 +48,23 @@ pub fn kernel(version: &str) -> Result<PathBuf> {
         .with_context(|| format!("Linux {version} is not installed"))
 }
 
+/// The source of time of an emulated machine.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum GuestClock {
+    /// The host's clock.
+    Host,
+    /// One nanosecond for each instruction, so that no timeout in the guest depends on the load of
+    /// the host.
+    Instructions,
+}
+
 /// An emulated machine whose initramfs contains busybox and the added files.
 pub struct Machine {
     scratch: Scratch,
     root: PathBuf,
     memory_mib: u32,
     timeout: Duration,
+    clock: GuestClock,
 }
 
 impl Machine {
@@ -70,6 +81,7 @@ impl Machine {
             root,
             memory_mib: 1024,
             timeout: TIMEOUT,
+            clock: GuestClock::Host,
         };
 
         let busybox = Command::new("sh")
@@ -87,6 +99,12 @@ impl Machine {
             timeout,
             ..self
         }
+    }
+
+    /// Sets the source of time.
+    #[must_use]
+    pub fn with_clock(self, clock: GuestClock) -> Self {
+        Self { clock, ..self }
     }
 
     /// Copies a file into `/bin`.
@@ -143,6 +161,9 @@ impl Machine {
 
         let mut qemu = Command::new("qemu-system-x86_64");
         qemu.args(["-accel", "tcg", "-cpu", "Nehalem"]);
+        if self.clock == GuestClock::Instructions {
+            qemu.args(["-icount", "shift=0"]);
+        }
         qemu.args(["-nographic", "-no-reboot"]);
         qemu.arg("-m").arg(self.memory_mib.to_string());
         qemu.arg("-kernel").arg(kernel);

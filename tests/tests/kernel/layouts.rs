@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use slimfaas_tests::api_server::pod;
-use slimfaas_tests::emulator::{self, Machine};
+use slimfaas_tests::emulator::{self, GuestClock, Machine};
 use slimfaas_tests::process::Server;
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::tools::{self, agent_binary};
@@ -167,7 +167,7 @@ fn guard_and_freezer_work_with_only_cgroup_v2() {
 /// Runs the scenario above, by this executable, on an emulated machine.
 fn emulate(object: &Path, kernel: &Path) -> Result<()> {
     let actor = env!("CARGO_BIN_EXE_kernel-actor");
-    let machine = Machine::new()?;
+    let machine = Machine::new()?.with_clock(GuestClock::Instructions);
     machine.add(object, "slimfaas-programs.o")?;
     // The Kubernetes client needs a root certificate, even without TLS.
     machine.add(Path::new("/etc/ssl/certs/ca-certificates.crt"), "roots.crt")?;

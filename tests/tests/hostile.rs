@@ -17,6 +17,7 @@ mod hostile {
     mod protocol;
     mod proxied;
     mod responses;
+    mod retained;
     mod scrapes;
     mod servers;
     mod shares;

@@ -33,9 +33,10 @@ use slimfaas_store::state::queue::admission::{self, FirstPhase, NewWork, StoredW
 use slimfaas_store::state::queue::call::{CallOptions, IdempotencyKey, ResultRetention, Start};
 use slimfaas_store::state::queue::command::{Command, Enqueue, Limit, NewCall, QueueQuota, Reply};
 use slimfaas_store::state::queue::request::LogPosition;
-use slimfaas_store::state::queue::share;
+use slimfaas_store::state::queue::share::{self, HELD_PER_FREE};
 use slimfaas_store::state::version::{VERSION_BACKOFF, VERSION_DURABLE_CALLS};
 use slimfaas_store::{REQUEST_OVERHEAD_BYTES, Store, StoreError};
+use tokio::task::JoinSet;
 
 use super::options::{self, policy};
 use super::rejection::store_rejection;
@@ -54,6 +55,9 @@ const UPLOADS_IN_MEMORY: u64 = 48;
 
 /// Uploads are accounted for received bytes, in steps of this size.
 const UPLOAD_STEP_BYTES: u64 = 256 << 10;
+
+/// Interval at which an upload checks that it leaves room for others, also while it is stalled.
+const HEADROOM_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Size assumed for a body that does not exist yet.
 const EMPTY_BODY_BYTES: u64 = 0;
@@ -198,7 +202,8 @@ impl IntakeShared {
     /// functions.
     fn copied_body_bytes_max(&self, head_bytes: u64, copies: u64) -> u64 {
         let quota = self.quota();
-        let queue_bytes = quota.function_bytes.min(quota.total_bytes / copies.max(1));
+        let store_share = admission::store_share(&quota);
+        let queue_bytes = quota.function_bytes.min(store_share / copies.max(1));
 
         let overhead = head_bytes + REQUEST_OVERHEAD_BYTES;
         let room = share::largest_share(queue_bytes).saturating_sub(overhead);
@@ -250,7 +255,9 @@ impl IntakeShared {
         work: NewWork,
     ) -> Result<(), Rejection> {
         // Proposals wait in memory, so a slow store must push back before they exhaust it.
-        if proposing.total > self.memory_bytes {
+        let by_client = proposing.by_client.get(&work.client).copied().unwrap_or(0);
+        let free_memory_bytes = self.memory_bytes.saturating_sub(proposing.total);
+        if free_memory_bytes == 0 || by_client / HELD_PER_FREE > free_memory_bytes {
             return Err(store_rejection(StoreError::Busy));
         }
 
@@ -260,7 +267,6 @@ impl IntakeShared {
         let mut holding = queue.holders.holding(work.client);
 
         let for_function = proposing.by_function.get(function).copied().unwrap_or(0);
-        let by_client = proposing.by_client.get(&work.client).copied().unwrap_or(0);
         store.bytes += proposing.total;
         queue.bytes += for_function;
         holding.pending.bytes += by_client.min(for_function);
@@ -329,6 +335,20 @@ impl IntakeShared {
         let work_bytes = self.store.work().bytes;
         self.uploading
             .set_limit(self.quota().total_bytes.saturating_sub(work_bytes));
+    }
+
+    /// Returns the room for body files that large uploads must leave to small ones and to responses.
+    fn headroom_bytes(&self) -> u64 {
+        self.limits.total_bytes / 8
+    }
+
+    /// Aborts an upload of a client that has much under way, if the room for body files is short.
+    /// Each gateway has the files of all, so each sees the shortage and acts on its own clients.
+    fn keep_headroom(&self) {
+        let headroom_bytes = self.headroom_bytes();
+        if self.bodies.upload_room() < headroom_bytes {
+            self.uploading.revoke_above(headroom_bytes / 2);
+        }
     }
 
     /// Checks that the queue of a call's callback has room for an empty request. The size of the
@@ -584,6 +604,9 @@ impl Intake for QueueIntake {
                 .await
                 .map_err(upload_rejection)?;
 
+            let mut headroom_check = JoinSet::new();
+            headroom_check.spawn(check_headroom(Arc::clone(intake)));
+
             let intake = Arc::clone(intake);
             let upload: Box<dyn BodyUpload> = Box::new(Uploading {
                 intake,
@@ -594,6 +617,7 @@ impl Intake for QueueIntake {
                 upload: file_upload,
                 grant: disk_grant,
                 _buffer: buffer,
+                _headroom_check: headroom_check,
             });
             Ok(upload)
         })
@@ -620,6 +644,22 @@ impl Intake for QueueIntake {
                 })
         })
     }
+}
+
+async fn check_headroom(intake: Arc<IntakeShared>) {
+    loop {
+        tokio::time::sleep(HEADROOM_INTERVAL).await;
+        intake.keep_headroom();
+    }
+}
+
+/// Runs `storing` to its end even if the client disconnects, so that the files of a request that
+/// turns out not to be stored are removed at once. All of its steps have timeouts.
+async fn despite_disconnect<T: Send + 'static>(
+    storing: impl Future<Output = Result<T, Rejection>> + Send + 'static,
+) -> Result<T, Rejection> {
+    let outcome = tokio::spawn(storing).await;
+    outcome.unwrap_or(Err(Rejection::QueueUnavailable))
 }
 
 /// Returns the share of one upload in a memory for bodies of this size.
@@ -687,6 +727,8 @@ struct Uploading {
     upload: Upload,
     grant: BodyGrant,
     _buffer: Buffer,
+    /// Runs [`check_headroom`] until the upload ends.
+    _headroom_check: JoinSet<()>,
 }
 
 impl Uploading {
@@ -705,6 +747,7 @@ impl Uploading {
             self.written,
         )?;
         self.intake.update_upload_limit();
+        self.intake.keep_headroom();
 
         let needed = self.written - granted;
         let remaining = self.intake.body_bytes_max(0).saturating_sub(granted);
@@ -726,7 +769,7 @@ impl BodyUpload for Uploading {
 
     /// Completes the body file, and stores the request that refers to it.
     fn finish(self: Box<Self>, request: Accepted) -> IntakeFuture<'static, Receipt> {
-        Box::pin(async move {
+        Box::pin(despite_disconnect(async move {
             // `_buffer` keeps the memory of the upload reserved until the request is stored.
             let Self {
                 intake,
@@ -752,7 +795,7 @@ impl BodyUpload for Uploading {
             }
 
             outcome.map_err(|failure| failure.rejection)
-        })
+        }))
     }
 }
 

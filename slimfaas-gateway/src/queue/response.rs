@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use slimfaas_model::function::FunctionId;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::id::RequestId;
 use slimfaas_proxy::budget::body::{BodyMemory, Buffer, Purpose};
 use slimfaas_proxy::queued::ResponsePart;
@@ -14,6 +14,7 @@ use slimfaas_store::bodies::{Bodies, StoredBody, Upload};
 use slimfaas_store::state::queue::call::{
     CallResponse, DropReason, INLINE_RESPONSE_BYTES_MAX, ResponseContent,
 };
+use slimfaas_store::state::queue::command::Assignment;
 use slimfaas_store::state::queue::eviction;
 use tokio::sync::mpsc;
 
@@ -45,12 +46,11 @@ enum RecordedBody {
 
 impl Recorder {
     /// Receives a response until its sender is dropped. The body stays in memory until it exceeds
-    /// the inline limit, and is then streamed to `receiver_count` files: one for the call's result
-    /// and one for its callback, if it has them.
+    /// the inline limit, and is then streamed to files: one for the call's result and one for its
+    /// callback, if it has them.
     pub(super) async fn record(
         &self,
-        function: &FunctionId,
-        receiver_count: usize,
+        assignment: &Assignment,
         mut parts: mpsc::Receiver<ResponsePart>,
     ) -> Recording {
         let mut headers = Vec::new();
@@ -63,9 +63,7 @@ impl Recorder {
             }
 
             if buffered_body.len() > INLINE_RESPONSE_BYTES_MAX {
-                let body = self
-                    .upload(function, receiver_count, buffered_body.into(), parts)
-                    .await;
+                let body = self.upload(assignment, buffered_body.into(), parts).await;
                 return Recording { headers, body };
             }
         }
@@ -80,17 +78,16 @@ impl Recorder {
     /// arrived, and `parts` yields the rest.
     async fn upload(
         &self,
-        function: &FunctionId,
-        receiver_count: usize,
+        assignment: &Assignment,
         first_chunk: Bytes,
         parts: mpsc::Receiver<ResponsePart>,
     ) -> Result<RecordedBody, DropReason> {
         let free_quota_bytes =
             eviction::result_body_bytes_max(&self.store.quota(), self.store.work().bytes);
 
-        let buffer = self.reserve_memory(function, receiver_count).await?;
+        let buffer = self.reserve_memory(assignment).await?;
         let write_files = async {
-            let mut uploads = self.start_uploads(receiver_count).await?;
+            let mut uploads = self.start_uploads(assignment.receivers).await?;
             copy_body(first_chunk, parts, &mut uploads, &buffer, free_quota_bytes).await?;
             Ok(uploads)
         };
@@ -107,21 +104,20 @@ impl Recorder {
         Ok(RecordedBody::Uploads(uploads, buffer))
     }
 
-    async fn reserve_memory(
-        &self,
-        function: &FunctionId,
-        receivers: usize,
-    ) -> Result<Buffer, DropReason> {
-        // A response is accounted to its function, and to no client.
-        let client = Ipv4Addr::UNSPECIFIED.into();
-        let purpose = Purpose::Call(function.clone());
+    async fn reserve_memory(&self, assignment: &Assignment) -> Result<Buffer, DropReason> {
+        // A response is accounted to the client that has asked for it.
+        let client = match assignment.client {
+            ClientId::Address(address) => address,
+            ClientId::Gateway => Ipv4Addr::UNSPECIFIED.into(),
+        };
+        let purpose = Purpose::Call(assignment.function.clone());
         let mut buffer = self
             .memory
             .buffer(client, purpose)
             .await
             .map_err(not_stored)?;
 
-        let bytes = receivers as u64 * upload_memory(self.memory.limit());
+        let bytes = assignment.receivers as u64 * upload_memory(self.memory.limit());
         buffer.grow_to(bytes).await.map_err(not_stored)?;
         Ok(buffer)
     }

@@ -756,7 +756,7 @@ async fn propose_outcome_with_response(
     parts: mpsc::Receiver<ResponsePart>,
     pending_outcome: impl Future<Output = AttemptEnd>,
 ) {
-    let pending_recording = recorder.record(&assignment.function, assignment.receivers, parts);
+    let pending_recording = recorder.record(assignment, parts);
     let (outcome, recording) = tokio::join!(pending_outcome, pending_recording);
     let Some(status) = outcome.status() else {
         // The attempt has no complete response, so the partial recording is discarded.

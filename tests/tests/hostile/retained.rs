@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use slimfaas_tests::backend::{Backend, Reply, Request, keep};
 use slimfaas_tests::gateway::{Fixed, Gateway};
 use slimfaas_tests::http1::eventually;
+use slimfaas_tests::nodes::PeerGroup;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::tools;
 
@@ -38,6 +39,16 @@ fn respond(request: &Request) -> Reply {
     ))
 }
 
+/// Waits for the end of a call, and checks the status and the size of its result.
+fn expect_result(client: ProxiedClient, path: &str, status: u16, bytes: usize) -> Result<()> {
+    let answer = eventually("the call ends", TIMEOUT, || {
+        let answer = client.request(&format!("GET {path}"), "Prefer: wait=5\r\n", "")?;
+        Ok((answer.status != 202).then_some(answer))
+    })?;
+    assert_eq!((answer.status, answer.body.len()), (status, bytes));
+    Ok(())
+}
+
 impl Shop {
     fn start(volume: &str) -> Result<Self> {
         let backend = Backend::start(respond)?;
@@ -58,6 +69,7 @@ impl Shop {
             .function("f", &url, &annotations)
             .function("g", &url, &annotations)
             .start_ready()?;
+        gateway.wait_for_metric("slimfaas_store_version", &[], 3)?;
 
         Ok(Self {
             attacker: ProxiedClient::new(gateway.address, ATTACKER),
@@ -96,16 +108,6 @@ impl Shop {
         Ok(location(&answer)? + "/result")
     }
 
-    fn expect_result(&self, path: &str, status: u16, bytes: usize) -> Result<()> {
-        let answer = eventually("the call ends", TIMEOUT, || {
-            let line = format!("GET {path}");
-            let answer = self.honest.request(&line, "Prefer: wait=5\r\n", "")?;
-            Ok((answer.status != 202).then_some(answer))
-        })?;
-        assert_eq!((answer.status, answer.body.len()), (status, bytes));
-        Ok(())
-    }
-
     /// Checks that the honest client can use every kind of call.
     fn expect_open(&self, name: &str) -> Result<()> {
         let target = format!("{name}/200/{MIB}");
@@ -117,7 +119,7 @@ impl Shop {
         let second = self.call(&target, ordered)?;
 
         for path in [plain, delayed, first, second] {
-            self.expect_result(&path, 200, MIB)?;
+            expect_result(self.honest, &path, 200, MIB)?;
         }
         Ok(())
     }
@@ -158,7 +160,7 @@ fn a_dead_letter_does_not_close_the_queue_of_another_function() -> Result<()> {
     let mut results = Vec::new();
     for _ in 0..5 {
         let path = shop.call(&format!("g/200/{}", 7 * MIB), "")?;
-        shop.expect_result(&path, 200, 7 * MIB)?;
+        expect_result(shop.honest, &path, 200, 7 * MIB)?;
         results.push(path);
     }
 
@@ -168,7 +170,7 @@ fn a_dead_letter_does_not_close_the_queue_of_another_function() -> Result<()> {
         shop.expect_open("g")?;
     }
     for path in results {
-        shop.expect_result(&path, 200, 7 * MIB)?;
+        expect_result(shop.honest, &path, 200, 7 * MIB)?;
     }
     Ok(())
 }
@@ -214,7 +216,7 @@ fn results_and_keys_of_empty_calls_never_cause_a_rejection() -> Result<()> {
     let shop = Shop::start("32MiB")?;
     let key = "Idempotency-Key: 5f0c1b9e-6d0a-4a55-9a55-0b1f6f1f3a77\r\n";
     let honest = shop.call("f/200/100", key)?;
-    shop.expect_result(&honest, 200, 100)?;
+    expect_result(shop.honest, &honest, 200, 100)?;
 
     let mut connection = shop.attacker.connect()?;
     for round in 0..70 {
@@ -231,7 +233,7 @@ fn results_and_keys_of_empty_calls_never_cause_a_rejection() -> Result<()> {
         ensure!(shop.gateway.metric(&metric, &[])? > 0, "{metric}");
     }
     assert_eq!(shop.call("f/200/100", key)?, honest);
-    shop.expect_result(&honest, 200, 100)
+    expect_result(shop.honest, &honest, 200, 100)
 }
 
 #[test]
@@ -256,4 +258,49 @@ fn rejected_calls_evict_only_the_dead_letters_of_their_client() -> Result<()> {
         assert_eq!(after["DeadLetters"][index], before["DeadLetters"][index]);
     }
     Ok(())
+}
+
+#[test]
+fn stalled_uploads_to_other_gateways_leave_room_for_bodies() -> Result<()> {
+    let backend = Backend::start(respond)?;
+    let dir = Scratch::new("store")?;
+    let peers = PeerGroup::new(&dir)?;
+    let annotations = json!({"SlimFaas/ResultTtlSeconds": "600"});
+
+    let mut gateways = Vec::new();
+    for node in 0..3 {
+        let member = peers
+            .member(node, Fixed::new())
+            .set("SlimFaas__Store__VolumeBytes", "256MiB")
+            .set("SlimFaas__TrustedProxies", PROXY)
+            .function("f", format!("http://{}", backend.address), &annotations);
+        gateways.push(member.start()?);
+    }
+    for gateway in &gateways {
+        gateway.wait_for_metric("slimfaas_store_voters", &[], 3)?;
+        gateway.wait_for_metric("slimfaas_store_version", &[], 3)?;
+    }
+
+    // Together these are more than the 48 MiB that uploads may write on each gateway.
+    let mut stalled = Vec::new();
+    for (gateway, bytes) in [(0, 12), (0, 12), (1, 12), (1, 11), (1, 1)] {
+        let attacker = ProxiedClient::new(gateways[gateway].address, ATTACKER);
+        let head = attacker.head("POST /async-function/f/200", "", 13 * MIB);
+        let mut connection = attacker.connect()?;
+        // The gateway may abort the upload.
+        let _ = connection.send(head + &"a".repeat(bytes * MIB));
+        stalled.push(connection);
+    }
+    eventually("an upload is aborted", TIMEOUT, || {
+        let mut aborted = 0;
+        for gateway in &gateways {
+            aborted += gateway.metric("slimfaas_budget_revoked_total", &["uploads"])?;
+        }
+        Ok((aborted > 0).then_some(()))
+    })?;
+
+    let honest = ProxiedClient::new(gateways[2].address, HONEST);
+    let line = format!("POST /async-function/f/200/{MIB}");
+    let accepted = honest.expect(202, &line, "", &"h".repeat(MIB))?;
+    expect_result(honest, &(location(&accepted)? + "/result"), 200, MIB)
 }

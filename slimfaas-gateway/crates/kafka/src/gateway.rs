@@ -152,6 +152,7 @@ impl GatewayResult {
         self.status == Some(StatusCode::UNPROCESSABLE_ENTITY)
     }
 
+    /// Returns whether a gateway of cluster version 2 cannot store the key. Later ones make room.
     fn has_no_room_for_keys(&self) -> bool {
         self.status == Some(StatusCode::TOO_MANY_REQUESTS)
             && self.detail.contains("function_retained_bytes")

@@ -153,6 +153,18 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
         self.limit.store(limit, Ordering::Relaxed);
     }
 
+    /// Revokes one grant of a client that holds more than `amount`, if there is such a client.
+    pub fn revoke_above(&self, amount: u64) {
+        let mut accounts = self.accounts.lock();
+        if let Some(victim) = accounts.victim_above(amount)
+            && let Some(holding) = accounts.close(&victim)
+        {
+            self.used.store(accounts.used(), Ordering::Relaxed);
+            self.revoked.fetch_add(1, Ordering::Relaxed);
+            holding.revoke();
+        }
+    }
+
     /// The amount that a client holds.
     pub(crate) fn held_by(&self, client: IpAddr) -> u64 {
         self.accounts.lock().held_by(account_of(client))

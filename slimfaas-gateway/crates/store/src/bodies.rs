@@ -196,6 +196,12 @@ impl Bodies {
         fetch::open(&self.0, id, file).await
     }
 
+    /// Returns the bytes that uploads may still write on this node, which also has the incomplete
+    /// files of its peers.
+    pub fn upload_room(&self) -> u64 {
+        self.0.dir.upload_room()
+    }
+
     /// Removes the body of a request that is done.
     pub fn release(&self, id: RequestId) {
         // After the worker has stopped, the next process's sweep removes it.

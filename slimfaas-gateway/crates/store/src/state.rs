@@ -22,7 +22,6 @@ pub mod version;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::{Codec, fixed, record};
 use slimfaas_model::id::{RequestId, RunId, ScheduleId};
 
@@ -270,6 +269,7 @@ impl ReplicatedState {
             return Ok(Reply::Stale);
         };
         let job = job.clone();
+        let client = command.share().map(|share| share.client);
 
         if let Some(reply) = self.queue.check_job_key(tables, &key, &job)? {
             return Ok(reply);
@@ -278,7 +278,7 @@ impl ReplicatedState {
         let reply = self.jobs.apply(command, self.queue.clock_ms(), tables)?;
         if reply == Reply::Done {
             self.queue
-                .put_job_key(tables, effects, key, &job, id, ClientId::Gateway)?;
+                .put_job_key(tables, effects, key, &job, id, client.unwrap_or_default())?;
         }
         Ok(reply)
     }

@@ -355,7 +355,7 @@ fn queue_overview(queue: &FunctionQueue, oldest: Option<Age>) -> QueueOverview {
         waiting: queue.waiting,
         dead: queue.dead,
         oldest_seconds: oldest,
-        bytes: queue.bytes + queue.dead_bytes,
+        bytes: queue.quota_bytes() + queue.evictable().bytes(),
         paused: queue.paused,
         backoff: queue.backoff.state(),
         delayed: queue.retained.delayed,

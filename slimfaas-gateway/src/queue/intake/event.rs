@@ -14,7 +14,7 @@ use slimfaas_proxy::queued::{
     Accepted, AcceptedEvent, Content, EventReceipt, LOGGED_BODY_BYTES_MAX,
 };
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_store::bodies::StoredBody;
+use slimfaas_store::bodies::{StoredBody, UploadError};
 use slimfaas_store::state::queue::command::{Command, NewCall, Reply};
 use slimfaas_store::state::version::VERSION_BACKOFF;
 
@@ -142,17 +142,21 @@ impl IntakeShared {
 
         // From now on, the log may name the files.
         let files = std::mem::take(&mut unproposed.0);
-        let stored = self.propose_event(&ids, calls).await;
-        for file in files {
-            match &stored {
-                Ok(EventReceipt::New(_)) => file.keep(),
-                Ok(EventReceipt::Replayed) => file.discard(),
-                Err(failure) if failure.is_definitely_absent => file.discard(),
-                // The sweep deletes the files that the log does not name.
-                Ok(EventReceipt::PartlyReplayed) | Err(_) => {}
+        let intake = Arc::clone(self);
+        super::despite_disconnect(async move {
+            let stored = intake.propose_event(&ids, calls).await;
+            for file in files {
+                match &stored {
+                    Ok(EventReceipt::New(_)) => file.keep(),
+                    Ok(EventReceipt::Replayed) => file.discard(),
+                    Err(failure) if failure.is_definitely_absent => file.discard(),
+                    // The sweep deletes the files that the log does not name.
+                    Ok(EventReceipt::PartlyReplayed) | Err(_) => {}
+                }
             }
-        }
-        stored.map_err(|failure| failure.rejection)
+            stored.map_err(|failure| failure.rejection)
+        })
+        .await
     }
 
     /// Fails during an upgrade, while older gateways cannot apply [`Command::Publish`].
@@ -182,6 +186,10 @@ impl IntakeShared {
         buffer.grow_to(upload_memory(self.memory_bytes)).await?;
         self.update_upload_limit();
         let total_bytes = body.bytes().saturating_mul(ids.len() as u64);
+        let room_after = self.bodies.upload_room().saturating_sub(total_bytes);
+        if total_bytes > self.headroom_bytes() / 2 && room_after < self.headroom_bytes() {
+            return Err(upload_rejection(UploadError::OverQuota));
+        }
         let _disk_grant = buffer
             .share_of(&self.uploading, total_bytes)
             .map_err(budget_rejection)?;

@@ -514,8 +514,8 @@ const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__Queue__BytesPerFunction"],
         default: "",
         doc: "Maximum bytes of one function's unfinished requests, with their headers, and of the \
-              dead letters that it has failed. One client may use eight ninths. Calls that the \
-              function has rejected may use as much in addition. When not set: \
+              dead letters that it has failed. One client may use eight ninths. Results, \
+              idempotency keys and rejected calls may use as much in addition. When not set: \
               half of `SlimFaas__Queue__Bytes`. In any case a function may not store more than it \
               leaves free for others.",
         value: Text(QUEUE_BYTES, |draft, text| {
@@ -560,8 +560,8 @@ const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__Queue__DeadLetters"],
         default: "10000",
         doc: "Maximum dead letters (requests whose last attempt failed) per function. Beyond it, \
-              the oldest that the function has rejected are deleted, and clients with many that \
-              it has failed get 429.",
+              those that the function has rejected are evicted from the client that has most, and \
+              clients with many that it has failed get 429.",
         value: Integer(0..=1_000_000_000, |draft, n| {
             draft.config.queue.dead_letters = n
         }),
@@ -930,7 +930,8 @@ const ADVANCED_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__Elements"],
         default: "4000000",
-        doc: "Maximum queued requests of all functions, including dead letters.",
+        doc: "Maximum queued requests of all functions, including the dead letters that they have \
+              failed.",
         value: Integer(1..=1_000_000_000, |draft, n| {
             draft.config.queue.total_requests = n
         }),
@@ -938,8 +939,8 @@ const ADVANCED_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__Bytes"],
         default: "",
-        doc: "Maximum stored bytes of all functions, of which dead letters may use half before \
-              rejected calls are evicted. When \
+        doc: "Maximum stored bytes of all functions, of which results, idempotency keys and \
+              rejected calls may use half before they are [evicted](fair-shares.md). When \
               not set: an eighth of the volume, and at most 8 GiB. More than an eighth can fill \
               the volume, and is logged as a warning ([sizing.md](sizing.md)). The smallest value \
               among the gateways applies.",

@@ -245,6 +245,11 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
         may_revoke_own.then_some(own_grant.key)
     }
 
+    /// Chooses a grant of a client that holds more than `amount`.
+    pub(super) fn victim_above(&mut self, amount: u64) -> Option<GrantKey<F>> {
+        self.revocable_above(amount).map(|grant| grant.key)
+    }
+
     /// Chooses among the clients that hold more than `amount`: an unused grant, or else a grant in
     /// use of the client that holds most.
     fn revocable_above(&mut self, amount: u64) -> Option<Revocable<F>> {

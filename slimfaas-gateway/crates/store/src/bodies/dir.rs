@@ -316,12 +316,21 @@ impl Directory {
     /// them.
     fn reserve(&self, bytes: u64, transfer: Transfer) -> Result<(), OverQuota> {
         let mut usage = self.usage.lock();
-        let used = usage.complete_bytes + usage.corrupt_bytes + usage.partial_bytes;
-        if transfer == Transfer::Pushed && used + bytes > self.quota / 4 * 3 {
+        if transfer == Transfer::Pushed && bytes > self.room_beside(&usage) {
             return Err(OverQuota);
         }
         usage.partial_bytes += bytes;
         Ok(())
+    }
+
+    /// Returns the bytes that uploads may still write.
+    pub(super) fn upload_room(&self) -> u64 {
+        self.room_beside(&self.usage.lock())
+    }
+
+    fn room_beside(&self, usage: &DirectoryUsage) -> u64 {
+        let used = usage.complete_bytes + usage.corrupt_bytes + usage.partial_bytes;
+        (self.quota / 4 * 3).saturating_sub(used)
     }
 }
 

@@ -303,7 +303,8 @@ impl StoreInventory {
             | StateTable::Dead
             | StateTable::Ordered
             | StateTable::Deferred
-            | StateTable::Holdings => {}
+            | StateTable::Holdings
+            | StateTable::Evictable => {}
             // These describe the cluster itself.
             StateTable::Meta | StateTable::Nodes | StateTable::Replies => {}
         }

@@ -319,6 +319,7 @@ fn attempt_ends() -> Vec<AttemptEnd> {
         AttemptEnd::TimedOut,
         AttemptEnd::Failed("e".repeat(300)),
         AttemptEnd::Returned,
+        AttemptEnd::Denied("private".to_owned()),
         AttemptEnd::PeerLost,
         AttemptEnd::ReportTimedOut,
         AttemptEnd::ReportedFailure,

@@ -9,9 +9,9 @@ use crate::state::queue::command::{Limit, QueueQuota};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::share::{self, Amount, ClientHolding, HELD_PER_FREE};
 
-/// A client that holds more of the store than is left free may have one in this many free bytes in
-/// each queue. Its calls to functions that keep up therefore go on.
-const FREE_PER_SMALL_HOLDING: u64 = 32;
+/// A client that has used its share of the store may use one in this many bytes of the store in
+/// addition, and one in this many of those that remain for each queue.
+const BYTES_PER_SPARE_BYTE: u64 = 8;
 
 /// The phase in which a new call starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,15 +65,40 @@ pub fn limit_reached(
         return Some(limit);
     }
 
-    // One client cannot fill the store through many functions.
-    let free_in_store = limits.total_bytes.saturating_sub(stored.store.bytes);
-    let held_after = stored.holding.work_bytes().saturating_add(work.bytes);
-    let is_small = held_after <= free_in_store / FREE_PER_SMALL_HOLDING;
-    let is_half_full = stored.store.bytes.saturating_add(work.bytes) > free_in_store;
-    if is_half_full && !is_small && client_bytes().saturating_add(work.bytes) > free_in_store {
+    let held_bytes = stored.holding.work_bytes();
+    if exceeds_store_share(limits, stored.store, held_bytes, work.bytes, client_bytes) {
         return Some(Limit::ClientShare);
     }
     None
+}
+
+/// Returns the size of the work that one client may have in all queues together.
+pub fn store_share(limits: &QueueQuota) -> u64 {
+    (limits.total_bytes / 2).max(limits.function_bytes)
+}
+
+/// Returns whether a client may not add `bytes` to a queue in which it has `held_bytes`, because of
+/// its work in all queues. Beyond its share, its calls to functions that keep up still go on, since
+/// one client may stand for all callers behind a proxy.
+pub(super) fn exceeds_store_share(
+    limits: &QueueQuota,
+    store: Amount,
+    held_bytes: u64,
+    bytes: u64,
+    client_bytes: impl FnOnce() -> u64,
+) -> bool {
+    let share = store_share(limits);
+    if store.bytes.saturating_add(bytes) <= share {
+        return false;
+    }
+    let client_bytes = client_bytes();
+    if client_bytes.saturating_add(bytes) <= share {
+        return false;
+    }
+
+    let ceiling = share.saturating_add(limits.total_bytes / BYTES_PER_SPARE_BYTE);
+    let spare_bytes = ceiling.saturating_sub(client_bytes.max(share));
+    held_bytes.saturating_add(bytes) > spare_bytes / BYTES_PER_SPARE_BYTE
 }
 
 /// Returns the size of a client's work in the queues of which it is one of the largest holders.

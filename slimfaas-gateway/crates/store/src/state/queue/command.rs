@@ -170,7 +170,8 @@ tagged! {
             /// Minimum time between the starts of two attempts, in microseconds; zero for no limit.
             interval_us: u64,
         } = 27,
-        /// Deletes these requests, in any phase. No request starts before all are deleted.
+        /// Deletes these requests, in any phase, and sends no callbacks for them. No request starts
+        /// before all are deleted.
         DeleteMany(Vec<RequestId>) = 28,
         /// Deletes up to `max` evictable results and idempotency keys of a function.
         Forget {
@@ -434,6 +435,8 @@ pub struct Assignment {
     pub is_last_try: bool,
     /// Function to call.
     pub function: FunctionId,
+    /// The client that has sent the request.
+    pub client: ClientId,
     /// Timeout from sending the request to the end of the response, in milliseconds.
     pub timeout_ms: u64,
     /// Time from which the request could start, in milliseconds of log time.

@@ -1,9 +1,11 @@
 //! Decides which evictable data makes room; see [`share`](super::share).
 //!
-//! Pure. The function with most evictable bytes loses first. Within it, a client that holds more
-//! than an eighth loses its own oldest item. Otherwise the clients hold similar amounts, and the
-//! function's oldest item goes. That item is of the kind that takes most space, so a stream of
-//! results or keys does not displace a few dead letters.
+//! Pure. The largest holder loses first, which is a client or a function. Within a function, a client
+//! that holds more than an eighth loses its own oldest item. Otherwise the clients hold similar
+//! amounts, and the function's oldest item goes. That item is of the kind that takes most space, so
+//! a stream of results or keys does not displace a few dead letters.
+
+use std::collections::BTreeMap;
 
 use slimfaas_model::client::ClientId;
 
@@ -20,7 +22,7 @@ pub(super) struct Victims {
 }
 
 /// Returns the limit of all evictable bytes while the store has `work_bytes` of work. One client's
-/// work stays within half of the store, so with the default limits it causes no eviction.
+/// work stays within five eighths of the store, so it cannot displace more than a quarter of this.
 pub(crate) fn bytes_max(limits: &QueueQuota, work_bytes: u64) -> u64 {
     let share = (limits.total_bytes / 2).max(limits.dead_bytes);
     share.min(limits.total_bytes.saturating_sub(work_bytes))
@@ -50,8 +52,45 @@ pub(super) fn above_function_limits(limits: &QueueQuota, queue: &FunctionQueue) 
     None
 }
 
+/// Returns the number of the function that makes room in a full store, and its victims. The cost
+/// grows with the number of functions.
+pub(super) fn in_full_store(functions: &BTreeMap<u64, FunctionQueue>) -> Option<(u64, Victims)> {
+    // A client that spreads its data over many functions is the largest holder in none of them.
+    if let Some((client, client_bytes)) = largest_client(functions) {
+        let held = |queue: &FunctionQueue| queue.holders.holding(client).evictable;
+        let holds_most = functions
+            .values()
+            .all(|queue| queue.evictable().bytes() - held(queue).bytes() < client_bytes);
+
+        if holds_most {
+            let (number, queue) = functions
+                .iter()
+                .max_by_key(|(_, queue)| held(queue).bytes())?;
+            let victims = Victims {
+                client: Some(client),
+                kind: held(queue).largest_kind(),
+            };
+            return Some((*number, victims));
+        }
+    }
+
+    let (number, queue) = functions
+        .iter()
+        .max_by_key(|(_, queue)| queue.evictable().bytes())?;
+    Some((*number, by_bytes(queue)))
+}
+
+/// Returns the client with most evictable bytes in all functions, and those bytes.
+fn largest_client(functions: &BTreeMap<u64, FunctionQueue>) -> Option<(ClientId, u64)> {
+    let mut bytes_by_client: BTreeMap<ClientId, u64> = BTreeMap::new();
+    for (client, holding) in functions.values().flat_map(|queue| queue.holders.iter()) {
+        *bytes_by_client.entry(*client).or_default() += holding.evictable.bytes();
+    }
+    bytes_by_client.into_iter().max_by_key(|(_, bytes)| *bytes)
+}
+
 /// Returns the victims if a function must give up bytes.
-pub(super) fn by_bytes(queue: &FunctionQueue) -> Victims {
+fn by_bytes(queue: &FunctionQueue) -> Victims {
     let evictable = queue.evictable();
     let bytes: Measure = |holding| holding.evictable.bytes();
 

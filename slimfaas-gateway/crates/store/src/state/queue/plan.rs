@@ -80,6 +80,8 @@ pub(crate) struct Queue {
     holdings: holdings::Holdings,
     /// The number of all functions' evictable dead letters, and the size of all evictable data.
     evictable: Amount,
+    /// Items evicted since the last `save`.
+    evictions: u32,
     /// Requests that have succeeded since the last `save`, with all attempts.
     succeeded: Vec<(RequestId, QueuedRequest)>,
     /// Requests that have become dead letters since the last `take_died` or `save`.
@@ -280,6 +282,7 @@ impl Queue {
     pub(crate) fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
         self.succeeded.clear();
         self.died.clear();
+        self.evictions = 0;
         self.holdings.save(tables)?;
 
         for number in std::mem::take(&mut self.changed_functions) {

@@ -73,6 +73,7 @@ impl Queue {
             try_number: queued.tries,
             is_last_try: retry::is_last(&queued.policy, queued.tries) && !is_free_probe,
             function,
+            client: queued.client,
             timeout_ms: queued.policy.timeout_ms,
             // A delayed request counts as enqueued at its start time.
             enqueued_ms: queued.due_ms(),

@@ -8,7 +8,7 @@ use slimfaas_model::codec::Codec;
 use slimfaas_model::id::RequestId;
 
 use super::{Queue, Txn, index, is_expiry, shift_timer};
-use crate::state::queue::call::{Expiry, Start};
+use crate::state::queue::call::{Expiry, IdempotencyKey, KeyRecord, Start};
 use crate::state::queue::command::Reply;
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
 use crate::state::tables::{
@@ -135,10 +135,20 @@ fn postpone_expiry(tables: &mut impl Tables, key: &[u8], expiry: Expiry, by_ms: 
         Expiry::CallResult(id) => {
             if let Some(mut result) = super::result(tables, id)? {
                 result.expires_ms = due_ms;
+                if let Some(entry) = &mut result.evictable {
+                    entry.timer_ms = due_ms;
+                }
                 tables.put(StateTable::Results, &id.0, &result.to_row())?;
             }
         }
-        Expiry::Key(_) | Expiry::JobKey(_) => {}
+        Expiry::Key(digest) | Expiry::JobKey(IdempotencyKey { digest, .. }) => {
+            if let Some(mut record) = tables.decoded::<KeyRecord>(StateTable::Keys, &digest)?
+                && let Some(entry) = &mut record.evictable
+            {
+                entry.timer_ms = due_ms;
+                tables.put(StateTable::Keys, &digest, &record.to_row())?;
+            }
+        }
     }
 
     tables.remove(StateTable::Timers, key)?;

@@ -223,9 +223,14 @@ impl Queue {
         let mut count = 0;
         let mut functions = BTreeSet::new();
         for &id in ids {
-            let Some(queued) = super::queued_request(txn.tables, id)? else {
+            let Some(mut queued) = super::queued_request(txn.tables, id)? else {
                 continue;
             };
+            // This command frees space, so it queues no callback.
+            if let Some(extras) = &mut queued.extras {
+                extras.options.callback = None;
+            }
+
             txn.revoke_attempt(id, &queued);
             functions.insert(queued.function);
             self.remove(txn, id, queued)?;

@@ -12,7 +12,7 @@ use slimfaas_model::request::{PayloadHead, QueuedBody};
 
 use super::evict::EvictableItem;
 use super::{Queue, REQUEST_OVERHEAD_BYTES, Txn, index, pending_work, stored_bytes};
-use crate::state::queue::admission::FirstPhase;
+use crate::state::queue::admission::{self, FirstPhase};
 use crate::state::queue::call::{
     CallExtras, CallOptions, CallOutcome, CallResponse, CallResult, CallbackTarget, DropReason,
     EVICTABLE_KEY_BYTES, Expiry, IdempotencyKey, KEY_BYTES, KeyRecord, ResponseContent,
@@ -92,7 +92,7 @@ impl Queue {
     }
 
     /// Stores the calls of an event, unless one of them exceeds a limit. Each call has another
-    /// function, so only the totals need to be checked for all of them together.
+    /// function, so only the limits of the store need to be checked for all of them together.
     pub(super) fn publish(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -101,6 +101,7 @@ impl Queue {
         let mut admitted = Vec::new();
         let mut total_requests = self.work().count;
         let mut total_bytes = self.work().bytes;
+        let mut event_bytes: u64 = 0;
 
         for call in calls {
             let function = &call.enqueue.function;
@@ -129,6 +130,10 @@ impl Queue {
             if total_bytes > self.meta.limits.total_bytes {
                 return self.refuse(function, Limit::TotalBytes);
             }
+            event_bytes = event_bytes.saturating_add(bytes);
+            if self.exceeds_store_share(call.enqueue.client, event_bytes) {
+                return self.refuse(function, Limit::ClientShare);
+            }
             admitted.push((call, bytes));
         }
 
@@ -142,6 +147,19 @@ impl Queue {
             count += 1;
         }
         Ok(Reply::Changed { count, more: false })
+    }
+
+    /// Returns whether the copies of an event together exceed their client's share of the store.
+    fn exceeds_store_share(&self, client: ClientId, bytes: u64) -> bool {
+        let client_bytes = || admission::client_work_bytes(self.functions(), client);
+        client != ClientId::Gateway
+            && admission::exceeds_store_share(
+                &self.meta.limits,
+                self.work(),
+                0,
+                bytes,
+                client_bytes,
+            )
     }
 
     /// Returns the bytes that a call counts against the limits, and the first limit that it would

@@ -12,9 +12,9 @@ use crate::state::queue::eviction::{self, Victims};
 use crate::state::queue::share::{Amount, EvictableKind};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, pair};
 
-/// Items that one command evicts at most, so that no log entry takes long to apply. Later commands
+/// Items that one log entry evicts at most, so that none takes long to apply. Later entries
 /// continue. Only a body file, which has its own part of the volume, can displace more.
-const EVICTIONS_MAX: u32 = 1024;
+const EVICTIONS_MAX: u32 = 4096;
 
 /// An evictable result or idempotency key.
 #[derive(Clone, Copy)]
@@ -97,10 +97,10 @@ impl Queue {
             return Ok(());
         }
 
-        for _ in 0..EVICTIONS_MAX {
-            let Some((function, victims)) = self.next_victims() else {
-                break;
-            };
+        while self.evictions < EVICTIONS_MAX
+            && let Some((function, victims)) = self.next_victims()
+        {
+            self.evictions += 1;
             self.evict_oldest(txn, function, victims)?;
         }
         Ok(())
@@ -119,11 +119,7 @@ impl Queue {
         if self.evictable.bytes <= eviction::bytes_max(limits, self.work().bytes) {
             return None;
         }
-        let (number, largest) = self
-            .functions
-            .iter()
-            .max_by_key(|(_, queue)| queue.evictable().bytes())?;
-        Some((*number, eviction::by_bytes(largest)))
+        eviction::in_full_store(&self.functions)
     }
 
     fn evict_oldest(

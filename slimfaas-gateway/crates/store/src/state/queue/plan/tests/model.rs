@@ -520,6 +520,7 @@ impl Model {
             try_number: item.tries,
             is_last_try: item.tries as usize > item.policy.retry_delays_ms.len(),
             function: item.function.clone(),
+            client: ClientId::Gateway,
             timeout_ms: item.policy.timeout_ms,
             enqueued_ms: item.enqueued_ms,
             receivers: 0,

@@ -10,6 +10,7 @@ use crate::state::queue::call::{
     CallOptions, CallResponse, CallbackTarget, DropReason, IdempotencyKey, ResponseContent,
     ResultRetention, Start,
 };
+use crate::state::queue::command::NewCall;
 use crate::state::queue::eviction;
 use crate::state::queue::share::EvictableAmounts;
 
@@ -78,19 +79,8 @@ impl Store {
         call: Call,
     ) -> std::result::Result<RequestId, Limit> {
         self.machine.apply(0, budget(name, u32::MAX));
-        let id = self.next_id();
-        let enqueue = Enqueue {
-            id,
-            function: function(name),
-            policy: Policy {
-                timeout_ms: 1000,
-                ..Policy::default()
-            },
-            request: Bytes::new(),
-            position: LogPosition::default(),
-            body_file: (bytes > 0).then(|| file(bytes)),
-            client: client(sender),
-        };
+        let enqueue = self.request(sender, name, bytes);
+        let id = enqueue.id;
         let options = Box::new(self.options(id, name, call));
         if let Reply::Refused(limit) = self.machine.reply(0, Command::Submit { enqueue, options }) {
             return Err(limit);
@@ -102,6 +92,21 @@ impl Store {
             Call::Kept(bytes) | Call::CalledBack(bytes) => self.answer(id, 200, bytes),
         }
         Ok(id)
+    }
+
+    fn request(&mut self, sender: u32, name: &str, bytes: u64) -> Enqueue {
+        Enqueue {
+            id: self.next_id(),
+            function: function(name),
+            policy: Policy {
+                timeout_ms: 1000,
+                ..Policy::default()
+            },
+            request: Bytes::new(),
+            position: LogPosition::default(),
+            body_file: (bytes > 0).then(|| file(bytes)),
+            client: client(sender),
+        }
     }
 
     fn options(&mut self, id: RequestId, name: &str, call: Call) -> CallOptions {
@@ -244,7 +249,60 @@ fn one_client_cannot_fill_the_store_through_many_functions() {
     store.assert_open("f0");
     store.assert_open("g");
     // Behind an undeclared proxy, this client is everybody.
-    store.send(ATTACKER, "g", MIB, Call::Kept(0)).unwrap();
+    let bytes = 100 * KIB;
+    store.send(ATTACKER, "g", bytes, Call::Kept(0)).unwrap();
+    assert!(store.machine.queue.work().bytes < 170 * MIB);
+}
+
+#[test]
+fn large_calls_and_events_count_against_the_share_of_the_store() {
+    let mut store = Store::new(256 * MIB);
+    store.send(ATTACKER, "f", 71 * MIB, Call::Hanging).unwrap();
+    let second = store.send(ATTACKER, "g", 113 * MIB, Call::Hanging);
+    assert_eq!(second, Err(Limit::ClientShare));
+
+    let mut event = |bytes| {
+        let calls = (0..5).map(|number| NewCall {
+            enqueue: store.request(ATTACKER, &format!("f{number}"), bytes),
+            options: None,
+        });
+        let command = Command::Publish(calls.collect());
+        store.machine.reply(0, command)
+    };
+    assert_eq!(event(22 * MIB), Reply::Refused(Limit::ClientShare));
+    assert_eq!(event(11 * MIB), changed_all(5));
+}
+
+#[test]
+fn a_client_that_spreads_its_data_over_functions_loses_first() {
+    for sizes in [vec![34, 60], vec![34, 26, 26, 26], vec![0, 24, 24, 24, 24]] {
+        let mut store = Store::new(256 * MIB);
+        let results: Vec<_> = (0..35)
+            .map(|_| store.send(HONEST, "f0", 0, Call::Kept(MIB)).unwrap())
+            .collect();
+
+        for (number, size) in sizes.iter().enumerate() {
+            let name = format!("f{number}");
+            store
+                .send(ATTACKER, &name, size * MIB, Call::Failing(404))
+                .unwrap();
+        }
+        assert!(results.iter().all(|id| store.has_whole_result(*id)));
+        assert!(store.machine.total_bytes() <= 128 * MIB);
+    }
+}
+
+#[test]
+fn many_clients_of_one_function_do_not_evict_the_data_of_a_smaller_function() {
+    let mut store = Store::new(256 * MIB);
+    let results: Vec<_> = (0..35)
+        .map(|_| store.send(HONEST, "g", 0, Call::Kept(MIB)).unwrap())
+        .collect();
+
+    for sender in 100..400 {
+        store.send(sender, "f", MIB, Call::Failing(404)).unwrap();
+    }
+    assert!(results.iter().all(|id| store.has_whole_result(*id)));
 }
 
 #[test]
@@ -368,6 +426,13 @@ fn forgets_the_results_and_keys_of_one_client_or_of_all() {
         max,
     };
 
+    // This moves the timers, which must still be found.
+    let step = Command::ClockStep {
+        now_ms: DAY_MS,
+        since_ms: 0,
+    };
+    assert_eq!(store.machine.reply(0, step), Reply::Done);
+
     let attacker = Some(client(ATTACKER));
     let more = true;
     let reply = store.machine.reply(0, forget(attacker, 3));
@@ -376,6 +441,7 @@ fn forgets_the_results_and_keys_of_one_client_or_of_all() {
     assert_eq!(calls.map(|id| store.has_key(id)), [false, true, false]);
 
     assert_eq!(store.machine.reply(0, forget(None, 3)), changed_all(2));
+    assert_eq!(store.machine.tables.count(StateTable::Timers), 0);
     check_drains(&mut store.machine);
 }
 

@@ -43,6 +43,8 @@ functions:
       # (docs/durable-calls.md).
       SlimFaas/ResultTtlSeconds: "600"
       SlimFaas/CallbackUrls: /function/fibonacci3
+      # External callers, such as curl, may delay these calls by up to an hour, and order them.
+      SlimFaas/ExternalOptions: Delay:3600,OrderingKey
     # A replica gets requests once this answers 2xx or 3xx; without `health`, once it accepts connections.
     health:
       path: /health

@@ -277,7 +277,7 @@ impl ApiDocuments {
         is_internal: impl Fn(&Function) -> bool,
     ) -> Option<SelectedFunction> {
         let is_internal = is_internal(function);
-        if !is_internal && !has_public_path(&function.spec) {
+        if !is_internal && !function.spec.has_paths(Visibility::Public) {
             return None;
         }
 
@@ -315,12 +315,6 @@ impl ApiDocuments {
         document.has_results = !function.spec.durable.result_ttl.is_zero();
         Ok(MergeInput::Document(document))
     }
-}
-
-fn has_public_path(spec: &FunctionSpec) -> bool {
-    let mut rules = spec.path_rules.iter();
-    spec.default_visibility == Visibility::Public
-        || rules.any(|rule| rule.visibility == Visibility::Public)
 }
 
 /// Returns a hash that identifies a version of a document.

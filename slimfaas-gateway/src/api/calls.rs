@@ -8,12 +8,18 @@ use slimfaas_api::calls::{BodyDropped, CallStatus, ResultSummary};
 use slimfaas_api::queue::RequestState;
 use slimfaas_model::call::{self, CallSecret};
 use slimfaas_model::id::RequestId;
+use slimfaas_model::path::RequestPath;
+use slimfaas_model::request::RequestPayload;
+use slimfaas_model::spec::FunctionSpec;
+use slimfaas_model::visibility::Visibility;
 use slimfaas_platform::clock::{self, Instant};
-use slimfaas_proxy::ApiRequest;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::events::prefer::Preferences;
-use slimfaas_proxy::rejection::Rejection;
+use slimfaas_proxy::headers::CALL_PATH;
+use slimfaas_proxy::rejection::{Rejection, Untrusted};
 use slimfaas_proxy::router::allow;
+use slimfaas_proxy::{ApiRequest, FunctionCors, visibility};
+use slimfaas_registry::view::View;
 use slimfaas_store::state::queue::call::{CallOutcome, CallResult, DropReason, ResponseContent};
 use slimfaas_store::state::queue::command::Command;
 use slimfaas_store::state::queue::request::QueuedRequest;
@@ -82,8 +88,8 @@ pub(super) fn route<'a>(
     Ok(CallRoute { call, action })
 }
 
-/// Shows the status or the result of an asynchronous call, or cancels it. The secret in the path
-/// is the only authorization.
+/// Shows the status or the result of an asynchronous call, or cancels it. The caller needs the
+/// secret in the path, and the permission to make the call now.
 pub(super) async fn handle(
     api: &Api,
     request: &ApiRequest<'_>,
@@ -92,9 +98,24 @@ pub(super) async fn handle(
     let (id, secret) = call::parse_segment(route.call).ok_or(Rejection::NotFound)?;
     let store = api.store.as_ref().ok_or(Rejection::NotFound)?;
 
-    let record = match route.action {
-        CallAction::Cancel => cancel(store, id, secret).await?,
-        CallAction::Status | CallAction::Result => poll(store, id, secret, request).await?,
+    let found = find(store, id, secret).await?;
+    let mut cors = authorize(api, store, request, id, &found).await?;
+
+    let record = match (route.action, found) {
+        // The gateway has answered the preflight request without asking the function.
+        (CallAction::Cancel, _)
+            if cors.is_some() && request.origin_policy().is_foreign(request.head) =>
+        {
+            return Err(Untrusted::Origin.into());
+        }
+        (_, ended @ CallRecord::Ended(_)) => ended,
+        (CallAction::Cancel, _) => cancel(store, id, secret).await?,
+        (CallAction::Status | CallAction::Result, queued) => {
+            let record = poll(store, id, secret, request, queued).await?;
+            // The function's rules may have changed during the wait.
+            cors = authorize(api, store, request, id, &record).await?;
+            record
+        }
     };
     let status = match &record {
         CallRecord::Queued(queued) => queued_status(id, queued),
@@ -123,7 +144,91 @@ pub(super) async fn handle(
     for (name, value) in SECURITY_HEADERS {
         headers.append(name, HeaderValue::from_static(value));
     }
+    if let Some(cors) = cors {
+        response.extensions_mut().insert(cors);
+    }
     Ok(response)
+}
+
+/// Applies the current rules of the call's function, as `/function/` does. Returns the marker for
+/// the response if the function has its own CORS policy.
+async fn authorize(
+    api: &Api,
+    store: &Store,
+    request: &ApiRequest<'_>,
+    id: RequestId,
+    record: &CallRecord,
+) -> Result<Option<FunctionCors>, Rejection> {
+    let number = match record {
+        CallRecord::Queued(queued) => queued.function,
+        CallRecord::Ended(result) => result.function,
+    };
+    let owner = store
+        .function_of(number)
+        .ok_or(Rejection::QueueUnavailable)?;
+
+    let name = api.registry.view().name_of(&owner);
+    let is_listed = |view: &View| view.function(&owner).is_some() || view.covers_name(&name);
+    if !api.registry.wait_for_listing(is_listed).await {
+        return Err(Rejection::NotListed);
+    }
+
+    let function = api.registry.view().routed_function(&owner).cloned();
+    let Some(function) = function else {
+        // The rules of a removed function are unknown, so all of its paths count as private.
+        return if visibility::is_inside(&request.caller().await, &owner.namespace) {
+            Ok(Some(FunctionCors))
+        } else {
+            Err(Rejection::NotFound)
+        };
+    };
+
+    let spec = &function.spec;
+    let cors = spec.web.owns_cors.then_some(FunctionCors);
+    if visibility_of(store, spec, id, record).await? == Visibility::Private {
+        visibility::authorize_private(&request.caller().await, Some(function))?;
+    }
+    Ok(cors)
+}
+
+/// Returns the current visibility of the path that was called.
+async fn visibility_of(
+    store: &Store,
+    spec: &FunctionSpec,
+    id: RequestId,
+    record: &CallRecord,
+) -> Result<Visibility, Rejection> {
+    if !spec.has_private_paths() {
+        return Ok(Visibility::Public);
+    }
+    let of_path = |path: &str| visibility::of_path(spec, &RequestPath::new(path));
+
+    match record {
+        CallRecord::Ended(CallResult {
+            response: Some(response),
+            ..
+        }) => {
+            let header = response.headers.iter().find(|(name, _)| name == CALL_PATH);
+            let path = header.and_then(|(_, path)| std::str::from_utf8(path).ok());
+            return Ok(path.map_or(Visibility::Private, of_path));
+        }
+        CallRecord::Ended(_) => {}
+        CallRecord::Queued(_) => {
+            let reading = store.read_async(move |store| store.request(id));
+            let encoded = reading.await.map_err(store_rejection)?;
+            if let Some(Ok(payload)) = encoded.map(RequestPayload::decode) {
+                let path = payload.path_and_query.split('?').next().unwrap_or_default();
+                return Ok(of_path(path));
+            }
+        }
+    }
+
+    // The request is gone, and its path with it. The record has nothing that the function sent.
+    if spec.has_paths(Visibility::Public) {
+        Ok(Visibility::Public)
+    } else {
+        Ok(Visibility::Private)
+    }
 }
 
 /// Reads a call on this gateway. A wrong secret looks like an unknown call.
@@ -173,10 +278,11 @@ async fn poll(
     id: RequestId,
     secret: CallSecret,
     request: &ApiRequest<'_>,
+    current: CallRecord,
 ) -> Result<CallRecord, Rejection> {
-    let wait = Preferences::of(&request.head.headers)
-        .wait
-        .unwrap_or_default();
+    let Some(wait) = Preferences::of(&request.head.headers).wait else {
+        return Ok(current);
+    };
     let deadline = clock::now() + wait.min(WAIT_MAX);
 
     loop {
@@ -215,10 +321,6 @@ fn may_wait(request: &ApiRequest<'_>, deadline: Instant) -> bool {
 }
 
 async fn cancel(store: &Store, id: RequestId, secret: CallSecret) -> Result<CallRecord, Rejection> {
-    if let ended @ CallRecord::Ended(_) = find(store, id, secret).await? {
-        return Ok(ended);
-    }
-
     store
         .propose(Command::Cancel(id), QUORUM_TIMEOUT)
         .await

@@ -25,6 +25,7 @@ pub(crate) fn function(name: &str, port: u16, slots: u32) -> Value {
             "SlimFaas/NumberParallelRequest": slots.to_string(),
             "SlimFaas/NumberParallelRequestPerPod": slots.to_string(),
             "SlimFaas/Configuration": configuration.to_string(),
+            "SlimFaas/ExternalOptions": "Delay:86400",
         },
     })
 }

@@ -120,12 +120,11 @@ impl KeyedClient<'_> {
     }
 
     fn call(&mut self, key: u64) -> Result<Stored> {
-        let (line, delay_ms) = (
-            self.number.is_multiple_of(2).then_some(self.number),
-            key.is_multiple_of(50).then_some(300),
-        );
+        let line = self.number.is_multiple_of(2).then_some(self.number);
+        // External callers cannot combine a delay with an ordering key.
+        let delay_ms = (line.is_none() && key.is_multiple_of(25)).then_some(300);
         let has_callback = key % 10 == 1;
-        let mut headers = format!("Idempotency-Key: {key}\r\n");
+        let mut headers = format!("Authorization: Bearer crash\r\nIdempotency-Key: {key}\r\n");
         headers.extend(line.map(|line| format!("SlimFaas-Ordering-Key: {line}\r\n")));
         headers.extend(delay_ms.map(|delay| format!("SlimFaas-Delay: 0.{delay}\r\n")));
         headers.extend(
@@ -214,6 +213,7 @@ fn cluster(namespaces: &Namespaces, dir: &Path) -> Result<Cluster> {
         "SlimFaas/NumberParallelRequestPerPod": "32",
         "SlimFaas/Configuration": json!({"DefaultAsync": {"HttpTimeout": 20, "TimeoutRetries": ([1; 8])}}).to_string(),
         "SlimFaas/ResultTtlSeconds": "86400",
+        "SlimFaas/ExternalOptions": "Delay:1,OrderingKey",
         "SlimFaas/CallbackUrls": format!("http://{function}/done"),
     });
     let functions = json!({"Functions": [{"Name": "f", "Url": format!("http://{function}"), "Annotations": annotations}]});

@@ -1,6 +1,7 @@
 //! Durable calls: results, idempotency keys, delays, ordering keys, callbacks and cron.
 
 mod callbacks;
+mod callers;
 mod guide;
 mod webhooks;
 
@@ -20,6 +21,9 @@ use super::nodes::wait_voters;
 const TOKEN: &str = "loopback-loopback-loopback-loopback";
 const ADMIN: &str = "Authorization: Bearer loopback-loopback-loopback-loopback\r\n";
 const LIMIT: Duration = Duration::from_secs(90);
+
+/// A credential, without which a repeated request with a short key gets no `Location`.
+const ALICE: &str = "Authorization: Bearer alice\r\n";
 
 /// Headers for the fast path, and for hyper's.
 const BOTH_PATHS: [&str; 2] = ["", "TE: trailers\r\n"];
@@ -248,7 +252,7 @@ fn other_callers_can_neither_read_nor_end_a_call() -> Result<()> {
         "",
         "X-Who: eve\r\n",
         "Authorization: Bearer bob\r\n",
-        "Authorization: Bearer alice\r\nCookie: s=1\r\n",
+        "Authorization: Bearer alice\r\nCookie: sid=1\r\n",
     ] {
         let own = store(
             &gateway,
@@ -297,7 +301,7 @@ fn same_key_stores_one_call_on_either_path_and_with_any_size() -> Result<()> {
                 gateway.address,
                 method,
                 target,
-                &format!("{path}Idempotency-Key: {key}\r\n"),
+                &format!("{path}{ALICE}Idempotency-Key: {key}\r\n"),
                 body,
             )
         };
@@ -333,19 +337,24 @@ fn same_key_stores_one_call_on_either_path_and_with_any_size() -> Result<()> {
 #[test]
 fn full_queue_repeats_its_202_and_delayed_calls_leave_room() -> Result<()> {
     let ((backend, _latch), dir) = (Backend::blocked()?, Scratch::new("store")?);
-    let gateway = configured(&backend, &dir, json!({}))?
-        .set("SlimFaas__Queue__ElementsPerFunction", 2)
-        .start_ready()?;
+    let gateway = configured(
+        &backend,
+        &dir,
+        json!({"SlimFaas/ExternalOptions": "Delay:3600"}),
+    )?
+    .set("SlimFaas__Queue__ElementsPerFunction", 2)
+    .start_ready()?;
     let delayed = [0; 3].map(|_| {
         post(&gateway, "/", "SlimFaas-Delay: 3600\r\n")
             .map(|answer| answer.status)
             .ok()
     });
     assert_eq!(delayed, [202, 202, 429].map(Some));
-    let first = store(&gateway, "/", "Idempotency-Key: 1\r\n")?;
+    let key = format!("{ALICE}Idempotency-Key: 1\r\n");
+    let first = store(&gateway, "/", &key)?;
     store(&gateway, "/", "")?;
     assert_eq!(post(&gateway, "/", "Idempotency-Key: 2\r\n")?.status, 429);
-    assert_eq!(store(&gateway, "/", "Idempotency-Key: 1\r\n")?, first);
+    assert_eq!(store(&gateway, "/", &key)?, first);
     Ok(())
 }
 
@@ -395,7 +404,12 @@ fn ordering_key_holds_later_calls_through_retries_and_cancellation() -> Result<(
             _ => ok(""),
         }
     })?;
-    let gateway = configured(&backend, &dir, json!({}))?.start_ready()?;
+    let gateway = configured(
+        &backend,
+        &dir,
+        json!({"SlimFaas/ExternalOptions": "OrderingKey"}),
+    )?
+    .start_ready()?;
     let calls = (1..=5).map(|number| {
         store(
             &gateway,
@@ -469,7 +483,11 @@ fn any_gateway_knows_a_call_right_after_its_202() -> Result<()> {
 #[test]
 fn held_cluster_version_rejects_what_it_cannot_honor() -> Result<()> {
     let (backend, dir) = (Backend::start(sized)?, Scratch::new("store")?);
-    let gateway = configured(&backend, &dir, json!({"SlimFaas/ResultTtlSeconds": "0"}))?;
+    let gateway = configured(
+        &backend,
+        &dir,
+        json!({"SlimFaas/ResultTtlSeconds": "0", "SlimFaas/ExternalOptions": "Delay:5"}),
+    )?;
     let gateway = gateway
         .set("SlimFaas__Store__MaxClusterVersion", 1)
         .start_ready()?;

@@ -49,7 +49,7 @@ impl<'a> Nodes<'a> {
             .function(
                 "f",
                 format!("http://{}", self.function),
-                &json!({"SlimFaas/Configuration": retries}),
+                &json!({"SlimFaas/Configuration": retries, "SlimFaas/ExternalOptions": "Delay:3600"}),
             )
             .set(
                 "SlimFaas__AdminTokenFile",

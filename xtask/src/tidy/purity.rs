@@ -33,6 +33,7 @@ const VALUES: &[&str] = &[
     "slimfaas_kubernetes::readiness::ProbeTarget",
     "slimfaas_ebpf",
     "slimfaas_registry::view::stable_hash",
+    "slimfaas_proxy::rejection::OptionDenied",
     "slimfaas_proxy::rejection::Rejection",
     "slimfaas_proxy::rejection::Untrusted",
     "slimfaas_platform::clock::Instant",

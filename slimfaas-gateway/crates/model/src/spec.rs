@@ -122,7 +122,21 @@ pub struct DurableSpec {
     pub callback_urls: Vec<CallbackUrl>,
     /// Calls that the gateway stores by itself.
     pub schedules: Vec<ScheduledCall>,
+    /// The options that external callers may use.
+    pub external: ExternalOptions,
 }
+
+/// The value of `SlimFaas/ExternalOptions`. By default, external callers cannot make a call wait.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ExternalOptions {
+    /// The longest delay; `None` allows no delay.
+    pub delay_max: Option<Duration>,
+    /// Calls may have an ordering key.
+    pub allows_ordering: bool,
+}
+
+/// The longest delay of any call: 30 days.
+pub const CALL_DELAY_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The fields of `DefaultAsync` that the other kinds of calls do not have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -268,7 +282,8 @@ impl FunctionSpec {
         self.has_paths(Visibility::Private)
     }
 
-    fn has_paths(&self, visibility: Visibility) -> bool {
+    /// Returns whether any path has this visibility.
+    pub fn has_paths(&self, visibility: Visibility) -> bool {
         self.default_visibility == visibility
             || self
                 .path_rules

@@ -7,7 +7,8 @@
 //! | way in | decision | proof |
 //! |---|---|---|
 //! | call by prefix or host name, on either HTTP path | [`call`] | `AuthorizedCall` |
-//! | asynchronous call, completion report, event | [`call`] | `AuthorizedCall` |
+//! | asynchronous call, event | [`call`] | `AuthorizedCall` |
+//! | completion report | [`call`], then `queued::completion` | `Reporter` |
 //! | port of a Service | [`service`] | `ServiceAuthorization`, then `AuthorizedCall` |
 //! | delivery of a queued request or an event; redirect | [`delivery`] | `AuthorizedDelivery` |
 //! | result callback | [`callback_url`] | stored, then a delivery or a check of the address |

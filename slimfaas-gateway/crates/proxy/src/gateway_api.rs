@@ -10,6 +10,7 @@ use futures::future::LocalBoxFuture;
 use http::uri::PathAndQuery;
 use http::{Response, request};
 use slimfaas_model::caller::Caller;
+use slimfaas_model::client::ClientAddress;
 use slimfaas_model::function::FunctionId;
 use slimfaas_telemetry::trace::TraceContext;
 
@@ -41,6 +42,11 @@ pub trait GatewayApi: Send + Sync + 'static {
     /// may receive.
     fn is_api_token(&self, authorization: &[u8]) -> bool;
 }
+
+/// An extension of a response with the data of a function that has its own CORS policy. The gateway
+/// adds no CORS headers to it.
+#[derive(Clone, Copy, Debug)]
+pub struct FunctionCors;
 
 /// The reason why [`GatewayApi`] has no response.
 #[derive(Debug)]
@@ -104,6 +110,11 @@ impl ApiRequest<'_> {
     /// Returns the address that the request's resources are accounted to. It gives no permissions.
     pub fn client(&self) -> IpAddr {
         self.connection.client(&self.head.headers)
+    }
+
+    /// Returns the address that scopes the idempotency key of an anonymous caller.
+    pub fn client_address(&self) -> ClientAddress {
+        self.connection.client_address(&self.head.headers)
     }
 
     /// Authenticates the sender by its connection, which may take milliseconds the first time.

@@ -50,7 +50,7 @@ pub use self::client::admission::Admission;
 pub use self::context::gateway::{Gateway, ShutdownFlag};
 pub use self::context::proxy_warnings::ProxyWarnings;
 pub use self::context::stats::TrafficStats;
-pub use self::gateway_api::{ApiFailure, ApiRequest, GatewayApi};
+pub use self::gateway_api::{ApiFailure, ApiRequest, FunctionCors, GatewayApi};
 pub use self::response::body;
 pub use self::route::router;
 pub use self::serve::Handlers;

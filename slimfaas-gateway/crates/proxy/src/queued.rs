@@ -2,13 +2,16 @@
 //!
 //! - `enqueue` reads a call with its `options`, and passes it to the [`Intake`];
 //! - `deliver` makes one attempt to send a [`Delivery`] to its function;
+//! - `completion` decides who may report the outcome of an attempt;
 //! - `result_callback` sends the result of a call to another server.
 
+pub(crate) mod completion;
 pub(crate) mod deliver;
 pub(crate) mod enqueue;
 mod options;
 mod result_callback;
 
+pub use self::completion::Reporter;
 pub use self::deliver::{Content, Delivered, Deliveries, Delivery};
 pub use self::enqueue::{
     Accepted, AcceptedEvent, BodyUpload, EventReceipt, Intake, IntakeFuture, LOGGED_BODY_BYTES_MAX,

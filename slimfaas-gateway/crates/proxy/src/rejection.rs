@@ -61,10 +61,13 @@ pub enum Rejection {
     /// The body or the path has an invalid value.
     #[error("{0}")]
     Invalid(String),
-    /// The idempotency key was used for a request with another method, target or body.
+    /// An external caller has used an option that the function does not allow.
+    #[error("{0}")]
+    OptionDenied(OptionDenied),
+    /// The idempotency key was used for another request.
     #[error(
-        "Idempotency-Key was used for a request with another method, target or body: send a new \
-         key"
+        "Idempotency-Key was used for a request with another method, host, target, content \
+         headers or body: send a new key"
     )]
     KeyReused,
     /// The call has ended without a response that could be kept, for this reason.
@@ -178,6 +181,38 @@ pub enum Rejection {
     ResponseFailed,
 }
 
+/// The reason why an external caller may not make its call wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OptionDenied {
+    /// The function allows no delay.
+    #[error(
+        "SlimFaas-Delay and SlimFaas-Not-Before are for internal callers: to allow them for \
+         others, add Delay:SECONDS to the function's annotation SlimFaas/ExternalOptions"
+    )]
+    Delay,
+    /// The delay exceeds the function's maximum.
+    #[error(
+        "SlimFaas-Delay and SlimFaas-Not-Before may be at most {max_secs} seconds ahead: the \
+         function's annotation SlimFaas/ExternalOptions sets that limit for external callers"
+    )]
+    DelayTooLong {
+        /// The maximum in seconds.
+        max_secs: u64,
+    },
+    /// The function allows no ordering key.
+    #[error(
+        "SlimFaas-Ordering-Key is for internal callers: to allow it for others, add OrderingKey \
+         to the function's annotation SlimFaas/ExternalOptions"
+    )]
+    Ordering,
+    /// The delay would block the later calls with the ordering key.
+    #[error(
+        "SlimFaas-Ordering-Key cannot be combined with a delay: SlimFaas/ExternalOptions allows \
+         external callers only one of them per call"
+    )]
+    DelayedOrdering,
+}
+
 /// The reason why a request has only the permissions of an arbitrary web page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Untrusted {
@@ -231,6 +266,7 @@ impl Rejection {
             Self::TokenRequired { exists: false } => "no-token-exists",
             Self::AdministratorRequired => "administrator-required",
             Self::Invalid(_) => "invalid-request",
+            Self::OptionDenied(_) => "option-denied",
             Self::KeyReused => "idempotency-key-reused",
             Self::NoResult(_) => "no-result",
             Self::UpgradePending => "upgrade-pending",
@@ -269,7 +305,9 @@ impl Rejection {
             Self::BadRequest(_) | Self::Invalid(_) | Self::InvalidEvent(_) => {
                 StatusCode::BAD_REQUEST
             }
-            Self::Untrusted(_) | Self::AdministratorRequired => StatusCode::FORBIDDEN,
+            Self::Untrusted(_) | Self::AdministratorRequired | Self::OptionDenied(_) => {
+                StatusCode::FORBIDDEN
+            }
             Self::TokenRequired { .. } => StatusCode::UNAUTHORIZED,
             Self::KeyReused => StatusCode::UNPROCESSABLE_ENTITY,
             Self::NoResult(_) => StatusCode::GONE,
@@ -315,6 +353,7 @@ impl Rejection {
             | Self::TokenRequired { .. }
             | Self::AdministratorRequired
             | Self::Invalid(_)
+            | Self::OptionDenied(_)
             | Self::KeyReused
             | Self::NoResult(_)
             | Self::TargetTooLong
@@ -356,6 +395,7 @@ impl Rejection {
             | Self::TokenRequired { .. }
             | Self::AdministratorRequired
             | Self::Invalid(_)
+            | Self::OptionDenied(_)
             | Self::KeyReused
             | Self::NoResult(_)
             | Self::TargetTooLong

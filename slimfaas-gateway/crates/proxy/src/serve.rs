@@ -21,7 +21,8 @@ use crate::context::connection::Connection;
 use crate::context::stats;
 use crate::events::{Events, publish};
 use crate::forward::sync_call;
-use crate::gateway_api::{self, GatewayApi};
+use crate::gateway_api::{self, FunctionCors, GatewayApi};
+use crate::queued::completion::{self, Reporter};
 use crate::queued::enqueue::{self, Intake};
 use crate::rejection::Rejection;
 use crate::response::body::Body;
@@ -45,7 +46,7 @@ pub struct Handlers {
 enum AuthorizedRoute<'a> {
     Call(AuthorizedCall, FunctionCall<'a>),
     Enqueue(AuthorizedCall, FunctionCall<'a>),
-    Completion(AuthorizedCall, CompletionReport<'a>),
+    Completion(AuthorizedCall, Reporter, CompletionReport<'a>),
     /// Each subscriber is authorized later, since the event's name may be in the body.
     Event(EventCall<'a>),
     /// The API authorizes its routes itself.
@@ -118,11 +119,14 @@ pub(crate) async fn serve_request(
             let storing = enqueue::serve(intake, authorized, call.path_offset, head, body, outcome);
             Box::pin(storing).await
         }
-        Ok(AuthorizedRoute::Completion(authorized, report)) => {
+        Ok(AuthorizedRoute::Completion(authorized, reporter, report)) => {
             let destination = || Destination::Queue(authorized.function().id.clone());
             match connection.admit_to(destination, || connection.client(&head.headers)) {
                 Ok(_share) => {
-                    Box::pin(enqueue::complete(intake, authorized, report, outcome)).await
+                    Box::pin(enqueue::complete(
+                        intake, authorized, reporter, report, outcome,
+                    ))
+                    .await
                 }
                 Err(rejection) => outcome.reject(rejection),
             }
@@ -139,7 +143,9 @@ pub(crate) async fn serve_request(
     };
 
     // Add the gateway's headers, to responses and rejections alike.
-    cors.annotate(response.headers_mut());
+    if response.extensions().get::<FunctionCors>().is_none() {
+        cors.annotate(response.headers_mut());
+    }
     if let Some(port_guard) = connection.guard() {
         port_guard.protect(target.path(), response.headers_mut());
     }
@@ -247,8 +253,8 @@ async fn authorize<'a>(
             Ok(AuthorizedRoute::Call(authorized, call))
         }
         Route::Completion(report) => {
-            let authorized = authorize_completion(connection, report, head).await?;
-            Ok(AuthorizedRoute::Completion(authorized, report))
+            let (authorized, reporter) = authorize_completion(connection, report, head).await?;
+            Ok(AuthorizedRoute::Completion(authorized, reporter, report))
         }
         Route::Event(call) => Ok(AuthorizedRoute::Event(call)),
         Route::GatewayApi => Ok(AuthorizedRoute::GatewayApi),
@@ -337,13 +343,12 @@ fn called_function(
     Some(function)
 }
 
-/// Authorizes a completion report like a call of the function's root, and more strictly if the
-/// function keeps results.
+/// Authorizes a completion report like a call of the function's root, and then by its sender.
 async fn authorize_completion(
     connection: &Connection,
     report: CompletionReport<'_>,
     head: &request::Parts,
-) -> Result<AuthorizedCall, Rejection> {
+) -> Result<(AuthorizedCall, Reporter), Rejection> {
     let root = FunctionCall {
         name: report.name,
         is_by_host: false,
@@ -351,12 +356,8 @@ async fn authorize_completion(
         path_offset: 0,
     };
     let authorized = authorize_call(connection, &root, head).await?;
-    if authorized.function().spec.durable.result_ttl.is_zero() {
-        return Ok(authorized);
-    }
-
-    let caller = connection.caller(head).await;
-    authorized.completion(&caller)
+    let reporter = completion::authorize(connection, authorized.function(), head).await?;
+    Ok((authorized, reporter))
 }
 
 /// The gateway's part in the CORS protocol for one request.
@@ -415,7 +416,9 @@ impl<'a> GatewayCors<'a> {
 /// its policy, since it must look like an unknown function to others.
 fn function_owns_cors(route: &Result<AuthorizedRoute<'_>, Rejection>) -> bool {
     match route {
-        Ok(AuthorizedRoute::Call(authorized, _)) => authorized.function().spec.web.owns_cors,
+        Ok(AuthorizedRoute::Call(authorized, _) | AuthorizedRoute::Enqueue(authorized, _)) => {
+            authorized.function().spec.web.owns_cors
+        }
         _ => false,
     }
 }

@@ -1,4 +1,7 @@
-//! Parses the annotations of durable calls: result retention, callback targets and cron schedules.
+//! Parses the annotations of durable calls: result retention, the options of external callers,
+//! callback targets and cron schedules.
+
+use std::time::Duration;
 
 use http::HeaderValue;
 use http::uri::PathAndQuery;
@@ -6,7 +9,7 @@ use serde_json::Value;
 use slimfaas_model::callback::CallbackUrl;
 use slimfaas_model::cron::{Cron, CronError};
 use slimfaas_model::path;
-use slimfaas_model::spec::ScheduledCall;
+use slimfaas_model::spec::{CALL_DELAY_MAX, ScheduledCall};
 
 use super::draft::{AnnotationText, SpecDraft};
 use super::lists::short_list;
@@ -43,6 +46,37 @@ enum ScheduledCallError {
 pub(super) fn result_ttl(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     let last = draft.last.durable.result_ttl;
     draft.spec.durable.result_ttl = draft.seconds(from, RESULT_TTL_SECS_MAX, last);
+}
+
+/// An entry of `SlimFaas/ExternalOptions`.
+enum ExternalOption {
+    Delay(Duration),
+    OrderingKey,
+}
+
+/// Reads `SlimFaas/ExternalOptions`. An invalid entry allows nothing.
+pub(super) fn external_options(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+    let allowed = "OrderingKey, or Delay: and seconds from 1 to 2592000";
+    for option in short_list(draft, from, allowed, external_option) {
+        let external = &mut draft.spec.durable.external;
+        match option {
+            ExternalOption::Delay(max) => external.delay_max = Some(max),
+            ExternalOption::OrderingKey => external.allows_ordering = true,
+        }
+    }
+}
+
+fn external_option(entry: &str) -> Option<ExternalOption> {
+    if entry.eq_ignore_ascii_case("OrderingKey") {
+        return Some(ExternalOption::OrderingKey);
+    }
+
+    let (name, seconds) = entry.split_once(':')?;
+    let max = Duration::from_secs(seconds.trim().parse().ok()?);
+    if !name.eq_ignore_ascii_case("Delay") || max.is_zero() || max > CALL_DELAY_MAX {
+        return None;
+    }
+    Some(ExternalOption::Delay(max))
 }
 
 pub(super) fn callback_urls(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
@@ -136,6 +170,25 @@ mod tests {
     use std::collections::BTreeMap;
 
     use crate::annotations::parse;
+
+    #[test]
+    fn external_options_allow_only_their_valid_entries() {
+        for (text, delay_secs, allows_ordering, problem_count) in [
+            ("Delay:3600, OrderingKey", Some(3600), true, 0),
+            ("Delay:2592000", Some(2_592_000), false, 0),
+            ("Delay:2592001,OrderingKey", None, true, 1),
+            ("Delay,Delay:0,true", None, false, 3),
+        ] {
+            let annotation = ("SlimFaas/ExternalOptions".to_owned(), text.to_owned());
+
+            let (spec, problems) = parse(&BTreeMap::from([annotation]));
+
+            let external = spec.durable.external;
+            assert_eq!(external.delay_max.map(|max| max.as_secs()), delay_secs);
+            assert_eq!(external.allows_ordering, allows_ordering, "{text}");
+            assert_eq!(problems.len(), problem_count, "{text}");
+        }
+    }
 
     #[test]
     fn invalid_schedules_are_named_and_the_others_kept() {

@@ -261,6 +261,15 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         read: durable::result_ttl,
     },
     Annotation {
+        name: "SlimFaas/ExternalOptions",
+        allowed: "comma-separated: `Delay:` and seconds from 1 to 2592000; `OrderingKey`",
+        default: "empty",
+        doc: "Lets external callers delay asynchronous calls and stored events by up to these \
+              seconds, and order them: `Delay:3600,OrderingKey`. Without it, they get 403 \
+              ([external callers](durable-calls.md#external-callers)).",
+        read: durable::external_options,
+    },
+    Annotation {
         name: "SlimFaas/CallbackUrls",
         allowed: "up to 16 comma-separated URLs, or paths such as `/function/notify`",
         default: "empty",

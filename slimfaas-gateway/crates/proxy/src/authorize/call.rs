@@ -91,17 +91,6 @@ impl AuthorizedCall {
         mode.map(|mode| (Self::new(function), mode))
     }
 
-    /// Narrows a call to the report that completes a queued request with a kept result. Ids appear
-    /// in logs, so only the function itself and its internal callers may decide a result.
-    pub(crate) fn completion(self, caller: &Caller) -> Result<Self, Rejection> {
-        let Function { id, spec, .. } = &*self.function;
-        if visibility::is_replica(caller, id) || visibility::is_internal(caller, id, spec) {
-            Ok(self)
-        } else {
-            Err(Rejection::NotFound)
-        }
-    }
-
     pub(super) fn new(function: &Arc<Function>) -> Self {
         Self {
             function: Arc::clone(function),

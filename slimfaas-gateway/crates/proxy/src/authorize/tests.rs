@@ -136,7 +136,7 @@ fn a_denied_caller_cannot_tell_a_private_function_from_an_unknown_one() {
 
 #[test]
 fn results_are_reported_by_the_function_and_its_internal_callers() {
-    let call = AuthorizedCall::new(&function(restricted()));
+    let function = function(restricted());
 
     for (caller, expected) in [
         (untrusted("orders"), true),
@@ -145,8 +145,8 @@ fn results_are_reported_by_the_function_and_its_internal_callers() {
         (pod("bank", "orders"), false),
         (Caller::Outside, false),
     ] {
-        let authorized = call.clone().completion(&caller);
-        assert_eq!(authorized.is_ok(), expected, "{caller:?}");
+        let authorized = super::visibility::may_report(&caller, &function.id, &function.spec);
+        assert_eq!(authorized, expected, "{caller:?}");
     }
 }
 

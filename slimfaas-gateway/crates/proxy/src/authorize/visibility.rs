@@ -78,8 +78,13 @@ pub fn is_inside(caller: &Caller, namespace: &str) -> bool {
 }
 
 /// Returns whether `caller` is a pod of `function` itself.
-pub(super) fn is_replica(caller: &Caller, function: &FunctionId) -> bool {
+fn is_replica(caller: &Caller, function: &FunctionId) -> bool {
     matches!(caller, Caller::Pod { workload, .. } if workload == function)
+}
+
+/// Returns whether `caller` may report the outcome of the function's queued requests.
+pub(crate) fn may_report(caller: &Caller, function: &FunctionId, spec: &FunctionSpec) -> bool {
+    is_replica(caller, function) || is_internal(caller, function, spec)
 }
 
 /// Returns whether `caller` may use a path or an event of this visibility.

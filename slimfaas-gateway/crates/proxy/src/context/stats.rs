@@ -19,12 +19,13 @@ use slimfaas_registry::start::ColdStart;
 use slimfaas_registry::view::Function;
 
 /// Values of `Rejection::name`.
-const REASONS: [&str; 37] = [
+const REASONS: [&str; 38] = [
     "not-found",
     "method-not-allowed",
     "bad-request",
     "target-too-long",
     "invalid-request",
+    "option-denied",
     "idempotency-key-reused",
     "no-result",
     "upgrade-pending",

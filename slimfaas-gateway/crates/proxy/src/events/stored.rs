@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use http::uri::PathAndQuery;
 use http::{header, request};
+use slimfaas_model::client::ClientAddress;
 use slimfaas_model::spec::AsyncOptions;
 use slimfaas_platform::clock;
 
@@ -17,12 +18,15 @@ use crate::context::connection::Connection;
 use crate::queued::enqueue::{self, CallHead};
 use crate::queued::{AcceptedEvent, CallHeaders, Content, EventReceipt, Intake};
 use crate::rejection::Rejection;
+use crate::wire::headers::is_forwarded;
 
 /// The facts about a publisher's request that rewriting its head erases.
 #[derive(Clone, Copy)]
 pub(super) struct EventOrigin {
     client: IpAddr,
     is_indirect: bool,
+    is_forwarded: bool,
+    address: ClientAddress,
 }
 
 impl EventOrigin {
@@ -30,6 +34,8 @@ impl EventOrigin {
         Self {
             client: connection.client(&head.headers),
             is_indirect: enqueue::is_indirect(connection, head),
+            is_forwarded: is_forwarded(&head.headers),
+            address: connection.client_address(&head.headers),
         }
     }
 }
@@ -70,10 +76,13 @@ pub(super) async fn store(
             sender: &event.publisher,
             event: Some(&event.name),
             is_indirect: origin.is_indirect,
+            is_forwarded: origin.is_forwarded,
+            address: origin.address,
         };
 
         let has_callbacks = false;
         let options = CallHeaders::parse(&headers, has_callbacks, &settings, clock::utc)?;
+        let ordering_scope = enqueue::authorize_deferral(function, &call, &options)?;
         let request = enqueue::accept(
             connection,
             Arc::clone(function),
@@ -81,6 +90,7 @@ pub(super) async fn store(
             settings.key_scope,
             &call,
             options,
+            ordering_scope,
         );
         requests.push(request.await?);
     }

@@ -32,13 +32,15 @@ pub(crate) struct ResultSink {
     pub(crate) parts: ResponseSink,
     /// Translates the URLs in the response's headers.
     pub(crate) mount: Mount,
+    /// The path that the caller has requested, without the query.
+    pub(crate) path: String,
 }
 
 impl ResultSink {
     fn send_head(&self, headers: &mut HeaderMap, endpoint: &Endpoint) {
         self.mount.relocate(headers, &endpoint.url);
         // The receiver may have been dropped.
-        let _ = self.parts.try_send(ResponsePart::head(headers));
+        let _ = self.parts.try_send(ResponsePart::head(headers, &self.path));
     }
 }
 

@@ -152,7 +152,7 @@ async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch
         } else {
             let sink = delivery
                 .response
-                .map(|sender| result_sink(gateway, function, sender));
+                .map(|sender| result_sink(gateway, function, delivery.head.uri.path(), sender));
             let call = QueuedAttempt {
                 function,
                 outbound: Outbound::new(delivery.head, delivery.body.into_request_body()),
@@ -222,7 +222,12 @@ async fn listed_receiver(
 }
 
 /// Returns a sink whose URLs lead to the function's synchronous route.
-fn result_sink(gateway: &Gateway, function: &FunctionId, parts: ResponseSink) -> ResultSink {
+fn result_sink(
+    gateway: &Gateway,
+    function: &FunctionId,
+    path: &str,
+    parts: ResponseSink,
+) -> ResultSink {
     let prefix = format!(
         "{FUNCTION_PREFIX}{}",
         gateway.registry.view().name_of(function)
@@ -230,6 +235,7 @@ fn result_sink(gateway: &Gateway, function: &FunctionId, parts: ResponseSink) ->
     ResultSink {
         parts,
         mount: Mount::new(&prefix, None, false),
+        path: path.to_owned(),
     }
 }
 

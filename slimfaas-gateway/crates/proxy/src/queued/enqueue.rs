@@ -11,7 +11,7 @@ use http::{HeaderValue, Response, StatusCode, header, request};
 use hyper::body::Body as _;
 use slimfaas_model::call::{self, CallSecret};
 use slimfaas_model::caller::Caller;
-use slimfaas_model::client::ClientId;
+use slimfaas_model::client::{ClientAddress, ClientId};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::PayloadHead;
@@ -20,8 +20,11 @@ use slimfaas_platform::clock;
 use slimfaas_registry::view::Function;
 use slimfaas_telemetry::propagation::{self, is_context_header};
 
+use super::completion::Reporter;
 use super::deliver::Content;
-use super::options::{CallHeaders, Delay, Header, KeyScope, ScopedKey, ordering_digest};
+use super::options::{
+    CallHeaders, Delay, Header, KeyScope, OrderingScope, ScopedKey, ordering_digest,
+};
 use crate::authorize::call::AuthorizedCall;
 use crate::authorize::callback_url::{CallbackPolicy, CallbackReceiver};
 use crate::authorize::provenance::{CallbackSource, Provenance};
@@ -126,6 +129,10 @@ pub(crate) struct CallHead<'a> {
     /// A page or a client of a proxy has sent it, which do not get the permissions of the workload
     /// that connects.
     pub(crate) is_indirect: bool,
+    /// The sender's request has a header such as `X-Forwarded-For`.
+    pub(crate) is_forwarded: bool,
+    /// The address that scopes the idempotency key of an anonymous caller.
+    pub(crate) address: ClientAddress,
 }
 
 /// Stores requests durably, without blocking a core.
@@ -163,12 +170,13 @@ pub trait Intake: Send + Sync + 'static {
     ) -> IntakeFuture<'_, Box<dyn BodyUpload>>;
 
     /// Completes a request that `function` answered with 202. Ignores unknown ids and those of
-    /// other functions' requests.
+    /// other functions' requests. Rejects a `reporter` that may be the request's caller.
     fn called_back<'a>(
         &'a self,
         function: &'a FunctionId,
         id: &'a str,
         succeeded: bool,
+        reporter: Reporter,
     ) -> IntakeFuture<'a, ()>;
 }
 
@@ -200,6 +208,8 @@ pub(crate) async fn serve(
     // These describe the client's request, so they are read before it is rewritten.
     let client = connection.client(&head.headers);
     let is_indirect = is_indirect(&connection, &head);
+    let is_forwarded = is_forwarded(&head.headers);
+    let address = connection.client_address(&head.headers);
     let sender = connection.caller(&head).await;
 
     rewrite_for_queue(&mut head, path_offset, &function.id, &mut outcome);
@@ -218,6 +228,8 @@ pub(crate) async fn serve(
         sender: &sender,
         event: None,
         is_indirect,
+        is_forwarded,
+        address,
     };
     let prepared = match prepare(intake, authorized, &call, &mut outcome).await {
         Ok(prepared) => prepared,
@@ -283,6 +295,8 @@ pub(crate) async fn prepare<'a>(
         &function.spec.async_options,
         clock::utc,
     )?;
+    let ordering_scope = authorize_deferral(&function, call, &option_headers)?;
+
     // The function starts while the call is being stored, unless the call is delayed.
     if option_headers.delay.is_none() {
         outcome.record_activity(&function);
@@ -304,6 +318,7 @@ pub(crate) async fn prepare<'a>(
         key_scope,
         call,
         option_headers,
+        ordering_scope,
     )
     .await?;
     Ok(PreparedCall {
@@ -314,8 +329,33 @@ pub(crate) async fn prepare<'a>(
     })
 }
 
+/// Checks that the caller may use its delay and its ordering key. Returns the callers with which it
+/// shares the key, if it has either option.
+pub(crate) fn authorize_deferral(
+    function: &Function,
+    call: &CallHead<'_>,
+    option_headers: &CallHeaders<'_>,
+) -> Result<Option<OrderingScope>, Rejection> {
+    if !option_headers.defers() {
+        return Ok(None);
+    }
+
+    // A proxy that is not declared passes on the options of its client, and so does a function that
+    // copies the headers of its own request.
+    let is_relayed = call.is_forwarded && *call.sender != Caller::Operator;
+    if !is_relayed && visibility::is_internal(call.sender, &function.id, &function.spec) {
+        return Ok(Some(OrderingScope::Internal));
+    }
+
+    option_headers
+        .check_external(function.spec.durable.external, clock::utc())
+        .map_err(Rejection::OptionDenied)?;
+    Ok(Some(OrderingScope::External))
+}
+
 /// Builds the request to store for a call or an event, without its body. `kind` is
-/// [`KeyScope::kind`], and `key_scope` is [`KeyScope::extent`].
+/// [`KeyScope::kind`], and `key_scope` is [`KeyScope::extent`]. `ordering_scope` is the result of
+/// [`authorize_deferral`].
 pub(crate) async fn accept(
     connection: &Connection,
     function: Arc<Function>,
@@ -323,12 +363,24 @@ pub(crate) async fn accept(
     key_scope: IdempotencyScope,
     call: &CallHead<'_>,
     option_headers: CallHeaders<'_>,
+    ordering_scope: Option<OrderingScope>,
 ) -> Result<Accepted, Rejection> {
     // Most calls set no option, and skip the allocation and the caller's identification.
     let options = if option_headers == CallHeaders::default() {
         None
     } else {
-        Some(authorize_options(connection, &function, kind, key_scope, call, option_headers).await?)
+        Some(
+            authorize_options(
+                connection,
+                &function,
+                kind,
+                key_scope,
+                call,
+                option_headers,
+                ordering_scope,
+            )
+            .await?,
+        )
     };
 
     let head = stored_head(&function, call);
@@ -390,6 +442,7 @@ async fn authorize_options(
     key_scope: IdempotencyScope,
     call: &CallHead<'_>,
     option_headers: CallHeaders<'_>,
+    ordering_scope: Option<OrderingScope>,
 ) -> Result<Box<RequestedOptions>, Rejection> {
     let gateway = connection.gateway();
     // Identifying a caller may take milliseconds, so it is skipped unless an option depends on it.
@@ -402,9 +455,11 @@ async fn authorize_options(
     };
 
     let mut options = Box::<RequestedOptions>::default();
-    options.delay = option_headers.delay;
-    if let Some(ordering_key) = option_headers.ordering {
-        options.ordering = Some(ordering_digest(&function.id, ordering_key));
+    if let Some(scope) = ordering_scope {
+        options.delay = option_headers.delay;
+        options.ordering = option_headers
+            .ordering
+            .map(|key| ordering_digest(&function.id, scope, key));
     }
 
     if let Some(idempotency_key) = option_headers.key {
@@ -413,6 +468,7 @@ async fn authorize_options(
             extent: key_scope,
             workload: &function.id,
             caller: &caller,
+            address: call.address,
             method: call.method,
             target: call.target,
             headers: call.headers,
@@ -526,11 +582,12 @@ impl PreparedCall<'_> {
         client: IpAddr,
         body: RequestBody,
     ) -> Result<Receipt, ForwardFailure> {
-        let key_scope = self.request.function.spec.async_options.key_scope;
+        let options = self.request.options.as_ref();
+        let key = options.and_then(|options| options.key);
         let mut receipt = self.read_and_store(gateway, client, body).await?;
 
         // The first request with this key may have come from another caller.
-        if receipt.is_replayed && key_scope == IdempotencyScope::Function {
+        if receipt.is_replayed && !key.is_some_and(|key| key.proves_caller) {
             receipt.secret = None;
         }
         Ok(receipt)
@@ -596,6 +653,7 @@ impl PreparedCall<'_> {
 pub(crate) async fn complete(
     intake: Option<&dyn Intake>,
     authorized: AuthorizedCall,
+    reporter: Reporter,
     report: CompletionReport<'_>,
     outcome: RequestOutcome,
 ) -> Response<Body> {
@@ -605,7 +663,10 @@ pub(crate) async fn complete(
 
     let function = &authorized.function().id;
     let succeeded = report.status.eq_ignore_ascii_case("success");
-    match intake.called_back(function, report.id, succeeded).await {
+    match intake
+        .called_back(function, report.id, succeeded, reporter)
+        .await
+    {
         Ok(()) => outcome.answer(Response::new(Body::empty())),
         Err(rejection) => outcome.reject(rejection),
     }

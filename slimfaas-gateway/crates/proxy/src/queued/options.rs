@@ -7,16 +7,15 @@ use chrono::{DateTime, Utc};
 use ring::digest::{self, Context, SHA256};
 use slimfaas_model::callback::CallbackUrl;
 use slimfaas_model::caller::Caller;
-use slimfaas_model::credentials;
+use slimfaas_model::client::ClientAddress;
+use slimfaas_model::credentials::{self, CookieKind};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::spec::{AsyncOptions, IdempotencyScope};
+use slimfaas_model::host::Host;
+use slimfaas_model::spec::{AsyncOptions, CALL_DELAY_MAX, ExternalOptions, IdempotencyScope};
 
-use crate::rejection::Rejection;
+use crate::rejection::{OptionDenied, Rejection};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-
-/// Longest delay of a call.
-const DELAY_MAX: Duration = DAY.saturating_mul(30);
 
 /// Default and longest retention of an idempotency key after the end of its call.
 const KEY_RETENTION: Duration = DAY;
@@ -43,6 +42,26 @@ const EXPECTED_TTL: &str = "seconds from 0 to 86400";
 const EXPECTED_DELAY: &str = "seconds from 0 to 2592000 (30 days)";
 const EXPECTED_TIME: &str = "a time such as 2030-01-31T12:00:00Z, at most 30 days ahead";
 const EXPECTED_URL: &str = "an http or https URL without user and fragment, or a path";
+
+/// The headers that change what a request asks for, or where its result goes. Others may differ
+/// between a request and its retry.
+const DEFINING_HEADERS: [&str; 15] = [
+    "accept",
+    "accept-language",
+    "content-encoding",
+    "content-language",
+    "content-range",
+    "content-type",
+    "if-match",
+    "if-none-match",
+    "if-unmodified-since",
+    "range",
+    "slimfaas-ordering-key",
+    "x-callback-url",
+    "x-forwarded-host",
+    "x-forwarded-prefix",
+    "x-http-method-override",
+];
 
 /// A header with its name in lower case.
 pub type Header<'a> = (&'a str, &'a [u8]);
@@ -104,6 +123,41 @@ impl<'a> CallHeaders<'a> {
             callback: callback.read(EXPECTED_URL, CallbackUrl::parse)?,
         })
     }
+
+    /// Returns whether the options can make a call wait.
+    pub(crate) fn defers(&self) -> bool {
+        self.delay.is_some() || self.ordering.is_some()
+    }
+
+    /// Checks the options of an external caller against those that its function has `allowed`.
+    pub(crate) fn check_external(
+        &self,
+        allowed: ExternalOptions,
+        now: DateTime<Utc>,
+    ) -> Result<(), OptionDenied> {
+        if self.ordering.is_some() && !allowed.allows_ordering {
+            return Err(OptionDenied::Ordering);
+        }
+        let Some(delay) = self.delay else {
+            return Ok(());
+        };
+
+        let max = allowed.delay_max.ok_or(OptionDenied::Delay)?;
+        let is_too_long = match delay {
+            Delay::For(duration) => duration > max,
+            Delay::Until(time) => time > now + max,
+        };
+        if is_too_long {
+            let max_secs = max.as_secs();
+            return Err(OptionDenied::DelayTooLong { max_secs });
+        }
+
+        // Other callers may use the key, so only the function's own work may block it.
+        if self.ordering.is_some() {
+            return Err(OptionDenied::DelayedOrdering);
+        }
+        Ok(())
+    }
 }
 
 /// Returns the name of the header with the idempotency key. The standard one takes precedence: the
@@ -153,12 +207,12 @@ fn parse_delay(
         return Err(delay.invalid("either this header or SlimFaas-Not-Before"));
     }
 
-    if let Some(duration) = delay.read(EXPECTED_DELAY, |text| seconds(text, DELAY_MAX))? {
+    if let Some(duration) = delay.read(EXPECTED_DELAY, |text| seconds(text, CALL_DELAY_MAX))? {
         return Ok(Some(Delay::For(duration)));
     }
     not_before.read(EXPECTED_TIME, |text| {
         let time = DateTime::parse_from_rfc3339(text).ok()?.to_utc();
-        if time > now() + DELAY_MAX {
+        if time > now() + CALL_DELAY_MAX {
             return None;
         }
         Some(Delay::Until(time))
@@ -229,7 +283,9 @@ pub struct ScopedKey {
     pub digest: [u8; 16],
     /// Retention after the end of the call.
     pub retention: Duration,
-    /// Digest of the method and the target.
+    /// A request with this digest comes from the first one's caller, so it may get the status URL.
+    pub(crate) proves_caller: bool,
+    /// Digest of the method, the target and the [`DEFINING_HEADERS`].
     head: [u8; 16],
 }
 
@@ -243,6 +299,8 @@ pub struct KeyScope<'a> {
     pub workload: &'a FunctionId,
     /// The authenticated caller.
     pub caller: &'a Caller,
+    /// The caller's address.
+    pub address: ClientAddress,
     /// The request's method.
     pub method: &'a str,
     /// Path and query below the function or job.
@@ -290,6 +348,18 @@ impl<'a> KeyScope<'a> {
             }
         }
 
+        // A token names its user, so a cookie beside it is more likely a load balancer's than a
+        // session. The password of `Basic` is often shared by all users of a site.
+        let has_token = found.iter().any(|(name, value)| {
+            let scheme = value.split(|byte| *byte == b' ').next().unwrap_or_default();
+            *name == "authorization" && !scheme.eq_ignore_ascii_case(b"basic")
+        });
+        cookies.retain(|(_, pair)| match CookieKind::of(pair) {
+            CookieKind::Session => true,
+            CookieKind::Infrastructure => false,
+            CookieKind::Unknown => !has_token,
+        });
+
         // HTTP/2 clients split their cookies, and proxies reorder headers.
         found.sort_unstable();
         cookies.sort_unstable();
@@ -303,6 +373,42 @@ impl<'a> KeyScope<'a> {
         credentials::identifies_caller(header)
             || self.identity_headers.iter().any(|name| name == header)
     }
+
+    /// Returns whether an item of [`Self::credentials`] is something that strangers cannot send.
+    fn is_proof(&self, (source, value): Header<'_>) -> bool {
+        match source {
+            "?" => credentials::has_secret_value(value),
+            "cookie" => {
+                CookieKind::of(value) == CookieKind::Session || credentials::has_random_part(value)
+            }
+            _ if value.is_empty() => false,
+            header => {
+                credentials::authenticates_caller(header, value)
+                    || self.identity_headers.iter().any(|name| name == header)
+            }
+        }
+    }
+
+    /// Returns the [`DEFINING_HEADERS`] of the request, sorted by name.
+    fn defining_headers(&self) -> Vec<Header<'a>> {
+        let mut found = Vec::new();
+        for &(name, value) in self.headers {
+            // A retry may go to the address of another gateway.
+            let is_gateway_address = name == "x-forwarded-host" && is_address(value);
+            if DEFINING_HEADERS.contains(&name) && !is_gateway_address {
+                found.push((name, value));
+            }
+        }
+
+        found.sort_by_key(|(name, _)| *name);
+        found
+    }
+}
+
+/// Returns whether a value of `Host` names a machine instead of a site.
+fn is_address(host: &[u8]) -> bool {
+    let host = std::str::from_utf8(host).ok().and_then(Host::parse);
+    host.is_some_and(|host| host.address().is_some() || host.name == "localhost")
 }
 
 impl ScopedKey {
@@ -311,15 +417,28 @@ impl ScopedKey {
     pub fn new((key, retention): (&str, Duration), scope: &KeyScope<'_>) -> Self {
         // The digest is stored, so its parts and their order must not change.
         let FunctionId { namespace, name } = scope.workload;
-        let names = [scope.kind, &**namespace, &**name]
+        let identity = scope.identity();
+        let credentials = scope.credentials();
+        let mut parts: Vec<&[u8]> = [scope.kind, &**namespace, &**name]
             .into_iter()
-            .chain(scope.identity())
+            .chain(identity)
             .chain([key])
-            .map(str::as_bytes);
-        let credentials = scope
-            .credentials()
-            .into_iter()
-            .flat_map(|(source, value)| [source.as_bytes(), value]);
+            .map(str::as_bytes)
+            .collect();
+        parts.extend(credentials.iter().copied().flat_map(header_parts));
+
+        let [role, ..] = identity;
+        let has_proof = !role.is_empty()
+            || credentials
+                .iter()
+                .any(|credential| scope.is_proof(*credential))
+            || credentials::has_random_part(key.as_bytes());
+        // Strangers can guess this key. Their address keeps them from using it up, but is no proof,
+        // since many clients may share it.
+        let address = scope.address.to_string();
+        if !has_proof {
+            parts.push(address.as_bytes());
+        }
 
         // A request with a refreshed token in its query is still the same request.
         let target = match scope.extent {
@@ -327,10 +446,14 @@ impl ScopedKey {
             IdempotencyScope::Caller | IdempotencyScope::None => scope.target,
         };
 
+        let mut head = vec![scope.method.as_bytes(), target.as_bytes()];
+        head.extend(scope.defining_headers().into_iter().flat_map(header_parts));
+
         Self {
-            digest: digest_of(names.chain(credentials)),
+            digest: digest_of(parts),
             retention,
-            head: digest_of([scope.method.as_bytes(), target.as_bytes()]),
+            proves_caller: has_proof && scope.extent != IdempotencyScope::Function,
+            head: digest_of(head),
         }
     }
 
@@ -345,9 +468,24 @@ impl ScopedKey {
     }
 }
 
-/// Returns the digest of an ordering key, which all callers of a function share.
-pub(crate) fn ordering_digest(function: &FunctionId, key: &str) -> [u8; 16] {
-    digest_of([&*function.namespace, &*function.name, key].map(str::as_bytes))
+fn header_parts((name, value): Header<'_>) -> [&[u8]; 2] {
+    [name.as_bytes(), value]
+}
+
+/// The callers that share ordering keys. External callers cannot block internal ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OrderingScope {
+    Internal,
+    External,
+}
+
+/// Returns the digest of an ordering key.
+pub(crate) fn ordering_digest(function: &FunctionId, scope: OrderingScope, key: &str) -> [u8; 16] {
+    let mut parts = vec![&*function.namespace, &*function.name, key];
+    if scope == OrderingScope::External {
+        parts.push("external");
+    }
+    digest_of(parts.into_iter().map(str::as_bytes))
 }
 
 /// Returns the first half of the SHA-256 of the parts, each with its length.
@@ -366,9 +504,13 @@ fn digest_of<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> [u8; 16] {
 
 #[cfg(test)]
 mod tests {
+    use std::net::{IpAddr, Ipv4Addr};
+
     use slimfaas_model::visibility::Trust;
 
     use super::*;
+
+    const ADDRESS: ClientAddress = ClientAddress::Peer(IpAddr::V4(Ipv4Addr::LOCALHOST));
 
     fn parse<'a>(headers: &[(&'a str, &'a str)]) -> Result<CallHeaders<'a>, Rejection> {
         let headers: Vec<_> = headers
@@ -394,6 +536,7 @@ mod tests {
             extent: IdempotencyScope::Caller,
             workload: &FunctionId::new("default", "f"),
             caller,
+            address: ADDRESS,
             method: "POST",
             target,
             headers: &headers,
@@ -409,6 +552,119 @@ mod tests {
     fn pod(trust: Trust) -> [u8; 16] {
         let workload = FunctionId::new("default", "kafka");
         digest(&Caller::Pod { workload, trust }, "/", &[])
+    }
+
+    fn anonymous_key(key: &str, address: ClientAddress, headers: &[(&str, &str)]) -> ScopedKey {
+        let headers: Vec<_> = headers
+            .iter()
+            .map(|(name, value)| (*name, value.as_bytes()))
+            .collect();
+        let scope = KeyScope {
+            kind: "call",
+            extent: IdempotencyScope::Caller,
+            workload: &FunctionId::new("default", "f"),
+            caller: &Caller::Outside,
+            address,
+            method: "POST",
+            target: "/",
+            headers: &headers,
+            identity_headers: &[],
+        };
+        ScopedKey::new((key, DAY), &scope)
+    }
+
+    #[test]
+    fn key_without_a_proof_belongs_to_its_address() {
+        let other = ClientAddress::Forwarded(Ipv4Addr::LOCALHOST.into());
+
+        for (key, header, is_proof) in [
+            ("order-7", ("accept", "*/*"), false),
+            ("order-7", ("authorization", "Bearer a"), true),
+            ("order-7", ("authorization", ""), false),
+            ("order-7", ("x-forwarded-user", "alice"), true),
+            ("order-7", ("x-tenant-id", "acme"), false),
+            ("order-7", ("x-partition-key", "eu"), false),
+            ("order-7", ("x-api-key", "k"), true),
+            ("order-7", ("ce-subject", "order"), false),
+            ("order-7", ("cookie", "PHPSESSID=a"), true),
+            ("order-7", ("cookie", "theme=dark; AWSALB=a"), false),
+            ("8e03978e-40d5-43e8-bc93-6894a57f9324", ("a", ""), true),
+            ("kafka-8e03978e40d543e8bc936894a57f9324", ("a", ""), true),
+            ("00000000-0000-4000-a000-000000000007", ("a", ""), false),
+            ("2026-12-29-1234567890-1234567890-1234567", ("a", ""), false),
+        ] {
+            let first = anonymous_key(key, ADDRESS, &[header]);
+            let elsewhere = anonymous_key(key, other, &[header]);
+
+            assert_eq!(first.proves_caller, is_proof, "{key} {header:?}");
+            assert_eq!(first == elsewhere, is_proof, "{key} {header:?}");
+        }
+    }
+
+    #[test]
+    fn cookies_count_if_they_may_name_the_user() {
+        for (authorization, cookie, is_scoping) in [
+            ("Bearer t", "AWSALB", false),
+            ("Bearer t", "lb", false),
+            ("Bearer t", "sessionid", true),
+            ("Basic dTpw", "AWSALBCORS", false),
+            ("Basic dTpw", "s", true),
+        ] {
+            let with_value = |value| {
+                let pair = format!("{cookie}={value}");
+                outside(&[("authorization", authorization), ("cookie", &pair)])
+            };
+            assert_eq!(with_value(1) != with_value(2), is_scoping, "{cookie}");
+        }
+    }
+
+    #[test]
+    fn defining_headers_make_another_request() {
+        for (name, first, second, is_same) in [
+            ("x-forwarded-host", "a.example", "b.example", false),
+            ("x-forwarded-host", "10.0.0.1:5000", "localhost:30021", true),
+            ("content-type", "text/csv", "text/plain", false),
+            ("x-callback-url", "/function/a", "/function/b", false),
+            ("x-request-id", "1", "2", true),
+            ("slimfaas-delay", "9", "8", true),
+        ] {
+            let fingerprint =
+                |value| anonymous_key("k", ADDRESS, &[(name, value)]).fingerprint(b"");
+            assert_eq!(fingerprint(first) == fingerprint(second), is_same, "{name}");
+        }
+    }
+
+    #[test]
+    fn external_callers_get_only_what_the_function_allows() {
+        let nothing = ExternalOptions::default();
+        let both = ExternalOptions {
+            delay_max: Some(Duration::from_secs(60)),
+            allows_ordering: true,
+        };
+        let too_long = Err(OptionDenied::DelayTooLong { max_secs: 60 });
+        let delay = |seconds| ("slimfaas-delay", seconds);
+        let not_before = |time| ("slimfaas-not-before", time);
+        let ordering = ("slimfaas-ordering-key", "a");
+
+        for (allowed, headers, expected) in [
+            (nothing, vec![("idempotency-key", "a")], Ok(())),
+            (nothing, vec![delay("1")], Err(OptionDenied::Delay)),
+            (nothing, vec![ordering], Err(OptionDenied::Ordering)),
+            (both, vec![delay("60")], Ok(())),
+            (both, vec![delay("60.1")], too_long),
+            (both, vec![not_before("1970-01-01T00:01:00Z")], Ok(())),
+            (both, vec![not_before("1970-01-01T00:01:01Z")], too_long),
+            (both, vec![ordering], Ok(())),
+            (
+                both,
+                vec![ordering, delay("1")],
+                Err(OptionDenied::DelayedOrdering),
+            ),
+        ] {
+            let options = parse(&headers).unwrap();
+            let checked = options.check_external(allowed, DateTime::UNIX_EPOCH);
+            assert_eq!(checked, expected, "{headers:?}");
+        }
     }
 
     #[test]
@@ -449,6 +705,7 @@ mod tests {
                 extent,
                 workload: &FunctionId::new("default", "f"),
                 caller,
+                address: ADDRESS,
                 method: "POST",
                 target,
                 headers,
@@ -477,11 +734,11 @@ mod tests {
         };
         let headers = [
             ("x-who", "w"),
-            ("cookie", "b=2; a=1"),
+            ("cookie", "sid=2; auth=1"),
             ("authorization", "t"),
         ];
         let parts = "call default f job shop report k authorization t x-who w \
-                     cookie a=1 cookie b=2 ? token=q";
+                     cookie auth=1 cookie sid=2 ? token=q";
 
         let expected = digest_of(parts.split(' ').map(str::as_bytes));
         assert_eq!(digest(&caller, "/?token=q", &headers), expected);

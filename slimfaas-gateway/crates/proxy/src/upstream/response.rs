@@ -27,8 +27,16 @@ const THROTTLE_PAUSE: Duration = Duration::from_millis(10);
 /// A smaller frame counts as this many bytes, since it takes as much work.
 const FRAME_BYTES_MIN: usize = 256;
 
-/// Headers that belong to a kept response, and the size in bytes above which one is ignored.
-const CONTENT_HEADERS: [&str; 3] = ["content-type", "content-encoding", "location"];
+/// Headers that belong to a kept response, including the function's CORS policy, and the size in
+/// bytes above which one is ignored.
+const CONTENT_HEADERS: [&str; 6] = [
+    "content-type",
+    "content-encoding",
+    "location",
+    "access-control-allow-origin",
+    "access-control-allow-credentials",
+    "access-control-expose-headers",
+];
 const CONTENT_HEADER_BYTES_MAX: usize = 2048;
 
 /// The channel for the response of one attempt. It is complete only if the outcome is
@@ -45,8 +53,14 @@ pub enum ResponsePart {
 }
 
 impl ResponsePart {
-    pub(crate) fn head(headers: &HeaderMap) -> Self {
+    /// Returns the head of the response to a request for `path`.
+    pub(crate) fn head(headers: &HeaderMap, path: &str) -> Self {
         let mut kept = Vec::new();
+        if path.len() <= CONTENT_HEADER_BYTES_MAX {
+            let path = Bytes::copy_from_slice(path.as_bytes());
+            kept.push((crate::wire::headers::CALL_PATH.to_owned(), path));
+        }
+
         for name in CONTENT_HEADERS {
             if let Some(value) = headers.get(name)
                 && value.len() <= CONTENT_HEADER_BYTES_MAX

@@ -9,6 +9,10 @@ use http::uri::{Authority, PathAndQuery, Uri};
 /// Header with the id of a queued request, for callers and functions.
 pub const ELEMENT_ID: HeaderName = HeaderName::from_static("slimfaas-element-id");
 
+/// Header of a kept response with the path that was called. The visibility of that path decides who
+/// may read the response.
+pub const CALL_PATH: &str = "slimfaas-call-path";
+
 /// Header with the number of the current attempt, starting at 1.
 pub const TRY_NUMBER: HeaderName = HeaderName::from_static("slimfaas-try-number");
 
@@ -146,9 +150,10 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
 
 /// Headers that clients cannot send to functions: functions trust them to come from this gateway or
 /// from SlimFaas (.NET), or they are addressed to the gateway.
-const RESERVED: [&str; 13] = [
+const RESERVED: [&str; 14] = [
     PROVENANCE,
     "slimfaas-callback",
+    "slimfaas-call-path",
     "slimfaas-call-state",
     "slimfaas-scheduled-at",
     "slimfaas-received-at",

@@ -610,7 +610,8 @@ impl Store {
         functions
     }
 
-    pub(crate) fn function_of(&self, number: u64) -> Option<FunctionId> {
+    /// Returns the function that the state machine has given this number.
+    pub fn function_of(&self, number: u64) -> Option<FunctionId> {
         self.shared().queues.lock().by_number.get(&number).cloned()
     }
 

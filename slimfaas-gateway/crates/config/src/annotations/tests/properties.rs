@@ -30,6 +30,7 @@ fn bad_values(key: &str) -> &'static [&'static str] {
         | "AllowedCallers"
         | "Hosts"
         | "CallbackUrls"
+        | "ExternalOptions"
         | "SessionAffinity"
         | "NoWake"
         | "SubscribeEvents"

@@ -36,6 +36,7 @@ use slimfaas_store::state::queue::request::{LogPosition, QueuedRequest};
 use slimfaas_store::state::queue::share::{self, HELD_PER_FREE};
 use slimfaas_store::state::version::{VERSION_BACKOFF, VERSION_DURABLE_CALLS};
 use slimfaas_store::{REQUEST_OVERHEAD_BYTES, Store, StoreError};
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::cron::SCHEDULED_AT;
@@ -75,6 +76,8 @@ struct IntakeShared {
     /// Limits that this gateway asks for; see [`IntakeShared::quota`].
     limits: QueueQuota,
     proposing: Mutex<ProposedBytes>,
+    /// The tasks of [`IntakeShared::despite_disconnect`].
+    storing: Mutex<JoinSet<()>>,
     stats: Arc<AsyncStats>,
     /// Maximum size of one body in bytes.
     body_bytes: u64,
@@ -156,6 +159,7 @@ impl QueueIntake {
             bodies,
             limits,
             proposing: Mutex::default(),
+            storing: Mutex::default(),
             stats,
             body_bytes,
             uploading: Budget::new(limits.total_bytes),
@@ -339,6 +343,24 @@ impl IntakeShared {
         let work_bytes = self.store.work().bytes;
         self.uploading
             .set_limit(self.quota().total_bytes.saturating_sub(work_bytes));
+    }
+
+    /// Runs `storing` to its end even if the client disconnects, so that the files of a request that
+    /// turns out not to be stored are removed at once. All of its steps have timeouts.
+    async fn despite_disconnect<T: Send + 'static>(
+        &self,
+        storing: impl Future<Output = Result<T, Rejection>> + Send + 'static,
+    ) -> Result<T, Rejection> {
+        let (sender, outcome) = oneshot::channel();
+        {
+            let mut tasks = self.storing.lock();
+            while tasks.try_join_next().is_some() {}
+            tasks.spawn(async move {
+                // The client may be gone.
+                let _ = sender.send(storing.await);
+            });
+        }
+        outcome.await.unwrap_or(Err(Rejection::QueueUnavailable))
     }
 
     /// Returns the room for body files that large uploads must leave to small ones and to responses.
@@ -713,15 +735,6 @@ async fn check_headroom(intake: Arc<IntakeShared>) {
     }
 }
 
-/// Runs `storing` to its end even if the client disconnects, so that the files of a request that
-/// turns out not to be stored are removed at once. All of its steps have timeouts.
-async fn despite_disconnect<T: Send + 'static>(
-    storing: impl Future<Output = Result<T, Rejection>> + Send + 'static,
-) -> Result<T, Rejection> {
-    let outcome = tokio::spawn(storing).await;
-    outcome.unwrap_or(Err(Rejection::QueueUnavailable))
-}
-
 /// Returns the share of one upload in a memory for bodies of this size.
 pub(super) fn upload_memory(memory_bytes: u64) -> u64 {
     UPLOAD_MEMORY_BYTES.max(memory_bytes / UPLOADS_IN_MEMORY)
@@ -829,7 +842,8 @@ impl BodyUpload for Uploading {
 
     /// Completes the body file, and stores the request that refers to it.
     fn finish(self: Box<Self>, request: Accepted) -> IntakeFuture<'static, Receipt> {
-        Box::pin(despite_disconnect(async move {
+        let owner = Arc::clone(&self.intake);
+        let storing = async move {
             // `_buffer` keeps the memory of the upload reserved until the request is stored.
             let Self {
                 intake,
@@ -855,7 +869,8 @@ impl BodyUpload for Uploading {
             }
 
             outcome.map_err(|failure| failure.rejection)
-        }))
+        };
+        Box::pin(async move { owner.despite_disconnect(storing).await })
     }
 }
 

@@ -143,7 +143,7 @@ impl IntakeShared {
         // From now on, the log may name the files.
         let files = std::mem::take(&mut unproposed.0);
         let intake = Arc::clone(self);
-        super::despite_disconnect(async move {
+        self.despite_disconnect(async move {
             let stored = intake.propose_event(&ids, calls).await;
             for file in files {
                 match &stored {

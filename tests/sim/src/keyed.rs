@@ -265,7 +265,9 @@ impl KeyedClients {
     /// Reads the results of up to `count` of the latest calls on a node.
     pub fn read(&mut self, node: &Node, count: usize) {
         for (key, id) in self.stored.iter().rev().take(count) {
-            if let Ok(Some(CallRecord::Ended(result))) = node.store.call(*id) {
+            if let Ok(Some(CallRecord::Ended(mut result))) = node.store.call(*id) {
+                // A step of the wall clocks moves the expiry, and nothing else.
+                result.expires_ms = 0;
                 self.ledger.result(
                     *key,
                     result.outcome == CallOutcome::Succeeded,

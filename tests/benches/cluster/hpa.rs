@@ -1,5 +1,5 @@
-//! Compares scaling on demand with a HorizontalPodAutoscaler on CPU utilization. `docs/scaling.md`
-//! has the results.
+//! Compares scaling on demand with a HorizontalPodAutoscaler on CPU utilization.
+//! `docs/benchmarks.md` has the results.
 
 use anyhow::Result;
 use chrono::{DateTime, Utc};

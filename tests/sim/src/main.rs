@@ -48,7 +48,7 @@ struct Arguments {
     /// Mean interval between faults in milliseconds, with --faults
     #[arg(long, default_value_t = 2000)]
     every_ms: u64,
-    /// Print how the demand rule serves loads beside KPA and HPA (docs/scaling.md); 10 seeds if
+    /// Print how the demand rule serves loads beside KPA and HPA (docs/benchmarks.md); 10 seeds if
     /// --seeds is not given
     #[arg(long)]
     scaling: bool,

@@ -45,7 +45,7 @@ spec:
             summary: A node agent did not confirm its redirect when a function in {{ $labels.namespace }} went to sleep.
             runbook: >-
               Callers on that node may be refused while a pod stops. `slimfaas check` names nodes without a ready agent;
-              see docs/services.md#nodes-without-a-working-agent.
+              see docs/services-reference.md#nodes-without-a-working-agent.
         - alert: SlimFaasFunctionErrors
           expr: |-
             sum by (namespace, function) (rate(slimfaas_function_requests_total{code="5xx"}[5m])) > 0.1

@@ -460,7 +460,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "{{ $value }} node agents ignore objects because of their limit on {{ $labels.limit }}."
-            runbook: The agents' log names the namespace and the consequence; see docs/identity.md#size-limits.
+            runbook: The agents' log names the namespace and the consequence; see docs/identity-reference.md#size-limits.
         - alert: SlimFaasTelemetryLost
           expr: sum by (namespace, signal, reason) (rate(slimfaas_telemetry_dropped_total[5m])) > 0
           for: 10m

@@ -201,9 +201,9 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         name: lists::EXCLUDED_CALLERS,
         allowed: "comma-separated names",
         default: "empty",
-        doc: "[Workloads and jobs](identity.md#names-of-callers) of the function's namespace whose \
-              calls to it count as external. A name that matches none is reported. With more \
-              than 256 names, all workloads count as external.",
+        doc: "[Workloads and jobs](identity-reference.md#names-of-callers) of the function's \
+              namespace whose calls to it count as external. A name that matches none is \
+              reported. With more than 256 names, all workloads count as external.",
         read: lists::excluded_callers,
     },
     Annotation {

@@ -16,10 +16,10 @@ image:
 namespaces: []
 
 # The label by which further namespaces join and leave at run time, such as slimfaas.io/served-by=previews. This creates a
-# ClusterRole, and needs Kubernetes 1.30 (docs/kubernetes.md#namespaces-that-come-and-go).
+# ClusterRole, and needs Kubernetes 1.30 (docs/namespaces.md#namespaces-that-come-and-go).
 namespaceLabel: ""
 
-# Custom resources that can be functions or members, like Deployments (docs/kubernetes.md#other-kinds-of-workloads):
+# Custom resources that can be functions or members, like Deployments (docs/kubernetes-reference.md#other-kinds-of-workloads):
 #   - {group: argoproj.io, version: v1alpha1, kind: Rollout, resource: rollouts}
 workloadKinds: []
 
@@ -65,7 +65,7 @@ httpRoute:
 
 persistence:
   # false: an emptyDir, whose queued requests are lost with the last pod. To change this, the size or the class of an
-  # installation, see docs/kubernetes.md#change-the-storage.
+  # installation, see docs/kubernetes-reference.md#change-the-storage.
   enabled: true
   size: 2Gi
   # Empty: the cluster's default class.

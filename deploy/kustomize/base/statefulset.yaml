@@ -79,7 +79,7 @@ spec:
           secret: {secretName: slimfaas-admin, optional: true}
   # With `whenScaled: Delete`, scaling to zero would delete every copy of the queues.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
-  # Needs a default StorageClass; see docs/kubernetes.md#storage.
+  # Needs a default StorageClass; see docs/kubernetes-reference.md#storage.
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -211,7 +211,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         allowed: TRUSTS_DOC,
         default: "`Trusted`",
         doc: "Whether the calls of these pods count as internal. It applies to any pod, function \
-              or not. Well-known [ingress controllers](kubernetes.md#behind-an-ingress) default \
+              or not. Well-known [ingress controllers](kubernetes-reference.md#proxies) default \
               to `Untrusted`. An invalid value counts as `Untrusted`.",
         read: trust,
     },
@@ -306,7 +306,8 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         name: PORT,
         allowed: "1 to 65535, or the name of a container port",
         default: "from the function's Service, else from its pod",
-        doc: "The port that receives calls ([port selection](kubernetes.md#port-selection)). An \
+        doc: "The port that receives calls \
+              ([port selection](kubernetes-reference.md#port-selection)). An \
               invalid value is reported and counts as absent. Ignored in local mode, where each \
               replica listens on its own `PORT`.",
         // Resolved for each pod, against the pod's own ports.

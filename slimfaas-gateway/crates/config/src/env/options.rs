@@ -93,7 +93,7 @@ const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__NamespaceLabel"],
         default: "",
         doc: "The label by which further namespaces \
-              [join at run time](kubernetes.md#namespaces-that-come-and-go). The gateway's service \
+              [join at run time](namespaces.md#namespaces-that-come-and-go). The gateway's service \
               account then needs a ClusterRole.",
         value: Text("one label as `KEY=VALUE`", |draft, text| {
             set(
@@ -105,8 +105,8 @@ const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__WorkloadKinds"],
         default: "",
-        doc: "[Custom resources](kubernetes.md#other-kinds-of-workloads) that can be functions or \
-              members, such as `argoproj.io/v1alpha1/Rollout/rollouts`.",
+        doc: "[Custom resources](kubernetes-reference.md#other-kinds-of-workloads) that can be \
+              functions or members, such as `argoproj.io/v1alpha1/Rollout/rollouts`.",
         value: List(
             "`group/version/Kind/resource`, separated by commas",
             |draft, text| {
@@ -284,7 +284,7 @@ const OPTIONS: &[EnvOption] = &[
               requests from these proxies, the client is the last address of `X-Forwarded-For`; \
               otherwise all clients behind a proxy count as one. The header never makes a caller \
               internal. All requests from a listed address are external, and so are those from a \
-              listed network that have a [forwarding header](kubernetes.md#behind-an-ingress).",
+              listed network that have a [forwarding header](kubernetes-reference.md#proxies).",
         value: List(
             "IP addresses and networks, separated by commas",
             |draft, text| set(&mut draft.config.trusted_proxies, values::networks(text)),

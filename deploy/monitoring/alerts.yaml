@@ -425,7 +425,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "The guard of a pod of {{ $labels.namespace }}/{{ $labels.function }} is missing or unconfirmed."
-            runbook: The function's Event Unprotected names the cause; see docs/why.md#protection.
+            runbook: The function's Event Unprotected names the cause; see docs/why-reference.md#protection.
         - alert: SlimFaasForgedTags
           expr: sum by (namespace, pod) (increase(slimfaas_agent_tags_forged_total[10m])) > 0
           labels: {severity: critical}

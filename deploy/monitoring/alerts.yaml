@@ -150,7 +150,7 @@ spec:
             runbook: >-
               The connector's log has their offsets. Records that were set aside are in the function's queue or among its
               dead letters. Expired ones were deleted by the topic's retention; the others remain only in Kafka.
-              See docs/kafka.md#delivery.
+              See docs/kafka-reference.md#delivery.
         - alert: SlimFaasKafkaRecordsTruncated
           expr: |-
             count by (namespace, topic, group) (
@@ -160,7 +160,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: Records of {{ $labels.topic }} were delivered without their key or some headers.
-            runbook: The connector's log has their offsets. Move large data into the value; see docs/kafka.md#request-format.
+            runbook: The connector's log has their offsets. Move large data into the value; see docs/kafka-reference.md#request-format.
 
     - name: slimfaas-lost-work
       rules:

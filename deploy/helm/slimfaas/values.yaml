@@ -104,7 +104,7 @@ kafka:
     repository: slimfaas-kafka
     # Empty: the chart's appVersion.
     tag: ""
-  # Options of docs/kafka.md, as entries of a container's `env`. Those in the ConfigMap and the Secret `slimfaas-kafka`
+  # Options of docs/kafka-reference.md, as entries of a container's `env`. Those in the ConfigMap and the Secret `slimfaas-kafka`
   # count too, if these exist.
   extraEnv: []
   resources:

@@ -15,7 +15,7 @@ const EXIT_CONFIG: u8 = 64;
 
 /// The Kafka connector of SlimFaas: delivers the records of topics to functions
 ///
-/// Options are environment variables: see docs/kafka.md.
+/// Options are environment variables: see docs/kafka-reference.md.
 #[derive(Parser)]
 #[command(
     name = "slimfaas-kafka",

@@ -248,13 +248,6 @@ pub fn post(address: SocketAddr, target: &str, body: &[u8]) -> Result<Answer> {
     connection.answer()
 }
 
-/// Sends a POST without a body from 127.0.0.2, which is not the address of the tests' functions.
-pub fn post_from_elsewhere(address: SocketAddr, target: &str) -> Result<Answer> {
-    let mut connection = Connection::open_from([127, 0, 0, 2].into(), address)?;
-    connection.send(format!("POST {target} HTTP/1.1\r\nHost: gateway\r\n\r\n"))?;
-    connection.answer()
-}
-
 /// Sends `bytes` on a new connection and reads one response.
 pub fn request(address: SocketAddr, bytes: &str) -> Result<Answer> {
     let mut connection = Connection::open(address)?;

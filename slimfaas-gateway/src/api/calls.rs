@@ -16,7 +16,7 @@ use slimfaas_platform::clock::{self, Instant};
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::events::prefer::Preferences;
 use slimfaas_proxy::headers::CALL_PATH;
-use slimfaas_proxy::rejection::{Rejection, Untrusted};
+use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::router::allow;
 use slimfaas_proxy::{ApiRequest, FunctionCors, visibility};
 use slimfaas_registry::view::View;
@@ -101,17 +101,13 @@ pub(super) async fn handle(
     let found = find(store, id, secret).await?;
     let mut cors = authorize(api, store, request, id, &found).await?;
 
-    let record = match (route.action, found) {
-        // The gateway has answered the preflight request without asking the function.
-        (CallAction::Cancel, _)
-            if cors.is_some() && request.origin_policy().is_foreign(request.head) =>
-        {
-            return Err(Untrusted::Origin.into());
-        }
-        (_, ended @ CallRecord::Ended(_)) => ended,
-        (CallAction::Cancel, _) => cancel(store, id, secret).await?,
-        (CallAction::Status | CallAction::Result, queued) => {
-            let record = poll(store, id, secret, request, queued).await?;
+    let wait = Preferences::of(&request.head.headers).wait;
+    let record = match (route.action, found, wait) {
+        (_, ended @ CallRecord::Ended(_), _) => ended,
+        (CallAction::Cancel, _, _) => cancel(store, id, secret).await?,
+        (CallAction::Status | CallAction::Result, queued, None) => queued,
+        (CallAction::Status | CallAction::Result, _, Some(wait)) => {
+            let record = poll(store, id, secret, request, wait).await?;
             // The function's rules may have changed during the wait.
             cors = authorize(api, store, request, id, &record).await?;
             record
@@ -144,7 +140,10 @@ pub(super) async fn handle(
     for (name, value) in SECURITY_HEADERS {
         headers.append(name, HeaderValue::from_static(value));
     }
-    if let Some(cors) = cors {
+    // Until the function has responded, pages read only the gateway's own data.
+    if let Some(cors) = cors
+        && status.result.is_some()
+    {
         response.extensions_mut().insert(cors);
     }
     Ok(response)
@@ -209,8 +208,9 @@ async fn visibility_of(
             ..
         }) => {
             let header = response.headers.iter().find(|(name, _)| name == CALL_PATH);
-            let path = header.and_then(|(_, path)| std::str::from_utf8(path).ok());
-            return Ok(path.map_or(Visibility::Private, of_path));
+            if let Some((_, path)) = header {
+                return Ok(of_path(&String::from_utf8_lossy(path)));
+            }
         }
         CallRecord::Ended(_) => {}
         CallRecord::Queued(_) => {
@@ -223,7 +223,8 @@ async fn visibility_of(
         }
     }
 
-    // The request is gone, and its path with it. The record has nothing that the function sent.
+    // The path is unknown: the call has ended without a response, or an earlier release has stored
+    // the response.
     if spec.has_paths(Visibility::Public) {
         Ok(Visibility::Public)
     } else {
@@ -278,11 +279,8 @@ async fn poll(
     id: RequestId,
     secret: CallSecret,
     request: &ApiRequest<'_>,
-    current: CallRecord,
+    wait: Duration,
 ) -> Result<CallRecord, Rejection> {
-    let Some(wait) = Preferences::of(&request.head.headers).wait else {
-        return Ok(current);
-    };
     let deadline = clock::now() + wait.min(WAIT_MAX);
 
     loop {

@@ -381,7 +381,7 @@ impl<'a> JobHandler<'a> {
             extent: IdempotencyScope::Caller,
             workload: &self.job,
             caller: &self.caller,
-            address: request.client_address(),
+            preserves_host: false,
             method: "POST",
             target: &target,
             headers: &headers,

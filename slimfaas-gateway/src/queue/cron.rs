@@ -32,9 +32,6 @@ use crate::jobs::worker::{SLEEP_MAX, SLEEP_MIN, schedule_time};
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Header of a scheduled call with its instant. Clients cannot send it.
-pub(super) const SCHEDULED_AT: &str = "slimfaas-scheduled-at";
-
 /// Pause after a failure, and minimum time between two passes for changes of the functions.
 const PASS_SPACING: Duration = Duration::from_secs(1);
 
@@ -242,7 +239,7 @@ fn request_head(call: &ScheduledCall, body: &str, planned_ms: u64) -> PayloadHea
     let length = body.len().to_string();
 
     let mut headers = vec![
-        (SCHEDULED_AT, planned.as_bytes()),
+        ("slimfaas-scheduled-at", planned.as_bytes()),
         ("content-length", length.as_bytes()),
     ];
     if let Some(content_type) = &call.content_type {

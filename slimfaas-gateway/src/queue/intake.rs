@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::{BodyFile, PayloadHead, QueuedBody, RequestPayload};
+use slimfaas_model::request::{BodyFile, PayloadHead, QueuedBody};
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock;
 use slimfaas_proxy::budget::body::{BodyBudget, BodyGrant, Buffer};
@@ -32,23 +32,19 @@ use slimfaas_store::bodies::{Bodies, StoredBody, Upload, UploadError};
 use slimfaas_store::state::queue::admission::{self, FirstPhase, NewWork, StoredWork};
 use slimfaas_store::state::queue::call::{CallOptions, IdempotencyKey, ResultRetention, Start};
 use slimfaas_store::state::queue::command::{Command, Enqueue, Limit, NewCall, QueueQuota, Reply};
-use slimfaas_store::state::queue::request::{LogPosition, QueuedRequest};
+use slimfaas_store::state::queue::request::LogPosition;
 use slimfaas_store::state::queue::share::{self, HELD_PER_FREE};
 use slimfaas_store::state::version::{VERSION_BACKOFF, VERSION_DURABLE_CALLS};
 use slimfaas_store::{REQUEST_OVERHEAD_BYTES, Store, StoreError};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::cron::SCHEDULED_AT;
 use super::options::{self, policy};
 use super::rejection::store_rejection;
 use crate::queue::stats::AsyncStats;
 
 /// Maximum wait for a majority to store a request. Longer than an election.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Maximum wait for a new store to raise its cluster version.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum wait for the latest keys to become readable while the queue is full.
 const KEY_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -435,21 +431,6 @@ impl IntakeShared {
         }
     }
 
-    /// Waits for the cluster version of a new, single gateway, which follows its first election.
-    /// Other gateways may have to wait for a peer's upgrade, which must not delay calls.
-    async fn wait_until_clients_are_recorded(&self) {
-        let is_imminent = self.store.version() < VERSION_BACKOFF
-            && self.store.role().borrow().voters <= 1
-            && self.store.check_accepting().is_ok();
-        if is_imminent {
-            // After a failure, the request is stored without its client.
-            let _ = self
-                .store
-                .reaches_version(VERSION_BACKOFF, VERSION_TIMEOUT)
-                .await;
-        }
-    }
-
     /// Admits and stores a request, unless one with its idempotency key was stored before. `file`
     /// is its body if that was too large to be stored inline.
     async fn propose(
@@ -458,8 +439,6 @@ impl IntakeShared {
         request: Accepted,
         file: Option<BodyFile>,
     ) -> Result<Receipt, NotStored> {
-        self.wait_until_clients_are_recorded().await;
-
         let retention = options::result_retention(&request.function);
         match self.prepare(id, request, file, retention).await? {
             Admission::New(call) => self.submit(call).await,
@@ -573,31 +552,6 @@ impl IntakeShared {
         })
     }
 
-    /// Returns whether `client` may be the caller of a request, and so know its id from the 202.
-    async fn may_have_sent(
-        &self,
-        client: ClientId,
-        id: RequestId,
-        queued: &QueuedRequest,
-    ) -> Result<bool, StoreError> {
-        if queued.client != ClientId::Gateway {
-            return Ok(queued.client == client);
-        }
-        if queued.is_callback() {
-            return Ok(false);
-        }
-
-        // A schedule has stored the request, or its client was not recorded during an upgrade.
-        let encoded = self
-            .store
-            .read_async(move |store| store.request(id))
-            .await?;
-        let Some(Ok(payload)) = encoded.map(RequestPayload::decode) else {
-            return Ok(true);
-        };
-        Ok(!payload.headers.iter().any(|(name, _)| name == SCHEDULED_AT))
-    }
-
     /// Stores a callback if the request belongs to `function`. That never changes, so the check
     /// still holds on apply.
     async fn call_back(
@@ -622,12 +576,9 @@ impl IntakeShared {
             return Ok(());
         };
 
-        if let Reporter::Loopback(client) = reporter
-            && self
-                .may_have_sent(client, id, &found.queued)
-                .await
-                .map_err(not_stored)?
-        {
+        let extras = found.queued.extras.as_ref();
+        let publishes_outcome = extras.is_some_and(|extras| extras.options.receivers() > 0);
+        if reporter == Reporter::Anonymous && publishes_outcome {
             return Err(Rejection::NotFound);
         }
 

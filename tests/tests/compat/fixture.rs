@@ -94,7 +94,7 @@ impl Fixture {
     /// Queues a request, waits until the function has received it, and returns its id.
     pub(super) fn enqueue(&self, target: &str) -> Result<String> {
         self.backend.forget();
-        let answer = http1::post_from_elsewhere(self.gateway.address, target)?;
+        let answer = self.call("POST", target)?;
         let id = answer
             .header("slimfaas-element-id")
             .context("an id")?

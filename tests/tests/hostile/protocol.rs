@@ -175,7 +175,7 @@ fn callback_ends_only_requests_of_its_function() -> Result<()> {
             dir.path().join("token").display(),
         )
         .start()?;
-    let accepted = http1::post_from_elsewhere(gateway.address, "/async-function/g/x")?;
+    let accepted = http1::post(gateway.address, "/async-function/g/x", b"")?;
     let id = accepted.header("slimfaas-element-id").context("an id")?;
     let state = || {
         let head = format!(

@@ -6,10 +6,12 @@ mod installation;
 mod waiting;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 
 use self::installation::Installation;
+use crate::loopback::client::wait_until;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Caller {
@@ -155,6 +157,34 @@ fn immediate_ways_follow_the_rule() -> Result<()> {
     }
 
     assert_eq!(differences(&installation.reached(), &expected), [""; 0]);
+    Ok(())
+}
+
+#[test]
+fn reports_need_an_internal_caller_that_is_no_proxy() -> Result<()> {
+    let installation = Installation::start()?;
+    let is_accepted = |caller, headers: &str| {
+        let line = "POST /async-function-callback/app/unknown/success";
+        let answer = installation.send(caller, line, &format!("Host: slimfaas\r\n{headers}"))?;
+        anyhow::Ok(answer.status == 200)
+    };
+    let forwarded = "X-Forwarded-For: 192.0.2.1\r\n";
+
+    for caller in CALLERS {
+        let is_internal = may_call(caller, Rules::Private);
+        assert_eq!(is_accepted(caller, "")?, is_internal, "{caller:?}");
+        assert!(!is_accepted(caller, forwarded)?, "{caller:?}");
+    }
+
+    // A replica in its node's network connects from any of the node's addresses.
+    installation.move_replica_to_host_network();
+    wait_until("a report from a node", Duration::from_secs(60), || {
+        is_accepted(Caller::Outside, "")
+    })?;
+    assert!(!is_accepted(Caller::Outside, forwarded)?);
+    for caller in [Caller::Untrusted, Caller::Proxy, Caller::Page] {
+        assert!(!is_accepted(caller, "")?, "{caller:?}");
+    }
     Ok(())
 }
 

@@ -452,9 +452,10 @@ fn an_accepted_answer_waits_for_its_callback() -> Result<()> {
             Ok((queue["Accepted"] == 1).then_some(()))
         })
     };
-    let id = accepted_id(&client::post_from_elsewhere(
+    let id = accepted_id(&client::post(
         gateway.address,
         "/async-function/f/x",
+        b"body",
     )?)?;
     backend.wait_for_requests(1)?;
     wait_until_accepted()?;

@@ -252,7 +252,7 @@ fn other_callers_can_neither_read_nor_end_a_call() -> Result<()> {
         "",
         "X-Who: eve\r\n",
         "Authorization: Bearer bob\r\n",
-        "Authorization: Bearer alice\r\nCookie: sid=1\r\n",
+        "Authorization: Bearer alice\r\nCookie: s=1\r\n",
     ] {
         let own = store(
             &gateway,

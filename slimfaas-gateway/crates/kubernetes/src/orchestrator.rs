@@ -160,6 +160,10 @@ impl CallerIndex for KubeOrchestrator {
         self.index().leads_to_private_function(address)
     }
 
+    fn identifies_replicas(&self, function: &FunctionId) -> bool {
+        !self.index().has_host_network_pods(function)
+    }
+
     fn awaits_addresses(&self, namespace: &Arc<str>) -> bool {
         self.index().awaits_addresses(namespace)
     }

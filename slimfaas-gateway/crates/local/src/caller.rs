@@ -15,6 +15,7 @@ use procfs_core::net::TcpNetEntries;
 use procfs_core::{ExplicitSystemInfo, FromReadSI as _};
 use rustix::process::Pid;
 use slimfaas_model::caller::Caller;
+use slimfaas_model::function::FunctionId;
 use slimfaas_registry::CallerIndex;
 use tokio::sync::Semaphore;
 
@@ -74,6 +75,14 @@ impl CallerIndex for LocalCallers {
             });
             lookup.await.ok().flatten().unwrap_or(Caller::Outside)
         })
+    }
+
+    /// The server at a `debugUrl` is in none of the process groups.
+    fn identifies_replicas(&self, function: &FunctionId) -> bool {
+        let groups = self.groups.lock();
+        groups
+            .values()
+            .any(|caller| matches!(caller, Caller::Pod { workload, .. } if workload == function))
     }
 }
 

@@ -419,7 +419,6 @@ async fn store(
         sender: &sender,
         event: None,
         is_forwarded: request.is_forwarded,
-        address: connection.client_address_behind(request.forwarded_for()),
     };
     let intake = handlers.intake.as_deref();
     let prepared = match enqueue::prepare(intake, authorized, &call, &mut outcome).await {

@@ -10,7 +10,6 @@ use futures::future::LocalBoxFuture;
 use http::uri::PathAndQuery;
 use http::{Response, request};
 use slimfaas_model::caller::Caller;
-use slimfaas_model::client::ClientAddress;
 use slimfaas_model::function::FunctionId;
 use slimfaas_telemetry::trace::TraceContext;
 
@@ -110,11 +109,6 @@ impl ApiRequest<'_> {
     /// Returns the address that the request's resources are accounted to. It gives no permissions.
     pub fn client(&self) -> IpAddr {
         self.connection.client(&self.head.headers)
-    }
-
-    /// Returns the address that scopes the idempotency key of an anonymous caller.
-    pub fn client_address(&self) -> ClientAddress {
-        self.connection.client_address(&self.head.headers)
     }
 
     /// Authenticates the sender by its connection, which may take milliseconds the first time.

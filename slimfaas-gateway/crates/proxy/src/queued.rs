@@ -1,6 +1,7 @@
 //! Asynchronous calls: the two ends of the queue, which the gateway crate connects.
 //!
 //! - `enqueue` reads a call with its `options`, and passes it to the [`Intake`];
+//! - `proof` recognizes the credentials with which a repeated call gets its status URL again;
 //! - `deliver` makes one attempt to send a [`Delivery`] to its function;
 //! - `completion` decides who may report the outcome of an attempt;
 //! - `result_callback` sends the result of a call to another server.
@@ -9,6 +10,7 @@ pub(crate) mod completion;
 pub(crate) mod deliver;
 pub(crate) mod enqueue;
 mod options;
+mod proof;
 mod result_callback;
 
 pub use self::completion::Reporter;

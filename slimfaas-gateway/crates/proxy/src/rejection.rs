@@ -66,8 +66,8 @@ pub enum Rejection {
     OptionDenied(OptionDenied),
     /// The idempotency key was used for another request.
     #[error(
-        "Idempotency-Key was used for a request with another method, host, target, content \
-         headers or body: send a new key"
+        "Idempotency-Key was used for a request with another method, host, target or body: send a \
+         new key"
     )]
     KeyReused,
     /// The call has ended without a response that could be kept, for this reason.

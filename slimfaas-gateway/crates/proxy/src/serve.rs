@@ -416,9 +416,7 @@ impl<'a> GatewayCors<'a> {
 /// its policy, since it must look like an unknown function to others.
 fn function_owns_cors(route: &Result<AuthorizedRoute<'_>, Rejection>) -> bool {
     match route {
-        Ok(AuthorizedRoute::Call(authorized, _) | AuthorizedRoute::Enqueue(authorized, _)) => {
-            authorized.function().spec.web.owns_cors
-        }
+        Ok(AuthorizedRoute::Call(authorized, _)) => authorized.function().spec.web.owns_cors,
         _ => false,
     }
 }

@@ -60,6 +60,12 @@ pub trait CallerIndex: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether the requests of this function's replicas can be told from those of external
+    /// callers.
+    fn identifies_replicas(&self, _function: &FunctionId) -> bool {
+        false
+    }
+
     /// Returns whether a pod of the namespace may run without its address being known yet.
     fn awaits_addresses(&self, _namespace: &Arc<str>) -> bool {
         false

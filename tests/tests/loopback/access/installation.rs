@@ -219,6 +219,13 @@ impl Installation {
             .add_object("pods", replica("app", APP, &self.backend));
     }
 
+    /// Gives the replica of `app` the address of its node.
+    pub(super) fn move_replica_to_host_network(&self) {
+        let mut replica = replica("app", APP, &self.backend);
+        replica["spec"]["hostNetwork"] = json!(true);
+        self.api.add_object("pods", replica);
+    }
+
     /// Replaces the entries of `SlimFaas/CallbackUrls` of `source`.
     pub(super) fn revoke_callbacks(&self) -> Result<()> {
         let annotations = json!({

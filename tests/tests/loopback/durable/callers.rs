@@ -106,6 +106,17 @@ fn the_owner_allows_delays_up_to_a_maximum_and_never_with_an_ordering_key() -> R
 
     backend.wait_for_requests(2)?;
     assert_eq!(queue(&gateway, "f")?["Delayed"], 4);
+
+    // `f` blocks the second event behind the first one's 202, and `strict` ignores the key.
+    for _ in 0..2 {
+        let target = "/publish-event/shared/202";
+        let shared = send(gateway.address, "POST", target, ordering, "")?;
+        assert_eq!(shared.status, 204, "{}", shared.text());
+    }
+    eventually("both events at `strict`", LIMIT, || {
+        Ok((queue(&gateway, "strict")?["Accepted"] == 2).then_some(()))
+    })?;
+    assert_eq!(queue(&gateway, "f")?["Blocked"], 1);
     Ok(())
 }
 
@@ -187,44 +198,65 @@ fn internal_callers_keep_all_options_and_have_their_own_ordering_keys() -> Resul
 }
 
 #[test]
-fn the_id_of_a_202_does_not_complete_its_call() -> Result<()> {
+fn an_anonymous_report_decides_neither_a_result_nor_a_callback() -> Result<()> {
     let backend = Backend::start(sized)?;
-    let receiver = Backend::start(|_| ok(""))?;
 
-    for (prefixes, callback) in [
-        ("", ""),
-        ("/function/ship", "X-Callback-Url: /function/ship\r\n"),
+    for (result_ttl, callback, expected) in [
+        ("600", "", 404),
+        ("0", "X-Callback-Url: /function/ship\r\n", 404),
+        ("0", "", 200),
     ] {
         let dir = Scratch::new("store")?;
-        let annotations =
-            json!({"SlimFaas/ResultTtlSeconds": "0", "SlimFaas/CallbackUrls": prefixes});
+        let annotations = json!({
+            "SlimFaas/ResultTtlSeconds": result_ttl,
+            "SlimFaas/CallbackUrls": "/function/ship",
+        });
         let gateway = configured(&backend, &dir, annotations)?
-            .function("ship", format!("http://{}", receiver.address), &json!({}))
+            .function("ship", format!("http://{}", backend.address), &json!({}))
             .start_ready()?;
-        let report = |client, answer: &Answer, headers: &str| {
-            let target = format!("/async-function-callback/f/{}/success", element_id(answer)?);
-            let headers = format!("Host: h\r\n{headers}");
-            anyhow::Ok(post_from(&gateway, client, &target, &headers)?.status)
-        };
 
-        // The function is at 127.0.0.1, which the first caller uses too.
         let headers = format!("Host: h\r\n{callback}");
-        let nearby = post_from(&gateway, 1, "/async-function/f/202", &headers)?;
-        let remote = post_from(&gateway, 2, "/async-function/f/202", &headers)?;
-        eventually("both 202s", LIMIT, || {
-            Ok((queue(&gateway, "f")?["Accepted"] == 2).then_some(()))
+        let call = post_from(&gateway, 2, "/async-function/f/202", &headers)?;
+        let target = format!("/async-function-callback/f/{}/success", element_id(&call)?);
+        let report = |headers: &str| send(gateway.address, "POST", &target, headers, "");
+        eventually("the 202", LIMIT, || {
+            Ok((queue(&gateway, "f")?["Accepted"] == 1).then_some(()))
         })?;
 
-        assert_eq!(report(1, &nearby, "")?, 404);
-        assert_eq!(report(2, &remote, "")?, 404);
-        assert_eq!(report(3, &remote, "")?, 404);
-        assert_eq!(report(1, &remote, "X-Forwarded-For: 127.0.0.1\r\n")?, 404);
-        assert_eq!(report(1, &remote, ORIGIN)?, 404);
-        assert_eq!(queue(&gateway, "f")?["Accepted"], 2);
-
-        assert_eq!(report(1, &remote, "")?, 200);
-        assert_eq!(queue(&gateway, "f")?["Accepted"], 1);
+        assert_eq!(report("X-Forwarded-For: 127.0.0.1\r\n")?.status, 404);
+        assert_eq!(report(ORIGIN)?.status, 404);
+        assert_eq!(report("")?.status, expected, "{result_ttl} {callback}");
+        let remaining = u8::from(expected == 404);
+        assert_eq!(queue(&gateway, "f")?["Accepted"], remaining);
     }
+    Ok(())
+}
+
+#[test]
+fn the_server_at_a_debug_url_can_report() -> Result<()> {
+    let backend = Backend::start(sized)?;
+    let gateway = Gateway::local(&format!(
+        r#"
+  fun:
+    debugUrl: http://{}
+    annotations: {{SlimFaas/Function: "true", SlimFaas/NumberParallelRequest: "1"}}
+"#,
+        backend.address
+    ))?;
+    let has_received = |path: &str| {
+        eventually(path, LIMIT, || {
+            Ok(targets(&backend).into_iter().find(|target| target == path))
+        })
+    };
+
+    let accepted = gateway.get("/async-function/fun/202")?;
+    gateway.get("/async-function/fun/next")?;
+    has_received("/202")?;
+
+    let id = element_id(&accepted)?;
+    let report = format!("/async-function-callback/fun/{id}/success");
+    assert_eq!(client::post(gateway.address, &report, b"")?.status, 200);
+    has_received("/next")?;
     Ok(())
 }
 
@@ -273,8 +305,8 @@ fn results_have_the_cors_policy_of_their_function() -> Result<()> {
 
     for (policy, by_gateway) in [("Function", None), ("Gateway", Some("*"))] {
         let dir = Scratch::new("store")?;
-        let gateway =
-            configured(&backend, &dir, json!({"SlimFaas/Cors": policy}))?.start_ready()?;
+        let annotations = json!({"SlimFaas/Cors": policy, EXTERNAL_OPTIONS: "Delay:3600"});
+        let gateway = configured(&backend, &dir, annotations)?.start_ready()?;
         let from_page = |method: &str, target: &str| {
             let headers = format!("{ORIGIN}Prefer: wait=50\r\n");
             send(gateway.address, method, target, &headers, "")
@@ -282,7 +314,7 @@ fn results_have_the_cors_policy_of_their_function() -> Result<()> {
 
         for path in BOTH_PATHS {
             let accepted = post(&gateway, "/data", &format!("{path}{ORIGIN}"))?;
-            assert_eq!(accepted.header(ALLOW_ORIGIN), by_gateway, "{policy}");
+            assert_eq!(accepted.header(ALLOW_ORIGIN), Some("*"), "{policy}");
 
             let call = location(&accepted)?;
             for target in [format!("{call}/result"), call.clone()] {
@@ -290,8 +322,15 @@ fn results_have_the_cors_policy_of_their_function() -> Result<()> {
                 assert_eq!(answer.status, 200);
                 assert_eq!(answer.header(ALLOW_ORIGIN), by_gateway, "{policy} {target}");
             }
-            let expected = if by_gateway.is_some() { 409 } else { 403 };
-            assert_eq!(from_page("DELETE", &call)?.status, expected);
+        }
+
+        // A call without a response has only the gateway's data.
+        let call = store(&gateway, "/data", "SlimFaas-Delay: 3600\r\n")?;
+        for (method, suffix, status) in [("GET", "/result", 202), ("DELETE", "", 200)] {
+            let target = format!("{call}{suffix}");
+            let answer = send(gateway.address, method, &target, ORIGIN, "")?;
+            assert_eq!(answer.status, status);
+            assert_eq!(answer.header(ALLOW_ORIGIN), Some("*"), "{policy} {method}");
         }
 
         let call = store(&gateway, "/shared", ORIGIN)?;
@@ -309,7 +348,8 @@ fn calls_of_a_path_that_has_become_private_are_hidden() -> Result<()> {
 
     let mut gateway = start(json!({EXTERNAL_OPTIONS: "Delay:3600"}))?;
     let mut calls = Vec::new();
-    for path in ["/admin/a?b", "/open?/admin"] {
+    let long_paths = ["/admin", "/open"].map(|start| format!("{start}/{}", "x".repeat(3000)));
+    for path in ["/admin/a?b", "/open?/admin", &long_paths[0], &long_paths[1]] {
         let ended = store(&gateway, path, "")?;
         wait(&gateway, &ended)?;
         calls.push((path, ended));
@@ -336,7 +376,7 @@ fn calls_of_a_path_that_has_become_private_are_hidden() -> Result<()> {
                 assert_eq!(client::call(gateway.address, "DELETE", call)?.status, 404);
             }
         }
-        assert_eq!(queue(&gateway, "f")?["Delayed"], 2);
+        assert_eq!(queue(&gateway, "f")?["Delayed"], 4);
     }
     Ok(())
 }
@@ -354,7 +394,7 @@ fn only_internal_callers_read_the_result_of_a_private_function() -> Result<()> {
 }
 
 #[test]
-fn a_key_with_another_host_or_content_type_is_another_request() -> Result<()> {
+fn a_key_with_another_preserved_host_is_another_request() -> Result<()> {
     let backend = Backend::start(sized)?;
     let dir = Scratch::new("store")?;
     let annotations = json!({"SlimFaas/PreserveHost": "true"});
@@ -369,54 +409,39 @@ fn a_key_with_another_host_or_content_type_is_another_request() -> Result<()> {
         for other in [
             "Host: b.example\r\n",
             "Host: a.example\r\nX-Forwarded-Host: b.example\r\n",
-            "Host: a.example\r\nContent-Type: text/csv\r\n",
         ] {
             assert_eq!(call(&format!("{other}{path}"))?.status, 422, "{other}");
         }
-        let retry = call(&format!("Host: a.example\r\nX-Request-Id: 2\r\n{path}"))?;
+        let retry = call(&format!("Host: A.example:80\r\nAccept: */*\r\n{path}"))?;
         assert_eq!(location(&retry)?, first);
     }
     Ok(())
 }
 
 #[test]
-fn a_guessable_key_neither_reveals_nor_suppresses_the_call_of_another() -> Result<()> {
+fn a_guessable_key_stores_one_call_from_any_address_and_reveals_no_location() -> Result<()> {
     let backend = Backend::start(sized)?;
     let dir = Scratch::new("store")?;
     let gateway = configured(&backend, &dir, json!({}))?.start_ready()?;
+    let call = |client, headers: &str| {
+        let public = "X-Tenant: acme\r\nX-Client-Id: web\r\nCookie: user_lang=en\r\n";
+        let headers = format!("{headers}{public}Idempotency-Key: order-7\r\n");
+        post_from(&gateway, client, "/async-function/f", &headers)
+    };
 
-    for (number, path) in BOTH_PATHS.iter().enumerate() {
-        let call = |client, target: &str, headers: &str| {
-            let headers = format!(
-                "Host: h\r\nX-Tenant: acme\r\nIdempotency-Key: order-{number}\r\n{path}{headers}"
-            );
-            post_from(
-                &gateway,
-                client,
-                &format!("/async-function/f{target}"),
-                &headers,
-            )
-        };
-        let first = call(2, "/a", "")?;
+    let first = call(2, "Host: slimfaas-0.slimfaas\r\n")?;
+    location(&first)?;
 
-        // Other addresses, also behind a proxy, have keys of their own.
-        let mut locations = vec![location(&first)?];
-        for (client, target, headers) in [
-            (3, "/a", ""),
-            (4, "/other", ""),
-            (2, "/a", "X-Forwarded-For: 192.0.2.1\r\n"),
-            (2, "/a", "X-Forwarded-For: 192.0.2.2\r\n"),
-            (5, "/a", "X-Forwarded-For: 127.0.0.2\r\n"),
+    for path in BOTH_PATHS {
+        for (client, headers) in [
+            (2, "Host: slimfaas-1.slimfaas\r\n"),
+            (3, "Host: h\r\nContent-Type: text/plain\r\n"),
+            (2, "Host: h\r\nX-Forwarded-For: 192.0.2.1\r\n"),
         ] {
-            let own = location(&call(client, target, headers)?)?;
-            assert!(!locations.contains(&own), "{client} {headers}");
-            locations.push(own);
+            let again = call(client, &format!("{headers}{path}"))?;
+            assert_eq!(element_id(&again)?, element_id(&first)?, "{headers}");
+            assert_eq!(again.header("location"), None);
         }
-
-        // The same address may be a retry, or a stranger behind the same NAT.
-        let again = call(2, "/a", "")?;
-        assert_eq!(element_id(&again)?, element_id(&first)?);
-        assert_eq!(again.header("location"), None);
     }
     Ok(())
 }
@@ -434,9 +459,12 @@ fn a_retry_from_another_address_with_a_new_balancer_cookie_gets_its_location() -
         ),
         (
             "Idempotency-Key: 7\r\nAuthorization: Bearer u\r\n",
-            "backend",
+            "INGRESSCOOKIE",
         ),
-        ("Idempotency-Key: 7\r\n", "sessionid=s; AWSALB"),
+        (
+            "Idempotency-Key: 7\r\n",
+            "sessionid=k7g0qs1m9vx2lr4t; AWSALB",
+        ),
         (
             "Idempotency-Key: 8e03978e-40d5-43e8-bc93-6894a57f9324\r\n",
             "AWSALB",

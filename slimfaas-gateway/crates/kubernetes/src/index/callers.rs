@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_model::caller::Caller;
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::visibility::Trust;
 
 use super::Index;
@@ -97,6 +98,11 @@ impl Index {
             .any(|parsed| {
                 parsed.spec.is_restricted() || parsed.spec.is_tcp || !parsed.spec.has_routes
             })
+    }
+
+    /// Returns whether a pod of the function has its node's address, which identifies no caller.
+    pub(crate) fn has_host_network_pods(&self, id: &FunctionId) -> bool {
+        self.pods_of_function(id).any(|pod| pod.facts.host_network)
     }
 
     fn functions_with_pod_at(&self, ip: IpAddr) -> impl Iterator<Item = &ParsedFunction> {

@@ -45,7 +45,7 @@ impl OriginPolicy {
 
     /// Returns whether the request comes from a page that is neither the gateway's own nor of a
     /// listed origin.
-    pub fn is_foreign(&self, head: &request::Parts) -> bool {
+    pub(crate) fn is_foreign(&self, head: &request::Parts) -> bool {
         let Some(origin) = head.headers.get(header::ORIGIN) else {
             return false;
         };

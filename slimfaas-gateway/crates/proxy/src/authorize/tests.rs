@@ -145,7 +145,8 @@ fn results_are_reported_by_the_function_and_its_internal_callers() {
         (pod("bank", "orders"), false),
         (Caller::Outside, false),
     ] {
-        let authorized = super::visibility::may_report(&caller, &function.id, &function.spec);
+        let authorized =
+            super::visibility::may_report(&caller, false, &function.id, &function.spec);
         assert_eq!(authorized, expected, "{caller:?}");
     }
 }

@@ -82,9 +82,18 @@ fn is_replica(caller: &Caller, function: &FunctionId) -> bool {
     matches!(caller, Caller::Pod { workload, .. } if workload == function)
 }
 
-/// Returns whether `caller` may report the outcome of the function's queued requests.
-pub(crate) fn may_report(caller: &Caller, function: &FunctionId, spec: &FunctionSpec) -> bool {
-    is_replica(caller, function) || is_internal(caller, function, spec)
+/// Returns whether `caller` may report the outcome of the function's queued requests. A report that
+/// `is_forwarded` by another workload may come from any client of an undeclared proxy.
+pub(crate) fn may_report(
+    caller: &Caller,
+    is_forwarded: bool,
+    function: &FunctionId,
+    spec: &FunctionSpec,
+) -> bool {
+    if is_replica(caller, function) || *caller == Caller::Operator {
+        return true;
+    }
+    !is_forwarded && is_internal(caller, function, spec)
 }
 
 /// Returns whether `caller` may use a path or an event of this visibility.

@@ -12,7 +12,6 @@ use std::task::Waker;
 use http::{HeaderMap, HeaderValue, request};
 use slimfaas_ebpf::contract::{CallerReply, IdentityEntry, IdentityFlags, NameDigest, Verdict};
 use slimfaas_model::caller::{Access, Caller};
-use slimfaas_model::client::ClientAddress;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::network::IpNetwork;
 use slimfaas_model::visibility::Trust;
@@ -189,20 +188,10 @@ impl Connection {
     /// The client that the request's resources are accounted to: the peer, or the last address in a
     /// trusted proxy's `X-Forwarded-For`. It gives no permissions.
     pub(crate) fn client(&self, headers: &HeaderMap) -> IpAddr {
-        self.client_behind(|| last_forwarded_for(headers))
-    }
-
-    /// Returns the client's address like `client`, but believes any proxy.
-    pub(crate) fn client_address(&self, headers: &HeaderMap) -> ClientAddress {
-        self.client_address_behind(last_forwarded_for(headers))
-    }
-
-    /// Returns `client_address`, given the value of the last `X-Forwarded-For`.
-    pub(crate) fn client_address_behind(&self, forwarded: Option<&str>) -> ClientAddress {
-        match forwarded.and_then(last_address) {
-            Some(address) => ClientAddress::Forwarded(address),
-            None => ClientAddress::Peer(self.peer.ip()),
-        }
+        self.client_behind(|| {
+            let last = headers.get_all(X_FORWARDED_FOR).iter().next_back()?;
+            last.to_str().ok()
+        })
     }
 
     /// Returns the accounted client like `client`, given the value of the last `X-Forwarded-For`.
@@ -391,11 +380,6 @@ fn denial_rule(caller: &Caller, function: &FunctionId) -> &'static str {
         Caller::Page => "cross-site page",
         Caller::Outside | Caller::Gateway | Caller::Operator => "external",
     }
-}
-
-fn last_forwarded_for(headers: &HeaderMap) -> Option<&str> {
-    let last = headers.get_all(X_FORWARDED_FOR).iter().next_back()?;
-    last.to_str().ok()
 }
 
 fn forwarded_client<'a>(

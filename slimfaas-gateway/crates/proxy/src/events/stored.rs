@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use http::uri::PathAndQuery;
 use http::{header, request};
-use slimfaas_model::client::ClientAddress;
 use slimfaas_model::spec::AsyncOptions;
 use slimfaas_platform::clock;
 
@@ -17,7 +16,7 @@ use crate::budget::body::Purpose;
 use crate::context::connection::Connection;
 use crate::queued::enqueue::{self, CallHead};
 use crate::queued::{AcceptedEvent, CallHeaders, Content, EventReceipt, Intake};
-use crate::rejection::Rejection;
+use crate::rejection::{OptionDenied, Rejection};
 use crate::wire::headers::is_forwarded;
 
 /// The facts about a publisher's request that rewriting its head erases.
@@ -26,7 +25,6 @@ pub(super) struct EventOrigin {
     client: IpAddr,
     is_indirect: bool,
     is_forwarded: bool,
-    address: ClientAddress,
 }
 
 impl EventOrigin {
@@ -35,7 +33,6 @@ impl EventOrigin {
             client: connection.client(&head.headers),
             is_indirect: enqueue::is_indirect(connection, head),
             is_forwarded: is_forwarded(&head.headers),
-            address: connection.client_address(&head.headers),
         }
     }
 }
@@ -64,25 +61,41 @@ pub(super) async fn store(
     // keys collide, and so have the event rejected for all others.
     let settings = AsyncOptions::default();
 
+    let call = CallHead {
+        method: head.method.as_str(),
+        target: head.uri.path_and_query().map_or("/", PathAndQuery::as_str),
+        headers: &headers,
+        client: origin.client,
+        length: Some(event.payload.bytes()),
+        sender: &event.publisher,
+        event: Some(&event.name),
+        is_indirect: origin.is_indirect,
+        is_forwarded: origin.is_forwarded,
+    };
+    let has_callbacks = false;
+    let requested = CallHeaders::parse(&headers, has_callbacks, &settings, clock::utc)?;
+    let is_allowed_by_one = subscribers.iter().any(|subscriber| {
+        enqueue::authorize_deferral(subscriber.function(), &call, &requested).is_ok()
+    });
+
     let mut requests = Vec::with_capacity(subscribers.len());
     for subscriber in subscribers {
         let function = subscriber.function();
-        let call = CallHead {
-            method: head.method.as_str(),
-            target: head.uri.path_and_query().map_or("/", PathAndQuery::as_str),
-            headers: &headers,
-            client: origin.client,
-            length: Some(event.payload.bytes()),
-            sender: &event.publisher,
-            event: Some(&event.name),
-            is_indirect: origin.is_indirect,
-            is_forwarded: origin.is_forwarded,
-            address: origin.address,
-        };
+        let mut options = requested.clone();
+        let mut decision = enqueue::authorize_deferral(function, &call, &options);
 
-        let has_callbacks = false;
-        let options = CallHeaders::parse(&headers, has_callbacks, &settings, clock::utc)?;
-        let ordering_scope = enqueue::authorize_deferral(function, &call, &options)?;
+        // A subscriber that allows no ordering key ignores it, so that it does not have the event
+        // rejected for the others. A delay is never ignored: the event would arrive early.
+        let denies_ordering = matches!(
+            decision,
+            Err(Rejection::OptionDenied(OptionDenied::Ordering))
+        );
+        if denies_ordering && is_allowed_by_one {
+            options.ordering = None;
+            decision = enqueue::authorize_deferral(function, &call, &options);
+        }
+
+        let ordering_scope = decision?;
         let request = enqueue::accept(
             connection,
             Arc::clone(function),

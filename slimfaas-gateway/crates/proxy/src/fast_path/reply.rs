@@ -41,8 +41,9 @@ pub(super) struct FastPathReply {
 impl FastPathReply {
     #[inline]
     pub(super) fn new(request: &FastPathRequest, function: &Function) -> Self {
+        // The 202 of an asynchronous call is always the gateway's response.
         let function_owns_cors = request.is_by_host || function.spec.web.owns_cors;
-        let origin = if function_owns_cors {
+        let origin = if function_owns_cors && !request.is_async {
             None
         } else {
             request.origin.clone()

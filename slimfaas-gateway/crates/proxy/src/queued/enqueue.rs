@@ -11,7 +11,7 @@ use http::{HeaderValue, Response, StatusCode, header, request};
 use hyper::body::Body as _;
 use slimfaas_model::call::{self, CallSecret};
 use slimfaas_model::caller::Caller;
-use slimfaas_model::client::{ClientAddress, ClientId};
+use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::PayloadHead;
@@ -131,8 +131,6 @@ pub(crate) struct CallHead<'a> {
     pub(crate) is_indirect: bool,
     /// The sender's request has a header such as `X-Forwarded-For`.
     pub(crate) is_forwarded: bool,
-    /// The address that scopes the idempotency key of an anonymous caller.
-    pub(crate) address: ClientAddress,
 }
 
 /// Stores requests durably, without blocking a core.
@@ -170,7 +168,8 @@ pub trait Intake: Send + Sync + 'static {
     ) -> IntakeFuture<'_, Box<dyn BodyUpload>>;
 
     /// Completes a request that `function` answered with 202. Ignores unknown ids and those of
-    /// other functions' requests. Rejects a `reporter` that may be the request's caller.
+    /// other functions' requests. Rejects a [`Reporter::Anonymous`] if the request has a kept
+    /// result or a result callback.
     fn called_back<'a>(
         &'a self,
         function: &'a FunctionId,
@@ -209,7 +208,6 @@ pub(crate) async fn serve(
     let client = connection.client(&head.headers);
     let is_indirect = is_indirect(&connection, &head);
     let is_forwarded = is_forwarded(&head.headers);
-    let address = connection.client_address(&head.headers);
     let sender = connection.caller(&head).await;
 
     rewrite_for_queue(&mut head, path_offset, &function.id, &mut outcome);
@@ -229,7 +227,6 @@ pub(crate) async fn serve(
         event: None,
         is_indirect,
         is_forwarded,
-        address,
     };
     let prepared = match prepare(intake, authorized, &call, &mut outcome).await {
         Ok(prepared) => prepared,
@@ -468,7 +465,7 @@ async fn authorize_options(
             extent: key_scope,
             workload: &function.id,
             caller: &caller,
-            address: call.address,
+            preserves_host: function.spec.web.preserves_host,
             method: call.method,
             target: call.target,
             headers: call.headers,

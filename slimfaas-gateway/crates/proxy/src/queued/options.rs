@@ -7,12 +7,12 @@ use chrono::{DateTime, Utc};
 use ring::digest::{self, Context, SHA256};
 use slimfaas_model::callback::CallbackUrl;
 use slimfaas_model::caller::Caller;
-use slimfaas_model::client::ClientAddress;
-use slimfaas_model::credentials::{self, CookieKind};
+use slimfaas_model::credentials;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::host::Host;
 use slimfaas_model::spec::{AsyncOptions, CALL_DELAY_MAX, ExternalOptions, IdempotencyScope};
 
+use super::proof;
 use crate::rejection::{OptionDenied, Rejection};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -43,31 +43,11 @@ const EXPECTED_DELAY: &str = "seconds from 0 to 2592000 (30 days)";
 const EXPECTED_TIME: &str = "a time such as 2030-01-31T12:00:00Z, at most 30 days ahead";
 const EXPECTED_URL: &str = "an http or https URL without user and fragment, or a path";
 
-/// The headers that change what a request asks for, or where its result goes. Others may differ
-/// between a request and its retry.
-const DEFINING_HEADERS: [&str; 15] = [
-    "accept",
-    "accept-language",
-    "content-encoding",
-    "content-language",
-    "content-range",
-    "content-type",
-    "if-match",
-    "if-none-match",
-    "if-unmodified-since",
-    "range",
-    "slimfaas-ordering-key",
-    "x-callback-url",
-    "x-forwarded-host",
-    "x-forwarded-prefix",
-    "x-http-method-override",
-];
-
 /// A header with its name in lower case.
 pub type Header<'a> = (&'a str, &'a [u8]);
 
 /// The valid options in the headers of a request.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CallHeaders<'a> {
     /// The idempotency key, and its retention.
     pub key: Option<(&'a str, Duration)>,
@@ -285,7 +265,7 @@ pub struct ScopedKey {
     pub retention: Duration,
     /// A request with this digest comes from the first one's caller, so it may get the status URL.
     pub(crate) proves_caller: bool,
-    /// Digest of the method, the target and the [`DEFINING_HEADERS`].
+    /// Digest of the method, the target and a preserved host.
     head: [u8; 16],
 }
 
@@ -299,8 +279,8 @@ pub struct KeyScope<'a> {
     pub workload: &'a FunctionId,
     /// The authenticated caller.
     pub caller: &'a Caller,
-    /// The caller's address.
-    pub address: ClientAddress,
+    /// The function gets the caller's `Host`, so another host makes another request.
+    pub preserves_host: bool,
     /// The request's method.
     pub method: &'a str,
     /// Path and query below the function or job.
@@ -348,17 +328,7 @@ impl<'a> KeyScope<'a> {
             }
         }
 
-        // A token names its user, so a cookie beside it is more likely a load balancer's than a
-        // session. The password of `Basic` is often shared by all users of a site.
-        let has_token = found.iter().any(|(name, value)| {
-            let scheme = value.split(|byte| *byte == b' ').next().unwrap_or_default();
-            *name == "authorization" && !scheme.eq_ignore_ascii_case(b"basic")
-        });
-        cookies.retain(|(_, pair)| match CookieKind::of(pair) {
-            CookieKind::Session => true,
-            CookieKind::Infrastructure => false,
-            CookieKind::Unknown => !has_token,
-        });
+        cookies.retain(|(_, pair)| !proof::is_infrastructure_cookie(pair));
 
         // HTTP/2 clients split their cookies, and proxies reorder headers.
         found.sort_unstable();
@@ -377,45 +347,38 @@ impl<'a> KeyScope<'a> {
     /// Returns whether an item of [`Self::credentials`] is something that strangers cannot send.
     fn is_proof(&self, (source, value): Header<'_>) -> bool {
         match source {
-            "?" => credentials::has_secret_value(value),
-            "cookie" => {
-                CookieKind::of(value) == CookieKind::Session || credentials::has_random_part(value)
-            }
+            "?" => proof::has_secret_value(value),
+            "cookie" => proof::is_session_cookie(value),
             _ if value.is_empty() => false,
             header => {
-                credentials::authenticates_caller(header, value)
+                proof::is_authenticating_header(header)
                     || self.identity_headers.iter().any(|name| name == header)
             }
         }
     }
 
-    /// Returns the [`DEFINING_HEADERS`] of the request, sorted by name.
-    fn defining_headers(&self) -> Vec<Header<'a>> {
-        let mut found = Vec::new();
-        for &(name, value) in self.headers {
-            // A retry may go to the address of another gateway.
-            let is_gateway_address = name == "x-forwarded-host" && is_address(value);
-            if DEFINING_HEADERS.contains(&name) && !is_gateway_address {
-                found.push((name, value));
-            }
+    /// Returns the name of the site that the function gets in `Host`, if it is the caller's choice.
+    fn site(&self) -> Option<Vec<u8>> {
+        if !self.preserves_host {
+            return None;
         }
 
-        found.sort_by_key(|(name, _)| *name);
-        found
+        let mut headers = self.headers.iter();
+        let (_, value) = headers.find(|(name, _)| *name == "x-forwarded-host")?;
+        match std::str::from_utf8(value).ok().and_then(Host::parse) {
+            // A retry may go to the address of another gateway.
+            Some(host) if host.address().is_some() || host.name == "localhost" => None,
+            Some(host) => Some(host.name.as_bytes().to_vec()),
+            None => Some(value.to_vec()),
+        }
     }
 }
 
-/// Returns whether a value of `Host` names a machine instead of a site.
-fn is_address(host: &[u8]) -> bool {
-    let host = std::str::from_utf8(host).ok().and_then(Host::parse);
-    host.is_some_and(|host| host.address().is_some() || host.name == "localhost")
-}
-
 impl ScopedKey {
-    /// Binds a key to its scope. By default, one caller can neither suppress nor read the call of
-    /// another.
+    /// Binds a key to its scope. By default, callers with different credentials can neither
+    /// suppress nor read each other's calls.
     pub fn new((key, retention): (&str, Duration), scope: &KeyScope<'_>) -> Self {
-        // The digest is stored, so its parts and their order must not change.
+        // The digest and the fingerprint are stored, so their parts and order must not change.
         let FunctionId { namespace, name } = scope.workload;
         let identity = scope.identity();
         let credentials = scope.credentials();
@@ -432,13 +395,7 @@ impl ScopedKey {
             || credentials
                 .iter()
                 .any(|credential| scope.is_proof(*credential))
-            || credentials::has_random_part(key.as_bytes());
-        // Strangers can guess this key. Their address keeps them from using it up, but is no proof,
-        // since many clients may share it.
-        let address = scope.address.to_string();
-        if !has_proof {
-            parts.push(address.as_bytes());
-        }
+            || proof::has_random_part(key.as_bytes());
 
         // A request with a refreshed token in its query is still the same request.
         let target = match scope.extent {
@@ -446,8 +403,9 @@ impl ScopedKey {
             IdempotencyScope::Caller | IdempotencyScope::None => scope.target,
         };
 
+        let site = scope.site();
         let mut head = vec![scope.method.as_bytes(), target.as_bytes()];
-        head.extend(scope.defining_headers().into_iter().flat_map(header_parts));
+        head.extend(site.as_deref());
 
         Self {
             digest: digest_of(parts),
@@ -504,13 +462,9 @@ fn digest_of<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> [u8; 16] {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{IpAddr, Ipv4Addr};
-
     use slimfaas_model::visibility::Trust;
 
     use super::*;
-
-    const ADDRESS: ClientAddress = ClientAddress::Peer(IpAddr::V4(Ipv4Addr::LOCALHOST));
 
     fn parse<'a>(headers: &[(&'a str, &'a str)]) -> Result<CallHeaders<'a>, Rejection> {
         let headers: Vec<_> = headers
@@ -536,7 +490,7 @@ mod tests {
             extent: IdempotencyScope::Caller,
             workload: &FunctionId::new("default", "f"),
             caller,
-            address: ADDRESS,
+            preserves_host: false,
             method: "POST",
             target,
             headers: &headers,
@@ -554,7 +508,7 @@ mod tests {
         digest(&Caller::Pod { workload, trust }, "/", &[])
     }
 
-    fn anonymous_key(key: &str, address: ClientAddress, headers: &[(&str, &str)]) -> ScopedKey {
+    fn anonymous_key(key: &str, headers: &[(&str, &str)]) -> ScopedKey {
         let headers: Vec<_> = headers
             .iter()
             .map(|(name, value)| (*name, value.as_bytes()))
@@ -564,7 +518,7 @@ mod tests {
             extent: IdempotencyScope::Caller,
             workload: &FunctionId::new("default", "f"),
             caller: &Caller::Outside,
-            address,
+            preserves_host: true,
             method: "POST",
             target: "/",
             headers: &headers,
@@ -574,64 +528,100 @@ mod tests {
     }
 
     #[test]
-    fn key_without_a_proof_belongs_to_its_address() {
-        let other = ClientAddress::Forwarded(Ipv4Addr::LOCALHOST.into());
-
-        for (key, header, is_proof) in [
-            ("order-7", ("accept", "*/*"), false),
-            ("order-7", ("authorization", "Bearer a"), true),
-            ("order-7", ("authorization", ""), false),
-            ("order-7", ("x-forwarded-user", "alice"), true),
-            ("order-7", ("x-tenant-id", "acme"), false),
-            ("order-7", ("x-partition-key", "eu"), false),
-            ("order-7", ("x-api-key", "k"), true),
-            ("order-7", ("ce-subject", "order"), false),
-            ("order-7", ("cookie", "PHPSESSID=a"), true),
-            ("order-7", ("cookie", "theme=dark; AWSALB=a"), false),
-            ("8e03978e-40d5-43e8-bc93-6894a57f9324", ("a", ""), true),
-            ("kafka-8e03978e40d543e8bc936894a57f9324", ("a", ""), true),
-            ("00000000-0000-4000-a000-000000000007", ("a", ""), false),
-            ("2026-12-29-1234567890-1234567890-1234567", ("a", ""), false),
+    fn only_secrets_and_authenticated_users_prove_a_caller() {
+        for (header, is_proof) in [
+            (("accept", "*/*"), false),
+            (("authorization", "Bearer a"), true),
+            (("authorization", ""), false),
+            (("x-forwarded-user", "alice"), true),
+            (("x-api-key", "k"), true),
+            (("x-tenant-id", "acme"), false),
+            (("x-client-id", "web"), false),
+            (("x-user-agent", "grpc-web-javascript/0.1"), false),
+            (("x-anonymous-consumer", "true"), false),
+            (("x-idempotency-key", "invoice-2026-000007"), false),
+            (("x-idempotency-token", "7"), false),
+            (("ce-subject", "order"), false),
+            (("cookie", "PHPSESSID=k7g0qs1m9vx2lr4t"), true),
+            (("cookie", "connect.sid=k7g0qs1m9vx2lr4t"), true),
+            (("cookie", "s=8e03978e40d543e8bc936894a57f9324"), true),
+            (("cookie", "has_session=true; user_lang=en"), false),
+            (("cookie", "cookieconsent=necessary,statistics"), false),
+            (("cookie", "sidebar_state=expanded-and-pinned"), false),
         ] {
-            let first = anonymous_key(key, ADDRESS, &[header]);
-            let elsewhere = anonymous_key(key, other, &[header]);
+            let key = anonymous_key("order-7", &[header]);
+            assert_eq!(key.proves_caller, is_proof, "{header:?}");
+        }
 
-            assert_eq!(first.proves_caller, is_proof, "{key} {header:?}");
-            assert_eq!(first == elsewhere, is_proof, "{key} {header:?}");
+        for (key, is_proof) in [
+            ("8e03978e-40d5-43e8-bc93-6894a57f9324", true),
+            ("kafka-8e03978e40d543e8bc936894a57f9324", true),
+            ("00000000-0000-4000-a000-000000000007", false),
+            ("2026-12-29-1234567890-1234567890-1234567", false),
+        ] {
+            assert_eq!(anonymous_key(key, &[]).proves_caller, is_proof, "{key}");
         }
     }
 
     #[test]
-    fn cookies_count_if_they_may_name_the_user() {
-        for (authorization, cookie, is_scoping) in [
-            ("Bearer t", "AWSALB", false),
-            ("Bearer t", "lb", false),
-            ("Bearer t", "sessionid", true),
-            ("Basic dTpw", "AWSALBCORS", false),
-            ("Basic dTpw", "s", true),
-        ] {
-            let with_value = |value| {
-                let pair = format!("{cookie}={value}");
-                outside(&[("authorization", authorization), ("cookie", &pair)])
-            };
-            assert_eq!(with_value(1) != with_value(2), is_scoping, "{cookie}");
+    fn all_cookies_scope_a_key_except_those_of_infrastructure() {
+        let infrastructure = "AWSALB AWSALBCORS AWSELB INGRESSCOOKIE BIGipServerauth_pool _ga \
+                              _ga_X1 __cf_bm ARRAffinity";
+        let others = "sessionid s uid remember_me NSC_AAAC _gateway_id AWSELBAuthSessionCookie-0";
+
+        for (names, is_scoping) in [(infrastructure, false), (others, true)] {
+            for name in names.split(' ') {
+                let token = ("authorization", "Bearer t");
+                let with_cookie = outside(&[token, ("cookie", &format!("{name}=1"))]);
+                assert_eq!(with_cookie != outside(&[token]), is_scoping, "{name}");
+            }
         }
     }
 
     #[test]
-    fn defining_headers_make_another_request() {
-        for (name, first, second, is_same) in [
-            ("x-forwarded-host", "a.example", "b.example", false),
-            ("x-forwarded-host", "10.0.0.1:5000", "localhost:30021", true),
-            ("content-type", "text/csv", "text/plain", false),
-            ("x-callback-url", "/function/a", "/function/b", false),
-            ("x-request-id", "1", "2", true),
-            ("slimfaas-delay", "9", "8", true),
+    fn preserved_host_name_makes_another_request() {
+        for (first, second, is_same) in [
+            ("a.example", "b.example", false),
+            ("a.example", "A.Example:443", true),
+            ("10.0.0.1:5000", "localhost:30021", true),
         ] {
             let fingerprint =
-                |value| anonymous_key("k", ADDRESS, &[(name, value)]).fingerprint(b"");
-            assert_eq!(fingerprint(first) == fingerprint(second), is_same, "{name}");
+                |host| anonymous_key("k", &[("x-forwarded-host", host)]).fingerprint(b"");
+            assert_eq!(
+                fingerprint(first) == fingerprint(second),
+                is_same,
+                "{second}"
+            );
         }
+    }
+
+    #[test]
+    fn stored_key_of_an_ordinary_request_never_changes() {
+        let scope = KeyScope {
+            kind: "call",
+            extent: IdempotencyScope::Caller,
+            workload: &FunctionId::new("default", "f"),
+            caller: &Caller::Outside,
+            preserves_host: false,
+            method: "POST",
+            target: "/a?b",
+            headers: &[
+                ("accept", b"*/*"),
+                ("content-type", b"text/csv"),
+                ("x-forwarded-for", b"192.0.2.1"),
+                ("x-forwarded-host", b"a.example"),
+            ],
+            identity_headers: &[],
+        };
+
+        let key = ScopedKey::new(("order-7", DAY), &scope);
+
+        assert_eq!(
+            u128::from_be_bytes(key.digest),
+            0xe427_6e05_8758_7087_d258_978a_e69f_31cd
+        );
+        let fingerprint = u128::from_be_bytes(key.fingerprint(b"body"));
+        assert_eq!(fingerprint, 0xd70c_5228_6b15_2cc8_f9bb_1636_bf65_218d);
     }
 
     #[test]
@@ -705,7 +695,7 @@ mod tests {
                 extent,
                 workload: &FunctionId::new("default", "f"),
                 caller,
-                address: ADDRESS,
+                preserves_host: false,
                 method: "POST",
                 target,
                 headers,

@@ -55,11 +55,10 @@ pub enum ResponsePart {
 impl ResponsePart {
     /// Returns the head of the response to a request for `path`.
     pub(crate) fn head(headers: &HeaderMap, path: &str) -> Self {
-        let mut kept = Vec::new();
-        if path.len() <= CONTENT_HEADER_BYTES_MAX {
-            let path = Bytes::copy_from_slice(path.as_bytes());
-            kept.push((crate::wire::headers::CALL_PATH.to_owned(), path));
-        }
+        // Visibility is decided by prefixes, so the start of a long path suffices.
+        let path = &path.as_bytes()[..path.len().min(CONTENT_HEADER_BYTES_MAX)];
+        let name = crate::wire::headers::CALL_PATH.to_owned();
+        let mut kept = vec![(name, Bytes::copy_from_slice(path))];
 
         for name in CONTENT_HEADERS {
             if let Some(value) = headers.get(name)

@@ -47,25 +47,6 @@ impl fmt::Display for ClientId {
     }
 }
 
-/// The address of a client, also behind a proxy that is not declared. It keeps the idempotency keys
-/// of anonymous callers apart, and grants no permission.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClientAddress {
-    /// The address that has connected.
-    Peer(IpAddr),
-    /// The last address in `X-Forwarded-For`. A retry may pass another replica of the proxy.
-    Forwarded(IpAddr),
-}
-
-impl fmt::Display for ClientAddress {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match *self {
-            Self::Peer(address) => write!(formatter, "peer {}", ClientId::of(address)),
-            Self::Forwarded(address) => write!(formatter, "forwarded {}", ClientId::of(address)),
-        }
-    }
-}
-
 impl Codec for ClientId {
     fn write(&self, writer: &mut Writer) {
         match self {

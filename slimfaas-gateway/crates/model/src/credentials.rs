@@ -1,4 +1,4 @@
-//! Recognizes credentials by the names of headers, cookies and query parameters. Pure.
+//! Recognizes credentials by the names of headers and query parameters. Pure.
 
 use crate::percent;
 
@@ -71,106 +71,6 @@ pub fn identifies_caller(name: &str) -> bool {
         return false;
     }
     is_secret(name) || IDENTITY_PARTS.iter().any(|part| name.contains(part))
-}
-
-/// Parts of the names of headers whose value many users share.
-const GROUP_PARTS: [&str; 4] = ["-org", "account", "customer", "tenant"];
-
-/// Prefixes of the headers that describe an event or a record, such as `ce-partitionkey`.
-const DATA_PREFIXES: [&str; 2] = ["ce-", "kafka-"];
-
-/// Length from which a value counts as a secret if its name, such as `key` or `code`, is ambiguous.
-const SECRET_BYTES_MIN: usize = 16;
-
-/// Returns whether a header, named in lower case, has a secret, or a user whom a proxy has
-/// authenticated. Other headers that [`identifies_caller`] accepts may have a well-known value.
-pub fn authenticates_caller(name: &str, value: &[u8]) -> bool {
-    if !identifies_caller(name) || DATA_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
-        return false;
-    }
-    if name.ends_with("key") && !name.contains("api") {
-        return value.len() >= SECRET_BYTES_MIN;
-    }
-    is_secret(name) || name.contains("user") || !GROUP_PARTS.iter().any(|part| name.contains(part))
-}
-
-/// Returns whether a pair from [`in_query`] is long enough for a secret, unlike `code=US`.
-pub fn has_secret_value(pair: &[u8]) -> bool {
-    let value = pair.splitn(2, |byte| *byte == b'=').nth(1);
-    value.is_some_and(|value| value.len() >= SECRET_BYTES_MIN)
-}
-
-/// Prefixes of the cookies that load balancers, CDNs and analytics set, in lower case. Their values
-/// change between the requests of one client.
-const INFRASTRUCTURE_COOKIES: &[&str] = &[
-    "__cf",
-    "_cfuvid",
-    "_ga",
-    "_gid",
-    "ak_bmsc",
-    "applicationgatewayaffinity",
-    "arraffinity",
-    "aslbsa",
-    "awsalb",
-    "awselb",
-    "bigipserver",
-    "bm_s",
-    "gcilb",
-    "gclb",
-    "incap_ses",
-    "ingresscookie",
-    "nsc_",
-    "route=",
-    "serverid=",
-];
-
-/// Parts of the names of session cookies, besides those of [`SECRET_PARTS`].
-const SESSION_PARTS: [&str; 5] = ["identity", "login", "sess", "sid", "user"];
-
-/// The meaning of a cookie for the identity of its caller.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CookieKind {
-    /// The cookie names a session or has a secret.
-    Session,
-    /// The cookie belongs to a load balancer, a CDN or analytics.
-    Infrastructure,
-    /// The cookie's name does not tell.
-    Unknown,
-}
-
-impl CookieKind {
-    /// Classifies a `name=value` pair.
-    pub fn of(pair: &[u8]) -> Self {
-        let pair = String::from_utf8_lossy(pair).to_ascii_lowercase();
-        let (name, value) = pair.split_once('=').unwrap_or((&pair, ""));
-
-        let mut prefixes = INFRASTRUCTURE_COOKIES.iter();
-        let is_session = is_secret(name) || SESSION_PARTS.iter().any(|part| name.contains(part));
-        if is_session && !value.is_empty() {
-            Self::Session
-        } else if prefixes.any(|prefix| pair.starts_with(prefix)) {
-            Self::Infrastructure
-        } else {
-            Self::Unknown
-        }
-    }
-}
-
-/// Returns whether a text has 32 hexadecimal digits that look random, as a UUID has.
-pub fn has_random_part(text: &[u8]) -> bool {
-    const DIGITS_MIN: usize = 32;
-    const DISTINCT_DIGITS_MIN: u32 = 8;
-
-    let mut runs = text.split(|byte| !byte.is_ascii_hexdigit() && *byte != b'-');
-    runs.any(|run| {
-        let digits = run.iter().filter_map(|byte| char::from(*byte).to_digit(16));
-        let seen = digits
-            .clone()
-            .fold(0_u16, |seen, digit| seen | (1 << digit));
-        // Decimal digits alone are a date or a counter.
-        let has_letter = seen >> 10 != 0;
-        digits.count() >= DIGITS_MIN && seen.count_ones() >= DISTINCT_DIGITS_MIN && has_letter
-    })
 }
 
 /// Returns the `name=value` pairs of a request target's query that are credentials: `access_token`

@@ -21,7 +21,7 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 const ATTACKER: u32 = 1;
 const HONEST: u32 = 2;
 
-/// What a client asks for, and what the function makes of it.
+/// The options of a call, and the response of its function.
 #[derive(Clone, Copy, Debug)]
 enum Call {
     /// Waits for 30 days.

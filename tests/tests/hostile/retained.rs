@@ -114,9 +114,12 @@ impl Shop {
         let plain = self.call(&target, "")?;
         let delayed = self.call(&target, "SlimFaas-Delay: 0.1\r\n")?;
 
+        // The pause makes sure that the second call is blocked.
         let ordered = "SlimFaas-Ordering-Key: honest\r\n";
-        let first = self.call(&target, &format!("{ordered}SlimFaas-Delay: 0.5\r\n"))?;
+        self.command(&format!("queue pause {name}"))?;
+        let first = self.call(&target, ordered)?;
         let second = self.call(&target, ordered)?;
+        self.command(&format!("queue resume {name}"))?;
 
         for path in [plain, delayed, first, second] {
             expect_result(self.honest, &path, 200, MIB)?;

@@ -249,6 +249,12 @@ impl Gateway {
         self.wait_until_ready()
     }
 
+    /// Restarts the gateway with another value of an option.
+    pub fn restart_with(&mut self, name: &str, value: &str) -> Result<()> {
+        self.command.env(name, value);
+        self.restart()
+    }
+
     /// Waits until `/ready` succeeds. A gateway listens before its store has a leader.
     pub fn wait_until_ready(&self) -> Result<()> {
         client::wait_until("ready", TIMEOUT, || Ok(self.get("/ready")?.status == 200))

@@ -241,18 +241,23 @@ async fn refusal_of(jobs: &Jobs, run: &RunToStart) -> Result<Option<RunRefusal>,
         .read_async(move |store| store.job_spec(id))
         .await?;
     // Without a spec, the run was deleted meanwhile.
-    let origin = RunOrigin::read(&stored.ok_or(RetryLater)?);
+    let origin = RunOrigin::read(&stored.ok_or(RetryLater)?).unwrap_or_default();
     if origin.is_default() {
         return Ok(None);
     }
 
     // The listing is read first, so that it never covers more than the definitions.
     let is_listed = jobs.definitions.listing().covers(&job.namespace);
-    match jobs.definitions.find(&job) {
-        Some(definition) => Ok(origin.authorize(&definition.spec, &run.spec).err()),
-        None if is_listed => Ok(Some(RunRefusal::Undefined)),
-        None => Err(RetryLater),
+    let refusal = match jobs.definitions.find(&job) {
+        Some(definition) => origin.authorize(&definition.spec, &run.spec).err(),
+        None => Some(RunRefusal::Undefined),
+    };
+
+    // Until its own definition is listed, a job has none, or that of dynamic jobs.
+    if refusal.is_some() && !is_listed {
+        return Err(RetryLater);
     }
+    Ok(refusal)
 }
 
 /// Reads the parameters of a run from the current state of the log. Returns `None` if the run was

@@ -135,7 +135,8 @@ impl Jobs {
         sender: Option<TraceContext>,
         key: Option<IdempotencyKey>,
     ) -> Result<Stored<RunId>, JobsError> {
-        let PreparedRun { run, share } = self.new_run(job, spec, submitter, |_id| sender)?;
+        let PreparedRun { run, share } =
+            self.new_run(job, spec, submitter.requester, submitter, |_id| sender)?;
         let id = run.id;
         let command = match share {
             Some(share) => JobCommand::RunWithin { run, share },
@@ -203,14 +204,16 @@ impl Jobs {
         Ok(self.propose(command).await? == Reply::Done)
     }
 
+    /// Prepares a run that has the permissions of `requester`, and counts against the limits of
+    /// `submitter`.
     pub(super) fn new_run(
         &self,
         job: &FunctionId,
         mut spec: RunSpec,
+        requester: Requester,
         submitter: Submitter,
         sender: impl FnOnce(RunId) -> Option<TraceContext>,
     ) -> Result<PreparedRun, JobsError> {
-        let requester = submitter.requester;
         let origin = match self.definitions.find(job) {
             Some(definition) => RunOrigin::of_run(&definition.spec, &spec, requester),
             // The job was removed a moment ago, so any part of the spec may be the requester's.
@@ -231,7 +234,7 @@ impl Jobs {
             id,
             job: job.clone(),
             ttl_ms: u64::from(spec.ttl_seconds) * 1000,
-            job_max: requester.share(self.limits.waiting_per_job),
+            job_max: submitter.requester.share(self.limits.waiting_per_job),
             total_max: total.count,
             spec: encoded,
         };

@@ -4,19 +4,22 @@
 //! The record is the field `Origin` beside those of the stored spec. Other readers ignore it.
 
 use serde::{Deserialize, Serialize};
-use slimfaas_model::job::{JobSpec, RunSpec};
+use slimfaas_model::job::{JobSpec, RunRequest, RunSpec};
 use slimfaas_model::visibility::Visibility;
 
-use super::resolve::{Requester, RunRefusal, check_image};
+use super::resolve::{Requester, RunRefusal, check_image, resolve};
 
 /// The choices of a requester that a definition may stop allowing. The default has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct RunOrigin {
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_external: bool,
     /// The requester has chosen another image than the job's own.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     has_other_image: bool,
     /// The names of the variables that an external requester has set.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     variables: Vec<String>,
 }
 
@@ -26,7 +29,6 @@ pub(super) struct RunOrigin {
 pub(super) struct WithOrigin<'a, T> {
     #[serde(flatten)]
     pub(super) spec: &'a T,
-    #[serde(skip_serializing_if = "RunOrigin::is_default")]
     pub(super) origin: RunOrigin,
 }
 
@@ -56,14 +58,14 @@ impl RunOrigin {
     }
 
     /// Reads the origin of a stored spec. Earlier releases have stored none.
-    pub(super) fn read(stored: &[u8]) -> Self {
-        #[derive(Default, Deserialize)]
-        #[serde(rename_all = "PascalCase", default)]
+    pub(super) fn read(stored: &[u8]) -> Option<Self> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "PascalCase")]
         struct Envelope {
-            origin: RunOrigin,
+            origin: Option<RunOrigin>,
         }
 
-        let envelope: Envelope = serde_json::from_slice(stored).unwrap_or_default();
+        let envelope: Envelope = serde_json::from_slice(stored).ok()?;
         envelope.origin
     }
 
@@ -72,12 +74,30 @@ impl RunOrigin {
     }
 
     /// Returns the requester, unless it may no longer use `job`.
-    pub(super) fn requester(&self, job: &JobSpec) -> Result<Requester, RunRefusal> {
+    fn requester(&self, job: &JobSpec) -> Result<Requester, RunRefusal> {
         match job.visibility {
             _ if !self.is_external => Ok(Requester::Inside),
             Visibility::Public => Ok(Requester::Outside),
             Visibility::Private => Err(RunRefusal::Private),
         }
+    }
+
+    /// Resolves the request of a schedule by the current definition `job`.
+    pub(super) fn resolve(
+        &self,
+        job: &JobSpec,
+        request: &RunRequest,
+    ) -> Result<(RunSpec, Requester), RunRefusal> {
+        let requester = self.requester(job)?;
+
+        let mut request = request.clone();
+        if requester == Requester::Outside {
+            // An external requester could only repeat the job's values, so they follow the job.
+            request.image = None;
+            request.resources = None;
+            request.depends_on = None;
+        }
+        Ok((resolve(job, &request, requester)?, requester))
     }
 
     /// Checks that the current definition `job` still allows what the requester has chosen.
@@ -105,9 +125,6 @@ impl RunOrigin {
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_model::job::RunRequest;
-
-    use super::super::resolve::resolve;
     use super::*;
 
     /// Stores a run of a public job, applies `change` to the job, and authorizes the run again.
@@ -128,8 +145,39 @@ mod tests {
         change(&mut job);
 
         assert_eq!(&serde_json::from_slice::<RunSpec>(&stored).unwrap(), spec);
-        let decision = RunOrigin::read(&stored).authorize(&job, spec);
+        let decision = RunOrigin::read(&stored).unwrap().authorize(&job, spec);
         assert_eq!(decision.is_ok(), is_allowed, "{decision:?}");
+    }
+
+    #[test]
+    fn an_external_schedule_follows_the_values_of_the_job_that_it_has_repeated() {
+        let body = r#"{"Image": "report:1", "DependsOn": ["old"], "Args": ["a"],
+            "Resources": {"Requests": {"cpu": "1m"}, "Limits": {"cpu": "1m"}}}"#;
+        let request: RunRequest = serde_json::from_str(body).unwrap();
+        let job = JobSpec {
+            image: "report:2".to_owned(),
+            depends_on: vec!["new".to_owned()],
+            visibility: Visibility::Public,
+            ..JobSpec::default()
+        };
+
+        let origin = RunOrigin::of_schedule(Requester::Outside);
+        let (run, _) = origin.resolve(&job, &request).unwrap();
+
+        assert_eq!(run.image, job.image);
+        assert_eq!(run.resources, job.resources);
+        assert_eq!(run.depends_on, job.depends_on);
+        assert_eq!(run.args, request.args);
+    }
+
+    #[test]
+    fn an_internal_schedule_differs_from_one_of_an_earlier_release() {
+        let spec = &RunRequest::default();
+        let origin = RunOrigin::of_schedule(Requester::Inside);
+        let stored = serde_json::to_vec(&WithOrigin { spec, origin }).unwrap();
+
+        assert_eq!(RunOrigin::read(&stored), Some(RunOrigin::default()));
+        assert_eq!(RunOrigin::read(b"{}"), None);
     }
 
     #[test]

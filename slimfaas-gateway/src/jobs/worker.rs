@@ -33,7 +33,7 @@ use super::executor::{
 use super::handle::{Jobs, JobsError, PreparedRun, Submitter};
 use super::origin::RunOrigin;
 use super::reasons::{ReportedCauses, RunDependency};
-use super::resolve::{RunRefusal, resolve, resolve_configured};
+use super::resolve::{Requester, RunRefusal, resolve, resolve_configured};
 use super::trace::span_of;
 use crate::grace_period::GracePeriods;
 
@@ -408,9 +408,10 @@ impl JobsWorker {
     /// instant whose run is impossible is still recorded, so that it is not due again.
     fn command_for_due_schedule(&self, view: &JobsView, due: &DueSchedule) -> Option<Command> {
         let job = &due.job;
+        // Until its own definition is listed, a job has none, or that of dynamic jobs.
+        let is_listed = self.jobs.definitions.listing().covers(&job.namespace);
         let Some(definition) = self.jobs.definitions.find(job) else {
-            // The job may be in the part of the definitions that is not known yet.
-            if !self.jobs.definitions.listing().covers(&job.namespace) {
+            if !is_listed {
                 return None;
             }
             tracing::warn!(%job, "skipping a scheduled run: the job is not defined");
@@ -418,8 +419,9 @@ impl JobsWorker {
         };
 
         let origin = RunOrigin::read(&view.schedules.get(&due.schedule)?.spec);
-        let PreparedRun { run, share } = match self.scheduled_run(due, &origin, &definition.spec) {
+        let PreparedRun { run, share } = match self.scheduled_run(due, origin, &definition.spec) {
             Ok(prepared) => prepared,
+            Err(_) if !is_listed => return None,
             Err(error) => {
                 tracing::warn!(
                     %job,
@@ -451,25 +453,41 @@ impl JobsWorker {
     fn scheduled_run(
         &self,
         due: &DueSchedule,
-        origin: &RunOrigin,
+        origin: Option<RunOrigin>,
         job: &JobSpec,
     ) -> Result<PreparedRun, ScheduledRunError> {
         let request = &due.request.run;
-        let (spec, submitter) = if due.is_configured {
-            (resolve_configured(job, request)?, Submitter::OWNER)
+        let client = due.client;
+        let (spec, requester, submitter) = if due.is_configured {
+            (
+                resolve_configured(job, request)?,
+                Requester::Inside,
+                Submitter::OWNER,
+            )
+        } else if let Some(origin) = origin {
+            let (spec, requester) = origin.resolve(job, request)?;
+            (spec, requester, Submitter { requester, client })
         } else {
+            // An earlier release has authorized the request, and has not stored its requester. The
+            // runs get the smaller share of the limits.
             let submitter = Submitter {
-                requester: origin.requester(job)?,
-                client: due.client,
+                requester: Requester::Outside,
+                client,
             };
-            (resolve(job, request, submitter.requester)?, submitter)
+            (
+                resolve(job, request, Requester::Inside)?,
+                Requester::Inside,
+                submitter,
+            )
         };
 
         // A scheduled run begins a trace.
         let tracer = self.jobs.tracer.as_ref();
-        let run = self.jobs.new_run(&due.job, spec, submitter, |id| {
-            tracer.map(|tracer| tracer.begin_run(span_of(id)))
-        })?;
+        let run = self
+            .jobs
+            .new_run(&due.job, spec, requester, submitter, |id| {
+                tracer.map(|tracer| tracer.begin_run(span_of(id)))
+            })?;
         Ok(run)
     }
 

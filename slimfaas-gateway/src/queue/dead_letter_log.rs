@@ -118,7 +118,7 @@ pub(crate) fn failure_reason(queued: &QueuedRequest) -> FailureReason {
             }
         }
         AttemptEnd::Failed(_) | AttemptEnd::PeerLost => FailureReason::TransportError,
-        AttemptEnd::Denied(_) => FailureReason::AccessDenied,
+        AttemptEnd::Denied(_) | AttemptEnd::Undecided => FailureReason::AccessDenied,
         AttemptEnd::ReportTimedOut => FailureReason::CallbackTimeout,
         AttemptEnd::ReportedFailure => FailureReason::CallbackError,
         AttemptEnd::TimedOut

@@ -596,6 +596,10 @@ impl Intake for QueueIntake {
         self.0.body_bytes_max(0)
     }
 
+    fn stores_provenance(&self) -> bool {
+        self.0.store.version() >= VERSION_BACKOFF
+    }
+
     fn ensure_room(
         &self,
         function: &FunctionId,

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt;
 use http::{HeaderName, HeaderValue, Request, StatusCode, request};
 use slimfaas_model::function::FunctionId;
@@ -14,8 +15,8 @@ use slimfaas_model::stats::{STATUS_CLASSES, status_class};
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
 use slimfaas_proxy::budget::body::BodyMemory;
-use slimfaas_proxy::headers::{self, ELEMENT_ID, TRY_NUMBER};
-use slimfaas_proxy::queued::{Content, Delivered, Delivery, ResponsePart};
+use slimfaas_proxy::headers::{self, ELEMENT_ID, PROVENANCE, TRY_NUMBER};
+use slimfaas_proxy::queued::{Content, Delivered, Delivery, DeliveryDenied, ResponsePart};
 use slimfaas_registry::Registry;
 use slimfaas_registry::usage::QueueCounts;
 use slimfaas_registry::view::Function;
@@ -57,6 +58,9 @@ const PREPARE_FREE: Duration = Duration::from_secs(10);
 /// Delay before a request is returned to the queue because its body is unavailable, or does not fit
 /// the memory.
 const WITHOUT_BODY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Delay before a request whose rules are unknown is returned to the queue during an upgrade.
+const WITHOUT_RULES_PAUSE: Duration = Duration::from_secs(1);
 
 /// Minimum time between two updates of the functions' demand; a busy log changes thousands of times
 /// a second.
@@ -151,8 +155,7 @@ impl DemandWatches {
 struct PreparedDelivery {
     core: Option<mpsc::UnboundedSender<Delivery>>,
     function: FunctionId,
-    head: request::Parts,
-    is_internal: bool,
+    head: DecodedHead,
     timeout: Duration,
     response: Option<mpsc::Sender<ResponsePart>>,
     report: oneshot::Sender<Delivered>,
@@ -162,9 +165,10 @@ impl PreparedDelivery {
     fn send(self, body: Content) {
         let delivery = Delivery {
             function: self.function,
-            head: self.head,
+            head: self.head.parts,
             body,
-            is_internal: self.is_internal,
+            is_internal: self.head.is_internal,
+            provenance: self.head.provenance,
             timeout: self.timeout,
             response: self.response,
             report: self.report,
@@ -570,8 +574,7 @@ impl QueueWorker {
         let delivery = PreparedDelivery {
             core: self.cores.get(self.next_core).cloned(),
             function: assignment.function.clone(),
-            head: head.parts,
-            is_internal: head.is_internal,
+            head,
             timeout: Duration::from_millis(assignment.timeout_ms),
             response: response_sender,
             report: report_sender,
@@ -845,6 +848,7 @@ async fn wait_for_outcome(
         }
         Ok(Delivered::TimedOut) => AttemptEnd::TimedOut,
         Ok(Delivered::Failed(error)) => AttemptEnd::Failed(error),
+        Ok(Delivered::Denied(DeliveryDenied::RulesUnknown)) => hold(cluster_version).await,
         Ok(Delivered::Denied(reason)) if cluster_version >= VERSION_BACKOFF => {
             AttemptEnd::Denied(reason.to_string())
         }
@@ -856,6 +860,16 @@ async fn wait_for_outcome(
         }
     };
     EndedAttempt { end, body_start }
+}
+
+/// Returns the outcome that keeps a request queued, because its function's rules are unknown.
+async fn hold(cluster_version: u32) -> AttemptEnd {
+    if cluster_version >= VERSION_BACKOFF {
+        return AttemptEnd::Undecided;
+    }
+
+    tokio::time::sleep(WITHOUT_RULES_PAUSE).await;
+    AttemptEnd::Returned
 }
 
 async fn propose_outcome(store: &Store, key: AttemptKey, end: AttemptEnd) {
@@ -935,6 +949,8 @@ struct DecodedHead {
     parts: request::Parts,
     /// The caller that queued the request may use private paths.
     is_internal: bool,
+    /// The record of the sender; empty if the request has none.
+    provenance: Bytes,
 }
 
 /// Rebuilds the HTTP request from its stored form, and adds the headers that identify the attempt.
@@ -948,7 +964,13 @@ fn decode(assigned: &AssignedRequest) -> Option<DecodedRequest> {
         .ok()?;
 
     let headers = request.headers_mut();
+    let mut provenance = Bytes::new();
     for (name, value) in payload.headers {
+        if name == PROVENANCE {
+            provenance = value;
+            continue;
+        }
+
         let value = HeaderValue::from_maybe_shared(value).ok()?;
         let name = HeaderName::try_from(name).ok()?;
         headers.append(name, value);
@@ -970,6 +992,7 @@ fn decode(assigned: &AssignedRequest) -> Option<DecodedRequest> {
     let head = DecodedHead {
         parts,
         is_internal: payload.is_internal,
+        provenance,
     };
     Some(DecodedRequest {
         head,

@@ -16,6 +16,7 @@ fn waking_is_a_204() -> Result<()> {
             "/wake-function/open",
             "/wake-function/closed",
             "/wake-functions",
+            "/wake-functions/",
         ] {
             assert_eq!(
                 fixture.exact(method, target)?,
@@ -27,7 +28,7 @@ fn waking_is_a_204() -> Result<()> {
             "/wake-function/absent",
             "/wake-function/",
             "/wake-function/open/x",
-            "/wake-functions/",
+            "/wake-functions//",
         ] {
             assert_eq!(
                 fixture.exact(method, target)?,

@@ -3,12 +3,14 @@
 //! loopback addresses, and changes the function's annotations while work waits.
 
 mod installation;
+mod mistakes;
 mod waiting;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use serde_json::json;
 
 use self::installation::Installation;
 use crate::loopback::client::wait_until;
@@ -19,6 +21,7 @@ enum Caller {
     /// The workload `web`, which [`Rules::PrivateWithoutWeb`] excludes.
     Web,
     Worker,
+    Job,
     Untrusted,
     OtherNamespace,
     /// A pod of the function's namespace that is declared as a proxy.
@@ -27,10 +30,11 @@ enum Caller {
     Page,
 }
 
-const CALLERS: [Caller; 7] = [
+const CALLERS: [Caller; 8] = [
     Caller::Outside,
     Caller::Web,
     Caller::Worker,
+    Caller::Job,
     Caller::Untrusted,
     Caller::OtherNamespace,
     Caller::Proxy,
@@ -58,7 +62,7 @@ const RULES: [Rules; 4] = [
 fn may_call(caller: Caller, rules: Rules) -> bool {
     match caller {
         _ if rules == Rules::Public => true,
-        Caller::Worker => true,
+        Caller::Worker | Caller::Job => true,
         Caller::Web => rules != Rules::PrivateWithoutWeb,
         _ => false,
     }
@@ -109,7 +113,7 @@ const STORED_WAYS: [Way; 6] = [
     way(
         "ordered",
         "/async-function/app",
-        "SlimFaas-Ordering-Key: k\r\n",
+        "SlimFaas-Ordering-Key: {path}\r\n",
     ),
     way("stored-event", "/publish-event/stored", ""),
     way(
@@ -272,7 +276,7 @@ fn a_dead_letter_names_the_denial_and_its_replay_has_the_callers_permissions() -
     installation.call(Caller::Web, &STORED_WAYS[1], "/admin/planted")?;
 
     // The function comes back under its name, with other rules.
-    installation.remove_function()?;
+    installation.remove_function("app")?;
     installation.apply(Rules::PrivateWithoutWeb)?;
     installation.administer("POST /async-functions/app/resume")?;
     installation.wait_until_empty("app")?;
@@ -286,11 +290,40 @@ fn a_dead_letter_names_the_denial_and_its_replay_has_the_callers_permissions() -
     assert_eq!(attempts.as_array().map(Vec::len), Some(2), "{list}");
     assert_eq!(attempts[1]["Outcome"], "Denied");
     assert!(attempts[1]["Error"].to_string().contains("private now"));
+    let protected = "slimfaas_function_protected_dead_letters";
+    installation.gateway.wait_for_metric(protected, &[], 1)?;
 
     installation.apply(Rules::Private)?;
     installation.administer("POST /async-functions/app/dead-letters/replay")?;
     let delivered = installation.backend.wait_for_requests(1)?;
-    assert_eq!(delivered[0].header("slimfaas-provenance"), None);
+    assert_eq!(delivered[0].target(), "/admin/planted");
+    Ok(())
+}
+
+#[test]
+fn a_public_subscription_opens_a_private_function_to_its_events_only() -> Result<()> {
+    let mut installation = Installation::start()?;
+    installation.administer("POST /async-functions/app/pause")?;
+    let forged = way(
+        "forged",
+        "/async-function/app",
+        "SlimFaas-Provenance: event=stored\r\n",
+    );
+    installation.call(Caller::Outside, &forged, "/call")?;
+
+    let subscriptions =
+        json!({"SlimFaas/SubscribeEvents": "Public:broadcast,Public:Stored:stored"});
+    installation.apply_with(Rules::Private, &subscriptions)?;
+    let mut expected = BTreeSet::new();
+    for way in [&IMMEDIATE_WAYS[4], &STORED_WAYS[4]] {
+        let path = format!("/{}", way.name);
+        installation.call(Caller::Outside, way, &path)?;
+        expected.insert(path);
+    }
+    installation.administer("POST /async-functions/app/resume")?;
+    installation.wait_until_empty("app")?;
+
+    assert_eq!(differences(&installation.reached(), &expected), [""; 0]);
     Ok(())
 }
 

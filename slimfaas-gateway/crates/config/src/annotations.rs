@@ -41,6 +41,20 @@ pub use self::table::{APP_PROTOCOL, PORT, RELEASE_REQUESTS, SERVICE, WAKE_ON_SER
 use crate::text::within_limit;
 use crate::{jobs, suggest};
 
+/// Returns whether `spec` may deny callers only because of a mistake among its `problems`.
+pub fn has_invalid_access_rules(spec: &FunctionSpec, problems: &[Problem]) -> bool {
+    problems.iter().any(|problem| match problem.key.as_str() {
+        "SlimFaas/DefaultVisibility"
+        | "SlimFaas/PathsStartWithVisibility"
+        | "SlimFaas/UrlsPathStartWithVisibility"
+        | "SlimFaas/SubscribeEvents"
+        | "SlimFaas/CallbackUrls" => true,
+        // A name that matches no workload is reported too, but denies no caller.
+        EXCLUDED_CALLERS => spec.excluded_callers.contains(ALL_WORKLOADS),
+        _ => false,
+    })
+}
+
 /// Returns the part of a function's annotations that parsing reads, which has a bounded size.
 pub fn relevant(annotations: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     let mut kept = within_limit(annotations, is_known);

@@ -184,7 +184,8 @@ fn qualifies_for_fast_path(
     limits: &Limits,
 ) -> bool {
     if request.is_async {
-        return request.length <= LOGGED_BODY_BYTES_MAX as u64;
+        // The permissions that are stored with a page's call depend on its origin.
+        return request.origin.is_none() && request.length <= LOGGED_BODY_BYTES_MAX as u64;
     }
 
     function.spec.protocol == UpstreamProtocol::Http1
@@ -403,8 +404,8 @@ async fn store(
         request.set_header(&name, value, superseded_by(&name));
     }
 
-    // A call made for a web page or through a proxy never counts as internal.
-    let is_indirect = request.origin.is_some() || connection.is_proxied(request.is_forwarded);
+    // A call through a proxy never counts as internal.
+    let is_indirect = connection.is_proxied(request.is_forwarded);
     let sender = connection.identify(sender_of(connection, &request)).await;
 
     let client_address = connection.client_behind(|| request.forwarded_for());
@@ -421,7 +422,7 @@ async fn store(
         is_forwarded: request.is_forwarded,
     };
     let intake = handlers.intake.as_deref();
-    let prepared = match enqueue::prepare(intake, authorized, &call, &mut outcome).await {
+    let prepared = match enqueue::prepare(intake, authorized, &call, &mut outcome) {
         Ok(prepared) => prepared,
         Err(rejection) => return outcome.reject(rejection),
     };

@@ -148,7 +148,7 @@ pub(in crate::api) fn payload(
         return Ok(None);
     };
 
-    // This header is the gateway's own note, and no part of the message.
+    // This entry is the gateway's own note, and no part of the message.
     payload.headers.retain(|(name, _)| name != PROVENANCE);
 
     // The URLs in a result callback may contain the secrets of its caller.

@@ -97,7 +97,7 @@ pub(in crate::api) fn attempt_outcome(end: &AttemptEnd) -> AttemptOutcome {
         AttemptEnd::TimedOut => AttemptOutcome::TimedOut,
         AttemptEnd::Failed(_) => AttemptOutcome::Failed,
         AttemptEnd::Denied(_) => AttemptOutcome::Denied,
-        AttemptEnd::Returned => AttemptOutcome::Returned,
+        AttemptEnd::Returned | AttemptEnd::Undecided => AttemptOutcome::Returned,
         AttemptEnd::PeerLost => AttemptOutcome::GatewayLost,
         AttemptEnd::ReportTimedOut => AttemptOutcome::NoCallback,
         AttemptEnd::ReportedFailure => AttemptOutcome::CallbackFailed,

@@ -33,6 +33,7 @@ impl Caller {
             Self::Untrusted => 12,
             Self::OtherNamespace => 13,
             Self::Proxy => 14,
+            Self::Job => 15,
             Self::Outside => 99,
         }
     }
@@ -71,6 +72,11 @@ fn deployment(name: &str, backend: &Backend, mut annotations: Value) -> Value {
     })
 }
 
+fn source(backend: &Backend) -> Value {
+    let urls = format!("/function/app,http://{}", backend.address);
+    deployment("source", backend, json!({"SlimFaas/CallbackUrls": urls}))
+}
+
 fn add_callers(api: &ApiServer) {
     let mut untrusted = pod("demo", "DaemonSet", "tunnel", Caller::Untrusted.host());
     untrusted["metadata"]["annotations"] = json!({"SlimFaas/DefaultTrust": "Untrusted"});
@@ -86,6 +92,7 @@ fn add_callers(api: &ApiServer) {
             Caller::OtherNamespace.host(),
         ),
         pod("demo", "DaemonSet", "balancer", Caller::Proxy.host()),
+        pod("demo", "Job", "report", Caller::Job.host()),
         untrusted,
     ] {
         api.add_object("pods", caller);
@@ -133,13 +140,7 @@ impl Installation {
 
         let api = ApiServer::start()?;
         add_callers(&api);
-        let urls = format!("/function/app,http://{}", source_backend.address);
-        let source = deployment(
-            "source",
-            &source_backend,
-            json!({"SlimFaas/CallbackUrls": urls}),
-        );
-        api.add_object("deployments", source);
+        api.add_object("deployments", source(&source_backend));
         api.add_object("pods", replica("source", SOURCE, &source_backend));
         api.add_object("pods", replica("app", APP, &backend));
 
@@ -171,11 +172,18 @@ impl Installation {
             _dir: dir,
         };
         installation.apply(Rules::Public)?;
+        installation
+            .wait_for_status("app", |status| status.text().contains(r#""NumberReady":1"#))?;
         Ok(installation)
     }
 
     /// Deploys `app` with these rules, and waits until the gateway has them.
     pub(super) fn apply(&mut self, rules: Rules) -> Result<()> {
+        self.apply_with(rules, &json!({}))
+    }
+
+    /// Deploys `app` like [`Self::apply`], with some annotations replaced.
+    pub(super) fn apply_with(&mut self, rules: Rules, replaced: &Value) -> Result<()> {
         self.revision += 1;
         let marker = format!("/revision-{}-", self.revision);
         let visibility = match rules {
@@ -198,15 +206,34 @@ impl Installation {
         if rules == Rules::PrivateWithoutWeb {
             annotations["SlimFaas/ExcludeDeploymentsFromVisibilityPrivate"] = json!("web");
         }
+        for (key, value) in replaced.as_object().context("annotations")? {
+            annotations[key] = value.clone();
+        }
         self.api
             .add_object("deployments", deployment("app", &self.backend, annotations));
 
         self.wait_for_status("app", |status| status.text().contains(&marker))
     }
 
-    pub(super) fn remove_function(&self) -> Result<()> {
-        self.api.delete("deployments", "app");
-        self.wait_for_status("app", |status| status.status == 404)
+    pub(super) fn remove_function(&self, name: &str) -> Result<()> {
+        self.api.delete("deployments", name);
+        self.wait_for_status(name, |status| status.status == 404)
+    }
+
+    pub(super) fn deploy_source(&self) {
+        self.api
+            .add_object("deployments", source(&self.source_backend));
+    }
+
+    /// Waits until at least `count` attempts of queued requests have had this outcome.
+    pub(super) fn wait_for_attempts(&self, outcome: &str, count: u64) -> Result<()> {
+        let label = format!("outcome=\"{outcome}\"");
+        wait_until(&format!("{count} attempts with {label}"), TIMEOUT, || {
+            Ok(self
+                .gateway
+                .metric("slimfaas_async_attempts_total", &[&label])?
+                >= count)
+        })
     }
 
     pub(super) fn remove_replica(&self) -> Result<()> {

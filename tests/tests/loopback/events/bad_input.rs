@@ -160,7 +160,7 @@ fn rejects_wrong_methods_and_missing_names() -> Result<()> {
         "/publish-event",
         "/publish-event/",
         "/publish-event//x",
-        "/events/",
+        "/events//",
         "/events/reload",
     ] {
         assert_eq!(

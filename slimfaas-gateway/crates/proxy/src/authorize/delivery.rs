@@ -1,11 +1,13 @@
 //! Authorizes each attempt to deliver a queued request or an event, and its redirects, by the
 //! function's current rules and the identity of the original caller. Pure.
 
+use slimfaas_config::annotations::has_invalid_access_rules;
 use slimfaas_model::callback::CallbackUrl;
 use slimfaas_model::caller::Caller;
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::path::RequestPath;
 use slimfaas_model::visibility::Visibility;
-use slimfaas_registry::view::Function;
+use slimfaas_registry::view::{Function, View};
 
 use super::visibility;
 
@@ -21,9 +23,23 @@ pub enum DeliveryDenied {
     /// The function that has produced the result does not allow this receiver.
     #[error("the URL is no longer below an entry of the function's SlimFaas/CallbackUrls")]
     CallbackNotListed,
-    /// The operator does not allow the receiver's address.
-    #[error("the address is no longer allowed: see SlimFaas__Queue__CallbackNetworks")]
-    CallbackAddress,
+    /// The function that has produced the result does not exist.
+    #[error("the function whose result the callback carries was removed")]
+    SourceRemoved,
+    /// The gateway cannot tell what the function's owner allows, so the work must wait.
+    #[error("the function's access rules are invalid, or are not listed yet")]
+    RulesUnknown,
+}
+
+impl DeliveryDenied {
+    /// Returns this denial by the rules of `function`, unless they may be the fallback for a typo.
+    fn unless_mistyped(self, function: &Function) -> Self {
+        if has_invalid_access_rules(&function.spec, &function.problems) {
+            Self::RulesUnknown
+        } else {
+            self
+        }
+    }
 }
 
 /// The original sender of a request, and its way in.
@@ -82,7 +98,7 @@ impl<'a> AuthorizedDelivery<'a> {
             return Err(DeliveryDenied::Tcp);
         }
         if !originator.may_reach(function, path) {
-            return Err(DeliveryDenied::Private);
+            return Err(DeliveryDenied::Private.unless_mistyped(function));
         }
         Ok(Self(DeliveryScope::Function {
             function,
@@ -126,16 +142,24 @@ impl<'a> AuthorizedDelivery<'a> {
 }
 
 /// Parses the receiver of a stored callback, and checks that `source`, the function that has
-/// produced the result, still lists it. A function that was removed lists nothing.
+/// produced the result, still lists it.
 pub(crate) fn authorize_callback(
-    source: Option<&Function>,
+    view: &View,
+    source: &FunctionId,
     receiver: &str,
 ) -> Result<CallbackUrl, DeliveryDenied> {
-    let (Some(source), Some(url)) = (source, CallbackUrl::parse(receiver)) else {
-        return Err(DeliveryDenied::CallbackNotListed);
+    let source = match view.routed_function(source) {
+        Some(function) => function,
+        None if view.listing().covers(&source.namespace) => {
+            return Err(DeliveryDenied::SourceRemoved);
+        }
+        None => return Err(DeliveryDenied::RulesUnknown),
     };
-    if !super::callback_url::is_listed(&url, &source.spec.durable.callback_urls) {
-        return Err(DeliveryDenied::CallbackNotListed);
+
+    match CallbackUrl::parse(receiver) {
+        Some(url) if super::callback_url::is_listed(&url, &source.spec.durable.callback_urls) => {
+            Ok(url)
+        }
+        _ => Err(DeliveryDenied::CallbackNotListed.unless_mistyped(source)),
     }
-    Ok(url)
 }

@@ -1,16 +1,13 @@
 //! The record of a stored request's sender, with which its delivery is authorized by the rules of
 //! that time. Pure.
 //!
-//! The record is the reserved header [`PROVENANCE`]. It never makes a caller internal: only the
-//! stored request's flag `is_internal` does.
+//! The record is the entry [`PROVENANCE`](crate::headers::PROVENANCE) among the stored headers. It
+//! never makes a caller internal: only the stored request's flag `is_internal` does.
 
-use http::HeaderMap;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::percent;
 use slimfaas_model::visibility::Trust;
-
-use crate::wire::headers::PROVENANCE;
 
 /// The sender of a stored request, and its way in. The default is a call that no pod has sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,7 +44,7 @@ impl Provenance {
         }
     }
 
-    /// Returns the value of the header, or `None` if there is nothing to record.
+    /// Returns the value of the entry, or `None` if there is nothing to record.
     pub(crate) fn encode(&self) -> Option<String> {
         let callback = self.callback.as_ref();
         let fields = [
@@ -73,12 +70,9 @@ impl Provenance {
         Some(encoded.join(" "))
     }
 
-    /// Removes the header from a stored request, and parses it.
-    pub(crate) fn take(stored_headers: &mut HeaderMap) -> Self {
-        let Some(value) = stored_headers.remove(PROVENANCE) else {
-            return Self::default();
-        };
-        let text = value.to_str().unwrap_or_default();
+    /// Parses the value of the entry. An empty one gives the default.
+    pub(crate) fn decode(value: &[u8]) -> Self {
+        let text = std::str::from_utf8(value).unwrap_or_default();
 
         let source = (
             field(text, "namespace"),
@@ -128,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn survives_the_store_and_leaves_no_header() {
+    fn survives_the_store() {
         let provenance = Provenance {
             workload: Some("web".to_owned()),
             event: Some("paid workload=é%".to_owned()),
@@ -137,11 +131,10 @@ mod tests {
                 route: "/function/ship".to_owned(),
             }),
         };
-        let mut stored = HeaderMap::new();
-        stored.insert(PROVENANCE, provenance.encode().unwrap().parse().unwrap());
+        let stored = provenance.encode().unwrap();
 
-        assert_eq!(Provenance::take(&mut stored), provenance);
-        assert!(stored.is_empty());
+        assert_eq!(Provenance::decode(stored.as_bytes()), provenance);
+        assert_eq!(Provenance::decode(b""), Provenance::default());
         assert_eq!(Provenance::default().encode(), None);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use slimfaas_config::annotations;
 use slimfaas_ebpf::contract::{IdentityEntry, IdentityFlags};
 use slimfaas_ebpf::identity::{name_digest, namespace_digest};
 use slimfaas_model::callback::{CallbackNetworks, CallbackUrl};
@@ -14,12 +15,13 @@ use slimfaas_model::visibility::Visibility::{Private, Public};
 use slimfaas_model::visibility::{
     CallerSelector, EventSubscription, PathRule, SubscriptionMode, Trust,
 };
+use slimfaas_registry::listing::{ListState, Listing};
 use slimfaas_registry::view::Function;
 use slimfaas_registry::{FunctionReport, Registry};
 
 use super::call::AuthorizedCall;
 use super::callback_url::{CallbackDenied, CallbackPolicy};
-use super::delivery::{AuthorizedDelivery, DeliveryDenied, Originator};
+use super::delivery::{AuthorizedDelivery, DeliveryDenied, Originator, authorize_callback};
 use super::role::CallerRole;
 use super::service::ServiceAccess::{AllowAll, CheckEachPath, Deny};
 use super::service::ServiceTraffic::{Proxied, Switched, Unused};
@@ -202,6 +204,60 @@ fn private_external_subscribers_accept_the_namespace_of_the_gateway() {
     ] {
         let authorized = AuthorizedDelivery::external(subscription, &caller, "shop");
         assert_eq!(authorized.is_some(), expected, "{caller:?}");
+    }
+}
+
+#[test]
+fn a_source_of_callbacks_counts_as_removed_only_in_a_listed_namespace() {
+    use DeliveryDenied::{RulesUnknown, SourceRemoved};
+    const RECEIVER: &str = "/function/ship";
+    let without = |namespace: &str, state| Listing::AllExcept([(namespace.into(), state)].into());
+
+    let registry = Registry::new("shop");
+    let known = FunctionId::new("shop", "orders");
+    let absent = FunctionId::new("shop", "absent");
+    let mut spec = FunctionSpec::default();
+    spec.durable.callback_urls = vec![CallbackUrl::parse(RECEIVER).unwrap()];
+    register(&registry, known.clone(), spec);
+
+    for (listing, expected) in [
+        (Listing::COMPLETE, SourceRemoved),
+        (without("bank", ListState::Pending), SourceRemoved),
+        (Listing::Nothing, RulesUnknown),
+        (without("shop", ListState::Pending), RulesUnknown),
+        (without("shop", ListState::Partial), RulesUnknown),
+        (without("shop", ListState::Denied), RulesUnknown),
+    ] {
+        registry.set_listing(listing.clone());
+        let view = registry.view();
+
+        let denial = authorize_callback(&view, &absent, RECEIVER).err();
+        assert_eq!(denial, Some(expected), "{listing:?}");
+        assert!(
+            authorize_callback(&view, &known, RECEIVER).is_ok(),
+            "{listing:?}"
+        );
+    }
+}
+
+#[test]
+fn a_typo_in_an_access_rule_is_told_from_other_problems() {
+    let too_many = ["web"; 300].join(",");
+    for (key, text, expected) in [
+        ("DefaultVisibility", "Pubic", true),
+        ("PathsStartWithVisibility", "Pubic:/", true),
+        ("UrlsPathStartWithVisibility", "Pubic:/", true),
+        ("SubscribeEvents", "Pubic:paid", true),
+        ("CallbackUrls", "htps://example.com", true),
+        ("ExcludeDeploymentsFromVisibilityPrivate", &too_many, true),
+        ("DefaultVisibility", "Private", false),
+        ("ReplicasMin", "many", false),
+    ] {
+        let given = [(format!("SlimFaas/{key}"), text.to_owned())].into();
+        let (spec, problems) = annotations::parse(&given);
+
+        let is_invalid = annotations::has_invalid_access_rules(&spec, &problems);
+        assert_eq!(is_invalid, expected, "{key}: {problems:?}");
     }
 }
 

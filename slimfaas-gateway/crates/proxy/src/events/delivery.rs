@@ -477,7 +477,7 @@ impl EndpointDelivery<'_> {
         };
         let registry = &self.core.gateway.registry;
         let Some(current) = registry.view().routed_function(id).cloned() else {
-            return EventAttempt::Final(DeliveryOutcome::Denied);
+            return EventAttempt::Final(DeliveryOutcome::Gone);
         };
 
         let originator = Originator {

@@ -55,8 +55,6 @@ pub(super) async fn store(
         .filter(|(name, _)| **name != header::HOST)
         .map(|(name, value)| (name.as_str(), value.as_bytes()))
         .collect();
-    // Publishers may use one idempotency key for the different events of one order.
-    let kind = format!("event:{}", event.name);
     // The key belongs to the publisher. A subscriber that chose its header or its scope could make
     // keys collide, and so have the event rejected for all others.
     let settings = AsyncOptions::default();
@@ -97,15 +95,15 @@ pub(super) async fn store(
 
         let ordering_scope = decision?;
         let request = enqueue::accept(
-            connection,
+            connection.gateway(),
+            intake,
             Arc::clone(function),
-            &kind,
             settings.key_scope,
             &call,
             options,
             ordering_scope,
-        );
-        requests.push(request.await?);
+        )?;
+        requests.push(request);
     }
 
     let body = match &event.payload {

@@ -13,7 +13,7 @@ use slimfaas_registry::view::{Endpoint, Function};
 
 use super::dispatch;
 use super::web::affinity::Placement;
-use crate::authorize::call::AuthorizedCall;
+use crate::authorize::call::{AuthorizedCall, RequestSender};
 use crate::authorize::role::CallerRole;
 use crate::authorize::service::ServiceAuthorization;
 use crate::context::connection::{Connection, IDENTIFY_INTERVAL, RequestShare};
@@ -115,6 +115,13 @@ pub(crate) async fn relay(
     let Some(authorized) = service.authorize_all_paths(&function) else {
         return outcome.record_rejection(&Rejection::NotFound);
     };
+
+    let sender = if connection.has_proxy_address() {
+        RequestSender::Relayed
+    } else {
+        RequestSender::Peer
+    };
+    let authorized = authorized.sent_by(sender);
 
     stats::count_service_call(&function);
     let slot_use = if service.is_passive() || connection.is_member(&function) {

@@ -7,19 +7,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{StatusCode, request};
 use http_body_util::Full;
-use slimfaas_model::callback::CallbackUrl;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::delivery::CompleteResponse;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::path::RequestPath;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
-use slimfaas_registry::view::{Endpoint, View};
+use slimfaas_registry::view::Endpoint;
 use slimfaas_telemetry::tracer::AttemptResult;
 use tokio::sync::{mpsc, oneshot};
 
 use super::result_callback::{self, CallbackBody};
-use crate::authorize::callback_url::may_connect;
+use crate::authorize::callback_url::{CallbackDenied, may_connect};
 use crate::authorize::delivery::{
     AuthorizedDelivery, DeliveryDenied, Originator, authorize_callback,
 };
@@ -52,6 +51,9 @@ pub struct Delivery {
     pub body: Content,
     /// The caller was internal to the function when the request was stored.
     pub is_internal: bool,
+    /// The value of the stored request's [`PROVENANCE`](crate::headers::PROVENANCE); empty if it has
+    /// none.
+    pub provenance: Bytes,
     /// Maximum time from sending the request to the end of the response.
     pub timeout: Duration,
     /// Receives the response while it arrives, if the call has a result or a callback.
@@ -99,7 +101,7 @@ pub enum Delivered {
     TimedOut,
     /// The request was sent and got no complete response, for this reason.
     Failed(String),
-    /// Nothing was sent, because the caller may no longer send the request.
+    /// Nothing was sent, because the current rules do not authorize the request.
     Denied(DeliveryDenied),
     /// Nothing was sent: no slot was free, or no replica accepted a connection.
     Unsent,
@@ -133,7 +135,7 @@ async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch
     let gateway = &core.gateway;
     let function = &delivery.function;
     let timeout = delivery.timeout;
-    let provenance = Provenance::take(&mut delivery.head.headers);
+    let provenance = Provenance::decode(&delivery.provenance);
     let mut trace = trace::begin_delivery(gateway, function, &mut delivery.head.headers);
 
     let attempt = async {
@@ -185,14 +187,20 @@ async fn send_callback(
     body: Content,
     timeout: Duration,
 ) -> Delivered {
-    let url = match listed_receiver(gateway, source, &head.uri.to_string()).await {
+    // A redeployment removes the function for a while, and gateways have different networks during
+    // a rollout. In both cases the callback keeps its retries.
+    let authorized = authorize_callback(&gateway.registry.view(), source, &head.uri.to_string());
+    let url = match authorized {
         Ok(url) => url,
-        Err(outcome) => return outcome,
+        Err(reason @ DeliveryDenied::SourceRemoved) => {
+            return Delivered::Failed(reason.to_string());
+        }
+        Err(reason) => return Delivered::Denied(reason),
     };
     if let Some(origin) = &url.origin
         && !may_connect(origin, &gateway.callback_networks)
     {
-        return Delivered::Denied(DeliveryDenied::CallbackAddress);
+        return Delivered::Failed(CallbackDenied::Address.to_string());
     }
 
     let sending = result_callback::send(gateway, &url, head, body.into_callback_body());
@@ -201,24 +209,6 @@ async fn send_callback(
         Ok(Err(error)) => Delivered::Failed(error.to_string()),
         Err(_elapsed) => Delivered::TimedOut,
     }
-}
-
-/// Authorizes the receiver of a result of `source`. The error is the outcome of the attempt.
-async fn listed_receiver(
-    gateway: &Gateway,
-    source: &FunctionId,
-    receiver: &str,
-) -> Result<CallbackUrl, Delivered> {
-    // A function that has not been listed yet is not one that was removed.
-    let is_listed = |view: &View| view.listing().covers(&source.namespace);
-    let was_listed = gateway.registry.wait_for_listing(is_listed).await;
-    let view = gateway.registry.view();
-    if !was_listed && view.listing().is_in_progress() {
-        return Err(Delivered::Unsent);
-    }
-
-    let function = view.routed_function(source).map(Arc::as_ref);
-    authorize_callback(function, receiver).map_err(Delivered::Denied)
 }
 
 /// Returns a sink whose URLs lead to the function's synchronous route.
@@ -266,10 +256,9 @@ impl QueuedAttempt<'_> {
         let gateway = &*core.gateway;
         if let Some(source) = &self.provenance.callback {
             let receiver = format!("{}{}", source.route, self.outbound.head.uri.path());
-            // Boxed to keep the future of other deliveries small.
-            let listing = Box::pin(listed_receiver(gateway, &source.function, &receiver));
-            if let Err(outcome) = listing.await {
-                return outcome;
+            let view = gateway.registry.view();
+            if let Err(reason) = authorize_callback(&view, &source.function, &receiver) {
+                return Delivered::Denied(reason);
             }
         }
 

@@ -138,6 +138,9 @@ pub trait Intake: Send + Sync + 'static {
     /// The largest body that can be stored.
     fn body_bytes_max(&self) -> u64;
 
+    /// Returns whether all gateways can deliver a request that has a [`PROVENANCE`].
+    fn stores_provenance(&self) -> bool;
+
     /// Checks that a request with a body of `bytes` would be accepted, before the body is read.
     ///
     /// # Errors
@@ -228,7 +231,7 @@ pub(crate) async fn serve(
         is_indirect,
         is_forwarded,
     };
-    let prepared = match prepare(intake, authorized, &call, &mut outcome).await {
+    let prepared = match prepare(intake, authorized, &call, &mut outcome) {
         Ok(prepared) => prepared,
         Err(rejection) => return outcome.reject(rejection),
     };
@@ -270,7 +273,7 @@ pub(crate) struct PreparedCall<'a> {
 }
 
 /// Checks the size, the options and the room in the queue, before the body is read.
-pub(crate) async fn prepare<'a>(
+pub(crate) fn prepare<'a>(
     intake: Option<&'a dyn Intake>,
     authorized: AuthorizedCall,
     call: &CallHead<'_>,
@@ -308,16 +311,16 @@ pub(crate) async fn prepare<'a>(
     }
 
     let key_scope = function.spec.async_options.key_scope;
+    let gateway = outcome.connection.gateway();
     let request = accept(
-        &outcome.connection,
+        gateway,
+        intake,
         function,
-        "call",
         key_scope,
         call,
         option_headers,
         ordering_scope,
-    )
-    .await?;
+    )?;
     Ok(PreparedCall {
         intake,
         request,
@@ -350,37 +353,32 @@ pub(crate) fn authorize_deferral(
     Ok(Some(OrderingScope::External))
 }
 
-/// Builds the request to store for a call or an event, without its body. `kind` is
-/// [`KeyScope::kind`], and `key_scope` is [`KeyScope::extent`]. `ordering_scope` is the result of
-/// [`authorize_deferral`].
-pub(crate) async fn accept(
-    connection: &Connection,
+/// Builds the request to store for a call or an event, without its body. `key_scope` is
+/// [`KeyScope::extent`], and `ordering_scope` is the result of [`authorize_deferral`].
+pub(crate) fn accept(
+    gateway: &Gateway,
+    intake: &dyn Intake,
     function: Arc<Function>,
-    kind: &str,
     key_scope: IdempotencyScope,
     call: &CallHead<'_>,
     option_headers: CallHeaders<'_>,
     ordering_scope: Option<OrderingScope>,
 ) -> Result<Accepted, Rejection> {
-    // Most calls set no option, and skip the allocation and the caller's identification.
+    // Most calls set no option, and skip the allocation.
     let options = if option_headers == CallHeaders::default() {
         None
     } else {
-        Some(
-            authorize_options(
-                connection,
-                &function,
-                kind,
-                key_scope,
-                call,
-                option_headers,
-                ordering_scope,
-            )
-            .await?,
-        )
+        Some(authorize_options(
+            gateway,
+            &function,
+            key_scope,
+            call,
+            option_headers,
+            ordering_scope,
+        )?)
     };
 
-    let head = stored_head(&function, call);
+    let head = stored_head(intake, &function, call);
     Ok(Accepted {
         function,
         client: ClientId::of(call.client),
@@ -391,17 +389,18 @@ pub(crate) async fn accept(
 }
 
 /// Encodes the head of a request, with the facts by which its delivery is authorized.
-fn stored_head(function: &Function, call: &CallHead<'_>) -> PayloadHead {
+fn stored_head(intake: &dyn Intake, function: &Function, call: &CallHead<'_>) -> PayloadHead {
     let provenance = Provenance {
         event: call.event.map(str::to_owned),
         ..Provenance::of(call.sender)
     };
+    // The intake stores an event only once all gateways can deliver it.
     let head = match provenance.encode() {
-        Some(value) => {
+        Some(value) if call.event.is_some() || intake.stores_provenance() => {
             let headers = [call.headers, &[(PROVENANCE, value.as_bytes())]].concat();
             PayloadHead::new(call.method, call.target, &headers)
         }
-        None => PayloadHead::new(call.method, call.target, call.headers),
+        _ => PayloadHead::new(call.method, call.target, call.headers),
     };
 
     head.internal(visibility::is_internal(
@@ -432,23 +431,19 @@ fn needs_file(length: Option<u64>) -> bool {
 }
 
 /// Scopes the idempotency key to the caller, and checks that the caller may use the callback URL.
-async fn authorize_options(
-    connection: &Connection,
+fn authorize_options(
+    gateway: &Gateway,
     function: &Function,
-    kind: &str,
     key_scope: IdempotencyScope,
     call: &CallHead<'_>,
     option_headers: CallHeaders<'_>,
     ordering_scope: Option<OrderingScope>,
 ) -> Result<Box<RequestedOptions>, Rejection> {
-    let gateway = connection.gateway();
-    // Identifying a caller may take milliseconds, so it is skipped unless an option depends on it.
-    let needs_identity = option_headers.key.is_some() || option_headers.callback.is_some();
     // A call from a browser or through a proxy does not get the connecting workload's identity.
-    let caller = if needs_identity && !call.is_indirect {
-        connection.workload().await
+    let caller = if call.is_indirect {
+        &Caller::Outside
     } else {
-        Caller::Outside
+        call.sender
     };
 
     let mut options = Box::<RequestedOptions>::default();
@@ -460,11 +455,13 @@ async fn authorize_options(
     }
 
     if let Some(idempotency_key) = option_headers.key {
+        // Publishers may use one idempotency key for the different events of one order.
+        let event_kind = call.event.map(|event| format!("event:{event}"));
         let scope = KeyScope {
-            kind,
+            kind: event_kind.as_deref().unwrap_or("call"),
             extent: key_scope,
             workload: &function.id,
-            caller: &caller,
+            caller,
             preserves_host: function.spec.web.preserves_host,
             method: call.method,
             target: call.target,
@@ -476,7 +473,7 @@ async fn authorize_options(
 
     if let Some(url) = option_headers.callback {
         let policy = CallbackPolicy {
-            caller: &caller,
+            caller,
             prefixes: &function.spec.durable.callback_urls,
             networks: &gateway.callback_networks,
         };
@@ -488,7 +485,7 @@ async fn authorize_options(
         options.context = context_headers(call.headers);
         options
             .context
-            .extend(callback_provenance(function, &caller, &receiver));
+            .extend(callback_provenance(function, caller, &receiver));
         options.callback = Some(receiver);
     }
     Ok(options)

@@ -25,8 +25,9 @@ pub(crate) const DURABLE: HeaderName = HeaderName::from_static("slimfaas-durable
 /// Header of a result callback. A gateway that receives it treats the request as external.
 pub(crate) const CALLBACK: HeaderName = HeaderName::from_static("slimfaas-callback");
 
-/// Header in which a stored request records its sender. No function receives it.
-pub const PROVENANCE: &str = "slimfaas-provenance";
+/// The entry among a stored request's headers that records its sender. It is not a valid header name,
+/// so no release can have stored one from a client. It needs cluster version 3.
+pub const PROVENANCE: &str = "@provenance";
 
 /// Header of a response that repeats the one to an earlier request with the same idempotency key.
 pub const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
@@ -150,8 +151,7 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
 
 /// Headers that clients cannot send to functions: functions trust them to come from this gateway or
 /// from SlimFaas (.NET), or they are addressed to the gateway.
-const RESERVED: [&str; 14] = [
-    PROVENANCE,
+const RESERVED: [&str; 13] = [
     "slimfaas-callback",
     "slimfaas-call-path",
     "slimfaas-call-state",

@@ -320,6 +320,7 @@ fn attempt_ends() -> Vec<AttemptEnd> {
         AttemptEnd::Failed("e".repeat(300)),
         AttemptEnd::Returned,
         AttemptEnd::Denied("private".to_owned()),
+        AttemptEnd::Undecided,
         AttemptEnd::PeerLost,
         AttemptEnd::ReportTimedOut,
         AttemptEnd::ReportedFailure,

@@ -62,6 +62,9 @@ tagged! {
         AcceptedAsSuccess = 10,
         /// The request was not sent, because its caller may no longer send it.
         Denied(String as error_text) = 11,
+        /// The request was not sent, because the rules that decide whether its caller may send it
+        /// are invalid, or unknown to the peer.
+        Undecided = 12,
     }
 }
 
@@ -75,6 +78,11 @@ impl AttemptEnd {
             Self::AcceptedAsSuccess => Some(202),
             _ => None,
         }
+    }
+
+    /// Returns whether the attempt has ended at its authorization.
+    pub(super) fn is_unauthorized(&self) -> bool {
+        matches!(self, Self::Denied(_) | Self::Undecided)
     }
 
     /// Returns the delay that the response has asked for, in milliseconds.

@@ -109,7 +109,10 @@ impl HealthSignal {
         }
 
         match end {
-            AttemptEnd::Returned | AttemptEnd::PeerLost | AttemptEnd::Denied(_) => None,
+            AttemptEnd::Returned
+            | AttemptEnd::PeerLost
+            | AttemptEnd::Denied(_)
+            | AttemptEnd::Undecided => None,
             AttemptEnd::ReportedSuccess => Some(Self::Success),
             _ => Some(Self::Failure),
         }

@@ -464,11 +464,11 @@ impl Command {
                 ..
             }
             | Self::Complete {
-                end: AttemptEnd::AcceptedAsSuccess | AttemptEnd::Denied(_),
+                end: AttemptEnd::AcceptedAsSuccess | AttemptEnd::Denied(_) | AttemptEnd::Undecided,
                 ..
             }
             | Self::Finish {
-                end: AttemptEnd::AcceptedAsSuccess | AttemptEnd::Denied(_),
+                end: AttemptEnd::AcceptedAsSuccess | AttemptEnd::Denied(_) | AttemptEnd::Undecided,
                 ..
             } => VERSION_BACKOFF,
             Self::Enqueue(_)

@@ -136,12 +136,14 @@ record! {
         /// Attempts since the last replay that failed through the function's fault, and used up no
         /// retry.
         pub excused: u32 as trailing,
-        /// This dead letter failed through the function's fault, so it is not evicted to make room.
+        /// This dead letter failed through no fault of its caller, so it is not evicted to make room.
         pub is_protected: bool as trailing,
         /// The purpose of the latest attempt.
         pub attempt_kind: AttemptKind as trailing,
         /// The start of the response's body that has made this request a dead letter.
         pub last_response_start: Bytes as trailing,
+        /// Attempts in a row since the last replay that have ended at their authorization.
+        pub denials: u32 as trailing,
     }
 }
 

@@ -20,6 +20,14 @@ pub(crate) const LOSSES_FREE: u32 = 5;
 /// limited so that every call ends, even if a queue has only bad calls.
 pub(crate) const EXCUSED_MAX: u32 = 20;
 
+/// Number of denials in a row that a request outlasts. A peer's view may lag behind the one by which
+/// the request was accepted.
+const DENIALS_FREE: u32 = 3;
+
+/// Delay after an attempt that was not authorized. It doubles with each one, up to the maximum.
+const DENIAL_DELAY_MS: u64 = 1250;
+const DENIAL_DELAY_MAX_MS: u64 = 30_000;
+
 /// For this long, all probes of a suspension are free, so that a short queue outlasts it too.
 const FREE_PROBING_MS: u64 = 10 * 60 * 1000;
 
@@ -41,9 +49,25 @@ pub(crate) enum NextAction {
     Dead,
 }
 
-/// Decides the next action. `tries` and `losses` (attempts lost with their peer) include the
-/// attempt that ended.
-pub(crate) fn decide(policy: &Policy, tries: u32, losses: u32, end: &AttemptEnd) -> NextAction {
+/// The attempts of a request, including the one that has ended.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AttemptCounts {
+    /// Attempts that count against the retry policy.
+    pub(crate) tries: u32,
+    /// Attempts that were lost with their peer.
+    pub(crate) losses: u32,
+    /// Attempts in a row that have ended at their authorization.
+    pub(crate) denials: u32,
+}
+
+/// Decides the next action.
+pub(crate) fn decide(policy: &Policy, counts: AttemptCounts, end: &AttemptEnd) -> NextAction {
+    let AttemptCounts {
+        tries,
+        losses,
+        denials,
+    } = counts;
+
     match end {
         AttemptEnd::Status(status) | AttemptEnd::Redirected { status, .. } => {
             after_response(policy, tries, *status, 0)
@@ -52,7 +76,10 @@ pub(crate) fn decide(policy: &Policy, tries: u32, losses: u32, end: &AttemptEnd)
             after_response(policy, tries, *status, *delay_ms)
         }
         AttemptEnd::ReportedSuccess | AttemptEnd::AcceptedAsSuccess => NextAction::Done,
-        AttemptEnd::Denied(_) => NextAction::Dead,
+        AttemptEnd::Denied(_) if denials > DENIALS_FREE => NextAction::Dead,
+        AttemptEnd::Denied(_) | AttemptEnd::Undecided => {
+            NextAction::UncountedRetry(denial_delay_ms(denials))
+        }
         AttemptEnd::Returned => NextAction::UncountedRetry(RETURNED_DELAY_MS),
         AttemptEnd::PeerLost if losses <= LOSSES_FREE => NextAction::UncountedRetry(0),
         // The function may not have finished: delivery is at least once, whatever `retry_statuses`
@@ -127,6 +154,13 @@ pub(crate) fn scramble(seed: u64) -> u64 {
     bits ^ (bits >> 31)
 }
 
+fn denial_delay_ms(denials: u32) -> u64 {
+    let factor = 2_u64.saturating_pow(denials.saturating_sub(1));
+    DENIAL_DELAY_MS
+        .saturating_mul(factor)
+        .min(DENIAL_DELAY_MAX_MS)
+}
+
 fn after_response(policy: &Policy, tries: u32, status: u16, retry_after_ms: u64) -> NextAction {
     if status == ACCEPTED {
         return NextAction::AwaitReport;
@@ -155,6 +189,14 @@ fn delay(policy: &Policy, tries: u32) -> Option<u64> {
 mod tests {
     use super::*;
 
+    fn counts(tries: u32, losses: u32) -> AttemptCounts {
+        AttemptCounts {
+            tries,
+            losses,
+            denials: 0,
+        }
+    }
+
     #[track_caller]
     fn check(tries: u32, end: AttemptEnd, expected: NextAction) {
         let policy = Policy {
@@ -162,7 +204,7 @@ mod tests {
             retry_delays_ms: vec![20, 40],
             retry_statuses: vec![500, 404],
         };
-        assert_eq!(decide(&policy, tries, 0, &end), expected, "{end:?}");
+        assert_eq!(decide(&policy, counts(tries, 0), &end), expected, "{end:?}");
     }
 
     #[test]
@@ -180,7 +222,6 @@ mod tests {
         check(1, AttemptEnd::Status(202), NextAction::AwaitReport);
         check(1, AttemptEnd::AcceptedAsSuccess, NextAction::Done);
         check(1, AttemptEnd::Status(400), NextAction::Dead);
-        check(1, AttemptEnd::Denied(String::new()), NextAction::Dead);
         check(1, AttemptEnd::Status(504), NextAction::Dead);
 
         check(1, AttemptEnd::Status(404), NextAction::Retry(20));
@@ -226,17 +267,49 @@ mod tests {
         };
 
         assert_eq!(
-            decide(&policy, 1, LOSSES_FREE, &AttemptEnd::PeerLost),
+            decide(&policy, counts(1, LOSSES_FREE), &AttemptEnd::PeerLost),
             NextAction::UncountedRetry(0)
         );
         assert_eq!(
-            decide(&policy, 1, LOSSES_FREE + 1, &AttemptEnd::PeerLost),
+            decide(&policy, counts(1, LOSSES_FREE + 1), &AttemptEnd::PeerLost),
             NextAction::Retry(20)
         );
         assert_eq!(
-            decide(&policy, 2, LOSSES_FREE + 2, &AttemptEnd::PeerLost),
+            decide(&policy, counts(2, LOSSES_FREE + 2), &AttemptEnd::PeerLost),
             NextAction::Dead
         );
+    }
+
+    #[test]
+    fn only_a_repeated_denial_ends_a_request_and_none_uses_a_retry() {
+        let policy = Policy {
+            timeout_ms: 1000,
+            retry_delays_ms: Vec::new(),
+            retry_statuses: Vec::new(),
+        };
+        let denied = AttemptEnd::Denied(String::new());
+
+        for (end, denials, expected) in [
+            (&denied, 1, NextAction::UncountedRetry(1250)),
+            (&denied, 3, NextAction::UncountedRetry(5000)),
+            (&denied, 4, NextAction::Dead),
+            (
+                &AttemptEnd::Undecided,
+                4,
+                NextAction::UncountedRetry(10_000),
+            ),
+            (
+                &AttemptEnd::Undecided,
+                u32::MAX,
+                NextAction::UncountedRetry(30_000),
+            ),
+        ] {
+            let counts = AttemptCounts {
+                denials,
+                ..counts(1, 0)
+            };
+            assert_eq!(decide(&policy, counts, end), expected, "{end:?} {denials}");
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Fair shares: the account of what each client holds in a function's queue.
 //!
 //! A queue holds two classes of data. *Work* is never evicted: unfinished calls, and dead letters
-//! that failed through the function's fault. Under pressure, [`admission`](super::admission) rejects
+//! that failed through the function's fault or were denied by its new rules. Under pressure, [`admission`](super::admission) rejects
 //! its largest holder. *Evictable* data is left by calls that have ended: results, idempotency keys,
 //! and dead letters that the function has rejected. It never keeps new work out. Under pressure,
 //! [`eviction`](super::eviction) takes it from its largest holder.

@@ -11,7 +11,7 @@ use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{
     AttemptEnd, AttemptKind, AttemptRecord, PeerRun, QueuedRequest, RequestPhase,
 };
-use crate::state::queue::retry::{self, ACCEPTED, NextAction};
+use crate::state::queue::retry::{self, ACCEPTED, AttemptCounts, NextAction};
 use crate::state::tables::{Result, Tables};
 
 /// Peers enforce the timeout of an attempt themselves, after up to 130 seconds in which they fetch
@@ -200,15 +200,22 @@ impl Queue {
         if end == AttemptEnd::PeerLost {
             queued.losses += 1;
         }
+        if end.is_unauthorized() {
+            queued.denials = queued.denials.saturating_add(1);
+        } else if end != AttemptEnd::Returned {
+            queued.denials = 0;
+        }
+
         let queue = self.function_mut(queued.function)?;
         let action = decide_next_action(queue, &queued, &end);
         count_outcome(queue, action, &end);
         let action = self.apply_backoff(&mut queued, attempt, &end, action)?;
 
-        // The history lists only attempts that were sent and have a final outcome.
+        // The history lists only attempts that were sent and have a final outcome, and the denial
+        // that ends a request.
         let is_finished = action != NextAction::AwaitReport;
-        let was_sent = end != AttemptEnd::Returned;
-        if is_finished && was_sent {
+        let was_sent = end != AttemptEnd::Returned && !end.is_unauthorized();
+        if is_finished && (was_sent || action == NextAction::Dead) {
             queued.record_attempt(AttemptRecord {
                 try_number: queued.tries,
                 node: attempt.node,
@@ -335,7 +342,12 @@ fn decide_next_action(
     queued: &QueuedRequest,
     end: &AttemptEnd,
 ) -> NextAction {
-    match retry::decide(&queued.policy, queued.tries, queued.losses, end) {
+    let counts = AttemptCounts {
+        tries: queued.tries,
+        losses: queued.losses,
+        denials: queued.denials,
+    };
+    match retry::decide(&queued.policy, counts, end) {
         // The target of a callback sends no completion report, so its 202 is final.
         NextAction::AwaitReport if queue.id.is_part(StoredPart::Callbacks) => NextAction::Done,
         action => action,

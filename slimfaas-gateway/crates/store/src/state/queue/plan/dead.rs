@@ -186,6 +186,7 @@ impl Queue {
         queued.tries = 0;
         queued.losses = 0;
         queued.excused = 0;
+        queued.denials = 0;
         queued.is_protected = false;
         queued.last_response_start = Bytes::new();
         if queued.ordering().is_some() {
@@ -303,12 +304,9 @@ impl Queue {
 }
 
 /// Returns whether the function's last answer blames the request: a redirect or a 4xx that is not
-/// retried. Any other call has failed through the function's fault.
+/// retried. Any other call has failed through the function's fault, or by a change of its rules.
 fn was_rejected(queued: &QueuedRequest) -> bool {
     let last_end = queued.history.last().map(|attempt| &attempt.end);
-    if matches!(last_end, Some(AttemptEnd::Denied(_))) {
-        return true;
-    }
     let Some(status) = last_end.and_then(AttemptEnd::status) else {
         return false;
     };

@@ -103,11 +103,7 @@ pub(super) fn route<'a>(
 /// Parses a percent-encoded address, or a client as the API shows it.
 fn parse_client(segment: &str) -> Result<ClientId, Rejection> {
     let text = percent_encoding::percent_decode_str(segment).decode_utf8_lossy();
-    let address = text.strip_suffix("/64").unwrap_or(&text);
-    match address.parse() {
-        Ok(address) => Ok(ClientId::of(address)),
-        Err(_) => Err(Rejection::NotFound),
-    }
+    text.parse().map_err(|_not_an_address| Rejection::NotFound)
 }
 
 impl QueueAction<'_> {
@@ -333,14 +329,16 @@ impl QueueHandler<'_> {
             return Err(Rejection::UpgradePending);
         }
 
-        // A deleted call leaves a result and a key, so the requests go first.
-        let requests = self.delete_requests(client).await?;
         let forget = Command::Forget {
             function: self.function.clone(),
             client,
             max: BATCH_SIZE,
         };
-        let changed = requests + self.repeat(forget).await?;
+        let mut changed = self.repeat(forget.clone()).await?;
+        changed += self.delete_requests(client).await?;
+
+        // The deleted calls have left results and keys, which are not counted again.
+        self.repeat(forget).await?;
         Ok(json(&ChangedCount { changed }))
     }
 

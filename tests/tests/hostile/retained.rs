@@ -198,17 +198,22 @@ fn delayed_calls_of_one_client_leave_room_and_an_operator_deletes_them() -> Resu
     let cells: Vec<_> = largest.split_whitespace().collect();
     assert_eq!(cells[..3], [ATTACKER, "0", &stored.to_string()]);
 
-    let purge = format!("queue purge f --client {ATTACKER}");
+    let purge = format!("queue purge f --client ::ffff:{ATTACKER}");
     let refusal = shop.command(&purge).err().context("no confirmation")?;
     let loss = format!("would delete {stored} unfinished requests");
     ensure!(refusal.to_string().contains(&loss), "{refusal}");
-    shop.command(&format!("{purge} --yes"))?;
+    let deleted = shop.command(&format!("{purge} --yes"))?;
+    assert_eq!(deleted, format!("deleted {stored}\n"));
 
     let clients = shop.admin("GET /async-functions/f/clients")?;
     assert_eq!(clients.as_array().map(Vec::len), Some(1), "{clients}");
     assert_eq!(clients[0]["Client"], HONEST);
     shop.honest.expect(202, &format!("GET {waiting}"), "", "")?;
 
+    assert_eq!(
+        shop.command("queue clients f~callbacks")?.lines().count(),
+        1
+    );
     shop.command("queue purge f --all --yes")?;
     assert_eq!(shop.gateway.metric("slimfaas_store_queued_bytes", &[])?, 0);
     Ok(())
@@ -260,6 +265,24 @@ fn rejected_calls_evict_only_the_dead_letters_of_their_client() -> Result<()> {
     for index in 0..20 {
         assert_eq!(after["DeadLetters"][index], before["DeadLetters"][index]);
     }
+    Ok(())
+}
+
+#[test]
+fn hanging_calls_of_one_client_leave_a_slot_to_others() -> Result<()> {
+    let shop = Shop::start("2GiB")?;
+    expect_result(shop.honest, &shop.call("f/200", "")?, 200, 0)?;
+
+    // Each of these holds its slot for two minutes, since no completion is reported.
+    for _ in 0..300 {
+        ensure!(shop.attack("f/202", "", 0));
+    }
+    for _ in 0..20 {
+        expect_result(shop.honest, &shop.call("f/200", "")?, 200, 0)?;
+    }
+
+    let queue = shop.admin("GET /async-functions/f/queue")?;
+    assert_eq!(queue["Ready"], 291, "{queue}");
     Ok(())
 }
 

@@ -1,7 +1,8 @@
 //! The unit of fair shares: the sender of a request, as far as its address tells.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{AddrParseError, IpAddr, Ipv6Addr};
+use std::str::FromStr;
 
 use crate::codec::{Codec, DecodeError, Reader, Result, Writer};
 
@@ -47,6 +48,18 @@ impl fmt::Display for ClientId {
     }
 }
 
+/// Parses any address of a client, or the client as it is displayed.
+impl FromStr for ClientId {
+    type Err = AddrParseError;
+
+    fn from_str(text: &str) -> std::result::Result<Self, Self::Err> {
+        match text.strip_suffix(&format!("/{IPV6_PREFIX_BITS}")) {
+            Some(network) => Ok(Self::of(network.parse::<Ipv6Addr>()?.into())),
+            None => Ok(Self::of(text.parse()?)),
+        }
+    }
+}
+
 impl Codec for ClientId {
     fn write(&self, writer: &mut Writer) {
         match self {
@@ -86,6 +99,7 @@ mod tests {
             let client = ClientId::of(address.parse().unwrap());
 
             assert_eq!(client.to_string(), expected);
+            assert_eq!(expected.parse(), Ok(client));
             assert_eq!(ClientId::from_row(client.to_row().into()), Ok(client));
         }
     }

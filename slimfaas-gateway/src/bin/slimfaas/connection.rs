@@ -193,7 +193,11 @@ fn read_token(file: &Path) -> Result<String> {
 
 /// Encodes a name for a path segment or a query.
 pub(super) fn encoded(name: &str) -> impl std::fmt::Display {
-    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'_')
+        .remove(b'~');
     utf8_percent_encode(name, RESERVED)
 }
 

@@ -14,3 +14,4 @@ pub(crate) mod plan;
 pub mod request;
 pub(crate) mod retry;
 pub mod share;
+pub mod slots;

@@ -9,6 +9,7 @@ use slimfaas_api::stream::{
     Age, CallEdge, FunctionOverview, GatewayOverview, QueueOverview, StateEvent, StreamMessage,
 };
 use slimfaas_model::caller::Access;
+use slimfaas_model::function::StoredPart;
 use slimfaas_scaler::explain::span;
 
 use crate::connection::GatewayConnection;
@@ -92,7 +93,7 @@ fn function_row(function: &ReceivedFunction, name: String) -> [String; 6] {
     ]
 }
 
-/// Prints a row for each function that has a queue.
+/// Prints a row for each function that has a queue, and one for its result callbacks.
 pub(super) async fn list_queues(gateway: &GatewayConnection, output: &OutputOptions) -> Result<()> {
     let functions = fetch_state(gateway).await?.functions;
 
@@ -100,7 +101,12 @@ pub(super) async fn list_queues(gateway: &GatewayConnection, output: &OutputOpti
     for function in &functions {
         if let Some(queue) = &function.queue {
             let name = display_name(function, &functions);
+            let callbacks = queue.callbacks.as_deref().map(|queue| NamedQueue {
+                name: format!("{name}{}", StoredPart::Callbacks.suffix()),
+                queue,
+            });
             queues.push(NamedQueue { name, queue });
+            queues.extend(callbacks);
         }
     }
 

@@ -8,6 +8,7 @@ use slimfaas_api::queue::{
     QueuedRequestStatus, RequestState,
 };
 use slimfaas_gateway::store_admin::format_bytes;
+use slimfaas_model::client::ClientId;
 
 use super::function::FunctionName;
 use super::overview;
@@ -54,7 +55,7 @@ struct PurgeArguments {
     all: bool,
     /// Like --all, but only for this client of `slimfaas queue clients`.
     #[arg(long, value_name = "ADDRESS", conflicts_with = "all")]
-    client: Option<String>,
+    client: Option<ClientId>,
     /// Confirm the loss. Without it, the command only names what would be lost.
     #[arg(long)]
     yes: bool,
@@ -200,7 +201,7 @@ impl QueueClient<'_> {
         }
 
         let path = match &arguments.client {
-            Some(client) => item_path("/clients", client)?,
+            Some(client) => item_path("/clients", &client.to_string())?,
             None if arguments.all => "/clients".to_owned(),
             None => "/queue".to_owned(),
         };
@@ -210,11 +211,12 @@ impl QueueClient<'_> {
     /// Names the data that a purge would delete.
     async fn describe_purge(&self, arguments: &PurgeArguments) -> Result<String> {
         let name = &arguments.name;
-        if let Some(address) = &arguments.client {
+        if let Some(client) = arguments.client {
+            let address = client.to_string();
             let clients = self.fetch_clients(name).await?;
-            let Some(held) = clients.iter().find(|held| held.client == *address) else {
+            let Some(held) = clients.iter().find(|held| held.client == address) else {
                 return Ok(format!(
-                    "all that {address} holds, which is not a large part"
+                    "all that {address} holds; it is not among the largest holders"
                 ));
             };
             let requests = held.pending + held.deferred;

@@ -52,9 +52,14 @@ pub(super) fn above_function_limits(limits: &QueueQuota, queue: &FunctionQueue) 
     None
 }
 
-/// Returns the number of the function that makes room in a full store, and its victims. The cost
-/// grows with the number of functions.
-pub(super) fn in_full_store(functions: &BTreeMap<u64, FunctionQueue>) -> Option<(u64, Victims)> {
+/// Returns the number of the function that makes room in a full store, and its victims. `is_active`
+/// tells whether a client has a part in the current log entry. The cost grows with the number of
+/// functions.
+pub(super) fn in_full_store(
+    functions: &BTreeMap<u64, FunctionQueue>,
+    total_bytes: u64,
+    is_active: impl FnOnce(ClientId) -> bool,
+) -> Option<(u64, Victims)> {
     // A client that spreads its data over many functions is the largest holder in none of them.
     if let Some((client, client_bytes)) = largest_client(functions) {
         let held = |queue: &FunctionQueue| queue.holders.holding(client).evictable;
@@ -62,7 +67,9 @@ pub(super) fn in_full_store(functions: &BTreeMap<u64, FunctionQueue>) -> Option<
             .values()
             .all(|queue| queue.evictable().bytes() - held(queue).bytes() < client_bytes);
 
-        if holds_most {
+        // A large client makes room for its own data, even beside a larger function.
+        let is_large = client_bytes > total_bytes / HELD_PER_FREE;
+        if holds_most || (is_large && is_active(client)) {
             let (number, queue) = functions
                 .iter()
                 .max_by_key(|(_, queue)| held(queue).bytes())?;

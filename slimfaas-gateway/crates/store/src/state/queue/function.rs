@@ -9,6 +9,7 @@ use crate::state::queue::command::QueueQuota;
 use crate::state::queue::pace::Pace;
 use crate::state::queue::request::{AttemptKind, QueuedRequest, RequestPhase};
 use crate::state::queue::share::{Amount, EvictableAmounts, LargestHolders};
+use crate::state::queue::slots::{SlotShares, SlotUsage};
 
 /// Concurrency limit of one function's callbacks to other servers.
 const CALLBACK_SLOTS: u64 = 16;
@@ -70,6 +71,8 @@ record! {
         pub evicted_keys: u64 as trailing,
         /// Cumulative number of results that were evicted before they expired.
         pub evicted_results: u64 as trailing,
+        /// Keeps one client from holding all slots.
+        pub slot_shares: SlotShares as trailing,
     }
 }
 
@@ -176,12 +179,18 @@ impl FunctionQueue {
     }
 
     pub(super) fn has_free_slot(&self) -> bool {
-        let slots = if self.id.is_part(StoredPart::Callbacks) {
+        !self.paused && self.slot_usage(0).free > 0
+    }
+
+    /// Returns the slots from the view of a client that has `held` of them.
+    pub(super) fn slot_usage(&self, held: u64) -> SlotUsage {
+        let total = if self.id.is_part(StoredPart::Callbacks) {
             CALLBACK_SLOTS
         } else {
             self.slots.into()
         };
-        !self.paused && self.running + self.accepted < slots
+        let free = total.saturating_sub(self.running + self.accepted);
+        SlotUsage { held, free, total }
     }
 
     pub(super) fn count(&mut self, queued: &QueuedRequest) {
@@ -226,11 +235,7 @@ impl FunctionQueue {
 }
 
 fn is_probe_in_flight(queued: &QueuedRequest) -> bool {
-    let is_in_flight = matches!(
-        queued.phase,
-        RequestPhase::Running { .. } | RequestPhase::Accepted { .. }
-    );
-    is_in_flight && queued.attempt_kind != AttemptKind::Ordinary
+    queued.holds_slot() && queued.attempt_kind != AttemptKind::Ordinary
 }
 
 fn deferred_bytes(queued: &QueuedRequest) -> u64 {

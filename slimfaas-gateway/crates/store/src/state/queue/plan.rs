@@ -393,7 +393,10 @@ impl Queue {
         extras: Option<Box<CallExtras>>,
     ) -> Result<u64> {
         let function = self.ensure_function(enqueue.function);
-        self.function_mut(function)?.totals.enqueued += 1;
+        let now_ms = self.meta.clock_ms;
+        let queue = self.function_mut(function)?;
+        queue.totals.enqueued += 1;
+        queue.slot_shares.record_arrival(enqueue.client, now_ms);
         self.meta.requests += 1;
         self.meta.bytes += bytes;
 
@@ -431,18 +434,22 @@ impl Queue {
             return Ok(());
         }
 
-        let queue = self.function_mut(queued.function)?;
-        if queue.is_throttled() {
-            self.enter_phase(txn, id, queued, RequestPhase::Ready, None)?;
-            return self.dispatch(txn, queued.function);
-        }
-
         // With a free slot and no backlog, the request starts without becoming ready first.
-        let can_start = queue.ready == 0 && queue.has_free_slot();
-        if can_start && let Some(peer) = self.peer_for_next() {
+        let queue = self.function_mut(queued.function)?;
+        let is_next = queue.ready == 0 && queue.has_free_slot() && !queue.is_throttled();
+        if is_next
+            && self.may_take_slot(txn.tables, queued)?
+            && let Some(peer) = self.peer_for_next()
+        {
             return self.start_attempt(txn, id, queued, peer);
         }
-        self.enter_phase(txn, id, queued, RequestPhase::Ready, None)
+
+        self.enter_phase(txn, id, queued, RequestPhase::Ready, None)?;
+        // Before cluster version 3, a queue with a free slot has no backlog.
+        if self.has_shares() {
+            self.dispatch(txn, queued.function)?;
+        }
+        Ok(())
     }
 
     /// Returns the first limit that a client's new request would exceed.

@@ -185,6 +185,13 @@ impl QueuedRequest {
         matches!(self.phase, RequestPhase::Dead { .. })
     }
 
+    pub(crate) fn holds_slot(&self) -> bool {
+        matches!(
+            self.phase,
+            RequestPhase::Running { .. } | RequestPhase::Accepted { .. }
+        )
+    }
+
     pub(crate) fn is_evictable(&self) -> bool {
         self.is_dead() && !self.is_protected
     }

@@ -37,6 +37,8 @@ record! {
         pub protected: Amount,
         /// The data of calls that have ended.
         pub evictable: EvictableAmounts,
+        /// The pending calls that hold a slot.
+        pub in_flight: Amount,
     }
 }
 

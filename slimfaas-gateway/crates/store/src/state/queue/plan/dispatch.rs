@@ -2,8 +2,10 @@
 //!
 //! A healthy queue without a rate limit starts its oldest ready request whenever it has a free
 //! slot. Otherwise the rate limit and the [backoff](crate::state::queue::backoff) choose, and a
-//! timer continues the dispatch when they allow more.
+//! timer continues the dispatch when they allow more. Either way, no client gets more than its share
+//! of the [slots](crate::state::queue::slots).
 
+use slimfaas_model::client::ClientId;
 use slimfaas_model::id::RequestId;
 
 use super::{Queue, Txn, index};
@@ -11,15 +13,24 @@ use crate::state::queue::backoff::LaneId;
 use crate::state::queue::call::Expiry;
 use crate::state::queue::request::{AttemptKind, QueuedRequest};
 use crate::state::queue::retry;
+use crate::state::queue::share::ClientHolding;
 use crate::state::tables::{Result, StateTable, TableReader, Tables};
 
-/// Requests of other lanes that one search passes at most, so that no log entry takes long to apply.
+/// Requests that one search passes at most, so that no log entry takes long to apply.
 const SEARCH_MAX: u32 = 256;
 
 /// Number of places in the queue from which a probe is chosen.
 const PROBE_CANDIDATES: u64 = 16;
 
 type ReadyRequest = (RequestId, QueuedRequest);
+
+/// The result of a search for a ready request of other clients.
+enum OtherClients {
+    Ready(Box<ReadyRequest>),
+    NotReady,
+    /// The search must continue in a later log entry.
+    Unknown,
+}
 
 impl Queue {
     /// Starts ready requests of a function while it has free slots.
@@ -77,7 +88,9 @@ impl Queue {
         } else {
             index::first_under(txn.tables, StateTable::Ready, function)?
         };
-        if let Some(request) = oldest {
+        if let Some(oldest) = oldest
+            && let Some(request) = self.within_slot_shares(txn, oldest)?
+        {
             return Ok(Some((request, AttemptKind::Ordinary)));
         }
 
@@ -89,6 +102,95 @@ impl Queue {
             self.dispatch_at(txn, function, time_ms)?;
         }
         Ok(probe)
+    }
+
+    /// Returns `oldest`, or the request of another client that overtakes it, or `None` if the free
+    /// slots are left for other clients.
+    fn within_slot_shares(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        oldest: ReadyRequest,
+    ) -> Result<Option<ReadyRequest>> {
+        let (_, queued) = &oldest;
+        let function = queued.function;
+        let now_ms = self.meta.clock_ms;
+        let holding = self.holding_of(txn.tables, queued)?;
+
+        let queue = self.function_mut(function)?;
+        let has_other_calls = queue.pending() > holding.pending.count;
+        if has_other_calls && queue.slot_usage(holding.in_flight.count).yields() {
+            match self.oldest_of_others(txn.tables, function, queued.client)? {
+                OtherClients::Ready(other) => {
+                    let backoff = &self.function_mut(function)?.backoff;
+                    let (_, other_queued) = &*other;
+                    let lane = backoff.lane_of(other_queued.client);
+                    if backoff.open_lanes(now_ms).contains(&lane) {
+                        return Ok(Some(*other));
+                    }
+                }
+                OtherClients::Unknown => {
+                    self.dispatch_at(txn, function, now_ms + 1)?;
+                    return Ok(None);
+                }
+                OtherClients::NotReady => {}
+            }
+        }
+
+        if self.may_take_slot(txn.tables, queued)? {
+            Ok(Some(oldest))
+        } else {
+            Ok(None)
+        }
+    }
+
+    /// Returns whether the client of a request may take one of its function's free slots.
+    pub(super) fn may_take_slot(
+        &mut self,
+        tables: &impl TableReader,
+        queued: &QueuedRequest,
+    ) -> Result<bool> {
+        let now_ms = self.meta.clock_ms;
+        let holding = self.holding_of(tables, queued)?;
+        let queue = self.function_mut(queued.function)?;
+        let usage = queue.slot_usage(holding.in_flight.count);
+        Ok(queue.slot_shares.admits(usage, now_ms))
+    }
+
+    /// Returns the holding of a request's client. The gateway's own is always empty.
+    fn holding_of(
+        &mut self,
+        tables: &impl TableReader,
+        queued: &QueuedRequest,
+    ) -> Result<ClientHolding> {
+        if queued.client == ClientId::Gateway {
+            return Ok(ClientHolding::default());
+        }
+        let key = (queued.function, queued.client);
+        self.holdings.get_mut(tables, key).copied()
+    }
+
+    /// Searches the oldest ready request that is not from `client`. A search continues where the
+    /// last one ended, so that the client's backlog is not read again.
+    fn oldest_of_others(
+        &mut self,
+        tables: &impl TableReader,
+        function: u64,
+        client: ClientId,
+    ) -> Result<OtherClients> {
+        let shares = &mut self.function_mut(function)?.slot_shares;
+
+        for _ in 0..SEARCH_MAX {
+            let from = shares.search_start(client);
+            let Some((id, queued)) = index::first_from(tables, StateTable::Ready, function, from)?
+            else {
+                return Ok(OtherClients::NotReady);
+            };
+            if queued.client != client {
+                return Ok(OtherClients::Ready(Box::new((id, queued))));
+            }
+            shares.record_search(client, queued.order + 1);
+        }
+        Ok(OtherClients::Unknown)
     }
 
     fn oldest_in_open_lanes(

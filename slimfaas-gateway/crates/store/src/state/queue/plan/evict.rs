@@ -119,7 +119,8 @@ impl Queue {
         if self.evictable.bytes <= eviction::bytes_max(limits, self.work().bytes) {
             return None;
         }
-        eviction::in_full_store(&self.functions)
+        let is_active = |client| self.holdings.is_used_by(client);
+        eviction::in_full_store(&self.functions, self.evictable.bytes, is_active)
     }
 
     fn evict_oldest(

@@ -47,6 +47,11 @@ impl Holdings {
         Ok(&mut used.current)
     }
 
+    /// Returns whether the current log entry has used a holding of `client`.
+    pub(super) fn is_used_by(&self, client: ClientId) -> bool {
+        self.used.keys().any(|(_, holder)| *holder == client)
+    }
+
     /// Writes the holdings that have changed.
     pub(super) fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
         for (key, UsedHolding { stored, current }) in std::mem::take(&mut self.used) {

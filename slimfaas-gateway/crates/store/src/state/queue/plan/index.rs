@@ -54,6 +54,7 @@ impl Queue {
         queue.count(queued);
         if phase == RequestPhase::Ready {
             queue.backoff.record_ready(queued.client, queued.order);
+            queue.slot_shares.record_ready(queued.client, queued.order);
         }
         self.account(txn.tables, queued, Amount::add_item)?;
         if let RequestPhase::Running { by, .. } = phase {
@@ -87,6 +88,9 @@ impl Queue {
         }
         self.change_holding(tables, queued.function, queued.client, |holding| {
             change(holding.amount_of(queued), queued.bytes);
+            if queued.holds_slot() {
+                change(&mut holding.in_flight, queued.bytes);
+            }
         })
     }
 

@@ -306,6 +306,81 @@ fn many_clients_of_one_function_do_not_evict_the_data_of_a_smaller_function() {
 }
 
 #[test]
+fn a_large_client_does_not_evict_the_small_clients_of_a_larger_function() {
+    let mut store = Store::new(256 * MIB);
+    let results: Vec<_> = (100..190)
+        .map(|sender| store.send(sender, "g", 0, Call::Kept(MIB)).unwrap())
+        .collect();
+
+    for _ in 0..50 {
+        store.send(ATTACKER, "f", 0, Call::Kept(4 * MIB)).unwrap();
+    }
+    assert!(results.iter().all(|id| store.has_whole_result(*id)));
+}
+
+#[test]
+fn slow_calls_of_one_client_leave_slots_to_others() {
+    fn send(store: &mut Store, sender: u32) -> RequestId {
+        let enqueue = store.request(sender, "f", 0);
+        let id = enqueue.id;
+        assert_eq!(
+            store.machine.reply(0, Command::Enqueue(enqueue)),
+            Reply::Done
+        );
+        id
+    }
+    fn is_running(store: &Store, id: RequestId) -> bool {
+        let queued = queued_request(&store.machine.tables, id).unwrap();
+        queued.unwrap().holds_slot()
+    }
+
+    // Alone, a client uses all slots.
+    let mut store = Store::new(256 * MIB);
+    store.machine.apply(0, budget("f", 10));
+    let slow: Vec<_> = (0..1000).map(|_| send(&mut store, ATTACKER)).collect();
+    assert_eq!(store.machine.of("f").running, 10);
+
+    // Another client gets the next free slot, once the search has passed the backlog.
+    let first = send(&mut store, HONEST);
+    store.answer(slow[0], 200, 0);
+    for now_ms in 1..=4 {
+        store.machine.apply(now_ms, Command::Due);
+    }
+    assert!(is_running(&store, first));
+    store.answer(first, 200, 0);
+
+    // That slot stays free for it.
+    for _ in 0..3 {
+        send(&mut store, ATTACKER);
+        assert_eq!(store.machine.of("f").running, 9);
+        let next = send(&mut store, HONEST);
+        assert!(is_running(&store, next));
+        store.answer(next, 200, 0);
+    }
+
+    store.machine.apply(61_000, Command::Due);
+    store.answer(slow[1], 200, 0);
+    assert_eq!(store.machine.of("f").running, 10);
+}
+
+#[test]
+fn a_queue_with_one_slot_keeps_the_order_of_all_clients() {
+    let mut store = Store::new(256 * MIB);
+    store.machine.apply(0, budget("f", 1));
+    let calls = [ATTACKER, ATTACKER, ATTACKER, HONEST, ATTACKER].map(|sender| {
+        let enqueue = store.request(sender, "f", 0);
+        let id = enqueue.id;
+        store.machine.apply(0, Command::Enqueue(enqueue));
+        id
+    });
+
+    for id in calls {
+        store.answer(id, 200, 0);
+        assert!(!store.has_request(id));
+    }
+}
+
+#[test]
 fn the_backlog_of_another_function_does_not_close_a_flooded_one() {
     let mut store = Store::new(256 * MIB);
     store.fill(ATTACKER, "f", Call::Hanging);

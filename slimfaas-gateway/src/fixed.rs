@@ -24,19 +24,19 @@ pub struct FixedOrchestrator {
 }
 
 impl FixedOrchestrator {
-    /// Writes `functions` to `registry`, as functions of `namespace`.
+    /// Writes `functions` to `registry`, as functions of `namespace`. Earlier ones count as older.
     pub fn new(functions: Vec<FixedFunction>, namespace: &str, registry: &Registry) -> Self {
         let mut ids = BTreeSet::new();
-        for function in functions {
+        for (function, position) in functions.into_iter().zip(0..) {
             let id = FunctionId::new(namespace, &function.name);
-            registry.put(report(id.clone(), function));
+            registry.put(report(id.clone(), function, position));
             ids.insert(id);
         }
         Self { functions: ids }
     }
 }
 
-fn report(id: FunctionId, function: FixedFunction) -> FunctionReport {
+fn report(id: FunctionId, function: FixedFunction, created: i64) -> FunctionReport {
     let pod = Pod {
         name: Arc::clone(&id.name),
         url: Some(function.target),
@@ -47,7 +47,7 @@ fn report(id: FunctionId, function: FixedFunction) -> FunctionReport {
     FunctionReport {
         id,
         kind: WorkloadKind::Deployment,
-        created: 0,
+        created,
         spec: Arc::new(function.spec),
         problems: function.problems.into(),
         image: None,

@@ -152,12 +152,13 @@ fn a_private_functions_host_looks_like_an_unknown_one() -> Result<()> {
 #[test]
 fn a_function_cannot_take_the_host_of_the_gateway_or_of_another_function() -> Result<()> {
     let backend = mirror()?;
-    let claims = "faas.apps.example, www.apps.example, slimfaas.default.svc, a.default.svc.apps.example, bank.example, 10.0.0.1, *.apps.example";
+    let claims = "faas.apps.example, shop.apps.example, www.apps.example, slimfaas.default.svc, a.default.svc.apps.example, bank.example, 10.0.0.1, *.apps.example";
     let functions = [
         ("blog", json!({"SlimFaas/Hosts": "www.apps.example"})),
+        ("shop", json!({})),
         ("thief", json!({"SlimFaas/Hosts": claims})),
         ("faas", json!({})),
-        ("shop", json!({})),
+        ("www", json!({})),
         ("shop.default", json!({})),
     ];
     let gateway = start(&backend, &functions)?;
@@ -179,6 +180,7 @@ fn a_function_cannot_take_the_host_of_the_gateway_or_of_another_function() -> Re
     let status = gateway.get("/status-function/thief")?.text();
     for reason in [
         "faas.apps.example is not routed to this function: it is a name of the gateway",
+        "it is the automatic name of default/shop",
         "the older workload default/blog lists it too",
         "bank.example is not routed to this function: it is in no domain of SlimFaas__FunctionDomains",
         r#"found \"10.0.0.1\""#,

@@ -39,6 +39,8 @@ pub(crate) struct LocalFunction {
 
 pub(crate) struct SupervisedFunction {
     entry: Arc<FunctionEntry>,
+    /// Number of the manifest that has added the function, which is its rank by age.
+    created: i64,
     /// The function has left the manifest and the registry; its last replicas may still be
     /// draining.
     is_removed: bool,
@@ -103,10 +105,11 @@ pub(crate) enum Stop {
 }
 
 impl LocalFunction {
-    pub(crate) fn new(id: FunctionId, entry: Arc<FunctionEntry>) -> Self {
+    pub(crate) fn new(id: FunctionId, entry: Arc<FunctionEntry>, created: i64) -> Self {
         let state = SupervisedFunction {
             requested: entry.spec.replicas_min,
             entry,
+            created,
             is_removed: false,
             replicas: Vec::new(),
         };
@@ -307,7 +310,7 @@ impl SupervisedFunction {
         Some(FunctionReport {
             id: id.clone(),
             kind: WorkloadKind::Deployment,
-            created: 0,
+            created: self.created,
             spec: Arc::clone(&self.entry.spec),
             problems: Arc::clone(&self.entry.problems),
             image,

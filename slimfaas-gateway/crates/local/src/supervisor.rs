@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use parking_lot::Mutex;
 use slimfaas_model::failure::StartFailure;
@@ -47,6 +48,7 @@ pub struct LocalOrchestrator {
     namespace: Arc<str>,
     registry: Arc<Registry>,
     functions: Mutex<BTreeMap<FunctionId, Arc<LocalFunction>>>,
+    manifests_applied: AtomicI64,
     /// Names of the entries of `processes` that are ready.
     ready_processes: Mutex<BTreeSet<String>>,
     /// The last exit of each entry of `processes` that has not been ready since.
@@ -89,6 +91,7 @@ impl LocalOrchestrator {
 
             // The state of functions and dependencies.
             functions: Mutex::default(),
+            manifests_applied: AtomicI64::new(0),
             ready_processes: Mutex::default(),
             process_failures: Mutex::default(),
 
@@ -126,9 +129,10 @@ impl LocalOrchestrator {
         self.local_jobs.define(&self.namespace, &manifest.jobs);
 
         self.remove_functions_not_in(&manifest);
+        let number = self.manifests_applied.fetch_add(1, Ordering::Relaxed);
         for (name, entry) in &manifest.functions {
             let entry = Arc::new(entry.clone());
-            let function = self.function_or_insert(name, &entry);
+            let function = self.function_or_insert(name, &entry, number);
             self.reconcile(&function, FunctionChange::Update(entry));
         }
     }
@@ -167,12 +171,17 @@ impl LocalOrchestrator {
         }
     }
 
-    fn function_or_insert(&self, name: &str, entry: &Arc<FunctionEntry>) -> Arc<LocalFunction> {
+    fn function_or_insert(
+        &self,
+        name: &str,
+        entry: &Arc<FunctionEntry>,
+        created: i64,
+    ) -> Arc<LocalFunction> {
         let id = FunctionId::new(&self.namespace, name);
         let mut functions = self.functions.lock();
         let function = functions
             .entry(id.clone())
-            .or_insert_with(|| Arc::new(LocalFunction::new(id, Arc::clone(entry))));
+            .or_insert_with(|| Arc::new(LocalFunction::new(id, Arc::clone(entry), created)));
         Arc::clone(function)
     }
 

@@ -1,7 +1,8 @@
 //! Decides which function gets a name that `SlimFaas/Hosts` lists. Pure.
 //!
-//! The oldest workload that lists a name or has it as its automatic name gets it. Among workloads of
-//! the same age, a listed name outranks an automatic one.
+//! A function never gets the automatic name of a function in another namespace. Otherwise, the
+//! oldest workload that lists a name or has it automatically gets it. Among workloads of the same
+//! age, a listed name outranks an automatic one.
 //!
 //! The result depends only on the current functions, so all gateways reach it without coordination.
 
@@ -42,6 +43,8 @@ enum HostRefusal {
     ResemblesService,
     #[error("it is the automatic name of {0}, which is older; choose another one")]
     AutomaticName(FunctionId),
+    #[error("it is the automatic name of {0}, in another namespace; choose another one")]
+    OtherNamespace(FunctionId),
     #[error("the older workload {0} lists it too; remove it from one of them")]
     OlderClaim(FunctionId),
     #[error("{0} lists it in SlimFaas/Hosts; remove it there, or list another name here")]
@@ -86,18 +89,22 @@ impl HostAssignment {
         claim: &HostClaim<'_>,
         automatic: Option<HostClaim<'_>>,
     ) -> Result<(), HostRefusal> {
+        let automatic = automatic.filter(|automatic| automatic.function != claim.function);
         match self.owners.get(host) {
             Some(owner) if owner == claim.function => return Ok(()),
             Some(owner) => return Err(HostRefusal::OlderClaim(owner.clone())),
             None => {}
         }
 
-        if let Some(automatic) = automatic
-            && automatic.function != claim.function
-        {
+        if let Some(automatic) = automatic {
+            // An old workload can add a name at any time, so its age proves nothing to other tenants.
+            if automatic.function.namespace != claim.function.namespace {
+                return Err(HostRefusal::OtherNamespace(automatic.function.clone()));
+            }
             if automatic.created < claim.created {
                 return Err(HostRefusal::AutomaticName(automatic.function.clone()));
             }
+
             let refusal = HostRefusal::Listed(claim.function.clone());
             self.refuse(host, automatic.function, &refusal);
         }

@@ -34,7 +34,7 @@ pub use self::group::{
     DISPOSABLE, GROUP, INHERITED, NamespaceAnnotations, PAUSED, WORKLOAD_ANNOTATIONS, group_name,
     is_function, is_infrastructure, of_workload, opts_out,
 };
-pub use self::lists::{EXCLUDED_CALLERS, unmatched_exclusion};
+pub use self::lists::{EXCLUDED_CALLERS, caller_name, unmatched_exclusion};
 pub use self::proxies::pod_trust;
 use self::table::{ANNOTATIONS, Annotation, SCHEDULED_CALLS};
 pub use self::table::{APP_PROTOCOL, PORT, RELEASE_REQUESTS, SERVICE, WAKE_ON_SERVICE};

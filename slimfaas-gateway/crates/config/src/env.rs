@@ -236,6 +236,9 @@ fn apply_option(draft: &mut ConfigDraft, option: &EnvOption, assignments: &[Assi
     } else if first.text.trim_start().starts_with(['{', '[']) && first.text.contains('"') {
         // A JSON document may contain environment variables and arguments.
         draft.reject(name, error.to_string());
+    } else if matches!(error, OptionError::EventTargets(_)) {
+        // The valid entries may have secrets in their paths.
+        draft.reject(name, error.to_string());
     } else {
         draft.reject(name, format!("found {}; {error}", quoted(&first.text)));
     }

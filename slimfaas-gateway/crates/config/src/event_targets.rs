@@ -5,31 +5,32 @@ use serde::Serialize;
 use slimfaas_model::address::BaseUrl;
 use slimfaas_model::visibility::Visibility;
 
-use crate::text::{entries, quoted};
+use crate::text::entries;
 use crate::url_template::{UrlError, UrlTemplate, UrlValues};
 
 const TARGETS_MAX: usize = 256;
 
 const SYNTAX: &str = "allowed: event=>url;url, separated by commas";
 
-/// The reason why the list of event targets is rejected. Each string is the invalid entry.
+/// The reason why the list of event targets is rejected. An entry is named by its number, from 1,
+/// since any part of a webhook's URL may be a secret.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EventTargetError {
     /// The separator between event and URLs is missing.
-    #[error("{SYNTAX}; there is no => in {}", quoted(.0))]
-    NoSeparator(String),
+    #[error("{SYNTAX}; there is no => in entry {0}")]
+    NoSeparator(usize),
     /// The event's name is empty.
-    #[error("{SYNTAX}; there is no event in {}", quoted(.0))]
-    NoEvent(String),
+    #[error("{SYNTAX}; there is no event in entry {0}")]
+    NoEvent(usize),
     /// The list of URLs is empty.
-    #[error("{SYNTAX}; there is no URL in {}", quoted(.0))]
-    NoUrl(String),
+    #[error("{SYNTAX}; there is no URL in entry {0}")]
+    NoUrl(usize),
     /// A URL has placeholders, which have values only for functions.
-    #[error("{SYNTAX}; a URL has placeholders in {}", quoted(.0))]
-    Placeholders(String),
+    #[error("{SYNTAX}; a URL has placeholders in entry {0}")]
+    Placeholders(usize),
     /// A URL is malformed.
-    #[error("{SYNTAX}; a URL cannot be used ({reason}) in {entry}", entry = quoted(.0), reason = .1)]
-    Url(String, UrlError),
+    #[error("{SYNTAX}; a URL cannot be used ({1}) in entry {0}")]
+    Url(usize, UrlError),
     /// The list has too many targets.
     #[error("allowed: at most {TARGETS_MAX} URLs")]
     TooMany,
@@ -51,8 +52,8 @@ pub struct EventTarget {
 /// gateway.
 pub(crate) fn parse(text: &str) -> Result<Vec<EventTarget>, EventTargetError> {
     let mut targets = Vec::new();
-    for entry in entries(text) {
-        for target in parse_entry(entry)? {
+    for (entry, number) in entries(text).zip(1..) {
+        for target in parse_entry(entry, number)? {
             if !targets.contains(&target) {
                 targets.push(target);
             }
@@ -66,13 +67,13 @@ pub(crate) fn parse(text: &str) -> Result<Vec<EventTarget>, EventTargetError> {
 }
 
 /// Parses `event=>url;url`.
-fn parse_entry(entry: &str) -> Result<Vec<EventTarget>, EventTargetError> {
+fn parse_entry(entry: &str, number: usize) -> Result<Vec<EventTarget>, EventTargetError> {
     let Some((event, urls)) = entry.split_once("=>") else {
-        return Err(EventTargetError::NoSeparator(entry.to_owned()));
+        return Err(EventTargetError::NoSeparator(number));
     };
     let (visibility, event) = split_visibility(event.trim());
     if event.is_empty() {
-        return Err(EventTargetError::NoEvent(entry.to_owned()));
+        return Err(EventTargetError::NoEvent(number));
     }
 
     let mut targets = Vec::new();
@@ -80,24 +81,24 @@ fn parse_entry(entry: &str) -> Result<Vec<EventTarget>, EventTargetError> {
         targets.push(EventTarget {
             event: event.to_owned(),
             visibility,
-            url: parse_url(url, entry)?,
+            url: parse_url(url, number)?,
         });
     }
 
     if targets.is_empty() {
-        return Err(EventTargetError::NoUrl(entry.to_owned()));
+        return Err(EventTargetError::NoUrl(number));
     }
     Ok(targets)
 }
 
-fn parse_url(url: &str, entry: &str) -> Result<BaseUrl, EventTargetError> {
+fn parse_url(url: &str, number: usize) -> Result<BaseUrl, EventTargetError> {
     if url.contains(['{', '}']) {
-        return Err(EventTargetError::Placeholders(entry.to_owned()));
+        return Err(EventTargetError::Placeholders(number));
     }
 
     UrlTemplate::parse(url)
         .and_then(|template| template.target(&UrlValues::default()))
-        .map_err(|error| EventTargetError::Url(entry.to_owned(), error))
+        .map_err(|error| EventTargetError::Url(number, error))
 }
 
 fn split_visibility(event: &str) -> (Visibility, &str) {

@@ -83,6 +83,8 @@ fn without_user_info(text: &str) -> String {
     let (before, rest) = text.split_at(start);
 
     match rest.rfind('@') {
+        // The `@` may be part of a query, whose remainder is secret too.
+        Some(at) if rest[..at].contains(['?', '#']) => format!("{before}{HIDDEN}"),
         Some(at) if at > 0 => format!("{before}{HIDDEN}{}", &rest[at..]),
         _ if start > 0 && ends_inside_password(rest) => format!("{before}{HIDDEN}"),
         _ => text.to_owned(),
@@ -145,7 +147,10 @@ mod tests {
     fn excerpts_hide_the_credentials_of_urls() {
         for (text, expected) in [
             ("https://me:hunter2@host/a", "https://***@host/a"),
-            ("https://me:hun/t@r?2@host", "https://***@host"),
+            ("https://me:hun/t@r2@host", "https://***@host"),
+            ("https://me:hun/t@r?2@host", "https://***"),
+            ("https://host/?to=a@b.com&token=hunter2", "https://***"),
+            ("/hook?to=a@b.com&token=hunter2", "***"),
             ("me:hunter2@host", "***@host"),
             ("https://me:hun", "https://***"),
             ("https://host/a?hunter2", "https://host/a?***"),

@@ -131,8 +131,9 @@ pub enum UrlError {
     /// a password.
     #[error("its port is not a number from 1 to 65535")]
     Port(String),
-    /// The path is malformed, or has a query or a fragment.
-    #[error("{} is not a path (a query or a fragment cannot be part of it)", quoted(.0))]
+    /// The path is malformed, or has a query or a fragment. The message omits it, since the path of
+    /// a webhook is a secret.
+    #[error("what follows its host is not a path (a query or a fragment cannot be part of it)")]
     Path(String),
 }
 

@@ -12,7 +12,7 @@ use slimfaas_model::path;
 use slimfaas_model::spec::{CALL_DELAY_MAX, ScheduledCall};
 
 use super::draft::{AnnotationText, SpecDraft};
-use super::lists::short_list;
+use super::lists::{short_list, short_url_list};
 use crate::text::{describe_document, describe_json_error, quoted};
 
 /// Maximum retention of a result: 30 days.
@@ -82,7 +82,7 @@ fn external_option(entry: &str) -> Option<ExternalOption> {
 pub(super) fn callback_urls(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     let allowed =
         "a prefix such as https://example.com/hooks or /function/notify, without user, query and *";
-    draft.spec.durable.callback_urls = short_list(draft, from, allowed, callback_prefix);
+    draft.spec.durable.callback_urls = short_url_list(draft, from, allowed, callback_prefix);
 }
 
 fn callback_prefix(entry: &str) -> Option<CallbackUrl> {

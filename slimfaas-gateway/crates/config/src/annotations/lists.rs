@@ -1,5 +1,7 @@
 //! Parses lists of names, paths and events.
 
+use std::borrow::Cow;
+
 use slimfaas_model::path::{PathPrefix, RequestPath};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::Dependency;
@@ -108,7 +110,19 @@ pub(super) fn excluded_callers(draft: &mut SpecDraft<'_>, annotation: Annotation
         return;
     }
 
-    draft.spec.excluded_callers = entries(annotation.text).map(str::to_owned).collect();
+    draft.spec.excluded_callers = entries(annotation.text)
+        .map(|name| caller_name(name).into_owned())
+        .collect();
+}
+
+/// Returns the spelling in which exclusions and callers are compared. Kubernetes names have no `_`,
+/// so the job `my_report` calls as `my-report` there.
+pub fn caller_name(name: &str) -> Cow<'_, str> {
+    if name.contains('_') {
+        Cow::Owned(name.replace('_', "-"))
+    } else {
+        Cow::Borrowed(name)
+    }
 }
 
 /// Returns the problem of an exclusion whose `name` no caller has. `known` describes the callers
@@ -157,18 +171,42 @@ pub(super) fn short_list<T>(
     allowed: &str,
     parse: fn(&str) -> Option<T>,
 ) -> Vec<T> {
+    read_short_list(draft, annotation, allowed, parse, |entry, _| quoted(entry))
+}
+
+/// Parses a short list of URLs. Any part of a URL may be a secret, so an invalid entry is named by
+/// its number.
+pub(super) fn short_url_list<T>(
+    draft: &mut SpecDraft<'_>,
+    annotation: AnnotationText<'_>,
+    allowed: &str,
+    parse: fn(&str) -> Option<T>,
+) -> Vec<T> {
+    let describe = |_: &str, number| format!("another text in entry {number}");
+    read_short_list(draft, annotation, allowed, parse, describe)
+}
+
+fn read_short_list<T>(
+    draft: &mut SpecDraft<'_>,
+    annotation: AnnotationText<'_>,
+    allowed: &str,
+    parse: fn(&str) -> Option<T>,
+    describe: fn(&str, usize) -> String,
+) -> Vec<T> {
     if annotation.is_oversized() {
         report_oversized(draft, annotation, NO_ENTRIES);
         return Vec::new();
     }
 
     let mut values = Vec::new();
-    for entry in entries(annotation.text).take(SHORT_ENTRIES_MAX) {
+    for (entry, number) in entries(annotation.text).zip(1..=SHORT_ENTRIES_MAX) {
         match parse(entry) {
             Some(value) => values.push(value),
-            None => draft
-                .problems
-                .invalid(annotation.key, &quoted(entry), allowed, SKIPPED),
+            None => {
+                draft
+                    .problems
+                    .invalid(annotation.key, &describe(entry, number), allowed, SKIPPED)
+            }
         }
     }
 
@@ -344,10 +382,16 @@ fn ineffective_rule(
 ) -> Option<IneffectiveRule> {
     let lowercase = path.to_ascii_lowercase();
     let lacks_colon = lowercase.starts_with("private ") || lowercase.starts_with("private=");
-    if lacks_colon || lowercase.contains("private:/") {
+    let mut further_words = lowercase.split_whitespace().skip(1);
+    let lacks_comma = further_words.any(|word| word.starts_with("private:"));
+    if lacks_colon || lacks_comma || lowercase.contains("private:/") {
         return Some(IneffectiveRule::Separator);
     }
+
     if visibility == Visibility::Public {
+        if lowercase.starts_with("private/") || lowercase.ends_with(":private") {
+            return Some(IneffectiveRule::Separator);
+        }
         return None;
     }
 
@@ -355,7 +399,7 @@ fn ineffective_rule(
     if has_route || path.contains("://") {
         return Some(IneffectiveRule::Url);
     }
-    if path.contains(['{', '<', '[', '(', '^', '|']) || path.contains("/:") {
+    if path.contains(['{', '<', '[', '(', '^', '|']) || path.contains("/:") || path.ends_with('$') {
         return Some(IneffectiveRule::Pattern);
     }
     if path.contains(" /") || path.contains("\n/") {

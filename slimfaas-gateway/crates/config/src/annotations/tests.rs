@@ -574,6 +574,22 @@ fn the_old_name_of_path_rules_counts_after_the_new_one() {
 }
 
 #[test]
+fn reports_private_paths_with_misplaced_separators() {
+    for (text, is_reported) in [
+        ("Private/admin", true),
+        ("/admin:Private", true),
+        ("Private:/admin$", true),
+        ("Private:admin Private:internal", true),
+        ("Private:private/files", false),
+        ("Public:/private/logo", false),
+    ] {
+        let key = "SlimFaas/PathsStartWithVisibility".to_owned();
+        let (_, problems) = parse(&[(key, text.to_owned())].into());
+        assert_eq!(!problems.is_empty(), is_reported, "{text}: {problems:?}");
+    }
+}
+
+#[test]
 fn excess_path_rules_fail_closed() {
     let exactly = vec!["Public:/a"; 256].join(",");
     let mut rules = vec![rule("/a", Visibility::Public); 256];

@@ -431,6 +431,7 @@ fn kube_options(config: &Config) -> Result<KubeOptions, UrlError> {
         peer_port: config.peer.port,
         service_ports: config.service_ports.clone(),
         release_percent: config.release_percent,
+        configured_jobs: config.jobs_configuration.jobs.keys().cloned().collect(),
     })
 }
 

@@ -122,6 +122,7 @@ async fn connect() -> Result<Arc<KubeOrchestrator>> {
         peer_port: 1,
         service_ports: None,
         release_percent: 0,
+        configured_jobs: Vec::new(),
     };
     Ok(KubeOrchestrator::connect(options, Registry::new(NAMESPACE)).await?)
 }

@@ -53,6 +53,10 @@ impl Installation {
             .set("SlimFaas__Namespace", "demo")
             .set("SlimFaas__Namespaces", "team")
             .set("SlimFaas__FunctionDomains", "apps.example")
+            .set(
+                "SlimFaas__JobsConfiguration",
+                r#"{"Configurations":{"my_export":{"Image":"export"}}}"#,
+            )
             .set("SlimFaas__Peer__Port", claim_ports(1)?)
             .set(
                 "SlimFaas__Store__Directory",
@@ -195,16 +199,47 @@ fn an_exclusion_is_reported_while_it_matches_no_caller() -> Result<()> {
 }
 
 #[test]
+fn the_exclusion_of_a_job_without_runs_is_not_reported() -> Result<()> {
+    let mut installation = Installation::start()?;
+    installation.add_function("demo/orders", json!({EXCLUSIONS: "my_export,report"}))?;
+
+    let status = installation.status("orders")?;
+    ensure!(
+        status.contains(r#"\"report\" excludes no caller"#),
+        "{status}"
+    );
+    ensure!(!status.contains(r#"export\" excludes"#), "{status}");
+
+    let template = json!({"spec": {"containers": [{"name": "c", "image": "report"}]}});
+    let definition = json!({
+        "metadata": {
+            "name": "report", "namespace": "demo", "uid": "report",
+            "annotations": {"SlimFaas/Job": "true"},
+        },
+        "spec": {"schedule": "@daily", "suspend": true, "jobTemplate": {"spec": {"template": template}}},
+    });
+    installation.api.add_object("cronjobs", definition);
+    installation.wait("the problem ends", || {
+        Ok(!installation
+            .status("orders")?
+            .contains("excludes no caller"))
+    })
+}
+
+#[test]
 fn a_host_name_stays_with_its_function() -> Result<()> {
     let mut installation = Installation::start()?;
-    installation.add_function("team/shop", json!({"SlimFaas/Hosts": "www.apps.example"}))?;
-    installation.add_function(
-        "demo/blog",
-        json!({"SlimFaas/Hosts": "api.team.apps.example"}),
-    )?;
-    installation.add_function("demo/www", json!({}))?;
-    installation.add_function("team/api", json!({}))?;
-    installation.add_function("team/thief", json!({"SlimFaas/Hosts": "blog.apps.example"}))?;
+    for (id, hosts) in [
+        ("demo/shop", "www.apps.example"),
+        ("demo/old", "api.team.apps.example"),
+        ("team/old", "blog.apps.example,blog.demo.apps.example"),
+        ("demo/www", ""),
+        ("team/api", ""),
+        ("demo/blog", ""),
+        ("demo/young", "shop.apps.example"),
+    ] {
+        installation.add_function(id, json!({"SlimFaas/Hosts": hosts}))?;
+    }
 
     for has_restarted in [false, true] {
         if has_restarted {
@@ -212,17 +247,23 @@ fn a_host_name_stays_with_its_function() -> Result<()> {
         }
 
         for (loser, reason) in [
-            ("www", "team/shop lists it"),
-            ("api.team", "demo/blog lists it"),
-            ("thief.team", "it is the automatic name of demo/blog"),
+            ("www", "demo/shop lists it"),
+            ("old", "automatic name of team/api, in another namespace"),
+            (
+                "old.team",
+                "automatic name of demo/blog, in another namespace",
+            ),
+            ("young", "automatic name of demo/shop, which is older"),
         ] {
             installation.wait(reason, || Ok(installation.status(loser)?.contains(reason)))?;
         }
         for (host, owner) in [
-            ("www.apps.example", "team/shop"),
+            ("www.apps.example", "demo/shop"),
             ("www.demo.apps.example", "demo/www"),
-            ("api.team.apps.example", "demo/blog"),
+            ("api.team.apps.example", "team/api"),
             ("blog.apps.example", "demo/blog"),
+            ("blog.demo.apps.example", "demo/blog"),
+            ("shop.apps.example", "demo/shop"),
         ] {
             assert_eq!(installation.get(INSIDER, host, "/")?.text(), owner);
         }

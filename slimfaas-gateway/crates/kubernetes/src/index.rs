@@ -205,6 +205,7 @@ impl Index {
             // Most updates only change the replicas, which needs no parsing.
             if stored.is_same_function(&workload) {
                 tracked.workload = workload;
+                self.exclusions.update_workload(tracked);
                 return affected;
             }
         }

@@ -55,6 +55,8 @@ pub struct KubeOptions {
     /// Percentage of their requests that frozen pods may release; 0 if the gateways may not resize
     /// pods.
     pub release_percent: u8,
+    /// Names of the jobs that the options define, in the gateway's own namespace.
+    pub configured_jobs: Vec<String>,
 }
 
 impl KubeOptions {

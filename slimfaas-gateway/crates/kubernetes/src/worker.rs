@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use futures::stream::{self, Stream, StreamExt};
 use kube::runtime::watcher;
+use slimfaas_config::annotations::caller_name;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::peer::RecordedStore;
 use slimfaas_model::plan::{Conflict, Mesh};
@@ -98,6 +99,8 @@ impl KubeOrchestrator {
         let (result_sender, mut probe_results) = mpsc::unbounded_channel();
         let probes = RunningProbes::new(result_sender);
         let mut is_leader = self.leads();
+        let mut job_definitions = self.jobs.definitions.subscribe();
+        self.index_jobs();
         let mut worker = KubeWorker::new(self, probes, readiness_blocker, end);
 
         let mut changes = worker.watch().ready_chunks(WATCH_BATCH_MAX);
@@ -115,6 +118,10 @@ impl KubeOrchestrator {
                 Some(batch) = changes.next() => worker.apply(batch),
                 () = clock::until(deadline) => worker.apply(Vec::new()),
                 Ok(()) = is_leader.changed() => worker.leadership_changed(),
+                Ok(()) = job_definitions.changed() => {
+                    worker.kube.index_jobs();
+                    worker.apply(Vec::new());
+                }
                 Some(finished) = worker.resizer.writes.next_finished() => {
                     worker.resizer.finish_write(finished);
                 }
@@ -142,6 +149,22 @@ impl KubeOrchestrator {
         worker.probes.shutdown().await;
         // The task that holds the Lease releases it and ends by itself.
         while worker.tasks.join_next().await.is_some() {}
+    }
+
+    /// Tells the index which jobs are defined, so that it does not report their exclusions.
+    fn index_jobs(&self) {
+        let mut jobs: BTreeSet<_> = self
+            .jobs
+            .definitions
+            .borrow()
+            .jobs
+            .keys()
+            .cloned()
+            .collect();
+        for name in &self.options.configured_jobs {
+            jobs.insert(FunctionId::new(&self.options.namespace, &caller_name(name)));
+        }
+        self.index().exclusions.set_jobs(jobs);
     }
 
     /// Keeps the Events in the index current until `end`. Functions are served even without

@@ -576,9 +576,10 @@ fn check_dependency(manifest: &Manifest, dependency: &Dependency, cursor: &Curso
 /// Reports the excluded callers that the manifest does not define, also in the function's status.
 fn check_exclusions(manifest: &mut Manifest, functions: &Cursor<'_>) {
     let mut known = BTreeSet::from([ALL_WORKLOADS.to_owned()]);
-    known.extend(manifest.functions.keys().cloned());
-    known.extend(manifest.processes.keys().cloned());
-    known.extend(manifest.jobs.keys().cloned());
+    let names = manifest.functions.keys().chain(manifest.processes.keys());
+    for name in names.chain(manifest.jobs.keys()) {
+        known.insert(annotations::caller_name(name).into_owned());
+    }
 
     for (name, entry) in &mut manifest.functions {
         let unmatched = entry.spec.excluded_callers.difference(&known);

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::Value;
+use slimfaas_config::annotations::caller_name;
 use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_config::{Config, annotations};
 use slimfaas_model::function::FunctionId;
@@ -115,6 +116,13 @@ impl<'a> SimulatedGateway<'a> {
         let environment = plan_environment(inventory, namespace, config);
         let mut index = Index::new(url_templates(config), environment);
         index.set_namespace(namespace, inventory.inherited(namespace));
+        if let Some(config) = config
+            && config.namespace == namespace
+        {
+            let names = config.jobs_configuration.jobs.keys();
+            let jobs = names.map(|name| FunctionId::new(namespace, &caller_name(name)));
+            index.exclusions.set_jobs(jobs.collect());
+        }
         for object in inventory.in_namespace(namespace) {
             add_to_index(&mut index, object);
         }
@@ -204,7 +212,7 @@ impl<'a> SimulatedGateway<'a> {
         let known = if self.inventory.is_cluster() {
             "a Deployment, StatefulSet, DaemonSet or CronJob (`slimfaas status` knows all kinds)"
         } else {
-            "a workload or a job of this namespace in these manifests"
+            "a job or a workload with replicas of this namespace in these manifests"
         };
 
         for problem in self.workloads.index.unmatched_exclusions(id, known) {

@@ -18,6 +18,8 @@ const UNMATCHED_MAX: usize = 8;
 pub(crate) struct Exclusions {
     /// The workloads and pods that call under each name.
     callers: MultiMap<FunctionId, Uid>,
+    /// The jobs that are defined, and have pods only while they run.
+    jobs: BTreeSet<FunctionId>,
     /// The workloads that exclude each name.
     excluders: MultiMap<FunctionId, Uid>,
     /// The workloads for which an excluded name has appeared or disappeared.
@@ -28,6 +30,7 @@ impl Exclusions {
     pub(super) fn new() -> Self {
         Self {
             callers: MultiMap::new(),
+            jobs: BTreeSet::new(),
             excluders: MultiMap::new(),
             outdated: BTreeSet::new(),
         }
@@ -44,9 +47,28 @@ impl Exclusions {
         self.note_if_unknown(name);
     }
 
+    /// Replaces the defined jobs.
+    pub(crate) fn set_jobs(&mut self, jobs: BTreeSet<FunctionId>) {
+        for name in jobs.symmetric_difference(&self.jobs) {
+            self.outdated.extend(self.excluders.get(name).cloned());
+        }
+        self.jobs = jobs;
+    }
+
+    /// Records whether a workload is a caller. One without replicas that no gateway wakes is none:
+    /// Argo Rollouts and Flagger leave such a Deployment beside pods with another name.
+    pub(super) fn update_workload(&mut self, tracked: &TrackedWorkload) {
+        let TrackedWorkload { workload, parsed } = tracked;
+        if parsed.is_some() || workload.replicas_requested > 0 {
+            self.add_caller(workload.id.clone(), &workload.uid);
+        } else {
+            self.remove_caller(&workload.id, &workload.uid);
+        }
+    }
+
     pub(super) fn add_workload(&mut self, tracked: &TrackedWorkload) {
         let uid = &tracked.workload.uid;
-        self.add_caller(tracked.workload.id.clone(), uid);
+        self.update_workload(tracked);
         for name in excluded_by(tracked) {
             self.excluders.insert(name, Uid::clone(uid));
         }
@@ -61,7 +83,7 @@ impl Exclusions {
     }
 
     fn is_known(&self, name: &FunctionId) -> bool {
-        self.callers.get(name).next().is_some()
+        self.callers.get(name).next().is_some() || self.jobs.contains(name)
     }
 
     fn note_if_unknown(&mut self, name: &FunctionId) {
@@ -94,7 +116,7 @@ impl Index {
 
     /// Returns the [`Self::unmatched_exclusions`] of a gateway, which watches pods and workloads.
     pub(crate) fn exclusion_problems(&self, id: &FunctionId) -> Vec<Problem> {
-        let known = "a workload of this namespace, or of a job that has pods there now";
+        let known = "a function, a SlimFaas job, or a workload that has pods in this namespace now";
         self.unmatched_exclusions(id, known)
     }
 

@@ -177,7 +177,7 @@ impl ServicePeer<'_> {
 
         if let Caller::Pod { workload, .. } | Caller::Job { job: workload } = self.caller
             && workload.namespace == function.id.namespace
-            && function.spec.excluded_callers.contains(&*workload.name)
+            && visibility::is_excluded(workload, &function.spec)
         {
             return false;
         }

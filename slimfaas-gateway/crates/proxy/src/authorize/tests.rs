@@ -374,6 +374,32 @@ fn allowed_callers_must_be_authenticated_trusted_and_not_excluded() {
 }
 
 #[test]
+fn every_form_of_exclusion_outranks_allowed_callers() {
+    let caller = pod("shop", "my_report");
+    let entry = IdentityEntry {
+        namespace: namespace_digest("shop"),
+        ..IdentityEntry::default()
+    };
+    let client = ServicePeer {
+        entry: Some(&entry),
+        ..peer(&caller)
+    };
+
+    for (excluded, expected) in [("other", AllowAll), ("my-report", Deny), ("*", Deny)] {
+        let function = function(FunctionSpec {
+            allowed_callers: vec![CallerSelector::parse("shop/*").unwrap()],
+            excluded_callers: [excluded.to_owned()].into(),
+            ..restricted()
+        });
+        assert_eq!(
+            decide_access(&function, Switched, &client),
+            expected,
+            "{excluded}"
+        );
+    }
+}
+
+#[test]
 fn a_service_connection_is_checked_again_once_its_function_is_private() {
     let public = function(FunctionSpec::default());
     let service =

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use slimfaas_config::annotations::caller_name;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::path::RequestPath;
@@ -60,8 +61,13 @@ pub fn is_internal(caller: &Caller, function: &FunctionId, spec: &FunctionSpec) 
 }
 
 /// Returns whether a function excludes a workload or a job of its own namespace.
-fn is_excluded(caller: &FunctionId, spec: &FunctionSpec) -> bool {
-    spec.excluded_callers.contains(&*caller.name) || spec.excluded_callers.contains(ALL_WORKLOADS)
+pub(super) fn is_excluded(caller: &FunctionId, spec: &FunctionSpec) -> bool {
+    if spec.excluded_callers.is_empty() {
+        return false;
+    }
+
+    let name = caller_name(&caller.name);
+    spec.excluded_callers.contains(&*name) || spec.excluded_callers.contains(ALL_WORKLOADS)
 }
 
 /// Returns whether `caller` counts as internal to a job in `namespace`. Jobs cannot exclude

@@ -119,13 +119,22 @@ fn fails_on_documents_that_it_cannot_examine() -> Result<()> {
 fn fails_on_files_that_it_does_not_read() -> Result<()> {
     let dir = Scratch::new("check")?;
     let good = function("good", &json!({})).to_string();
-    for name in ["plain", "charts/shop", "linked", "binary", "upper", "empty"] {
+    for name in [
+        "plain",
+        "charts/shop",
+        "linked",
+        "binary",
+        "upper",
+        "empty",
+        "failed",
+    ] {
         fs::create_dir_all(dir.path().join(name))?;
     }
-    for name in ["plain", "charts", "linked", "binary", "upper"] {
+    for name in ["plain", "charts", "linked", "binary", "upper", "failed"] {
         fs::write(dir.path().join(name).join("good.json"), &good)?;
     }
     fs::write(dir.path().join("charts/shop/Chart.yaml"), "name: shop")?;
+    fs::write(dir.path().join("failed/app.yaml"), "")?;
     symlink("../plain", dir.path().join("linked/more"))?;
     fs::write(dir.path().join("binary/a.yaml"), b"\xff\xfe")?;
     fs::write(dir.path().join("upper/A.YAML"), "kind: Deployment")?;
@@ -133,6 +142,8 @@ fn fails_on_files_that_it_does_not_read() -> Result<()> {
     ensure!(slimfaas(&dir, "check --strict -f plain", &[])?.has_passed);
     for (files, expected) in [
         ("charts", "helm template"),
+        ("charts/shop/Chart.yaml", "helm template"),
+        ("failed", "no Kubernetes object"),
         ("linked", "symbolic link"),
         ("binary", "cannot be read"),
         ("upper", "A.YAML"),
@@ -212,6 +223,16 @@ fn findings_quote_no_secret() -> Result<()> {
             "SlimFaas/CallbackUrls",
             "https://example.com/?token=hunter2",
         ),
+        annotated(
+            "SlimFaas/CallbackUrls",
+            "https://h/?to=a@b.com&token=hunter2",
+        ),
+        annotated(
+            "SlimFaas/CallbackUrls",
+            "https://h/?scope=a,b&token=hunter2",
+        ),
+        gateway("SlimFaas__SubscribeEvents", "a=>https://h/hunter2,b"),
+        gateway("SlimFaas__SubscribeEvents", "a=>https://h/hunter2?wait=1"),
         annotated("SlimFaas/ScheduledCalls", r#"[{"Body":"hunter2""#),
         gateway("SlimFaas__BaseFunctionUrl", "http://me:hunter2@{pod_ip}"),
         gateway(
@@ -225,6 +246,38 @@ fn findings_quote_no_secret() -> Result<()> {
         }
     }
     ensure!(failures.is_empty(), "{failures:#?}");
+    Ok(())
+}
+
+#[test]
+fn reads_the_options_of_a_gateway_from_config_maps() -> Result<()> {
+    let option = "SlimFaas__JobsConfiguration";
+    let map = json!({
+        "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "options"},
+        "data": {option: "{"},
+    });
+    let by_key = json!({"configMapKeyRef": {"name": "options", "key": option}});
+
+    for (field, sources) in [
+        ("env", json!([{"name": option, "valueFrom": by_key}])),
+        ("envFrom", json!([{"configMapRef": {"name": "options"}}])),
+    ] {
+        let container =
+            json!({"name": "c", "image": "slimfaas", "args": ["gateway"], field: sources});
+        let mut gateway = function("slimfaas", &json!({}));
+        gateway["spec"]["template"] = json!({"spec": {"containers": [container]}});
+
+        let text = check(&json!([gateway, map]).to_string())?.text;
+        ensure!(
+            text.contains(&format!("does not start: {option}")),
+            "{text}"
+        );
+        let text = check(&gateway.to_string())?.text;
+        ensure!(
+            text.contains("ConfigMap options were not examined"),
+            "{text}"
+        );
+    }
     Ok(())
 }
 

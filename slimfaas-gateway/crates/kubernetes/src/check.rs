@@ -129,7 +129,7 @@ impl Examination {
 pub(crate) fn custom_kinds(objects: &[Value]) -> BTreeSet<CustomKind> {
     objects
         .iter()
-        .filter_map(|object| Gateway::of(object, &BTreeMap::new(), &mut Vec::new()))
+        .filter_map(|object| Gateway::of(object, &BTreeMap::new(), |_, _| {}, &mut Vec::new()))
         .flat_map(|gateway| gateway.config.workload_kinds)
         .collect()
 }

@@ -16,10 +16,10 @@ use crate::channel::replace_if_changed;
 use crate::rbac::MissingPermissions;
 
 /// Annotation with the cluster id, in hexadecimal.
-const CLUSTER: &str = "slimfaas/cluster-id";
+pub(crate) const CLUSTER: &str = "slimfaas/cluster-id";
 
 /// Annotation with the names of the voters, separated by commas.
-const VOTERS: &str = "slimfaas/voters";
+pub(crate) const VOTERS: &str = "slimfaas/voters";
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -192,6 +192,10 @@ fn read_file(path: &Path, manifests: &mut Manifests) {
 }
 
 fn read_text(path: &Path) -> Result<String, UnreadInput> {
+    if TEMPLATE_MARKERS.iter().any(|name| path.ends_with(name)) {
+        return Err(UnreadInput::Template);
+    }
+
     let input: Box<dyn Read> = if path.as_os_str() == STANDARD_INPUT {
         Box::new(io::stdin())
     } else {
@@ -202,6 +206,9 @@ fn read_text(path: &Path) -> Result<String, UnreadInput> {
     let text = io::read_to_string(&mut limited)?;
     if limited.limit() == 0 {
         return Err(UnreadInput::TooLarge);
+    }
+    if text.trim().is_empty() {
+        return Err(UnreadInput::Empty);
     }
     Ok(text)
 }

@@ -28,18 +28,20 @@ pub(super) struct Gateway {
 
 impl Gateway {
     /// Recognizes a gateway, and validates the options that its manifest contains. `labels` has the
-    /// labels of the known Namespaces.
+    /// labels of the known Namespaces, and `resolve` adds the options from ConfigMaps.
     pub(super) fn of(
         object: &Value,
         labels: &NamespaceLabels,
+        resolve: impl FnOnce(&mut Container, &mut Vec<Finding>),
         findings: &mut Vec<Finding>,
     ) -> Option<Self> {
         let pod = template(object)?.spec?;
-        let container = pod
-            .containers
-            .iter()
-            .find(|container| runs_gateway(container))?;
-        let config = load_config(object, container, findings)?;
+        let mut containers = pod.containers.iter();
+        let mut container = containers
+            .find(|container| runs_gateway(container))?
+            .clone();
+        resolve(&mut container, findings);
+        let config = load_config(object, &container, findings)?;
 
         let account_name = pod.service_account_name.as_deref().unwrap_or("default");
         let account = Installation {
@@ -114,10 +116,15 @@ fn load_config(
     Some(config)
 }
 
-/// Returns the environment variables whose values are in the manifest.
+/// Returns the environment variables whose values are known. Those of Secrets are left out, since
+/// findings quote values.
 fn literal_variables(container: &Container) -> BTreeMap<String, String> {
     let variables = container.env.iter().flatten();
     variables
+        .filter(|variable| {
+            let source = variable.value_from.as_ref();
+            source.is_none_or(|source| source.secret_key_ref.is_none())
+        })
         .filter_map(|variable| Some((variable.name.clone(), variable.value.clone()?)))
         .collect()
 }

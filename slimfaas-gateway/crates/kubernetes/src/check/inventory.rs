@@ -14,8 +14,8 @@ use slimfaas_model::plan::AgentSupport;
 use super::finding::{Finding, Severity};
 use super::gateway::{Gateway, NamespaceLabels};
 use super::manifest::{
-    is_scalable, items, kind, name, namespace, pod_labels, pod_template, slimfaas_annotations,
-    stringify, text, typed,
+    convert_types, is_scalable, items, kind, name, namespace, pod_labels, pod_template,
+    slimfaas_annotations, text, typed,
 };
 use crate::kinds::KindInfo;
 use crate::node::objects::AGENT_NAME;
@@ -67,15 +67,11 @@ impl Inventory {
         if origin == Origin::Cluster && checks_one_namespace {
             objects.retain(|object| {
                 let mut ignored_findings = Vec::new();
-                let gateway = Gateway::of(object, &labels, &mut ignored_findings);
+                let gateway = Gateway::of(object, &labels, |_, _| {}, &mut ignored_findings);
                 gateway.is_none_or(|gateway| gateway.serves(namespace))
             });
         }
 
-        let gateways = objects
-            .iter()
-            .filter_map(|object| Gateway::of(object, &labels, findings))
-            .collect();
         let namespaces = objects
             .iter()
             .filter(|object| kind(object) == "Namespace")
@@ -83,7 +79,7 @@ impl Inventory {
             .collect();
         let mut inventory = Self {
             objects,
-            gateways,
+            gateways: Vec::new(),
             namespaces,
             origin,
             by_kind: BTreeMap::new(),
@@ -91,6 +87,18 @@ impl Inventory {
             services: BTreeMap::new(),
         };
         inventory.index_objects();
+
+        let gateways = inventory.objects.iter().filter_map(|object| {
+            let resolve = |container: &mut Container, findings: &mut Vec<Finding>| {
+                // A cluster's ConfigMaps are not listed.
+                if origin == Origin::Manifests {
+                    warn_of_absent_options(object, container, &inventory, findings);
+                    inventory.resolve_variables(self::namespace(object), container);
+                }
+            };
+            Gateway::of(object, &labels, resolve, findings)
+        });
+        inventory.gateways = gateways.collect();
         inventory
     }
 
@@ -318,6 +326,30 @@ impl Inventory {
     }
 }
 
+/// Warns of the ConfigMaps with a gateway's options that are not among the manifests.
+fn warn_of_absent_options(
+    object: &Value,
+    container: &Container,
+    inventory: &Inventory,
+    findings: &mut Vec<Finding>,
+) {
+    let variables = container.env.iter().flatten();
+    let by_key = variables
+        .filter_map(|variable| variable.value_from.as_ref()?.config_map_key_ref.as_ref())
+        .map(|selector| &selector.name);
+    let sources = container.env_from.iter().flatten();
+    let whole = sources.filter_map(|source| Some(&source.config_map_ref.as_ref()?.name));
+
+    for name in by_key.chain(whole) {
+        if inventory.config_map(namespace(object), name).is_empty() {
+            let message = format!(
+                "its options in the ConfigMap {name} were not examined; add it to the manifests"
+            );
+            findings.push(Finding::warning(object, message));
+        }
+    }
+}
+
 /// Gives an object the form that an API server would return, with its `position` as its UID.
 fn normalize(
     object: &mut Value,
@@ -336,7 +368,7 @@ fn normalize(
     }
 
     let mut unquoted = Vec::new();
-    stringify(object, &mut unquoted);
+    convert_types(object, &mut unquoted);
     for key in unquoted {
         let message =
             format!("{key}: Kubernetes rejects a value that is not a string; put it in quotes");

@@ -23,18 +23,29 @@ pub fn only_namespace(objects: &[Value]) -> Option<String> {
     Some(first.to_owned())
 }
 
-/// Converts annotations and quantities to strings, as the typed objects expect. Collects the names
-/// of the `SlimFaas/…` annotations that were none.
-pub(super) fn stringify(value: &mut Value, unquoted: &mut Vec<String>) {
+/// Gives values the types in which an API server would return them: without nulls, with integers
+/// for whole numbers, and with strings for quantities. Also converts the `SlimFaas/…` annotations
+/// that are no strings, and collects their names.
+pub(super) fn convert_types(value: &mut Value, unquoted: &mut Vec<String>) {
     match value {
         Value::Array(items) => {
+            items.retain(|item| !item.is_null());
             for item in items {
-                stringify(item, unquoted);
+                convert_types(item, unquoted);
             }
         }
         Value::Object(fields) => {
+            fields.retain(|name, field| !field.is_null() || annotations::is_ours(name));
             for (name, field) in fields {
+                convert_types(field, unquoted);
                 stringify_field(name, field, unquoted);
+            }
+        }
+        // Helm prints large integers as floats, such as 1e+06.
+        Value::Number(number) if number.is_f64() => {
+            let digits = number.as_f64().unwrap_or_default().to_string();
+            if let Ok(integer) = digits.parse::<i64>() {
+                *number = integer.into();
             }
         }
         _ => {}
@@ -45,25 +56,34 @@ fn stringify_field(name: &str, field: &mut Value, unquoted: &mut Vec<String>) {
     match (name, &mut *field) {
         ("target", Value::Object(target)) => {
             for (name, quantity) in target {
-                if quantity.is_number() && matches!(&**name, "value" | "averageValue") {
-                    *quantity = json!(quantity.to_string());
+                if matches!(&**name, "value" | "averageValue") {
+                    stringify_quantity(quantity);
                 }
             }
         }
-        ("divisor" | "sizeLimit", Value::Number(number)) => *field = json!(number.to_string()),
-        ("annotations" | "requests" | "limits" | "overhead", Value::Object(entries)) => {
-            stringify_entries(entries, unquoted)
+        ("divisor" | "sizeLimit", _) => stringify_quantity(field),
+        ("requests" | "limits" | "overhead", Value::Object(quantities)) => {
+            for quantity in quantities.values_mut() {
+                stringify_quantity(quantity);
+            }
         }
-        _ => stringify(field, unquoted),
+        ("annotations", Value::Object(entries)) => stringify_annotations(entries, unquoted),
+        _ => {}
     }
 }
 
-fn stringify_entries(entries: &mut Map<String, Value>, unquoted: &mut Vec<String>) {
-    for (key, entry) in entries.iter_mut().filter(|(_, entry)| !entry.is_string()) {
-        if annotations::is_ours(key) {
+fn stringify_quantity(quantity: &mut Value) {
+    if quantity.is_number() {
+        *quantity = json!(quantity.to_string());
+    }
+}
+
+fn stringify_annotations(entries: &mut Map<String, Value>, unquoted: &mut Vec<String>) {
+    for (key, entry) in entries {
+        if annotations::is_ours(key) && !entry.is_string() {
             unquoted.push(key.clone());
+            *entry = json!(entry.to_string());
         }
-        *entry = json!(entry.to_string());
     }
 }
 

@@ -8,14 +8,19 @@ use slimfaas_model::function::CustomKind;
 
 use super::finding::Finding;
 use super::inventory::Inventory;
-use super::manifest::{is_scalable, kind, name, namespace, runs_pods, slimfaas_annotations, text};
+use super::manifest::{
+    is_scalable, kind, name, namespace, pod_template, runs_pods, slimfaas_annotations, text,
+};
 use super::schema::{self, SchemaError};
 use crate::jobs::object::RUN_ID;
-use crate::kinds;
 use crate::workload::Workload;
+use crate::{kinds, store_record};
 
 /// The fields whose keys are labels.
 const LABEL_MAPS: [&str; 4] = ["labels", "matchLabels", "selector", "nodeSelector"];
+
+/// The annotations of the trust level, which applies to any pod.
+const TRUST_KEYS: [&str; 2] = ["SlimFaas/DefaultTrust", "SlimFaas/DefaultTrusted"];
 
 /// The path of an object's own annotations.
 const OWN_ANNOTATIONS: &str = "metadata.annotations.";
@@ -53,6 +58,8 @@ enum Misplacement {
     NotAFunction(String),
     #[error("cannot be a function; use a Deployment or a StatefulSet")]
     UnsupportedKind,
+    #[error("is ignored as a job; set SlimFaas/Job to \"true\" or \"false\"")]
+    InvalidJobMarker,
     #[error("is ignored as a job; set spec.suspend: true")]
     JobNotSuspended,
     #[error("is ignored as a job; give it a name of 3 to 30 characters")]
@@ -83,12 +90,21 @@ pub(super) fn examine(inventory: &Inventory, findings: &mut Vec<Finding>) {
                 findings.push(Finding::error(object, error));
             }
             (_, Some(mistake)) => findings.push(Finding::error(object, mistake)),
+            (Err(_), None) if is_unrelated_autoscaler(inventory, object) => {}
             // The API server may convert another version.
             (Err(error), None) => findings.push(Finding::warning(object, error)),
             (Ok(()), None) => {}
         }
         findings.extend(unlisted_kind(inventory, object));
     }
+}
+
+/// Returns whether an object is a HorizontalPodAutoscaler of no function or member.
+fn is_unrelated_autoscaler(inventory: &Inventory, object: &Value) -> bool {
+    let target = text(&object["spec"]["scaleTargetRef"]["name"]);
+    let mut neighbors = inventory.in_namespace(namespace(object));
+    kind(object) == "HorizontalPodAutoscaler"
+        && !neighbors.any(|other| name(other) == target && inventory.is_managed(other))
 }
 
 /// Reports a function or a member of a custom kind, unless its gateway is known to list that kind.
@@ -119,16 +135,15 @@ fn unlisted_kind(inventory: &Inventory, object: &Value) -> Option<Finding> {
 }
 
 fn check_object(inventory: &Inventory, object: &Value) -> Result<(), Misplacement> {
-    let keys = placed_keys(object);
-    if runs_pods(object) || matches!(kind(object), "CronJob" | "Job" | "Namespace" | "Service") {
-        check_indentation(object, &keys)?;
-    }
-
     let mut pod_annotations = slimfaas_annotations(&object["spec"]["template"]);
-    // The trust level applies to any pod.
-    pod_annotations.retain(|key, _| !key.starts_with("SlimFaas/DefaultTrust"));
+    pod_annotations.retain(|key, _| !TRUST_KEYS.contains(&key.as_str()));
     if pod_annotations.is_empty() {
         check_spelling(object)?;
+    }
+
+    let keys = placed_keys(object);
+    if has_known_layout(object) {
+        check_indentation(object, &keys)?;
     }
 
     // A Deployment's ReplicaSets have its template.
@@ -144,11 +159,36 @@ fn check_object(inventory: &Inventory, object: &Value) -> Result<(), Misplacemen
     }
 }
 
-/// Returns the `SlimFaas/…` keys of an object that are not labels.
+/// Returns whether the places of an object's annotations are known.
+fn has_known_layout(object: &Value) -> bool {
+    match kind(object) {
+        // A custom resource may have the same kind.
+        "CronJob" | "Job" => text(&object["apiVersion"]).starts_with("batch/"),
+        "Namespace" | "Service" => true,
+        _ => runs_pods(object),
+    }
+}
+
+/// Returns the `SlimFaas/…` keys of an object whose places matter.
 fn placed_keys(object: &Value) -> Vec<PlacedKey<'_>> {
     let mut keys = Vec::new();
     collect_keys(object, "", &mut keys);
+
+    // Kustomize's `commonAnnotations` copies those of the pods to all other metadata.
+    let of_pods = &pod_template(object)["metadata"]["annotations"];
+    keys.retain(|key| {
+        let is_copy = key.parent != pod_annotations_path(object)
+            && key.parent.ends_with(OWN_ANNOTATIONS)
+            && of_pods.get(key.key) == Some(key.value);
+        !is_copy && !is_label(key)
+    });
     keys
+}
+
+/// Returns whether a key is a label. Kubernetes rejects a label with capitals in its prefix.
+fn is_label(key: &PlacedKey<'_>) -> bool {
+    let field = key.parent.rsplit('.').nth(1).unwrap_or_default();
+    LABEL_MAPS.contains(&field) && key.key.starts_with("slimfaas/")
 }
 
 fn collect_keys<'a>(value: &'a Value, path: &str, keys: &mut Vec<PlacedKey<'a>>) {
@@ -164,7 +204,7 @@ fn collect_keys<'a>(value: &'a Value, path: &str, keys: &mut Vec<PlacedKey<'a>>)
                 if annotations::is_ours(key) {
                     let parent = path.to_owned();
                     keys.push(PlacedKey { parent, key, value });
-                } else if !LABEL_MAPS.contains(&key.as_str()) {
+                } else {
                     collect_keys(value, &format!("{path}{key}."), keys);
                 }
             }
@@ -194,15 +234,16 @@ fn check_indentation(object: &Value, keys: &[PlacedKey<'_>]) -> Result<(), Mispl
 
 /// Checks the `keys` of an object that cannot be a function.
 fn check_other_kind(object: &Value, keys: &[PlacedKey<'_>]) -> Result<(), Misplacement> {
-    let defines_job =
-        kind(object) == "CronJob" && slimfaas_annotations(object).contains_key(jobs::JOB);
+    let own = slimfaas_annotations(object);
+    let is_disabled_job = own.get(jobs::JOB).is_some_and(|value| is_false(value));
+    let defines_job = kind(object) == "CronJob" && (jobs::is_job(&own) || is_disabled_job);
     let is_run = object["metadata"]["labels"].get(RUN_ID).is_some();
 
     for key in keys {
         let is_read = if key.parent == pod_annotations_path(object) {
             applies_to_any_pod(key)
         } else if key.parent == OWN_ANNOTATIONS {
-            defines_job || is_run || annotations::WORKLOAD_ANNOTATIONS.contains(&key.key)
+            defines_job || is_run || applies_to_any_object(key)
         } else {
             // An operator copies such annotations to its pods, from a field of its choice.
             applies_to_any_pod(key) && key.parent.to_lowercase().ends_with("annotations.")
@@ -214,12 +255,22 @@ fn check_other_kind(object: &Value, keys: &[PlacedKey<'_>]) -> Result<(), Mispla
     Ok(())
 }
 
+fn is_false(value: &str) -> bool {
+    value.trim().eq_ignore_ascii_case("false")
+}
+
+/// Returns whether an annotation is one that gateways write, or read on workloads.
+fn applies_to_any_object(key: &PlacedKey<'_>) -> bool {
+    matches!(key.key, store_record::CLUSTER | store_record::VOTERS)
+        || annotations::WORKLOAD_ANNOTATIONS.contains(&key.key)
+}
+
 /// Returns whether an annotation has a meaning on pods that belong to no function.
 fn applies_to_any_pod(key: &PlacedKey<'_>) -> bool {
     match key.key {
-        "SlimFaas/DefaultTrust" | "SlimFaas/DefaultTrusted" | annotations::GROUP => true,
-        "SlimFaas/Function" => text(key.value).trim().eq_ignore_ascii_case("false"),
-        other => annotations::WORKLOAD_ANNOTATIONS.contains(&other),
+        annotations::GROUP => true,
+        "SlimFaas/Function" => is_false(text(key.value)),
+        other => TRUST_KEYS.contains(&other) || annotations::WORKLOAD_ANNOTATIONS.contains(&other),
     }
 }
 
@@ -264,7 +315,7 @@ fn check_workload(
     // Annotations on any other workload suggest a forgotten marker, unless it is explicitly false.
     let opts_out = pod_annotations
         .get("SlimFaas/Function")
-        .is_some_and(|value| value.trim().eq_ignore_ascii_case("false"));
+        .is_some_and(|value| is_false(value));
     if opts_out {
         return Ok(());
     }
@@ -303,8 +354,12 @@ fn check_group_name(own: &BTreeMap<String, String>) -> Result<(), Misplacement> 
 }
 
 fn check_cron_job(object: &Value) -> Result<(), Misplacement> {
-    if !jobs::is_job(&slimfaas_annotations(object)) {
-        return Ok(());
+    let own = slimfaas_annotations(object);
+    if !jobs::is_job(&own) {
+        return match own.get(jobs::JOB) {
+            Some(value) if !is_false(value) => Err(Misplacement::InvalidJobMarker),
+            _ => Ok(()),
+        };
     }
 
     if object["spec"]["suspend"] != true {

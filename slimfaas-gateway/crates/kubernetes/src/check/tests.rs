@@ -66,6 +66,17 @@ fn on_pods(mut object: Value, key: &str, value: &str) -> Value {
     object
 }
 
+fn function(name: &str) -> Value {
+    let function = on_pods(deployment(name, "serve"), "Function", "true");
+    on_pods(function, "Port", "8080")
+}
+
+fn cron_job(name: &str, pods: &Value) -> Value {
+    let spec =
+        json!({"suspend": true, "jobTemplate": {"spec": {"template": pods["spec"]["template"]}}});
+    object("batch/v1", "CronJob", name, spec)
+}
+
 const RULES: ScalerRules = ScalerRules {
     dependencies: |_, _| Vec::new(),
     triggers: |_| Vec::new(),
@@ -348,6 +359,68 @@ fn finds_annotations_that_no_rule_reads() {
 }
 
 #[test]
+fn finds_keys_and_values_that_a_slip_has_hidden() {
+    let plain = deployment("web", "serve");
+    let with_metadata = |object: &Value, metadata: Value| {
+        patched(
+            object.clone(),
+            json!({"spec": {"template": {"metadata": metadata}}}),
+        )
+    };
+
+    let mut below_selector = function("web");
+    below_selector["spec"]["selector"]["template"] = below_selector["spec"]["template"].take();
+    let nested = json!({"annotations": {"annotations": {"SlimFaas/Function": "true"}}});
+    let number = json!({"annotations": {"prometheus.io/port": 9090}});
+    let label = json!({"labels": {"SlimFaas/DefaultVisibility": "Private"}});
+
+    for (object, expected) in [
+        (below_selector, "spec.selector.template.metadata"),
+        (with_metadata(&plain, nested), "annotations.annotations"),
+        (with_metadata(&plain, number), "expected a string"),
+        (
+            with_metadata(&function("web"), label),
+            "is not an annotation",
+        ),
+        (
+            annotated(cron_job("report", &plain), "Job", "ture"),
+            "set SlimFaas/Job",
+        ),
+        (
+            on_pods(plain, "DefaultTrustLevel", "Untrusted"),
+            "has no effect",
+        ),
+    ] {
+        check(&[&object], Some(expected));
+    }
+}
+
+#[test]
+fn accepts_what_an_api_server_accepts() {
+    let mut from_helm = function("web");
+    let template = &mut from_helm["spec"]["template"];
+    template["metadata"]["labels"]["app.kubernetes.io/version"] = Value::Null;
+    template["metadata"]["labels"]["slimfaas/tier"] = json!("web");
+    template["spec"]["imagePullSecrets"] = json!([null]);
+    template["spec"]["securityContext"] = json!({"runAsUser": 1.00068e9});
+
+    let untrusted = on_pods(deployment("web", "serve"), "DefaultTrust", "Untrusted");
+    let mut kustomized = annotated(cron_job("report", &untrusted), "DefaultTrust", "Untrusted");
+    let job = &mut kustomized["spec"]["jobTemplate"];
+    *job = annotated(job.take(), "DefaultTrust", "Untrusted");
+
+    let tasks = json!({"tasks": [{"template": untrusted["spec"]["template"]}]});
+    let volcano = object("batch.volcano.sh/v1alpha1", "Job", "train", tasks);
+    let mut lease = object("coordination.k8s.io/v1", "Lease", "slimfaas", json!({}));
+    lease["metadata"]["annotations"] = json!({"slimfaas/cluster-id": "1", "slimfaas/voters": "a"});
+    let disabled = annotated(cron_job("report", &untrusted), "Job", "false");
+
+    for object in [from_helm, kustomized, volcano, lease, disabled] {
+        check(&[&object], None);
+    }
+}
+
+#[test]
 fn finds_objects_that_the_rules_cannot_decode() {
     let named_port = json!({"spec": {"ports": [{"port": "hunter2"}]}});
     let broken = patched(service("web", "http"), named_port);
@@ -360,9 +433,10 @@ fn finds_objects_that_the_rules_cannot_decode() {
         "autoscaling/v1",
         "HorizontalPodAutoscaler",
         "web",
-        json!({}),
+        json!({"scaleTargetRef": {"kind": "Deployment", "name": "web"}}),
     );
-    check(&[&old], Some("autoscaling/v2"));
+    check(&[&old, &function("web")], Some("autoscaling/v2"));
+    check(&[&old, &deployment("web", "serve")], None);
 
     let target = json!({"type": "AverageValue", "averageValue": 100});
     let metrics = json!({"metrics": [{"type": "Pods", "pods": {"target": target}}]});
@@ -397,6 +471,9 @@ fn warns_of_an_exclusion_that_matches_no_workload() {
         &[&function, &object("v1", "ConfigMap", "web", json!({}))],
         Some("excludes no caller"),
     );
+    let replaced = patched(deployment("web", "serve"), json!({"spec": {"replicas": 0}}));
+    check(&[&function, &replaced], Some("excludes no caller"));
+    check(&[&function, &deployment("web", "serve")], None);
     check(&[&function, &workload("DaemonSet", "web", "serve")], None);
     check(
         &[&function, &object("batch/v1", "CronJob", "web", json!({}))],

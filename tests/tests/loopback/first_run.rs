@@ -345,7 +345,7 @@ fn up_moves_earlier_state_out_of_the_project_with_its_calls() -> Result<()> {
     earlier.terminate(LIMIT)?;
     let earlier_output = earlier.output();
 
-    let (gateway, address) = up(&project, "", never_starts)?;
+    let (mut gateway, address) = up(&project, "", never_starts)?;
 
     assert_eq!(project.run("find . -type f")?, "./other.yaml\n");
     assert_ne!(
@@ -362,6 +362,43 @@ fn up_moves_earlier_state_out_of_the_project_with_its_calls() -> Result<()> {
     })?;
     ensure!(gateway.output().contains("moved the state"));
     ensure!(earlier_output.contains("exposes them"), "{earlier_output}");
+
+    // The earlier version runs once more, and each state may now have acknowledged calls.
+    gateway.terminate(LIMIT)?;
+    up(&project, former_default, never_starts)?
+        .0
+        .terminate(LIMIT)?;
+    let refusal = project.run(
+        "sed -i /^state/d other.yaml; timeout 30 slimfaas local up -f other.yaml 2>&1 || true",
+    )?;
+    ensure!(refusal.contains("both hold state"), "{refusal}");
+    Ok(())
+}
+
+#[test]
+fn a_function_that_a_reload_adds_takes_no_host_name() -> Result<()> {
+    let project = Project::new()?;
+    let (gateway, address) = up(&project, "", "SlimFaas/Hosts: www.localhost")?;
+
+    let path = project.dir.join("other.yaml");
+    let mut manifest = fs::read_to_string(&path)?;
+    for (name, hosts) in [("www", "other.localhost"), ("thief", "app.localhost")] {
+        let annotations = format!("{{SlimFaas/Function: 'true', SlimFaas/Hosts: {hosts}}}");
+        manifest += &format!("  {name}: {{command: [sleep, '60'], annotations: {annotations}}}\n");
+    }
+    fs::write(path, manifest)?;
+
+    for (loser, reason) in [("www", "/app lists it"), ("thief", "/app, which is older")] {
+        eventually(reason, LIMIT, || {
+            let status = call(address, &format!("/status-function/{loser}"))?.text();
+            Ok(status.contains(reason).then_some(()))
+        })
+        .with_context(|| gateway.output())?;
+    }
+    for host in ["www.localhost", "app.localhost"] {
+        let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\n\r\n");
+        assert_eq!(client::request(address, &request)?.status, 200);
+    }
     Ok(())
 }
 

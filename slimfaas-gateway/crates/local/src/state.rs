@@ -49,6 +49,12 @@ pub enum StateError {
     /// The directory has content but no marker file.
     #[error("state directory {0} is not empty and has no {MARKER}; choose another state.directory")]
     ForeignFiles(PathBuf),
+    /// The former and the current default directory both exist.
+    #[error(
+        "{0} and {1} both hold state, possibly with queued calls; delete one of them, or choose \
+         one with state.directory"
+    )]
+    Ambiguous(PathBuf, PathBuf),
     /// The marker file belongs to a different manifest.
     #[error("state directory {path} belongs to {found}, not to {wanted}; use --clean to reset it")]
     Different {
@@ -122,7 +128,7 @@ impl StateDirectory {
         };
 
         // The records of processes are part of the contents, so they are used before any cleaning.
-        let killed_groups = directory.kill_stale_processes();
+        let killed_groups = kill_stale_processes(&path);
         if killed_groups > 0 {
             tracing::warn!(
                 processes = killed_groups,
@@ -143,18 +149,32 @@ impl StateDirectory {
         Ok(directory)
     }
 
-    /// Moves a state directory in one step, so that a crash leaves it complete in one place.
+    /// Moves a state directory in one step, so that a crash leaves it complete in one place. Its
+    /// file `exposed` is deleted first.
     ///
     /// # Errors
     /// Fails if the directory is locked or a symbolic link, or if `to` has content or is on another
     /// file system.
-    pub fn relocate(from: &Path, to: &Path) -> Result<(), StateError> {
+    pub fn relocate(from: &Path, to: &Path, exposed: &str) -> Result<(), StateError> {
+        if to.join(MARKER).is_file() {
+            return Err(StateError::Ambiguous(from.to_owned(), to.to_owned()));
+        }
         if from.is_symlink() {
             return Err(io_error(from)(io::Error::other("it is a symbolic link")));
         }
 
-        let _lock = acquire_lock(from)?;
-        fs::rename(from, to).map_err(io_error(to))
+        // The processes of a killed `up` are recognized by the former path.
+        let from = std::path::absolute(from).map_err(io_error(from))?;
+        let _lock = acquire_lock(&from)?;
+        kill_stale_processes(&from);
+
+        let exposed = from.join(exposed);
+        if let Err(error) = fs::remove_file(&exposed)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(io_error(&exposed)(error));
+        }
+        fs::rename(&from, to).map_err(io_error(to))
     }
 
     /// Returns the absolute path of the directory.
@@ -234,42 +254,42 @@ impl StateDirectory {
     fn child_file(&self, pid: i32) -> PathBuf {
         self.path.join(CHILDREN).join(pid.to_string())
     }
+}
 
-    /// Kills the groups of recorded processes; returns their number.
-    fn kill_stale_processes(&self) -> usize {
-        let Ok(records) = fs::read_dir(self.path.join(CHILDREN)) else {
-            return 0;
-        };
+/// Kills the groups of recorded processes; returns their number.
+fn kill_stale_processes(directory: &Path) -> usize {
+    let Ok(records) = fs::read_dir(directory.join(CHILDREN)) else {
+        return 0;
+    };
 
-        let mut killed_groups = 0;
-        for record in records.flatten() {
-            if let Some(group) = self.surviving_group(&record) {
-                let killed = kill_process_group(group, Signal::KILL);
-                if killed.is_ok() {
-                    killed_groups += 1;
-                }
-            }
-            let _ = fs::remove_file(record.path());
-        }
-        killed_groups
-    }
-
-    /// Returns the process group of a record, if it still has a process of this directory.
-    fn surviving_group(&self, record: &fs::DirEntry) -> Option<Pid> {
-        let group: i32 = record.file_name().to_str()?.parse().ok()?;
-        let start_time: u64 = fs::read_to_string(record.path()).ok()?.parse().ok()?;
-        let state = self.path.display().to_string();
-
-        // A reused pid has another start time. The members of a group without a leader are
-        // recognized by their environment.
-        for member in procfs::all().filter(|stat| stat.pgrp == group) {
-            let is_recorded_leader = member.pid == group && member.starttime == start_time;
-            if is_recorded_leader || procfs::has_variable(member.pid, STATE_VARIABLE, &state) {
-                return Pid::from_raw(group);
+    let mut killed_groups = 0;
+    for record in records.flatten() {
+        if let Some(group) = surviving_group(directory, &record) {
+            let killed = kill_process_group(group, Signal::KILL);
+            if killed.is_ok() {
+                killed_groups += 1;
             }
         }
-        None
+        let _ = fs::remove_file(record.path());
     }
+    killed_groups
+}
+
+/// Returns the process group of a record, if it still has a process of the `directory`.
+fn surviving_group(directory: &Path, record: &fs::DirEntry) -> Option<Pid> {
+    let group: i32 = record.file_name().to_str()?.parse().ok()?;
+    let start_time: u64 = fs::read_to_string(record.path()).ok()?.parse().ok()?;
+    let state = directory.display().to_string();
+
+    // A reused pid has another start time. The members of a group without a leader are
+    // recognized by their environment.
+    for member in procfs::all().filter(|stat| stat.pgrp == group) {
+        let is_recorded_leader = member.pid == group && member.starttime == start_time;
+        if is_recorded_leader || procfs::has_variable(member.pid, STATE_VARIABLE, &state) {
+            return Pid::from_raw(group);
+        }
+    }
+    None
 }
 
 /// Returns whether a directory has no marker, but other content than the lock.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use slimfaas_gateway::app::source::{self, FunctionSource};
 use slimfaas_gateway::app::{App, BuildError};
 use slimfaas_local::manifest::{self, Manifest, StateOptions};
 use slimfaas_local::starter::{self, Starter};
-use slimfaas_local::{ManifestReload, StateDirectory, schema};
+use slimfaas_local::{ManifestReload, StateDirectory, StateError, schema};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::visibility::Visibility;
 use slimfaas_platform::net;
@@ -236,29 +236,26 @@ fn move_out_of_project(state: &mut StateOptions) -> Result<()> {
     let from = state.directory.display().to_string();
     let to = destination.display().to_string();
 
-    if let Err(error) = StateDirectory::relocate(&state.directory, &destination) {
-        tracing::warn!(
-            %error,
-            "failed to move the state out of the project, so it stays in use there; stop the \
-             gateway, move {from} to {to}, and delete its file {}",
-            source::DASHBOARD_TOKEN
-        );
-        return Ok(());
+    // A function may have served the token.
+    match StateDirectory::relocate(&state.directory, &destination, source::DASHBOARD_TOKEN) {
+        Ok(()) => {}
+        Err(error @ StateError::Ambiguous(..)) => return Err(error.into()),
+        Err(error) => {
+            tracing::warn!(
+                %error,
+                "failed to move the state out of the project, so it stays in use there; stop the \
+                 gateway, move {from} to {to}, and delete its file {}",
+                source::DASHBOARD_TOKEN
+            );
+            return Ok(());
+        }
     }
+
     tracing::warn!(
         from,
         to,
         "moved the state out of the project, and replaced its admin token"
     );
-
-    // A function may have served the token.
-    let token = destination.join(source::DASHBOARD_TOKEN);
-    if let Err(error) = fs::remove_file(&token)
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        return Err(error).with_context(|| format!("cannot delete {}", token.display()));
-    }
-
     state.directory = destination;
     state.destination = None;
     Ok(())
@@ -348,6 +345,18 @@ fn serve(
 
     let gateways = source::local(manifest.clone(), reload, serving.clean, config)?;
     warn_of_servable_secrets(&manifest, config);
+    if manifest.state.persistent
+        && manifest
+            .state
+            .directory
+            .starts_with(project::temporary_home())
+    {
+        tracing::warn!(
+            path = %manifest.state.directory.display(),
+            "queued calls are stored in a temporary directory, which a reboot may delete; set \
+             XDG_STATE_HOME to a writable directory"
+        );
+    }
 
     let mut endpoint = LocalEndpoint {
         urls,

@@ -80,9 +80,13 @@ fn state_directories(project: &Path) -> Vec<PathBuf> {
         directories.push(state_home.join("slimfaas").join(&name));
     }
 
-    let per_user = format!("slimfaas-run-{}", geteuid().as_raw());
-    directories.push(std::env::temp_dir().join(per_user).join(&name));
+    directories.push(temporary_home().join(&name));
     directories
+}
+
+/// Returns the parent of the state directories of a user without a writable home.
+pub(super) fn temporary_home() -> PathBuf {
+    std::env::temp_dir().join(format!("slimfaas-run-{}", geteuid().as_raw()))
 }
 
 /// Lists the default state directories of a project's manifests. Each is named after the project's

@@ -239,7 +239,8 @@ fn a_subscriber_that_should_run_but_is_not_ready_is_not_asleep() -> Result<()> {
 
 #[test]
 fn waiting_deliveries_end_when_their_replica_is_no_longer_ready() -> Result<()> {
-    const RUNNING: usize = 16;
+    // One publisher gets 14 of the 16 concurrent deliveries.
+    const RUNNING: usize = 14;
     const WAITING: usize = 5;
     let gateway = Gateway::local(
         r#"

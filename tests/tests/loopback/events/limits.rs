@@ -138,8 +138,8 @@ fn rejects_large_events_on_a_full_disk() -> Result<()> {
     Ok(())
 }
 
-/// 16 deliveries run concurrently and the rest wait, for longer than a call would. Further events are
-/// rejected, and reach no subscriber.
+/// 14 deliveries of one publisher run concurrently and the rest wait, for longer than a call would.
+/// Further events are rejected, and reach no subscriber.
 #[test]
 fn limits_deliveries_per_replica() -> Result<()> {
     let (blocked, latch) = Backend::blocked()?;
@@ -157,7 +157,7 @@ fn limits_deliveries_per_replica() -> Result<()> {
     eventually("the other subscriber", LIMIT, || {
         Ok((counted(&gateway, "delivered")? == PUBLISHER_SHARE).then_some(()))
     })?;
-    assert_eq!(blocked.wait_for_requests(16)?.len(), 16);
+    assert_eq!(blocked.wait_for_requests(14)?.len(), 14);
     gateway.wait_for_metric(
         "slimfaas_event_deliveries_in_progress",
         &[],
@@ -166,7 +166,7 @@ fn limits_deliveries_per_replica() -> Result<()> {
     // Event deliveries do not delay synchronous calls of the function.
     let call = std::thread::scope(|scope| {
         let call = scope.spawn(|| client::get(gateway.address, "/function/f/direct"));
-        let arrived = blocked.wait_for_requests(17);
+        let arrived = blocked.wait_for_requests(15);
         latch.open();
         arrived?;
         call.join().expect("the call does not panic")

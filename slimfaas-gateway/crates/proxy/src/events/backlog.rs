@@ -1,17 +1,24 @@
 //! Tracks the undelivered broadcast events of each subscriber. An event is admitted only if all its
 //! subscribers have room, so that none is dropped later for lack of it. A subscriber that hangs
-//! leaves the shared budgets to other events, and its largest publisher leaves room for the others.
+//! leaves the shared budgets to other events, and its largest publisher leaves room for the others,
+//! both in its backlog and among the concurrent deliveries to each replica.
 
 use std::cell::Cell;
 use std::collections::HashMap;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;
 use slimfaas_registry::deliveries::{BACKLOG_MAX, CONCURRENCY_MAX};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::client::shares::HELD_PER_FREE;
+use crate::context::warnings::SubjectWarnings;
+
+/// Maximum concurrent deliveries of one publisher to one replica.
+const PUBLISHER_CONCURRENCY_MAX: usize = CONCURRENCY_MAX - 2;
 
 /// A number of events, and their memory.
 #[derive(Clone, Copy, Debug, Default)]
@@ -32,6 +39,15 @@ impl EventUsage {
         let is_within_share = self.events <= free.events && self.kib <= free.kib;
         self.keeps_up() || (self.events < BACKLOG_MAX && is_within_share)
     }
+
+    /// Returns whether a publisher that has this much in delivery, to all subscribers together, may
+    /// add an event of `kib`. `free` includes the memory of that event, but not its permit.
+    fn is_publisher_within_share(self, kib: usize, free: Self) -> bool {
+        let leaves_events = (self.events as u64) < (free.events as u64 + 1) * HELD_PER_FREE;
+        let leaves_memory =
+            (self.kib + kib) as u64 <= free.kib.saturating_sub(kib) as u64 * HELD_PER_FREE;
+        self.events == 0 || (leaves_events && leaves_memory)
+    }
 }
 
 /// The subscriber that a backlog belongs to.
@@ -49,6 +65,8 @@ struct Backlog {
     usage: EventUsage,
     /// The parts of `usage`.
     by_publisher: HashMap<ClientId, EventUsage>,
+    /// The permits of each publisher in `by_publisher`, by the id of the endpoint.
+    permits: HashMap<ClientId, HashMap<u64, Arc<Semaphore>>>,
     /// A warning has said that it is full. Another one follows only after it was empty.
     is_reported: bool,
 }
@@ -100,6 +118,7 @@ impl Backlog {
 
         if own.events == 0 {
             self.by_publisher.remove(&publisher);
+            self.permits.remove(&publisher);
         }
     }
 }
@@ -107,19 +126,31 @@ impl Backlog {
 /// The backlogs of all subscribers. An event counts in full for each, since any of them keeps it in
 /// memory.
 #[derive(Clone, Default)]
-pub(super) struct EventBacklogs(Arc<Mutex<HashMap<BacklogOwner, Backlog>>>);
+pub(super) struct EventBacklogs(Arc<Mutex<AllBacklogs>>);
+
+#[derive(Default)]
+struct AllBacklogs {
+    by_subscriber: HashMap<BacklogOwner, Backlog>,
+    /// Here an event counts once.
+    by_publisher: HashMap<ClientId, EventUsage>,
+}
+
+thread_local! {
+    static PUBLISHER_WARNINGS: SubjectWarnings = const { SubjectWarnings::new() };
+}
 
 impl EventBacklogs {
     pub(super) fn of(&self, function: &FunctionId) -> EventUsage {
         let owner = BacklogOwner::Function(function.clone());
         let all = self.0.lock();
-        all.get(&owner)
+        all.by_subscriber
+            .get(&owner)
             .map(|backlog| backlog.usage)
             .unwrap_or_default()
     }
 
     /// Adds an event of `kib` to the backlogs of all `subscribers`, and returns each with its entry.
-    /// Returns `None`, and adds nothing, if one of them has no room.
+    /// Returns `None`, and adds nothing, if one of them has no room, or the publisher exceeds its share.
     pub(super) fn admit<T>(
         &self,
         publisher: ClientId,
@@ -127,9 +158,25 @@ impl EventBacklogs {
         kib: usize,
         free: EventUsage,
     ) -> Option<Vec<(T, PendingEvent)>> {
+        if subscribers.is_empty() {
+            return Some(Vec::new());
+        }
+
         let mut all = self.0.lock();
+        let held = all
+            .by_publisher
+            .get(&publisher)
+            .copied()
+            .unwrap_or_default();
+        if !held.is_publisher_within_share(kib, free) {
+            if PUBLISHER_WARNINGS.with(|warnings| warnings.is_due(publisher)) {
+                tracing::warn!(%publisher, events = held.events, "client has too many undelivered events");
+            }
+            return None;
+        }
+
         for (owner, _) in &subscribers {
-            let Some(backlog) = all.get_mut(owner) else {
+            let Some(backlog) = all.by_subscriber.get_mut(owner) else {
                 continue;
             };
             if backlog.has_room(publisher, free) {
@@ -147,14 +194,22 @@ impl EventBacklogs {
             return None;
         }
 
+        let held = all.by_publisher.entry(publisher).or_default();
+        held.events += 1;
+        held.kib += kib;
+        let event = Rc::new(CountedEvent {
+            backlogs: self.clone(),
+            publisher,
+            kib,
+        });
+
         let mut entries = Vec::with_capacity(subscribers.len());
         for (owner, subscriber) in subscribers {
-            all.entry(owner.clone()).or_default().add(publisher, kib);
+            let backlog = all.by_subscriber.entry(owner.clone()).or_default();
+            backlog.add(publisher, kib);
             let entry = PendingEvent {
-                backlogs: self.clone(),
+                event: Rc::clone(&event),
                 owner,
-                publisher,
-                kib,
                 has_found_replica: Cell::new(false),
             };
             entries.push((subscriber, entry));
@@ -163,25 +218,64 @@ impl EventBacklogs {
     }
 }
 
-/// Keeps an event in a subscriber's backlog until it is dropped.
-pub(super) struct PendingEvent {
+/// Keeps an event in its publisher's share until it is dropped.
+struct CountedEvent {
     backlogs: EventBacklogs,
-    pub(super) owner: BacklogOwner,
     publisher: ClientId,
     kib: usize,
+}
+
+impl Drop for CountedEvent {
+    fn drop(&mut self) {
+        let mut all = self.backlogs.0.lock();
+        let held = all.by_publisher.entry(self.publisher).or_default();
+        held.events -= 1;
+        held.kib -= self.kib;
+        if held.events == 0 {
+            all.by_publisher.remove(&self.publisher);
+        }
+    }
+}
+
+/// Keeps an event in a subscriber's backlog until it is dropped.
+pub(super) struct PendingEvent {
+    event: Rc<CountedEvent>,
+    pub(super) owner: BacklogOwner,
     /// A delivery to this subscriber has ended with another outcome than `gone`.
     pub(super) has_found_replica: Cell<bool>,
 }
 
+impl PendingEvent {
+    /// Waits until the publisher may have another delivery to the endpoint with this id. Its further
+    /// events wait here, so that those of other publishers can pass them.
+    pub(super) async fn acquire_publisher_permit(&self, endpoint: u64) -> OwnedSemaphorePermit {
+        let permit = self.publisher_permits(endpoint).acquire_owned().await;
+        permit.expect("the semaphore is never closed")
+    }
+
+    fn publisher_permits(&self, endpoint: u64) -> Arc<Semaphore> {
+        let mut all = self.event.backlogs.0.lock();
+        let backlog = all.by_subscriber.entry(self.owner.clone()).or_default();
+        let by_endpoint = backlog.permits.entry(self.event.publisher).or_default();
+
+        // Replicas come and go while a busy publisher's backlog is never empty.
+        if !by_endpoint.contains_key(&endpoint) {
+            by_endpoint.retain(|_, permits| Arc::strong_count(permits) > 1);
+        }
+        let new = || Arc::new(Semaphore::new(PUBLISHER_CONCURRENCY_MAX));
+        Arc::clone(by_endpoint.entry(endpoint).or_insert_with(new))
+    }
+}
+
 impl Drop for PendingEvent {
     fn drop(&mut self) {
-        let mut all = self.backlogs.0.lock();
-        let Some(backlog) = all.get_mut(&self.owner) else {
+        let mut all = self.event.backlogs.0.lock();
+        let Some(backlog) = all.by_subscriber.get_mut(&self.owner) else {
             return;
         };
-        backlog.remove(self.publisher, self.kib);
+        backlog.remove(self.event.publisher, self.event.kib);
         if backlog.usage.events == 0 {
-            all.remove(&self.owner);
+            all.by_subscriber.remove(&self.owner);
         }
     }
 }

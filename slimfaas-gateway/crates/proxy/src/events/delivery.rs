@@ -180,11 +180,11 @@ impl DeliveryTask {
         match &target {
             DeliveryTarget::Replica(subscriber, endpoint) => {
                 let receiver = EventReceiver::Function(subscriber.function());
-                TaskResult::Finished(self.send_to(receiver, endpoint, report).await)
+                TaskResult::Finished(self.send_to(receiver, endpoint, &pending, report).await)
             }
             DeliveryTarget::External(authorized, endpoint) => {
                 let receiver = EventReceiver::External(*authorized);
-                TaskResult::Finished(self.send_to(receiver, endpoint, report).await)
+                TaskResult::Finished(self.send_to(receiver, endpoint, &pending, report).await)
             }
             DeliveryTarget::Asleep(subscriber) => {
                 match self.wake_and_spawn(subscriber.clone(), pending).await {
@@ -200,6 +200,7 @@ impl DeliveryTask {
         &self,
         receiver: EventReceiver<'_>,
         endpoint: &Arc<Endpoint>,
+        pending: &PendingEvent,
         report: &mut DeliveryRecord,
     ) -> DeliveryOutcome {
         let external_policy = CallPolicy::queued_default();
@@ -210,6 +211,7 @@ impl DeliveryTask {
         let delivery = EndpointDelivery {
             core: &self.core,
             event: &self.event,
+            pending,
             receiver,
             endpoint,
             policy,
@@ -343,6 +345,7 @@ impl<'a> EventReceiver<'a> {
 struct EndpointDelivery<'a> {
     core: &'a Core,
     event: &'a PublishedEvent,
+    pending: &'a PendingEvent,
     receiver: EventReceiver<'a>,
     endpoint: &'a Arc<Endpoint>,
     policy: &'a CallPolicy,
@@ -444,14 +447,18 @@ impl EndpointDelivery<'_> {
         }
     }
 
-    /// Makes one attempt, after acquiring a permit of the target, a permit for concurrent
-    /// deliveries, and a slot. These waits have no timeout, since the event was accepted, but they
+    /// Makes one attempt, after acquiring the permits of the publisher, of the target and of the
+    /// gateway, and a slot. These waits have no timeout, since the event was accepted, but they
     /// end if the replica leaves.
     async fn attempt(&self, number: u32) -> EventAttempt {
         let acquire_permits = async {
+            let publisher_permit = self
+                .pending
+                .acquire_publisher_permit(self.endpoint.id)
+                .await;
             let target_permit = self.endpoint.deliveries.acquire().await;
             let gateway_permit = self.event.events.attempt_permits.acquire().await;
-            (target_permit, gateway_permit)
+            (publisher_permit, target_permit, gateway_permit)
         };
         let _permits = tokio::select! {
             biased; // most deliveries do not wait

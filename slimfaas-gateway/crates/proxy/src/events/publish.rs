@@ -52,7 +52,7 @@ pub(crate) async fn serve(
     mut outcome: RequestOutcome,
 ) -> Response<Body> {
     let connection = Rc::clone(&outcome.connection);
-    let destination = || Destination::Event(call.event.map(Box::from));
+    let destination = || destination_of(&call, &head);
     match connection.admit_to(destination, || connection.client(&head.headers)) {
         Ok(share) => outcome.share = share,
         Err(rejection) => return outcome.reject(rejection),
@@ -77,6 +77,13 @@ pub(crate) async fn serve(
     )
     .await;
     outcome.answer_or_reject(answer)
+}
+
+/// Returns the share of an event. Invalid ones have the share of those whose name is in the body.
+fn destination_of(call: &EventCall<'_>, head: &request::Parts) -> Destination {
+    let mode = cloud_event::mode(&head.headers).ok();
+    let name = mode.and_then(|mode| receive::name_in_head(call.event, mode, &head.headers).ok());
+    Destination::Event(name.flatten().map(Box::from))
 }
 
 /// Waits until enough subscribers are known to publish an event.

@@ -111,6 +111,12 @@ impl ApiRequest<'_> {
         self.connection.client(&self.head.headers)
     }
 
+    /// Returns whether proxies are declared. Otherwise [`Self::client`] may be any replica of an
+    /// ingress, and differ between two requests of one caller.
+    pub fn has_trusted_proxies(&self) -> bool {
+        !self.connection.gateway().trusted_proxies.is_empty()
+    }
+
     /// Authenticates the sender by its connection, which may take milliseconds the first time.
     pub async fn caller(&self) -> Caller {
         self.connection.caller(self.head).await

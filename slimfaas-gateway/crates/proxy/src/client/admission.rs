@@ -231,6 +231,11 @@ impl BudgetHolder {
         matches!(self.kind, HolderKind::Reserve(_))
     }
 
+    /// Returns whether it is a connection with several requests in progress.
+    pub(crate) fn is_shared(&self) -> bool {
+        matches!(&self.kind, HolderKind::Connection(activity) if activity.is_shared())
+    }
+
     pub(crate) fn is_revoked(&self) -> bool {
         matches!(*self.task.lock(), HolderTask::Revoked)
     }

@@ -8,7 +8,7 @@
 //! - the last eighth is for [`Destination`]s with few requests.
 //!
 //! A single client therefore stops before its function does, and the function's other clients are
-//! still served.
+//! still served. If those need the last eighth too, the largest client's requests are evicted.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,6 +16,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
+
+use super::admission::BudgetHolder;
+use crate::budget::Holding as _;
 
 /// Number of concurrent requests that a client or a destination may have as long as any connection
 /// is free.
@@ -34,11 +37,10 @@ const COUNTED_DIVISOR: u64 = 8;
 /// Ratio of what a client may hold of a queue to what it must leave free, as in the store's queues.
 pub(crate) const HELD_PER_FREE: u64 = 8;
 
-/// The part of the gateway for which a request holds its connection. Each has a share of its own.
+/// The part of the gateway for which a request holds its connection. Each has a share of its own,
+/// as have the synchronous calls of each function, which the function counts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Destination {
-    /// A synchronous call of this function, or a tunnel to it.
-    Call(FunctionId),
     /// An asynchronous call of this function that is being received or stored, or a report of its
     /// completion.
     Queue(FunctionId),
@@ -65,6 +67,11 @@ impl ConnectionUsage {
         self.used < self.limit / COUNTED_DIVISOR
     }
 
+    /// Returns whether the part that is kept for destinations with few requests is in use.
+    pub(crate) fn is_nearly_full(self) -> bool {
+        !self.admits_destination(u64::MAX)
+    }
+
     /// Returns whether a client of a trusted proxy that has `held` requests gets another one.
     pub(crate) fn admits_client(self, held: u64) -> bool {
         self.admits(held, CLIENT_HEADROOM_DIVISOR)
@@ -82,6 +89,12 @@ impl ConnectionUsage {
     }
 }
 
+/// Returns whether so few requests wait for a function that no share can be exceeded soon.
+#[inline]
+pub(crate) fn are_few_waiting(waiting: u32, waiting_max: u32) -> bool {
+    u64::from(waiting) <= u64::from(waiting_max) / COUNTED_DIVISOR
+}
+
 /// Returns whether a client with `held` requests may call a function for which `waiting` of at most
 /// `waiting_max` requests wait. All of its requests are taken to be among those.
 pub(crate) fn admits_waiting(held: u64, waiting: u32, waiting_max: u32) -> bool {
@@ -95,9 +108,15 @@ pub(crate) struct RequestShares(Arc<Mutex<RequestCounts>>);
 
 #[derive(Default)]
 struct RequestCounts {
-    by_client: BTreeMap<IpAddr, u64>,
+    /// The requests of each client, by their numbers.
+    by_client: BTreeMap<IpAddr, BTreeMap<u64, Evictable>>,
     by_destination: BTreeMap<Destination, u64>,
+    next_number: u64,
 }
+
+/// The connection to close in order to evict a request. It is `None` if the client is the peer,
+/// whose connections the budget evicts.
+pub(crate) type Evictable = Option<Arc<BudgetHolder>>;
 
 /// The numbers of other requests that were in progress when a request was counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,24 +126,64 @@ pub(crate) struct OtherRequests {
 }
 
 impl RequestShares {
-    /// Counts a request until the returned guard is dropped. `client` is an account.
+    /// Counts a request until the returned guard is dropped. `client` is an account. A synchronous
+    /// call has no `destination`.
     pub(crate) fn count(
         &self,
         client: IpAddr,
-        destination: Destination,
+        destination: Option<Destination>,
+        evictable: Evictable,
     ) -> (CountedRequest, OtherRequests) {
         let mut counts = self.0.lock();
-        let others = OtherRequests {
-            of_client: increment(&mut counts.by_client, client),
-            of_destination: increment(&mut counts.by_destination, destination.clone()),
+        let number = counts.next_number;
+        counts.next_number += 1;
+
+        let requests = counts.by_client.entry(client).or_default();
+        let mut others = OtherRequests {
+            of_client: requests.len() as u64,
+            of_destination: 0,
         };
+        requests.insert(number, evictable);
+
+        if let Some(destination) = &destination {
+            let count = counts.by_destination.entry(destination.clone());
+            let count = count.or_default();
+            others.of_destination = *count;
+            *count += 1;
+        }
 
         let counted = CountedRequest {
             shares: self.clone(),
             client,
+            number,
             destination,
         };
         (counted, others)
+    }
+
+    /// Evicts the newest request of the largest client, if that exceeds its share and has more than
+    /// twice the `held` requests of the client that needs the room. Returns the largest client then.
+    pub(crate) fn evict_for(&self, held: u64, usage: ConnectionUsage) -> Option<IpAddr> {
+        let mut counts = self.0.lock();
+        let clients = counts.by_client.iter_mut();
+        let (client, requests) = clients.max_by_key(|(_, requests)| requests.len())?;
+
+        let largest = requests.len() as u64;
+        if usage.admits_client(largest) || largest <= 2 * held {
+            return None;
+        }
+
+        // A shared HTTP/2 connection may have the requests of other clients.
+        let (number, holder) = requests.iter().rev().find_map(|(number, holder)| {
+            let holder = holder.as_ref().filter(|holder| !holder.is_shared())?;
+            Some((*number, Arc::clone(holder)))
+        })?;
+        requests.remove(&number);
+        let client = *client;
+        drop(counts);
+
+        holder.revoke();
+        Some(client)
     }
 }
 
@@ -132,32 +191,28 @@ impl RequestShares {
 pub(crate) struct CountedRequest {
     shares: RequestShares,
     client: IpAddr,
-    destination: Destination,
+    number: u64,
+    destination: Option<Destination>,
 }
 
 impl Drop for CountedRequest {
     fn drop(&mut self) {
         let mut counts = self.shares.0.lock();
-        decrement(&mut counts.by_client, &self.client);
-        decrement(&mut counts.by_destination, &self.destination);
-    }
-}
+        if let Some(requests) = counts.by_client.get_mut(&self.client) {
+            requests.remove(&self.number);
+            if requests.is_empty() {
+                counts.by_client.remove(&self.client);
+            }
+        }
 
-/// Returns the former count.
-fn increment<K: Ord>(counts: &mut BTreeMap<K, u64>, key: K) -> u64 {
-    let count = counts.entry(key).or_default();
-    *count += 1;
-    *count - 1
-}
-
-fn decrement<K: Ord>(counts: &mut BTreeMap<K, u64>, key: &K) {
-    let Some(count) = counts.get_mut(key) else {
-        return;
-    };
-
-    *count -= 1;
-    if *count == 0 {
-        counts.remove(key);
+        if let Some(destination) = &self.destination
+            && let Some(count) = counts.by_destination.get_mut(destination)
+        {
+            *count -= 1;
+            if *count == 0 {
+                counts.by_destination.remove(destination);
+            }
+        }
     }
 }
 
@@ -207,7 +262,8 @@ mod tests {
     fn counts_requests_until_they_end() {
         let shares = RequestShares::default();
         let count = |host: u8, function| {
-            shares.count([10, 0, 0, host].into(), Destination::LongPoll(function))
+            let destination = Some(Destination::LongPoll(function));
+            shares.count([10, 0, 0, host].into(), destination, None)
         };
         let others = |of_client, of_destination| OtherRequests {
             of_client,

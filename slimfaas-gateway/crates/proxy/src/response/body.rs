@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use futures::future::{FutureExt as _, LocalBoxFuture, MaybeDone, maybe_done};
+use futures::future::{FutureExt as _, LocalBoxFuture, MaybeDone, maybe_done, select};
 use futures::stream::{self, LocalBoxStream, StreamExt as _};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
@@ -91,10 +91,15 @@ impl Body {
         })))
     }
 
-    /// Ends a body of [`Self::chunks`] when `end` is ready. Other bodies are not affected.
+    /// Ends a body of [`Self::chunks`] when `end`, or that of an earlier call, is ready. Other bodies
+    /// are not affected.
     pub fn end_at(&mut self, end: impl Future<Output = ()> + 'static) {
         if let BodyKind::Chunks(chunks) = &mut self.kind {
-            chunks.end = Some(maybe_done(end.boxed_local()));
+            let end = match chunks.end.take() {
+                Some(earlier) => select(earlier, end.boxed_local()).map(drop).boxed_local(),
+                None => end.boxed_local(),
+            };
+            chunks.end = Some(maybe_done(end));
         }
     }
 

@@ -249,6 +249,8 @@ struct JobHandler<'a> {
     caller: Caller,
     /// The address to which the request is accounted.
     client: IpAddr,
+    /// Proxies are declared, so `client` is the caller's own address.
+    is_client_known: bool,
     /// The request has a token that allows it to use every job.
     is_operator: bool,
     /// The definitions of the job's namespace were complete before the job was looked up.
@@ -272,6 +274,7 @@ impl<'a> JobHandler<'a> {
             job,
             caller,
             client: request.client(),
+            is_client_known: request.has_trusted_proxies(),
             is_operator: api.tokens.is_authorized(request.head),
         })
     }
@@ -292,10 +295,13 @@ impl<'a> JobHandler<'a> {
     }
 
     /// Returns whether the caller may delete a run or a schedule of `owner`. Every client may use a
-    /// public job, so an external one must not remove the work of others.
+    /// public job, so an external one must not remove the work of others. The id is no proof, since
+    /// the lists show it. Behind an undeclared proxy the address is none either, and any caller may
+    /// delete, as in SlimFaas (.NET).
     fn may_delete(&self, owner: ClientId) -> bool {
         self.requester() == Requester::Inside
             || owner == ClientId::of(self.client)
+            || !self.is_client_known
             || !self.jobs.records_clients()
     }
 

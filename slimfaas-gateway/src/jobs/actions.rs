@@ -404,6 +404,7 @@ mod tests {
             client: ClientId::Gateway,
             spec_bytes: 0,
             round: 0,
+            turns_of: ClientId::Gateway,
         }
     }
 

@@ -60,7 +60,7 @@ pub(super) async fn propose(jobs: &Jobs, command: Command) -> Result<(), RetryLa
             }
             Ok(())
         }
-        // Any client of a public job can cause this, twice a second for each of its schedules.
+        // Several schedules were due at once. The next pass warns of those that still have no room.
         Reply::Refused(Limit::ClientShare) => {
             tracing::debug!("client has too many queued runs; will retry its schedule");
             Err(RetryLater)

@@ -135,6 +135,7 @@ impl Jobs {
         sender: Option<TraceContext>,
         key: Option<IdempotencyKey>,
     ) -> Result<Stored<RunId>, JobsError> {
+        self.wait_for_version().await?;
         let PreparedRun { run, share } =
             self.new_run(job, spec, submitter.requester, submitter, |_id| sender)?;
         let id = run.id;
@@ -176,6 +177,7 @@ impl Jobs {
         submitter: Submitter,
         key: Option<IdempotencyKey>,
     ) -> Result<Stored<ScheduleId>, JobsError> {
+        self.wait_for_version().await?;
         let id = ScheduleId::new(clock::unix_millis(), random());
         let spec = self.encoded(&WithOrigin {
             spec: request,
@@ -261,11 +263,16 @@ impl Jobs {
         }
 
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        let turns_of = match requester {
+            Requester::Inside => ClientId::Gateway,
+            Requester::Outside => submitter.client,
+        };
         TotalLimits {
             count: requester.share(count),
             share: Some(JobShare {
                 client: submitter.client,
                 total_bytes: u64::from(requester.share(bytes)),
+                turns_of,
             }),
         }
     }
@@ -274,6 +281,13 @@ impl Jobs {
     /// version 3.
     pub(crate) fn records_clients(&self) -> bool {
         self.store.version() >= VERSION_BACKOFF
+    }
+
+    /// Waits for the cluster version that follows a start, so that the first runs and schedules have
+    /// their clients too. It does not wait for the upgrade of a peer.
+    async fn wait_for_version(&self) -> Result<(), StoreError> {
+        self.store.reaches_version(VERSION_BACKOFF, TIMEOUT).await?;
+        Ok(())
     }
 
     fn encoded(&self, value: &impl serde::Serialize) -> Result<Bytes, JobsError> {

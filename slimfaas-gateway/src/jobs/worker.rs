@@ -8,6 +8,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use futures::future::join_all;
 use slimfaas_model::backoff::Backoff;
+use slimfaas_model::client::ClientId;
 use slimfaas_model::cron::ConcurrencyPolicy;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
@@ -19,7 +20,7 @@ use slimfaas_platform::drain;
 use slimfaas_platform::workers::changed_or_pending;
 use slimfaas_registry::wake::Wake;
 use slimfaas_store::state::jobs::command::{JobCommand, NewRun};
-use slimfaas_store::state::jobs::plan::{JobsView, RunPhase};
+use slimfaas_store::state::jobs::plan::{JobsView, RunPhase, limit_reached};
 use slimfaas_store::state::queue::command::{Command, ScheduledWork};
 use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
 use slimfaas_store::{Role, Store, StoreError};
@@ -85,6 +86,8 @@ pub struct JobsWorker {
     missing: GracePeriods<RunId>,
     /// Queued runs whose job or dependency does not exist.
     unsatisfiable: GracePeriods<RunId>,
+    /// The jobs and clients whose due schedules had no room for their runs in the last pass.
+    postponed: BTreeSet<(FunctionId, ClientId)>,
     /// Requests in progress, by their task in `requests`.
     pending_actions: BTreeMap<task::Id, (RunId, RunAction)>,
     requests: JoinSet<Result<(), RetryLater>>,
@@ -143,6 +146,7 @@ impl JobsWorker {
             recent_actions: BTreeMap::new(),
             missing: GracePeriods::new(MISSING_AFTER),
             unsatisfiable: GracePeriods::new(UNSATISFIABLE_AFTER),
+            postponed: BTreeSet::new(),
             pending_actions: BTreeMap::new(),
             requests: JoinSet::new(),
         }
@@ -209,7 +213,7 @@ impl JobsWorker {
 
     /// Adds the commands that store, remove and fire schedules to `pass`, and repeats the pass when
     /// the next schedule is due.
-    fn reconcile_schedules(&self, view: &JobsView, pass: &mut Pass) {
+    fn reconcile_schedules(&mut self, view: &JobsView, pass: &mut Pass) {
         // After a start, the log time may still jump, so it cannot tell which instants are due.
         if !self.jobs.store.is_time_settled() {
             pass.repeat_within(RETRY_DELAY);
@@ -228,16 +232,52 @@ impl JobsWorker {
         let actions = actions::decide_schedules(view, &specs, &listing, now);
 
         let changes = actions.commands.into_iter().map(Command::Job);
-        let firings = actions
-            .due
-            .iter()
-            .filter_map(|due| self.command_for_due_schedule(view, due));
-        pass.commands.extend(changes.chain(firings));
+        pass.commands.extend(changes);
+        self.fire_schedules(view, &actions.due, pass);
 
         if let Some(next) = actions.next {
             let until_next = (next - now).to_std().unwrap_or(Duration::ZERO);
             pass.repeat_within(until_next);
         }
+    }
+
+    /// Adds the commands for due schedules to `pass`. A schedule whose run has no room stays due until
+    /// a change of the runs, without a command: each would write its spec to the log.
+    fn fire_schedules(&mut self, view: &JobsView, due: &[DueSchedule], pass: &mut Pass) {
+        let mut postponed = BTreeSet::new();
+        for due in due {
+            let holder = (due.job.clone(), due.client);
+            if postponed.contains(&holder) {
+                continue;
+            }
+            let Some(command) = self.command_for_due_schedule(view, due) else {
+                continue;
+            };
+
+            let limit = match &command {
+                Command::Tick {
+                    work: ScheduledWork::RunWithin { run, share },
+                    ..
+                } => limit_reached(&view.runs, run, *share),
+                _ => None,
+            };
+            let Some(limit) = limit else {
+                pass.commands.push(command);
+                continue;
+            };
+
+            if !self.postponed.contains(&holder) {
+                self.jobs.stats.rejected_runs.add(1, &[]);
+                tracing::warn!(
+                    job = %due.job,
+                    client = %due.client,
+                    limit = limit.as_str(),
+                    "too many queued runs; will retry the schedule"
+                );
+            }
+            postponed.insert(holder);
+        }
+        self.postponed = postponed;
     }
 
     /// Compares the runs of the log with those of the orchestrator. Sends the resulting requests,

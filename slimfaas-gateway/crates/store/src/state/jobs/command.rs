@@ -182,6 +182,9 @@ record! {
         pub client: ClientId,
         /// Limit of the queued runs, or of the requested schedules, of all jobs in bytes.
         pub total_bytes: u64,
+        /// The client whose turns a run takes. All internal callers take those of the gateway, so
+        /// their runs start in order of arrival.
+        pub turns_of: ClientId,
     }
 }
 

@@ -47,6 +47,8 @@ record! {
         /// Runs of a job start by round, and then by `order`. A client has one run in each round, so
         /// that clients take turns.
         pub round: u64 as trailing,
+        /// The client whose turns the run takes; see [`JobShare::turns_of`].
+        pub turns_of: ClientId as trailing,
     }
 }
 
@@ -246,6 +248,7 @@ impl JobRegistry {
                     client: ClientId::Gateway,
                     spec_bytes: 0,
                     round: 0,
+                    turns_of: ClientId::Gateway,
                 };
                 self.put(id, run, tables)?
             }
@@ -335,6 +338,7 @@ impl JobRegistry {
             client: ClientId::Gateway,
             spec_bytes: 0,
             round: 0,
+            turns_of: ClientId::Gateway,
         };
         self.put(run.id, queued, tables)
     }
@@ -349,9 +353,13 @@ impl JobRegistry {
         if self.runs.contains_key(&run.id) {
             return Ok(Reply::Done);
         }
+        if let Some(limit) = limit_reached(&self.runs, &run, share) {
+            return Ok(Reply::Refused(limit));
+        }
 
         let queued = JobRun {
-            round: self.next_round(&run.job, share.client),
+            round: self.next_round(&run.job, share.turns_of),
+            turns_of: share.turns_of,
             job: run.job,
             order: self.next_order,
             queued_ms: now_ms,
@@ -360,31 +368,29 @@ impl JobRegistry {
             client: share.client,
             spec_bytes: run.spec.len() as u64,
         };
-        let limits = item_limits(run.job_max, run.total_max, share);
-        let stored = self.queued_runs().map(JobRun::item);
-        if let Err(exceeded) = check_room(queued.item(), stored, limits) {
-            return Ok(Reply::Refused(exceeded.limit_of_runs()));
-        }
-
         tables.put(StateTable::JobSpecs, &run.id.0, &run.spec)?;
         self.put(run.id, queued, tables)
     }
 
-    fn queued_runs(&self) -> impl Iterator<Item = &JobRun> {
-        let runs = self.runs.values();
-        runs.filter(|run| run.phase == RunPhase::Queued)
-    }
+    /// Returns the round of a new run: the job's current one, or the one after the last queued run
+    /// with the same turns. This is start-time fair queuing (Goyal, Vin and Cheng, 1996).
+    fn next_round(&self, job: &FunctionId, turns_of: ClientId) -> u64 {
+        let mut first_queued = None;
+        let mut earliest = 0;
 
-    /// Returns the round of a new run: the one after the client's last queued run, or else the
-    /// job's current one. This is start-time fair queuing (Goyal, Vin and Cheng, 1996).
-    fn next_round(&self, job: &FunctionId, client: ClientId) -> u64 {
-        let of_job = || self.queued_runs().filter(|run| run.job == *job);
+        for run in self.runs.values().filter(|run| run.job == *job) {
+            // A run that waits for a dependency stays in an old round, while later ones start.
+            if run.phase != RunPhase::Queued {
+                earliest = earliest.max(run.round);
+                continue;
+            }
 
-        let of_client = of_job().filter(|run| run.client == client);
-        match of_client.map(|run| run.round).max() {
-            Some(last) => last + 1,
-            None => of_job().map(|run| run.round).min().unwrap_or(0),
+            first_queued = Some(run.round.min(first_queued.unwrap_or(u64::MAX)));
+            if run.turns_of == turns_of {
+                earliest = earliest.max(run.round + 1);
+            }
         }
+        earliest.max(first_queued.unwrap_or(0))
     }
 
     fn start(
@@ -638,6 +644,24 @@ impl JobRegistry {
             self.counts.remove(&run.job);
         }
     }
+}
+
+/// Returns the limit or share that `run` would exceed, or `None` if it can be added to `runs`.
+pub fn limit_reached(
+    runs: &BTreeMap<RunId, JobRun>,
+    run: &NewRun,
+    share: JobShare,
+) -> Option<Limit> {
+    let new = JobItem {
+        job: &run.job,
+        client: share.client,
+        spec_bytes: run.spec.len() as u64,
+    };
+    let queued = runs.values().filter(|run| run.phase == RunPhase::Queued);
+    let limits = item_limits(run.job_max, run.total_max, share);
+
+    let exceeded = check_room(new, queued.map(JobRun::item), limits).err()?;
+    Some(exceeded.limit_of_runs())
 }
 
 fn item_limits(job_max: u32, total_max: u32, share: JobShare) -> ItemLimits {

@@ -14,6 +14,10 @@ use crate::state::share::{Amount, HELD_PER_FREE, admits};
 /// Approximate size in bytes of a run's or schedule's rows, without its spec.
 pub const ROW_BYTES: u64 = 256;
 
+/// One item counts as at most one part in this many of the limit on bytes. On a small volume, a
+/// large item is therefore neither rejected forever, nor keeps out all others.
+const ITEM_BYTES_DIVISOR: u64 = 4;
+
 /// A queued run or a requested schedule.
 #[derive(Clone, Copy)]
 pub(super) struct JobItem<'a> {
@@ -23,9 +27,8 @@ pub(super) struct JobItem<'a> {
 }
 
 impl JobItem<'_> {
-    fn add_to(self, amount: &mut Amount) {
-        amount.count += 1;
-        amount.bytes += self.spec_bytes + ROW_BYTES;
+    fn counted_bytes(self, limits: ItemLimits) -> u64 {
+        (self.spec_bytes + ROW_BYTES).min(limits.total.bytes / ITEM_BYTES_DIVISOR)
     }
 }
 
@@ -74,21 +77,26 @@ struct JobHoldings {
 }
 
 impl JobHoldings {
-    fn around<'a>(new: JobItem<'_>, stored: impl Iterator<Item = JobItem<'a>>) -> Self {
+    fn around<'a>(
+        new: JobItem<'_>,
+        stored: impl Iterator<Item = JobItem<'a>>,
+        limits: ItemLimits,
+    ) -> Self {
         let mut holdings = Self::default();
         for item in stored {
             let is_of_job = item.job == new.job;
             let is_of_client = item.client == new.client;
+            let bytes = item.counted_bytes(limits);
 
-            item.add_to(&mut holdings.total);
+            holdings.total.add_item(bytes);
             if is_of_job {
-                item.add_to(&mut holdings.of_job);
+                holdings.of_job.add_item(bytes);
             }
             if is_of_client {
-                item.add_to(&mut holdings.of_client);
+                holdings.of_client.add_item(bytes);
             }
             if is_of_job && is_of_client {
-                item.add_to(&mut holdings.of_client_in_job);
+                holdings.of_client_in_job.add_item(bytes);
             }
         }
         holdings
@@ -101,21 +109,20 @@ pub(super) fn check_room<'a>(
     stored: impl Iterator<Item = JobItem<'a>>,
     limits: ItemLimits,
 ) -> Result<(), Exceeded> {
-    let held = JobHoldings::around(new, stored);
-    let bytes = new.spec_bytes + ROW_BYTES;
+    let held = JobHoldings::around(new, stored, limits);
+    let bytes = new.counted_bytes(limits);
 
     let free_in_job = u64::from(limits.job_max).saturating_sub(held.of_job.count);
     if free_in_job == 0 {
         return Err(Exceeded::Job);
     }
-    // One item always fits, so that no retry of a large one is futile.
-    if held.total.count == 0 {
-        return Ok(());
-    }
 
+    // External callers may fill three quarters of the bytes, which a private job must not use up.
+    let job_bytes_max = limits.total.bytes - limits.total.bytes / 3;
+    let free_bytes_in_job = job_bytes_max.saturating_sub(held.of_job.bytes);
     let room_of_job = Amount {
         count: room(held.of_job.count, held.total.count, limits.total.count),
-        bytes: room(held.of_job.bytes, held.total.bytes, limits.total.bytes),
+        bytes: room(held.of_job.bytes, held.total.bytes, limits.total.bytes).min(free_bytes_in_job),
     };
     if room_of_job.count == 0 || room_of_job.bytes < bytes {
         return Err(Exceeded::AllJobs);
@@ -210,11 +217,27 @@ mod tests {
     }
 
     #[test]
-    fn one_item_fits_whatever_its_size() {
-        let [job, ..] = jobs();
-        let large = item(&job, 1, 2 << 20);
+    fn items_above_the_limit_fit_and_leave_room_for_other_clients() {
+        let [job, other, ..] = jobs();
+        let mut stored = Vec::new();
+        fill(&mut stored, item(&job, 1, 2 << 20));
 
-        assert_eq!(check(&[], large), Ok(()));
-        assert_eq!(check(&[large], item(&job, 2, 2)), Err(Exceeded::AllJobs));
+        assert_eq!(stored.len(), 2);
+        assert_eq!(check(&stored, item(&job, 2, 2)), Ok(()));
+        assert_eq!(check(&stored, item(&other, 2, 2 << 20)), Ok(()));
+    }
+
+    #[test]
+    fn a_private_job_leaves_room_for_the_external_callers_of_others() {
+        let [private, public, ..] = jobs();
+        let mut stored = Vec::new();
+        for host in 1..100 {
+            fill(&mut stored, item(&private, host, 30_000));
+        }
+
+        let mut external = LIMITS;
+        external.total.bytes -= LIMITS.total.bytes / 4;
+        let new = item(&public, 100, 30_000);
+        assert_eq!(check_room(new, stored.into_iter(), external), Ok(()));
     }
 }

@@ -468,25 +468,55 @@ fn schedules_created_while_the_log_was_behind_do_not_fire_for_the_past() {
     assert_eq!(machine.last_ms(9), 9000);
 }
 
+/// Queues a run of the client `host`, which takes the turns of the client `turns_of`.
+fn queue_in_turn(machine: &mut Machine, run: NewRun, host: u8, turns_of: u8) {
+    let run = NewRun {
+        job: job(0),
+        job_max: 100,
+        total_max: 100,
+        ..run
+    };
+    let share = JobShare {
+        client: ClientId::of([192, 0, 2, host].into()),
+        total_bytes: 1 << 20,
+        turns_of: ClientId::of([192, 0, 2, turns_of].into()),
+    };
+    let reply = machine.apply(JobCommand::RunWithin { run, share }, 1);
+    assert_eq!(reply, Reply::Done);
+}
+
+#[test]
+fn runs_with_the_same_turns_keep_their_order() {
+    let mut machine = Machine::default();
+    for (number, host) in (0..).zip([1, 1, 2]) {
+        queue_in_turn(&mut machine, new_run(number), host, 9);
+    }
+
+    let rounds: Vec<u64> = machine.view().runs.values().map(|run| run.round).collect();
+    assert_eq!(rounds, [0, 1, 2]);
+}
+
+#[test]
+fn a_blocked_run_does_not_hold_back_the_current_round() {
+    let mut machine = Machine::default();
+    for number in 0..3 {
+        queue_in_turn(&mut machine, new_run(number), 1, 1);
+    }
+    let start = JobCommand::Start {
+        id: new_run(2).id,
+        concurrency: 1,
+    };
+    assert_eq!(machine.apply(start, 1), Reply::Done);
+
+    queue_in_turn(&mut machine, new_run(3), 2, 2);
+    assert_eq!(machine.view().runs[&new_run(3).id].round, 2);
+}
+
 #[test]
 fn clients_take_turns_and_their_runs_survive_a_restart() {
     let mut machine = Machine::default();
-    let hosts = [1, 1, 1, 2, 2, 3];
-    for (number, host) in (0..).zip(hosts) {
-        let run = NewRun {
-            job: job(0),
-            job_max: 100,
-            total_max: 100,
-            ..new_run(number)
-        };
-        let share = JobShare {
-            client: ClientId::of([192, 0, 2, host].into()),
-            total_bytes: 1 << 20,
-        };
-        assert_eq!(
-            machine.apply(JobCommand::RunWithin { run, share }, 1),
-            Reply::Done
-        );
+    for (number, host) in (0..).zip([1, 1, 1, 2, 2, 3]) {
+        queue_in_turn(&mut machine, new_run(number), host, host);
     }
 
     let rounds: Vec<u64> = machine.view().runs.values().map(|run| run.round).collect();

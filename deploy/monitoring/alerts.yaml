@@ -215,6 +215,22 @@ spec:
           annotations:
             summary: "The gateways in {{ $labels.namespace }} reject asynchronous calls or events: {{ $labels.reason }}."
             runbook: Callers that do not retry lose this work. `slimfaas_async_refused_total` names the full queues.
+        - alert: SlimFaasConnectionsRejected
+          expr: |-
+            sum by (namespace, reason) (
+              increase(slimfaas_rejections_total{reason=~"too-many-connections|too-many-waiting"}[5m])
+            ) > 0
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: "The gateways in {{ $labels.namespace }} reject requests: {{ $labels.reason }}."
+            runbook: The gateways' log names a client that exceeds its share. Block it at the ingress, or raise the memory limit.
+        - alert: SlimFaasJobRunsRejected
+          expr: sum by (namespace) (increase(slimfaas_job_runs_refused_total[15m])) > 0
+          labels: {severity: warning}
+          annotations:
+            summary: "The gateways in {{ $labels.namespace }} reject or postpone runs of jobs."
+            runbook: With the admin token, `GET /job/NAME` shows the client of each queued run; see docs/jobs.md.
         - alert: SlimFaasQueuePaused
           expr: max by (namespace, function) (slimfaas_function_queue_paused) > 0
           for: 15m

@@ -89,6 +89,14 @@ tests:
       - {series: 'slimfaas_rejections_total{namespace="ill", pod="slimfaas-0", reason="queue-full"}', values: 0x16 3x4}
       - {series: 'slimfaas_rejections_total{namespace="well", pod="slimfaas-0", reason="queue-full"}', values: 3x21}
 
+      # SlimFaasConnectionsRejected: now; in the past.
+      - {series: 'slimfaas_rejections_total{namespace="ill", pod="slimfaas-0", reason="too-many-waiting"}', values: 0x16 3x4}
+      - {series: 'slimfaas_rejections_total{namespace="well", pod="slimfaas-0", reason="too-many-waiting"}', values: 3x21}
+
+      # SlimFaasJobRunsRejected: the first rejection; an old one.
+      - {series: 'slimfaas_job_runs_refused_total{namespace="ill"}', values: 0x10 1x10}
+      - {series: 'slimfaas_job_runs_refused_total{namespace="well"}', values: 1x21}
+
       # SlimFaasQueuePaused: for long; during a repair.
       - {series: 'slimfaas_function_queue_paused{namespace="ill", function="broken"}', values: 1x21}
       - {series: 'slimfaas_function_queue_paused{namespace="well", function="busy"}', values: 0x15 1x5}
@@ -248,6 +256,8 @@ tests:
           - {value: 1, labels: '{alertname="SlimFaasEventsLost", namespace="ill", event="paid", outcome="cut"}'}
           - {value: 1, labels: '{alertname="SlimFaasEventsLost", namespace="ill", outcome="gone"}'}
           - {value: 1, labels: '{alertname="SlimFaasWorkRejected", namespace="ill", reason="queue-full"}'}
+          - {value: 1, labels: '{alertname="SlimFaasConnectionsRejected", namespace="ill", reason="too-many-waiting"}'}
+          - {value: 1, labels: '{alertname="SlimFaasJobRunsRejected", namespace="ill"}'}
           - {value: 1, labels: '{alertname="SlimFaasQueuePaused", namespace="ill", function="broken"}'}
           - {value: 1, labels: '{alertname="SlimFaasOrderedCallsStuck", namespace="ill", function="broken"}'}
           - {value: 1, labels: '{alertname="SlimFaasJobRunsFailed", namespace="ill", outcome="failed"}'}

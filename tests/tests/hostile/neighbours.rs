@@ -3,7 +3,8 @@
 //! another function get no rejection, and lose nothing.
 //!
 //! The attack has phases, each of which lasts until it has reached its limit. The last one mixes
-//! everything.
+//! everything. The honest clients use every route throughout. The local mode has jobs but no fast
+//! path, so the attack also runs against a gateway with fixed functions.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -14,9 +15,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use serde_json::json;
+use serde_json::{Value, json};
 use slimfaas_tests::backend::Backend;
-use slimfaas_tests::gateway::Gateway;
+use slimfaas_tests::gateway::{Fixed, Gateway};
 use slimfaas_tests::http1::{Answer, Connection, header, wait_until};
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::random::Random;
@@ -26,7 +27,8 @@ use super::proxied::{
     ATTACKER, HONEST, PROXY, ProxiedClient, TIMEOUT, close_answered, created_id, location,
 };
 
-/// Environment variable with the duration in seconds. If it is set, the volume has the chart's size.
+/// Environment variable with the duration in seconds. If it is set, the volume has the chart's size,
+/// and asynchronous calls have the default timeout and retries.
 const SECONDS: &str = "SLIMFAAS_NEIGHBOUR_SECONDS";
 const SEED: &str = "SLIMFAAS_NEIGHBOUR_SEED";
 
@@ -46,25 +48,33 @@ const HANGING_MAX: usize = 1250;
 /// Least bytes that a finished call with a key retains.
 const RETAINED_BYTES: usize = 384;
 
-/// Calls that an honest client stores in each phase. They stay far below any share.
-const HONEST_CALLS_PER_PHASE: usize = 6;
+/// An honest client stores one call in each phase for this many bytes of its function's quota.
+const QUOTA_BYTES_PER_HONEST_CALL: usize = 64 << 10;
+
+/// Further subscribers of the attacked event, which multiply its memory as replicas would.
+const LISTENERS: [&str; 4] = ["listener-1", "listener-2", "listener-3", "listener-4"];
 
 static FILLER: [u8; 64 << 10] = [b'x'; 64 << 10];
 
 struct Scale {
     duration: Duration,
     volume: usize,
+    async_policy: Value,
 }
 
 impl Scale {
     fn from_environment() -> Result<Self> {
-        let (seconds, volume) = match std::env::var(SECONDS) {
-            Ok(text) => (text.parse().context(SECONDS)?, 2048 * MIB),
-            Err(_unset) => (20, 16 * MIB),
+        let Ok(seconds) = std::env::var(SECONDS) else {
+            return Ok(Self {
+                duration: Duration::from_secs(16),
+                volume: 16 * MIB,
+                async_policy: json!({ "HttpTimeout": 2, "TimeoutRetries": [] }),
+            });
         };
         Ok(Self {
-            duration: Duration::from_secs(seconds),
-            volume,
+            duration: Duration::from_secs(seconds.parse().context(SECONDS)?),
+            volume: 2048 * MIB,
+            async_policy: json!({}),
         })
     }
 
@@ -111,32 +121,32 @@ fn serve_function(stream: &TcpStream, first_head: &str) -> Result<()> {
     }
 }
 
-fn start_gateway(backend: &Backend, scratch: &Scratch, scale: &Scale) -> Result<Gateway> {
-    let policy = json!({ "HttpTimeout": 2, "TimeoutRetries": [] });
-    let function = |event: &str| {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Local,
+    Fixed,
+}
+
+fn start_gateway(
+    mode: Mode,
+    backend: &Backend,
+    scratch: &Scratch,
+    scale: &Scale,
+) -> Result<Gateway> {
+    let url = format!("http://{}", backend.address);
+    let annotations = |event: &str| {
         json!({
-            "debugUrl": format!("http://{}", backend.address),
-            "annotations": {
-                "SlimFaas/Function": "true",
-                "SlimFaas/ResultTtlSeconds": "86400",
-                "SlimFaas/ExternalOptions": "Delay:2592000,OrderingKey",
-                "SlimFaas/CallbackUrls": format!("/function/sink,http://{}", backend.address),
-                "SlimFaas/SubscribeEvents": event,
-                "SlimFaas/Configuration":
-                    json!({ "DefaultAsync": policy, "DefaultPublish": policy }).to_string(),
-            },
+            "SlimFaas/Function": "true",
+            "SlimFaas/ResultTtlSeconds": "86400",
+            "SlimFaas/ExternalOptions": "Delay:2592000,OrderingKey",
+            "SlimFaas/CallbackUrls": format!("/function/sink,{url}"),
+            "SlimFaas/SubscribeEvents": event,
+            "SlimFaas/Configuration": json!({ "DefaultAsync": scale.async_policy }).to_string(),
         })
     };
-    let job = json!({
-        "command": ["/bin/sh", "-c", "exec sleep 10000", "sh"],
-        "annotations": { "SlimFaas/Job": "true", "SlimFaas/DefaultVisibility": "Public" },
-    });
-    let manifest = json!({
-        "schemaVersion": 1,
-        "name": "neighbours",
-        "functions": { "attacked": function("attacked"), "other": function("other"), "sink": function("sink") },
-        "jobs": { "attacked-job": job, "other-job": job },
-    });
+    let called = ["attacked", "other", "sink"].map(|name| (name, annotations(name)));
+    let listeners = LISTENERS.map(|name| (name, annotations("attacked")));
+    let functions = called.into_iter().chain(listeners);
 
     let token_file = scratch.path().join("token");
     std::fs::write(&token_file, TOKEN)?;
@@ -150,6 +160,32 @@ fn start_gateway(backend: &Backend, scratch: &Scratch, scale: &Scale) -> Result<
         ("SlimFaas__Limits__MemoryBytes", "256MiB"),
         ("SlimFaas__Store__VolumeBytes", &volume),
     ];
+
+    if mode == Mode::Fixed {
+        let store = scratch.path().join("store");
+        std::fs::create_dir(&store)?;
+        let mut fixed = Fixed::new().set("SlimFaas__Store__Directory", store.display());
+        for (name, annotations) in functions {
+            fixed = fixed.function(name, &url, &annotations);
+        }
+        for (name, value) in environment {
+            fixed = fixed.set(name, value);
+        }
+        return fixed.start_ready();
+    }
+
+    let job = json!({
+        "command": ["/bin/sh", "-c", "exec sleep 10000", "sh"],
+        "annotations": { "SlimFaas/Job": "true", "SlimFaas/DefaultVisibility": "Public" },
+    });
+    let mut manifest = json!({
+        "schemaVersion": 1,
+        "name": "neighbours",
+        "jobs": { "attacked-job": job, "other-job": job },
+    });
+    for (name, annotations) in functions {
+        manifest["functions"][name] = json!({ "debugUrl": url, "annotations": annotations });
+    }
     Gateway::local_manifest(&manifest.to_string(), &environment)
 }
 
@@ -206,6 +242,8 @@ struct Attack<'a> {
     callback_server: &'a str,
     /// The status URL of a delayed call, for long polls.
     delayed_call: &'a str,
+    /// Further requests of the last phase, without a body.
+    other_requests: &'a [String],
     is_over: AtomicBool,
     rejections: AtomicUsize,
     retained: AtomicUsize,
@@ -234,6 +272,13 @@ impl Attack<'_> {
         random.below(limit + 1)
     }
 
+    fn padding(random: &mut Random, bytes_max: usize) -> String {
+        format!(
+            "X-Padding: x{}\r\n",
+            "x".repeat(Self::size(random, bytes_max))
+        )
+    }
+
     fn options(&self, random: &mut Random) -> String {
         let number = random.below(1 << 30);
         let callback = random.pick(&["/function/sink", self.callback_server]);
@@ -246,6 +291,7 @@ impl Attack<'_> {
                 random.pick(&["200", "404", "500"])
             ),
             "Prefer: wait=1\r\n".to_owned(),
+            Self::padding(random, 24_000),
         ];
 
         let chosen = options.into_iter().filter(|_| random.below(3) == 0);
@@ -307,22 +353,40 @@ impl Attack<'_> {
                 )
             }
             Phase::Events => {
-                let line = "POST /publish-event/attacked/hang".to_owned();
-                let body = AttemptBody::Filler(Self::size(random, 65_536));
-                other(line, "Prefer: respond-async\r\n", body)
+                let headers = format!("Prefer: respond-async\r\n{}", Self::padding(random, 12_000));
+                let body = AttemptBody::Filler(Self::size(random, 256 << 10));
+                let path = random.pick(&["hang", "hang", "500/0"]);
+                other(
+                    format!("POST /publish-event/attacked/{path}"),
+                    &headers,
+                    body,
+                )
             }
             Phase::Connections => {
                 let line = format!("POST /function/attacked/200/{result_bytes}");
                 other(line, "", AttemptBody::Filler(bytes))
             }
-            Phase::Everything => match random.below(8) {
+            Phase::Everything => match random.below(12) {
                 0 => other(format!("DELETE {last_call}"), "", AttemptBody::Filler(0)),
                 1 => other(
                     format!("GET {last_call}/result"),
                     "Prefer: wait=1\r\n",
                     AttemptBody::Filler(0),
                 ),
-                2 => self.attempt(PHASES[random.below(PHASES.len())], random, last_call),
+                2 | 3 => self.attempt(PHASES[random.below(PHASES.len())], random, last_call),
+                4 => {
+                    let line = &self.other_requests[random.below(self.other_requests.len())];
+                    other(line.clone(), "", AttemptBody::Filler(0))
+                }
+                5 => {
+                    let headers = "Prefer: respond-async\r\nce-specversion: 1.0\r\nce-id: 1\r\n\
+                                   ce-source: attacker\r\nce-type: attacked\r\n";
+                    other(
+                        "POST /events".to_owned(),
+                        headers,
+                        AttemptBody::Filler(bytes),
+                    )
+                }
                 _ => {
                     let large = format!("200/{result_bytes}");
                     let paths = ["200/2", &large, "202/0", "404/0", "401/0", "500/0", "hang"];
@@ -363,8 +427,9 @@ impl Attack<'_> {
                 let text = answer.text();
                 let detail = text.split('"').find(|part| part.contains("limit"));
                 self.count(format!("429 {}", detail.unwrap_or_default()), 1);
-                // A rejected large request says nothing about the room for small ones.
-                if !matches!(attempt.body, AttemptBody::Filler(bytes) if bytes > 1024) {
+                // A rejected large call says nothing about the room for small ones.
+                let is_large = matches!(attempt.body, AttemptBody::Filler(bytes) if bytes > 1024);
+                if !is_large {
                     self.rejections.fetch_add(1, Ordering::Relaxed);
                 }
             } else {
@@ -391,6 +456,16 @@ impl Attack<'_> {
             .head(&format!("GET {}", self.delayed_call), WAIT, 0);
         let call = self.client.head("GET /function/attacked/hang", "", 0);
         let upload = self.client.head("POST /function/attacked/200/0", "", 1000);
+        let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+                       Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
+        let websocket = self.client.head("GET /function/attacked/hang", upgrade, 0);
+        let event = self
+            .client
+            .head("POST /publish-event/attacked/hang", "", 1000);
+        let requests: [&str; _] = [
+            &long_poll, &long_poll, &long_poll, &call, &upload, &websocket, &event,
+        ];
+
         // The last phase leaves a part of the attacker's share to its other requests.
         let held_max = match self.phase {
             Phase::Connections => HANGING_MAX,
@@ -401,8 +476,7 @@ impl Attack<'_> {
         while !self.is_over.load(Ordering::Relaxed) {
             for _ in 0..(held_max - held.len()).min(32) {
                 let mut connection = self.client.connect()?;
-                connection
-                    .send(random.pick(&[&long_poll, &long_poll, &long_poll, &call, &upload]))?;
+                connection.send(random.pick(&requests))?;
                 held.push(connection);
             }
             self.client.request("GET /health", "", "")?;
@@ -437,6 +511,8 @@ struct Neighbour {
     calls: Vec<StoredCall>,
     /// The calls with these indices had ended before the attack.
     finished: std::ops::Range<usize>,
+    /// The path of a schedule from before the attack; `None` if the gateway has no jobs.
+    schedule: Option<String>,
     requests: usize,
     problems: Vec<String>,
 }
@@ -444,14 +520,16 @@ struct Neighbour {
 impl Neighbour {
     const SUCCESS: &'static str = "200/100";
     const DELAY: &'static str = "SlimFaas-Delay: 86400\r\n";
+    const SCHEDULE: &'static str = r#"{"Schedule":"0 0 29 2 *"}"#;
 
-    /// Stores an unread result, dead letters of both kinds, and a delayed call.
-    fn prepare(client: ProxiedClient, function: &'static str) -> Result<Self> {
+    /// Stores an unread result, dead letters of both kinds, a delayed call and a schedule.
+    fn prepare(mode: Mode, client: ProxiedClient, function: &'static str) -> Result<Self> {
         let mut neighbour = Self {
             client,
             function,
             calls: Vec::new(),
             finished: 0..4,
+            schedule: None,
             requests: 0,
             problems: Vec::new(),
         };
@@ -471,6 +549,12 @@ impl Neighbour {
             })?;
         }
         neighbour.store(Self::SUCCESS, Self::DELAY)?;
+
+        if mode == Mode::Local {
+            let path = format!("/job-schedules/{function}-job");
+            let created = client.expect(201, &format!("POST {path}"), "", Self::SCHEDULE)?;
+            neighbour.schedule = Some(format!("{path}/{}", created_id(&created)?));
+        }
         Ok(neighbour)
     }
 
@@ -519,23 +603,24 @@ impl Neighbour {
         Ok(())
     }
 
-    /// Uses every route once. Only the first rounds of a phase store something.
-    fn use_all_routes(&mut self, phase: Phase, round: usize) {
+    /// Uses every route once, and stores a call if it has fewer than `calls_max`.
+    fn use_all_routes(&mut self, phase: Phase, calls_max: usize) {
         let function = self.function;
         let call = format!("GET /function/{function}/200/2");
-        let mut results = vec![self.client.expect(200, &call, "", "").map(drop)];
+        // An event is answered with 204 once it is delivered, and with 202 after the wait.
+        let publish = format!("POST /publish-event/{function}/200/0");
+        let mut results = vec![
+            self.client.expect(200, &call, "", "").map(drop),
+            self.client.expect(204, &publish, WAIT, "event").map(drop),
+        ];
 
-        if round < HONEST_CALLS_PER_PHASE {
-            let options = ["", Self::DELAY, "SlimFaas-Ordering-Key: honest\r\n"];
-            let publish = format!("POST /publish-event/{function}/200/0");
-            results.extend([
-                self.store(Self::SUCCESS, options[round % options.len()]),
-                self.client
-                    .expect(202, &publish, "Prefer: respond-async\r\n", "event")
-                    .map(drop),
-                self.create_and_delete("job", 202, 200, "{}"),
-                self.create_and_delete("job-schedules", 201, 204, r#"{"Schedule":"0 0 29 2 *"}"#),
-            ]);
+        if self.calls.len() < calls_max {
+            let options = ["", Self::DELAY, "", "SlimFaas-Ordering-Key: honest\r\n"];
+            results.push(self.store(Self::SUCCESS, options[self.calls.len() % options.len()]));
+        }
+        if self.schedule.is_some() {
+            results.push(self.create_and_delete("job", 202, 200, "{}"));
+            results.push(self.create_and_delete("job-schedules", 201, 204, Self::SCHEDULE));
         }
         if phase.holds_connections() {
             results.push(self.long_poll());
@@ -590,7 +675,14 @@ impl Neighbour {
         Ok(())
     }
 
-    fn check_calls(&mut self) {
+    fn check_stored_work(&mut self) {
+        if let Some(path) = &self.schedule
+            && let Err(error) = self.client.expect(204, &format!("DELETE {path}"), "", "")
+        {
+            self.problems
+                .push(format!("the schedule is lost: {error:#}"));
+        }
+
         for index in 0..self.calls.len() {
             if let Err(error) = self.check_call(index) {
                 let path = self.calls[index].path;
@@ -624,15 +716,17 @@ fn run_phase(attack: &Attack<'_>, seed: u64, neighbours: &mut [Neighbour]) -> Re
         let mut honest = Vec::new();
         for neighbour in neighbours {
             honest.push(scope.spawn(move || {
-                // Rounds are counted from the limit on, so that calls are stored under pressure.
-                neighbour.use_all_routes(phase, 0);
+                // Half of the calls are kept for the time after the attack has reached its limit.
+                let calls = attack.scale.quota() / QUOTA_BYTES_PER_HONEST_CALL / 2;
+                let calls_max = neighbour.calls.len() + calls;
                 while !attack.has_reached_limit() && Instant::now() < deadline {
-                    neighbour.use_all_routes(phase, HONEST_CALLS_PER_PHASE);
+                    neighbour.use_all_routes(phase, calls_max);
                 }
-                let mut round = 1;
-                while round < 3 || began.elapsed() < duration {
-                    neighbour.use_all_routes(phase, round);
-                    round += 1;
+
+                let mut rounds = 0;
+                while rounds < 2 || began.elapsed() < duration {
+                    neighbour.use_all_routes(phase, calls_max + calls);
+                    rounds += 1;
                 }
             }));
         }
@@ -650,6 +744,15 @@ fn run_phase(attack: &Attack<'_>, seed: u64, neighbours: &mut [Neighbour]) -> Re
 
 #[test]
 fn honest_clients_lose_nothing_to_a_client_that_tries_everything() -> Result<()> {
+    check_neighbours(Mode::Local)
+}
+
+#[test]
+fn honest_clients_lose_nothing_on_the_fast_path() -> Result<()> {
+    check_neighbours(Mode::Fixed)
+}
+
+fn check_neighbours(mode: Mode) -> Result<()> {
     let files = getrlimit(Resource::Nofile);
     let all_files = Rlimit {
         current: files.maximum,
@@ -670,12 +773,12 @@ fn honest_clients_lose_nothing_to_a_client_that_tries_everything() -> Result<()>
         let _ended = serve_function(&stream, head);
     })?;
     let scratch = Scratch::new("neighbours")?;
-    let mut gateway = start_gateway(&backend, &scratch, &scale)?;
+    let mut gateway = start_gateway(mode, &backend, &scratch, &scale)?;
 
     let client = |address| ProxiedClient::new(gateway.address, address);
     let mut neighbours = [
-        Neighbour::prepare(client(HONEST), "attacked").with_context(|| gateway.log())?,
-        Neighbour::prepare(client("198.51.100.2"), "other").with_context(|| gateway.log())?,
+        Neighbour::prepare(mode, client(HONEST), "attacked").with_context(|| gateway.log())?,
+        Neighbour::prepare(mode, client("198.51.100.2"), "other").with_context(|| gateway.log())?,
     ];
     let attacker = client(ATTACKER);
     let delayed = attacker.expect(
@@ -685,14 +788,32 @@ fn honest_clients_lose_nothing_to_a_client_that_tries_everything() -> Result<()>
         "",
     )?;
 
+    let reads = [
+        "/status-functions",
+        "/jobs/status",
+        "/job/attacked-job",
+        "/job-schedules/other-job",
+    ];
+    let mut other_requests = reads.map(|path| format!("GET {path}")).to_vec();
+    other_requests.push("POST /wake-function/attacked".to_owned());
+    let schedules = neighbours
+        .iter()
+        .filter_map(|neighbour| neighbour.schedule.as_ref());
+    other_requests.extend(schedules.map(|path| format!("DELETE {path}")));
+
     let mut problems = Vec::new();
     for phase in PHASES {
+        if phase == Phase::Jobs && mode == Mode::Fixed {
+            continue;
+        }
+
         let attack = Attack {
             phase,
             scale: &scale,
             client: attacker,
             callback_server: &format!("http://{}", backend.address),
             delayed_call: &location(&delayed)?,
+            other_requests: &other_requests,
             is_over: AtomicBool::new(false),
             rejections: AtomicUsize::new(0),
             retained: AtomicUsize::new(0),
@@ -713,7 +834,7 @@ fn honest_clients_lose_nothing_to_a_client_that_tries_everything() -> Result<()>
     gateway.check_alive()?;
 
     for mut neighbour in neighbours {
-        neighbour.check_calls();
+        neighbour.check_stored_work();
         report::line(format!(
             "client of {}: {} requests, {} stored calls, {} problems",
             neighbour.function,

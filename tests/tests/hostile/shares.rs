@@ -196,6 +196,28 @@ fn calls_on_pooled_connections_count_in_the_shares() -> Result<()> {
 }
 
 #[test]
+fn requests_of_the_largest_client_are_evicted_for_many_small_ones() -> Result<()> {
+    let functions = Functions::with_few_connections()?;
+    let _held = functions.flood(&functions.attacker.head("GET /function/f/hang", "", 0))?;
+
+    // The attacker has left only a quarter of the connections.
+    let request = functions.honest.head("GET /function/f/gated", "", 0);
+    let mut calls = Vec::new();
+    for host in 0..CONNECTIONS / 2 {
+        let mut call = functions.honest.connect()?;
+        call.send(request.replace(HONEST, &format!("192.0.2.{host}")))?;
+        calls.push(call);
+        functions.gateway.get("/health")?;
+    }
+    functions.gate.open();
+
+    for mut call in calls {
+        assert_eq!(call.answer()?.status, 200);
+    }
+    Ok(())
+}
+
+#[test]
 fn waiting_calls_leave_room_for_other_clients() -> Result<()> {
     let functions = Functions::start(&[("SlimFaas__Limits__WaitingPerFunction", 27)])?;
     let _held = functions.flood(&functions.attacker.head("GET /function/serial/gated", "", 0))?;
@@ -241,6 +263,54 @@ fn the_largest_publisher_of_a_hanging_subscriber_is_rejected_first() -> Result<(
         functions.honest.expect(202, PUBLISH, NO_WAIT, &body)?;
         functions.attacker.expect(429, PUBLISH, NO_WAIT, &body)?;
     }
+    Ok(())
+}
+
+#[test]
+fn events_pass_the_hanging_ones_of_another_publisher() -> Result<()> {
+    let functions = Functions::start(&[("SlimFaas__Limits__MemoryBytes", 256 << 20)])?;
+    let no_wait = "Prefer: respond-async\r\n";
+    until_rejected(
+        functions.attacker,
+        "POST /publish-event/e/hang",
+        no_wait,
+        "x",
+    )?;
+
+    // These are more events than the backlog has room for.
+    for _ in 0..40 {
+        functions
+            .honest
+            .expect(204, "POST /publish-event/e/x", WAIT, "x")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn few_large_events_leave_memory_for_other_publishers() -> Result<()> {
+    let (backend, _latch) = Backend::blocked()?;
+    let url = format!("http://{}", backend.address);
+    let mut fixed = Fixed::new()
+        .set("SlimFaas__TrustedProxies", PROXY)
+        .set("SlimFaas__Limits__MemoryBytes", "256MiB");
+    for number in 0..5 {
+        let subscriber = json!({ "SlimFaas/SubscribeEvents": "e" });
+        fixed = fixed.function(&format!("f{number}"), &url, &subscriber);
+    }
+    let gateway = fixed.start_ready()?;
+
+    // Each delivery of a body in a file takes 128 KiB.
+    let publish = "POST /publish-event/e";
+    let no_wait = "Prefer: respond-async\r\n";
+    let body = "x".repeat(66 << 10);
+    until_rejected(
+        ProxiedClient::new(gateway.address, ATTACKER),
+        publish,
+        no_wait,
+        &body,
+    )?;
+
+    ProxiedClient::new(gateway.address, HONEST).expect(202, publish, no_wait, &body)?;
     Ok(())
 }
 
@@ -395,6 +465,25 @@ fn only_administrators_see_and_delete_the_work_of_other_clients() -> Result<()> 
         assert_eq!(deleted, json!({ "Changed": 3 }), "{path}");
         assert_eq!(jobs.rows_of(ATTACKER, path)?.len(), 0, "{path}");
         assert_eq!(jobs.rows_of(HONEST, path)?.len(), 1, "{path}");
+    }
+    Ok(())
+}
+
+/// The requests of one caller come from any replica of its ingress.
+#[test]
+fn behind_an_undeclared_proxy_the_id_deletes_a_run_or_a_schedule() -> Result<()> {
+    let gateway = Gateway::local_manifest(JOBS, &[])?;
+    let caller = ProxiedClient::new(gateway.address, HONEST);
+
+    for (path, created, deleted, body) in [
+        ("/job/first", 202, 200, run(1)),
+        ("/job-schedules/first", 201, 204, schedule(1)),
+    ] {
+        let id = created_id(&caller.expect(created, &format!("POST {path}"), "", &body)?)?;
+
+        let mut other_replica = Connection::open_from([127, 0, 0, 2].into(), gateway.address)?;
+        other_replica.send(caller.head(&format!("DELETE {path}/{id}"), "", 0))?;
+        assert_eq!(other_replica.answer()?.status, deleted, "{path}");
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::resources::CONNECTION_BYTES;
 use tokio::task::AbortHandle;
 
-use super::shares::{ConnectionUsage, RequestShares};
+use super::shares::{ConnectionUsage, RequestConnection, RequestShares};
 use super::timeouts::ConnectionActivity;
 use crate::budget::{Budget, Exhausted, Grant, Holding, Priority};
 
@@ -231,13 +231,18 @@ impl BudgetHolder {
         matches!(self.kind, HolderKind::Reserve(_))
     }
 
-    /// Returns whether it is a connection with several requests in progress.
-    pub(crate) fn is_shared(&self) -> bool {
+    pub(crate) fn is_revoked(&self) -> bool {
+        matches!(*self.task.lock(), HolderTask::Revoked)
+    }
+}
+
+impl RequestConnection for BudgetHolder {
+    fn is_shared(&self) -> bool {
         matches!(&self.kind, HolderKind::Connection(activity) if activity.is_shared())
     }
 
-    pub(crate) fn is_revoked(&self) -> bool {
-        matches!(*self.task.lock(), HolderTask::Revoked)
+    fn close(&self) {
+        self.revoke();
     }
 }
 

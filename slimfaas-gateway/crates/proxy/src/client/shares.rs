@@ -17,9 +17,6 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
 
-use super::admission::BudgetHolder;
-use crate::budget::Holding as _;
-
 /// Number of concurrent requests that a client or a destination may have as long as any connection
 /// is free.
 const REQUESTS_MIN: u64 = 8;
@@ -114,9 +111,18 @@ struct RequestCounts {
     next_number: u64,
 }
 
+/// A connection that can be closed to evict its request.
+pub(crate) trait RequestConnection: Send + Sync {
+    /// Returns whether it has several requests in progress.
+    fn is_shared(&self) -> bool;
+
+    /// Closes it, which aborts its requests.
+    fn close(&self);
+}
+
 /// The connection to close in order to evict a request. It is `None` if the client is the peer,
 /// whose connections the budget evicts.
-pub(crate) type Evictable = Option<Arc<BudgetHolder>>;
+pub(crate) type Evictable = Option<Arc<dyn RequestConnection>>;
 
 /// The numbers of other requests that were in progress when a request was counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -182,7 +188,7 @@ impl RequestShares {
         let client = *client;
         drop(counts);
 
-        holder.revoke();
+        holder.close();
         Some(client)
     }
 }

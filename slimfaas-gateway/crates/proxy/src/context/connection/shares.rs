@@ -8,7 +8,10 @@ use slimfaas_model::client::account_of;
 use slimfaas_registry::view::Function;
 
 use super::Connection;
-use crate::client::shares::{self, ConnectionUsage, CountedRequest, Destination, OtherRequests};
+use crate::client::admission::BudgetHolder;
+use crate::client::shares::{
+    self, ConnectionUsage, CountedRequest, Destination, Evictable, OtherRequests,
+};
 use crate::context::warnings::SubjectWarnings;
 use crate::rejection::Rejection;
 
@@ -120,8 +123,11 @@ impl Connection {
         client: IpAddr,
         destination: Option<Destination>,
     ) -> (CountedRequest, OtherRequests) {
-        let is_proxied = client != self.peer.ip();
-        let evictable = is_proxied.then(|| Arc::clone(self.admitted.holding()));
+        let evictable: Evictable = if client == self.peer.ip() {
+            None
+        } else {
+            Some(Arc::<BudgetHolder>::clone(self.admitted.holding()))
+        };
         let shares = self.gateway().admission.shares();
         shares.count(account_of(client), destination, evictable)
     }

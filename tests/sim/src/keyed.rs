@@ -9,7 +9,7 @@ use slimfaas_model::id::RequestId;
 use slimfaas_proxy::queued::Delivered;
 use slimfaas_store::CallRecord;
 use slimfaas_store::state::queue::call::{
-    CallOptions, CallOutcome, IdempotencyKey, ResultRetention, Start,
+    CallOptions, CallOutcome, CallResult, IdempotencyKey, ResultRetention, Start,
 };
 use slimfaas_store::state::queue::command::{Command, Reply};
 use slimfaas_tests::ledger::Ledger;
@@ -92,6 +92,17 @@ fn call_options(key: u64, not_before_ms: u64, ordering_key: Option<u64>) -> Call
         }),
         callback: None,
     }
+}
+
+/// Describes a result without its expiry, which a step of the clocks postpones. The limits of the
+/// simulation are too large for a body to be evicted.
+fn describe(result: &CallResult) -> String {
+    let constant = CallResult {
+        expires_ms: 0,
+        evictable: None,
+        ..result.clone()
+    };
+    format!("{constant:?}")
 }
 
 fn plant(bug: Planted, options: &mut CallOptions) {
@@ -265,14 +276,9 @@ impl KeyedClients {
     /// Reads the results of up to `count` of the latest calls on a node.
     pub fn read(&mut self, node: &Node, count: usize) {
         for (key, id) in self.stored.iter().rev().take(count) {
-            if let Ok(Some(CallRecord::Ended(mut result))) = node.store.call(*id) {
-                // A step of the wall clocks moves the expiry, and nothing else.
-                result.expires_ms = 0;
-                self.ledger.result(
-                    *key,
-                    result.outcome == CallOutcome::Succeeded,
-                    format!("{result:?}"),
-                );
+            if let Ok(Some(CallRecord::Ended(result))) = node.store.call(*id) {
+                let has_succeeded = result.outcome == CallOutcome::Succeeded;
+                self.ledger.result(*key, has_succeeded, describe(&result));
             }
         }
     }

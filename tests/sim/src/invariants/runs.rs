@@ -100,7 +100,7 @@ impl Runs {
                 | Command::Tick {
                     schedule,
                     planned_ms,
-                    work: ScheduledWork::RunWithin { run, .. },
+                    work: ScheduledWork::Run(run) | ScheduledWork::RunWithin { run, .. },
                     ..
                 } = command
                 {

@@ -390,7 +390,13 @@ spec:
             runbook: >-
               Restart no other gateway. Run `slimfaas store status`, and see docs/operations.md#troubleshooting.
         - alert: SlimFaasClockOffset
-          expr: abs(slimfaas_store_clock_offset_seconds) > 60
+          # The store's time stays ahead after a correction, which is reported only while it is new.
+          expr: |-
+            abs(slimfaas_store_clock_offset_seconds) > 60
+            unless abs(
+              slimfaas_store_clock_offset_seconds
+              + on (namespace) group_left () max by (namespace) (slimfaas_store_clock_ahead_seconds offset 15m)
+            ) <= 60
           for: 5m
           labels: {severity: warning}
           annotations:

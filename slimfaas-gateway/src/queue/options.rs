@@ -129,15 +129,20 @@ async fn start(store: &Store, delay: Option<Delay>) -> Start {
         Some(Delay::For(delay)) => start_after(store, millis(delay) + 1).await,
         Some(Delay::Until(time)) => {
             let time_ms = time.timestamp_millis().try_into().unwrap_or(0) + 1;
-            start_at(time_ms, clock::unix_millis(), store.time_ms())
+            start_at(
+                time_ms,
+                clock::unix_millis(),
+                store.time_ms(),
+                store.clock_ahead_ms(),
+            )
         }
     }
 }
 
-/// Returns the start for a time of the wall clock. If the log time is ahead of that clock, the
-/// store may not know it yet, so the time becomes a delay.
-fn start_at(time_ms: u64, wall_ms: u64, log_ms: u64) -> Start {
-    if log_ms > wall_ms.saturating_add(SAME_CLOCK_MS) {
+/// Returns the start for a time of the wall clock. If the log time is further ahead of that clock
+/// than the `ahead_ms` that the store has recorded, the time becomes a delay.
+fn start_at(time_ms: u64, wall_ms: u64, log_ms: u64, ahead_ms: u64) -> Start {
+    if log_ms.saturating_sub(ahead_ms) > wall_ms.saturating_add(SAME_CLOCK_MS) {
         Start::After(time_ms.saturating_sub(wall_ms))
     } else {
         Start::At(time_ms)
@@ -152,7 +157,12 @@ async fn start_after(store: &Store, delay_ms: u64) -> Start {
         // A single gateway takes minutes to trust its clock.
         if store.role().borrow().voters == 1 {
             let wall_ms = clock::unix_millis();
-            return start_at(wall_ms + delay_ms, wall_ms, store.time_ms());
+            return start_at(
+                wall_ms + delay_ms,
+                wall_ms,
+                store.time_ms(),
+                store.clock_ahead_ms(),
+            );
         }
         tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
     }
@@ -199,13 +209,17 @@ mod tests {
 
     #[test]
     fn a_time_is_never_compared_with_a_log_that_is_ahead() {
-        for (time_ms, log_ms, expected) in [
-            (8000, 5000, Start::At(8000)),
-            (8000, 1000, Start::At(8000)),
-            (8000, 9000, Start::After(3000)),
-            (4000, 9000, Start::After(0)),
+        for (time_ms, log_ms, ahead_ms, expected) in [
+            (8000, 5000, 0, Start::At(8000)),
+            (8000, 1000, 0, Start::At(8000)),
+            (8000, 9000, 0, Start::After(3000)),
+            (4000, 9000, 0, Start::After(0)),
+            // The store allows for a recorded lead, even if this gateway's clock is fast.
+            (8000, 9000, 4000, Start::At(8000)),
+            (8000, 9000, 6000, Start::At(8000)),
+            (8000, 9000, 2000, Start::After(3000)),
         ] {
-            assert_eq!(start_at(time_ms, 5000, log_ms), expected);
+            assert_eq!(start_at(time_ms, 5000, log_ms, ahead_ms), expected);
         }
     }
 

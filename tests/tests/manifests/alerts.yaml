@@ -191,6 +191,10 @@ tests:
       - {series: 'slimfaas_store_clock_offset_seconds{namespace="ill", pod="slimfaas-1"}', values: 61x21}
       - {series: 'slimfaas_store_clock_offset_seconds{namespace="well", pod="slimfaas-0"}', values: 9x21}
       - {series: 'slimfaas_store_clock_offset_seconds{namespace="well", pod="slimfaas-1"}', values: 0x18 600x3}
+      # A correction that is recent, and one that is not.
+      - {series: 'slimfaas_store_clock_ahead_seconds{namespace="ill", pod="slimfaas-0"}', values: 0x10 7200x10}
+      - {series: 'slimfaas_store_clock_ahead_seconds{namespace="corrected", pod="slimfaas-0"}', values: 7200x21}
+      - {series: 'slimfaas_store_clock_offset_seconds{namespace="corrected", pod="slimfaas-0"}', values: -7200x21}
 
       # SlimFaasQueueNearlyFull
       - {series: 'slimfaas_store_queued_bytes{namespace="ill"}', values: 81x21}

@@ -61,6 +61,12 @@ fn register_raft(instruments: &Instruments, store: &Store) {
             "Offset of this gateway's wall clock from the log's time; far from 0, one of them is \
              wrong.",
             Store::clock_offset_secs,
+        )
+        .value(
+            "slimfaas_store_clock_ahead_seconds",
+            "Recorded lead of the log's time over most gateways' clocks, which remains after \
+             wrong clocks were corrected.",
+            |store| store.clock_ahead_ms() / 1000,
         );
 }
 

@@ -325,7 +325,8 @@ impl Store {
 
     fn first_ready_ms(&self, image: &StateImage, function: u64) -> Result<Option<u64>, TableError> {
         let rows = self.scan_index(image, StateTable::Ready, function, 0, 1)?;
-        Ok(rows.first().map(|row| row.record.queued.due_ms()))
+        let ahead_ms = self.clock_ahead_ms();
+        Ok(rows.first().map(|row| row.record.queued.due_ms(ahead_ms)))
     }
 
     /// Lists up to `rows_max` requests of one function in the order of the index `table`, starting

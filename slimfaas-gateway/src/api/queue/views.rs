@@ -60,7 +60,8 @@ pub(in crate::api) fn request_state(phase: RequestPhase) -> RequestState {
 pub(in crate::api) fn not_before(queued: &QueuedRequest) -> Option<String> {
     let due_ms = match queued.phase {
         RequestPhase::Delayed | RequestPhase::Waiting => queued.timer_ms?,
-        RequestPhase::Blocked if queued.due_ms() > queued.enqueued_ms => queued.due_ms(),
+        // A blocked request has no timer yet, so this is the time that its caller has named.
+        RequestPhase::Blocked if queued.due_ms(0) > queued.enqueued_ms => queued.due_ms(0),
         _ => return None,
     };
     Some(rfc3339(due_ms))

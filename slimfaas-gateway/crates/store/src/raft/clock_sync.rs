@@ -81,7 +81,10 @@ fn changed_ahead(
     clocks.sort_unstable();
     let not_passed = clocks.get(voters / 2)?;
     let ahead_ms = log_ms.saturating_sub(*not_passed);
-    (ahead_ms.abs_diff(recorded_ms) >= AHEAD_CHANGE_MIN_MS).then_some(ahead_ms)
+    if ahead_ms.abs_diff(recorded_ms) < AHEAD_CHANGE_MIN_MS {
+        return None;
+    }
+    Some(ahead_ms)
 }
 
 /// Returns for how long the system was suspended since its boot, which the monotonic clock omits.

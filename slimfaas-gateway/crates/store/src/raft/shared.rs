@@ -389,6 +389,11 @@ impl StoreShared {
         if wall_ms < log_ms { -secs } else { secs }
     }
 
+    /// Returns the counters of all functions, as of the last applied entry.
+    pub(super) fn function_queues(&self) -> Vec<FunctionQueue> {
+        self.queues.lock().functions.values().cloned().collect()
+    }
+
     /// Counts written entries towards the size of the log.
     pub(super) fn record_written(&self, entries: &[LogEntry]) {
         for entry in entries {

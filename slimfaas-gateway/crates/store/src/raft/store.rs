@@ -539,13 +539,7 @@ impl Store {
 
     /// Returns the queue counters of all functions, ordered by namespace and name.
     pub fn queues(&self) -> Vec<FunctionQueue> {
-        self.shared()
-            .queues
-            .lock()
-            .functions
-            .values()
-            .cloned()
-            .collect()
+        self.shared().function_queues()
     }
 
     /// Returns a request that has succeeded recently, with its attempts.
@@ -649,6 +643,11 @@ impl Store {
     /// Returns the seconds by which this node's wall clock is ahead of the log time.
     pub fn clock_offset_secs(&self) -> i64 {
         self.shared().clock_offset_secs()
+    }
+
+    /// Returns the milliseconds by which the log time is recorded to be ahead of most wall clocks.
+    pub fn clock_ahead_ms(&self) -> u64 {
+        self.shared().applied.lock().ahead_ms
     }
 
     /// This process, as assignments name it.

@@ -16,7 +16,7 @@ pub const VERSION_FIRST: u32 = 1;
 pub const VERSION_DURABLE_CALLS: u32 = 2;
 
 /// Version that adds the backoff of whole queues, rate limits, the shares of clients, stored events,
-/// 202 as a success, and the response in a dead letter.
+/// 202 as a success, the response in a dead letter, and the commands `ClockStep` and `ClockAhead`.
 pub const VERSION_BACKOFF: u32 = 3;
 
 /// Latest version whose rules this release has.

@@ -274,8 +274,8 @@ impl CallOutcome {
 }
 
 record! {
-    /// The row of a call that has ended. It never changes, except that its body may be evicted.
-    /// Times are milliseconds of log time.
+    /// The row of a call that has ended. Its body may be evicted, and a step of the clocks postpones
+    /// its expiry; nothing else changes. Times are milliseconds of log time.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct CallResult {
         /// The number that the state machine gave its function.

@@ -148,10 +148,11 @@ record! {
 }
 
 impl QueuedRequest {
-    /// Returns the time from which the request may start, in milliseconds of log time.
-    pub fn due_ms(&self) -> u64 {
+    /// Returns the time from which the request may start, in milliseconds of log time, while that
+    /// is `ahead_ms` ahead of the wall clocks.
+    pub fn due_ms(&self, ahead_ms: u64) -> u64 {
         match self.extras.as_ref().map(|extras| extras.options.start) {
-            Some(Start::At(time)) => time.max(self.enqueued_ms),
+            Some(Start::At(time)) => time.saturating_add(ahead_ms).max(self.enqueued_ms),
             Some(Start::After(delay)) => self.enqueued_ms.saturating_add(delay),
             Some(Start::Now) | None => self.enqueued_ms,
         }

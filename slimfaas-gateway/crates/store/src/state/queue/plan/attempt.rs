@@ -76,7 +76,7 @@ impl Queue {
             client: queued.client,
             timeout_ms: queued.policy.timeout_ms,
             // A delayed request counts as enqueued at its start time.
-            enqueued_ms: queued.due_ms(),
+            enqueued_ms: self.start_ms(queued),
             receivers: queued.receivers(),
         }));
         Ok(())

@@ -3,6 +3,9 @@
 //!
 //! Delays and retention periods are durations, and are measured in log time. Only [`Start::At`]
 //! names a time of the wall clocks, which the log time is ahead of after a wrong clock.
+//!
+//! Unlike other commands, these two visit all deferred requests, and a step also all timers, in one
+//! entry. They are proposed only when most clocks have changed.
 
 use slimfaas_model::codec::Codec;
 use slimfaas_model::id::RequestId;
@@ -23,13 +26,7 @@ impl Queue {
 
     /// Returns the log time from which a request may start.
     pub(super) fn start_ms(&self, queued: &QueuedRequest) -> u64 {
-        match start_of(queued) {
-            Start::At(wall_ms) => {
-                let log_ms = wall_ms.saturating_add(self.meta.ahead_ms);
-                log_ms.max(queued.enqueued_ms)
-            }
-            Start::Now | Start::After(_) => queued.due_ms(),
-        }
+        queued.due_ms(self.meta.ahead_ms)
     }
 
     /// Records how far the log time is ahead, and moves the timers of the calls that wait for a
@@ -103,13 +100,6 @@ impl Queue {
         let delay_ms = start_ms.saturating_add(by_ms) - queued.enqueued_ms;
         queued.extras.get_or_insert_default().options.start = Start::After(delay_ms);
         txn.put_request(id, &queued)
-    }
-}
-
-fn start_of(queued: &QueuedRequest) -> Start {
-    match &queued.extras {
-        Some(extras) => extras.options.start,
-        None => Start::Now,
     }
 }
 

@@ -138,7 +138,12 @@ impl StoreBacklog {
         };
 
         for (function, inventory) in inventory.owners {
-            let stored = inventory.loss();
+            // Started runs continue in the orchestrator, and a new store adopts them.
+            let stored: Inventory = inventory
+                .loss()
+                .iter()
+                .filter(|(kind, _)| *kind != StateKind::StartedJobRuns)
+                .collect();
             if stored.is_empty() {
                 continue;
             }

@@ -30,7 +30,7 @@ use crate::raft::rebuild::bootstrap_successor;
 use crate::raft::{SnapshotSource, Store, StoreOptions, StoreWorker, inheritance};
 use crate::state::inventory::Inventory;
 use crate::state::{ReplicatedState, tables};
-use crate::status::{MemberStatus, ProblemKind, StoreProblem, UNSET};
+use crate::status::{MemberStatus, ProblemKind, StoreProblem};
 use crate::volume::Volume;
 
 /// Maximum wait for a leader to confirm that it has a majority; several elections.
@@ -107,9 +107,8 @@ impl StoreAdmin {
     /// it waits for the disk for at most a second.
     pub fn status(&self) -> ClusterStatus {
         if self.offline.is_none() {
-            let inventory = self.store.try_read(Store::inventory);
             return ClusterStatus {
-                inventory: inventory.map(|inventory| inventory.total),
+                inventory: self.count_open_store(),
                 ..self.poll_members()
             };
         }
@@ -119,6 +118,17 @@ impl StoreAdmin {
             survey.status.inventory = Some(inventory);
         }
         survey.status
+    }
+
+    /// Counts the content of a running store, unless it is closed or its disk is slow.
+    fn count_open_store(&self) -> Option<Inventory> {
+        if self.store.status().can_store() {
+            return Some(self.store.try_read(Store::inventory)?.total);
+        }
+
+        // Without a leader, the end of the log stays unapplied, although it may be acknowledged.
+        let files = self.store.open_files()?.files;
+        self.store.try_read(move |_| Ok(files.inventory().ok()))?
     }
 
     /// Replaces the store by a backup, as the only voter of a new cluster. Returns what was
@@ -142,9 +152,13 @@ impl StoreAdmin {
         let mut replaced_clusters = self.known_clusters(&approval.survey);
         replaced_clusters.insert(reader.summary.header.cluster);
 
-        // The other members of this cluster have the content that the operator has given up.
-        let own_cluster = approval.survey.status.me.cluster;
-        let discarded_cluster = (force && own_cluster != UNSET).then_some(own_cluster);
+        // The operator has given up this member's content. Without a leader's confirmation, the
+        // other members may have more, so each of them needs its own reset.
+        let discarded_cluster = if force && approval.survey.has_leader {
+            Some(approval.survey.status.me.cluster)
+        } else {
+            None
+        };
         let discarded = approval.survey.loss();
 
         let inherited = inheritance::of_restore(&staged.files, &reader.summary.header)?;

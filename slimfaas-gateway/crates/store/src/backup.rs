@@ -40,7 +40,7 @@ record! {
         pub requests: u64,
         /// Bytes of those requests with their bodies, which is about the size of the backup.
         pub request_bytes: u64,
-        /// Everything that the state holds.
+        /// Everything that the backup holds; empty before cluster version 3.
         pub inventory: Inventory as trailing,
     }
 }

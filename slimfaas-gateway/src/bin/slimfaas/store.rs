@@ -57,7 +57,7 @@ pub(super) enum StoreCommand {
     /// Replace the store by a backup; run it on one gateway, which the others then join.
     ///
     /// An unusable backup changes nothing. Refuses if anything in the present store would be lost,
-    /// and names it; --force discards that on all gateways.
+    /// and names it; --force discards that, and does so on all gateways if this one has a leader.
     Restore {
         /// The backup, or - for standard input.
         file: PathBuf,

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -23,6 +24,9 @@ const REBUILT: &str = "1 cron state, 1 API document";
 
 pub(super) const KEY: &str = "Idempotency-Key: order-7\r\n";
 
+/// Duration of a call of `/slow`: longer than a forced restore waits for an idle former store.
+const SLOW_CALL: Duration = Duration::from_secs(25);
+
 const JOBS: &str = r#"schemaVersion: 1
 name: seed
 jobs:
@@ -39,6 +43,10 @@ pub(super) fn start_backend() -> Result<Backend> {
 fn respond(request: &Request) -> Reply {
     let status = match request.target() {
         "/openapi.json" => return ok(r#"{"openapi": "3.0.3", "paths": {"/a": {"get": {}}}}"#),
+        "/slow" => {
+            std::thread::sleep(SLOW_CALL);
+            200
+        }
         "/rejected" => 400,
         "/receiver" => 503,
         "/event" => 202,
@@ -188,7 +196,7 @@ fn inventory(gateway: &Gateway) -> Result<String> {
     Ok(summary.unwrap_or_default().to_owned())
 }
 
-fn deliveries(backend: &Backend, target: &str) -> usize {
+pub(super) fn deliveries(backend: &Backend, target: &str) -> usize {
     let requests = backend.requests();
     let matching = requests.iter().filter(|request| request.target() == target);
     matching.count()

@@ -9,8 +9,8 @@ use slimfaas_tests::process::Signal;
 
 use super::super::client::eventually;
 use super::super::gateway::Gateway;
-use super::every_kind::{KEY, LOSS, send, store_call};
-use super::{Installation, LIMIT, TOKEN, call, change_queue, until_problem};
+use super::every_kind::{KEY, LOSS, deliveries, send, store_call};
+use super::{Installation, LIMIT, TOKEN, call, change_queue, term, until_problem};
 
 const OPERATIONS: &str = include_str!("../../../../docs/operations.md");
 
@@ -75,7 +75,7 @@ fn check_quorum_loss(survivor_role: &str, others: Others) -> Result<()> {
         gateways = vec![nodes.start(lost[0])?, nodes.start(lost[1])?];
     }
     until_problem(&survivor, "no_leader")?;
-    for command in runbook("Quorum loss")? {
+    for (_, command) in runbook("Quorum loss")? {
         if command.starts_with("status") && gateways.is_empty() {
             gateways = vec![nodes.start(lost[0])?, nodes.start(lost[1])?];
         }
@@ -190,6 +190,85 @@ fn a_delayed_call_does_not_keep_peers_from_joining_a_forced_restore() -> Result<
 }
 
 #[test]
+fn peers_deliver_the_calls_of_a_slow_function_before_they_join_a_forced_restore() -> Result<()> {
+    let site = Installation::new()?;
+    let (_, gateways) = site.start_three()?;
+    site.store("0", "backup backup")?;
+    for path in ["/slow", "/next"] {
+        store_call(&gateways[0], path, "SlimFaas-Ordering-Key: customer-3\r\n")?;
+    }
+
+    site.store("0", "restore backup --force")?;
+    site.store("0", "status --wait 120")?;
+
+    ensure!(
+        deliveries(&site.others, "/next") > 0,
+        "{}",
+        gateways[1].log()
+    );
+    Ok(())
+}
+
+#[test]
+fn a_forced_restore_on_a_stopped_gateway_discards_nothing_on_its_peers() -> Result<()> {
+    let site = Installation::new()?;
+    let (nodes, [stopped, second, third]) = site.start_three()?;
+    site.store("0", "backup backup")?;
+    drop(stopped);
+    // This waits for the election of a leader.
+    change_queue(&second, "resume")?;
+    store_call(&second, "/delayed", "SlimFaas-Delay: 3600\r\n")?;
+
+    site.store("0", "restore backup --force")?;
+    let _restored = nodes.start(0)?;
+
+    for (name, peer) in [("1", &second), ("2", &third)] {
+        until_problem(peer, "replaced")?;
+        site.check_refused(name, "status", "To discard that, take a backup")?;
+        site.check_refused(name, "reset", "lost: 1 delayed call.")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_intact_member_of_a_log_conflict_keeps_every_kind_of_state() -> Result<()> {
+    let site = Installation::new()?;
+    let (nodes, [intact, reverted, behind], filled) = site.start_filled()?;
+    drop((reverted, behind));
+    let databases = ["store.redb", "log.redb"];
+    for file in databases {
+        fs::copy(site.path("1").join(file), site.path(file))?;
+    }
+
+    // The second entry records in the log that the first one is committed.
+    let reverted = nodes.start(1)?;
+    term(&intact)?;
+    let committed_in = term(&intact)?;
+    drop((intact, reverted));
+    for file in databases {
+        fs::rename(site.path(file), site.path("1").join(file))?;
+    }
+
+    // Only the leader of a later term would overwrite the intact log.
+    let [second, third] = eventually("a later term", LIMIT, || {
+        let majority = [nodes.start(1)?, nodes.start(2)?];
+        Ok((term(&majority[0])? > committed_in).then_some(majority))
+    })?;
+    store_call(&second, "/diverged", "Idempotency-Key: order-8\r\n")?;
+    let intact = nodes.start(0)?;
+    until_problem(&intact, "log_conflict")?;
+
+    follow_on_named_nodes(&site, "Log conflict")?;
+    for peer in [&second, &third] {
+        until_problem(peer, "replaced")?;
+    }
+    let output = follow_on_named_nodes(&site, "Replaced members")?;
+
+    ensure!(output.contains("2 idempotency keys"), "{output}");
+    site.check_intact(&[intact, second, third], filled)
+}
+
+#[test]
 fn restore_and_reset_name_the_result_and_the_key_that_they_would_lose() -> Result<()> {
     let site = Installation::new()?;
     let (_, [gateway, second, third]) = site.start_three()?;
@@ -234,7 +313,10 @@ fn check_former_member(stop: Signal) -> Result<()> {
     let former = nodes.start(1)?;
     former.wait_for_log("the former store has no leader")?;
     site.check_refused("1", "status", "run `slimfaas store reset --force`")?;
+    site.check_refused("1", "status", "1 result, 1 idempotency key")?;
     site.check_refused("1", "reset", "lost: 1 result, 1 idempotency key.")?;
+    let output = String::from_utf8(site.store("1", "backup former")?)?;
+    ensure!(output.contains("1 result, 1 idempotency key"), "{output}");
 
     let output = String::from_utf8(site.store("1", "reset --force")?)?;
     ensure!(output.contains("1 idempotency key"), "{output}");
@@ -261,7 +343,16 @@ fn finish_keyed_call(gateway: &Gateway) -> Result<String> {
 /// Runs the commands of a runbook on one node, and returns their output.
 fn follow(site: &Installation, node: &str, heading: &str) -> Result<String> {
     let mut output = String::new();
-    for command in runbook(heading)? {
+    for (_, command) in runbook(heading)? {
+        output += &execute(site, node, command)?;
+    }
+    Ok(output)
+}
+
+/// Runs each command of a runbook on the node that it names, and returns their output.
+fn follow_on_named_nodes(site: &Installation, heading: &str) -> Result<String> {
+    let mut output = String::new();
+    for (node, command) in runbook(heading)? {
         output += &execute(site, node, command)?;
     }
     Ok(output)
@@ -281,18 +372,19 @@ fn execute(site: &Installation, node: &str, command: &str) -> Result<String> {
     Ok(String::from_utf8(output)?)
 }
 
-/// Returns the rest of each line with `slimfaas store` in the first script below a heading.
-fn runbook(heading: &str) -> Result<Vec<&'static str>> {
+/// Returns the node and the arguments of each `slimfaas store` in the first script below a heading.
+fn runbook(heading: &str) -> Result<Vec<(&'static str, &'static str)>> {
     let (_, section) = OPERATIONS
         .split_once(&format!("# {heading}\n"))
         .context("no section")?;
     let (_, rest) = section.split_once("```sh\n").context("no commands")?;
     let (script, _) = rest.split_once("```").context("no end of the commands")?;
 
-    let commands = script
-        .lines()
-        .filter_map(|line| line.split_once("slimfaas store "));
-    Ok(commands.map(|(_, arguments)| arguments).collect())
+    let commands = script.lines().filter_map(|line| {
+        let (kubectl, arguments) = line.split_once(" -- slimfaas store ")?;
+        Some((kubectl.rsplit('-').next()?, arguments))
+    });
+    Ok(commands.collect())
 }
 
 /// Returns the number of a gateway that has this role in the store.

@@ -111,7 +111,7 @@ pub enum UnsafeOperation {
     /// The store that would be discarded holds these items.
     #[error(
         "the content of this gateway's store would be lost: {0}. Wait until that is delivered or \
-         has expired, or take a backup and add --force"
+         has expired (a paused queue must be resumed), or take a backup and add --force"
     )]
     WouldLose(Inventory),
     /// The store that would be discarded cannot be read, for this reason.

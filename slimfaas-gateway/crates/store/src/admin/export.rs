@@ -19,11 +19,12 @@ use crate::raft::files::StoreFiles;
 use crate::raft::{SnapshotSource, Spool, StateImage};
 use crate::state::ReplicatedState;
 use crate::state::entry::{Batch, decode_entry, encode_entry};
-use crate::state::inventory::StoreInventory;
+use crate::state::inventory::{Inventory, StoreInventory};
 use crate::state::queue::command::Command;
 use crate::state::queue::plan;
 use crate::state::queue::request::{AttemptEnd, PeerRun};
 use crate::state::tables::{self, TableError};
+use crate::state::version::VERSION_BACKOFF;
 use crate::status::UNSET;
 
 const BODY_PART_BYTES: usize = 256 << 10;
@@ -79,6 +80,10 @@ impl ReferencedBodies {
         }
 
         let ended = match command {
+            Command::DeleteMany(ids) => {
+                self.ended.extend(ids);
+                return;
+            }
             Command::Delete(id) => id,
             Command::Finish { id, response, .. } if is_final_success(response.status) => id,
             Command::Complete {
@@ -135,11 +140,23 @@ impl StoreAdmin {
         })
     }
 
-    /// Describes a state, which no leader has confirmed yet.
-    fn header(&self, files: &StoreFiles, image: &StateImage) -> tables::Result<BackupHeader> {
+    /// Describes the backup of a state.
+    fn header(
+        &self,
+        files: &StoreFiles,
+        image: &StateImage,
+        consistency: Consistency,
+    ) -> tables::Result<BackupHeader> {
         let state = ReplicatedState::load(image, self.store.version_supported())?;
         let applied = image.progress()?.applied;
         let (requests, request_bytes) = state.queue.totals();
+
+        let inventory = match consistency {
+            // After a rollback, the former release would reject a header with an inventory.
+            _ if state.version() < VERSION_BACKOFF => Inventory::default(),
+            Consistency::Linearizable => StoreInventory::take(image)?.total,
+            Consistency::Local => files.inventory()?,
+        };
 
         Ok(BackupHeader {
             name: self.options().name.to_string(),
@@ -148,10 +165,10 @@ impl StoreAdmin {
             version: state.version(),
             term: applied.map_or(0, |applied| applied.leader_id.term),
             index: applied.map_or(0, |applied| applied.index),
-            is_linearizable: false,
+            is_linearizable: consistency == Consistency::Linearizable,
             requests,
             request_bytes,
-            inventory: StoreInventory::take(image)?.total,
+            inventory,
         })
     }
 
@@ -162,8 +179,7 @@ impl StoreAdmin {
         consistency: Consistency,
     ) -> tables::Result<StoreCopy> {
         let image = source.files.image()?;
-        let mut header = self.header(&source.files, &image)?;
-        header.is_linearizable = consistency == Consistency::Linearizable;
+        let header = self.header(&source.files, &image, consistency)?;
         let mut bodies = ReferencedBodies {
             files: plan::bodies(&image)?,
             ended: BTreeSet::new(),

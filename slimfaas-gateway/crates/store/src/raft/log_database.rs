@@ -11,7 +11,7 @@ use openraft::{EntryPayload, LogIdOptionExt};
 use parking_lot::Mutex;
 use rand::RngCore;
 use redb::{ReadableTable, WriteTransaction};
-use slimfaas_model::codec::{self, Codec, Reader, fixed, record, trailing};
+use slimfaas_model::codec::{self, Codec, Reader, fixed, record};
 
 use super::database::{self, CHECKSUM_MISMATCH, Database, ReadTable, TableName};
 use super::types::{Entropy, LogEntry, LogId, Vote};
@@ -26,6 +26,7 @@ const ENTRIES: TableName<'static> = TableName::new("entries");
 const VOTE: &str = "vote";
 const IDENTITY: &str = "identity";
 const INHERITED: &str = "inherited";
+const DISCARDS: &str = "discards";
 
 record! {
     /// The ids under which this node takes part in Raft.
@@ -36,8 +37,6 @@ record! {
         pub(crate) cluster: u64 as fixed,
         /// Clusters that this node replaced by a restore or a recovery.
         pub(super) replaces: Vec<u64>,
-        /// The one of them whose content an operator has given up, by forcing a restore.
-        pub(super) discards: Option<u64> as trailing,
     }
 }
 
@@ -53,7 +52,6 @@ impl NodeIdentity {
             node,
             cluster: UNSET,
             replaces: Vec::new(),
-            discards: None,
         }
     }
 }
@@ -174,6 +172,12 @@ impl LogDatabase {
     /// Returns the log that this node has taken over by a restore or a recovery.
     pub(super) fn inherited(&self) -> Result<Option<InheritedLog>> {
         let stored = database::property(&self.database.read()?, INHERITED, Option::read)?;
+        Ok(stored.flatten())
+    }
+
+    /// Returns the cluster whose content an operator has given up, by forcing a restore here.
+    pub(super) fn discards(&self) -> Result<Option<u64>> {
+        let stored = database::property(&self.database.read()?, DISCARDS, Option::read)?;
         Ok(stored.flatten())
     }
 
@@ -366,6 +370,10 @@ impl LogTransaction<'_> {
             writer.option(inherited, |writer, log| log.write(writer))
         });
         database::put_property(&self.transaction, INHERITED, &row)
+    }
+
+    pub(super) fn save_discards(&self, cluster: Option<u64>) -> Result<()> {
+        database::put_property(&self.transaction, DISCARDS, &cluster.to_row())
     }
 
     /// Deletes the released entries that no reader needs, and syncs.

@@ -76,6 +76,7 @@ pub(super) struct OpenedFiles {
     pub(super) closed: oneshot::Receiver<()>,
     pub(super) identity: NodeIdentity,
     inherited: Option<InheritedLog>,
+    discards: Option<u64>,
     /// Corrupt files with this node's former content.
     corrupt_files: Vec<PathBuf>,
 }
@@ -142,6 +143,7 @@ impl OpenedFiles {
     ) -> tables::Result<Self> {
         let files = Arc::new(files);
         let inherited = files.log.inherited()?;
+        let discards = files.log.discards()?;
         let progress = files.image()?.progress()?;
         let purged_index = progress.purged.map_or(0, |purged| purged.index);
         let mut retention = LogRetention::new(shared.budget, purged_index);
@@ -170,6 +172,7 @@ impl OpenedFiles {
             closed,
             identity: saved_log.identity,
             inherited,
+            discards,
             corrupt_files,
         })
     }
@@ -311,7 +314,7 @@ impl RunningNode {
             proposals,
             source: files.source,
             replaces,
-            discards: files.identity.discards,
+            discards: files.discards,
             inherited: files.inherited,
             is_recovering: AtomicBool::new(is_recovering),
             opened_at,

@@ -174,7 +174,6 @@ impl StoreContext {
             node: self.links.node,
             cluster,
             replaces: Vec::new(),
-            discards: None,
         };
         self.disk
             .ask(|done| Job::Log(LogChange::SaveIdentity(identity, done)))

@@ -15,17 +15,21 @@ use super::inheritance;
 use super::maintenance::POLL_INTERVAL;
 use super::options::StoreOptions;
 use crate::state::inventory::{Inventory, StateKind};
+use crate::state::queue::function::FunctionQueue;
 use crate::state::tables;
-use crate::status::{InheritedLog, ProblemKind};
+use crate::status::{InheritedLog, MemberStatus, ProblemKind};
 use crate::volume::Volume;
 
 /// A replaced store is deleted after it was obsolete for this long, so that its other members have
 /// the last commit too.
 const OBSOLETE_FOR: Duration = Duration::from_secs(2);
 
-/// After a forced restore, a former store that has delivered nothing for this long is given up: the
-/// successor rejects new requests while it waits.
+/// After a forced restore, an idle former store that has delivered nothing for this long is given
+/// up: the successor rejects new requests while it waits.
 const STALLED_AFTER: Duration = Duration::from_secs(20);
+
+/// The same limit while calls wait for a replica. A synchronous call waits as long by default.
+const WAKE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The part of a former store that may be lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +52,39 @@ impl AcceptedLoss {
     }
 }
 
+/// What the queues of a former store are doing at present.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum DrainActivity {
+    /// An attempt is running. Its timeout limits the wait.
+    Delivering,
+    /// Calls are ready, but their function has no free slot.
+    AwaitingSlots,
+    Idle,
+}
+
+impl DrainActivity {
+    fn of(me: &MemberStatus, queues: &[FunctionQueue]) -> Self {
+        if me.leader.is_none() || me.has(ProblemKind::NoLeader) {
+            Self::Idle
+        } else if queues.iter().any(|queue| queue.running > 0) {
+            Self::Delivering
+        } else if queues.iter().any(|queue| queue.ready > 0 && !queue.paused) {
+            Self::AwaitingSlots
+        } else {
+            Self::Idle
+        }
+    }
+
+    /// Returns whether a store is given up whose backlog has not fallen for this long.
+    fn is_stalled_after(self, elapsed: Duration) -> bool {
+        match self {
+            Self::Delivering => false,
+            Self::AwaitingSlots => elapsed >= WAKE_TIMEOUT,
+            Self::Idle => elapsed >= STALLED_AFTER,
+        }
+    }
+}
+
 /// The smallest backlog that a former store has had, and the time at which it was reached.
 #[derive(Default)]
 struct DrainProgress {
@@ -56,13 +93,13 @@ struct DrainProgress {
 
 impl DrainProgress {
     /// Records what the store still holds, and returns the loss that a forced restore accepts.
-    fn record(&mut self, loss: &Inventory, now: Instant) -> AcceptedLoss {
+    fn record(&mut self, loss: &Inventory, activity: DrainActivity, now: Instant) -> AcceptedLoss {
         // The calls of one ordering key become deliverable one by one.
         let backlog = loss.deliverable() + loss.count(StateKind::BlockedCalls);
 
         match self.lowest {
             Some((lowest, since)) if backlog >= lowest => {
-                if now >= since + STALLED_AFTER {
+                if activity.is_stalled_after(now.saturating_duration_since(since)) {
                     return AcceptedLoss::Everything;
                 }
             }
@@ -125,7 +162,8 @@ async fn assess(inner: &StoreInner, progress: &mut DrainProgress) -> Option<Obso
     let loss = inner.shared.blocking(read_loss).await.ok()?;
 
     let accepted = if me.is_discarded_by(&peers) {
-        progress.record(&loss, clock::now())
+        let activity = DrainActivity::of(&me, &inner.shared.function_queues());
+        progress.record(&loss, activity, clock::now())
     } else {
         AcceptedLoss::Nothing
     };
@@ -219,7 +257,41 @@ mod tests {
             ]);
             let now = start + Duration::from_secs(secs);
 
-            assert_eq!(progress.record(&loss, now), expected, "after {secs} s");
+            let accepted = progress.record(&loss, DrainActivity::Idle, now);
+            assert_eq!(accepted, expected, "after {secs} s");
+        }
+    }
+
+    #[test]
+    fn a_former_store_waits_for_slow_attempts_and_for_a_wake() {
+        let running = FunctionQueue {
+            running: 1,
+            ..FunctionQueue::default()
+        };
+        let ready = FunctionQueue {
+            ready: 1,
+            ..FunctionQueue::default()
+        };
+        let paused = FunctionQueue {
+            paused: true,
+            ..ready.clone()
+        };
+
+        for (leader, queue, secs, is_stalled) in [
+            (Some("a"), &running, 3600, false),
+            (Some("a"), &ready, 119, false),
+            (Some("a"), &ready, 120, true),
+            (Some("a"), &paused, 20, true),
+            (None, &running, 20, true),
+        ] {
+            let me = MemberStatus {
+                leader: leader.map(str::to_owned),
+                ..MemberStatus::default()
+            };
+            let activity = DrainActivity::of(&me, std::slice::from_ref(queue));
+
+            let found = activity.is_stalled_after(Duration::from_secs(secs));
+            assert_eq!(found, is_stalled, "{activity:?} after {secs} s");
         }
     }
 }

@@ -208,7 +208,10 @@ impl FakeClockSite {
     }
 
     fn gateway(&self) -> Fixed<'static> {
-        let annotations = json!({"SlimFaas/ResultTtlSeconds": "600"});
+        let annotations = json!({
+            "SlimFaas/ResultTtlSeconds": "600",
+            "SlimFaas/ExternalOptions": "Delay:86400",
+        });
         Fixed::new()
             .function(
                 "f",

@@ -62,6 +62,7 @@ pub(super) fn with_functions(gateway: Fixed<'_>, backend: SocketAddr) -> Fixed<'
     let url = format!("http://{backend}");
     let kept = json!({
         "SlimFaas/ResultTtlSeconds": "3600",
+        "SlimFaas/ExternalOptions": "Delay:3600,OrderingKey",
         "SlimFaas/CallbackUrls": format!("{url}/receiver"),
         "SlimFaas/ScheduledCalls": r#"[{"Schedule": "0 0 29 2 *"}]"#,
         "SlimFaas/OpenApi": "/openapi.json",
@@ -135,11 +136,16 @@ impl Installation {
             ensure!(answer.status < 300, "{path}: {}", answer.text());
         }
 
+        // The commands do not read the second manifest, which selects this directory.
+        let store = |arguments: &str| {
+            let directory = "--directory .slimfaas/test/store";
+            commands::run(&local, &format!("store {arguments} {directory}"))
+        };
         eventually("a run has started", LIMIT, || {
-            let status = commands::run(&local, "store status --wait 60")?;
+            let status = store("status --wait 60")?;
             Ok(status.contains("1 started job run").then_some(()))
         })?;
-        commands::run(&local, "store backup seed")?;
+        store("backup seed")?;
 
         fs::copy(local.directory().join("seed"), self.path("seed"))?;
         self.store("0", "restore seed").map(drop)
@@ -202,7 +208,7 @@ pub(super) fn deliveries(backend: &Backend, target: &str) -> usize {
     matching.count()
 }
 
-/// Sends a request as an internal caller.
+/// Sends a request with credentials, which an idempotency key needs.
 pub(super) fn send(gateway: &Gateway, target: &str, headers: &str) -> Result<Answer> {
     let request = format!(
         "GET {target} HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer {TOKEN}\r\n{headers}\r\n"

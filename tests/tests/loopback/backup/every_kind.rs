@@ -15,7 +15,7 @@ use super::super::{commands, jobs};
 use super::{Acknowledged, Installation, LIMIT, TOKEN, call, store_requests};
 
 /// The part of a filled store that cannot be rebuilt, as commands name it.
-pub(super) const LOSS: &str = "1 queued call, 10 paused calls, 1 delayed call, 1 blocked call, \
+pub(super) const LOSS: &str = "2 queued calls, 10 paused calls, 1 delayed call, 1 blocked call, \
     1 result callback, 1 dead letter, 3 results, 1 idempotency key, 1 large body, 1 paused queue, \
     1 queued job run, 1 started job run, 1 job schedule";
 
@@ -49,7 +49,7 @@ fn respond(request: &Request) -> Reply {
         }
         "/rejected" => 400,
         "/receiver" => 503,
-        "/event" => 202,
+        "/event" | "/unreported" => 202,
         _ => return ok("done"),
     };
     keep(&format!(
@@ -100,11 +100,8 @@ impl Installation {
         let keyed = store_call(gateway, "/keyed", KEY)?;
         store_call(gateway, "/rejected", "")?;
         store_call(gateway, "/called-back", &callback)?;
-        store_call(
-            gateway,
-            "/delayed",
-            &format!("SlimFaas-Delay: 3600\r\n{ordered}"),
-        )?;
+        store_call(gateway, "/delayed", "SlimFaas-Delay: 3600\r\n")?;
+        store_call(gateway, "/unreported", ordered)?;
         store_call(gateway, "/blocked", ordered)?;
 
         let published = client::post(gateway.address, "/publish-event/news/event", b"news")?;
@@ -173,7 +170,7 @@ impl Installation {
         eventually("the queue is empty", LIMIT, || {
             let summary = inventory(&gateways[0])?;
             Ok(summary
-                .starts_with("1 queued call, 1 delayed")
+                .starts_with("2 queued calls, 1 delayed")
                 .then_some(()))
         })?;
 

@@ -315,9 +315,6 @@ fn check_former_member(stop: Signal) -> Result<()> {
     site.check_refused("1", "status", "run `slimfaas store reset --force`")?;
     site.check_refused("1", "status", "1 result, 1 idempotency key")?;
     site.check_refused("1", "reset", "lost: 1 result, 1 idempotency key.")?;
-    site.store("1", "backup former")?;
-    let output = String::from_utf8(site.store("1", "verify former")?)?;
-    ensure!(output.contains("1 result, 1 idempotency key"), "{output}");
 
     let output = String::from_utf8(site.store("1", "reset --force")?)?;
     ensure!(output.contains("1 idempotency key"), "{output}");

@@ -52,7 +52,7 @@ impl AcceptedLoss {
     }
 }
 
-/// What the queues of a former store are doing at present.
+/// The present activity of the queues of a former store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DrainActivity {
     /// An attempt is running. Its timeout limits the wait.

@@ -307,7 +307,7 @@ fn nothing_is_due_early_when_all_clocks_jump_ahead() -> Result<()> {
     let gateway = &gateways[0];
     gateway.wait_for_metric("slimfaas_store_voters", &[], 3)?;
 
-    let key = "Idempotency-Key: order-7";
+    let key = "Idempotency-Key: 3f2b8c1e-7a4d-4e9b-b6c5-0d81f3a9e274";
     let keyed = store_call(gateway, "/keyed", key)?;
     until_result(gateway, &keyed)?;
     store_call(gateway, "/delayed", "SlimFaas-Delay: 3600")?;

@@ -22,7 +22,7 @@ pub(super) const LOSS: &str = "2 queued calls, 10 paused calls, 1 delayed call, 
 /// The rest of a filled store.
 const REBUILT: &str = "1 cron state, 1 API document";
 
-pub(super) const KEY: &str = "Idempotency-Key: order-7\r\n";
+pub(super) const KEY: &str = "Idempotency-Key: 3f2b8c1e-7a4d-4e9b-b6c5-0d81f3a9e274\r\n";
 
 /// Duration of a call of `/slow`: longer than a forced restore waits for an idle former store.
 const SLOW_CALL: Duration = Duration::from_secs(25);

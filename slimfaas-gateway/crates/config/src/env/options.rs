@@ -547,8 +547,8 @@ const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__Queue__IdentityHeaders"],
         default: "",
         doc: "Headers in which your ingress names the user, besides [those that are \
-              recognized](durable-calls.md#idempotency). Users with different values do not share \
-              idempotency keys.",
+              recognized](durable-calls-reference.md#scope-of-a-key). Users with different values \
+              do not share idempotency keys.",
         value: List("names of headers, separated by commas", |draft, text| {
             set(
                 &mut draft.config.identity_headers,

@@ -230,7 +230,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The gateways in {{ $labels.namespace }} reject or postpone runs of jobs."
-            runbook: With the admin token, `GET /job/NAME` shows the client of each queued run; see docs/jobs.md.
+            runbook: With the admin token, `GET /job/NAME` shows the client of each queued run; see docs/jobs-reference.md.
         - alert: SlimFaasQueuePaused
           expr: max by (namespace, function) (slimfaas_function_queue_paused) > 0
           for: 15m

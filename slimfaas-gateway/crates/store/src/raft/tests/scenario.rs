@@ -14,7 +14,7 @@ use crate::raft::conflict::EPOCHS_KEPT;
 use crate::raft::types::{EntryContent, LogEntry, LogId, Membership, Types};
 use crate::state::documents::command::{DocumentCommand, DocumentPart};
 use crate::state::entry::{Batch, encode_entry};
-use crate::state::jobs::command::{JobCommand, NewRun, NewSchedule, RunEnd};
+use crate::state::jobs::command::{JobCommand, JobShare, NewRun, NewSchedule, RunEnd};
 use crate::state::jobs::plan::AHEAD_MAX_MS;
 use crate::state::queue::call::{
     CallOptions, CallResponse, CallbackTarget, DropReason, IdempotencyKey, ResponseContent,
@@ -81,6 +81,7 @@ pub(super) fn entries() -> Vec<LogEntry> {
         shares,
         wrong_clocks,
         evictions,
+        job_shares,
     ] {
         part(&mut log);
     }
@@ -983,4 +984,38 @@ fn submit_from(log: &mut ScenarioLog, name: &str, client: u8, start: Start) -> R
     });
     log.entry([Command::Submit { enqueue, options }]);
     id
+}
+
+/// Lets one client fill its share of a job's runs and schedules, and another one add to them.
+fn job_shares(log: &mut ScenarioLog) {
+    for number in 0..24_u8 {
+        let client = ClientId::of([10, 0, 0, u8::from(number >= 20)].into());
+        let share = JobShare {
+            client,
+            total_bytes: 1 << 20,
+            turns_of: client,
+        };
+
+        let run = new_run(RunId(log.id().0), "shared", 18, 999);
+        let schedule = NewSchedule {
+            id: schedule_id(100 + number),
+            job: function("shared"),
+            spec: "{}".into(),
+            job_max: 18,
+            total_max: 999,
+        };
+        log.each([
+            Command::Job(JobCommand::RunWithin { run, share }),
+            Command::Job(JobCommand::ScheduleWithin { schedule, share }),
+        ]);
+
+        log.now_ms += TIMEOUT_MS;
+        let run = new_run(RunId(log.id().0), "shared", 18, 999);
+        log.entry([Command::Tick {
+            schedule: schedule_id(100 + number),
+            planned_ms: log.now_ms,
+            is_exclusive: false,
+            work: ScheduledWork::RunWithin { run, share },
+        }]);
+    }
 }

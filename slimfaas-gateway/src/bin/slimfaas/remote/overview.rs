@@ -101,12 +101,17 @@ pub(super) async fn list_queues(gateway: &GatewayConnection, output: &OutputOpti
     for function in &functions {
         if let Some(queue) = &function.queue {
             let name = display_name(function, &functions);
-            let callbacks = queue.callbacks.as_deref().map(|queue| NamedQueue {
-                name: format!("{name}{}", StoredPart::Callbacks.suffix()),
-                queue,
-            });
             queues.push(NamedQueue { name, queue });
-            queues.extend(callbacks);
+        }
+    }
+
+    // In JSON, the queue of result callbacks is nested in that of its function.
+    let mut rows = Vec::new();
+    for NamedQueue { name, queue } in &queues {
+        rows.push(queue_row(name.clone(), queue));
+        if let Some(callbacks) = &queue.callbacks {
+            let suffix = StoredPart::Callbacks.suffix();
+            rows.push(queue_row(format!("{name}{suffix}"), callbacks));
         }
     }
 
@@ -114,20 +119,22 @@ pub(super) async fn list_queues(gateway: &GatewayConnection, output: &OutputOpti
         "FUNCTION", "READY", "RUNNING", "RETRYING", "DELAYED", "DEAD", "PAUSED", "BACKOFF",
         "OLDEST",
     ];
-    output.list(&queues, titles, |NamedQueue { name, queue }| {
-        [
-            name.clone(),
-            queue.ready.to_string(),
-            queue.running.to_string(),
-            // These requests wait for a retry.
-            queue.waiting.to_string(),
-            queue.delayed.to_string(),
-            queue.dead.to_string(),
-            queue.paused.to_string(),
-            cell(&queue.backoff.map(<&str>::from)),
-            cell(&queue.oldest_seconds.map(format_age)),
-        ]
-    })
+    output.print(&queues, || table(titles, rows.into_iter()))
+}
+
+fn queue_row(name: String, queue: &QueueOverview) -> [String; 9] {
+    [
+        name,
+        queue.ready.to_string(),
+        queue.running.to_string(),
+        // These requests wait for a retry.
+        queue.waiting.to_string(),
+        queue.delayed.to_string(),
+        queue.dead.to_string(),
+        queue.paused.to_string(),
+        cell(&queue.backoff.map(<&str>::from)),
+        cell(&queue.oldest_seconds.map(format_age)),
+    ]
 }
 
 pub(super) async fn list_callers(

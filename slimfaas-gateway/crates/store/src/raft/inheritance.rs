@@ -13,7 +13,7 @@ use super::types::LogId;
 use crate::backup::BackupHeader;
 use crate::state::entry::adds_work;
 use crate::state::tables::Result;
-use crate::status::{InheritedLog, LogPosition};
+use crate::status::{InheritedLog, LogPosition, UNSET};
 
 /// Number of leaders whose first entry is reported. Every status of the successor carries them.
 const EPOCHS_REPORTED: usize = 32;
@@ -99,6 +99,11 @@ pub(crate) fn includes(inherited: &InheritedLog, files: &StoreFiles) -> Result<b
 /// Returns whether nothing proves that the inherited log has this entry. The proof is an entry of the
 /// same leader at or after its index (log matching, §5.3 of the Raft paper).
 fn lacks(inherited: &InheritedLog, committed: &LogId) -> bool {
+    // A restored state has no leader and no epoch. Every member of its cluster starts from it.
+    if committed.leader_id.node_id == UNSET {
+        return false;
+    }
+
     let covers = |first: LogPosition, end: u64| {
         log_id(first).leader_id == committed.leader_id && committed.index < end
     };

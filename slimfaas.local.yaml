@@ -40,7 +40,7 @@ functions:
       SlimFaas/ReplicasAtStart: "1"
       SlimFaas/TimeoutSecondBeforeSetReplicasMin: "30"
       # Callers of /async-function/fibonacci1 may read the response for ten minutes, or have it sent to fibonacci3
-      # (docs/durable-calls.md).
+      # (docs/guides/durable-calls.md).
       SlimFaas/ResultTtlSeconds: "600"
       SlimFaas/CallbackUrls: /function/fibonacci3
       # External callers, such as curl, may delay these calls by up to an hour, and order them.

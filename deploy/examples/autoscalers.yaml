@@ -1,4 +1,4 @@
-# Three ways to leave a function's replicas to an external autoscaler; docs/scaling.md explains the responsibilities. Use one of them for
+# Three ways to leave a function's replicas to an external autoscaler; docs/guides/scaling.md explains the responsibilities. Use one of them for
 # a function, and change its name.
 #
 # 1. Kubernetes, by CPU utilization. Needs the metrics-server, and requests.cpu in the function's pods.

@@ -1,4 +1,4 @@
-# A topic calls a function, and the function publishes an event (docs/kafka.md). Not part of `base`, because it brings a
+# A topic calls a function, and the function publishes an event (docs/guides/kafka.md). Not part of `base`, because it brings a
 # broker: one to try this with, which loses everything with its pod. Needs the component `kafka` or the chart's
 # `kafka.enabled`, in the same namespace.
 #

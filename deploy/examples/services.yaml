@@ -1,5 +1,5 @@
 # A web application with its Ingress, database and cache. All three sleep, and wake on the first connection to their
-# Services (docs/services.md). Only the annotations are for SlimFaas.
+# Services (docs/guides/services.md). Only the annotations are for SlimFaas.
 #
 # Needs the node agents, a gateway with `services.enabled`, your own image for `web`, and a password:
 #   kubectl create secret generic postgres --from-literal=password="$(openssl rand -hex 16)"

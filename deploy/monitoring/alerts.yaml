@@ -45,7 +45,7 @@ spec:
             summary: A node agent did not confirm its redirect when a function in {{ $labels.namespace }} went to sleep.
             runbook: >-
               Callers on that node may be refused while a pod stops. `slimfaas check` names nodes without a ready agent;
-              see docs/services-reference.md#nodes-without-a-working-agent.
+              see docs/reference/services.md#nodes-without-a-working-agent.
         - alert: SlimFaasFunctionErrors
           expr: |-
             sum by (namespace, function) (rate(slimfaas_function_requests_total{code="5xx"}[5m])) > 0.1
@@ -78,7 +78,7 @@ spec:
               suspended.
             runbook: >-
               Read the function's log, and check the services that it needs. Deliveries resume when a probe succeeds;
-              see docs/asynchronous.md#when-a-function-fails.
+              see docs/guides/asynchronous.md#when-a-function-fails.
         - alert: SlimFaasDeadLetters
           # A new queue has no earlier sample, so its first dead letter also fires the alert.
           expr: |-
@@ -107,7 +107,7 @@ spec:
               Dead letters of {{ $labels.namespace }}/{{ $labels.function }} exceed a limit, and some are lost.
             runbook: >-
               The function rejects many calls with a 4xx. `slimfaas queue clients` shows the largest holder, which loses
-              them first. Correct the function or that caller; see docs/fair-shares.md.
+              them first. Correct the function or that caller; see docs/operations/fair-shares.md.
         - alert: SlimFaasClientFillsQueue
           expr: max by (namespace, function) (slimfaas_function_largest_client_ratio) > 0.5
           for: 5m
@@ -118,7 +118,7 @@ spec:
               {{ $labels.namespace }}/{{ $labels.function }}.
             runbook: >-
               That client gets 429 at the limit. `slimfaas queue clients` names it, and `slimfaas queue purge --client`
-              deletes what it holds; see docs/fair-shares.md.
+              deletes what it holds; see docs/operations/fair-shares.md.
 
     - name: slimfaas-kafka
       rules:
@@ -128,7 +128,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: The connector cannot read the offsets of the group {{ $labels.group }} in {{ $labels.topic }}.
-            runbook: The connector's log names the cause; see docs/kafka.md#troubleshooting.
+            runbook: The connector's log names the cause; see docs/guides/kafka.md#troubleshooting.
         - alert: SlimFaasKafkaStalled
           expr: max by (namespace, topic, group) (slimfaaskafka_stalled_seconds) > 300
           labels: {severity: warning}
@@ -150,7 +150,7 @@ spec:
             runbook: >-
               The connector's log has their offsets. Records that were set aside are in the function's queue or among its
               dead letters. Expired ones were deleted by the topic's retention; the others remain only in Kafka.
-              See docs/kafka-reference.md#delivery.
+              See docs/reference/kafka.md#delivery.
         - alert: SlimFaasKafkaRecordsTruncated
           expr: |-
             count by (namespace, topic, group) (
@@ -160,7 +160,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: Records of {{ $labels.topic }} were delivered without their key or some headers.
-            runbook: The connector's log has their offsets. Move large data into the value; see docs/kafka-reference.md#request-format.
+            runbook: The connector's log has their offsets. Move large data into the value; see docs/reference/kafka.md#request-format.
 
     - name: slimfaas-lost-work
       rules:
@@ -174,7 +174,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: Results or callbacks of {{ $labels.namespace }}/{{ $labels.function }} lack the body of their response.
-            runbook: The bodies are too large, or the store has no room for them; see docs/fair-shares.md.
+            runbook: The bodies are too large, or the store has no room for them; see docs/operations/fair-shares.md.
         - alert: SlimFaasResultsEvicted
           # `increase` would miss evictions before a new queue's first sample.
           expr: |-
@@ -192,7 +192,7 @@ spec:
             summary: Results or idempotency keys of {{ $labels.namespace }}/{{ $labels.function }} are evicted before they expire.
             runbook: >-
               `slimfaas queue clients` shows the largest holder, which loses them first. Shorten their retention, or enlarge
-              the volume; see docs/fair-shares.md.
+              the volume; see docs/operations/fair-shares.md.
         - alert: SlimFaasEventsLost
           # A series begins with its first delivery, which `increase` does not see.
           expr: |-
@@ -204,7 +204,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Events {{ $labels.event }} in {{ $labels.namespace }} did not reach a subscriber: {{ $labels.outcome }}."
-            runbook: The gateways' log names the subscriber. Broadcast events are not kept; see docs/events.md.
+            runbook: The gateways' log names the subscriber. Broadcast events are not kept; see docs/guides/events.md.
         - alert: SlimFaasWorkRejected
           expr: |-
             sum by (namespace, reason) (
@@ -230,7 +230,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The gateways in {{ $labels.namespace }} reject or postpone runs of jobs."
-            runbook: With the admin token, `GET /job/NAME` shows the client of each queued run; see docs/jobs-reference.md.
+            runbook: With the admin token, `GET /job/NAME` shows the client of each queued run; see docs/reference/jobs.md.
         - alert: SlimFaasQueuePaused
           expr: max by (namespace, function) (slimfaas_function_queue_paused) > 0
           for: 15m
@@ -344,7 +344,7 @@ spec:
               are refused.
             runbook: >-
               A majority of the gateways must run and reach each other at port 3262; look for missing pods, network
-              policies, and errors in their logs. If volumes are lost, see docs/operations.md#quorum-loss.
+              policies, and errors in their logs. If volumes are lost, see docs/operations/operations.md#quorum-loss.
         - alert: SlimFaasLogConflict
           expr: slimfaas_store_problem{kind="log_conflict"} == 1
           labels: {severity: critical}
@@ -352,7 +352,7 @@ spec:
             summary: >-
               {{ $labels.namespace }}/{{ $labels.pod }} has committed requests that the leader lacks.
             runbook: >-
-              Keep this volume, which may be their only copy, and follow docs/operations.md#troubleshooting.
+              Keep this volume, which may be their only copy, and follow docs/operations/operations.md#troubleshooting.
         - alert: SlimFaasStoreDiverged
           expr: slimfaas_store_problem{kind="diverged"} == 1
           labels: {severity: critical}
@@ -360,7 +360,7 @@ spec:
             summary: >-
               The state of {{ $labels.namespace }}/{{ $labels.pod }} differs from a peer's at the same log index.
             runbook: >-
-              Take a backup on each gateway, and follow docs/operations.md#troubleshooting.
+              Take a backup on each gateway, and follow docs/operations/operations.md#troubleshooting.
         - alert: SlimFaasSplitBrain
           # Gateways that cannot reach each other do not report the problem, so leaders are counted too.
           expr: |-
@@ -370,7 +370,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: The gateways in {{ $labels.namespace }} use more than one store.
-            runbook: Compare them with `slimfaas store status`, and follow docs/operations.md#troubleshooting.
+            runbook: Compare them with `slimfaas store status`, and follow docs/operations/operations.md#troubleshooting.
         - alert: SlimFaasStoreUnavailable
           expr: slimfaas_store_problem{kind=~"disk_stalled|failed|corrupt|other_version|awaiting_peers"} == 1
           for: 1m
@@ -379,7 +379,7 @@ spec:
             summary: >-
               {{ $labels.namespace }}/{{ $labels.pod }} cannot use its store: {{ $labels.kind }}.
             runbook: >-
-              `slimfaas store status` names the cause and the next step; see docs/operations.md#troubleshooting.
+              `slimfaas store status` names the cause and the next step; see docs/operations/operations.md#troubleshooting.
         - alert: SlimFaasStoreNotJoined
           expr: slimfaas_store_problem{kind=~"opening|no_leader|replaced|catching_up|under_replicated"} == 1
           for: 5m
@@ -388,7 +388,7 @@ spec:
             summary: >-
               {{ $labels.namespace }}/{{ $labels.pod }} reports a missing copy of the store: {{ $labels.kind }}.
             runbook: >-
-              Restart no other gateway. Run `slimfaas store status`, and see docs/operations.md#troubleshooting.
+              Restart no other gateway. Run `slimfaas store status`, and see docs/operations/operations.md#troubleshooting.
         - alert: SlimFaasClockOffset
           # The store's time stays ahead after a correction, which is reported only while it is new.
           expr: |-
@@ -403,7 +403,7 @@ spec:
             summary: >-
               The clock of {{ $labels.namespace }}/{{ $labels.pod }} differs from the store's time by
               {{ $value | humanizeDuration }}.
-            runbook: Check the time synchronization of the nodes, and see docs/operations.md#wrong-clocks.
+            runbook: Check the time synchronization of the nodes, and see docs/operations/operations.md#wrong-clocks.
         - alert: SlimFaasQueueNearlyFull
           expr: |-
             max by (namespace) (
@@ -413,7 +413,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: Queued requests in {{ $labels.namespace }} use {{ $value | humanizePercentage }} of their quota.
-            runbook: Callers get 429 at the limit. To make room, see docs/operations.md#full-disk.
+            runbook: Callers get 429 at the limit. To make room, see docs/operations/operations.md#full-disk.
         - alert: SlimFaasGatewaySilent
           expr: max by (namespace) (slimfaas_peers_silent) > 0
           for: 2m
@@ -440,14 +440,14 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "{{ $labels.namespace }}/{{ $labels.pod }} refuses to store requests: a disk is nearly full."
-            runbook: Free space on the volumes, or enlarge them; see docs/operations.md#full-disk.
+            runbook: Free space on the volumes, or enlarge them; see docs/operations/operations.md#full-disk.
         - alert: SlimFaasFunctionUnprotected
           expr: max by (namespace, function) (slimfaas_function_unprotected) > 0
           for: 2m
           labels: {severity: critical}
           annotations:
             summary: "The guard of a pod of {{ $labels.namespace }}/{{ $labels.function }} is missing or unconfirmed."
-            runbook: The function's Event Unprotected names the cause; see docs/why-reference.md#protection.
+            runbook: The function's Event Unprotected names the cause; see docs/reference/why.md#protection.
         - alert: SlimFaasForgedTags
           expr: sum by (namespace, pod) (increase(slimfaas_agent_tags_forged_total[10m])) > 0
           labels: {severity: critical}
@@ -464,7 +464,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Each restart of {{ $labels.namespace }}/{{ $labels.pod }} opens the private pods of its node."
-            runbook: Mount a bpffs on the node and restart the agent; see docs/platforms.md#nodes-without-a-bpffs.
+            runbook: Mount a bpffs on the node and restart the agent; see docs/operations/platforms.md#nodes-without-a-bpffs.
         - alert: SlimFaasPodsUnclassified
           expr: max by (namespace, pod) (slimfaas_agent_pods_unclassified) > 0
           for: 2m
@@ -482,11 +482,11 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "{{ $value }} node agents ignore objects because of their limit on {{ $labels.limit }}."
-            runbook: The agents' log names the namespace and the consequence; see docs/identity-reference.md#size-limits.
+            runbook: The agents' log names the namespace and the consequence; see docs/reference/identity.md#size-limits.
         - alert: SlimFaasTelemetryLost
           expr: sum by (namespace, signal, reason) (rate(slimfaas_telemetry_dropped_total[5m])) > 0
           for: 10m
           labels: {severity: warning}
           annotations:
             summary: "Gateways in {{ $labels.namespace }} lose {{ $labels.signal }}: {{ $labels.reason }}."
-            runbook: Check the collector; docs/telemetry.md explains each reason.
+            runbook: Check the collector; docs/operations/telemetry.md explains each reason.

@@ -1,5 +1,5 @@
 # For clusters with the Prometheus operator: scrapes gateways, and adds alerts and a Grafana dashboard
-# (docs/telemetry.md). The Helm chart installs the same files.
+# (docs/operations/telemetry.md). The Helm chart installs the same files.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources: [servicemonitor.yaml, alerts.yaml]

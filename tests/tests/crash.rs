@@ -2,8 +2,8 @@
 //!
 //! Each scenario runs real processes under continuous load, records what clients and the function
 //! saw, and then has the history checked twice: here, and by a checker that shares no code with it.
-//! `docs/crash-suite.md` says how to run and read it. Scenarios that need root (network namespaces,
-//! mounts) are reported as skipped without it.
+//! `docs/internals/crash-suite.md` says how to run and read it. Scenarios that need root (network
+//! namespaces, mounts) are reported as skipped without it.
 #![expect(
     clippy::disallowed_methods,
     reason = "black-box tests use the real environment, clock and sockets"

@@ -714,7 +714,11 @@ fn every_option_is_in_the_reference() -> Result<()> {
     let Some(renderer) = renderer("every_option_is_in_the_reference") else {
         return Ok(());
     };
-    let reference = fs::read_to_string(deploy().with_file_name("docs").join("configuration.md"))?;
+    let reference = fs::read_to_string(
+        deploy()
+            .with_file_name("docs")
+            .join("reference/configuration.md"),
+    )?;
     // Only options that have an effect count.
     let (reference, _) = reference
         .split_once("## Options without effect")
@@ -1053,7 +1057,11 @@ fn every_annotation_of_the_examples_is_in_the_reference() -> Result<()> {
     let Some(renderer) = renderer("every_annotation_of_the_examples_is_in_the_reference") else {
         return Ok(());
     };
-    let reference = fs::read_to_string(deploy().with_file_name("docs").join("annotations.md"))?;
+    let reference = fs::read_to_string(
+        deploy()
+            .with_file_name("docs")
+            .join("reference/annotations.md"),
+    )?;
     let mut functions = BTreeSet::new();
     for object in objects(&renderer.kustomize(&deploy().join("examples/base"))?)? {
         let annotations = object["spec"]["template"]["metadata"]["annotations"]

@@ -9,7 +9,7 @@ image:
   # Names of Secrets.
   pullSecrets: []
 
-# Freezes idle pods whose annotations ask for it (docs/freezing.md). The agent may then write to the node's cgroups, and
+# Freezes idle pods whose annotations ask for it (docs/guides/freezing.md). The agent may then write to the node's cgroups, and
 # sees the node's processes.
 freezing:
   enabled: false
@@ -27,7 +27,7 @@ monitoring:
 
 # Seconds for which a new pod, of any application, stays closed while no agent classifies it. A large value keeps new
 # private pods closed during an outage of their node's agent, and cuts off all other new pods of that node too
-# (docs/security.md#new-pods-on-a-node-without-a-working-agent).
+# (docs/operations/security.md#new-pods-on-a-node-without-a-working-agent).
 holdSeconds: 10
 
 # Options of `slimfaas-agent run --help`, as entries of a container's `env`.

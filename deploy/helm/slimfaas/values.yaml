@@ -16,14 +16,14 @@ image:
 namespaces: []
 
 # The label by which further namespaces join and leave at run time, such as slimfaas.io/served-by=previews. This creates a
-# ClusterRole, and needs Kubernetes 1.30 (docs/namespaces.md#namespaces-that-come-and-go).
+# ClusterRole, and needs Kubernetes 1.30 (docs/operations/namespaces.md#namespaces-that-come-and-go).
 namespaceLabel: ""
 
-# Custom resources that can be functions or members, like Deployments (docs/kubernetes-reference.md#other-kinds-of-workloads):
+# Custom resources that can be functions or members, like Deployments (docs/reference/kubernetes.md#other-kinds-of-workloads):
 #   - {group: argoproj.io, version: v1alpha1, kind: Rollout, resource: rollouts}
 workloadKinds: []
 
-# Domains whose host names belong to functions, which are served at NAME.DOMAIN (docs/web-applications.md). `ingress` and
+# Domains whose host names belong to functions, which are served at NAME.DOMAIN (docs/guides/web-applications.md). `ingress` and
 # `httpRoute` route *.DOMAIN.
 functionDomains: []
 # Names in these domains that the wildcard does not cover, such as the domain itself.
@@ -65,7 +65,7 @@ httpRoute:
 
 persistence:
   # false: an emptyDir, whose queued requests are lost with the last pod. To change this, the size or the class of an
-  # installation, see docs/kubernetes-reference.md#change-the-storage.
+  # installation, see docs/reference/kubernetes.md#change-the-storage.
   enabled: true
   size: 2Gi
   # Empty: the cluster's default class.
@@ -83,19 +83,19 @@ peerKey:
 # and freeze no pods for it.
 ignoreAgent: false
 
-# The Services of functions wake them (docs/services.md). The gateway then writes EndpointSlices, which only a cluster
+# The Services of functions wake them (docs/guides/services.md). The gateway then writes EndpointSlices, which only a cluster
 # administrator can allow. Each function with such Services takes one port of the range.
 services:
   enabled: false
   ports: 20000-21999
 
-# Frozen pods with SlimFaas/ReleaseRequests release this percentage of their CPU and memory requests (docs/freezing.md).
+# Frozen pods with SlimFaas/ReleaseRequests release this percentage of their CPU and memory requests (docs/guides/freezing.md).
 # The gateway then resizes and evicts pods.
 releaseRequests:
   enabled: false
   percent: 80
 
-# The Kafka connector: records of topics call functions (docs/kafka.md).
+# The Kafka connector: records of topics call functions (docs/guides/kafka.md).
 kafka:
   enabled: false
   # Replicas share the partitions.
@@ -104,14 +104,14 @@ kafka:
     repository: slimfaas-kafka
     # Empty: the chart's appVersion.
     tag: ""
-  # Options of docs/kafka-reference.md, as entries of a container's `env`. Those in the ConfigMap and the Secret `slimfaas-kafka`
+  # Options of docs/reference/kafka.md, as entries of a container's `env`. Those in the ConfigMap and the Secret `slimfaas-kafka`
   # count too, if these exist.
   extraEnv: []
   resources:
     requests: {cpu: 50m, memory: 64Mi}
     limits: {memory: 256Mi}
 
-# Options of docs/configuration.md, as entries of a container's `env`.
+# Options of docs/reference/configuration.md, as entries of a container's `env`.
 extraEnv: []
 
 resources:
@@ -150,7 +150,7 @@ monitoring:
   # Labels that your Prometheus selects.
   labels: {}
 
-# For all pods of the chart. They opt out of Linkerd and Istio, unless these values say otherwise (docs/platforms.md).
+# For all pods of the chart. They opt out of Linkerd and Istio, unless these values say otherwise (docs/operations/platforms.md).
 # The uninstall hook gets no podAnnotations, since an injected sidecar would keep it from ending.
 podAnnotations: {}
 podLabels: {}

@@ -9,7 +9,7 @@ metadata:
 # Pods must opt in to the token, as the gateway's pods do.
 automountServiceAccountToken: false
 ---
-# Minimal permissions (see docs/kubernetes-reference.md#rbac); a test compares them with the gateway's API requests.
+# Minimal permissions (see docs/reference/kubernetes.md#rbac); a test compares them with the gateway's API requests.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {name: slimfaas}

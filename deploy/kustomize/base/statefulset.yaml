@@ -10,7 +10,7 @@ spec:
     matchLabels: {app.kubernetes.io/name: slimfaas}
   template:
     metadata:
-      # The proxy of a service mesh would hide the identity of callers; see docs/platforms.md.
+      # The proxy of a service mesh would hide the identity of callers; see docs/operations/platforms.md.
       labels: {app.kubernetes.io/name: slimfaas, sidecar.istio.io/inject: "false", istio.io/dataplane-mode: none}
       annotations: {linkerd.io/inject: disabled}
     spec:
@@ -79,7 +79,7 @@ spec:
           secret: {secretName: slimfaas-admin, optional: true}
   # With `whenScaled: Delete`, scaling to zero would delete every copy of the queues.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
-  # Needs a default StorageClass; see docs/kubernetes-reference.md#storage.
+  # Needs a default StorageClass; see docs/reference/kubernetes.md#storage.
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -46,7 +46,7 @@ pub(crate) fn run(options: &InstructionOptions) -> Result<()> {
     line(&format!("a call takes {per_call} instructions"));
     ensure!(
         options.at_most.is_none_or(|limit| per_call <= limit),
-        "more than {:?}: see docs/benchmarks.md",
+        "more than {:?}: see docs/reference/benchmarks.md",
         options.at_most
     );
     Ok(())

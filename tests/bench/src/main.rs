@@ -1,5 +1,5 @@
 //! `cargo xtask bench`: what the gateway costs on this machine, beside other software in the same
-//! minutes. Not part of any test. `docs/benchmarks.md` explains the figures.
+//! minutes. Not part of any test. `docs/reference/benchmarks.md` explains the figures.
 //!
 //! `load.rs` is the client, `process.rs` starts what is measured, `measure.rs` combines them; the
 //! other files are one benchmark each.

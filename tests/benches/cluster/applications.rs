@@ -1,5 +1,5 @@
-//! Compares cold starts of real applications with thawing their frozen pods. `docs/benchmarks.md`
-//! has the results.
+//! Compares cold starts of real applications with thawing their frozen pods.
+//! `docs/reference/benchmarks.md` has the results.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
 //! Compares scaling on demand with a HorizontalPodAutoscaler on CPU utilization.
-//! `docs/benchmarks.md` has the results.
+//! `docs/reference/benchmarks.md` has the results.
 
 use anyhow::Result;
 use chrono::{DateTime, Utc};

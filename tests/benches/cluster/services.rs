@@ -1,5 +1,5 @@
 //! Compares the throughput of an awake function's Service with the same Service on a cluster
-//! without SlimFaas. `docs/benchmarks.md` has the results.
+//! without SlimFaas. `docs/reference/benchmarks.md` has the results.
 //!
 //! A shared machine's speed drifts by tens of percent within seconds. So the load takes turns on
 //! one CPU with a control: the same programs behind another Service, but outside of the cluster's

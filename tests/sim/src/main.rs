@@ -48,8 +48,8 @@ struct Arguments {
     /// Mean interval between faults in milliseconds, with --faults
     #[arg(long, default_value_t = 2000)]
     every_ms: u64,
-    /// Print how the demand rule serves loads beside KPA and HPA (docs/benchmarks.md); 10 seeds if
-    /// --seeds is not given
+    /// Print how the demand rule serves loads beside KPA and HPA (docs/reference/benchmarks.md); 10
+    /// seeds if --seeds is not given
     #[arg(long)]
     scaling: bool,
     /// Simulate only concurrency limits across several gateways

@@ -2,7 +2,8 @@
 //! and Kubernetes.
 //!
 //! `loads` has the loads, `replicas` simulates one function, `traces` makes calls, `gateways` and
-//! `reference` decide. `cargo xtask sim --scaling` prints the results (`docs/benchmarks.md`).
+//! `reference` decide. `cargo xtask sim --scaling` prints the results
+//! (`docs/reference/benchmarks.md`).
 
 pub mod gateways;
 pub mod loads;
@@ -112,7 +113,7 @@ fn take_tasks(next: &AtomicUsize, count: usize, task: &impl Fn(usize)) {
     }
 }
 
-/// The tables that `docs/benchmarks.md` summarizes, in Markdown.
+/// The tables that `docs/reference/benchmarks.md` summarizes, in Markdown.
 pub fn tables(seeds: u64) -> String {
     let mut text = String::new();
     for group in loads::GROUPS {

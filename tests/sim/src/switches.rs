@@ -4,7 +4,7 @@
 //! Calls come at random gaps around the inactivity timeout. The invariant: no connection reaches a
 //! pod that stops before it has answered. The pod runs on the first node. If the agent of the other
 //! one hangs for longer than the leader waits, the invariant excludes that node's connections until
-//! its kube-proxy has seen the pod terminate, as `docs/services-reference.md` does.
+//! its kube-proxy has seen the pod terminate, as `docs/reference/services.md` does.
 
 use std::collections::VecDeque;
 use std::time::Duration;

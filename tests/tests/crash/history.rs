@@ -8,7 +8,7 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use serde_json::{Map, Value};
 
-/// One line of a history; `docs/crash-suite.md` describes its form.
+/// One line of a history; `docs/internals/crash-suite.md` describes its form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Event {
     /// Microseconds since the start of the scenario, on a monotonic clock.

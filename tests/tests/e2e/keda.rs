@@ -1,5 +1,5 @@
-//! The gateway shares functions with KEDA and with a HorizontalPodAutoscaler. `docs/benchmarks.md`
-//! has the results.
+//! The gateway shares functions with KEDA and with a HorizontalPodAutoscaler.
+//! `docs/reference/benchmarks.md` has the results.
 
 use anyhow::{Result, ensure};
 use chrono::{TimeDelta, Utc};

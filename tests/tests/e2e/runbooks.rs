@@ -1,4 +1,5 @@
-//! Executes the runbooks of `docs/operations.md` and `docs/kubernetes.md` as they are written.
+//! Executes the runbooks of `docs/operations/operations.md` and `docs/operations/kubernetes.md` as
+//! they are written.
 
 use std::process::Command;
 
@@ -14,7 +15,10 @@ use super::release::HelmRelease;
 /// reader's.
 fn execute(fixture: &Fixture, heading: &str, dir: &Scratch) -> Result<()> {
     let read = |page: &str| std::fs::read_to_string(repository().join("docs").join(page));
-    let pages = [read("operations.md")?, read("kubernetes.md")?];
+    let pages = [
+        read("operations/operations.md")?,
+        read("operations/kubernetes.md")?,
+    ];
     let section = pages
         .iter()
         .flat_map(|page| page.split("\n##"))

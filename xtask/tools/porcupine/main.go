@@ -2,7 +2,7 @@
 //
 //	historycheck FILE...
 //
-// Each file has one event a line; docs/crash-suite.md describes them. A request is an object of its own whose
+// Each file has one event a line; docs/internals/crash-suite.md describes them. A request is an object of its own whose
 // operations must have an order that the model allows and that real time does not contradict:
 //
 //	enqueue    answered with 202: it is stored. Refused: it is not. Unknown: one of the two.

@@ -1,7 +1,7 @@
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace "slimfaas" }}
 {{- $installed := not (empty .spec.volumeClaimTemplates) }}
 {{- if ne $installed $.Values.persistence.enabled }}
-{{- $advice := "set persistence.enabled=%t, or see docs/kubernetes-reference.md#change-the-storage" }}
+{{- $advice := "set persistence.enabled=%t, or see docs/reference/kubernetes.md#change-the-storage" }}
 {{- fail (printf (cat "Kubernetes cannot change the volumes of the installed StatefulSet:" $advice) $installed) }}
 {{- end }}
 {{- end -}}

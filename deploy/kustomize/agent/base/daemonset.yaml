@@ -39,7 +39,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             # Callers that may scrape the metrics of guarded pods.
             - {name: SLIMFAAS_MONITORING_CALLERS, value: "monitoring/*"}
-            # Seconds for which a new pod stays closed while no agent classifies it (docs/security.md).
+            # Seconds for which a new pod stays closed while no agent classifies it (docs/operations/security.md).
             - {name: SLIMFAAS_HOLD_SECONDS, value: "10"}
           readinessProbe:
             httpGet: {path: /ready, port: status}

@@ -1,4 +1,4 @@
-# The node agent, installed once for all gateways of a cluster (docs/kubernetes.md#node-agent).
+# The node agent, installed once for all gateways of a cluster (docs/operations/kubernetes.md#node-agent).
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: slimfaas-system

@@ -1,4 +1,4 @@
-# The node agent, which also freezes idle pods (docs/freezing.md). It may then write to the node's cgroups, and sees the
+# The node agent, which also freezes idle pods (docs/guides/freezing.md). It may then write to the node's cgroups, and sees the
 # node's processes.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization

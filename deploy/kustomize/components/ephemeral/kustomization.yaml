@@ -1,5 +1,5 @@
 # An emptyDir instead of a persistent volume. WARNING: queued requests, dead letters and job runs are lost with the last
-# pod, which for a single gateway means at every upgrade. See docs/kubernetes-reference.md#storage.
+# pod, which for a single gateway means at every upgrade. See docs/reference/kubernetes.md#storage.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

@@ -1,6 +1,6 @@
 # Also the functions of the namespace `functions`, as /function/{name}.functions/…. Copy this directory and put your
 # namespaces in place of `functions`; they must exist. Not below a `namespace:`, which would move these objects as well
-# (docs/namespaces.md).
+# (docs/operations/namespaces.md).
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources: [functions]

@@ -1,4 +1,4 @@
-# Frozen pods release their CPU and memory requests (docs/freezing.md).
+# Frozen pods release their CPU and memory requests (docs/guides/freezing.md).
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources: [priority.yaml, rbac.yaml]

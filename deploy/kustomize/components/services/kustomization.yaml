@@ -1,4 +1,4 @@
-# The Services of functions wake them (docs/services.md). Only a cluster administrator can grant its permissions.
+# The Services of functions wake them (docs/guides/services.md). Only a cluster administrator can grant its permissions.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources: [rbac.yaml]

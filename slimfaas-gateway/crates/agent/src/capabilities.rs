@@ -316,7 +316,9 @@ fn unprivileged_bpf(facts: &Facts) -> Requirement {
 fn swap_space(facts: &Facts) -> Requirement {
     let reason = "takes the memory of frozen pods; not required, since they can keep it";
     let found = match facts.swaps.as_deref() {
-        Ok([]) => "none: frozen pods keep their memory (see docs/freezing.md for zram)".to_owned(),
+        Ok([]) => {
+            "none: frozen pods keep their memory (see docs/guides/freezing.md for zram)".to_owned()
+        }
         Ok(swaps) if swaps.iter().all(|swap| swap.contains("zram")) => swaps.join(", "),
         Ok(swaps) => format!(
             "{}; a disk must be encrypted, since it gets the pods' secrets",

@@ -155,7 +155,7 @@ fn unknown_message(key: &str) -> String {
     }
 }
 
-/// Returns the text of `docs/annotations.md`.
+/// Returns the text of `docs/reference/annotations.md`.
 pub fn reference() -> String {
     let mut out = include_str!("annotations/head.md").to_owned();
     for annotation in ANNOTATIONS {

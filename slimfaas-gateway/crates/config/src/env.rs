@@ -251,7 +251,7 @@ fn apply_default(draft: &mut ConfigDraft, option: &EnvOption) {
         .expect("a default is valid");
 }
 
-/// Returns the text of `docs/configuration.md`.
+/// Returns the text of `docs/reference/configuration.md`.
 pub fn reference() -> String {
     let mut page = include_str!("env/head.md").to_owned();
     page.extend(common_options().map(option_row));

@@ -4,8 +4,8 @@
 //! parses the settings of functions, and [`jobs`] those of jobs. [`fixed_functions`], [`otlp`] and
 //! [`url_template`] cover individual options.
 //!
-//! The tables in `env` and `annotations` also generate `docs/configuration.md` and
-//! `docs/annotations.md`.
+//! The tables in `env` and `annotations` also generate `docs/reference/configuration.md` and
+//! `docs/reference/annotations.md`.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod annotations;

@@ -237,7 +237,7 @@ pub enum CorsOrigins {
     Listed(Vec<String>),
 }
 
-/// Limits and timeouts of HTTP traffic. `docs/configuration.md` explains the defaults.
+/// Limits and timeouts of HTTP traffic. `docs/reference/configuration.md` explains the defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Limits {
     /// Client connections of all cores, plus requests beyond the first on each HTTP/2 connection.

@@ -15,7 +15,7 @@ const EXIT_CONFIG: u8 = 64;
 
 /// The Kafka connector of SlimFaas: delivers the records of topics to functions
 ///
-/// Options are environment variables: see docs/kafka-reference.md.
+/// Options are environment variables: see docs/reference/kafka.md.
 #[derive(Parser)]
 #[command(
     name = "slimfaas-kafka",

@@ -105,7 +105,7 @@ impl MissingPermissions {
                 namespace,
                 %rule,
                 "the service account lacks an RBAC permission; add this rule to the gateway's Role \
-                 in this namespace (docs/kubernetes-reference.md has the complete list)"
+                 in this namespace (docs/reference/kubernetes.md has the complete list)"
             );
         }
         true

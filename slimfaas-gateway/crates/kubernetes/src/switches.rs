@@ -1,4 +1,4 @@
-//! Lets Services wake their functions; `docs/services-reference.md` describes the behaviour.
+//! Lets Services wake their functions; `docs/reference/services.md` describes the behaviour.
 //!
 //! Every gateway follows the EndpointSlices, and publishes their ports and states in the registry.
 //! The leader also writes them, and lets the scaler stop the last pod only after a closing.

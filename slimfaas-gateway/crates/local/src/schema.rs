@@ -461,7 +461,7 @@ mod tests {
         const HEAD: &str = "| key | description |\n|---|---|\n";
         let path = concat!(
             env!("CARGO_MANIFEST_DIR"),
-            "/../../../docs/local-manifest.md"
+            "/../../../docs/reference/local-manifest.md"
         );
         let current = std::fs::read_to_string(path).expect("the page exists");
         let expected = format!(
@@ -475,7 +475,7 @@ mod tests {
         }
         assert!(
             current == expected,
-            "docs/local-manifest.md is out of date: run the tests once with UPDATE_DOCS=1"
+            "docs/reference/local-manifest.md is out of date: run the tests once with UPDATE_DOCS=1"
         );
     }
 

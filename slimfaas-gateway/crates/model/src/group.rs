@@ -1,4 +1,4 @@
-//! Groups: the workloads of an application, which sleep and wake as one. `docs/groups.md`
+//! Groups: the workloads of an application, which sleep and wake as one. `docs/guides/groups.md`
 //! describes the behaviour.
 
 use std::fmt;

@@ -5,8 +5,8 @@
 //! its conflicts.
 //!
 //! Read `input` and `conflict` first. `role`, `port`, `traffic`, `load` and `sleep` then decide one
-//! part of the plan each, and `mesh` reports what a service mesh breaks. `docs/compatibility.md`
-//! lists the result for each pair of features.
+//! part of the plan each, and `mesh` reports what a service mesh breaks.
+//! `docs/reference/compatibility.md` lists the result for each pair of features.
 
 mod conflict;
 mod input;

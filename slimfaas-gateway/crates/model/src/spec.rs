@@ -16,7 +16,7 @@ use crate::visibility::{
     CallerSelector, DirectAccess, EventSubscription, PathRule, Trust, Visibility,
 };
 
-/// The configuration of one function. `docs/annotations.md` describes each setting.
+/// The configuration of one function. `docs/reference/annotations.md` describes each setting.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FunctionSpec {
     /// The gateway's routes and host names lead to the workload. A member of a group has none
@@ -113,7 +113,7 @@ pub enum Pause {
     Stopped,
 }
 
-/// The settings of durable calls; `docs/durable-calls.md` describes them.
+/// The settings of durable calls; `docs/guides/durable-calls.md` describes them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DurableSpec {
     /// Retention of a call's status and response after its end; zero keeps neither.
@@ -190,7 +190,8 @@ pub struct ScheduledCall {
     pub content_type: Option<String>,
 }
 
-/// The settings of a function that is a web application; `docs/web-applications.md` describes them.
+/// The settings of a function that is a web application; `docs/guides/web-applications.md`
+/// describes them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WebSpec {
     /// Host names that the function asks for besides its automatic ones, in lower case.

@@ -7,7 +7,7 @@
 //! Only the function's own nodes are indispensable, since they count its connections. Other nodes
 //! are awaited for a limited time; then the EndpointSlice alone directs their connections.
 //!
-//! Times are durations since any fixed instant. `docs/services-reference.md` describes the states.
+//! Times are durations since any fixed instant. `docs/reference/services.md` describes the states.
 
 use std::time::Duration;
 

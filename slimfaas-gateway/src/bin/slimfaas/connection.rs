@@ -269,7 +269,7 @@ impl GatewayConnection {
             "this needs the admin token: pass --token-file"
         } else {
             "this needs the admin token: pass --token-file, or create the Secret slimfaas-admin \
-             (docs/dashboard.md)"
+             (docs/operations/dashboard.md)"
         }
     }
 

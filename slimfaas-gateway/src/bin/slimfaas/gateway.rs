@@ -39,7 +39,7 @@ pub(super) async fn restore_workloads() -> Result<(), CliFailure> {
 
     restore::run(&config, note)
         .await
-        .context("workloads may still be asleep; see docs/kubernetes.md#uninstall")?;
+        .context("workloads may still be asleep; see docs/operations/kubernetes.md#uninstall")?;
     note(&format!(
         "Restored all workloads of the gateways in {}.",
         config.namespace

@@ -47,7 +47,8 @@ struct GatewayCli {
 
 #[derive(Subcommand)]
 enum GatewayCommand {
-    /// Serve the functions of a cluster; options are environment variables (docs/configuration.md).
+    /// Serve the functions of a cluster; options are environment variables
+    /// (docs/reference/configuration.md).
     Gateway,
     /// Serve functions that run as local processes.
     #[command(subcommand)]

@@ -29,7 +29,7 @@ Examples:
   kubectl exec -i slimfaas-0 -- slimfaas store restore - < slimfaas.backup
   slimfaas store backup slimfaas.backup --url http://slimfaas:5000 --token-file token
 
-Runbooks: docs/operations.md";
+Runbooks: docs/operations/operations.md";
 
 #[derive(Subcommand)]
 pub(super) enum StoreCommand {
@@ -157,7 +157,7 @@ fn print_status(runtime: &Runtime, arguments: &StatusArguments) -> Result<(), Cl
         .context("cannot write to standard output")?;
 
     if !status.healthy {
-        let error = anyhow!("the store is not healthy; see docs/operations.md");
+        let error = anyhow!("the store is not healthy; see docs/operations/operations.md");
         return Err(CliFailure::new(EXIT_UNHEALTHY, error));
     }
     Ok(())

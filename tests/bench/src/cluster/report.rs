@@ -1,4 +1,4 @@
-//! The figures as Markdown, and their comparison with the limits of `docs/sizing.md`.
+//! The figures as Markdown, and their comparison with the limits of `docs/operations/sizing.md`.
 
 use super::agent::{AgentFigures, IdleFigures};
 use super::gateway::GatewayFigures;

@@ -1,5 +1,6 @@
 //! The agent of one node is broken. Calls of applications that have not opted in are delayed but
-//! answered, functions on other nodes sleep, and private pods get what `docs/security.md` states.
+//! answered, functions on other nodes sleep, and private pods get what
+//! `docs/operations/security.md` states.
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,5 @@
 //! Bounds the calls that failures lose: those against which a switch cannot protect. Each Service
-//! must recover. `docs/benchmarks.md` has the results.
+//! must recover. `docs/reference/benchmarks.md` has the results.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};

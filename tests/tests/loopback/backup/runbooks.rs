@@ -1,5 +1,5 @@
-//! The runbooks of `docs/operations.md`, on the leader and on a follower of a store that holds every
-//! kind of state.
+//! The runbooks of `docs/operations/operations.md`, on the leader and on a follower of a store that
+//! holds every kind of state.
 
 use std::fs;
 
@@ -12,7 +12,7 @@ use super::super::gateway::Gateway;
 use super::every_kind::{KEY, LOSS, deliveries, send, store_call};
 use super::{Installation, LIMIT, TOKEN, call, change_queue, term, until_problem};
 
-const OPERATIONS: &str = include_str!("../../../../docs/operations.md");
+const OPERATIONS: &str = include_str!("../../../../docs/operations/operations.md");
 
 /// The state in which the other two gateways return.
 #[derive(Clone, Copy, PartialEq, Eq)]

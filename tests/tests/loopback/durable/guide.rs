@@ -1,4 +1,4 @@
-//! Runs the commands of `docs/durable-calls.md` against the example manifest.
+//! Runs the commands of `docs/guides/durable-calls.md` against the example manifest.
 
 use std::process::Command;
 
@@ -7,7 +7,7 @@ use slimfaas_tests::process;
 use super::*;
 
 pub(super) const MANIFEST: &str = include_str!("../../../../slimfaas.local.yaml");
-const GUIDE: &str = include_str!("../../../../docs/durable-calls.md");
+const GUIDE: &str = include_str!("../../../../docs/guides/durable-calls.md");
 
 const SEPARATOR: &str = "<next command>";
 

@@ -1,4 +1,4 @@
-//! The examples of `docs/events.md`, with real functions of several replicas.
+//! The examples of `docs/guides/events.md`, with real functions of several replicas.
 
 use std::process::Command;
 

@@ -36,8 +36,8 @@ impl Annotation {
         std::iter::once(self.name).chain(self.alias())
     }
 
-    /// Returns the second name that SlimFaas (.NET) has for it. Only `docs/migration.md` lists
-    /// these.
+    /// Returns the second name that SlimFaas (.NET) has for it. Only `docs/guides/migration.md`
+    /// lists these.
     pub(super) fn alias(&self) -> Option<&'static str> {
         match self.name {
             "SlimFaas/ReplicasMin" => Some("SlimFaas/MinIdleReplicas"),
@@ -91,7 +91,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         doc: "With node agents: seconds for which pods stay frozen when the function is not \
               needed, before it returns to `ReplicasMin`. A frozen pod keeps its memory and \
               answers within milliseconds. Pods that `ReplicasMin` keeps stay frozen without a \
-              limit. `0`: they are not frozen ([freezing.md](freezing.md)).",
+              limit. `0`: they are not frozen ([freezing.md](../guides/freezing.md)).",
         read: freeze_seconds,
     },
     Annotation {
@@ -99,7 +99,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         allowed: "`true`, `false`",
         default: "`false`",
         doc: "Frozen pods release most of their CPU and memory requests to other pods \
-              ([freezing.md](freezing.md#releasing-requests)).",
+              ([freezing.md](../guides/freezing.md#releasing-requests)).",
         read: release_requests,
     },
     Annotation {
@@ -108,7 +108,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         default: "10",
         doc: "Maximum concurrent asynchronous requests to all pods, from all gateways together. \
               The default is at least one for each replica, and does not apply with \
-              `SlimFaas/Scale` ([concurrency limits](scaling.md#concurrency-limits)).",
+              `SlimFaas/Scale` ([concurrency limits](../guides/scaling.md#concurrency-limits)).",
         read: |draft, from| {
             draft.spec.concurrency.per_function =
                 draft.limit(from, draft.last.concurrency.per_function);
@@ -167,8 +167,9 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         default: "empty",
         doc: "Events that the function receives. Without a prefix, `DefaultVisibility` decides \
               which callers may publish them; an unknown prefix counts as `Private:`. With \
-              `Stored:`, an event is [queued as one call](events.md#stored-subscriptions) instead \
-              of being broadcast to every replica.",
+              `Stored:`, an event is [queued as one \
+              call](../guides/events.md#stored-subscriptions) instead of being broadcast to every \
+              replica.",
         read: lists::subscribe_events,
     },
     Annotation {
@@ -201,7 +202,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         name: lists::EXCLUDED_CALLERS,
         allowed: "comma-separated names",
         default: "empty",
-        doc: "[Workloads and jobs](identity-reference.md#names-of-callers) of the function's \
+        doc: "[Workloads and jobs](identity.md#names-of-callers) of the function's \
               namespace whose calls to it count as external. A name that matches none is \
               reported. With more than 256 names, all workloads count as external.",
         read: lists::excluded_callers,
@@ -211,7 +212,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         allowed: TRUSTS_DOC,
         default: "`Trusted`",
         doc: "Whether the calls of these pods count as internal. It applies to any pod, function \
-              or not. Well-known [ingress controllers](kubernetes-reference.md#proxies) default \
+              or not. Well-known [ingress controllers](kubernetes.md#proxies) default \
               to `Untrusted`. An invalid value counts as `Untrusted`.",
         read: trust,
     },
@@ -233,7 +234,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         allowed: "up to 16 comma-separated port numbers or names",
         default: "empty",
         doc: "With node agents: TCP ports of a guarded pod that every caller may connect to \
-              ([exemptions](identity.md#exemptions)).",
+              ([exemptions](../guides/identity.md#exemptions)).",
         read: lists::open_ports,
     },
     Annotation {
@@ -257,7 +258,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         default: "0",
         doc: "Seconds for which the status and the response of an asynchronous call are kept \
               after its end. If not `0`, the 202 has a `Location` at which the caller reads or \
-              cancels the call ([durable calls](durable-calls.md#status-and-result)).",
+              cancels the call ([durable calls](../guides/durable-calls.md#status-and-result)).",
         read: durable::result_ttl,
     },
     Annotation {
@@ -266,7 +267,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         default: "empty",
         doc: "Lets external callers delay asynchronous calls and stored events by up to these \
               seconds, and order them: `Delay:3600,OrderingKey`. Without it, they get 403 \
-              ([external callers](durable-calls-reference.md#external-callers)).",
+              ([external callers](durable-calls.md#external-callers)).",
         read: durable::external_options,
     },
     Annotation {
@@ -274,8 +275,8 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         allowed: "up to 16 comma-separated URLs, or paths such as `/function/notify`",
         default: "empty",
         doc: "Prefixes of the URLs that callers of asynchronous calls may name in \
-              `X-Callback-Url` ([result callbacks](durable-calls.md#result-callbacks)). Without \
-              it, that header is only forwarded.",
+              `X-Callback-Url` ([result callbacks](../guides/durable-calls.md#result-callbacks)). \
+              Without it, that header is only forwarded.",
         read: durable::callback_urls,
     },
     Annotation {
@@ -284,7 +285,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         default: "empty",
         doc: "Cron schedules that each store one asynchronous call per instant: \
               `[{\"Schedule\":\"*/5 * * * *\",\"Path\":\"/tick\"}]` \
-              ([cron](durable-calls.md#cron)).",
+              ([cron](../guides/durable-calls.md#cron)).",
         read: durable::schedules,
     },
     Annotation {
@@ -307,7 +308,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         allowed: "1 to 65535, or the name of a container port",
         default: "from the function's Service, else from its pod",
         doc: "The port that receives calls \
-              ([port selection](kubernetes-reference.md#port-selection)). An \
+              ([port selection](kubernetes.md#port-selection)). An \
               invalid value is reported and counts as absent. Ignored in local mode, where each \
               replica listens on its own `PORT`.",
         // Resolved for each pod, against the pod's own ports.
@@ -319,8 +320,8 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         default: "the `appProtocol` of the function's Service, else `http1`",
         doc: "The function's protocol: HTTP/1.1, or cleartext HTTP/2 with prior knowledge, as in \
               gRPC servers. `tcp` is any other protocol, such as TLS or that of a database: only \
-              the function's [Services](services.md#databases-and-tls) lead to it, and no route \
-              of the gateway.",
+              the function's [Services](../guides/services.md#databases-and-tls) lead to it, and \
+              no route of the gateway.",
         read: app_protocol,
     },
     Annotation {
@@ -328,7 +329,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         allowed: "`true`, `false`",
         default: "`false`",
         doc: "Connections to the function's own Services wake it, and go straight to its pods \
-              while it is awake ([services.md](services.md)).",
+              while it is awake ([services.md](../guides/services.md)).",
         read: |draft, from| {
             draft.spec.wakes_on_service = draft.choice(from, BOOLEANS, draft.last.wakes_on_service)
         },
@@ -338,16 +339,16 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         allowed: "up to 63 lower-case letters, digits and hyphens",
         default: "absent",
         doc: "The workloads of a namespace with the same value sleep and wake as one \
-              ([groups.md](groups.md)). On a Namespace, it applies to all its workloads. It \
-              implies `WakeOnService`, and gives the workload no route on the gateway.",
+              ([groups.md](../guides/groups.md)). On a Namespace, it applies to all its workloads. \
+              It implies `WakeOnService`, and gives the workload no route on the gateway.",
         read: group::read,
     },
     Annotation {
         name: DISPOSABLE,
         allowed: "`true`, `false`",
         default: "`false`",
-        doc: "The pods may be stopped even if that [loses their data](groups.md#data). An invalid \
-              value counts as `false`.",
+        doc: "The pods may be stopped even if that [loses their data](../guides/groups.md#data). \
+              An invalid value counts as `false`.",
         read: |draft, from| draft.spec.is_disposable = draft.choice(from, BOOLEANS, false),
     },
     Annotation {
@@ -355,7 +356,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         allowed: "0 to 2147483647",
         default: "3600 for workers, else 0",
         doc: "The termination grace period of pods that stop for sleep, if it is longer than \
-              their own. A [worker](groups.md#workers) finishes its job in this time.",
+              their own. A [worker](../guides/groups.md#workers) finishes its job in this time.",
         read: |draft, from| {
             let last = draft.last.drain_time.unwrap_or(WORKER_DRAIN_TIME);
             draft.spec.drain_time = Some(draft.seconds(from, NUMBER_MAX, last));
@@ -365,9 +366,9 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         name: PAUSED,
         allowed: "`Up`, `Stopped`",
         default: "absent",
-        doc: "[Pauses scaling](scaling.md#pausing). Set it on the workload itself, which starts \
-              no rollout, or on the Namespace of a group. An invalid value keeps the last valid \
-              one, or else counts as `Up`.",
+        doc: "[Pauses scaling](../guides/scaling.md#pausing). Set it on the workload itself, which \
+              starts no rollout, or on the Namespace of a group. An invalid value keeps the last \
+              valid one, or else counts as `Up`.",
         read: |draft, from| {
             let last = draft.last.pause.unwrap_or(Pause::Up);
             draft.spec.pause = Some(draft.choice(from, PAUSES, last));
@@ -380,10 +381,10 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         default: "empty",
         doc: "Traffic that neither wakes the function nor keeps it awake. `Path:` and \
               `UserAgent:` select [GET and HEAD \
-              requests](web-applications.md#requests-that-do-not-wake) through the gateway. \
-              `Caller:` selects the connections of a [caller](#callers) to the function's pods \
-              and [Services](services.md), and `Network:` those of [clients outside of the \
-              cluster](services.md#health-checks).",
+              requests](../guides/web-applications.md#requests-that-do-not-wake) through the \
+              gateway. `Caller:` selects the connections of a [caller](#callers) to the function's \
+              pods and [Services](../guides/services.md), and `Network:` those of [clients outside \
+              of the cluster](../guides/services.md#health-checks).",
         read: no_wake::read,
     },
     Annotation {
@@ -409,7 +410,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         allowed: "a path, `none`",
         default: "tries the usual paths",
         doc: "The path at which the function serves its OpenAPI document, which becomes a part \
-              of the gateway's `/openapi.json` ([openapi.md](openapi.md)).",
+              of the gateway's `/openapi.json` ([openapi.md](../guides/openapi.md)).",
         read: api_document,
     },
     Annotation {
@@ -418,7 +419,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         default: "empty",
         doc: "Host names at whose root the function is served, besides `NAME.DOMAIN` and \
               `NAME.NAMESPACE.DOMAIN`. They must be within `SlimFaas__FunctionDomains` ([host \
-              routing](web-applications.md#host-routing)).",
+              routing](../guides/web-applications.md#host-routing)).",
         read: web::hosts,
     },
     Annotation {
@@ -447,7 +448,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         default: "`None`",
         doc: "Sends the requests of a session to one replica, through any gateway. The first \
               entry that a request has decides ([session \
-              affinity](web-applications.md#session-affinity)).",
+              affinity](../guides/web-applications.md#session-affinity)).",
         read: web::affinity,
     },
     Annotation {
@@ -456,7 +457,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         default: "`false`",
         doc: "A browser that has waited a second for the function to start gets a page that \
               shows the progress, and then the application ([waiting \
-              page](web-applications.md#waiting-page)).",
+              page](../guides/web-applications.md#waiting-page)).",
         read: |draft, from| {
             draft.spec.web.has_waiting_page =
                 draft.choice(from, BOOLEANS, draft.last.web.has_waiting_page);

@@ -712,7 +712,10 @@ fn schedules_of_jobs_are_unknown_on_functions() {
 
 #[test]
 fn only_the_migration_guide_lists_aliases() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/migration.md");
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../../docs/guides/migration.md"
+    );
     let migration = std::fs::read_to_string(path).unwrap();
 
     for alias in ANNOTATIONS.iter().filter_map(Annotation::alias) {
@@ -820,5 +823,5 @@ fn problems_are_bounded_in_number_and_length() {
 
 #[test]
 fn the_document_is_up_to_date() {
-    crate::check_document("docs/annotations.md", &reference());
+    crate::check_document("docs/reference/annotations.md", &reference());
 }

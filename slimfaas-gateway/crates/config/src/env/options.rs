@@ -93,8 +93,8 @@ const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__NamespaceLabel"],
         default: "",
         doc: "The label by which further namespaces \
-              [join at run time](namespaces.md#namespaces-that-come-and-go). The gateway's service \
-              account then needs a ClusterRole.",
+              [join at run time](../operations/namespaces.md#namespaces-that-come-and-go). The \
+              gateway's service account then needs a ClusterRole.",
         value: Text("one label as `KEY=VALUE`", |draft, text| {
             set(
                 &mut draft.config.namespace_label,
@@ -105,7 +105,7 @@ const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__WorkloadKinds"],
         default: "",
-        doc: "[Custom resources](kubernetes-reference.md#other-kinds-of-workloads) that can be \
+        doc: "[Custom resources](kubernetes.md#other-kinds-of-workloads) that can be \
               functions or members, such as `argoproj.io/v1alpha1/Rollout/rollouts`.",
         value: List(
             "`group/version/Kind/resource`, separated by commas",
@@ -120,9 +120,10 @@ const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Services__Ports"],
         default: "",
-        doc: "Ports on which the gateways accept connections for [Services](services.md), one \
-              for each port of a function. The range must not contain another port of the gateway. \
-              Without it, no Service leads to a gateway.",
+        doc: "Ports on which the gateways accept connections for \
+              [Services](../guides/services.md), one for each port of a function. The range must \
+              not contain another port of the gateway. Without it, no Service leads to a \
+              gateway.",
         value: Text("a range such as `20000-21999`", |draft, text| {
             set(
                 &mut draft.config.service_ports,
@@ -134,8 +135,8 @@ const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__ReleaseRequests__Percent"],
         default: "0",
         doc: "Percentage of their CPU and memory requests that frozen pods with \
-              `SlimFaas/ReleaseRequests` [release](freezing.md#releasing-requests). With 80, a \
-              node holds at most five times as many.",
+              `SlimFaas/ReleaseRequests` [release](../guides/freezing.md#releasing-requests). With \
+              80, a node holds at most five times as many.",
         value: Integer(0..=95, |draft, n| draft.config.release_percent = narrow(n)),
     },
     EnvOption {
@@ -185,7 +186,8 @@ const OPTIONS: &[EnvOption] = &[
         default: "",
         doc: "The address of one replica, for events, metrics and API documents, with the same \
               placeholders. When not set: `SlimFaas__BaseFunctionUrl`; if all pods share that, \
-              `{pod_ip}:{pod_port}` with its scheme ([function-urls.md](function-urls.md)).",
+              `{pod_ip}:{pod_port}` with its scheme \
+              ([function-urls.md](../guides/function-urls.md)).",
         value: Text("`http://…`, `https://…`", |draft, text| {
             draft.config.base_function_pod_url = Some(text.to_owned());
             UrlTemplate::parse(text)?;
@@ -284,7 +286,7 @@ const OPTIONS: &[EnvOption] = &[
               requests from these proxies, the client is the last address of `X-Forwarded-For`; \
               otherwise all clients behind a proxy count as one. The header never makes a caller \
               internal. All requests from a listed address are external, and so are those from a \
-              listed network that have a [forwarding header](kubernetes-reference.md#proxies).",
+              listed network that have a [forwarding header](kubernetes.md#proxies).",
         value: List(
             "IP addresses and networks, separated by commas",
             |draft, text| set(&mut draft.config.trusted_proxies, values::networks(text)),
@@ -329,8 +331,9 @@ const OPTIONS: &[EnvOption] = &[
         default: "",
         doc: "Domains whose host names belong to functions: each is served at the root of \
               `NAME.DOMAIN` and `NAME.NAMESPACE.DOMAIN` ([host \
-              routing](web-applications.md#host-routing)). Other names in these domains get 404, \
-              unless they are in `SlimFaas__AllowedHosts`. The local mode always has `localhost`.",
+              routing](../guides/web-applications.md#host-routing)). Other names in these domains \
+              get 404, unless they are in `SlimFaas__AllowedHosts`. The local mode always has \
+              `localhost`.",
         value: List("domains, separated by commas", |draft, text| {
             set(&mut draft.config.function_domains, values::domains(text))
         }),
@@ -382,8 +385,9 @@ const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Limits__MemoryBytes"],
         default: "",
-        doc: "Memory from which the gateway derives its budgets ([sizing.md](sizing.md)). When \
-              not set: the container's memory limit, if it has one.",
+        doc: "Memory from which the gateway derives its budgets \
+              ([sizing.md](../operations/sizing.md)). When not set: the container's memory limit, \
+              if it has one.",
         value: Text("60MiB to 1TiB", |draft, text| {
             set(
                 &mut draft.config.limits.memory_bytes,
@@ -528,11 +532,11 @@ const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__CallbackNetworks"],
         default: "",
-        doc: "Addresses that [result callbacks](durable-calls.md#result-callbacks) may connect \
-              to: `public,10.96.7.1/32`. The default is `public`, which excludes the cluster's \
-              own networks, and in local mode this machine too. `none` allows only callbacks to \
-              functions. Link-local addresses and the pods and Services of private functions are \
-              never allowed.",
+        doc: "Addresses that [result callbacks](../guides/durable-calls.md#result-callbacks) may \
+              connect to: `public,10.96.7.1/32`. The default is `public`, which excludes the \
+              cluster's own networks, and in local mode this machine too. `none` allows only \
+              callbacks to functions. Link-local addresses and the pods and Services of private \
+              functions are never allowed.",
         value: List(
             "`public`, IP addresses and networks, separated by commas; or `none`",
             |draft, text| {
@@ -547,7 +551,7 @@ const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__Queue__IdentityHeaders"],
         default: "",
         doc: "Headers in which your ingress names the user, besides [those that are \
-              recognized](durable-calls-reference.md#scope-of-a-key). Users with different values \
+              recognized](durable-calls.md#scope-of-a-key). Users with different values \
               do not share idempotency keys.",
         value: List("names of headers, separated by commas", |draft, text| {
             set(
@@ -609,7 +613,8 @@ const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__EnableFront"],
         default: "true",
-        doc: "Serve the [dashboard](dashboard.md), and the page at `/` of the gateway's port.",
+        doc: "Serve the [dashboard](../operations/dashboard.md), and the page at `/` of the \
+              gateway's port.",
         value: Text("`true`, `false`", |draft, text| {
             set(
                 &mut draft.config.dashboard.is_enabled,
@@ -719,7 +724,7 @@ const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__JobsConfiguration", jobs::KEY],
         default: "",
-        doc: "Jobs and their schedules ([jobs.md](jobs.md)): \
+        doc: "Jobs and their schedules ([jobs.md](../guides/jobs.md)): \
               `{\"Configurations\":{\"report\":{\"Image\":\"example/report:1\"}}}`. The legacy \
               format is accepted too.",
         value: Text("JSON", |draft, text| {
@@ -940,10 +945,10 @@ const ADVANCED_OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__Queue__Bytes"],
         default: "",
         doc: "Maximum stored bytes of all functions, of which results, idempotency keys and \
-              rejected calls may use half before they are [evicted](fair-shares.md). When \
-              not set: an eighth of the volume, and at most 8 GiB. More than an eighth can fill \
-              the volume, and is logged as a warning ([sizing.md](sizing.md)). The smallest value \
-              among the gateways applies.",
+              rejected calls may use half before they are [evicted](../operations/fair-shares.md). \
+              When not set: an eighth of the volume, and at most 8 GiB. More than an eighth can \
+              fill the volume, and is logged as a warning ([sizing.md](../operations/sizing.md)). \
+              The smallest value among the gateways applies.",
         value: Text(QUEUE_BYTES, |draft, text| {
             set(
                 &mut draft.config.queue.total_bytes,

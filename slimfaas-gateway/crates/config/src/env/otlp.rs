@@ -48,7 +48,7 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
         names: &["OpenTelemetry__Enable"],
         default: "",
         doc: "Whether traces, metrics and logs are exported over OTLP \
-              ([telemetry.md](telemetry.md)). When not set: those with an endpoint.",
+              ([telemetry.md](../operations/telemetry.md)). When not set: those with an endpoint.",
         value: Text(BOOLEAN, |draft, text| {
             set(&mut draft.otlp.is_enabled, values::boolean(text).map(Some))
         }),

@@ -899,5 +899,5 @@ fn an_invalid_environment_reads_as_a_list() {
 
 #[test]
 fn the_document_is_up_to_date() {
-    crate::check_document("docs/configuration.md", &reference());
+    crate::check_document("docs/reference/configuration.md", &reference());
 }

@@ -1,7 +1,8 @@
 //! Divides the memory and the volume among the consumers outside the store.
 //!
 //! Pure. The program takes a fixed amount of memory and the store a fifth; the rest is divided into
-//! 32 shares. Of the volume, the store leaves a sixteenth. `docs/sizing.md` lists the results.
+//! 32 shares. Of the volume, the store leaves a sixteenth. `docs/operations/sizing.md` lists the
+//! results.
 //!
 //! | consumer | shares of memory | part of the volume |
 //! |---|---|---|

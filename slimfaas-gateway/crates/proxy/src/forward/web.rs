@@ -1,5 +1,5 @@
-//! Stages of a synchronous call that unmodified web applications need; `docs/web-applications.md`
-//! describes them.
+//! Stages of a synchronous call that unmodified web applications need;
+//! `docs/guides/web-applications.md` describes them.
 //!
 //! - [`mount`]: where the function appears to its clients, and the headers that say so in both
 //!   directions;

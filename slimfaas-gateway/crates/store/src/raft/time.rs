@@ -2,7 +2,7 @@
 //!
 //! It follows the leader's wall clock, but no jump of it: it advances with the monotonic clock, and
 //! a wall clock that is more than [`STEP_MAX_MS`] ahead is ignored until the clocks of most voters
-//! confirm it. `docs/storage-format.md` states the rule.
+//! confirm it. `docs/internals/storage-format.md` states the rule.
 
 use slimfaas_model::duration::millis;
 use slimfaas_platform::clock::Instant;

@@ -24,6 +24,9 @@ pub(crate) const EXCUSED_MAX: u32 = 20;
 /// the request was accepted.
 const DENIALS_FREE: u32 = 3;
 
+/// Number of attempts in a row for which a request waits for valid rules: about a day.
+const UNDECIDED_MAX: u32 = 2880;
+
 /// Delay after an attempt that was not authorized. It doubles with each one, up to the maximum.
 const DENIAL_DELAY_MS: u64 = 1250;
 const DENIAL_DELAY_MAX_MS: u64 = 30_000;
@@ -77,6 +80,7 @@ pub(crate) fn decide(policy: &Policy, counts: AttemptCounts, end: &AttemptEnd) -
         }
         AttemptEnd::ReportedSuccess | AttemptEnd::AcceptedAsSuccess => NextAction::Done,
         AttemptEnd::Denied(_) if denials > DENIALS_FREE => NextAction::Dead,
+        AttemptEnd::Undecided if denials > UNDECIDED_MAX => NextAction::Dead,
         AttemptEnd::Denied(_) | AttemptEnd::Undecided => {
             NextAction::UncountedRetry(denial_delay_ms(denials))
         }
@@ -300,9 +304,10 @@ mod tests {
             ),
             (
                 &AttemptEnd::Undecided,
-                u32::MAX,
+                2880,
                 NextAction::UncountedRetry(30_000),
             ),
+            (&AttemptEnd::Undecided, 2881, NextAction::Dead),
         ] {
             let counts = AttemptCounts {
                 denials,

@@ -59,6 +59,10 @@ impl SlotShares {
         self.last_client = Some(client);
     }
 
+    pub(super) fn shared_until_ms(&self) -> u64 {
+        self.shared_until_ms
+    }
+
     /// Returns whether a client may take one of the free slots.
     pub(super) fn admits(&self, usage: SlotUsage, now_ms: u64) -> bool {
         let is_shared = now_ms < self.shared_until_ms;

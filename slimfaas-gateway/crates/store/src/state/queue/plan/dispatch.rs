@@ -117,8 +117,12 @@ impl Queue {
         let holding = self.holding_of(txn.tables, queued)?;
 
         let queue = self.function_mut(function)?;
+        let usage = queue.slot_usage(holding.in_flight.count);
+        let is_admitted = queue.slot_shares.admits(usage, now_ms);
+        let shared_until_ms = queue.slot_shares.shared_until_ms();
+
         let has_other_calls = queue.pending() > holding.pending.count;
-        if has_other_calls && queue.slot_usage(holding.in_flight.count).yields() {
+        if has_other_calls && (usage.yields() || !is_admitted) {
             match self.oldest_of_others(txn.tables, function, queued.client)? {
                 OtherClients::Ready(other) => {
                     let backoff = &self.function_mut(function)?.backoff;
@@ -136,11 +140,11 @@ impl Queue {
             }
         }
 
-        if self.may_take_slot(txn.tables, queued)? {
-            Ok(Some(oldest))
-        } else {
-            Ok(None)
+        if !is_admitted {
+            self.dispatch_at(txn, function, shared_until_ms)?;
+            return Ok(None);
         }
+        Ok(Some(oldest))
     }
 
     /// Returns whether the client of a request may take one of its function's free slots.

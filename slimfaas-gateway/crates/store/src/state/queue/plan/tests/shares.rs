@@ -359,8 +359,17 @@ fn slow_calls_of_one_client_leave_slots_to_others() {
     }
 
     store.machine.apply(61_000, Command::Due);
-    store.answer(slow[1], 200, 0);
     assert_eq!(store.machine.of("f").running, 10);
+
+    // The free slot is not lost behind a client that has less than half of all.
+    let mut store = Store::new(256 * MIB);
+    store.machine.apply(0, budget("f", 30));
+    for sender in [[3; 15], [ATTACKER; 15]].concat() {
+        send(&mut store, sender);
+    }
+    assert_eq!(store.machine.of("f").running, 29);
+    let honest = send(&mut store, HONEST);
+    assert!(is_running(&store, honest));
 }
 
 #[test]

@@ -1,5 +1,4 @@
-// Actions on functions and their queues. An action is shown as done only once the gateway confirms
-// it.
+// Actions on functions and queues. Each shows as done once the gateway confirms it.
 
 import { button } from "./dom.js";
 import { plural } from "./format.js";

@@ -1,4 +1,4 @@
-//! Decides whether a queue has room for a client's new call; see [`share`](super::share).
+//! Decides whether a queue has room for a client's new call; see [`share`].
 //!
 //! Pure. A gateway applies this rule before it proposes a call, and the state machine applies it
 //! again from cluster version 3 on. Only work counts here, since evictable data makes room.

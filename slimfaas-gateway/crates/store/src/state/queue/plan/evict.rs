@@ -1,5 +1,4 @@
-//! Carries out [eviction](crate::state::queue::eviction), and keeps its index of results and
-//! idempotency keys.
+//! Carries out [`eviction`], and keeps its index of results and idempotency keys.
 
 use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;

@@ -607,6 +607,8 @@ impl QueueWorker {
 
     /// Proposes that no more requests are assigned to this process.
     fn announce_draining(&mut self) {
+        self.store.begin_shutdown();
+
         let store = self.store.clone();
         let command = Command::PeerDraining(store.me());
         self.proposals

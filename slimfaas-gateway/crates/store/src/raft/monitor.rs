@@ -127,7 +127,8 @@ async fn report_problems(inner: &StoreInner) {
 
         // While the store opens, its other problems are unknown, and must not be logged as ended.
         if !ProblemKind::Opening.is_among(&problems) {
-            log_changes(&logged_problems, &problems);
+            let is_shutting_down = shared.process.is_shutting_down.load(Ordering::Relaxed);
+            log_changes(&logged_problems, &problems, is_shutting_down);
             logged_problems.clone_from(&problems);
         }
         send_if_changed(&shared.health.problems, problems);
@@ -251,10 +252,16 @@ fn peers_without_vote(links: &PeerLinks, voters: &BTreeMap<u64, String>) -> Vec<
 }
 
 /// Logs the problems that began or ended, except catching up, which is part of every start.
-fn log_changes(before: &[StoreProblem], now: &[StoreProblem]) {
+fn log_changes(before: &[StoreProblem], now: &[StoreProblem], is_shutting_down: bool) {
     for problem in now {
         let StoreProblem { kind, message } = problem;
-        if *kind != ProblemKind::CatchingUp && !before.contains(problem) {
+        if *kind == ProblemKind::CatchingUp || before.contains(problem) {
+            continue;
+        }
+
+        if *kind == ProblemKind::NoLeader && is_shutting_down {
+            tracing::info!("lost the leader while shutting down; the peers may have stopped first");
+        } else {
             tracing::error!(problem = kind.as_str(), "store impaired: {message}");
         }
     }

@@ -138,6 +138,8 @@ pub(super) struct ProcessState {
     pub(super) is_time_settled: AtomicBool,
     /// See `Store::announce_volume_loss`.
     pub(super) loses_volume: AtomicBool,
+    /// See `Store::begin_shutdown`.
+    pub(super) is_shutting_down: AtomicBool,
 }
 
 impl ProcessState {
@@ -147,6 +149,7 @@ impl ProcessState {
             bodies_fetched_by: Mutex::default(),
             is_time_settled: AtomicBool::new(false),
             loses_volume: AtomicBool::new(false),
+            is_shutting_down: AtomicBool::new(false),
         }
     }
 }

@@ -160,6 +160,13 @@ impl Store {
         }
     }
 
+    /// Records that this process is shutting down. Its peers may stop first, so a missing leader is
+    /// no longer logged as an error.
+    pub fn begin_shutdown(&self) {
+        let process = &self.shared().process;
+        process.is_shutting_down.store(true, Ordering::Relaxed);
+    }
+
     /// Reports to the peers that this process is ending, and that its volume will be deleted.
     pub fn announce_volume_loss(&self) {
         self.shared()

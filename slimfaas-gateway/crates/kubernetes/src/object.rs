@@ -60,8 +60,8 @@ impl PodOwner {
         format!("{}/{name}", self.namespace)
     }
 
-    /// Returns the name by which annotations refer to the owner's pods as callers: for a Job, that
-    /// of the CronJob or the SlimFaas job that has created it. Gateways and agents both use it.
+    /// Returns the name by which annotations refer to the owner's pods as callers. A Job has the
+    /// name of the CronJob or SlimFaas job that created it. Gateways and agents both use this name.
     pub fn caller_name(&self) -> &str {
         if !matches!(&*self.kind, JOB | "BroadcastJob") {
             return &self.name;

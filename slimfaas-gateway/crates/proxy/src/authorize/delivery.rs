@@ -106,8 +106,8 @@ impl<'a> AuthorizedDelivery<'a> {
         }))
     }
 
-    /// Authorizes an event for an external subscriber. A private one accepts the internal callers
-    /// of the gateway's namespace. These rules cannot change while the gateway runs.
+    /// Authorizes an event for an external subscriber. A private subscriber accepts only callers
+    /// that are internal to the gateway's namespace. These rules are fixed while the gateway runs.
     pub(crate) fn external(
         subscription: Visibility,
         publisher: &Caller,

@@ -1,4 +1,4 @@
-//! The figures as Markdown, and their comparison with the limits of `docs/operations/sizing.md`.
+//! The figures as Markdown, and their comparison with the limits that fail the benchmark.
 
 use super::agent::{AgentFigures, IdleFigures};
 use super::gateway::GatewayFigures;

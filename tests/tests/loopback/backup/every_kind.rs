@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
+use slimfaas_store::state::inventory::StateKind;
+use strum::EnumCount as _;
 
 use super::super::backend::{Backend, Reply, Request, keep, ok};
 use super::super::client::{self, Answer, eventually};
@@ -14,13 +16,16 @@ use super::super::nodes::Nodes;
 use super::super::{commands, jobs};
 use super::{Acknowledged, Installation, LIMIT, TOKEN, call, store_requests};
 
+/// The inventory of a filled store.
+pub(super) const FILLED: &str = "2 queued calls, 10 paused calls, 1 delayed call, 1 blocked call, \
+    1 result callback, 1 dead letter, 3 results, 2 idempotency keys, 1 large body, 1 paused queue, \
+    1 queued job run, 1 started job run, 2 finished job runs, 1 job schedule, 1 cron state, \
+    1 API document";
+
 /// The part of a filled store that cannot be rebuilt, as commands name it.
 pub(super) const LOSS: &str = "2 queued calls, 10 paused calls, 1 delayed call, 1 blocked call, \
-    1 result callback, 1 dead letter, 3 results, 1 idempotency key, 1 large body, 1 paused queue, \
+    1 result callback, 1 dead letter, 3 results, 2 idempotency keys, 1 large body, 1 paused queue, \
     1 queued job run, 1 started job run, 1 job schedule";
-
-/// The rest of a filled store.
-const REBUILT: &str = "1 cron state, 1 API document";
 
 pub(super) const KEY: &str = "Idempotency-Key: 3f2b8c1e-7a4d-4e9b-b6c5-0d81f3a9e274\r\n";
 
@@ -33,7 +38,17 @@ jobs:
   report:
     command: [sleep, "1000"]
     annotations: { SlimFaas/Job: "true", SlimFaas/DefaultVisibility: Public }
+  import:
+    command: [sh, -c, 'exit "$$0"']
+    backoffLimit: 0
+    ttlSecondsAfterFinished: 3600
+    annotations: { SlimFaas/Job: "true", SlimFaas/DefaultVisibility: Public }
 "#;
+
+#[test]
+fn a_filled_store_has_every_kind_of_state() {
+    assert_eq!(FILLED.split(", ").count(), StateKind::COUNT);
+}
 
 /// Starts the server behind the functions `kept` and `subscriber`, which also receives callbacks.
 pub(super) fn start_backend() -> Result<Backend> {
@@ -83,12 +98,53 @@ pub(super) struct Filled {
     paused: Acknowledged,
     /// The `Location` of the finished call with [`KEY`].
     keyed: String,
+    jobs: SeededJobs,
+}
+
+/// The state of jobs that does not change by itself, as their routes show it.
+#[derive(Debug, PartialEq)]
+struct SeededJobs {
+    /// A run that has failed and one that has succeeded, with their ids, times and reasons.
+    finished_runs: Value,
+    /// The id of the run with [`KEY`].
+    keyed_run: Value,
+    schedules: Value,
+}
+
+impl SeededJobs {
+    fn read(local: &Gateway) -> Result<Self> {
+        Ok(Self {
+            keyed_run: start_keyed_run(local)?,
+            finished_runs: serde_json::from_slice(&local.get("/job/import")?.body)?,
+            schedules: serde_json::from_slice(&local.get("/job-schedules/report")?.body)?,
+        })
+    }
+}
+
+/// Starts the run that succeeds, unless the store has its key. Returns its id.
+fn start_keyed_run(local: &Gateway) -> Result<Value> {
+    let body = r#"{"Args": ["0"]}"#;
+    let length = body.len();
+    let request = format!(
+        "POST /job/import HTTP/1.1\r\nHost: h\r\n{KEY}Content-Length: {length}\r\n\r\n{body}"
+    );
+
+    let answer = client::request(local.address, &request)?;
+    ensure!(answer.status == 202, "{}", answer.text());
+    Ok(serde_json::from_slice(&answer.body)?)
+}
+
+/// Runs `slimfaas store` for a local gateway. The commands do not read the second manifest, which
+/// selects the directory.
+fn local_store(local: &Gateway, arguments: &str) -> Result<String> {
+    let directory = "--directory .slimfaas/test/store";
+    commands::run(local, &format!("store {arguments} {directory}"))
 }
 
 impl Installation {
     /// Starts three gateways whose store holds every kind of state.
     pub(super) fn start_filled(&self) -> Result<(Nodes<'_>, [Gateway; 3], Filled)> {
-        self.seed_jobs()?;
+        let jobs = self.seed_jobs()?;
         let (nodes, gateways) = self.start_three()?;
         let gateway = &gateways[0];
 
@@ -117,14 +173,24 @@ impl Installation {
         for gateway in &gateways {
             until_filled(gateway)?;
         }
-        Ok((nodes, gateways, Filled { paused, keyed }))
+        Ok((
+            nodes,
+            gateways,
+            Filled {
+                paused,
+                keyed,
+                jobs,
+            },
+        ))
     }
 
     /// Gives node 0 a store with job runs and a schedule. Only the local mode can create them, and
     /// gateways with fixed functions leave them as they are.
-    fn seed_jobs(&self) -> Result<()> {
+    fn seed_jobs(&self) -> Result<SeededJobs> {
         let local = Gateway::local_manifest(JOBS, &[])?;
+        start_keyed_run(&local)?;
         for (path, body) in [
+            ("/job/import", r#"{"Args": ["3"]}"#),
             ("/job/report", "{}"),
             ("/job/report", "{}"),
             ("/job-schedules/report", r#"{"Schedule": "0 0 29 2 *"}"#),
@@ -133,19 +199,28 @@ impl Installation {
             ensure!(answer.status < 300, "{path}: {}", answer.text());
         }
 
-        // The commands do not read the second manifest, which selects this directory.
-        let store = |arguments: &str| {
-            let directory = "--directory .slimfaas/test/store";
-            commands::run(&local, &format!("store {arguments} {directory}"))
-        };
-        eventually("a run has started", LIMIT, || {
-            let status = store("status --wait 60")?;
-            Ok(status.contains("1 started job run").then_some(()))
+        eventually("one run has started, and two have finished", LIMIT, || {
+            let status = local_store(&local, "status --wait 60")?;
+            let runs = "1 started job run, 2 finished job runs";
+            Ok(status.contains(runs).then_some(()))
         })?;
-        store("backup seed")?;
+        let jobs = SeededJobs::read(&local)?;
+        assert_eq!(jobs.finished_runs[0]["Status"], "Failed");
+        assert_eq!(jobs.finished_runs[1]["Status"], "Succeeded");
 
+        local_store(&local, "backup seed")?;
         fs::copy(local.directory().join("seed"), self.path("seed"))?;
-        self.store("0", "restore seed").map(drop)
+        self.store("0", "restore seed")?;
+        Ok(jobs)
+    }
+
+    /// Reads the jobs in the store of node 0, through a local gateway with a copy of it.
+    fn read_jobs(&self) -> Result<SeededJobs> {
+        let local = Gateway::local_manifest(JOBS, &[])?;
+        fs::write(local.directory().join("copy"), self.store("0", "backup -")?)?;
+        local_store(&local, "restore copy")?;
+        local_store(&local, "status --wait 60")?;
+        SeededJobs::read(&local)
     }
 
     /// Checks that every gateway has all state and accepts calls, and that no call is repeated.
@@ -178,16 +253,17 @@ impl Installation {
         for (target, expected) in [("/keyed", 1), ("/delayed", 0), ("/blocked", 0)] {
             assert_eq!(deliveries(&self.others, target), expected, "{target}");
         }
+
+        assert_eq!(self.read_jobs()?, filled.jobs);
         Ok(())
     }
 }
 
 fn until_filled(gateway: &Gateway) -> Result<()> {
-    let expected = format!("{LOSS}, {REBUILT}");
     let mut found = String::new();
     let filled = eventually("every kind of state", LIMIT, || {
         found = inventory(gateway)?;
-        Ok((found == expected).then_some(()))
+        Ok((found == FILLED).then_some(()))
     });
     filled.with_context(|| format!("the store holds {found}\n{}", gateway.log()))
 }

@@ -9,7 +9,7 @@ use slimfaas_tests::process::Signal;
 
 use super::super::client::eventually;
 use super::super::gateway::Gateway;
-use super::every_kind::{KEY, LOSS, deliveries, send, store_call};
+use super::every_kind::{FILLED, KEY, LOSS, deliveries, send, store_call};
 use super::{Installation, LIMIT, TOKEN, call, change_queue, term, until_problem};
 
 const OPERATIONS: &str = include_str!("../../../../docs/operations/operations.md");
@@ -131,7 +131,7 @@ fn check_restore_of_lost_volumes(role: &str) -> Result<()> {
 
     let name = node_with_role(&gateways[0], role)?.to_string();
     let output = follow(&site, &name, "Take a backup")?;
-    ensure!(output.contains(LOSS), "{output}");
+    ensure!(output.contains(FILLED), "{output}");
 
     drop(gateways);
     for node in ["0", "1", "2"] {
@@ -264,7 +264,7 @@ fn the_intact_member_of_a_log_conflict_keeps_every_kind_of_state() -> Result<()>
     }
     let output = follow_on_named_nodes(&site, "Replaced members")?;
 
-    ensure!(output.contains("2 idempotency keys"), "{output}");
+    ensure!(output.contains("3 idempotency keys"), "{output}");
     site.check_intact(&[intact, second, third], filled)
 }
 

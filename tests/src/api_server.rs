@@ -1,5 +1,5 @@
 //! A minimal Kubernetes API server for agents and gateways. It lists and watches objects, stores
-//! Secrets, and answers SubjectAccessReviews. All other requests get 404.
+//! Secrets, answers SubjectAccessReviews, and rejects new Jobs. All other requests get 404.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -21,12 +21,18 @@ const RESOURCES: &[&str] = &[
     "serviceaccounts",
     "daemonsets",
     "cronjobs",
+    "jobs",
+    "networkpolicies",
+    "ingresses",
     "namespaces",
     "roles",
     "rolebindings",
     "clusterroles",
     "clusterrolebindings",
 ];
+
+/// The message with which the creation of a Job fails.
+pub const JOB_REJECTION: &str = "this server runs no Jobs";
 
 /// The parameter of a watch that begins with a list.
 const STREAMING_LIST: &str = "sendInitialEvents=true";
@@ -240,6 +246,8 @@ fn serve(mut stream: TcpStream, state: &Mutex<State>) -> Result<()> {
         let response = if last_segment == "subjectaccessreviews" {
             let review = serde_json::from_slice(&request.body)?;
             Response::new(201, state.review(review))
+        } else if last_segment == "jobs" && request.method == "POST" {
+            Response::failure(422, "Invalid", JOB_REJECTION)
         } else if state.failing_lists == Some(last_segment) {
             Response::failure(500, "InternalError", "etcd does not answer")
         } else if targets_one_secret {

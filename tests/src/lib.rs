@@ -7,6 +7,7 @@
               clock and sockets"
 )]
 
+pub mod access;
 pub mod api_server;
 pub mod backend;
 pub mod browser;

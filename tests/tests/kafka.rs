@@ -10,6 +10,7 @@ mod kafka {
     use slimfaas_tests::http1 as client;
     use slimfaas_tests::kafka as broker;
 
+    mod access;
     mod crashes;
     mod deliveries;
     mod memory;

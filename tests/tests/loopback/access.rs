@@ -1,9 +1,10 @@
 //! Every way to a function, for every class of caller and every visibility, against the one rule
-//! [`may_call`]. `docs/internals/access.md` lists the ways. A fake API server lists pods with
-//! loopback addresses, and changes the function's annotations while work waits.
+//! [`may_call`]. `docs/internals/access.md` lists the ways. The function's annotations change while
+//! work waits.
 
-mod installation;
+mod jobs;
 mod mistakes;
+mod routes;
 mod waiting;
 
 use std::collections::BTreeSet;
@@ -11,157 +12,161 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde_json::json;
+use slimfaas_tests::access::Port::{Dashboard, ProxiedService, SwitchedService};
+use slimfaas_tests::access::Protocol::{Http2, Tcp, Upgrade};
+use slimfaas_tests::access::Role::{Administrator, Viewer};
+use slimfaas_tests::access::{
+    CALLERS, Caller, Installation, RULES, Rules, Way, differences, may_call, way,
+};
 
-use self::installation::Installation;
 use crate::loopback::client::wait_until;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Caller {
-    Outside,
-    /// The workload `web`, which [`Rules::PrivateWithoutWeb`] excludes.
-    Web,
-    Worker,
-    Job,
-    Untrusted,
-    OtherNamespace,
-    /// A pod of the function's namespace that is declared as a proxy.
-    Proxy,
-    /// A page of another origin, in a browser of the workload `worker`.
-    Page,
-}
-
-const CALLERS: [Caller; 8] = [
-    Caller::Outside,
-    Caller::Web,
-    Caller::Worker,
-    Caller::Job,
-    Caller::Untrusted,
-    Caller::OtherNamespace,
-    Caller::Proxy,
-    Caller::Page,
-];
-
-/// The visibility of the paths below `/admin`, to which all requests go.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Rules {
-    Public,
-    PrivatePath,
-    /// The function and its subscriptions are private.
-    Private,
-    PrivateWithoutWeb,
-}
-
-const RULES: [Rules; 4] = [
-    Rules::Public,
-    Rules::PrivatePath,
-    Rules::Private,
-    Rules::PrivateWithoutWeb,
-];
-
-/// The reference rule.
-fn may_call(caller: Caller, rules: Rules) -> bool {
-    match caller {
-        _ if rules == Rules::Public => true,
-        Caller::Worker | Caller::Job => true,
-        Caller::Web => rules != Rules::PrivateWithoutWeb,
-        _ => false,
-    }
-}
-
-/// A way in, as the parts of a request for a path of the function.
-struct Way {
-    name: &'static str,
-    host: &'static str,
-    prefix: &'static str,
-    headers: &'static str,
-}
-
-const fn way(name: &'static str, prefix: &'static str, headers: &'static str) -> Way {
-    Way {
-        name,
-        host: "slimfaas",
-        prefix,
-        headers,
-    }
-}
 
 /// This header takes a request off the fast path.
 const HYPER: &str = "TE: trailers\r\n";
-const UPGRADE: &str = "Connection: upgrade\r\nUpgrade: websocket\r\n";
 
-const IMMEDIATE_WAYS: [Way; 7] = [
-    way("fast", "/function/app", ""),
+const fn by_name(name: &'static str) -> Way {
+    way(name, "/function/app", "")
+}
+
+const fn by_host(name: &'static str, headers: &'static str) -> Way {
+    Way {
+        host: "app.apps.example",
+        ..way(name, "", headers)
+    }
+}
+
+/// Returns a way by a CloudEvent whose type is in `headers`.
+const fn by_event_type(name: &'static str, headers: &'static str) -> Way {
+    Way {
+        method: "POST",
+        ..way(name, "/events?", headers)
+    }
+}
+
+const fn from_dashboard(way: Way) -> Way {
+    way.on(Dashboard).with_role(Administrator)
+}
+
+const SWITCHED_TCP: Way = way("switched-tcp", "", "").on(SwitchedService).over(Tcp);
+
+/// The ways on which the caller gets the function's response.
+const SYNCHRONOUS_WAYS: &[Way] = &[
+    by_name("fast"),
     way("hyper", "/function/app", HYPER),
     way("qualified", "/function/app.demo", ""),
-    way("upgrade", "/function/app", UPGRADE),
-    way("broadcast", "/publish-event/broadcast", ""),
-    Way {
-        host: "app.apps.example",
-        ..way("host-fast", "", "")
-    },
-    Way {
-        host: "app.apps.example",
-        ..way("host-hyper", "", HYPER)
-    },
+    by_name("http2").over(Http2),
+    by_name("upgrade").over(Upgrade),
+    by_name("token").with_role(Administrator),
+    by_host("host-fast", ""),
+    by_host("host-hyper", HYPER),
+    by_host("host-http2", "").over(Http2),
+    by_host("host-upgrade", "").over(Upgrade),
+    way("proxied", "", "").on(ProxiedService),
+    way("proxied-http2", "", "").on(ProxiedService).over(Http2),
+    way("proxied-upgrade", "", "")
+        .on(ProxiedService)
+        .over(Upgrade),
+    way("switched", "", "").on(SwitchedService),
+    way("switched-upgrade", "", "")
+        .on(SwitchedService)
+        .over(Upgrade),
+    SWITCHED_TCP,
+    from_dashboard(by_name("dashboard")),
+    from_dashboard(by_name("dashboard-upgrade")).over(Upgrade),
+    by_name("dashboard-viewer").on(Dashboard).with_role(Viewer),
+    by_name("dashboard-anonymous").on(Dashboard),
 ];
 
-/// `{path}` in a header stands for the function's path.
-const STORED_WAYS: [Way; 6] = [
+/// The ways to a function of [`start_tcp_function`].
+const TCP_WAYS: &[Way] = &[
+    way("proxied-tcp", "", "").on(ProxiedService).over(Tcp),
+    SWITCHED_TCP,
+];
+
+const BROADCAST: Way = way("broadcast", "/publish-event/broadcast", "");
+
+const BROADCAST_WAYS: &[Way] = &[
+    BROADCAST,
+    by_event_type(
+        "cloud-event",
+        "ce-specversion: 1.0\r\nce-type: broadcast\r\nce-source: /\r\nce-id: {path}\r\n",
+    ),
+    from_dashboard(way("dashboard-event", "/publish-event/broadcast", "")),
+];
+
+const QUEUED: Way = way("queued-fast", "/async-function/app", "");
+const STORED_EVENT: Way = way("stored-event", "/publish-event/stored", "");
+
+const STORED_WAYS: &[Way] = &[
     way("delayed", "/async-function/app", "SlimFaas-Delay: 1\r\n"),
-    way("queued-fast", "/async-function/app", ""),
+    QUEUED,
     way("queued-hyper", "/async-function/app", HYPER),
     way(
         "ordered",
         "/async-function/app",
         "SlimFaas-Ordering-Key: {path}\r\n",
     ),
-    way("stored-event", "/publish-event/stored", ""),
+    STORED_EVENT,
+    by_event_type(
+        "stored-cloud-event",
+        "ce-specversion: 1.0\r\nce-type: stored\r\nce-source: /\r\nce-id: {path}\r\n",
+    ),
     way(
         "callback",
         "/async-function/source",
         "X-Callback-Url: /function/app{path}\r\n",
     ),
+    from_dashboard(way("dashboard-queued", "/async-function/app", "")),
+    from_dashboard(way("dashboard-stored-event", "/publish-event/stored", "")),
+    way("dashboard-viewer", "/async-function/app", "")
+        .on(Dashboard)
+        .with_role(Viewer),
 ];
 
-/// Lists the paths that are in only one of the sets.
-fn differences(reached: &BTreeSet<String>, expected: &BTreeSet<String>) -> Vec<String> {
-    let leaks = reached
-        .difference(expected)
-        .map(|path| format!("leaked: {path}"));
-    let losses = expected
-        .difference(reached)
-        .map(|path| format!("lost: {path}"));
-    leaks.chain(losses).collect()
+fn start_tcp_function() -> Result<Installation> {
+    Installation::start_with(json!({"SlimFaas/AppProtocol": "tcp"}))
 }
 
-#[test]
-fn immediate_ways_follow_the_rule() -> Result<()> {
-    let mut installation = Installation::start()?;
+/// Checks the response to each caller on each way, and which requests reach the function.
+fn check_immediate_ways(mut installation: Installation, ways: &[Way]) -> Result<()> {
+    let mut succeeded = BTreeSet::new();
     let mut expected = BTreeSet::new();
 
     for rules in RULES {
         installation.apply(rules)?;
-        for caller in CALLERS {
-            let mut paths = Vec::new();
-            for way in &IMMEDIATE_WAYS {
-                let path = format!("/admin/{rules:?}/{caller:?}/{}", way.name);
-                let status = installation.call(caller, way, &path)?.status;
-                assert_eq!(status < 300, may_call(caller, rules), "{path}: {status}");
-                paths.push(path);
+        for way in ways {
+            // The leader withdraws this Service. Until then, the result depends on the function's
+            // protocol.
+            if way.name == SWITCHED_TCP.name && rules == Rules::PrivatePath {
+                continue;
             }
 
-            let path = format!("/admin/{rules:?}/{caller:?}/http2");
-            installation.call_over_http2(caller, &path)?;
-            paths.push(path);
-
-            if may_call(caller, rules) {
-                expected.extend(paths);
+            for caller in CALLERS {
+                let path = format!("/admin/{rules:?}/{caller:?}/{}", way.name);
+                if installation.call(caller, way, &path)? {
+                    succeeded.insert(path.clone());
+                }
+                if way.admits(caller, rules) {
+                    expected.insert(path);
+                }
             }
         }
     }
 
     assert_eq!(differences(&installation.reached(), &expected), [""; 0]);
+    assert_eq!(differences(&succeeded, &expected), [""; 0]);
     Ok(())
+}
+
+#[test]
+fn immediate_ways_follow_the_rule() -> Result<()> {
+    let ways = [SYNCHRONOUS_WAYS, BROADCAST_WAYS].concat();
+    check_immediate_ways(Installation::start()?, &ways)
+}
+
+#[test]
+fn connections_to_a_tcp_function_follow_the_rule() -> Result<()> {
+    check_immediate_ways(start_tcp_function()?, TCP_WAYS)
 }
 
 #[test]
@@ -201,13 +206,13 @@ fn check_stored_ways(before: Rules) -> Result<()> {
     for after in RULES {
         installation.apply(before)?;
         installation.administer("POST /async-functions/app/pause")?;
-        for way in &STORED_WAYS {
+        for way in STORED_WAYS {
             for caller in CALLERS {
                 let path = format!("/admin/{before:?}-{after:?}/{caller:?}/{}", way.name);
-                let status = installation.call(caller, way, &path)?.status;
-                assert_eq!(status < 300, may_call(caller, before), "{path}: {status}");
+                let is_accepted = installation.call(caller, way, &path)?;
+                assert_eq!(is_accepted, way.admits(caller, before), "{path}");
 
-                match (may_call(caller, before), may_call(caller, after)) {
+                match (is_accepted, way.admits(caller, after)) {
                     (true, true) => _ = expected.insert(path),
                     (true, false) => denied += 1,
                     (false, _) => {}
@@ -243,9 +248,44 @@ fn work_stored_for_a_private_function_follows_the_rule_at_its_delivery() -> Resu
 }
 
 #[test]
+fn the_redirect_of_a_delivery_follows_the_rule() -> Result<()> {
+    let redirected = way("redirected", "/async-function/app/redirect", "");
+    let mut installation = Installation::start()?;
+    let mut expected = BTreeSet::new();
+
+    // Only a private path can differ from the path that redirects to it.
+    for before in RULES {
+        for after in [Rules::Public, Rules::PrivatePath] {
+            installation.apply(before)?;
+            installation.administer("POST /async-functions/app/pause")?;
+            for caller in CALLERS {
+                let path = format!("/admin/{before:?}-{after:?}/{caller:?}");
+                installation.call(caller, &redirected, &path)?;
+                if !may_call(caller, before.at_root()) {
+                    continue;
+                }
+
+                expected.insert(format!("/redirect{path}"));
+                if may_call(caller, after) {
+                    expected.insert(path);
+                }
+            }
+
+            installation.apply(after)?;
+            installation.administer("POST /async-functions/app/resume")?;
+            installation.wait_until_empty("app")?;
+        }
+    }
+
+    assert_eq!(differences(&installation.reached(), &expected), [""; 0]);
+    Ok(())
+}
+
+#[test]
 fn a_result_has_the_visibility_that_its_path_has_now() -> Result<()> {
     let mut installation = Installation::start()?;
-    let accepted = installation.call(Caller::Worker, &STORED_WAYS[1], "/admin/result")?;
+    let line = "GET /async-function/app/admin/result";
+    let accepted = installation.send(Caller::Worker, line, "Host: slimfaas\r\n")?;
     let location = accepted.header("location").context("a Location")?;
     installation.wait_until_empty("app")?;
 
@@ -273,7 +313,7 @@ fn a_result_has_the_visibility_that_its_path_has_now() -> Result<()> {
 fn a_dead_letter_names_the_denial_and_its_replay_has_the_callers_permissions() -> Result<()> {
     let mut installation = Installation::start()?;
     installation.administer("POST /async-functions/app/pause")?;
-    installation.call(Caller::Web, &STORED_WAYS[1], "/admin/planted")?;
+    installation.call(Caller::Web, &QUEUED, "/admin/planted")?;
 
     // The function comes back under its name, with other rules.
     installation.remove_function("app")?;
@@ -315,7 +355,7 @@ fn a_public_subscription_opens_a_private_function_to_its_events_only() -> Result
         json!({"SlimFaas/SubscribeEvents": "Public:broadcast,Public:Stored:stored"});
     installation.apply_with(Rules::Private, &subscriptions)?;
     let mut expected = BTreeSet::new();
-    for way in [&IMMEDIATE_WAYS[4], &STORED_WAYS[4]] {
+    for way in [&BROADCAST, &STORED_EVENT] {
         let path = format!("/{}", way.name);
         installation.call(Caller::Outside, way, &path)?;
         expected.insert(path);

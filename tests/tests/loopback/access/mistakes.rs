@@ -2,11 +2,9 @@
 
 use anyhow::Result;
 use serde_json::json;
+use slimfaas_tests::access::{Caller, Installation, Rules};
 
-use super::installation::Installation;
-use super::{Caller, Rules, STORED_WAYS, Way};
-
-const QUEUED: &Way = &STORED_WAYS[1];
+use super::QUEUED;
 
 /// The number of denials after which a request becomes a dead letter.
 const DENIALS_MAX: u64 = 4;
@@ -15,8 +13,8 @@ const DENIALS_MAX: u64 = 4;
 fn a_typo_in_the_visibility_holds_external_calls_and_no_others() -> Result<()> {
     let mut installation = Installation::start()?;
     installation.administer("POST /async-functions/app/pause")?;
-    installation.call(Caller::Outside, QUEUED, "/held")?;
-    installation.call(Caller::Worker, QUEUED, "/internal")?;
+    installation.call(Caller::Outside, &QUEUED, "/held")?;
+    installation.call(Caller::Worker, &QUEUED, "/internal")?;
 
     installation.apply_with(
         Rules::Public,
@@ -37,7 +35,7 @@ fn a_typo_in_the_visibility_holds_external_calls_and_no_others() -> Result<()> {
 fn a_call_outlasts_a_single_denial() -> Result<()> {
     let mut installation = Installation::start()?;
     installation.administer("POST /async-functions/app/pause")?;
-    installation.call(Caller::Outside, QUEUED, "/late")?;
+    installation.call(Caller::Outside, &QUEUED, "/late")?;
 
     installation.apply(Rules::Private)?;
     installation.administer("POST /async-functions/app/resume")?;

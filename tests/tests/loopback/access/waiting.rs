@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use anyhow::Result;
+use serde_json::json;
+use slimfaas_tests::access::{CALLERS, Installation, Port, Rules, Way, differences, way};
 
-use super::installation::Installation;
-use super::{CALLERS, Rules, Way, differences, may_call, way};
-use crate::loopback::client;
+use super::{SYNCHRONOUS_WAYS, TCP_WAYS, start_tcp_function};
 
 /// Starts a request of each caller on each way, and makes the function private once `await_all` has
 /// seen them wait. `release` ends the wait. Checks which requests reach the function afterwards.
@@ -18,37 +18,45 @@ fn check(
 ) -> Result<()> {
     let rules = Rules::PrivateWithoutWeb;
     let mut expected = BTreeSet::new();
-    let mut connections = Vec::new();
+    let mut calls = Vec::new();
     for way in ways {
+        // Only a new connection has the permissions that the pods would give it.
+        let waiting_way = match way.port {
+            Port::SwitchedService => way.on(Port::ProxiedService),
+            _ => *way,
+        };
+
         for caller in CALLERS {
+            if !way.admits(caller, Rules::Public) {
+                continue;
+            }
+
             let path = format!("/admin/{caller:?}/{}", way.name);
-            connections.push(installation.begin_call(caller, way, &path)?);
-            if may_call(caller, rules) {
+            calls.push(installation.begin_call(caller, way, &path)?);
+            if waiting_way.admits(caller, rules) {
                 expected.insert(path);
             }
         }
     }
-    await_all(&installation, connections.len())?;
+    await_all(&installation, calls.len())?;
 
     installation.apply(rules)?;
     installation.backend.forget();
     release(&installation);
-    for connection in &mut connections {
-        client::status_of(&connection.head()?)?;
+    for call in calls {
+        call.succeeds()?;
     }
 
     assert_eq!(differences(&installation.reached(), &expected), [""; 0]);
     Ok(())
 }
 
-#[test]
-fn calls_that_wait_for_a_replica_follow_the_rule_when_they_are_sent() -> Result<()> {
-    let installation = Installation::start()?;
+fn check_wait_for_replica(installation: Installation, ways: &[Way]) -> Result<()> {
     installation.remove_replica()?;
 
     check(
         installation,
-        &super::IMMEDIATE_WAYS[..4],
+        ways,
         |installation, count| {
             let metric = "slimfaas_function_requests_waiting";
             installation
@@ -60,16 +68,31 @@ fn calls_that_wait_for_a_replica_follow_the_rule_when_they_are_sent() -> Result<
 }
 
 #[test]
+fn calls_that_wait_for_a_replica_follow_the_rule_when_they_are_sent() -> Result<()> {
+    check_wait_for_replica(Installation::start()?, SYNCHRONOUS_WAYS)
+}
+
+#[test]
+fn tcp_connections_that_wait_for_a_replica_follow_the_rule_when_they_are_relayed() -> Result<()> {
+    check_wait_for_replica(start_tcp_function()?, TCP_WAYS)
+}
+
+#[test]
 fn retries_of_calls_and_broadcasts_follow_the_rule_when_they_are_sent() -> Result<()> {
+    let policy = json!({"TimeoutRetries": [1], "HttpStatusRetries": [503]});
+    let configuration = json!({"DefaultSync": policy, "DefaultPublish": policy});
+    let annotations = json!({"SlimFaas/Configuration": configuration.to_string()});
+
     // The publisher waits for the last attempt.
     let headers = "X-Fail: true\r\nPrefer: wait=55\r\n";
     let ways = [
         way("call", "/function/app", headers),
+        way("proxied", "", headers).on(Port::ProxiedService),
         way("broadcast", "/publish-event/broadcast", headers),
     ];
 
     check(
-        Installation::with_retries()?,
+        Installation::start_with(annotations)?,
         &ways,
         |installation, count| installation.backend.wait_for_requests(count).map(drop),
         |installation| installation.failures.open(),

@@ -2,6 +2,7 @@
 
 mod properties;
 
+use std::path::Path;
 use std::time::Duration;
 
 use chrono::NaiveTime;
@@ -819,6 +820,34 @@ fn problems_are_bounded_in_number_and_length() {
     for problem in problems {
         assert!(problem.to_string().len() < 500, "{problem}");
     }
+}
+
+/// Adds the values of all string constants in the Rust files below `dir`.
+fn collect_constants(dir: &Path, values: &mut Vec<String>) {
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            collect_constants(&path, values);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let source = std::fs::read_to_string(&path).unwrap();
+            let constants = source.split(": &str = \"").skip(1);
+            let texts = constants.filter_map(|rest| rest.split(['"', '=']).next());
+            values.extend(texts.map(str::to_owned));
+        }
+    }
+}
+
+#[test]
+fn the_document_has_every_key_that_a_constant_names() {
+    let mut keys = Vec::new();
+    collect_constants(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), &mut keys);
+    keys.retain(|key| is_ours(key) || key.starts_with("slimfaas.io/"));
+    keys.retain(|key| key != PREFIX && !all_names().any(|name| name == key));
+    assert!(keys.iter().any(|key| key == SERVICE), "{keys:?}");
+
+    let document = reference();
+    keys.retain(|key| !document.contains(&format!("`{key}`")));
+    assert!(keys.is_empty(), "add {keys:?} to annotations/json.md");
 }
 
 #[test]

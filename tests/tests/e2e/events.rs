@@ -101,7 +101,7 @@ fn every_pod_gets_an_event_and_a_cloud_event_starts_a_function() -> Result<()> {
         "a CloudEvent started a function and reached it in {took:.2?}"
     ));
     assert_eq!(fixture.replicas("deployment", "sleeper")?, 1);
-    fixture.wait_event("Deployment", "sleeper", "ScaledUp", "from 0 to 1 replicas")
+    fixture.wait_event("Deployment", "sleeper", "ScaledUp", "from 0 to 1 replica:")
 }
 
 /// Publishes an event and returns the outcome of each delivery.

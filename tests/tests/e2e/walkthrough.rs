@@ -107,7 +107,7 @@ fn functions_are_called_from_zero_and_go_back_to_zero() -> Result<()> {
     assert_eq!(fixture.call("/function/fibonacci/hello/again")?.status, 200);
     // The reason depends on whether the scaler first sees the call or the waiting request.
     let started = ["it was called", "a request waits for it"]
-        .map(|reason| format!("from 0 to 1 replicas: {reason}"));
+        .map(|reason| format!("from 0 to 1 replica: {reason}"));
     wait("the Event of a start", TIMEOUT, || {
         let events = fixture.events("Deployment", "fibonacci")?;
         Ok(events

@@ -383,7 +383,7 @@ fn only_administrators_can_take_a_backup() -> Result<()> {
     site.store("none", &backup_with("token"))?;
     site.check_refused("none", &backup_with("viewer"), "rejects the admin token")?;
     let summary = String::from_utf8(site.store("none", "verify backup")?)?;
-    assert!(summary.contains("2 requests, 1 large"), "{summary}");
+    assert!(summary.contains("2 requests, 1 large body."), "{summary}");
     for file in ["backup", "0/admin.sock"] {
         assert_eq!(
             fs::metadata(site.path(file))?.permissions().mode() & 0o777,

@@ -282,6 +282,27 @@ fn reads_the_options_of_a_gateway_from_config_maps() -> Result<()> {
 }
 
 #[test]
+fn summaries_count_jobs() -> Result<()> {
+    let dir = Scratch::new("summaries")?;
+    let manifest = "jobs: {report: {command: [a], annotations: {SlimFaas/Job: 'true'}}}";
+    fs::write(dir.path().join("slimfaas.local.yaml"), manifest)?;
+
+    let text = slimfaas(&dir, "local validate", &[])?.text;
+    ensure!(text.ends_with("0 functions, 0 processes, 1 job"), "{text}");
+
+    let pods = json!({"spec": {"containers": [{"name": "c", "image": "report"}]}});
+    let cron_job = json!({
+        "apiVersion": "batch/v1", "kind": "CronJob",
+        "metadata": {"name": "report", "annotations": {"SlimFaas/Job": "true"}},
+        "spec": {"schedule": "@daily", "suspend": true, "jobTemplate": {"spec": {"template": pods}}},
+    });
+
+    let text = check(&cron_job.to_string())?.text;
+    ensure!(text.contains("1 function, 1 job, 0 errors"), "{text}");
+    Ok(())
+}
+
+#[test]
 fn local_problems_quote_no_variable_and_name_unknown_exclusions() -> Result<()> {
     let dir = Scratch::new("validate")?;
     for (entry, expected) in [

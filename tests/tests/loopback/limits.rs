@@ -231,7 +231,7 @@ fn limits_waiting_calls() -> Result<()> {
         assert!(
             refused
                 .text()
-                .contains("2 requests are already waiting for this function"),
+                .contains("has reached its limit of 2 waiting requests"),
             "{}",
             refused.text()
         );

@@ -13,6 +13,7 @@ use slimfaas_agent::capabilities::{CapabilityReport, check_this_machine};
 use slimfaas_agent::kernel::{Kernel, LoadOptions};
 use slimfaas_agent::pins::Pins;
 use slimfaas_agent::{AgentPaths, RunOptions, read_object};
+use slimfaas_config::plural::counted;
 use slimfaas_config::{Log, LogFormat};
 use slimfaas_platform::signal::Termination;
 use slimfaas_telemetry::log;
@@ -295,7 +296,6 @@ fn uninstall(namespace: &str, timeout_seconds: u32) -> anyhow::Result<String> {
                        programs until they reboot\n";
         return Ok(warning.to_owned());
     }
-    Ok(format!(
-        "all {nodes} nodes have removed the eBPF programs\n"
-    ))
+    let nodes = counted(nodes, "node");
+    Ok(format!("removed the eBPF programs from {nodes}\n"))
 }

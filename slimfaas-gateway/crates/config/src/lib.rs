@@ -2,7 +2,7 @@
 //!
 //! Start with [`Config`], which [`mod@env`] loads from environment variables. [`annotations`]
 //! parses the settings of functions, and [`jobs`] those of jobs. [`fixed_functions`], [`otlp`] and
-//! [`url_template`] cover individual options.
+//! [`url_template`] cover individual options. [`plural`] formats counts for all messages.
 //!
 //! The tables in `env` and `annotations` also generate `docs/reference/configuration.md` and
 //! `docs/reference/annotations.md`.
@@ -15,6 +15,7 @@ pub mod fixed_functions;
 pub mod jobs;
 pub mod namespace_label;
 pub mod otlp;
+pub mod plural;
 mod settings;
 pub mod suggest;
 mod text;

@@ -52,6 +52,8 @@ pub struct CheckReport {
     pub functions: usize,
     /// Number of members of groups, which may be functions too.
     pub members: usize,
+    /// Number of CronJobs that define a job.
+    pub jobs: usize,
     /// The effect of each group, after [`Examination::assume_groups`].
     pub groups: Vec<GroupPreview>,
 }
@@ -104,6 +106,7 @@ impl Examination {
         findings.extend(permissions::findings(denied));
         installation::examine(&inventory, &mut findings);
         placement::examine(&inventory, &mut findings);
+        let jobs = functions::examine_jobs(&inventory, &mut findings);
         let functions = functions::examine(&inventory, rules, &mut findings);
         let groups = if self.previews_groups {
             groups::preview(&inventory, &functions, &mut findings)
@@ -120,6 +123,7 @@ impl Examination {
             installations: inventory.gateways.len(),
             functions: specs.clone().filter(|spec| spec.has_routes).count(),
             members: specs.filter(|spec| spec.group.is_some()).count(),
+            jobs,
             groups,
         }
     }

@@ -3,6 +3,7 @@
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::Client;
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
+use slimfaas_config::plural::counted;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::problem::Problem;
 use slimfaas_platform::drain;
@@ -40,7 +41,7 @@ pub(crate) fn channel() -> (EventSender, EventQueue) {
 impl EventSender {
     pub(crate) fn scaled(&self, about: ObjectReference, from: u32, to: u32, why: &str) {
         let reason = if to > from { "ScaledUp" } else { "ScaledDown" };
-        let note = format!("from {from} to {to} replicas: {why}");
+        let note = format!("from {from} to {}: {why}", counted(to, "replica"));
         // The recorder merges events with the same action, so the action contains the numbers.
         self.send(
             about,

@@ -5,6 +5,7 @@
 //!
 //! - `members`: which namespaces are served, and which workloads are functions or members;
 //! - `plans` and `reports`: what the registry should hold;
+//! - `remedies`: which change would let a Service wake a function;
 //! - `routable`: on which replicas other workloads can rely;
 //! - `records`: whether a workload sleeps or is being rolled out;
 //! - `failures`: why a start fails;
@@ -28,6 +29,7 @@ mod meshes;
 mod plans;
 pub(crate) mod policies;
 pub(crate) mod records;
+pub(crate) mod remedies;
 mod reports;
 mod resources;
 mod routable;

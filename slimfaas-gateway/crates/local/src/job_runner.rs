@@ -6,6 +6,7 @@ use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
+use slimfaas_config::plural::counted;
 use slimfaas_model::backoff::Backoff;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
@@ -152,7 +153,8 @@ async fn run_attempts(
 
         // As in a Kubernetes Job, the limit counts retries, which exclude the first attempt.
         if attempts > run.spec.backoff_limit || run.is_stopped() {
-            return RunState::Failed(format!("{reason}, after {attempts} attempts"));
+            let attempts = counted(attempts, "attempt");
+            return RunState::Failed(format!("{reason}, after {attempts}"));
         }
 
         let failure = StartFailure::new(FailureSeverity::Delayed, "BackOff", &reason);

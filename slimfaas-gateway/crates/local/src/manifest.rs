@@ -103,6 +103,11 @@ pub struct Manifest {
 }
 
 impl Manifest {
+    /// Returns the number of jobs.
+    pub fn job_count(&self) -> usize {
+        self.jobs.len()
+    }
+
     /// Returns the name of a function or a process whose working directory contains `path`.
     pub fn process_that_could_serve(&self, path: &Path) -> Option<&str> {
         let path = path.canonicalize().ok()?;

@@ -12,6 +12,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use bytes::Bytes;
 use futures::stream;
 use parking_lot::Mutex;
+use slimfaas_config::plural::counted;
 use slimfaas_orchestrator::logs::LogStream;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::watch;
@@ -91,8 +92,8 @@ fn write_lines(
         writer.write_all(&line)?;
 
         if count > 0 {
-            let note =
-                format!("({count} lines dropped: the terminal is slower than the processes)\n");
+            let count = counted(count, "line");
+            let note = format!("({count} dropped: the terminal is slower than the processes)\n");
             writer.write_all(note.as_bytes())?;
         }
         writer.flush()?;

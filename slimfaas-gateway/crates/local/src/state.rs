@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::{Deserialize, Serialize};
+use slimfaas_config::plural::counted;
 
 use crate::manifest::{Manifest, STATE_MARKER as MARKER};
 use crate::procfs;
@@ -86,8 +87,10 @@ struct Marker {
 impl Marker {
     fn describe(&self) -> String {
         format!(
-            "manifest {:?} with {} node(s), schema {}",
-            self.name, self.nodes, self.schema
+            "manifest {:?} with {}, schema {}",
+            self.name,
+            counted(self.nodes, "node"),
+            self.schema
         )
     }
 }

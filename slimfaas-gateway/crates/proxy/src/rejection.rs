@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
+use slimfaas_config::plural::counted;
 
 use crate::budget::Exhausted;
 use crate::budget::body::Revoked;
@@ -99,7 +100,7 @@ pub enum Rejection {
     #[error("the gateway has reached its limit of connections and requests")]
     TooManyAsyncConnections,
     /// Too many requests are waiting for the function.
-    #[error("{limit} requests are already waiting for this function")]
+    #[error("this function has reached its limit of {}", counted(*limit, "waiting request"))]
     TooManyWaiting {
         /// Maximum number of waiting requests per function.
         limit: u32,
@@ -162,7 +163,7 @@ pub enum Rejection {
     #[error("the function was removed while the request waited")]
     FunctionRemoved,
     /// The limit of status streams is reached, and no other client holds more.
-    #[error("{limit} clients are already streaming the status")]
+    #[error("the status stream has reached its limit of {}", counted(*limit, "client"))]
     TooManyViewers {
         /// Maximum number of streams.
         limit: u64,
@@ -192,8 +193,9 @@ pub enum OptionDenied {
     Delay,
     /// The delay exceeds the function's maximum.
     #[error(
-        "SlimFaas-Delay and SlimFaas-Not-Before may be at most {max_secs} seconds ahead: the \
-         function's annotation SlimFaas/ExternalOptions sets that limit for external callers"
+        "SlimFaas-Delay and SlimFaas-Not-Before may be at most {} ahead: the function's \
+         annotation SlimFaas/ExternalOptions sets that limit for external callers",
+        counted(*max_secs, "second")
     )]
     DelayTooLong {
         /// The maximum in seconds.

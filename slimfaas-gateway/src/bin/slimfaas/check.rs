@@ -7,6 +7,7 @@ use std::{fs, io};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde_json::json;
+use slimfaas_config::plural::counted;
 use slimfaas_kubernetes::check::{
     self, CheckReport, Examination, Finding, GroupPreview, Manifests, Origin, Permission,
     ScalerRules, Severity, SleepObstacle, SleepingMember,
@@ -293,15 +294,18 @@ fn describe_report(report: &CheckReport) -> String {
 
 fn describe_totals(report: &CheckReport) -> String {
     let mut totals = vec![
-        pluralize(report.installations, "installation"),
-        pluralize(report.functions, "function"),
+        counted(report.installations, "installation"),
+        counted(report.functions, "function"),
     ];
     if report.members > 0 {
-        totals.push(pluralize(report.members, "group member"));
+        totals.push(counted(report.members, "group member"));
+    }
+    if report.jobs > 0 {
+        totals.push(counted(report.jobs, "job"));
     }
     for severity in [Severity::Error, Severity::Warning] {
         let count = count_findings(report, severity);
-        totals.push(pluralize(count, severity_label(severity)));
+        totals.push(counted(count, severity_label(severity)));
     }
     totals.join(", ")
 }
@@ -340,7 +344,7 @@ fn member_row(member: &SleepingMember) -> [String; 4] {
     [
         member.object.clone(),
         format!("{:?}", member.role).to_lowercase(),
-        pluralize(member.replicas as usize, "replica"),
+        counted(member.replicas, "replica"),
         drain_time.unwrap_or_else(|| EMPTY_CELL.to_owned()),
     ]
 }
@@ -359,11 +363,6 @@ fn describe_wakes(group: &GroupPreview) -> String {
 
 fn is_same(finding: &Finding, obstacle: &SleepObstacle) -> bool {
     finding.object == obstacle.object && finding.message == obstacle.reason
-}
-
-fn pluralize(count: usize, noun: &str) -> String {
-    let suffix = if count == 1 { "" } else { "s" };
-    format!("{count} {noun}{suffix}")
 }
 
 fn severity_label(severity: Severity) -> &'static str {

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, anyhow};
 use clap::{Args, Subcommand};
 use slimfaas_config::Config;
 use slimfaas_config::env::{self, Loaded};
+use slimfaas_config::plural::counted;
 use slimfaas_gateway::app::source::{self, FunctionSource};
 use slimfaas_gateway::app::{App, BuildError};
 use slimfaas_local::manifest::{self, Manifest, StateOptions};
@@ -288,10 +289,11 @@ fn validate(files: &ManifestFiles) -> Result<(), CliFailure> {
         print(&format!("warning: {warning}\n"))?;
     }
     print(&format!(
-        "{}: ok, {} functions, {} processes\n",
+        "{}: ok, {}, {}, {}\n",
         manifest.name,
-        manifest.functions.len(),
-        manifest.processes.len()
+        counted(manifest.functions.len(), "function"),
+        counted(manifest.processes.len(), "process"),
+        counted(manifest.job_count(), "job")
     ))?;
     Ok(())
 }

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use http::StatusCode;
 use slimfaas_api::events::{DeliveryReport, PublishReport};
+use slimfaas_config::plural::counted;
 use slimfaas_platform::clock;
 use slimfaas_proxy::events::publisher::{self, CloudEvent};
 
@@ -62,12 +63,12 @@ pub(super) async fn run(arguments: PublishArguments) -> Result<()> {
         writeln!(io::stdout(), "{}", describe_delivery(delivery))?;
     }
 
-    let total = deliveries.len();
+    let total = counted(deliveries.len(), "delivery");
     let failed = deliveries
         .iter()
         .filter(|delivery| !delivery.outcome.is_success())
         .count();
-    ensure!(failed == 0, "{failed} of {total} deliveries failed");
+    ensure!(failed == 0, "{failed} of {total} failed");
     Ok(())
 }
 
@@ -159,7 +160,8 @@ fn describe_delivery(delivery: &DeliveryReport) -> String {
     };
 
     format!(
-        "{target}: {result} ({} attempts, {:?} ms)",
-        delivery.attempts, delivery.milliseconds
+        "{target}: {result} ({}, {:?} ms)",
+        counted(delivery.attempts, "attempt"),
+        delivery.milliseconds
     )
 }

@@ -1,4 +1,4 @@
-//! The examples of `docs/guides/events.md`, with real functions of several replicas.
+//! Broadcasts to real functions of several replicas, published over HTTP and by `slimfaas publish`.
 
 use std::process::Command;
 
@@ -206,7 +206,7 @@ fn the_command_line_publishes() -> Result<()> {
     assert!(!succeeded, "{output}");
     assert!(output.contains("dormant: asleep (0 attempts, "), "{output}");
     assert!(
-        output.contains("sleeper: delivered 200 (1 attempts, "),
+        output.contains("sleeper: delivered 200 (1 attempt, "),
         "{output}"
     );
     assert!(

@@ -24,6 +24,7 @@ use super::relays;
 use crate::autoscalers::AutoscalerFacts;
 use crate::index::budgets::BudgetFacts;
 use crate::index::policies::PolicyGateway;
+use crate::index::remedies::WakeRemedy;
 use crate::index::{Index, PlanEnvironment};
 use crate::ingress::IngressFacts;
 use crate::jobs::object::definition;
@@ -44,16 +45,13 @@ pub struct ScalerRules {
 
 type DependencyRule = fn(&[Arc<Function>], &dyn Orchestrator) -> Vec<(FunctionId, Problem)>;
 
-/// Adds the problems of all jobs, proxied Services and functions to `findings`. Returns the
-/// functions and members that a gateway would register.
+/// Adds the problems of all proxied Services and functions to `findings`. Returns the functions
+/// and members that a gateway would register.
 pub(super) fn examine(
     inventory: &Inventory,
     rules: ScalerRules,
     findings: &mut Vec<Finding>,
 ) -> Vec<Arc<Function>> {
-    for cron_job in inventory.of_kind("CronJob") {
-        examine_job(cron_job, findings);
-    }
     for service in inventory.of_kind("Service") {
         examine_proxied_service(inventory, service, findings);
     }
@@ -73,14 +71,20 @@ pub(super) fn examine(
     registered
 }
 
-fn examine_job(cron_job: &Value, findings: &mut Vec<Finding>) {
-    let Some(definition) = typed(cron_job).and_then(definition) else {
-        return;
-    };
+/// Adds the problems of all jobs to `findings`, and returns the number of jobs.
+pub(super) fn examine_jobs(inventory: &Inventory, findings: &mut Vec<Finding>) -> usize {
+    let mut count = 0;
+    for cron_job in inventory.of_kind("CronJob") {
+        let Some(definition) = typed(cron_job).and_then(definition) else {
+            continue;
+        };
 
-    for problem in definition.job.problems {
-        findings.push(Finding::error(cron_job, problem));
+        count += 1;
+        for problem in definition.job.problems {
+            findings.push(Finding::error(cron_job, problem));
+        }
     }
+    count
 }
 
 fn examine_proxied_service(inventory: &Inventory, service: &Value, findings: &mut Vec<Finding>) {
@@ -313,11 +317,43 @@ impl<'a> SimulatedGateway<'a> {
 
         if let Some(service) = self.workloads.index.service_for_clients(&function.id) {
             let message = format!(
-                "the Service {service} refuses connections while the function sleeps; set \
-                 SlimFaas/WakeOnService, or call the gateway and delete the Service"
+                "the Service {service} refuses connections while the function sleeps; {}call the \
+                 gateway and delete the Service",
+                self.wake_advice(object, service)
             );
             findings.push(Finding::warning(object, message));
         }
+    }
+
+    /// Returns a prefix such as `set SlimFaas/WakeOnService, or `, which lets `service` wake a
+    /// function. It is empty if each such change would cause a conflict.
+    fn wake_advice(&self, object: &Value, service: &str) -> String {
+        let function = name(object);
+        let id = FunctionId::new(self.namespace, function);
+        let mesh = relays::mesh_of(self.inventory, object);
+
+        let mut steps = Vec::new();
+        if self
+            .config
+            .is_some_and(|config| config.service_ports.is_none())
+        {
+            steps.push("set the chart's value services.enabled".to_owned());
+        }
+
+        match self.workloads.index.wake_remedy(&id, service, mesh) {
+            None => return String::new(),
+            Some(WakeRemedy::WakeOnService) => steps.push("set SlimFaas/WakeOnService".to_owned()),
+            Some(WakeRemedy::RemoveSelector { pod_annotations }) => {
+                steps.push(format!(
+                    "replace its selector with the annotation SlimFaas/Service: {function} \
+                     (see docs/guides/services.md)"
+                ));
+                for (key, value) in pod_annotations {
+                    steps.push(format!("annotate the pods with {key}: \"{value}\""));
+                }
+            }
+        }
+        format!("{}, or ", steps.join(" and "))
     }
 
     /// Returns whether another function starts this one before it calls its Services.
@@ -348,8 +384,9 @@ impl<'a> SimulatedGateway<'a> {
             findings.push(Finding::warning(object, message));
         } else if spec.replicas_min == 0 && !spec.wakes_on_service {
             let message = format!(
-                "external clients of the Service {service} do not wake it; set \
-                 SlimFaas/WakeOnService, or route them to the gateway"
+                "external clients of the Service {service} do not wake it; {}route them to the \
+                 gateway",
+                self.wake_advice(object, service)
             );
             findings.push(Finding::error(object, message));
         }

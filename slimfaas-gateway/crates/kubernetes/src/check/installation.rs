@@ -3,6 +3,7 @@
 use k8s_openapi::api::core::v1::{Container, Volume};
 use serde_json::Value;
 use slimfaas_config::annotations;
+use slimfaas_config::plural::counted;
 use slimfaas_model::visibility::Trust;
 
 use super::finding::Finding;
@@ -60,7 +61,8 @@ fn examine_replicas(inventory: &Inventory, gateway: &Value, findings: &mut Vec<F
     let is_healthy = replicas > 0 && ready >= replicas;
     if inventory.is_cluster() && !is_healthy {
         let message = format!(
-            "{ready} of {replicas} gateways are ready; see `kubectl describe pod {}-0` and its log",
+            "has {ready} of {} ready; see `kubectl describe pod {}-0` and its log",
+            counted(replicas, "gateway"),
             name(gateway)
         );
         findings.push(Finding::error(gateway, message));
@@ -169,8 +171,8 @@ fn examine_agents(inventory: &Inventory, agents: &Value, findings: &mut Vec<Find
     let desired = status["desiredNumberScheduled"].as_u64().unwrap_or(0);
     if ready < desired {
         let message = format!(
-            "{ready} of {desired} agents are ready; see their logs, and run `slimfaas-agent check` \
-             on the node"
+            "has {ready} of {} ready; see their logs, and run `slimfaas-agent check` on the node",
+            counted(desired, "agent")
         );
         findings.push(Finding::error(agents, message));
     }
@@ -181,8 +183,9 @@ fn examine_agents(inventory: &Inventory, agents: &Value, findings: &mut Vec<Find
         .count() as u64;
     if desired < nodes {
         let message = format!(
-            "covers {desired} of {nodes} nodes, and pods on the others are not guarded; check its \
-             nodeSelector and tolerations"
+            "covers {desired} of {}, and pods on the others are not guarded; check its \
+             nodeSelector and tolerations",
+            counted(nodes, "node")
         );
         findings.push(Finding::warning(agents, message));
     }

@@ -64,10 +64,7 @@ enum Misplacement {
     JobNotSuspended,
     #[error("is ignored as a job; give it a name of 3 to 30 characters")]
     InvalidJobName,
-    #[error(
-        "SlimFaas/Service is ignored; remove the selector, or use SlimFaas/WakeOnService on the \
-         pods"
-    )]
+    #[error("SlimFaas/Service is ignored; remove the selector, or this annotation")]
     ServiceHasSelector,
     #[error("{0} is ignored here; move it to the pod template")]
     OnService(String),

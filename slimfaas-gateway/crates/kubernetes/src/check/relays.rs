@@ -55,7 +55,8 @@ fn mesh_finding(object: &Value, conflict: &Conflict) -> Finding {
     }
 }
 
-fn mesh_of(inventory: &Inventory, workload: &Value) -> Option<Mesh> {
+/// Returns the mesh that the pods of a workload would join.
+pub(super) fn mesh_of(inventory: &Inventory, workload: &Value) -> Option<Mesh> {
     let namespace = inventory
         .of_kind("Namespace")
         .find(|object| name(object) == namespace(workload));

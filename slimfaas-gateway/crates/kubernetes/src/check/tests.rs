@@ -247,6 +247,69 @@ fn warns_of_a_service_that_does_not_wake_its_function() {
 }
 
 #[test]
+fn advises_only_a_way_of_waking_that_causes_no_conflict() {
+    let web = on_pods(function("web"), "NumberParallelRequest", "4");
+    let target = json!({"spec": {"ports": [{"name": "http", "port": 80, "targetPort": 8080}]}});
+    let plain = patched(service("web", "http"), target);
+    let exposed = patched(plain.clone(), json!({"spec": {"type": "NodePort"}}));
+
+    for service in [&plain, &exposed] {
+        check(&[&web, service], Some("; set SlimFaas/WakeOnService, or"));
+        let opted_in = on_pods(web.clone(), "WakeOnService", "true");
+        check(&[&opted_in, service], None);
+
+        let proxied = patched(service.clone(), json!({"spec": {"selector": null}}));
+        let proxied = annotated(proxied, "Service", "web");
+        for (key, value) in [
+            ("Scale", r#"{"ReplicaMax": 5}"#),
+            ("LimitSynchronousCalls", "true"),
+        ] {
+            let web = on_pods(web.clone(), key, value);
+            let advice = "; replace its selector with the annotation SlimFaas/Service: web ";
+            check(&[&web, service], Some(advice));
+            check(&[&web, &proxied], None);
+        }
+    }
+
+    let linkerd = json!({"annotations": {"linkerd.io/inject": "enabled"}});
+    let meshed = with_metadata(namespace(), linkerd);
+    check(&[&meshed, &web, &plain], Some("; replace its selector"));
+
+    let local = json!({"spec": {"internalTrafficPolicy": "Local"}});
+    check(&[&web, &patched(plain, local)], Some("; call the gateway"));
+}
+
+#[test]
+fn advice_to_remove_a_selector_keeps_what_the_service_declares() {
+    let web = on_pods(deployment("web", "serve"), "Function", "true");
+    let web = on_pods(web, "Scale", r#"{"ReplicaMax": 5}"#);
+    let http = json!({"name": "http", "port": 81});
+    let h2c = json!({"name": "http", "port": 81, "appProtocol": "kubernetes.io/h2c"});
+    let metrics = json!({"name": "metrics", "port": 9090});
+
+    for (ports, expected) in [
+        (json!([http]), "the pods with SlimFaas/Port: \"81\", or"),
+        (json!([h2c]), "the pods with SlimFaas/AppProtocol: \"h2c\""),
+        (json!([http, metrics]), "; call the gateway"),
+    ] {
+        let service = patched(service("web", "http"), json!({"spec": {"ports": ports}}));
+        check(&[&web, &service], Some(expected));
+    }
+}
+
+#[test]
+fn advice_to_wake_by_a_service_names_the_option_that_the_gateway_lacks() {
+    let gateway = workload("StatefulSet", "slimfaas", "slimfaas gateway");
+    let web = on_pods(function("web"), "Port", "80");
+    let objects = vec![gateway, web, service("web", "http")];
+
+    let report = Examination::new(objects, Origin::Manifests, "shop").finish(&[], RULES);
+
+    let findings = format!("{:?}", report.findings);
+    assert!(findings.contains("services.enabled and "), "{findings}");
+}
+
+#[test]
 fn consent_counts_on_the_pods_the_workload_and_the_namespace() {
     let group = annotated(namespace(), "Group", "shop");
     let member = database("Delete");

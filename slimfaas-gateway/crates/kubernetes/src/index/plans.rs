@@ -22,8 +22,19 @@ use crate::workload::Workload;
 impl Index {
     /// Resolves the plan of a function, or returns `None` if there is no such function.
     pub(crate) fn plan(&self, id: &FunctionId) -> Option<FunctionPlan> {
-        let TrackedWorkload { workload, parsed } = self.function(id)?;
-        let parsed = parsed.as_ref()?;
+        let parsed = self.function(id)?.parsed.as_ref()?;
+        self.plan_assuming(id, parsed, |_| {})
+    }
+
+    /// Resolves the plan that a function would have with `parsed`, after `adjust` has changed the
+    /// other inputs.
+    pub(super) fn plan_assuming(
+        &self,
+        id: &FunctionId,
+        parsed: &ParsedFunction,
+        adjust: impl FnOnce(&mut PlanInput<'_>),
+    ) -> Option<FunctionPlan> {
+        let workload = &self.function(id)?.workload;
         let pod_release_conflict = self.pod_release_conflict(id);
         let traits = WorkloadTraits {
             name: &id.name,
@@ -35,7 +46,7 @@ impl Index {
             blocking_budget: self.blocking_budget(workload, &parsed.spec),
         };
 
-        Some(FunctionPlan::resolve(&PlanInput {
+        let mut input = PlanInput {
             spec: &parsed.spec,
             workload: Some(traits),
             services: &self.bound_services(id, parsed),
@@ -46,7 +57,9 @@ impl Index {
             replica_mesh: self.meshes.get(&workload.uid).copied(),
             agents: self.environment.agents,
             gateway: self.gateway_traits(id, parsed),
-        }))
+        };
+        adjust(&mut input);
+        Some(FunctionPlan::resolve(&input))
     }
 
     /// Returns the name of a Service with a cluster IP that leads to a function's pods, unless only
@@ -205,7 +218,7 @@ impl Index {
         choice.number
     }
 
-    fn choose_port(
+    pub(super) fn choose_port(
         &self,
         function: &str,
         ports: &PodPorts,

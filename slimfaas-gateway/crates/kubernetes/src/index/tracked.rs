@@ -34,6 +34,7 @@ impl TrackedWorkload {
 }
 
 /// The facts about a function that change only with its annotations, ports and Services.
+#[derive(Clone)]
 pub(super) struct ParsedFunction {
     pub(super) spec: Arc<FunctionSpec>,
     pub(super) problems: Vec<Problem>,

@@ -7,6 +7,7 @@ use slimfaas_api::queue::{
     AttemptStatus, ChangedCount, DeadLetterPage, QueueClientStatus, QueueStatus,
     QueuedRequestStatus, RequestState,
 };
+use slimfaas_config::plural::counted;
 use slimfaas_gateway::store_admin::format_bytes;
 use slimfaas_model::client::ClientId;
 
@@ -228,8 +229,10 @@ impl QueueClient<'_> {
         let queue: Received<QueueStatus> = self.gateway.get(&path, &name.subject()).await?;
         if !arguments.all {
             return Ok(format!(
-                "{} ready, {} delayed and {} blocked requests",
-                queue.ready, queue.delayed, queue.blocked
+                "{} ready, {} delayed and {}",
+                queue.ready,
+                queue.delayed,
+                counted(queue.blocked, "blocked request")
             ));
         }
 
@@ -287,8 +290,11 @@ impl QueueClient<'_> {
 
 fn describe_all(requests: u64, dead: u64, results: u64, keys: u64) -> String {
     format!(
-        "{requests} unfinished requests, {dead} dead letters, {results} results and {keys} \
-         idempotency keys"
+        "{}, {}, {} and {}",
+        counted(requests, "unfinished request"),
+        counted(dead, "dead letter"),
+        counted(results, "result"),
+        counted(keys, "idempotency key")
     )
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use chrono::DateTime;
+use slimfaas_config::plural::counted;
 use slimfaas_gateway::store_admin::{AdminOperation, format_bytes};
 use slimfaas_platform::clock;
 use slimfaas_store::backup::{BackupError, BackupSummary, verify};
@@ -196,8 +197,9 @@ pub(super) fn describe(summary: &BackupSummary, mut out: impl Write) -> Result<(
 
     writeln!(
         out,
-        "Verified a backup of {size}: {} requests, {} large bodies.",
-        header.requests, summary.bodies
+        "Verified a backup of {size}: {}, {}.",
+        counted(header.requests, "request"),
+        counted(summary.bodies, "large body")
     )?;
     writeln!(
         out,
@@ -212,8 +214,8 @@ pub(super) fn describe(summary: &BackupSummary, mut out: impl Write) -> Result<(
     if summary.entries > 0 {
         writeln!(
             out,
-            "It also has {} later log entries, which may add or complete requests when restored.",
-            summary.entries
+            "It also has {}, which may add or complete requests when restored.",
+            counted(summary.entries, "later log entry")
         )?;
     }
     if !header.is_linearizable {
@@ -227,8 +229,8 @@ pub(super) fn describe(summary: &BackupSummary, mut out: impl Write) -> Result<(
     if summary.missing_bodies > 0 {
         writeln!(
             out,
-            "warning: {} bodies were not found; their requests cannot be delivered",
-            summary.missing_bodies
+            "warning: {} cannot be delivered for lack of a body",
+            counted(summary.missing_bodies, "request")
         )?;
     }
 

@@ -1,0 +1,125 @@
+//! Finds the change that lets a Service wake a function. Each candidate is tried on the function's
+//! plan, so that the advice of `slimfaas check` causes no conflict.
+
+use std::sync::Arc;
+
+use slimfaas_config::annotations;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::plan::{Conflict, FunctionPlan, Mesh, ServiceSupport};
+
+use super::Index;
+use super::tracked::ParsedFunction;
+
+/// A change after which the clients of a Service wake its function.
+pub(crate) enum WakeRemedy {
+    /// The function gets `SlimFaas/WakeOnService`.
+    WakeOnService,
+    /// The Service gets `SlimFaas/Service` instead of its selector.
+    RemoveSelector {
+        /// The annotations that replace what the gateway has learned from the Service.
+        pod_annotations: Vec<(&'static str, String)>,
+    },
+}
+
+impl Index {
+    /// Returns the smallest change that lets `service` wake a function whose pods join `mesh`, or
+    /// `None` if each would cause a conflict. Assumes that the gateways serve Services.
+    pub(crate) fn wake_remedy(
+        &self,
+        id: &FunctionId,
+        service: &str,
+        mesh: Option<Mesh>,
+    ) -> Option<WakeRemedy> {
+        let parsed = self.function(id)?.parsed.as_ref()?;
+        let present = self.plan_with_services(id, parsed, mesh)?;
+
+        let mut opted_in = parsed.clone();
+        Arc::make_mut(&mut opted_in.spec).wakes_on_service = true;
+        let switched = self.plan_with_services(id, &opted_in, mesh)?;
+        if wakes_without_conflict(&switched, service, &present) {
+            return Some(WakeRemedy::WakeOnService);
+        }
+
+        let without_selector = without_selector(parsed, id, service)?;
+        let proxied = self.plan_with_services(id, &without_selector, mesh)?;
+        if !wakes_without_conflict(&proxied, service, &present) {
+            return None;
+        }
+        let pod_annotations = self.implied_annotations(id, service)?;
+        Some(WakeRemedy::RemoveSelector { pod_annotations })
+    }
+
+    fn plan_with_services(
+        &self,
+        id: &FunctionId,
+        parsed: &ParsedFunction,
+        mesh: Option<Mesh>,
+    ) -> Option<FunctionPlan> {
+        self.plan_assuming(id, parsed, |input| {
+            input.gateway.services = ServiceSupport::Available;
+            input.replica_mesh = mesh;
+        })
+    }
+
+    /// Returns the port and the protocol of a function, as far as only `service` declares them.
+    fn implied_annotations(
+        &self,
+        id: &FunctionId,
+        service: &str,
+    ) -> Option<Vec<(&'static str, String)>> {
+        let tracked = self.function(id)?;
+        let function = tracked.workload.function.as_ref()?;
+        let mut services = tracked.parsed.as_ref()?.services.clone();
+
+        let before = self.choose_port(&id.name, &function.pod.ports, &services);
+        services.retain(|facts| facts.traits.name != service);
+        let after = self.choose_port(&id.name, &function.pod.ports, &services);
+
+        let mut implied = Vec::new();
+        let becomes_ambiguous = before.ambiguity.is_none() && after.ambiguity.is_some();
+        if after.number != before.number || becomes_ambiguous {
+            implied.push((annotations::PORT, before.number.to_string()));
+        }
+
+        let sets_protocol = function.annotations.contains_key(annotations::APP_PROTOCOL);
+        if before.is_h2c && !after.is_h2c && !sets_protocol {
+            implied.push((annotations::APP_PROTOCOL, "h2c".to_owned()));
+        }
+        Some(implied)
+    }
+}
+
+/// Returns `parsed` as if `service` named the function instead of selecting its pods, or `None` if
+/// a client of the Service would lose its way to the pods.
+fn without_selector(
+    parsed: &ParsedFunction,
+    id: &FunctionId,
+    service: &str,
+) -> Option<ParsedFunction> {
+    let mut changed = parsed.clone();
+    let facts = changed
+        .services
+        .iter_mut()
+        .find(|facts| facts.traits.name == service)?;
+
+    // The gateway forwards only one TCP port, and must not be a client itself.
+    let has_other_ports = facts.traits.ports.len() > 1 || facts.traits.has_other_protocols;
+    if has_other_ports || parsed.is_called_through_service {
+        return None;
+    }
+
+    Arc::make_mut(facts).function = Some(id.clone());
+    Some(changed)
+}
+
+/// Returns whether `service` wakes the function under `plan`, which adds no conflict to `present`.
+fn wakes_without_conflict(plan: &FunctionPlan, service: &str, present: &FunctionPlan) -> bool {
+    let mut routes = plan.traffic.routes.iter();
+    let wakes = routes.any(|route| route.service == service && route.eligibility.is_ok());
+
+    // The remedy itself names a port that would become ambiguous.
+    let adds_conflict = plan.conflicts.iter().any(|conflict| {
+        !matches!(conflict, Conflict::AmbiguousPort { .. }) && !present.conflicts.contains(conflict)
+    });
+    wakes && !adds_conflict
+}

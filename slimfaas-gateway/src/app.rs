@@ -242,7 +242,8 @@ impl Foundation {
         budgets.log();
         fit_allocator(budgets.memory);
 
-        let history = History::new(registry, budgets.process.history);
+        let store = storage.as_ref().map(|storage| storage.store.clone());
+        let history = History::new(registry, store, budgets.process.history);
         instruments.observe(Arc::clone(&history)).value(
             "slimfaas_history_bytes",
             "Memory of the history of functions; the oldest entries are removed at 8 MiB.",
@@ -504,7 +505,6 @@ impl Foundation {
 
         let history = Arc::clone(&self.history).run(
             Arc::clone(&self.source.orchestrator),
-            self.store(),
             self.config.store_directory.clone(),
             signals.control.named("history"),
         );

@@ -28,6 +28,7 @@ use slimfaas_registry::start::StartReceipt;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::decide::Decision;
 use slimfaas_scaler::demand::DemandSummary;
+use slimfaas_store::Store;
 
 pub(crate) use self::record::ReplicaStep;
 use self::record::{FunctionRecord, ScalerPass};
@@ -39,6 +40,7 @@ const RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 /// The shared event history of all functions.
 pub(crate) struct History {
     registry: Arc<Registry>,
+    store: Option<Store>,
     records: Mutex<Records>,
 }
 
@@ -57,9 +59,14 @@ struct Records {
 }
 
 impl History {
-    pub(crate) fn new(registry: &Arc<Registry>, bytes_max: usize) -> Arc<Self> {
+    pub(crate) fn new(
+        registry: &Arc<Registry>,
+        store: Option<Store>,
+        bytes_max: usize,
+    ) -> Arc<Self> {
         Arc::new(Self {
             registry: Arc::clone(registry),
+            store,
             records: Mutex::new(Records {
                 bytes_max,
                 ..Records::default()
@@ -244,7 +251,7 @@ mod tests {
     fn evicts_oldest_entries_when_memory_is_full() {
         const BYTES_MAX: usize = 8 << 20;
         const ENTRIES_PER_FUNCTION: usize = 50;
-        let history = History::new(&Registry::new("shop"), BYTES_MAX);
+        let history = History::new(&Registry::new("shop"), None, BYTES_MAX);
 
         let mut written = 0;
         while history.bytes() + 1000 < BYTES_MAX {

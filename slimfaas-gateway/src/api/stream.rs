@@ -51,6 +51,13 @@ const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
 /// once.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Minimum pause before a reading that a new viewer with a token causes.
+const READING_GAP: Duration = Duration::from_millis(100);
+
+/// The same without a token. It is the default interval, so that reconnecting causes no more
+/// readings than staying connected.
+const ANONYMOUS_READING_GAP: Duration = Duration::from_secs(1);
+
 /// Browsers reconnect after a second.
 const GREETING: &[u8] = b"retry: 1000\n\n";
 const COMMENT: &[u8] = b":\n\n";
@@ -178,49 +185,44 @@ impl StatusStream {
     }
 }
 
-/// The reason why the worker updates the viewers.
-#[derive(Clone, Copy)]
-enum UpdateCause {
-    /// A new reading is due.
-    Interval,
-    /// A new viewer needs the last reading.
-    NewViewer,
-}
-
 impl StatusWorker {
-    /// Updates the viewers at every interval and whenever one joins, until the drain starts.
+    /// Updates the viewers at every interval and soon after one joins, until the drain starts.
+    ///
+    /// A viewer's first state is read after it has joined, so it shows all earlier actions.
     pub(crate) async fn run(mut self, mut end: drain::Watch) {
         let mut broadcast = self.broadcast;
-        let mut next_reading_at = clock::now();
+        let mut last_update_at = clock::now();
+        let mut next_update_at = last_update_at;
 
         loop {
-            let cause = tokio::select! {
+            tokio::select! {
                 biased;
                 () = end.signaled() => return,
+                () = tokio::time::sleep_until(next_update_at) => {}
                 Some(viewer) = self.joining.recv() => {
+                    next_update_at = next_update_at.min(last_update_at + viewer.reading_gap());
+                    broadcast.drop_disconnected();
                     broadcast.viewers.push(viewer);
-                    UpdateCause::NewViewer
+                    continue;
                 }
-                () = tokio::time::sleep_until(next_reading_at) => UpdateCause::Interval,
-            };
+            }
             // Viewers that join together share one update.
             while let Ok(viewer) = self.joining.try_recv() {
                 broadcast.viewers.push(viewer);
             }
 
-            let Some(updated) = broadcast.update_on_blocking_thread(cause).await else {
+            let Some(updated) = broadcast.update_on_blocking_thread().await else {
                 // The runtime is shutting down.
                 return;
             };
             broadcast = updated;
 
-            let now = clock::now();
-            next_reading_at = match cause {
+            last_update_at = clock::now();
+            next_update_at = if broadcast.viewers.is_empty() {
                 // Without viewers, an update only samples the traffic counters.
-                UpdateCause::Interval if broadcast.viewers.is_empty() => now + IDLE_INTERVAL,
-                UpdateCause::Interval => now + self.interval,
-                // The first viewer shortens the idle interval; later ones must not postpone it.
-                UpdateCause::NewViewer => next_reading_at.min(now + self.interval),
+                last_update_at + IDLE_INTERVAL
+            } else {
+                last_update_at + self.interval
             };
         }
     }
@@ -251,20 +253,22 @@ struct StatusUpdate {
 impl Broadcast {
     /// Runs [`Self::update_viewers`], which reads the store's files, and returns the updated state.
     /// Returns `None` if the runtime shuts down first.
-    async fn update_on_blocking_thread(
-        mut self: Box<Self>,
-        cause: UpdateCause,
-    ) -> Option<Box<Self>> {
+    async fn update_on_blocking_thread(mut self: Box<Self>) -> Option<Box<Self>> {
         let task = tokio::task::spawn_blocking(move || {
-            self.update_viewers(cause);
+            self.update_viewers();
             self
         });
         unless_panicked(task.await)
     }
 
-    /// Takes a reading if one is needed, and sends each viewer what it lacks. Blocks.
-    fn update_viewers(&mut self, cause: UpdateCause) {
+    /// Releases the grants of viewers that have left, and ends the streams of evicted ones.
+    fn drop_disconnected(&mut self) {
         self.viewers.retain(Viewer::is_connected);
+    }
+
+    /// Takes a reading if there are viewers, and sends each what it lacks. Blocks.
+    fn update_viewers(&mut self) {
+        self.drop_disconnected();
         if self.viewers.is_empty() {
             self.last_reading = None;
             // The next viewer needs past samples for its request rates.
@@ -274,15 +278,10 @@ impl Broadcast {
 
         let now = clock::now();
 
-        // Only the interval replaces the reading. A new viewer gets the one that the others have,
-        // so that the next changes apply to all of them.
-        let previous = match cause {
-            UpdateCause::Interval => self.last_reading.take(),
-            UpdateCause::NewViewer => None,
-        };
+        let previous = self.last_reading.take();
         let current = self
             .last_reading
-            .get_or_insert_with(|| LastReading::new(self.collector.read()));
+            .insert(LastReading::new(self.collector.read()));
         let update = match previous {
             Some(previous) => current.update_since(&previous, &self.viewers),
             None => StatusUpdate::default(),
@@ -298,6 +297,14 @@ impl Broadcast {
 impl Viewer {
     fn is_connected(&self) -> bool {
         !self.chunks.is_closed() && !self.grant.holding().is_revoked()
+    }
+
+    /// Returns the pause after a reading before this viewer may cause another by joining.
+    fn reading_gap(&self) -> Duration {
+        match self.access {
+            Access::None => ANONYMOUS_READING_GAP,
+            Access::Viewer | Access::Administrator => READING_GAP,
+        }
     }
 
     fn send_update(&mut self, current: &LastReading, update: &StatusUpdate, now: Instant) {

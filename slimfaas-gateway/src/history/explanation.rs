@@ -7,9 +7,10 @@ use slimfaas_model::status::FunctionState;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::start::StartPhase;
 use slimfaas_registry::view::Function;
-use slimfaas_scaler::explain::{self, ExplainInput, Explanation, LastCall};
+use slimfaas_scaler::explain::{self, ExplainInput, Explanation, LastCall, ScaleCause};
 
 use super::History;
+use super::record::summarize_queue;
 
 /// Maximum difference between the times that two gateways assign to one direct connection. Each
 /// dates it by the agent's report, and tells its peers.
@@ -41,6 +42,11 @@ impl History {
         let direct = function.direct_connections();
         let last_caller = caller_at(calls.last_call, function, &direct);
         let can_freeze = function.spec.freeze_for.is_some();
+        // The record's copy of the queue is up to a second old.
+        let queue = self
+            .store
+            .as_ref()
+            .and_then(|store| store.queue(&function.id));
 
         let mut input = ExplainInput {
             now: clock::unix_millis(),
@@ -56,13 +62,13 @@ impl History {
             direct,
             stop_blocker: function.services.stop_blocker.as_ref(),
             is_draining: function.live.is_draining(),
+            queue: queue.as_ref().map(summarize_queue).unwrap_or_default(),
             // The record supplies the remaining facts.
             decision: None,
             unchanged_for: None,
-            scaled_by_others: false,
+            scale_cause: ScaleCause::Rules,
             refused: None,
             failure: None,
-            queue: Default::default(),
         };
 
         let records = self.records.lock();
@@ -132,7 +138,7 @@ fn service_warning(function: &Function) -> Option<String> {
     let services = &function.services.all;
     let has_direct_callers = function.live.direct.last_use().is_some();
     if services.is_empty() && has_direct_callers {
-        let warning = "Callers of its own Services are refused; see SlimFaas/WakeOnService.";
+        let warning = "Callers of its own Services are refused; see docs/guides/services.md.";
         return Some(warning.to_owned());
     }
 

@@ -11,7 +11,7 @@ use slimfaas_model::workload::Rollout;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::decision::{GroupDecision, Reason};
 use slimfaas_registry::view::Function;
-use slimfaas_scaler::explain::{Concern, Explanation, because, span};
+use slimfaas_scaler::explain::{Concern, Explanation, asleep_for, because, span};
 
 use super::History;
 use super::explanation::caller_at;
@@ -287,7 +287,7 @@ fn describe_stopping(group: &GroupOverview) -> String {
 
 fn describe_asleep(group: &GroupOverview, outlook: &GroupOutlook) -> String {
     let begin = match outlook.asleep_for {
-        Some(time) => format!("Asleep for {}.", span(time)),
+        Some(time) => format!("{}.", asleep_for(time)),
         None => "Asleep.".to_owned(),
     };
     let still_up = member_list_suffix(group, "Still up", |member| {
@@ -408,7 +408,7 @@ mod tests {
             group: Some(Arc::new(group)),
             ..Decision::default()
         });
-        History::new(&registry, usize::MAX)
+        History::new(&registry, None, usize::MAX)
             .explain_group(&members)
             .unwrap()
     }

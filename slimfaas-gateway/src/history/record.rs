@@ -14,7 +14,7 @@ use slimfaas_registry::pod::PodState;
 use slimfaas_registry::start::StartReceipt;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::decide::{Decision, Reason};
-use slimfaas_scaler::explain::{self, Concern, ExplainInput, Failure, QueueSummary};
+use slimfaas_scaler::explain::{self, Concern, ExplainInput, Failure, QueueSummary, ScaleCause};
 use slimfaas_store::state::queue::function::FunctionQueue;
 
 const ENTRIES_MAX: usize = 64;
@@ -137,7 +137,9 @@ pub(super) struct ScalerObservation {
     spec: Arc<FunctionSpec>,
     pub(super) decision: Decision,
     decided_at: Instant,
-    scaled_by_others: bool,
+    /// Whether a request for sleep is open, or is the reason of the decision.
+    is_sleep_requested: bool,
+    scale_cause: ScaleCause,
     pub(super) refusal: Option<ScaleRefusal>,
     /// Whether a requested replica is missing, or a pod is not ready.
     lacks_replicas: bool,
@@ -218,7 +220,6 @@ impl FunctionRecord {
 
     /// Adds what the history knows to the input of an explanation.
     pub(super) fn add_facts<'a>(&'a self, input: &mut ExplainInput<'a>, now: Instant) {
-        input.queue = self.queue();
         if let Some(since) = self.unchanged_since() {
             input.unchanged_for = Some(Duration::from_millis(input.now.saturating_sub(since)));
         }
@@ -228,7 +229,7 @@ impl FunctionRecord {
         };
         let age = now.saturating_duration_since(last.decided_at);
         input.decision = Some((&last.decision, age));
-        input.scaled_by_others = last.scaled_by_others;
+        input.scale_cause = last.scale_cause;
         input.refused = last.refusal.as_ref().map(|refusal| &*refusal.message);
         input.failure = last.failure.as_ref().map(|failure| failure.at(input.now));
     }
@@ -262,13 +263,19 @@ impl FunctionRecord {
         current: &mut ScalerObservation,
         pass: ScalerPass,
     ) {
-        let reason = before.reason_for(current.requested, &current.decision, pass.at);
-        // For a follower, an unexplained change may still be the leader's.
-        current.scaled_by_others = reason.is_none() && pass.is_leader;
+        let reason = before.reason_for(current, pass.at);
+        current.scale_cause = match reason {
+            Some(Reason::SleepRequested) => ScaleCause::SleepRequest,
+            // For a follower, an unexplained change may still be the leader's.
+            None if pass.is_leader => ScaleCause::OtherClient,
+            _ => ScaleCause::Rules,
+        };
 
         let details = match reason {
             Some(reason) => Some(explain::because(&reason, &current.spec)),
-            None if current.scaled_by_others => Some("by another client".to_owned()),
+            None if current.scale_cause == ScaleCause::OtherClient => {
+                Some("by another client".to_owned())
+            }
             None => None,
         };
         let text = format!("Scaled from {} to {}", before.requested, current.requested);
@@ -581,13 +588,7 @@ impl FunctionRecord {
 impl QueueObservation {
     fn of(queue: &FunctionQueue) -> Self {
         Self {
-            summary: QueueSummary {
-                pending: queue.pending(),
-                dead: queue.dead,
-                paused: queue.paused,
-                backoff: queue.backoff.state(),
-                awaits_reports: queue.ready > 0 && queue.accepted > 0 && queue.running == 0,
-            },
+            summary: summarize_queue(queue),
             dead_letters_total: queue.totals.died,
         }
     }
@@ -609,7 +610,9 @@ impl ScalerObservation {
             spec: Arc::clone(&function.spec),
             decision: decision.clone(),
             decided_at,
-            scaled_by_others: false,
+            is_sleep_requested: function.live.sleep_requested_at().is_some()
+                || decision.reason == Reason::SleepRequested,
+            scale_cause: ScaleCause::Rules,
             refusal: None,
             is_serving: function.is_serving,
             lacks_replicas: ready < requested || is_starting,
@@ -619,7 +622,7 @@ impl ScalerObservation {
 
     /// Takes over the findings of the previous observation that still apply.
     fn inherit(&mut self, before: &Self) {
-        self.scaled_by_others = before.scaled_by_others;
+        self.scale_cause = before.scale_cause;
 
         // A failure belongs to one start, and a new image may be the repair.
         let woke_or_stopped = (before.requested > 0) != (self.requested > 0);
@@ -667,8 +670,10 @@ impl ScalerObservation {
             .is_some_and(|failure| failure.cause.severity > FailureSeverity::Slow)
     }
 
-    /// Returns the reason for scaling to `to` replicas, or `None` if no decision explains it.
-    fn reason_for(&self, to: u32, next: &Decision, now: Instant) -> Option<Reason> {
+    /// Returns the reason for the replicas of `current`, or `None` if no decision explains them.
+    fn reason_for(&self, current: &Self, now: Instant) -> Option<Reason> {
+        let to = current.requested;
+        let next = &current.decision;
         if self.decision.replicas == to {
             return Some(self.decision.reason.clone());
         }
@@ -679,18 +684,33 @@ impl ScalerObservation {
             return Some(next.reason.clone());
         }
 
-        // Likewise, the leader's idle timer may have expired a moment earlier.
-        let age = now.saturating_duration_since(self.decided_at);
-        let has_expired = self.decision.needed_for? <= age + TIMER_SKEW;
+        // Likewise, the leader may have granted a request for sleep a moment earlier.
         let idle_replicas = self
             .decision
             .scheduled_min
             .unwrap_or(self.spec.replicas_min);
+        if current.is_sleep_requested && to == idle_replicas {
+            return Some(Reason::SleepRequested);
+        }
+
+        // The leader's idle timer may also have expired a moment earlier.
+        let age = now.saturating_duration_since(self.decided_at);
+        let has_expired = self.decision.needed_for? <= age + TIMER_SKEW;
         if has_expired && to == idle_replicas {
             return Some(Reason::Idle);
         }
 
         None
+    }
+}
+
+pub(super) fn summarize_queue(queue: &FunctionQueue) -> QueueSummary {
+    QueueSummary {
+        pending: queue.pending(),
+        dead: queue.dead,
+        paused: queue.paused,
+        backoff: queue.backoff.state(),
+        awaits_reports: queue.ready > 0 && queue.accepted > 0 && queue.running == 0,
     }
 }
 

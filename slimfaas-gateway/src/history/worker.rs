@@ -44,7 +44,6 @@ impl History {
     pub(crate) async fn run(
         self: Arc<Self>,
         orchestrator: Arc<dyn Orchestrator>,
-        store: Option<Store>,
         dir: Option<PathBuf>,
         mut end: drain::Watch,
     ) {
@@ -54,7 +53,7 @@ impl History {
         };
         saver.restore(&self).await;
 
-        let mut scanner = QueueScanner::new(store);
+        let mut scanner = QueueScanner::new(self.store.clone());
         let mut tick_count = 0_u32;
         let mut next_tick = clock::now() + TICK;
         loop {

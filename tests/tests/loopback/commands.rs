@@ -94,6 +94,45 @@ fn commands_show_and_wake_functions() -> Result<()> {
 }
 
 #[test]
+fn commands_show_the_preceding_action() -> Result<()> {
+    // With this interval, no periodic reading hides a stale one.
+    let options = [("SlimFaas__StatusStream__StateIntervalMilliseconds", "60000")];
+    let gateway = Gateway::local_manifest(MANIFEST, &options)?;
+    let shows = |arguments: &str, expected: &str| {
+        let output = run(&gateway, arguments)?;
+        ensure!(output.contains(expected), "{arguments}: {output}");
+        Ok(())
+    };
+
+    // An open dashboard keeps the last reading alive.
+    let mut dashboard = client::Connection::open(gateway.address)?;
+    dashboard.send("GET /status-functions-stream HTTP/1.1\r\nhost: localhost\r\n\r\n")?;
+    ensure!(client::status_of(&dashboard.head()?)? == 200);
+
+    shows("status", "shop   Asleep")?;
+    ensure!(gateway.get("/function/shop/")?.status == 200);
+    shows("status", "shop   Awake")?;
+
+    shows("sleep shop --timeout 60", "at an operator's request")?;
+    wait_for(&gateway, "why shop", "an operator asked it to sleep")?;
+    shows("status", "shop   Asleep")?;
+
+    run(&gateway, "queue pause shop")?;
+    let call = "POST /async-function/shop/status/500 HTTP/1.1\r\nhost: h\r\n\r\n";
+    for ready in 1..=2 {
+        ensure!(client::request(gateway.address, call)?.status == 202);
+        shows("queue -o json", &format!(r#""Ready": {ready}"#))?;
+    }
+
+    run(&gateway, "queue resume shop")?;
+    wait_for(&gateway, "status", "2 dead letters")?;
+    run(&gateway, "queue delete shop --all")?;
+    let status = run(&gateway, "status")?;
+    ensure!(!status.contains("dead letter"), "{status}");
+    Ok(())
+}
+
+#[test]
 fn commands_operate_queues() -> Result<()> {
     let gateway = Gateway::local_manifest(MANIFEST, &[])?;
     let enqueue = || {

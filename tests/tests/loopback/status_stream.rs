@@ -107,6 +107,22 @@ fn administrators_follow_changes() -> Result<()> {
     Ok(())
 }
 
+/// Each first state takes a new reading, and outsiders cause at most one a second.
+#[test]
+fn outsiders_cannot_hasten_readings_by_reconnecting() -> Result<()> {
+    let fixture = Fixture::start(&[])?;
+
+    let begin = Instant::now();
+    for _ in 0..3 {
+        let (_, mut events) = Events::open(&fixture, "", "")?;
+        events.next()?.context("an event")?;
+    }
+
+    // The pauses begin at the end of a reading, so a busy machine only prolongs them.
+    assert!(begin.elapsed() >= Duration::from_secs(2));
+    Ok(())
+}
+
 #[test]
 fn has_a_limit_of_clients() -> Result<()> {
     let fixture = Fixture::start(&[("SlimFaas__StatusStream__MaxSseClients", "2")])?;
@@ -159,10 +175,12 @@ fn hundred_viewers_cost_little_more_than_one() -> Result<()> {
     for count in [0, 1, 100] {
         let mut viewers: Vec<Events> = Vec::new();
         for _ in 0..count {
-            let (_, mut events) = Events::open(&fixture, "?changes=true", ADMIN)?;
+            let (_, events) = Events::open(&fixture, "?changes=true", ADMIN)?;
+            viewers.push(events);
+        }
+        for events in &mut viewers {
             let (_, state) = events.next()?.context("an event")?;
             assert!(state.contains("f999"), "{} bytes", state.len());
-            viewers.push(events);
         }
         let (begin, before) = (Instant::now(), fixture.gateway.cpu_time()?);
         let follow = |mut events: Events| {

@@ -100,8 +100,7 @@ fn history_says_why() -> Result<()> {
         let is_recorded = history["Entries"][0]["Text"] == "Scaled from 1 to 0";
         Ok((history["State"] == "Asleep" && is_recorded).then_some(history))
     })?;
-    let because =
-        "Asleep for a few seconds, after 3 s without a request. Wakes on the next request.";
+    let because = "Just fell asleep, after 3 s without a request. Wakes on the next request.";
     assert_eq!(asleep["Reason"], because);
     assert_eq!(asleep["Until"], Value::Null);
 

@@ -128,6 +128,8 @@ pub enum Reason {
     /// The function is not needed.
     #[default]
     Idle,
+    /// The function is not needed, since an operator has ended its inactivity timeout.
+    SleepRequested,
     /// The function is not needed, but has a minimum number of replicas.
     ReplicasMin,
     /// The function is not needed, and is kept frozen for a time.

@@ -315,7 +315,9 @@ impl ScaleAgenda {
 
         let claim = match decision.reason {
             Reason::FailedRollout | Reason::UnknownConnections => Some(ClaimKind::Keep),
-            Reason::Idle if is_draining(&function) => Some(ClaimKind::Keep),
+            Reason::Idle | Reason::SleepRequested if is_draining(&function) => {
+                Some(ClaimKind::Keep)
+            }
             _ => None,
         };
         self.set_claim_on_dependencies(id, claim);
@@ -397,8 +399,8 @@ impl ScaleAgenda {
         Some(input)
     }
 
-    /// Keeps what the next decision needs of this one, and adds the holds and rechecks that follow
-    /// from dependencies and from a request for sleep.
+    /// Keeps what the next decision needs of this one, and adds what follows from dependencies and
+    /// from a request for sleep.
     fn complete_decision(
         &mut self,
         id: &FunctionId,
@@ -415,6 +417,9 @@ impl ScaleAgenda {
         tracked.changes.record_use(input.unused_for(), tick);
         tracked.was_replacing = decision.reason == Reason::Replacement;
 
+        if decision.reason == Reason::Idle && tracked.sleeps_on_request(input, tick) {
+            decision.reason = Reason::SleepRequested;
+        }
         if tracked.function.live.sleep_requested_at().is_some() {
             decision.recheck_within(Some(SLEEP_REQUEST_RECHECK));
         }

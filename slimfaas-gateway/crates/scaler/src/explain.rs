@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use slimfaas_config::plural::counted;
 use slimfaas_model::duration::millis;
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::freeze::{FrozenPods, MayFreeze};
@@ -25,6 +26,9 @@ pub const ATTENTION_AFTER: Duration = Duration::from_secs(5);
 /// Duration from which a start that is merely slow needs attention, unless its callers time out
 /// earlier.
 const SLOW_ATTENTION_AFTER: Duration = Duration::from_secs(60);
+
+/// Times below this many seconds are described without a number.
+const FEW_SECS: u64 = 10;
 
 /// Annotations of a function start with this; other problems are hints that need no action.
 const ANNOTATION: &str = "SlimFaas/";
@@ -83,8 +87,8 @@ pub struct ExplainInput<'a> {
     pub decision: Option<(&'a Decision, Duration)>,
     /// Time since the replicas last changed between none, starting and ready.
     pub unchanged_for: Option<Duration>,
-    /// Another client than a gateway has requested the present replicas.
-    pub scaled_by_others: bool,
+    /// The cause of the present replicas.
+    pub scale_cause: ScaleCause,
     /// The error with which the orchestrator refuses to scale the function.
     pub refused: Option<&'a str>,
     /// A scale-down waits for calls to end.
@@ -107,6 +111,18 @@ pub struct ExplainInput<'a> {
     pub waiting: u32,
     /// State of the function's queue.
     pub queue: QueueSummary,
+}
+
+/// The cause of the last change of a function's replicas.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ScaleCause {
+    /// A gateway has applied the function's annotations, or the cause is not known.
+    #[default]
+    Rules,
+    /// An operator has asked for sleep.
+    SleepRequest,
+    /// Another client than a gateway has set the replicas.
+    OtherClient,
 }
 
 /// The reason why a pod has not become ready since the function was last ready.
@@ -349,7 +365,8 @@ impl ExplainInput<'_> {
 
         let text = if self.reason() == Some(&Reason::Replacement) {
             let because = self.and_because();
-            format!("{ready} of {requested} replicas are in use{because}.")
+            let replicas = counted(requested, "replica");
+            format!("{ready} of {replicas} in use{because}.")
         } else if ready > 0 {
             format!("{ready} of {requested} replicas are ready, the others start.")
         } else {
@@ -393,9 +410,10 @@ impl ExplainInput<'_> {
     }
 
     fn busy(&self) -> String {
-        let requests = counted(self.in_flight.into(), "request");
+        let requests = counted(self.in_flight, "request");
         match self.waiting {
             0 => format!("Busy: {requests} in flight."),
+            1 => format!("Busy: {requests} in flight, 1 more waits for a slot."),
             waiting => format!("Busy: {requests} in flight, {waiting} more wait for a slot."),
         }
     }
@@ -410,7 +428,7 @@ impl ExplainInput<'_> {
             return None;
         }
 
-        let connections = counted(self.direct.open.into(), "direct connection");
+        let connections = counted(self.direct.open, "direct connection");
         if self.direct.callers.is_empty() {
             return Some(format!("In use: {connections} open."));
         }
@@ -483,7 +501,7 @@ impl ExplainInput<'_> {
         let cause = self.latest_use(reason);
         let end = match decision.scheduled_min.unwrap_or(self.spec.replicas_min) {
             0 => "Sleeps".to_owned(),
-            min => format!("Goes back to {}", counted(min.into(), "replica")),
+            min => format!("Goes back to {}", counted(min, "replica")),
         };
         let left = span(sleeps_in);
         format!(
@@ -548,25 +566,34 @@ impl ExplainInput<'_> {
             return format!("Stopped{}. No request wakes it.", self.and_because());
         }
 
-        let begin = match (self.unchanged_for.map(span), self.decision) {
-            (Some(since), _) if self.scaled_by_others => {
-                format!("Stopped by another client {since} ago.")
-            }
-            (Some(since), Some((decision, _))) if self.last_call.is_some() => {
-                let timeout = exactly(decision.idle_timeout);
-                format!("Asleep for {since}, after {timeout} without a request.")
-            }
-            (Some(since), _) => format!("Asleep for {since}."),
-            (None, _) => "Asleep.".to_owned(),
-        };
-
+        let begin = self.start_of_sleep();
         if self.queue.paused && self.queue.pending > 0 {
-            let requests = counted(self.queue.pending, "queued request");
-            return format!("{begin} {requests} wait: the queue is paused.");
+            let requests = counted(self.queue.pending, "request");
+            return format!("{begin} Its paused queue holds {requests}.");
         }
         match &self.spec.group {
             Some(group) => format!("{begin} Wakes with its group {group}."),
             None => format!("{begin} Wakes on the next request."),
+        }
+    }
+
+    /// Describes when and why the function has stopped.
+    fn start_of_sleep(&self) -> String {
+        let Some(time) = self.unchanged_for else {
+            return "Asleep.".to_owned();
+        };
+
+        let asleep = asleep_for(time);
+        match (self.scale_cause, self.decision) {
+            (ScaleCause::OtherClient, _) => {
+                format!("Stopped by another client {} ago.", span(time))
+            }
+            (ScaleCause::SleepRequest, _) => format!("{asleep}, at an operator's request."),
+            (ScaleCause::Rules, Some((decision, _))) if self.last_call.is_some() => {
+                let timeout = exactly(decision.idle_timeout);
+                format!("{asleep}, after {timeout} without a request.")
+            }
+            (ScaleCause::Rules, _) => format!("{asleep}."),
         }
     }
 
@@ -705,6 +732,7 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
         Reason::NeverCalled => "it has not been called yet".to_owned(),
         Reason::FoundRunning => "it was up when this gateway discovered it".to_owned(),
         Reason::Idle => "it is not in use".to_owned(),
+        Reason::SleepRequested => "an operator asked it to sleep".to_owned(),
         Reason::RecentStart => "it was woken or scaled up recently".to_owned(),
         // The schedule overrides `ReplicasMin` at some times, so the annotation may not apply now.
         Reason::ReplicasMin if spec.minimums().any(|(min, _)| min != spec.replicas_min) => {
@@ -768,13 +796,22 @@ fn call_duration(call_millis: u32) -> String {
     }
 }
 
+/// Describes a sleep that has lasted for `time`: `Just fell asleep`, `Asleep for 11 min`.
+pub fn asleep_for(time: Duration) -> String {
+    if time.as_secs() < FEW_SECS {
+        "Just fell asleep".to_owned()
+    } else {
+        format!("Asleep for {}", span(time))
+    }
+}
+
 /// Formats an age or a remaining time, rounded down: `40 s`, `11 min`, `3 h`, `5 days`.
 pub fn span(time: Duration) -> String {
     const MINUTE: u64 = 60;
     const HOUR: u64 = 60 * MINUTE;
     match time.as_secs() {
-        0..10 => "a few seconds".to_owned(),
-        secs @ 10..MINUTE => format!("{} s", secs / 10 * 10),
+        0..FEW_SECS => "a few seconds".to_owned(),
+        secs @ FEW_SECS..MINUTE => format!("{} s", secs / 10 * 10),
         secs @ MINUTE..HOUR => format!("{} min", secs / MINUTE),
         secs if secs < 48 * HOUR => format!("{} h", secs / HOUR),
         secs => format!("{} days", secs / (24 * HOUR)),
@@ -787,14 +824,6 @@ pub(crate) fn exactly(time: Duration) -> String {
         secs if secs > 0 && secs % 3600 == 0 => format!("{} h", secs / 3600),
         secs if secs > 0 && secs % 60 == 0 => format!("{} min", secs / 60),
         secs => format!("{secs} s"),
-    }
-}
-
-/// Formats a count with its noun: `1 request`, `2 requests`.
-fn counted(count: u64, noun: &str) -> String {
-    match count {
-        1 => format!("1 {noun}"),
-        _ => format!("{count} {noun}s"),
     }
 }
 

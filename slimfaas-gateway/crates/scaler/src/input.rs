@@ -272,6 +272,17 @@ impl TrackedFunction {
         }
     }
 
+    /// Returns whether the function has been neither used nor started since the last
+    /// [`Self::end_timeout`].
+    pub(crate) fn sleeps_on_request(&self, input: &ScaleInput<'_>, now: Tick) -> bool {
+        let Some(ended_at) = self.timeout_ended_at else {
+            return false;
+        };
+
+        let ago = ended_at.until(now);
+        input.unused_for() >= ago && input.since_start.is_none_or(|age| age >= ago)
+    }
+
     /// Runs the demand rule, if the function scales by demand.
     pub(crate) fn demand(&mut self, usage: &Usage, replicas_min: u32, now: Tick) -> Option<Needed> {
         let tracker = self.demand.as_mut()?;

@@ -253,7 +253,7 @@ impl Scene {
         }
 
         let sources = StatusSources {
-            history: History::new(&registry, usize::MAX),
+            history: History::new(&registry, None, usize::MAX),
             orchestrator: Arc::new(FixedOrchestrator::new(Vec::new(), "shop", &registry)),
             registry: Arc::clone(&registry),
             store: None,
@@ -302,7 +302,7 @@ impl Scene {
     }
 
     fn tick(&mut self) {
-        self.broadcast.update_viewers(UpdateCause::Interval);
+        self.broadcast.update_viewers();
     }
 }
 

@@ -138,11 +138,25 @@ fn only_the_leader_attributes_scaling_to_other_clients() {
         fixture.pass(3, &[], wants(0, Reason::Idle));
 
         assert_eq!(fixture.texts(), [expected]);
-        assert_eq!(
-            fixture.record.observation().unwrap().scaled_by_others,
-            is_leader
-        );
+        let cause = fixture.record.observation().unwrap().scale_cause;
+        assert_eq!(cause == ScaleCause::OtherClient, is_leader);
     }
+}
+
+#[test]
+fn follower_attributes_a_stop_to_a_request_that_it_has_yet_to_grant() {
+    let mut fixture = Fixture::new();
+    fixture.now.is_leader = false;
+    fixture.pass(1, &[PodState::Ready], wants(1, Reason::Call));
+
+    let now = clock::Tick::of(fixture.now.at);
+    fixture.function().live.request_sleep(now);
+    fixture.pass(0, &[], wants(1, Reason::Call));
+
+    let expected = "Scaled from 1 to 0 (an operator asked it to sleep)";
+    assert_eq!(fixture.texts(), [expected]);
+    let cause = fixture.record.observation().unwrap().scale_cause;
+    assert_eq!(cause, ScaleCause::SleepRequest);
 }
 
 #[test]

@@ -42,7 +42,7 @@ fn function(requested: u32, ready: u32, decision: &Decision) -> ExplainInput<'_>
         replicas_ready: ready,
         decision: Some((decision, secs(0))),
         unchanged_for: Some(secs(14 * 60)),
-        scaled_by_others: false,
+        scale_cause: ScaleCause::Rules,
         refused: None,
         is_draining: false,
         failure: None,
@@ -83,19 +83,24 @@ fn says_why_it_sleeps() {
     let text = "Asleep for 14 min, after 5 min without a request. Wakes on the next request.";
     check(&input, Asleep, text);
 
+    input.scale_cause = ScaleCause::SleepRequest;
+    input.unchanged_for = Some(secs(9));
+    let text = "Just fell asleep, at an operator's request. Wakes on the next request.";
+    check(&input, Asleep, text);
+
     let mut found = function(0, 0, &idle);
     found.unchanged_for = None;
     check(&found, Asleep, "Asleep. Wakes on the next request.");
 
     let mut stopped = function(0, 0, &idle);
-    stopped.scaled_by_others = true;
+    stopped.scale_cause = ScaleCause::OtherClient;
     let text = "Stopped by another client 14 min ago. Wakes on the next request.";
     check(&stopped, Asleep, text);
 
     let mut paused = function(0, 0, &idle);
     paused.queue.pending = 12;
     paused.queue.paused = true;
-    let text = "Asleep for 14 min. 12 queued requests wait: the queue is paused.";
+    let text = "Asleep for 14 min. Its paused queue holds 12 requests.";
     check(&paused, Asleep, text);
 }
 
@@ -107,6 +112,11 @@ fn says_what_uses_it() {
     busy.in_flight = 5;
     busy.waiting = 2;
     let text = "Busy: 5 requests in flight, 2 more wait for a slot.";
+    check(&busy, Awake, text);
+
+    busy.in_flight = 1;
+    busy.waiting = 1;
+    let text = "Busy: 1 request in flight, 1 more waits for a slot.";
     check(&busy, Awake, text);
 
     let mut connected = function(1, 1, &call);

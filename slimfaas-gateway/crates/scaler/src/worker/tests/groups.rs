@@ -188,10 +188,16 @@ async fn a_request_for_sleep_waits_for_calls_and_lasts_until_the_next() {
     web.live.calls.in_flight.leave();
     pass_seconds(5).await;
     running.check_group(GroupPhase::Asleep, &[]);
+    assert_eq!(web.live.decision().reason, Reason::SleepRequested);
 
     running.call("api");
     pass_seconds(1).await;
     running.check_group(GroupPhase::Starting, &["api", "web"]);
+
+    running.become_ready(&["api", "web"]).await;
+    pass_seconds(1000).await;
+    running.check_group(GroupPhase::Asleep, &[]);
+    assert_eq!(web.live.decision().reason, Reason::Idle);
 }
 
 #[tokio::test(start_paused = true)]

@@ -187,6 +187,8 @@ fn check_routes(port: Port) -> Result<()> {
     let mut installation = Installation::start_with(annotations)?;
     let gateway = &mut installation.gateway;
     gateway.restart_with("SlimFaas__HidePrivateFunctions", "true")?;
+    // An anonymous viewer waits up to this interval for its first state.
+    gateway.restart_with("SlimFaas__StatusStream__StateIntervalMilliseconds", "100")?;
 
     installation.administer("POST /async-functions/app/pause")?;
     let queued = installation.administer("POST /async-function/app/held")?;

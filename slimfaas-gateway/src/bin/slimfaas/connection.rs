@@ -263,6 +263,11 @@ impl GatewayConnection {
         bail!("the status is too large")
     }
 
+    /// Returns whether the gateway was selected by the kubeconfig, and its admin token is known.
+    pub(super) fn is_forwarded_with_token(&self) -> bool {
+        !self.forwarding.is_empty() && self.token.is_some()
+    }
+
     /// Explains how to get the token.
     pub(super) fn token_advice(&self) -> &'static str {
         if self.forwarding.is_empty() {

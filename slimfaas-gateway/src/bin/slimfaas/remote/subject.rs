@@ -22,6 +22,10 @@ const GROUP_PREFIX: &str = "group/";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Maximum wait for a gateway to notice a new function or group. It reads Namespaces only every few
+/// seconds.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
+
 #[derive(Args)]
 pub(crate) struct SubjectName {
     /// The function, member or group: NAME, or NAME.NAMESPACE. If a function has the name of a
@@ -74,7 +78,7 @@ pub(super) async fn wake(
     output: &OutputOptions,
 ) -> Result<()> {
     let name = &arguments.subject.name;
-    let (path, can_wait) = match SubjectStatus::find(gateway, name).await {
+    let (path, can_wait) = match SubjectStatus::discover(gateway, name).await {
         Ok(status) => (status.path("wake"), true),
         // Waking a function needs no token, but following its progress does.
         Err(error) if error.is::<NotFound>() => {
@@ -102,7 +106,7 @@ pub(super) async fn sleep(
     output: &OutputOptions,
 ) -> Result<()> {
     let name = &arguments.subject.name;
-    let status = SubjectStatus::find(gateway, name).await?;
+    let status = SubjectStatus::discover(gateway, name).await?;
     let accepted: Received<SleepAccepted> = gateway
         .send(Method::POST, &status.path("sleep"), &described(name))
         .await?;
@@ -152,6 +156,19 @@ async fn wait_for(
 }
 
 impl SubjectStatus {
+    /// Like [`Self::find`], but allows for a subject that `kubectl` has only just created.
+    async fn discover(gateway: &GatewayConnection, name: &str) -> Result<Self> {
+        let deadline = clock::now() + DISCOVERY_TIMEOUT;
+        loop {
+            let found = Self::find(gateway, name).await;
+            let is_unknown = found.as_ref().is_err_and(anyhow::Error::is::<NotFound>);
+            if !is_unknown || !gateway.is_forwarded_with_token() || clock::now() >= deadline {
+                return found;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Fetches the status, and points out an unrelated group of the same name.
     async fn find(gateway: &GatewayConnection, name: &str) -> Result<Self> {
         let status = Self::fetch(gateway, name).await?;

@@ -30,4 +30,5 @@ pub mod random;
 pub mod report;
 pub mod require;
 pub mod tools;
+pub mod transcript;
 pub mod websocket;

@@ -18,9 +18,11 @@ mod e2e {
     mod fixture;
     mod freezable;
     mod functions;
+    mod host;
     mod load;
     mod phases;
     mod pods;
+    mod quick_start;
     mod release;
 
     mod applications;
@@ -32,6 +34,7 @@ mod e2e {
     mod dependencies;
     mod disruptions;
     mod events;
+    mod examples;
     mod failed_starts;
     mod flood;
     mod freezing;

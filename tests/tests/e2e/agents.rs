@@ -15,7 +15,7 @@ use super::cluster::{Cluster, ClusterAccess, TIMEOUT, wait};
 const NAMESPACE: &str = "slimfaas-system";
 /// Admits connections to unclassified pods. Otherwise, a test that stops agents would cut off other
 /// tests' new pods.
-const NO_HOLD: &str = "holdSeconds=0";
+pub(super) const NO_HOLD: &str = "holdSeconds=0";
 
 /// A release of the agent's chart, which is uninstalled on drop. Chart values are arguments of
 /// `--set-json`.
@@ -35,23 +35,25 @@ impl Agents {
         access: ClusterAccess,
         values: &[&str],
     ) -> Result<Option<Self>> {
-        let Some(cgroup) = cluster_cgroup(test) else {
+        let Some(agents) = Self::reserve(test, access) else {
             return Ok(None);
-        };
-        let Some(cluster) = Cluster::for_test(test, access) else {
-            return Ok(None);
-        };
-        let Ok(renderer) = Renderer::find().inspect_err(|error| skip_or_fail("e2e", test, error))
-        else {
-            return Ok(None);
-        };
-        let agents = Self {
-            cgroup,
-            cluster,
-            chart: renderer.for_agent(),
         };
         agents.upgrade(&[&[NO_HOLD], values].concat())?;
         Ok(Some(agents))
+    }
+
+    /// Like [`Self::install`], for a test that runs `helm install` itself.
+    pub(super) fn reserve(test: &str, access: ClusterAccess) -> Option<Self> {
+        let cgroup = cluster_cgroup(test)?;
+        let cluster = Cluster::for_test(test, access)?;
+        let renderer = Renderer::find()
+            .inspect_err(|error| skip_or_fail("e2e", test, error))
+            .ok()?;
+        Some(Self {
+            cgroup,
+            cluster,
+            chart: renderer.for_agent(),
+        })
     }
 
     /// Installs or upgrades the release with only these values; waits for nothing.

@@ -2,12 +2,13 @@
 
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
-use slimfaas_tests::{http1, tools};
+use anyhow::{Result, ensure};
+use slimfaas_tests::tools;
 
 use super::cluster::{ClusterAccess, TIMEOUT, wait};
-use super::fixture::{Fixture, Install, repository};
+use super::fixture::{Fixture, Install};
 use super::functions::{FUNCTION, Workload};
+use super::quick_start::QuickStart;
 
 #[test]
 fn commands_need_no_port_forward() -> Result<()> {
@@ -97,64 +98,11 @@ fn commands_need_no_port_forward() -> Result<()> {
     )
 }
 
-/// Runs the `sh` blocks of the guide's Kubernetes part, in the test's namespace and with the image
-/// that the nodes have.
+/// Follows the guide's Kubernetes part. `examples` runs its last step, which installs the agents.
 #[test]
 fn the_getting_started_guide_works_as_written() -> Result<()> {
-    // The check also reports agents, which other tests stop.
-    let Some(fixture) = Fixture::empty("guide", ClusterAccess::Agents)? else {
+    let Some(start) = QuickStart::install("guide", ClusterAccess::Shared)? else {
         return Ok(());
     };
-    fixture.apply(
-        &Workload {
-            name: "orders",
-            replicas: 1,
-            annotations: &[],
-            ..Workload::default()
-        }
-        .yaml(),
-    )?;
-    let guide = std::fs::read_to_string(repository().join("docs/getting-started.md"))?;
-    let blocks = guide
-        .split_once("## Deploy")
-        .context("the section")?
-        .1
-        .split("```sh\n")
-        .skip(1);
-    let lines = blocks
-        .filter_map(|rest| rest.split("```").next())
-        .flat_map(str::lines);
-    let script: Vec<_> = lines.filter(|line| !line.starts_with("docker ")).collect();
-    let image = "image.repository=registry.example.com/slimfaas";
-    let script = script
-        .join("\n")
-        .replace(image, "image.tag=dev")
-        .replace("shop", &fixture.namespace);
-    let programs = [
-        tools::gateway_binary()?,
-        fixture.cluster.kubectl.clone(),
-        tools::find("helm")?,
-    ];
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let path = programs
-        .iter()
-        .map(|program| program.with_file_name(""))
-        .chain(std::env::split_paths(&path));
-    let mut shell = Command::new("sh");
-    let output = shell
-        .args(["-ec", &script])
-        .current_dir(repository())
-        .env("PATH", std::env::join_paths(path)?)
-        .output()?;
-    ensure!(
-        output.status.success() && String::from_utf8_lossy(&output.stdout).contains("REASON"),
-        "{output:?}"
-    );
-    let gateway = fixture.service_address("slimfaas", 5000)?;
-    wait("the function answers", TIMEOUT, || {
-        Ok(http1::get(gateway, "/function/orders/hello/x")?
-            .text()
-            .contains("from orders")
-            .then_some(()))
-    })
+    start.try_function()
 }

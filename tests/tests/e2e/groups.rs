@@ -5,7 +5,6 @@
 //! SlimFaas.
 
 mod application;
-mod host;
 mod installation;
 mod scenario;
 

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use slimfaas_tests::process::{Scratch, Server, Signal};
 use slimfaas_tests::require::skip_or_fail;
+use slimfaas_tests::transcript::{Page, Terminal};
 use slimfaas_tests::{report, tools};
 
 use super::client::{self, eventually};
@@ -615,36 +616,11 @@ fn the_readme_works_as_written() -> Result<()> {
     else {
         return Ok(());
     };
-    let read =
-        |name| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(name));
-    let gateway = Gateway::local_manifest(&read("slimfaas.local.yaml")?, &[])?;
-    let readme = read("README.md")?.replace("30021", &gateway.address.port().to_string());
-    let run = |line| {
-        Ok(String::from_utf8(
-            Command::new("sh")
-                .args(["-c", line])
-                .env("no_proxy", "*")
-                .output()?
-                .stdout,
-        )?)
-    };
-    let shown = readme
-        .lines()
-        .filter(|line| line.starts_with("curl "))
-        .map(run)
-        .collect::<Result<Vec<_>>>()?;
-    let hello = |name: &str| format!("Hello guillaume from {name}-0");
-    let expected = [
-        hello("fibonacci1"),
-        hello("fibonacci1"),
-        String::new(),
-        hello("fibonacci3"),
-    ];
-    ensure!(
-        shown.len() == 5
-            && shown.iter().map(|it| it.trim()).take(4).eq(&expected)
-            && shown[4].contains("NumberReady"),
-        "{shown:?}"
-    );
-    Ok(())
+    let manifest = include_str!("../../../slimfaas.local.yaml");
+    let gateway = Gateway::local_manifest(manifest, &[])?;
+
+    let (_, local) = Page::read("README.md")?.split("## Try it without a cluster")?;
+    let local = local.replace("30021", &gateway.address.port().to_string());
+    let dir = Scratch::new("readme")?;
+    Terminal::open(dir.path(), &[])?.follow(&local)
 }

@@ -9,9 +9,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::{http1, tools};
 
-use super::host::HostPrograms;
 use crate::e2e::cluster::{ClusterAccess, TIMEOUT, wait};
 use crate::e2e::fixture::Fixture;
+use crate::e2e::host::HostPrograms;
 use crate::e2e::pods::{PodInfo, pod_processes};
 
 pub(super) const GATEWAY_REPLICAS: u32 = 2;

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use slimfaas_tests::manifests::objects;
 use slimfaas_tests::tools;
 
-use crate::e2e::fixture::{Fixture, repository};
-use crate::e2e::functions::with_host_directories;
+use super::fixture::{Fixture, repository};
+use super::functions::with_host_directories;
 
 /// The image by which a manifest asks for this machine's programs.
 const IMAGE: &str = "host";
@@ -29,7 +29,7 @@ const TOOLS: [&str; 8] = [
 pub(super) struct HostPrograms {
     python: PathBuf,
     python_prefix: String,
-    /// The directory `programs`, which is the working directory of containers.
+    /// The directory `groups/programs`, which is the working directory of containers.
     sources: String,
     search_path: String,
 }
@@ -72,7 +72,8 @@ impl HostPrograms {
         fixture.apply(&json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string())
     }
 
-    fn mount_into(&self, pod: &mut Value) -> Result<()> {
+    /// Makes the first container of a pod run this machine's programs instead of its image.
+    pub(super) fn mount_into(&self, pod: &mut Value) -> Result<()> {
         let own = pod["containers"][0].take();
         let mut host = with_host_directories(
             own.clone(),

@@ -1,0 +1,67 @@
+//! Follows the pages of `deploy/examples`, on top of the quick start's installation.
+
+use anyhow::{Result, ensure};
+use slimfaas_tests::transcript::Page;
+
+use super::agents::Agents;
+use super::cluster::ClusterAccess;
+use super::quick_start::QuickStart;
+
+#[test]
+fn the_webhook_example_works_as_written() -> Result<()> {
+    let Some(start) = QuickStart::install("webhook", ClusterAccess::Shared)? else {
+        return Ok(());
+    };
+    start.copy_manifest("webhook/webhook.yaml")?;
+    start.follow(&Page::read("deploy/examples/webhook/README.md")?)
+}
+
+/// The examples share a test, because each installation of the agents delays all other tests that
+/// need them.
+#[test]
+fn the_staging_and_private_examples_work_as_written() -> Result<()> {
+    let Some(_agents) = Agents::reserve("examples", ClusterAccess::Agents) else {
+        return Ok(());
+    };
+    let Some(mut start) = QuickStart::install("examples", ClusterAccess::Held)? else {
+        return Ok(());
+    };
+    start.claim(&["namespace/staging", "pod/client", "pod/intruder"])?;
+    start.copy_manifest("staging/staging.yaml")?;
+    start.copy_manifest("private/private.yaml")?;
+
+    let private = Page::read("deploy/examples/private/README.md")?;
+    let staging = Page::read("deploy/examples/staging/README.md")?;
+    let (deployment, rest) = staging.split("## 3. Let it sleep, and wake it")?;
+    let (sleep, cleanup) = rest.split("## Clean up")?;
+
+    // The deployment and the cleanup restart the gateway, which the other example needs.
+    in_parallel(|| start.follow(&deployment), || start.add_agents())?;
+    in_parallel(|| start.follow(&sleep), || start.follow(&private))?;
+    start.follow(&cleanup)
+}
+
+fn in_parallel(
+    first: impl FnOnce() -> Result<()> + Send,
+    second: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    std::thread::scope(|scope| {
+        let first = scope.spawn(first);
+        second()?;
+        first.join().expect("following a page does not panic")
+    })
+}
+
+/// The README's transcript runs as a part of the staging example.
+#[test]
+fn the_readme_shows_a_part_of_the_staging_example() -> Result<()> {
+    let (introduction, _) = Page::read("README.md")?.split("## Try it without a cluster")?;
+    let shown = introduction.commands()?;
+    let tested = Page::read("deploy/examples/staging/README.md")?.commands()?;
+
+    ensure!(
+        tested.windows(shown.len()).any(|part| part == shown),
+        "the example does not have these commands and outputs in a row: {shown:#?}"
+    );
+    Ok(())
+}

@@ -1,7 +1,8 @@
 //! The routes that the gateway answers itself.
 //!
 //! Start with `router`, which maps each path to a handler in the module of its feature. A new route
-//! changes only that module and `router`, and adds its models to [`slimfaas_api`].
+//! changes that module and `router`, adds its models to [`slimfaas_api`], and is described in
+//! `openapi::gateway`.
 //!
 //! `token` authenticates operators, `access` and `audience` authorize requests, and `dashboard`
 //! guards the dashboard's port. Handlers share `state`, `blocking` and `message`.

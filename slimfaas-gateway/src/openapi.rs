@@ -4,6 +4,9 @@
 //! while the functions sleep. A request merges those that its caller may use. Reading order:
 //! `parts` (typed traversal), `memory`, `document` (the normal form), `filter`, `merge`, `convert`
 //! (other versions); these are pure.
+//!
+//! `gateway` is the separate document of the gateway's own routes. `durable` adds those of a call
+//! to the merged one.
 
 mod collect;
 mod convert;
@@ -11,6 +14,7 @@ mod document;
 mod durable;
 mod fetch;
 mod filter;
+pub(crate) mod gateway;
 mod memory;
 mod merge;
 mod parts;

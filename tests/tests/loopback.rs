@@ -10,6 +10,7 @@ mod loopback {
     use slimfaas_tests::{backend, gateway};
 
     mod access;
+    mod api_document;
     mod asynchronous;
     mod backoff;
     mod backup;

@@ -35,9 +35,9 @@ const GO_TOOLS: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Directories below `xtask/tools` with the Python packages of applications and their clients.
-/// Celery and Jupyter are pinned separately, since they share dependencies.
-const PYTHON_ENVIRONMENTS: &[&str] = &["applications", "groups"];
+/// Directories below `xtask/tools` with the Python packages of applications, their clients and
+/// Schemathesis. They are pinned separately, since they share dependencies.
+const PYTHON_ENVIRONMENTS: &[&str] = &["applications", "groups", "schemathesis"];
 
 /// Binaries that the black-box suites run or that build the Kafka connector, each with its Debian
 /// package.

@@ -61,11 +61,12 @@ const BODY_LOST: Rejection =
 pub(super) struct CallRoute<'a> {
     /// The path segment with the id and the secret.
     call: &'a str,
-    action: CallAction,
+    pub(super) action: CallAction,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CallAction {
+#[cfg_attr(test, derive(strum::IntoStaticStr, strum::VariantNames))]
+pub(super) enum CallAction {
     Status,
     Result,
     Cancel,

@@ -24,6 +24,7 @@ use super::state::{Api, catch_up};
 
 /// A request below `/data/dead-letters`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(strum::IntoStaticStr, strum::VariantNames))]
 pub(super) enum DeadLetterRoute<'a> {
     Summaries,
     Metrics,
@@ -35,6 +36,7 @@ pub(super) enum DeadLetterRoute<'a> {
 
 /// An operation on the dead letters of one function. Values are request ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(strum::IntoStaticStr, strum::VariantNames))]
 pub(super) enum DeadLetterAction<'a> {
     Summary,
     Messages,

@@ -1,8 +1,9 @@
-//! Serves `/openapi.json`. The operations that it describes depend on the caller.
+//! Serves `/openapi.json`, whose operations depend on the caller, and `/openapi/gateway.json`.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
+use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use slimfaas_model::caller::Access;
 use slimfaas_model::percent;
@@ -12,8 +13,15 @@ use slimfaas_proxy::{ApiRequest, visibility};
 
 use super::message::{empty, ok, set_header};
 use super::state::Api;
-use crate::openapi::DocumentsError;
+use crate::openapi::{self, DocumentsError};
 use crate::queue::rejection::store_rejection;
+
+/// Returns the document of the gateway's own routes. It names no function, so it needs no token.
+pub(super) fn of_gateway() -> Response<Body> {
+    static TEXT: LazyLock<Bytes> =
+        LazyLock::new(|| openapi::gateway::document().to_string().into());
+    ok("application/json", Body::full(TEXT.clone()))
+}
 
 /// Returns the functions' OpenAPI documents, merged into one. Viewers and administrators see all
 /// operations.

@@ -60,6 +60,7 @@ const QUOTED_NAME_MAX: usize = 64;
 
 /// A request for `/job/{name}/…`, `/job-schedules/{name}/…` or `/jobs/status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(strum::IntoStaticStr, strum::VariantNames))]
 pub(super) enum JobRoute<'a> {
     StatusAll,
     CreateRun {
@@ -76,6 +77,7 @@ pub(super) enum JobRoute<'a> {
 
 /// An operation on the existing runs or schedules of a job. Unnamed values are their ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(strum::IntoStaticStr, strum::VariantNames))]
 pub(super) enum JobAction<'a> {
     ListRuns,
     DeleteRun(&'a str),

@@ -40,6 +40,7 @@ pub(super) struct QueueRoute<'a> {
 
 /// An operation on one queue. Unnamed values are request ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(strum::IntoStaticStr, strum::VariantNames))]
 pub(super) enum QueueAction<'a> {
     Status,
     /// Deletes the requests that wait for a slot, a start time or an ordering key.

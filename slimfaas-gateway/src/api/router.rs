@@ -36,6 +36,7 @@ const CONFIDENTIAL_PREFIXES: [&str; 5] = [
 
 /// A route that the gateway answers itself. `name` is a function, as `name` or `name.namespace`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(strum::IntoStaticStr, strum::VariantNames))]
 pub(super) enum ApiRoute<'a> {
     Health,
     Ready,
@@ -43,6 +44,7 @@ pub(super) enum ApiRoute<'a> {
     AgentReport,
     Page,
     Document,
+    GatewayDocument,
     StatusAll,
     StatusStream,
     Status { name: &'a str },
@@ -80,6 +82,7 @@ impl<'a> ApiRoute<'a> {
             ["metrics"] => (READ, Self::Metrics),
             ["agent", "report"] => ("POST", Self::AgentReport),
             ["openapi.json"] => (READ, Self::Document),
+            ["openapi", "gateway.json"] => (READ, Self::GatewayDocument),
             ["status-functions"] => (READ, Self::StatusAll),
             ["status-functions-stream"] => ("GET", Self::StatusStream),
             ["wake-functions"] => ("GET, POST", Self::WakeAll),
@@ -128,6 +131,7 @@ impl<'a> ApiRoute<'a> {
             | Self::Ready
             | Self::Metrics
             | Self::AgentReport
+            | Self::GatewayDocument
             | Self::StoreStatus
             | Self::StoreBackup
             | Self::DebugQuery
@@ -164,6 +168,7 @@ impl<'a> ApiRoute<'a> {
             | Self::Ready
             | Self::Metrics
             | Self::Document
+            | Self::GatewayDocument
             | Self::StatusAll
             | Self::StatusStream
             | Self::DebugQuery
@@ -283,6 +288,7 @@ async fn call_handler(
         ApiRoute::Metrics => health::metrics(api).await,
         ApiRoute::Page => page::handle(api, &head.method, query),
         ApiRoute::Document => documents::handle(api, &request).await,
+        ApiRoute::GatewayDocument => Ok(documents::of_gateway()),
         ApiRoute::StatusAll => Ok(status::all(api, &request).await),
         ApiRoute::Status { name } => status::one(api, &request, name).await,
         ApiRoute::StatusStream => {
@@ -348,7 +354,113 @@ fn is_confidential(path: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::any::type_name;
+    use std::collections::BTreeSet;
+
+    use serde_json::Value;
+    use strum::VariantNames;
+
     use super::*;
+    use crate::api::calls::CallAction;
+    use crate::api::dead_letters::DeadLetterAction;
+    use crate::api::jobs::JobAction;
+    use crate::api::queue::QueueAction;
+    use crate::openapi::gateway::document;
+
+    /// The routes that the OpenAPI document omits.
+    const UNDOCUMENTED: [(Method, &str); 7] = [
+        // A page and the documents themselves.
+        (Method::GET, "/"),
+        (Method::GET, "/openapi.json"),
+        (Method::GET, "/openapi/gateway.json"),
+        // OpenAPI 3.1 cannot describe server-sent events.
+        (Method::GET, "/status-functions-stream"),
+        // Only node agents may call this.
+        (Method::POST, "/agent/report"),
+        // These help a person to debug a trigger, and are not meant for scripts.
+        (Method::POST, "/debug/promql/eval"),
+        (Method::GET, "/debug/store"),
+    ];
+
+    fn variant<T: Into<&'static str>>(value: T) -> String {
+        format!("{}::{}", type_name::<T>(), value.into())
+    }
+
+    fn variants<T: VariantNames>() -> Vec<String> {
+        let qualified = |name| format!("{}::{name}", type_name::<T>());
+        T::VARIANTS.iter().map(qualified).collect()
+    }
+
+    /// Routes a request, and returns the variants of which its route consists.
+    fn routed_variants(method: &Method, target: &str) -> Vec<String> {
+        let target = PathAndQuery::try_from(target).unwrap();
+        let route = ApiRoute::parse(method, &target)
+            .unwrap_or_else(|rejection| panic!("{method} {target}: {rejection}"));
+
+        let mut names = match route {
+            ApiRoute::Sleep(subject) => vec![variant(subject)],
+            ApiRoute::Call(call) => vec![variant(call.action)],
+            ApiRoute::Queue(queue) => vec![variant(queue.action)],
+            ApiRoute::DeadLetters(inner @ DeadLetterRoute::Function { action, .. }) => {
+                vec![variant(inner), variant(action)]
+            }
+            ApiRoute::DeadLetters(inner) => vec![variant(inner)],
+            ApiRoute::Job(inner @ JobRoute::Manage { action, .. }) => {
+                vec![variant(inner), variant(action)]
+            }
+            ApiRoute::Job(inner) => vec![variant(inner)],
+            _ => Vec::new(),
+        };
+        names.push(variant(route));
+        names
+    }
+
+    /// Returns a request target with the required parameters of an operation.
+    fn example_target(path: &str, operation: &Value) -> String {
+        // An address is valid for every parameter.
+        const VALUE: &str = "10.0.0.1";
+
+        let mut target = path.to_owned();
+        for parameter in operation["parameters"].as_array().unwrap() {
+            let name = parameter["name"].as_str().unwrap();
+            if parameter["in"] == "path" {
+                target = target.replace(&format!("{{{name}}}"), VALUE);
+            } else if parameter["required"] == true {
+                target += &format!("?{name}={VALUE}");
+            }
+        }
+
+        assert!(!target.contains('{'), "{path} has an undescribed parameter");
+        target
+    }
+
+    #[test]
+    fn the_openapi_document_describes_every_route() {
+        let mut covered = BTreeSet::new();
+        for (method, target) in UNDOCUMENTED {
+            covered.extend(routed_variants(&method, target));
+        }
+        for (path, item) in document()["paths"].as_object().unwrap() {
+            for (method, operation) in item.as_object().unwrap() {
+                let method = method.to_uppercase().parse().unwrap();
+                covered.extend(routed_variants(&method, &example_target(path, operation)));
+            }
+        }
+
+        let mut missing = [
+            variants::<ApiRoute<'_>>(),
+            variants::<ScaleSubject<'_>>(),
+            variants::<CallAction>(),
+            variants::<QueueAction<'_>>(),
+            variants::<DeadLetterRoute<'_>>(),
+            variants::<DeadLetterAction<'_>>(),
+            variants::<JobRoute<'_>>(),
+            variants::<JobAction<'_>>(),
+        ]
+        .concat();
+        missing.retain(|name| !covered.contains(name));
+        assert!(missing.is_empty(), "add to openapi::gateway: {missing:?}");
+    }
 
     #[test]
     fn other_origins_cannot_read_queues_history_or_logs() {

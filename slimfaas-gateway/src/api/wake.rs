@@ -19,6 +19,7 @@ use crate::sleep_requests::SleepAction;
 
 /// The function or group that a route names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(strum::IntoStaticStr, strum::VariantNames))]
 pub(super) enum ScaleSubject<'a> {
     Function(&'a str),
     Group(&'a str),

@@ -2,25 +2,22 @@
 //!
 //! Pure.
 
-use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::parts::{METHODS, Object};
+use super::gateway::operation::{ApiResponse, Components, header, string};
+use super::gateway::routes;
+use super::parts::{Dialect, METHODS, Object};
 
-/// Tag of the status routes.
-pub(super) const TAG: &str = "async-calls";
+/// A request header that steers a call: the name of its component, and its description.
+type CallOption = (&'static str, fn() -> Value);
 
-/// The shared paths and components. Unlike those of functions, their names have no underscore.
-const SHARED: &str = include_str!("durable.json");
-
-/// Components of the request headers that steer a call.
-const OPTIONS: [&str; 6] = [
-    "IdempotencyKey",
-    "IdempotencyTtl",
-    "Delay",
-    "NotBefore",
-    "OrderingKey",
-    "CallbackUrl",
+const OPTIONS: [CallOption; 6] = [
+    ("SlimFaasIdempotencyKey", routes::idempotency_key),
+    ("SlimFaasIdempotencyTtl", routes::idempotency_ttl),
+    ("SlimFaasDelay", delay),
+    ("SlimFaasNotBefore", not_before),
+    ("SlimFaasOrderingKey", ordering_key),
+    ("SlimFaasCallbackUrl", callback_url),
 ];
 
 /// Returns the path item that queues the operations of `item`.
@@ -44,8 +41,8 @@ fn make_queued(operation: &mut Value) {
         .cloned()
         .unwrap_or_default();
     parameters.retain(|parameter| !is_idempotency_key(parameter));
-    for name in OPTIONS {
-        parameters.push(json!({"$ref": format!("#/components/parameters/SlimFaas{name}")}));
+    for (name, _describe) in OPTIONS {
+        parameters.push(json!({"$ref": format!("#/components/parameters/{name}")}));
     }
     operation["parameters"] = parameters.into();
 
@@ -61,12 +58,78 @@ fn is_idempotency_key(parameter: &Value) -> bool {
 }
 
 /// The description of the routes that report on a call.
-#[derive(Deserialize)]
 pub(super) struct StatusRoutes {
+    pub(super) tag: &'static str,
+    pub(super) description: &'static str,
     pub(super) paths: Object,
+    /// Their components, and those that the operations of [`queued`] refer to.
     pub(super) components: Object,
 }
 
-pub(super) fn status_routes() -> StatusRoutes {
-    serde_json::from_str(SHARED).expect("durable.json has both objects")
+pub(super) fn status_routes(dialect: Dialect) -> StatusRoutes {
+    let section = routes::calls();
+    let tag = section.tag;
+    let description = section.description;
+
+    let mut components = Components::new(dialect);
+    let paths = section.into_paths(&mut components);
+    components.add_response("SlimFaasStored", stored());
+    components.add_response(
+        "SlimFaasProblem",
+        ApiResponse::problem("A rejection by the gateway."),
+    );
+
+    let mut components = components.into_object();
+    let options = OPTIONS.iter().map(|(name, describe)| (*name, describe()));
+    components.insert("parameters".to_owned(), options.collect());
+
+    StatusRoutes {
+        tag,
+        description,
+        paths,
+        components,
+    }
+}
+
+fn stored() -> ApiResponse {
+    let id = json!({"type": "string", "format": "uuid"});
+    let response = ApiResponse::empty("The call is stored.")
+        .header("Location", "The status URL. Keep it secret.", string())
+        .header("SlimFaas-Element-Id", "The id of the call.", id);
+    routes::with_replay_flag(response)
+}
+
+fn delay() -> Value {
+    header(
+        "SlimFaas-Delay",
+        "Seconds before the first attempt. External callers get 403 unless \
+         SlimFaas/ExternalOptions allows the delay.",
+        json!({"type": "number", "minimum": 0, "maximum": 2_592_000}),
+    )
+}
+
+fn not_before() -> Value {
+    header(
+        "SlimFaas-Not-Before",
+        "Earliest time of the first attempt. External callers get 403 unless \
+         SlimFaas/ExternalOptions allows the delay.",
+        json!({"type": "string", "format": "date-time"}),
+    )
+}
+
+fn ordering_key() -> Value {
+    header(
+        "SlimFaas-Ordering-Key",
+        "Calls with the same key run one at a time, in order. External callers get 403 unless \
+         SlimFaas/ExternalOptions allows it.",
+        json!({"type": "string", "minLength": 1, "maxLength": 255}),
+    )
+}
+
+fn callback_url() -> Value {
+    header(
+        "X-Callback-Url",
+        "Receives the response, if the function allows this URL.",
+        string(),
+    )
 }

@@ -118,8 +118,8 @@ impl Contribution {
         }
     }
 
-    fn of_status_routes() -> Self {
-        let routes = durable::status_routes();
+    fn of_status_routes(dialect: Dialect) -> Self {
+        let routes = durable::status_routes(dialect);
         let components = routes
             .components
             .into_iter()
@@ -127,8 +127,8 @@ impl Contribution {
             .collect();
 
         Self {
-            name: durable::TAG.to_owned(),
-            title: "Status and results of asynchronous calls".to_owned(),
+            name: routes.tag.to_owned(),
+            title: routes.description.to_owned(),
             paths: serialize_members(routes.paths),
             components,
         }
@@ -207,7 +207,8 @@ impl Merged {
     /// concatenated instead of being parsed again.
     fn into_text(mut self) -> String {
         if self.has_results {
-            self.functions.push(Contribution::of_status_routes());
+            self.functions
+                .push(Contribution::of_status_routes(self.dialect));
         }
 
         // The pieces are borrowed, so that the text is allocated once.

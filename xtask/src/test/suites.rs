@@ -23,6 +23,7 @@ const BOTH_PATHS: &str = "binary(hostile) | binary(protocol) \
 const SOAK: &[(&str, &str)] = &[
     ("SLIMFAAS_AGENT_OUTAGE_SECONDS", "300"),
     ("SLIMFAAS_ALL_FAILED_STARTS", "true"),
+    ("SLIMFAAS_API_CASES", "300"),
     ("SLIMFAAS_COLLECTOR_OUTAGE", "600"),
     ("SLIMFAAS_CRASH_SECONDS", "600"),
     ("SLIMFAAS_FLOOD_SECONDS", "300"),

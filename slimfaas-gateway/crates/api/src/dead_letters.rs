@@ -1,13 +1,16 @@
 //! Dead letters in the format of SlimFaas (.NET). Times are in RFC 3339.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use strum::AsRefStr;
 
 /// One page of `GET /data/dead-letters` or `GET /data/dead-letters/{name}/messages`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "{Item}Page")]
 pub struct CursorPage<Item> {
     /// Time at which the page was read.
+    #[schemars(extend("format" = "date-time"))]
     pub captured_at: String,
     /// The items of this page.
     pub items: Vec<Item>,
@@ -18,12 +21,13 @@ pub struct CursorPage<Item> {
 }
 
 /// The response of `GET /data/dead-letters/{name}`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct DeadLetterSummary {
     /// Whether dead letters are kept.
     pub capture_enabled: bool,
     /// Time at which the summary was read.
+    #[schemars(extend("format" = "date-time"))]
     pub captured_at: String,
     /// Number of dead letters.
     pub count: u64,
@@ -36,24 +40,29 @@ pub struct DeadLetterSummary {
     /// Maximum number of dead letters.
     pub max_length: u64,
     /// Failure time of the newest dead letter.
+    #[schemars(extend("format" = "date-time"))]
     pub newest_failed_at: Option<String>,
     /// Failure time of the oldest dead letter.
+    #[schemars(extend("format" = "date-time"))]
     pub oldest_failed_at: Option<String>,
     /// Index of the last applied log entry.
     pub revision: u64,
 }
 
 /// The response of `GET /data/dead-letters/{name}/messages/{id}`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct DeadLetterMessage {
     /// Time at which the request was stored.
+    #[schemars(extend("format" = "date-time"))]
     pub accepted_at: String,
     /// Number of attempts.
     pub attempts: u32,
     /// Time at which the dead letter is deleted.
+    #[schemars(extend("format" = "date-time"))]
     pub expires_at: Option<String>,
     /// Time at which the request became a dead letter.
+    #[schemars(extend("format" = "date-time"))]
     pub failed_at: Option<String>,
     /// The reason why the request failed.
     pub failure_reason: FailureReason,
@@ -77,7 +86,7 @@ pub struct DeadLetterMessage {
 }
 
 /// The reason why a request became a dead letter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, AsRefStr, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, AsRefStr, Serialize, Deserialize, JsonSchema)]
 pub enum FailureReason {
     /// The last allowed attempt got a status that is retried.
     RetriesExhausted,
@@ -96,7 +105,7 @@ pub enum FailureReason {
 }
 
 /// The HTTP message of a dead letter, with credentials redacted.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct DeadLetterRequest {
     /// Size of the body in bytes.
@@ -114,7 +123,7 @@ pub struct DeadLetterRequest {
 }
 
 /// All values of one header.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct HeaderValues {
     /// Name of the header.
@@ -124,7 +133,7 @@ pub struct HeaderValues {
 }
 
 /// The response of `POST /data/dead-letters/{name}/messages/{id}/requeue`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct RequeueReceipt {
     /// The request's id.
@@ -138,7 +147,7 @@ pub struct RequeueReceipt {
 }
 
 /// The body of a 409.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct DeadLetterConflict {
     /// The reason why the operation is impossible.

@@ -1,9 +1,10 @@
 //! The body of an error response.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// An error as `application/problem+json` (RFC 9457).
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub struct ProblemDetails {
     /// The cause, and what to do about it.

@@ -1,5 +1,6 @@
 //! The state of a group and of its members.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use slimfaas_model::group::GroupPhase;
 use slimfaas_model::resources::Resources;
@@ -7,7 +8,7 @@ use slimfaas_model::spec::Pause;
 use slimfaas_model::status::FunctionState;
 
 /// The response of `GET /status-group/{name}`, and an item of the status stream.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct GroupOverview {
     /// Value of `SlimFaas/Group`.
@@ -38,7 +39,7 @@ pub struct GroupOverview {
 }
 
 /// The use of a member, which keeps its group awake.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct MemberUse {
     /// Name of the member.
@@ -50,7 +51,7 @@ pub struct MemberUse {
 }
 
 /// A member of a group.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct MemberOverview {
     /// Name of the workload.
@@ -70,7 +71,7 @@ pub struct MemberOverview {
 }
 
 /// The group of an item in the status stream's list of functions.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct GroupMembership {
     /// Name of the group.
@@ -80,7 +81,7 @@ pub struct GroupMembership {
 }
 
 /// The response of `POST /sleep-function/{name}` and `POST /sleep-group/{name}`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct SleepAccepted {
     /// The gateways that have not confirmed the request. If the scaling leader is among them, the

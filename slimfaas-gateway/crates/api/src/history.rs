@@ -1,5 +1,6 @@
-//! The state of a function, the reason for it, and past events. Times are Unix milliseconds.
+//! The state of a function, the reason for it, and past events.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use slimfaas_model::status::{DeniedCaller, FunctionState, ProtectionStatus};
 use slimfaas_model::trigger::TriggerStatus;
@@ -7,7 +8,7 @@ use slimfaas_model::trigger::TriggerStatus;
 use crate::group::GroupOverview;
 
 /// The response of `GET /status-function/{name}/history`, which `slimfaas why` prints.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct FunctionHistory {
     /// Name of the function.
@@ -18,9 +19,9 @@ pub struct FunctionHistory {
     pub state: FunctionState,
     /// The reason for the state, in sentences.
     pub reason: String,
-    /// Start of the state, if it is known.
+    /// Start of the state in Unix milliseconds, if it is known.
     pub since: Option<u64>,
-    /// Expected end of the state.
+    /// Expected end of the state, in Unix milliseconds.
     pub until: Option<u64>,
     /// The group of a member. Callers without a token do not get it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -37,7 +38,8 @@ pub struct FunctionHistory {
     /// Callers that were denied recently.
     #[serde(default)]
     pub denied: Vec<DeniedCaller>,
-    /// Replica counts of the last hour, oldest first.
+    /// Changes of the replica counts in the last hour, oldest first. Each has its age in seconds,
+    /// requested replicas, ready replicas, and 1 if a replica is failing to start.
     pub steps: Vec<StepRow>,
     /// The last cold start that a request on this gateway waited for.
     pub cold_start: Option<ColdStartTimings>,
@@ -45,15 +47,14 @@ pub struct FunctionHistory {
     pub entries: Vec<HistoryEntry>,
 }
 
-/// A change of the replica counts, as an array: its age in seconds, requested replicas, ready
-/// replicas, and 1 if a replica is failing to start.
+/// An item of [`FunctionHistory::steps`].
 pub type StepRow = (u64, u16, u16, u8);
 
 /// The duration of a cold start, broken down by phase.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct ColdStartTimings {
-    /// Time of the cold start.
+    /// Time of the cold start, in Unix milliseconds.
     pub at: u64,
     /// Total duration.
     pub milliseconds: f64,
@@ -65,7 +66,7 @@ pub struct ColdStartTimings {
 }
 
 /// One phase of a cold start.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct PhaseTiming {
     /// Name of the phase, such as `listening`.
@@ -76,12 +77,12 @@ pub struct PhaseTiming {
 
 /// An event, with the number of its consecutive occurrences. The gateway's history file stores
 /// entries in this format too.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct HistoryEntry {
-    /// Time of the last occurrence.
+    /// Time of the last occurrence, in Unix milliseconds.
     pub at: u64,
-    /// Time of the first occurrence.
+    /// Time of the first occurrence, in Unix milliseconds.
     pub first: u64,
     /// Number of occurrences.
     pub count: u32,
@@ -94,7 +95,7 @@ pub struct HistoryEntry {
 }
 
 /// The topic of a [`HistoryEntry`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum HistoryKind {
     /// The requested replicas changed.
     Scaled,

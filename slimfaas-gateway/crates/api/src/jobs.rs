@@ -3,6 +3,7 @@
 //! The request bodies are [`slimfaas_model::job::RunRequest`] and
 //! [`slimfaas_model::job::ScheduleRequest`], which annotations and the store use too.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use slimfaas_model::cron::ConcurrencyPolicy;
 use slimfaas_model::job::{EnvVar, Resources, RestartPolicy};
@@ -11,7 +12,7 @@ use slimfaas_model::visibility::Visibility;
 use strum::Display;
 
 /// The response of `POST /job/{name}` and `POST /job-schedules/{name}`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct CreatedId {
     /// Id of the new run or schedule.
@@ -19,7 +20,7 @@ pub struct CreatedId {
 }
 
 /// The state of a run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, Serialize, Deserialize, JsonSchema)]
 pub enum RunStatus {
     /// Waits for a slot or a dependency.
     Queued,
@@ -36,7 +37,7 @@ pub enum RunStatus {
 }
 
 /// An item of `GET /job/{name}`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct RunRow {
     /// Name of the run's Kubernetes Job; the job's name while the run is queued.
@@ -60,7 +61,7 @@ pub struct RunRow {
 }
 
 /// An item of `GET /jobs/status`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct JobStatus {
     /// Name of the job.
@@ -89,7 +90,7 @@ pub struct JobStatus {
 }
 
 /// A schedule within a [`JobStatus`], with the job's defaults applied.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct ScheduleStatus {
     /// Id of the schedule.
@@ -111,7 +112,7 @@ pub struct ScheduleStatus {
 }
 
 /// A run within a [`JobStatus`].
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct RunningJob {
     /// Name of the run's Kubernetes Job.
@@ -127,7 +128,7 @@ pub struct RunningJob {
 }
 
 /// An item of `GET /job-schedules/{name}`: a schedule that was created over HTTP.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct ScheduleRow {
     /// Id of the schedule.

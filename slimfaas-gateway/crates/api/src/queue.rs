@@ -1,11 +1,12 @@
 //! The queue of a function, its requests and its dead letters. Times are in RFC 3339.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use slimfaas_model::status::BackoffState;
 use strum::{Display, IntoStaticStr};
 
 /// The response of `GET /async-functions/{name}/queue`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct QueueStatus {
     /// Name of the function.
@@ -50,7 +51,7 @@ pub struct QueueStatus {
 
 /// An item of the response of `GET /async-functions/{name}/clients`: the data that one client holds
 /// in a function's queue.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct QueueClientStatus {
     /// An IPv4 address, or an IPv6 /64 network.
@@ -70,7 +71,9 @@ pub struct QueueClientStatus {
 }
 
 /// The state of an asynchronous request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, IntoStaticStr, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Display, IntoStaticStr, Serialize, Deserialize, JsonSchema,
+)]
 pub enum RequestState {
     /// Waits for its start time.
     Delayed,
@@ -95,7 +98,7 @@ pub enum RequestState {
 }
 
 /// The response of `GET /async-functions/{name}/elements/{id}` and `…/dead-letters/{id}`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct QueuedRequestStatus {
     /// The `SlimFaas-Element-Id` of the request.
@@ -103,9 +106,11 @@ pub struct QueuedRequestStatus {
     /// The current state.
     pub state: RequestState,
     /// Time at which the request was stored.
+    #[schemars(extend("format" = "date-time"))]
     pub enqueued_at: String,
     /// Earliest time of the next attempt, if the request waits for one.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "date-time"))]
     pub not_before: Option<String>,
     /// Stored size of the request.
     pub bytes: u64,
@@ -123,7 +128,7 @@ pub struct QueuedRequestStatus {
 }
 
 /// The response of `GET /async-functions/-/elements/{id}`, which searches all queues.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct FoundRequest {
     /// Name of the request's function.
@@ -136,14 +141,16 @@ pub struct FoundRequest {
 }
 
 /// One delivery of a queued request.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct AttemptStatus {
     /// Number of the attempt.
     pub try_number: u32,
     /// Start of the attempt.
+    #[schemars(extend("format" = "date-time"))]
     pub started_at: String,
     /// End of the attempt.
+    #[schemars(extend("format" = "date-time"))]
     pub ended_at: String,
     /// The way in which the attempt ended.
     pub outcome: AttemptOutcome,
@@ -159,7 +166,7 @@ pub struct AttemptStatus {
 }
 
 /// The way in which an attempt ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, Serialize, Deserialize, JsonSchema)]
 pub enum AttemptOutcome {
     /// The function sent a complete response.
     Status,
@@ -182,7 +189,7 @@ pub enum AttemptOutcome {
 }
 
 /// The HTTP message of a dead letter, with credentials redacted.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct RequestContent {
     /// HTTP method.
@@ -198,7 +205,7 @@ pub struct RequestContent {
 }
 
 /// The response of `GET /async-functions/{name}/dead-letters`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct DeadLetterPage<Item = QueuedRequestStatus> {
     /// The dead letters, oldest first.
@@ -208,7 +215,7 @@ pub struct DeadLetterPage<Item = QueuedRequestStatus> {
 }
 
 /// The response of the routes that purge a queue, or replay or delete all of its dead letters.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct ChangedCount {
     /// Number of affected requests, results and idempotency keys.

@@ -1,5 +1,6 @@
 //! The replica counts and problems of a function.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::Resources;
@@ -8,7 +9,7 @@ use slimfaas_model::visibility::Visibility;
 
 /// The response of `GET /status-function/{name}`, and an item of `GET /status-functions`. The first
 /// five fields are those of SlimFaas (.NET); the others are omitted while they are empty.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct FunctionStatus {
     /// Number of ready replicas.

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use strum::Display;
 
 /// The response of `GET /store/status`, which `slimfaas store status` prints.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct StoreStatus {
     /// Whether all members are healthy voters.
@@ -20,7 +21,7 @@ pub struct StoreStatus {
 }
 
 /// Everything that the store of one gateway holds.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct MemberInventory {
     /// Name of the gateway.
@@ -32,7 +33,7 @@ pub struct MemberInventory {
 }
 
 /// The store of one gateway. Ids are hexadecimal, since JSON numbers have only 53 bits.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct StoreMember {
     /// Name of the gateway.
@@ -66,7 +67,7 @@ pub struct StoreMember {
 }
 
 /// The role of a gateway in the Raft cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum MemberRole {

@@ -8,6 +8,7 @@
 use chrono::{DateTime, Utc};
 use chrono_tz::Tz;
 use croner::parser::{CronParser, FixedTimeRule};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::zone;
@@ -20,7 +21,7 @@ pub struct Cron {
 }
 
 /// The behaviour of a schedule whose last run or call is unfinished, as in a CronJob.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum ConcurrencyPolicy {
     /// The schedule fires anyway.
     #[default]

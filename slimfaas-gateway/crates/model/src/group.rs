@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Default grace period of a worker's pods when they stop for sleep.
@@ -26,7 +27,7 @@ impl fmt::Display for GroupId {
 }
 
 /// The state of a group as a whole.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, strum::Display)]
 pub enum GroupPhase {
     /// The group is in use, and callers from outside wait for members that start.
     Starting,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::cron::ConcurrencyPolicy;
@@ -83,8 +84,9 @@ pub fn last_option(command: &[String]) -> Option<String> {
 }
 
 /// Container resources, as Kubernetes quantities by resource name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "ContainerResources")]
 pub struct Resources {
     /// Amounts that the scheduler reserves.
     #[serde(
@@ -103,7 +105,7 @@ pub struct Resources {
 }
 
 /// An environment variable: a value, or a reference that Kubernetes resolves.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct EnvVar {
     /// Name of the variable.
@@ -145,7 +147,7 @@ impl EnvVar {
 }
 
 /// A key of a Secret or ConfigMap.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct KeyRef {
     /// Name of the Secret or ConfigMap.
@@ -155,7 +157,7 @@ pub struct KeyRef {
 }
 
 /// A pod field, exposed through the downward API.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct FieldRef {
     /// Path of the field, such as `metadata.name`.
@@ -163,7 +165,7 @@ pub struct FieldRef {
 }
 
 /// A container's resource request or limit, exposed through the downward API.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct ResourceFieldRef {
     /// Name of the container; defaults to the one with the variable.
@@ -178,7 +180,16 @@ pub struct ResourceFieldRef {
 
 /// The Kubernetes restart policy of a run's pods.
 #[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr,
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    JsonSchema,
+    strum::IntoStaticStr,
 )]
 pub enum RestartPolicy {
     /// Each attempt has a pod of its own.
@@ -197,7 +208,7 @@ impl RestartPolicy {
 
 /// The body of `POST /job/{name}`, with the field names of SlimFaas (.NET). The job's definition
 /// supplies the defaults.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RunRequest {
     /// Container arguments.
@@ -227,7 +238,7 @@ pub struct RunRequest {
 }
 
 /// The body of `POST /job-schedules/{name}`, and an entry of a configuration's `Schedules`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ScheduleRequest {
     /// Cron expression with five fields.

@@ -3,7 +3,9 @@
 use std::fmt;
 
 /// One invalid value. Functions keep running with the default or the last valid value.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema,
+)]
 #[serde(rename_all = "PascalCase")]
 pub struct Problem {
     /// The annotation, option or key.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::function::FunctionId;
@@ -20,7 +21,7 @@ pub struct ServiceTarget {
 }
 
 /// The path of new connections to a Service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum ServiceState {
     /// Connections go to the pods. The gateways are the fallback.
     Direct,
@@ -39,7 +40,7 @@ pub enum ServiceState {
 }
 
 /// One Service of a function.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceStatus {
     /// Name of the Service.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderName, Uri};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::callback::CallbackUrl;
@@ -105,7 +106,7 @@ pub struct FunctionSpec {
 }
 
 /// The value of `SlimFaas/Paused`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, strum::Display)]
 pub enum Pause {
     /// The workload is woken, and its replicas are then left to its owner.
     Up,

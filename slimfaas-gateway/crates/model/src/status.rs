@@ -1,5 +1,6 @@
 //! The state of a function and of its guards, as operators see it.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr};
 
@@ -16,6 +17,7 @@ use strum::{Display, IntoStaticStr};
     IntoStaticStr,
     Serialize,
     Deserialize,
+    JsonSchema,
 )]
 pub enum FunctionState {
     /// An operator has to act.
@@ -36,7 +38,7 @@ impl FunctionState {
 }
 
 /// The enforcement of a function's guard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum ProtectionState {
     /// Agents confirm the guard of every ready pod.
     Guarded,
@@ -49,7 +51,7 @@ pub enum ProtectionState {
 }
 
 /// A [`ProtectionState`] with its explanation.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct ProtectionStatus {
     /// The state of the least protected pod.
@@ -59,7 +61,7 @@ pub struct ProtectionStatus {
 }
 
 /// Denied attempts of one caller.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct DeniedCaller {
     /// The caller as `namespace/workload`, or its address if it is not identified.
@@ -73,7 +75,7 @@ pub struct DeniedCaller {
 }
 
 /// The way in which a queue holds calls back by itself, because of its function's responses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, Serialize, Deserialize, JsonSchema)]
 #[strum(serialize_all = "snake_case")]
 pub enum BackoffState {
     /// Calls keep failing, so only probes are delivered.

@@ -1,5 +1,6 @@
 //! Results of evaluating the triggers of `SlimFaas/Scale`.
 
+use schemars::JsonSchema;
 use serde::Serialize;
 
 /// The combined result of a function's triggers, on the gateway that evaluates them.
@@ -16,7 +17,7 @@ pub struct TriggerResult {
 }
 
 /// The latest evaluation of one trigger.
-#[derive(Clone, Debug, PartialEq, Serialize, serde::Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, serde::Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct TriggerStatus {
     /// The trigger's `MetricName`, or its number if it has none.

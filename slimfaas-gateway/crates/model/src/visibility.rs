@@ -15,6 +15,7 @@ pub const ALL_WORKLOADS: &str = "*";
     Default,
     serde::Serialize,
     serde::Deserialize,
+    schemars::JsonSchema,
     strum::IntoStaticStr,
     strum::EnumString,
 )]

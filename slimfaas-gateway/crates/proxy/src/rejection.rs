@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
+use slimfaas_api::error::ProblemDetails;
 use slimfaas_config::plural::counted;
 
 use crate::budget::Exhausted;
@@ -463,13 +464,14 @@ impl Rejection {
             headers.insert(header::ALLOW, HeaderValue::from_static(allow));
         }
 
-        let problem = serde_json::json!({
-            "type": format!("urn:slimfaas:problem:{}", self.name()),
-            "title": status.canonical_reason(),
-            "status": status.as_u16(),
-            "detail": self.to_string(),
-        });
-        *response.body_mut() = B::from(Bytes::from(problem.to_string()));
+        let problem = ProblemDetails {
+            detail: self.to_string(),
+            status: status.as_u16(),
+            title: status.canonical_reason().map(str::to_owned),
+            kind: Some(format!("urn:slimfaas:problem:{}", self.name())),
+        };
+        let body = serde_json::to_vec(&problem).expect("the model has string keys");
+        *response.body_mut() = B::from(Bytes::from(body));
         response
     }
 }

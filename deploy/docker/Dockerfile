@@ -1,52 +1,73 @@
-# The gateway, the node agent, the Kafka connector and the example function, without a shell and, but for the agent, without root.
-# From the repository's root (`cargo xtask image` makes the same images without Docker):
+# The images of the gateway, the node agent, the Kafka connector and the example function. They have no shell, and only the agent runs as root.
+# Build them from the repository's root. The first command compiles for all four:
+#
 #   docker build --file deploy/docker/Dockerfile --target slimfaas --tag slimfaas .
 #   docker build --file deploy/docker/Dockerfile --target slimfaas-agent --tag slimfaas-agent .
 #   docker build --file deploy/docker/Dockerfile --target slimfaas-kafka --tag slimfaas-kafka .
 #   docker build --file deploy/docker/Dockerfile --target slimfaas-example --tag slimfaas-example .
-# Only `cargo xtask release` adds profile-guided optimization, which takes 40 minutes on two cores.
-FROM rust:1.95-slim-bookworm AS build
-WORKDIR /source
-COPY . .
-ENV RUSTFLAGS=""
-RUN cargo build --profile release --locked --package slimfaas-gateway --bin slimfaas \
-    && strip --strip-debug target/release/slimfaas
+#
+# `--platform linux/amd64` or `--platform linux/arm64` selects the architecture. The build cross-compiles, and needs no emulator.
 
-FROM rust:1.95-slim-bookworm AS build-agent
-WORKDIR /source
-COPY . .
+FROM --platform=$BUILDPLATFORM rust:1.95.0-slim-bookworm AS toolchain
+# The cache mount at /cache keeps downloaded and compiled dependencies between builds.
+ENV CARGO_HOME=/cache/cargo CARGO_TARGET_DIR=/cache/target
+# Replaces the flags of .cargo/config.toml, which only tests need.
 ENV RUSTFLAGS=""
-RUN cargo build --profile release --locked --package slimfaas-agent \
-    && strip --strip-debug target/release/slimfaas-agent
-
-# The connector needs Kafka's client, which is C and uses OpenSSL. It links its own libcurl for OAuth, but only if
-# its configure script finds the system's.
-FROM rust:1.95-slim-bookworm AS build-kafka
-RUN apt-get update && apt-get install --yes --no-install-recommends g++ libcurl4-openssl-dev libssl-dev make pkg-config
 WORKDIR /source
-COPY . .
-ENV RUSTFLAGS=""
-RUN cargo build --profile release --locked --package slimfaas-kafka \
-    && strip --strip-debug target/release/slimfaas-kafka
 
-# The eBPF programs need a compiler of their own, which Debian has.
-FROM rust:1.95-slim-bookworm AS programs
-RUN apt-get update && apt-get install --yes --no-install-recommends rustc-web libstd-rust-web-dev-bpf llvm-22-dev \
-    libpolly-22-dev libzstd-dev zlib1g-dev g++
-WORKDIR /source
+FROM --platform=$BUILDPLATFORM toolchain AS binaries
+ARG TARGETARCH
+
+# The Kafka connector contains librdkafka, which needs OpenSSL. It links its own libcurl for OAuth, but only if its
+# configure script finds the system's.
+RUN dpkg --add-architecture $TARGETARCH \
+    && apt-get update \
+    && apt-get install --yes --no-install-recommends crossbuild-essential-$TARGETARCH pkg-config \
+        libcurl4-openssl-dev:$TARGETARCH libssl-dev:$TARGETARCH \
+    && rustup target add $(dpkg-architecture --host-arch $TARGETARCH --query DEB_HOST_GNU_CPU)-unknown-linux-gnu
+
+ENV CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_LINKER=x86_64-linux-gnu-gcc
+ENV CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
+
+# One command builds all binaries, so that each dependency is compiled once. Cargo compares modification times, and
+# without `touch` it could take the cached build of another checkout for a build of this one.
 COPY . .
-RUN SLIMFAAS_TOOLS=/tools cargo xtask build-ebpf --no-verify
+RUN --mount=type=cache,id=slimfaas,target=/cache,sharing=locked \
+    cpu=$(dpkg-architecture --host-arch $TARGETARCH --query DEB_HOST_GNU_CPU) \
+    && export CC=$cpu-linux-gnu-gcc CXX=$cpu-linux-gnu-g++ \
+    && export PKG_CONFIG_ALLOW_CROSS=1 PKG_CONFIG_LIBDIR=/usr/lib/$cpu-linux-gnu/pkgconfig \
+    && find slimfaas-gateway slimfaas-ebpf -type f -exec touch {} + \
+    && cargo build --release --locked --target $cpu-unknown-linux-gnu \
+        --package slimfaas-gateway --package slimfaas-agent --package slimfaas-kafka \
+    && mkdir /out \
+    && cd /cache/target/$cpu-unknown-linux-gnu/release \
+    && cp slimfaas slimfaas-agent slimfaas-kafka /out
+
+# The eBPF programs are the same for both architectures. They need a compiler of their own, which Debian has.
+FROM --platform=$BUILDPLATFORM toolchain AS programs
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends \
+        g++ libpolly-22-dev libstd-rust-web-dev-bpf libzstd-dev llvm-22-dev rustc-web zlib1g-dev
+ENV SLIMFAAS_TOOLS=/cache/tools
+
+COPY . .
+RUN --mount=type=cache,id=slimfaas,target=/cache,sharing=locked \
+    find xtask slimfaas-ebpf -type f -exec touch {} + \
+    && cargo xtask build-ebpf --no-verify \
+    && mkdir /out \
+    && cd /cache/target/kernel-programs \
+    && cp slimfaas-programs.o /out
 
 # Runs as root: other users would need ambient capabilities, which Kubernetes cannot grant.
 FROM gcr.io/distroless/cc-debian12 AS slimfaas-agent
-COPY --from=build-agent /source/target/release/slimfaas-agent /usr/bin/slimfaas-agent
-COPY --from=programs /source/target/kernel-programs/slimfaas-programs.o /usr/bin/slimfaas-programs.o
+COPY --from=binaries /out/slimfaas-agent /usr/bin/slimfaas-agent
+COPY --from=programs /out/slimfaas-programs.o /usr/bin/slimfaas-programs.o
 LABEL org.opencontainers.image.title="SlimFaas node agent" org.opencontainers.image.licenses="MIT"
 ENTRYPOINT ["/usr/bin/slimfaas-agent"]
 CMD ["run"]
 
 FROM gcr.io/distroless/cc-debian12:nonroot AS slimfaas-kafka
-COPY --from=build-kafka /source/target/release/slimfaas-kafka /usr/bin/slimfaas-kafka
+COPY --from=binaries /out/slimfaas-kafka /usr/bin/slimfaas-kafka
 LABEL org.opencontainers.image.title="SlimFaas Kafka connector" org.opencontainers.image.licenses="MIT"
 # OpenSSL looks for the certificates of an OAuth endpoint in a directory of its own otherwise.
 ENV SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt
@@ -54,14 +75,14 @@ EXPOSE 9090
 ENTRYPOINT ["/usr/bin/slimfaas-kafka"]
 
 FROM gcr.io/distroless/cc-debian12:nonroot AS slimfaas-example
-COPY --from=build /source/target/release/slimfaas /usr/bin/slimfaas
+COPY --from=binaries /out/slimfaas /usr/bin/slimfaas
 LABEL org.opencontainers.image.title="SlimFaas example function" org.opencontainers.image.licenses="MIT"
 EXPOSE 8080
 ENTRYPOINT ["/usr/bin/slimfaas", "example-function"]
 
 # The last stage is the default target.
 FROM gcr.io/distroless/cc-debian12:nonroot AS slimfaas
-COPY --from=build /source/target/release/slimfaas /usr/bin/slimfaas
+COPY --from=binaries /out/slimfaas /usr/bin/slimfaas
 LABEL org.opencontainers.image.title="SlimFaas" org.opencontainers.image.licenses="MIT"
 EXPOSE 5000
 ENTRYPOINT ["/usr/bin/slimfaas"]

@@ -6,6 +6,7 @@ mod manifests {
     mod check;
     mod dockerfile;
     mod metrics;
+    mod other_systems;
     mod scheduling;
 }
 

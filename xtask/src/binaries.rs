@@ -5,9 +5,12 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 
-use crate::cargo::{BINARY, build_optimized};
+use crate::architecture::Architecture;
+use crate::cargo::{BINARY, build_optimized, optimized_build, target_dir};
 use crate::dist;
-use crate::packages::path_variable;
+use crate::packages::{path_variable, run};
+
+const ALL: [&str; 3] = ["slimfaas", "slimfaas-agent", "slimfaas-kafka"];
 
 /// The profile with which binaries are built.
 #[derive(Clone, Copy)]
@@ -36,12 +39,23 @@ pub fn gateway_binary(build: Build) -> Result<PathBuf> {
 pub fn all_binaries() -> Result<PathBuf> {
     match path_variable(BINARY) {
         Some(_) => gateway_binary(Build::Release),
-        None => build_optimized(
-            "release",
-            &["slimfaas", "slimfaas-agent", "slimfaas-kafka"],
-            "",
-        ),
+        None => build_optimized("release", &ALL, ""),
     }
+}
+
+/// Builds the gateway, the agent and the Kafka connector for another architecture than this
+/// machine's, and returns their directory. A PGO profile fits only the architecture that recorded
+/// it, so none is used.
+pub fn cross_compile(build: Build, architecture: Architecture) -> Result<PathBuf> {
+    let profile = match build {
+        Build::Release => "release",
+        Build::Dist => dist::DIST,
+    };
+
+    let mut command = optimized_build(profile, &ALL, "");
+    architecture.select(&mut command);
+    run(&mut command)?;
+    Ok(target_dir().join(architecture.rust_target()).join(profile))
 }
 
 /// Returns the agent beside the gateway that [`BINARY`] names, or builds one.

@@ -58,9 +58,15 @@ pub fn in_repository(binary: &Path) -> Command {
     command
 }
 
-/// Builds `binaries` with a Cargo profile and additional compiler `flags`; returns the path of the
-/// first.
+/// Builds `binaries` for this machine with a Cargo profile and additional compiler `flags`; returns
+/// the path of the first.
 pub(crate) fn build_optimized(profile: &str, binaries: &[&str], flags: &str) -> Result<PathBuf> {
+    run(&mut optimized_build(profile, binaries, flags))?;
+    Ok(target_dir().join(profile).join(binaries[0]))
+}
+
+/// Returns the Cargo command of [`build_optimized`].
+pub(crate) fn optimized_build(profile: &str, binaries: &[&str], flags: &str) -> Command {
     let mut build = cargo(&["build", "--profile", profile]);
     for binary in binaries {
         let package = match *binary {
@@ -72,7 +78,6 @@ pub(crate) fn build_optimized(profile: &str, binaries: &[&str], flags: &str) -> 
 
     // The variable replaces the flags of `.cargo/config.toml`, which only tests need.
     let inherited = std::env::var_os("RUSTFLAGS").unwrap_or_default();
-    run(build.env("RUSTFLAGS", format!("{} {flags}", inherited.display())))?;
-
-    Ok(target_dir().join(profile).join(binaries[0]))
+    build.env("RUSTFLAGS", format!("{} {flags}", inherited.display()));
+    build
 }

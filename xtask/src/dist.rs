@@ -16,7 +16,7 @@ use crate::terminal::{line, progress};
 const GATEWAY: &str = "slimfaas";
 /// The Cargo profile of both builds. Its settings are hashed into the symbols by which a PGO
 /// profile names functions.
-const DIST: &str = "dist";
+pub(crate) const DIST: &str = "dist";
 
 /// The training workload: calls of all sizes, and queued requests on one gateway and on three.
 const TRAINING: &[&str] = &[

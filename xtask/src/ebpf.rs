@@ -74,7 +74,8 @@ pub fn build() -> Result<PathBuf> {
 
     let build_dir = target_dir().join("kernel-programs");
     let rustflags = [
-        // Selects the architecture of aya's kernel bindings.
+        // Selects the architecture of aya's kernel bindings. They differ only in the CPU's
+        // registers, which no program reads, so the object also serves arm64.
         "--cfg=bpf_target_arch=\"x86_64\"",
         // The linker derives the BTF type information from the debug information.
         "-Cdebuginfo=2",

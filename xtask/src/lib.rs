@@ -1,5 +1,6 @@
 //! Code shared by the development tools: `cargo xtask` itself, `tests/cluster` and `tests/bench`.
 
+pub mod architecture;
 pub mod binaries;
 pub mod cargo;
 pub mod dist;

@@ -56,7 +56,7 @@ enum XtaskCommand {
     /// Build the container images without Docker
     #[command(disable_help_flag = true)]
     Image(ForwardedArguments),
-    /// Build archives, images, charts, install manifests, an SBOM and checksums
+    /// Build archives and images for amd64 and arm64, charts, manifests, an SBOM and checksums
     #[command(disable_help_flag = true)]
     Release(ForwardedArguments),
 }

@@ -2,11 +2,12 @@
 //! them.
 //!
 //! `targets` assigns every Cargo target to a step, `suites` runs the black-box suites, `steps`
-//! counts the results, `cgroup` shares the CPUs with the test cluster, and `audit` verifies that no
-//! test was left out.
+//! counts the results, `cgroup` shares the CPUs with the test cluster, `dockerfile` builds and tests
+//! the images, and `audit` verifies that no test was left out.
 
 mod audit;
 mod cgroup;
+mod dockerfile;
 mod steps;
 mod suites;
 mod targets;
@@ -18,6 +19,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
+use xtask::architecture::Architecture;
 use xtask::binaries::{Build, agent_binary, all_binaries, connector_binary, gateway_binary};
 use xtask::cargo::{BINARY, cargo, in_repository, repository, target_dir};
 use xtask::packages::{self, path_variable};
@@ -66,8 +68,8 @@ pub(crate) struct TestOptions {
 enum SoakPart {
     /// Security advisories of all dependencies
     Advisories,
-    /// Every image of the Dockerfile
-    Docker,
+    /// Every image of the Dockerfile, for both architectures; needs root
+    Dockerfile,
     /// libFuzzer, for five minutes per target
     Fuzzing,
     /// 2,000 simulated clusters
@@ -299,8 +301,12 @@ fn run_soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> 
             SoakPart::Advisories => {
                 steps.run("advisories", |step| deny(step, &["advisories"]));
             }
-            SoakPart::Docker => {
-                steps.run("Dockerfile", docker_images);
+            SoakPart::Dockerfile => {
+                for architecture in Architecture::ALL {
+                    steps.run(&format!("Dockerfile for {}", architecture.name()), |step| {
+                        dockerfile::check(step, &runner, architecture)
+                    });
+                }
             }
             SoakPart::Fuzzing => {
                 steps.run("fuzzing", |step| fuzz(step, &targets.fuzz_targets));
@@ -407,27 +413,6 @@ fn deny(step: &Step, checks: &[&str]) -> Result<()> {
         ),
         Err(error) => step.skip(&error.to_string()),
     }
-}
-
-fn docker_images(step: &Step) -> Result<()> {
-    if packages::output(Command::new("docker").arg("info")).is_err() {
-        return step.skip("no Docker engine is running");
-    }
-
-    for image in [
-        "slimfaas",
-        "slimfaas-agent",
-        "slimfaas-kafka",
-        "slimfaas-example",
-    ] {
-        let mut docker = Command::new("docker");
-        docker
-            .args(["build", "--file", "deploy/docker/Dockerfile"])
-            .args(["--target", image, "."])
-            .current_dir(repository());
-        step.check(&mut docker)?;
-    }
-    Ok(())
 }
 
 /// Fuzzes each target for five minutes. New inputs accumulate in the target directory.

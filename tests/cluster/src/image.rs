@@ -13,7 +13,8 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
 use serde_json::json;
-use xtask::binaries::{Build, agent_binary, connector_binary, gateway_binary};
+use xtask::architecture::Architecture;
+use xtask::binaries::{Build, agent_binary, connector_binary, cross_compile, gateway_binary};
 use xtask::cargo::{repository, target_dir};
 use xtask::ebpf;
 use xtask::packages::{output, run};
@@ -122,9 +123,10 @@ pub(crate) fn build_for_tests(profile: Build) -> Result<TestImages> {
     Ok(TestImages { archives, no_agent })
 }
 
-/// Builds images with the tag `dev`; returns their archives.
+/// Builds images for this machine with the tag `dev`; returns their archives.
 pub(crate) fn build(names: &[ImageName], profile: Build) -> Result<Vec<PathBuf>> {
-    build_into(names, profile, &target_dir().join("images"), |name| {
+    let contents = ImageContents::build(names, profile, Architecture::HOST)?;
+    build_into(names, &contents, &target_dir().join("images"), |name| {
         format!("{name}:dev")
     })
 }
@@ -133,7 +135,7 @@ pub(crate) fn build(names: &[ImageName], profile: Build) -> Result<Vec<PathBuf>>
 /// name. Returns the paths of the archives.
 pub(crate) fn build_into(
     names: &[ImageName],
-    profile: Build,
+    contents: &ImageContents,
     output_dir: &Path,
     reference: impl Fn(&str) -> String,
 ) -> Result<Vec<PathBuf>> {
@@ -141,7 +143,6 @@ pub(crate) fn build_into(
         .with_context(|| format!("cannot create {}", output_dir.display()))?;
     let scratch = tempfile::tempdir_in(output_dir)?;
     let scratch = scratch.path();
-    let contents = ImageContents::build(names, profile)?;
 
     // One layer for all images, so that a node stores it once.
     let mut base_layers = Vec::new();
@@ -159,15 +160,18 @@ pub(crate) fn build_into(
             layers.extend_from_slice(&base_layers);
         }
         layers.push(pack_layer(scratch, &root)?);
-        let archive = write_image(name, &reference(name.name()), scratch, &layers, output_dir)?;
+
+        let reference = reference(name.name());
+        let architecture = contents.architecture;
+        let archive = write_image(name, architecture, &reference, scratch, &layers, output_dir)?;
         archives.push(archive);
     }
     Ok(archives)
 }
 
 /// The binaries that a set of images needs.
-#[derive(Default)]
-struct ImageContents {
+pub(crate) struct ImageContents {
+    architecture: Architecture,
     gateway: Option<PathBuf>,
     agent: Option<PathBuf>,
     connector: Option<PathBuf>,
@@ -176,22 +180,60 @@ struct ImageContents {
 }
 
 impl ImageContents {
-    fn build(names: &[ImageName], profile: Build) -> Result<Self> {
-        let mut contents = Self::default();
-        if names.contains(&ImageName::Gateway) || names.contains(&ImageName::Example) {
-            contents.gateway = Some(gateway_binary(profile)?);
-        }
-        if names.contains(&ImageName::Agent) {
-            contents.agent = Some(agent_binary(profile)?);
-        }
-        if names.contains(&ImageName::Kafka) {
-            contents.connector = Some(connector_binary(profile)?);
+    pub(crate) fn build(
+        names: &[ImageName],
+        profile: Build,
+        architecture: Architecture,
+    ) -> Result<Self> {
+        let mut contents = Self {
+            architecture,
+            gateway: None,
+            agent: None,
+            connector: None,
+            base_libraries: BTreeSet::new(),
+        };
+        if architecture == Architecture::HOST {
+            contents.compile(names, profile)?;
+        } else {
+            let dir = cross_compile(profile, architecture)?;
+            contents.gateway = Some(dir.join(ImageName::Gateway.name()));
+            contents.agent = Some(dir.join(ImageName::Agent.name()));
+            contents.connector = Some(dir.join(ImageName::Kafka.name()));
         }
 
         for binary in contents.gateway.iter().chain(&contents.agent) {
-            contents.base_libraries.extend(libraries_of(binary)?);
+            let libraries = libraries_of(binary, architecture)?;
+            contents.base_libraries.extend(libraries);
         }
         Ok(contents)
+    }
+
+    /// Builds the binaries that these images need, for this machine.
+    fn compile(&mut self, names: &[ImageName], profile: Build) -> Result<()> {
+        if names.contains(&ImageName::Gateway) || names.contains(&ImageName::Example) {
+            self.gateway = Some(gateway_binary(profile)?);
+        }
+        if names.contains(&ImageName::Agent) {
+            self.agent = Some(agent_binary(profile)?);
+        }
+        if names.contains(&ImageName::Kafka) {
+            self.connector = Some(connector_binary(profile)?);
+        }
+        Ok(())
+    }
+
+    /// Copies the gateway to the file `to`, without debug information.
+    pub(crate) fn install_gateway(&self, to: &Path) -> Result<()> {
+        self.strip(self.gateway.as_ref(), to)
+    }
+
+    /// Copies a binary without debug information, which is two thirds of it.
+    fn strip(&self, binary: Option<&PathBuf>, to: &Path) -> Result<()> {
+        let binary = binary.context("the binary was not built")?;
+        run(Command::new(self.architecture.tool("strip"))
+            .args(["--strip-debug", "-o"])
+            .arg(to)
+            .arg(binary))
     }
 
     /// Puts the files of an image's top layer below `root`.
@@ -201,16 +243,17 @@ impl ImageContents {
 
         match name {
             ImageName::Pause => compile_pause(&binary)?,
-            ImageName::Gateway | ImageName::Example => strip(self.gateway.as_ref(), &binary)?,
+            ImageName::Gateway | ImageName::Example => self.install_gateway(&binary)?,
             ImageName::Kafka => {
-                strip(self.connector.as_ref(), &binary)?;
+                self.strip(self.connector.as_ref(), &binary)?;
                 // Only this binary needs OpenSSL.
-                for file in libraries_of(&binary)?.difference(&self.base_libraries) {
+                let libraries = libraries_of(&binary, self.architecture)?;
+                for file in libraries.difference(&self.base_libraries) {
                     copy(Path::new(file), &below(root, file), EXECUTABLE)?;
                 }
             }
             ImageName::Agent => {
-                strip(self.agent.as_ref(), &binary)?;
+                self.strip(self.agent.as_ref(), &binary)?;
                 let object = binary.with_file_name(ebpf::OBJECT);
                 copy(&ebpf::build()?, &object, READABLE)?;
             }
@@ -224,8 +267,8 @@ fn below(root: &Path, path: &str) -> PathBuf {
     root.join(path.trim_start_matches('/'))
 }
 
-fn libraries_of(binary: &Path) -> Result<BTreeSet<String>> {
-    parse_libraries(&output(Command::new("ldd").arg(binary))?)
+fn libraries_of(binary: &Path, architecture: Architecture) -> Result<BTreeSet<String>> {
+    parse_libraries(&output(&mut architecture.list_libraries(binary))?)
 }
 
 /// Builds the base layer: libraries, users, name resolution and certificates, without a shell or
@@ -277,15 +320,6 @@ fn copy(from: &Path, to: &Path, mode: u32) -> Result<()> {
     Ok(fs::set_permissions(to, fs::Permissions::from_mode(mode))?)
 }
 
-/// Copies a binary without debug information, which is two thirds of it.
-pub(crate) fn strip(binary: Option<&PathBuf>, to: &Path) -> Result<()> {
-    let binary = binary.context("the binary was not built")?;
-    run(Command::new("strip")
-        .args(["--strip-debug", "-o"])
-        .arg(to)
-        .arg(binary))
-}
-
 /// Compiles the pause binary, statically linked so that its image needs no base.
 fn compile_pause(binary: &Path) -> Result<()> {
     let mut rustc = Command::new(std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into()));
@@ -325,20 +359,18 @@ fn sha256(file: &Path) -> Result<String> {
 }
 
 /// Returns the OCI configuration of an image whose layers have these digests.
-fn image_config(name: ImageName, layer_digests: &[String]) -> serde_json::Value {
-    // OCI uses the architecture names of Go.
-    let architecture = match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    };
+fn image_config(
+    name: ImageName,
+    architecture: Architecture,
+    layer_digests: &[String],
+) -> serde_json::Value {
     let diff_ids: Vec<_> = layer_digests
         .iter()
         .map(|digest| format!("sha256:{digest}"))
         .collect();
 
     json!({
-        "architecture": architecture,
+        "architecture": architecture.name(),
         "os": "linux",
         "config": {
             "User": name.user(),
@@ -359,6 +391,7 @@ fn image_config(name: ImageName, layer_digests: &[String]) -> serde_json::Value 
 /// Writes an image's archive to the directory `output_dir`.
 fn write_image(
     name: ImageName,
+    architecture: Architecture,
     reference: &str,
     scratch: &Path,
     layer_digests: &[String],
@@ -368,7 +401,7 @@ fn write_image(
     let temporary_config = scratch.join("config");
     fs::write(
         &temporary_config,
-        image_config(name, layer_digests).to_string(),
+        image_config(name, architecture, layer_digests).to_string(),
     )?;
     let digest = sha256(&temporary_config)?;
     let config_file = format!("{digest}.json");
@@ -429,6 +462,7 @@ mod tests {
         let layer = pack_layer(scratch.path(), &root).expect("a layer");
         let image = write_image(
             ImageName::Pause,
+            Architecture::HOST,
             PAUSE,
             scratch.path(),
             &[layer],

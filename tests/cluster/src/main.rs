@@ -99,6 +99,9 @@ enum ClusterCommand {
         /// Start metrics-server and KEDA, which the ignored tests need
         #[arg(long)]
         autoscalers: bool,
+        /// Load this image archive, and build no image
+        #[arg(long = "image", value_name = "ARCHIVE")]
+        archives: Vec<PathBuf>,
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
         command: Vec<OsString>,
     },
@@ -125,9 +128,15 @@ enum Addons {
     MetricsServerAndKeda,
 }
 
+/// The origin of the images that tests run.
+enum ImageSource {
+    Built(Build),
+    Archives(Vec<PathBuf>),
+}
+
 /// How tests set up the cluster of this machine.
 struct TestSetup {
-    build: Build,
+    images: ImageSource,
     addons: Addons,
     nodes: u8,
 }
@@ -135,7 +144,7 @@ struct TestSetup {
 impl Default for TestSetup {
     fn default() -> Self {
         Self {
-            build: Build::Release,
+            images: ImageSource::Built(Build::Release),
             addons: Addons::None,
             nodes: TEST_NODES,
         }
@@ -169,28 +178,23 @@ fn run(action: ClusterCommand) -> Result<bool> {
         ClusterCommand::Compare { comparison } => return compare(&dir, comparison),
         ClusterCommand::RunTests {
             autoscalers,
+            archives,
             command,
         } => {
-            let addons = if autoscalers {
-                Addons::MetricsServerAndKeda
-            } else {
-                Addons::None
-            };
-            return run_test_command(&dir, &command, addons);
+            let mut setup = TestSetup::default();
+            if autoscalers {
+                setup.addons = Addons::MetricsServerAndKeda;
+            }
+            if !archives.is_empty() {
+                setup.images = ImageSource::Archives(archives);
+            }
+
+            let mut tests = Command::new(&command[0]);
+            tests.args(&command[1..]);
+            return run_with_cluster(&dir, tests, &setup);
         }
     }
     Ok(true)
-}
-
-/// Runs a program with its arguments against a cluster, and returns whether it succeeded.
-fn run_test_command(dir: &ClusterDir, command: &[OsString], addons: Addons) -> Result<bool> {
-    let mut tests = Command::new(&command[0]);
-    tests.args(&command[1..]);
-    let setup = TestSetup {
-        addons,
-        ..TestSetup::default()
-    };
-    run_with_cluster(dir, tests, &setup)
 }
 
 /// Builds the named images, or all of them.
@@ -333,12 +337,12 @@ fn setup_for(comparison: ClusterComparison) -> TestSetup {
     match comparison {
         ClusterComparison::ColdStarts => TestSetup::default(),
         ClusterComparison::Hpa => TestSetup {
-            build: Build::Dist,
+            images: ImageSource::Built(Build::Dist),
             addons: Addons::MetricsServer,
             nodes: TEST_NODES,
         },
         ClusterComparison::Keda => TestSetup {
-            build: Build::Dist,
+            images: ImageSource::Built(Build::Dist),
             addons: Addons::MetricsServerAndKeda,
             nodes: TEST_NODES,
         },
@@ -375,7 +379,13 @@ fn run_with_cluster(dir: &ClusterDir, mut tests: Command, setup: &TestSetup) -> 
 fn run_on_this_machine(dir: &ClusterDir, mut tests: Command, setup: &TestSetup) -> Result<bool> {
     // Checked before images are built, which takes minutes.
     lifecycle::check_owner(dir)?;
-    let TestImages { archives, no_agent } = image::build_for_tests(setup.build)?;
+    let TestImages { archives, no_agent } = match &setup.images {
+        ImageSource::Built(build) => image::build_for_tests(*build)?,
+        ImageSource::Archives(archives) => TestImages {
+            archives: archives.clone(),
+            no_agent: None,
+        },
+    };
     if let Some(reason) = no_agent {
         tests.env("SLIMFAAS_NO_AGENT", reason);
     }

@@ -6,13 +6,14 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use xtask::binaries::{Build, gateway_binary};
+use xtask::architecture::Architecture;
+use xtask::binaries::Build;
 use xtask::cargo::{in_repository, repository, target_dir};
 use xtask::packages::{output, run};
 use xtask::terminal::{line, progress};
 use xtask::tools::ensure_prebuilt;
 
-use crate::image::{self, ImageName};
+use crate::image::{self, ImageContents, ImageName};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -50,11 +51,20 @@ pub(crate) struct ReleaseOptions {
 }
 
 pub(crate) fn build(options: &ReleaseOptions) -> Result<()> {
-    let release = ReleaseBuilder::new(options)?;
-    release.build_images()?;
+    // A missing tool should fail now, not after the first long build.
+    for architecture in Architecture::ALL {
+        architecture.install_cross_tools()?;
+    }
 
-    progress("packing the binary and the documentation");
-    release.pack_binary()?;
+    let release = ReleaseBuilder::new(options)?;
+    for architecture in Architecture::ALL {
+        progress(&format!("building for {}", architecture.name()));
+        let contents = ImageContents::build(&IMAGES, release.profile, architecture)?;
+        release.build_images(&contents, architecture)?;
+        release.pack_binary(&contents, architecture)?;
+    }
+
+    progress("packing the documentation");
     release.pack_documentation()?;
 
     progress("packing charts and manifests");
@@ -76,7 +86,6 @@ struct ReleaseBuilder {
     profile: Build,
     /// The registry with a trailing slash, or empty.
     prefix: String,
-    platform: String,
 }
 
 impl ReleaseBuilder {
@@ -102,29 +111,30 @@ impl ReleaseBuilder {
             scratch: tempfile::tempdir_in(target_dir())?,
             profile,
             prefix,
-            platform: format!("{VERSION}-{}-linux", std::env::consts::ARCH),
         })
     }
 
-    fn build_images(&self) -> Result<()> {
-        let archives = image::build_into(&IMAGES, self.profile, self.scratch.path(), |name| {
-            format!("{}{name}:{VERSION}", self.prefix)
+    /// Builds images whose tags end with the architecture. `VERSION` itself is the tag of the image
+    /// index, which a maintainer makes when pushing them.
+    fn build_images(&self, contents: &ImageContents, architecture: Architecture) -> Result<()> {
+        let archives = image::build_into(&IMAGES, contents, self.scratch.path(), |name| {
+            format!("{}{name}:{VERSION}-{}", self.prefix, architecture.name())
         })?;
 
         for archive in archives {
             let name = archive.file_stem().context("an archive has a name")?;
-            let file = format!("{}-image-{}.tar", name.display(), self.platform);
+            let file = format!("{}-image-{}.tar", name.display(), platform(architecture));
             fs::rename(&archive, self.out.join(file))?;
         }
         Ok(())
     }
 
-    fn pack_binary(&self) -> Result<()> {
-        let name = format!("slimfaas-{}", self.platform);
+    fn pack_binary(&self, contents: &ImageContents, architecture: Architecture) -> Result<()> {
+        let name = format!("slimfaas-{}", platform(architecture));
         let dir = self.scratch.path().join(name);
         fs::create_dir(&dir)?;
 
-        image::strip(Some(&gateway_binary(self.profile)?), &dir.join("slimfaas"))?;
+        contents.install_gateway(&dir.join("slimfaas"))?;
         for file in NOTICES {
             copy_from_repository(&[file], &dir)?;
         }
@@ -191,6 +201,11 @@ impl ReleaseBuilder {
         let file = self.out.join(format!("slimfaas-{VERSION}.cdx.json"));
         Ok(fs::write(file, output(&mut syft)?)?)
     }
+}
+
+/// Returns the part of a file name that says for which machines the file is.
+fn platform(architecture: Architecture) -> String {
+    format!("{VERSION}-{}-linux", architecture.cpu())
 }
 
 fn copy_from_repository(arguments: &[&str], destination: &Path) -> Result<()> {

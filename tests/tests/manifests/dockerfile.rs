@@ -1,9 +1,9 @@
-//! Checks the Dockerfile without Docker: its cargo commands name existing packages, binaries,
-//! features and profiles, and every file that it strips, copies or starts is produced by an earlier
-//! instruction.
+//! Checks the Dockerfile without building it: its commands name existing packages, and every file
+//! that it copies or starts is produced by an earlier instruction.
+//!
+//! `cargo xtask test --soak dockerfile` builds and runs the images.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -11,6 +11,8 @@ use serde_json::Value;
 use slimfaas_tests::manifests::deploy;
 
 const DOCKERFILE: &str = include_str!("../../../deploy/docker/Dockerfile");
+const DOCKERIGNORE: &str = include_str!("../../../.dockerignore");
+const TOOLCHAIN: &str = include_str!("../../../rust-toolchain.toml");
 
 #[test]
 fn uses_existing_packages_binaries_and_outputs() -> Result<()> {
@@ -22,17 +24,45 @@ fn planted_mistakes_are_found() -> Result<()> {
     let packages = packages()?;
     for prefix in [
         "--package ",
-        "--profile ",
         "xtask ",
-        "--bin ",
+        "cp ",
         "--from=",
-        "/source/target/",
+        " /out/",
         "[\"/usr/bin/",
     ] {
         let broken = DOCKERFILE.replace(prefix, &format!("{prefix}wrong-"));
         ensure!(
             check(&broken, &packages).is_err(),
             "a wrong name after {prefix:?} is accepted"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn uses_the_compiler_of_the_repository() -> Result<()> {
+    let (_, rest) = TOOLCHAIN.split_once("channel = \"").context("a channel")?;
+    let (version, _) = rest.split_once('"').context("a quoted channel")?;
+
+    ensure!(
+        DOCKERFILE.contains(&format!(" rust:{version}-")),
+        "the Dockerfile does not build with Rust {version}"
+    );
+    Ok(())
+}
+
+/// Cargo reads the manifests of all members, whichever it builds.
+#[test]
+fn the_build_context_has_every_member_of_the_workspace() -> Result<()> {
+    for package in packages()? {
+        let manifest = package["manifest_path"].as_str().context("a manifest")?;
+        let mut included = DOCKERIGNORE
+            .lines()
+            .filter_map(|line| line.strip_prefix('!'));
+
+        ensure!(
+            included.any(|dir| manifest.contains(&format!("/{dir}/"))),
+            ".dockerignore excludes {manifest}"
         );
     }
     Ok(())
@@ -50,6 +80,7 @@ fn packages() -> Result<Vec<Value>> {
         "cargo metadata: {}",
         String::from_utf8_lossy(&output.stderr)
     );
+
     let metadata: Value = serde_json::from_slice(&output.stdout)?;
     metadata["packages"]
         .as_array()
@@ -57,124 +88,75 @@ fn packages() -> Result<Vec<Value>> {
         .context("cargo metadata lists no packages")
 }
 
-/// Follows the instructions, tracking the files that each stage contains.
+/// Follows the instructions. Each stage has a set of files: the names of what Cargo has built, and
+/// the paths of what was copied.
 fn check(dockerfile: &str, packages: &[Value]) -> Result<()> {
     let dockerfile = dockerfile.replace("\\\n", " ").replace("&&", "\nRUN");
-    let mut stages = BTreeMap::<&str, BTreeSet<PathBuf>>::new();
-    let (mut stage, mut workdir) = ("", Path::new("/"));
+    let mut stages = BTreeMap::<&str, BTreeSet<String>>::new();
+    let mut stage = "";
+
     for line in dockerfile.lines() {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let require = |stage: &str, file: &Path| {
+        let require = |stage: &str, file: &str| {
             let exists = stages.get(stage).is_some_and(|files| files.contains(file));
-            exists
-                .then_some(())
-                .with_context(|| format!("{line}: stage {stage} has no {}", file.display()))
+            ensure!(exists, "{line}: stage {stage} has no {file}");
+            Ok(())
         };
+
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let mut new_files = Vec::new();
         match words[..] {
-            ["FROM", _, "AS", name] => (stage, workdir) = (name, Path::new("/")),
-            ["WORKDIR", dir] => workdir = Path::new(dir),
-            ["COPY", source, _] => ensure!(
-                deploy().with_file_name(source).try_exists()?,
-                "{line}: no such source"
-            ),
+            ["FROM", .., "AS", name] => stage = name,
+            ["COPY", ".", "."] => {}
             ["COPY", from, source, destination] => {
-                require(from.trim_start_matches("--from="), Path::new(source))?;
-                stages
-                    .entry(stage)
-                    .or_default()
-                    .insert(workdir.join(destination));
+                require(from.trim_start_matches("--from="), source)?;
+                new_files.push(destination.to_owned());
+            }
+            ["ENTRYPOINT", binary, ..] => {
+                require(stage, binary.trim_matches(['[', ']', '"', ',']))?;
+            }
+            ["RUN", "cargo", ref arguments @ ..] => {
+                new_files = outputs(arguments, packages).with_context(|| line.to_owned())?;
+            }
+            ["RUN", "cp", ref files @ .., dir] => {
+                for file in files {
+                    require(stage, file)?;
+                    new_files.push(format!("{dir}/{file}"));
+                }
             }
             ["FROM" | "COPY", ..] => bail!("{line}: this test does not know this form"),
-            ["ENTRYPOINT", binary, ..] => {
-                require(stage, Path::new(binary.trim_matches(['[', ']', '"', ','])))?
-            }
-            ["RUN", "strip", _, ref files @ ..] => {
-                files
-                    .iter()
-                    .try_for_each(|file| require(stage, &workdir.join(file)))?;
-            }
-            ["RUN", ..] => {
-                let Some(cargo) = words.iter().position(|word| *word == "cargo") else {
-                    continue;
-                };
-                let outputs =
-                    outputs(&words[cargo + 1..], packages).with_context(|| line.to_owned())?;
-                stages
-                    .entry(stage)
-                    .or_default()
-                    .extend(outputs.iter().map(|file| workdir.join("target").join(file)));
-            }
             _ => {}
         }
+        stages.entry(stage).or_default().extend(new_files);
     }
     Ok(())
 }
 
-/// Checks the arguments of a cargo command. Returns the files that it builds, relative to the
-/// target directory.
+/// Checks the arguments of a Cargo command. Returns the names of the files that it builds.
 fn outputs(arguments: &[&str], packages: &[Value]) -> Result<Vec<String>> {
-    let option = |name: &str| {
-        arguments
-            .windows(2)
-            .find(|pair| pair[0] == name)
-            .map(|pair| pair[1])
-    };
-    let read = |file: &str| std::fs::read_to_string(deploy().with_file_name(file));
-    let (profile, wanted, available): (_, Vec<&str>, Vec<&str>) = match arguments {
+    match arguments {
         ["xtask", "build-ebpf", ..] => {
-            let (source, path) = (
-                read("xtask/src/ebpf.rs")?,
-                "kernel-programs/slimfaas-programs.o",
-            );
-            ensure!(
-                path.split('/')
-                    .all(|name| source.contains(&format!("\"{name}\""))),
-                "xtask builds no {path}"
-            );
-            return Ok(vec![path.to_owned()]);
+            let object = "slimfaas-programs.o";
+            let source = std::fs::read_to_string(deploy().with_file_name("xtask/src/ebpf.rs"))?;
+            ensure!(source.contains(object), "xtask builds no {object}");
+            Ok(vec![object.to_owned()])
         }
-        ["build", ..] => {
-            let name = option("--package").context("--package is missing")?;
-            let package = packages
-                .iter()
-                .find(|package| package["name"] == name)
-                .context("no such package")?;
-            for feature in option("--features")
-                .into_iter()
-                .flat_map(|list| list.split(','))
-            {
-                ensure!(
-                    package["features"][feature].is_array(),
-                    "{name} has no feature {feature}"
-                );
+        ["build", options @ ..] => {
+            let mut files = Vec::new();
+            for pair in options.windows(2).filter(|pair| pair[0] == "--package") {
+                let package = packages.iter().find(|package| package["name"] == pair[1]);
+                files.extend(binaries(package.context("no such package")?));
             }
-            let wanted = option("--bin").map_or_else(|| binaries(package), |name| vec![name]);
-            (
-                option("--profile").context("--profile is missing")?,
-                wanted,
-                binaries(package),
-            )
+            Ok(files)
         }
-        _ => bail!("this test does not know this cargo command"),
-    };
-    ensure!(
-        profile == "release" || read("Cargo.toml")?.contains(&format!("[profile.{profile}]")),
-        "no profile {profile}"
-    );
-    ensure!(
-        wanted.iter().all(|name| available.contains(name)),
-        "expected binaries {wanted:?} among {available:?}"
-    );
-    Ok(wanted
-        .iter()
-        .map(|name| format!("{profile}/{name}"))
-        .collect())
+        _ => bail!("this test does not know this Cargo command"),
+    }
 }
 
-fn binaries(package: &Value) -> Vec<&str> {
+fn binaries(package: &Value) -> Vec<String> {
     let targets = package["targets"].as_array().into_iter().flatten();
     targets
         .filter(|target| target["kind"][0] == "bin")
         .filter_map(|target| target["name"].as_str())
+        .map(str::to_owned)
         .collect()
 }

@@ -86,6 +86,24 @@ impl SuiteRunner {
         step.tests(tests.args(["--filterset", BOTH_PATHS]))
     }
 
+    /// Runs the e2e tests of a nextest filterset on a cluster with these image `archives`.
+    pub(super) fn run_with_images(
+        &self,
+        step: &Step,
+        gateway: &Path,
+        archives: &[PathBuf],
+        filterset: &str,
+    ) -> Result<()> {
+        let mut tests = self.nextest(gateway);
+        tests.args(["--test", E2E, "--filterset", filterset]);
+
+        let options: Vec<_> = archives
+            .iter()
+            .map(|archive| format!("--image={}", archive.display()))
+            .collect();
+        step.tests(&mut on_a_cluster(step, &tests, &options)?)
+    }
+
     /// Runs all suites at the lengths of [`SOAK`].
     pub(super) fn run_long(&self, step: &Step, gateway: &Path) -> Result<()> {
         let tests = self.soak(gateway, "--filterset=package(slimfaas-tests)");
@@ -95,7 +113,11 @@ impl SuiteRunner {
     /// Runs the `#[ignore]` tests of the whole workspace at the lengths of [`SOAK`].
     pub(super) fn run_ignored(&self, step: &Step, gateway: &Path) -> Result<()> {
         let tests = self.soak(gateway, "--run-ignored=only");
-        step.tests(&mut on_a_cluster(step, &tests, &["--autoscalers"])?)
+        step.tests(&mut on_a_cluster(
+            step,
+            &tests,
+            &["--autoscalers".to_owned()],
+        )?)
     }
 
     fn soak(&self, gateway: &Path, selection: &str) -> Command {
@@ -137,7 +159,7 @@ fn provide_ebpf_programs(tests: &mut Command) {
 
 /// Wraps `tests` in the tool of `tests/cluster`, which starts a cluster for them if none is
 /// running.
-fn on_a_cluster(step: &Step, tests: &Command, options: &[&str]) -> Result<Command> {
+fn on_a_cluster(step: &Step, tests: &Command, options: &[String]) -> Result<Command> {
     const TOOL: &str = "slimfaas-test-cluster";
     step.check(&mut linted_build(&[
         "--bin", TOOL, "--test", E2E, WORKSPACE,

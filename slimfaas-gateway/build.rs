@@ -1,0 +1,25 @@
+//! Stops a build for any system but Linux with one message, instead of hundreds of type errors.
+//!
+//! The packages that people build by name run this script. They declare their dependencies for
+//! Linux only, so that Cargo has nothing to compile before it. `slimfaas-model` runs it for a build
+//! of the whole workspace, since nearly all other members wait for that crate.
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "Cargo passes the target in the environment"
+)]
+fn main() {
+    const SYSTEM: &str = "CARGO_CFG_TARGET_OS";
+
+    // Without this line, a change of any file in the package would compile it again.
+    println!("cargo::rerun-if-env-changed={SYSTEM}");
+
+    let system = std::env::var(SYSTEM).expect("Cargo names the target's system");
+    if system != "linux" {
+        println!(
+            "cargo::error=SlimFaas runs only on Linux, and this build is for {system}. Build it in \
+             a Linux virtual machine or in WSL 2, or build its container image with `docker build \
+             --file deploy/docker/Dockerfile .`"
+        );
+    }
+}

@@ -94,6 +94,8 @@ fn spawn(dir: &ClusterDir, name: &str, command: &[String]) -> Result<u32> {
     let mut shell = Command::new("setsid");
     shell.args(cgroups::join(cgroups::system_groups()?));
     shell.args(command).current_dir("/");
+    // Kubernetes' components have small heaps, which Go would collect several times a second.
+    shell.env("GOGC", "400");
     let child = shell
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)

@@ -4,12 +4,13 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use slimfaas_tests::manifests::deploy;
+use slimfaas_tests::process::Scratch;
 
 /// The standard libraries of these targets need not be installed, since nothing is compiled for
 /// them.
 #[test]
 fn the_commands_of_the_readme_stop_at_once_with_one_message() -> Result<()> {
-    let target_dir = tempfile::tempdir()?;
+    let target_dir = Scratch::new("other-systems")?;
 
     for target in ["aarch64-apple-darwin", "x86_64-pc-windows-msvc"] {
         for selection in ["--bin=slimfaas", "--package=xtask"] {

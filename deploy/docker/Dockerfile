@@ -1,5 +1,5 @@
 # The images of the gateway, the node agent, the Kafka connector and the example function. They have no shell, and only the agent runs as root.
-# Build them from the repository's root. The first command compiles for all four:
+# Build them from the repository's root, with Docker 23 or later and its buildx plugin, or with buildah. They share one compilation:
 #
 #   docker build --file deploy/docker/Dockerfile --target slimfaas --tag slimfaas .
 #   docker build --file deploy/docker/Dockerfile --target slimfaas-agent --tag slimfaas-agent .
@@ -43,11 +43,12 @@ RUN --mount=type=cache,id=slimfaas,target=/cache,sharing=locked \
     && cd /cache/target/$cpu-unknown-linux-gnu/release \
     && cp slimfaas slimfaas-agent slimfaas-kafka /out
 
-# The eBPF programs are the same for both architectures. They need a compiler of their own, which Debian has.
+# The eBPF programs are the same for both architectures. They need Debian's Rust compiler, and its version of LLVM.
 FROM --platform=$BUILDPLATFORM toolchain AS programs
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends \
-        g++ libpolly-22-dev libstd-rust-web-dev-bpf libzstd-dev llvm-22-dev rustc-web zlib1g-dev
+    && apt-get install --yes --no-install-recommends g++ libstd-rust-web-dev-bpf libzstd-dev rustc-web zlib1g-dev \
+    && llvm=$(/usr/bin/rustc --version --verbose | sed --quiet 's/^LLVM version: \([0-9]*\).*/\1/p') \
+    && apt-get install --yes --no-install-recommends libpolly-$llvm-dev llvm-$llvm-dev
 ENV SLIMFAAS_TOOLS=/cache/tools
 
 COPY . .

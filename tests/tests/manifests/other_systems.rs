@@ -9,11 +9,11 @@ use slimfaas_tests::process::Scratch;
 /// The standard libraries of these targets need not be installed, since nothing is compiled for
 /// them.
 #[test]
-fn the_commands_of_the_readme_stop_at_once_with_one_message() -> Result<()> {
+fn the_gateway_and_xtask_stop_at_once_with_one_message() -> Result<()> {
     let target_dir = Scratch::new("other-systems")?;
 
     for target in ["aarch64-apple-darwin", "x86_64-pc-windows-msvc"] {
-        for selection in ["--bin=slimfaas", "--package=xtask"] {
+        for selection in ["--package=slimfaas-gateway", "--package=xtask"] {
             let output = Command::new(env!("CARGO"))
                 .args(["build", "--offline", "--color=never", selection])
                 .args(["--target", target, "--target-dir"])

@@ -19,7 +19,8 @@ use super::{CLIPPY, WORKSPACE, debug_binary, linted_build};
 const BOTH_PATHS: &str = "binary(hostile) | binary(protocol) \
     | binary(loopback) & test(/smuggling|hosts::|slowness|failures|visibility|streaming|https/)";
 
-/// The e2e tests that lock the whole cluster, as a nextest filterset.
+/// The e2e tests that lock the whole cluster, as a nextest filterset. `.config/nextest.toml` puts
+/// the same tests last.
 pub(super) const EXCLUSIVE: &str =
     "test(/^e2e::(outage|services::(cycles|broken_agent)|freezing::(requests|lost_node))::/)";
 

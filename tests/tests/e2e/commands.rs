@@ -1,8 +1,9 @@
 //! The command line reaches a gateway by the kubeconfig, and checks its installation.
 
-use std::process::Command;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use slimfaas_tests::tools;
 
 use super::cluster::{ClusterAccess, TIMEOUT, wait};
@@ -85,6 +86,7 @@ fn commands_need_no_port_forward() -> Result<()> {
             "{output:?}"
         );
     }
+    wake_before_apply(&fixture)?;
     fixture.kubectl(&[
         "patch",
         "role/slimfaas",
@@ -96,6 +98,38 @@ fn commands_need_no_port_forward() -> Result<()> {
         false,
         "resources: [deployments/scale], verbs: [patch]",
     )
+}
+
+/// Checks that `wake` says once that it waits for an unknown name, and succeeds when it appears.
+fn wake_before_apply(fixture: &Fixture) -> Result<()> {
+    const NOTE: &str = "Waiting up to";
+
+    let manifest = Workload {
+        name: "late",
+        annotations: &[FUNCTION],
+        ..Workload::default()
+    }
+    .yaml();
+    let mut wake = Command::new(tools::gateway_binary()?)
+        .args(["wake", "late", "--no-wait", "-n", &fixture.namespace])
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()?;
+
+    let stderr = wake.stderr.take().context("stderr is piped")?;
+    let mut printed = Vec::new();
+    for line in BufReader::new(stderr).lines() {
+        let line = line?;
+        if line.starts_with(NOTE) {
+            fixture.apply(&manifest)?;
+        }
+        printed.push(line);
+    }
+
+    let status = wake.wait()?;
+    let notes = printed.iter().filter(|line| line.starts_with(NOTE)).count();
+    ensure!(status.success() && notes == 1, "{status}: {printed:?}");
+    Ok(())
 }
 
 /// Follows the guide's Kubernetes part. `examples` runs its last step, which installs the agents.

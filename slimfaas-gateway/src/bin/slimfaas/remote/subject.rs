@@ -159,11 +159,22 @@ impl SubjectStatus {
     /// Like [`Self::find`], but allows for a subject that `kubectl` has only just created.
     async fn discover(gateway: &GatewayConnection, name: &str) -> Result<Self> {
         let deadline = clock::now() + DISCOVERY_TIMEOUT;
+        let mut has_noted = false;
+
         loop {
             let found = Self::find(gateway, name).await;
             let is_unknown = found.as_ref().is_err_and(anyhow::Error::is::<NotFound>);
             if !is_unknown || !gateway.is_forwarded_with_token() || clock::now() >= deadline {
                 return found;
+            }
+
+            if !has_noted {
+                note(&format!(
+                    "Waiting up to {} seconds for the gateway to find the {}.",
+                    DISCOVERY_TIMEOUT.as_secs(),
+                    described(name)
+                ));
+                has_noted = true;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -1,10 +1,12 @@
 //! Follows the pages of `deploy/examples`, on top of the quick start's installation.
 
 use anyhow::{Result, ensure};
+use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::transcript::Page;
 
 use super::agents::Agents;
 use super::cluster::ClusterAccess;
+use super::host::HostPrograms;
 use super::quick_start::QuickStart;
 
 #[test]
@@ -12,7 +14,10 @@ fn the_webhook_example_works_as_written() -> Result<()> {
     let Some(start) = QuickStart::install("webhook", ClusterAccess::Shared)? else {
         return Ok(());
     };
-    start.copy_manifest("webhook/webhook.yaml")?;
+    let Some(host) = host_programs("webhook") else {
+        return Ok(());
+    };
+    start.copy_manifest("webhook/webhook.yaml", Some(&host))?;
     start.follow(&Page::read("deploy/examples/webhook/README.md")?)
 }
 
@@ -26,19 +31,33 @@ fn the_staging_and_private_examples_work_as_written() -> Result<()> {
     let Some(mut start) = QuickStart::install("examples", ClusterAccess::Held)? else {
         return Ok(());
     };
+    let Some(host) = host_programs("examples") else {
+        return Ok(());
+    };
     start.claim(&["namespace/staging", "pod/client", "pod/intruder"])?;
-    start.copy_manifest("staging/staging.yaml")?;
-    start.copy_manifest("private/private.yaml")?;
+    start.copy_manifest("staging/staging.yaml", Some(&host))?;
+    start.copy_manifest("private/private.yaml", Some(&host))?;
 
     let private = Page::read("deploy/examples/private/README.md")?;
     let staging = Page::read("deploy/examples/staging/README.md")?;
-    let (deployment, rest) = staging.split("## 3. Let it sleep, and wake it")?;
-    let (sleep, cleanup) = rest.split("## Clean up")?;
+    let (deployment, rest) = staging.split("## 2. Let the gateway serve the namespace")?;
 
-    // The deployment and the cleanup restart the gateway, which the other example needs.
-    in_parallel(|| start.follow(&deployment), || start.add_agents())?;
-    in_parallel(|| start.follow(&sleep), || start.follow(&private))?;
-    start.follow(&cleanup)
+    // The private example needs the gateway as the quick start leaves it, which step 2 changes.
+    in_parallel(
+        || start.follow(&deployment),
+        || {
+            start.add_agents()?;
+            start.follow(&private)
+        },
+    )?;
+    start.follow(&rest)
+}
+
+/// Finds the programs that replace the examples' images. Returns `None` if the test is skipped.
+fn host_programs(test: &str) -> Option<HostPrograms> {
+    HostPrograms::find()
+        .inspect_err(|error| skip_or_fail("e2e", test, error))
+        .ok()
 }
 
 fn in_parallel(

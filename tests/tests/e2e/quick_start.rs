@@ -35,7 +35,6 @@ pub(super) struct QuickStart {
     clone: Scratch,
     /// The binaries of `slimfaas`, kubectl and Helm.
     commands: [PathBuf; 3],
-    host: HostPrograms,
 }
 
 impl QuickStart {
@@ -44,8 +43,8 @@ impl QuickStart {
         let Some(cluster) = Cluster::for_test(test, access) else {
             return Ok(None);
         };
-        let found = HostPrograms::find().and_then(|host| Ok((host, tools::find("helm")?)));
-        let Ok((host, helm)) = found.inspect_err(|error| skip_or_fail("e2e", test, error)) else {
+        let found = tools::find("helm");
+        let Ok(helm) = found.inspect_err(|error| skip_or_fail("e2e", test, error)) else {
             return Ok(None);
         };
 
@@ -61,7 +60,6 @@ impl QuickStart {
             access,
             namespace,
             clone,
-            host,
         };
 
         let (installation, _) = Page::read(GUIDE)?.split(FUNCTION_HEADING)?;
@@ -74,7 +72,7 @@ impl QuickStart {
         let (_, rest) = Page::read(GUIDE)?.split(FUNCTION_HEADING)?;
         let (function, _) = rest.split(AGENT_HEADING)?;
 
-        self.copy_manifest("hello.yaml")?;
+        self.copy_manifest("hello.yaml", None)?;
         self.follow(&function)
     }
 
@@ -94,8 +92,9 @@ impl QuickStart {
         Ok(())
     }
 
-    /// Copies a manifest of `deploy/examples`, and replaces the images that the nodes lack.
-    pub(super) fn copy_manifest(&self, path: &str) -> Result<()> {
+    /// Copies a manifest of `deploy/examples`, and replaces the images that the nodes lack. Every
+    /// image but the gateway's needs `host`.
+    pub(super) fn copy_manifest(&self, path: &str, host: Option<&HostPrograms>) -> Result<()> {
         let mut items = objects(&fs::read_to_string(deploy().join("examples").join(path))?)?;
         for object in &mut items {
             if object["metadata"]["namespace"] == NAMESPACE {
@@ -103,9 +102,9 @@ impl QuickStart {
             }
 
             if object["kind"] == "Pod" {
-                self.replace_image(&mut object["spec"])?;
+                Self::replace_image(&mut object["spec"], host)?;
             } else if let Some(pod) = object.pointer_mut("/spec/template/spec") {
-                self.replace_image(pod)?;
+                Self::replace_image(pod, host)?;
             }
         }
 
@@ -115,7 +114,7 @@ impl QuickStart {
         Ok(fs::write(copy, list.to_string())?)
     }
 
-    fn replace_image(&self, pod: &mut Value) -> Result<()> {
+    fn replace_image(pod: &mut Value, host: Option<&HostPrograms>) -> Result<()> {
         let container = &mut pod["containers"][0];
         if container["image"] == GATEWAY_IMAGE {
             container["image"] = json!("slimfaas:dev");
@@ -126,7 +125,8 @@ impl QuickStart {
         if container["command"].is_null() {
             container["command"] = container["args"].take();
         }
-        self.host.mount_into(pod)
+        let host = host.context("the image needs this machine's programs")?;
+        host.mount_into(pod)
     }
 
     /// Runs a page's commands in a new terminal.

@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process};
 use slimfaas_tests::tools;
 
 use super::cluster::{ClusterAccess, TIMEOUT, wait};
@@ -104,12 +105,6 @@ fn commands_need_no_port_forward() -> Result<()> {
 fn wake_before_apply(fixture: &Fixture) -> Result<()> {
     const NOTE: &str = "Waiting up to";
 
-    let manifest = Workload {
-        name: "late",
-        annotations: &[FUNCTION],
-        ..Workload::default()
-    }
-    .yaml();
     let mut wake = Command::new(tools::gateway_binary()?)
         .args(["wake", "late", "--no-wait", "-n", &fixture.namespace])
         .stdout(Stdio::null())
@@ -121,7 +116,11 @@ fn wake_before_apply(fixture: &Fixture) -> Result<()> {
     for line in BufReader::new(stderr).lines() {
         let line = line?;
         if line.starts_with(NOTE) {
-            fixture.apply(&manifest)?;
+            // The command is stopped meanwhile, so that a slow cluster does not exceed its wait.
+            kill_process(Pid::from_child(&wake), Signal::STOP)?;
+            let deployed = deploy_late(fixture);
+            kill_process(Pid::from_child(&wake), Signal::CONT)?;
+            deployed?;
         }
         printed.push(line);
     }
@@ -130,6 +129,23 @@ fn wake_before_apply(fixture: &Fixture) -> Result<()> {
     let notes = printed.iter().filter(|line| line.starts_with(NOTE)).count();
     ensure!(status.success() && notes == 1, "{status}: {printed:?}");
     Ok(())
+}
+
+/// Deploys the function `late`, and waits until the gateway has found it.
+fn deploy_late(fixture: &Fixture) -> Result<()> {
+    let workload = Workload {
+        name: "late",
+        annotations: &[FUNCTION],
+        ..Workload::default()
+    };
+    fixture.apply(&workload.yaml())?;
+
+    wait("the gateway finds the function", TIMEOUT, || {
+        let output = Command::new(tools::gateway_binary()?)
+            .args(["why", "late", "-n", &fixture.namespace])
+            .output()?;
+        Ok(output.status.success().then_some(()))
+    })
 }
 
 /// Follows the guide's Kubernetes part. `examples` runs its last step, which installs the agents.

@@ -54,7 +54,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum pause before a reading that a new viewer with a token causes.
 const READING_GAP: Duration = Duration::from_millis(100);
 
-/// The same without a token. It is the default interval, so that reconnecting causes no more
+/// The same without a token. It equals the default interval, at which reconnecting causes no more
 /// readings than staying connected.
 const ANONYMOUS_READING_GAP: Duration = Duration::from_secs(1);
 

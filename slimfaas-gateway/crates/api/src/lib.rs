@@ -1,8 +1,8 @@
 //! The JSON models of the gateway's HTTP API. Pure.
 //!
 //! The gateway serializes these types and the CLI deserializes them, so both agree on every name.
-//! Fields are declared in their order on the wire. The schemas of `/openapi/gateway.json` are derived
-//! from the types, so their doc comments are the reference that users read.
+//! Fields are declared in their order on the wire. The schemas of `/openapi/gateway.json` are
+//! derived from the types, so their doc comments are the reference that users read.
 //!
 //! | module | routes |
 //! |---|---|

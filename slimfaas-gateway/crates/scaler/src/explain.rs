@@ -590,6 +590,11 @@ impl ExplainInput<'_> {
             }
             (ScaleCause::SleepRequest, _) => format!("{asleep}, at an operator's request."),
             (ScaleCause::Rules, Some((decision, _))) if self.last_call.is_some() => {
+                // The replicas change before the scaler records the cause.
+                if decision.reason == Reason::SleepRequested {
+                    return format!("{asleep}, at an operator's request.");
+                }
+
                 let timeout = exactly(decision.idle_timeout);
                 format!("{asleep}, after {timeout} without a request.")
             }

@@ -538,7 +538,13 @@ pub(crate) fn calls() -> ApiSection {
     let result = with_call_state(ApiResponse::empty(
         "The status, content type, location and body that the function sent. A response without \
          `SlimFaas-Call-State` is a rejection by the gateway.",
-    ));
+    ))
+    .bytes("*/*");
+    let not_found = ApiResponse::empty(
+        "The call is unknown, has expired or is hidden. With `SlimFaas-Call-State`, the function \
+         sent this status.",
+    )
+    .bytes("*/*");
 
     let operations = vec![
         on_call(
@@ -559,8 +565,8 @@ pub(crate) fn calls() -> ApiSection {
             "Read the function's response",
         )
         .parameter(prefer_wait())
-        .rejections(&[NotFound])
         .response(202, call_status("The call has not ended."))
+        .response(404, not_found)
         .response(410, no_result)
         .default_response(result),
     ];

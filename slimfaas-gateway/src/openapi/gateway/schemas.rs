@@ -17,7 +17,11 @@ pub(super) fn generator(dialect: Dialect) -> SchemaGenerator {
     settings.definitions_path = "/components/schemas".into();
 
     // These expect plain JSON Schema, so they precede the transforms of the dialect.
-    for transform in [reflow_description, forbid_null_in_optional_fields] {
+    for transform in [
+        reflow_description,
+        remove_empty_default,
+        forbid_null_in_optional_fields,
+    ] {
         let transform = Box::new(RecursiveTransform(transform));
         settings.transforms.insert(0, transform);
     }
@@ -35,6 +39,14 @@ fn reflow_description(schema: &mut Schema) {
             .join("\n\n")
             .replace("[`", "`")
             .replace("`]", "`");
+    }
+}
+
+/// Removes `"default": ""`, which `#[serde(default)]` causes. A request with an empty value is
+/// rejected, so a client must not fill it in.
+fn remove_empty_default(schema: &mut Schema) {
+    if schema.get("default") == Some(&json!("")) {
+        schema.remove("default");
     }
 }
 

@@ -981,7 +981,8 @@ const ADVANCED_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__StatusStream__StateIntervalMilliseconds"],
         default: "1000",
-        doc: "Interval between messages of `/status-functions-stream`.",
+        doc: "Interval between messages of `/status-functions-stream`. A new viewer causes an \
+              earlier one, at most once a second without a token.",
         value: Integer(100..=60_000, |draft, n| {
             draft.config.dashboard.interval = Duration::from_millis(n)
         }),

@@ -23,7 +23,8 @@ pub(crate) enum ServiceTraffic {
     /// A Service without a selector always leads to the gateway, so the rules of the gateway's
     /// routes apply.
     Proxied,
-    /// No Service leads to the gateway.
+    /// The Service is not eligible, or not all of its EndpointSlices are written. A slice may still
+    /// lead to the gateway, so the rules of the gateway's routes apply.
     Unused,
 }
 
@@ -158,7 +159,8 @@ impl ServicePeer<'_> {
     }
 
     fn is_internal(&self, function: &Function, traffic: ServiceTraffic) -> bool {
-        let is_forwarded = self.is_proxy && traffic == ServiceTraffic::Proxied;
+        // A declared proxy counts as its workload only where the gateway stands in for the pods.
+        let is_forwarded = self.is_proxy && traffic != ServiceTraffic::Switched;
         if is_forwarded {
             return false;
         }

@@ -326,6 +326,7 @@ fn a_service_port_applies_the_rules_of_the_pods_or_of_the_gateway() {
         (&public_tcp, Switched, Caller::Gateway, Deny),
         (&private_tcp, Proxied, pod("shop", "web"), AllowAll),
         (&private_tcp, Proxied, pod("bank", "web"), Deny),
+        (&private_tcp, Unused, pod("shop", "web"), AllowAll),
     ];
     for (row, (function, traffic, caller, expected)) in cases.into_iter().enumerate() {
         let access = decide_access(function, traffic, &peer(&caller));
@@ -338,6 +339,7 @@ fn a_service_port_applies_the_rules_of_the_pods_or_of_the_gateway() {
         ..peer(&ingress)
     };
     assert_eq!(decide_access(&private_tcp, Proxied, &proxy), Deny);
+    assert_eq!(decide_access(&private_tcp, Unused, &proxy), Deny);
     assert_eq!(decide_access(&private_tcp, Switched, &proxy), AllowAll);
 }
 

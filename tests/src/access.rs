@@ -20,15 +20,18 @@ pub enum Caller {
     Job,
     Untrusted,
     OtherNamespace,
-    /// A pod of the function's namespace that is declared as a proxy.
+    /// A pod of the function's namespace that is declared as a proxy by its address.
     Proxy,
+    /// A pod of the function's namespace, in a network that is declared as one of proxies. It sends
+    /// `X-Forwarded-For`.
+    NetworkProxy,
     /// A page of another origin, in a browser of the workload `worker`.
     Page,
     /// A process in the gateway's own pod, such as a sidecar.
     Sidecar,
 }
 
-pub const CALLERS: [Caller; 9] = [
+pub const CALLERS: [Caller; 10] = [
     Caller::Outside,
     Caller::Web,
     Caller::Worker,
@@ -36,6 +39,7 @@ pub const CALLERS: [Caller; 9] = [
     Caller::Untrusted,
     Caller::OtherNamespace,
     Caller::Proxy,
+    Caller::NetworkProxy,
     Caller::Page,
     Caller::Sidecar,
 ];
@@ -56,6 +60,7 @@ impl Caller {
             Self::OtherNamespace => 13,
             Self::Proxy => 14,
             Self::Job => 15,
+            Self::NetworkProxy => 17,
             Self::Outside => 99,
         }
     }
@@ -196,8 +201,10 @@ impl Way {
         // A function with a private path that its pods do not guard has no switched Service.
         let stands_in_for_pods = self.port == Port::SwitchedService && rules != Rules::PrivatePath;
         let caller = match caller {
-            Caller::Page | Caller::Proxy if stands_in_for_pods => Caller::Worker,
-            Caller::Page if self.protocol == Protocol::Tcp => Caller::Worker,
+            Caller::Page | Caller::Proxy | Caller::NetworkProxy if stands_in_for_pods => {
+                Caller::Worker
+            }
+            Caller::Page | Caller::NetworkProxy if self.protocol == Protocol::Tcp => Caller::Worker,
             caller => caller,
         };
 

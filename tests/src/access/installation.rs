@@ -102,6 +102,7 @@ fn add_callers(api: &ApiServer) {
             Caller::OtherNamespace.host(),
         ),
         pod("demo", "DaemonSet", "balancer", Caller::Proxy.host()),
+        pod("demo", "DaemonSet", "edge", Caller::NetworkProxy.host()),
         pod("demo", "Job", "report", Caller::Job.host()),
         untrusted,
     ] {
@@ -154,6 +155,9 @@ fn credentials(caller: Caller, port: Port, role: Role) -> String {
     };
     if caller == Caller::Page {
         headers += "Origin: https://evil.example\r\n";
+    }
+    if caller == Caller::NetworkProxy {
+        headers += "X-Forwarded-For: 192.0.2.7\r\n";
     }
     if port == Port::Dashboard {
         headers += "SlimFaas-Dashboard: 1\r\n";
@@ -216,7 +220,7 @@ impl Installation {
             .set("SlimFaas__ViewerTokenFile", file("viewer").display())
             .set("SlimFaas__Services__Ports", service_ports)
             .set("SlimFaas__FunctionDomains", "apps.example")
-            .set("SlimFaas__TrustedProxies", "127.0.0.14")
+            .set("SlimFaas__TrustedProxies", "127.0.0.14,127.0.0.16/30")
             .set("SlimFaas__Queue__CallbackNetworks", "127.0.0.0/8")
             .start_ready()?;
         gateway.wait_for_metric("slimfaas_store_version", &[], 3)?;

@@ -130,9 +130,13 @@ fn records_follow_the_rule_at_their_intake_and_at_their_delivery() -> Result<()>
     for rules in RULES {
         installation.apply(rules)?;
 
-        // A connector is no browser.
         let mut connectors = Vec::new();
-        for caller in CALLERS.into_iter().filter(|caller| *caller != Caller::Page) {
+        for caller in CALLERS {
+            // A connector sends neither `Origin` nor `X-Forwarded-For`.
+            if matches!(caller, Caller::Page | Caller::NetworkProxy) {
+                continue;
+            }
+
             let connector = start_connector(&broker, &installation, caller, rules)?;
             connectors.push((caller, connector));
         }

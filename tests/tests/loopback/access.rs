@@ -135,13 +135,15 @@ fn check_immediate_ways(mut installation: Installation, ways: &[Way]) -> Result<
     for rules in RULES {
         installation.apply(rules)?;
         for way in ways {
-            // The leader withdraws this Service. Until then, the result depends on the function's
-            // protocol.
-            if way.name == SWITCHED_TCP.name && rules == Rules::PrivatePath {
-                continue;
-            }
+            // The leader withdraws this Service. Until then, the function's protocol decides whether
+            // an admitted caller is served. All other callers must be denied.
+            let is_withdrawn = way.name == SWITCHED_TCP.name && rules == Rules::PrivatePath;
 
             for caller in CALLERS {
+                if is_withdrawn && way.admits(caller, rules) {
+                    continue;
+                }
+
                 let path = format!("/admin/{rules:?}/{caller:?}/{}", way.name);
                 if installation.call(caller, way, &path)? {
                     succeeded.insert(path.clone());
@@ -191,7 +193,12 @@ fn reports_need_an_internal_caller_that_is_no_proxy() -> Result<()> {
         is_accepted(Caller::Outside, "")
     })?;
     assert!(!is_accepted(Caller::Outside, forwarded)?);
-    for caller in [Caller::Untrusted, Caller::Proxy, Caller::Page] {
+    for caller in [
+        Caller::Untrusted,
+        Caller::Proxy,
+        Caller::NetworkProxy,
+        Caller::Page,
+    ] {
         assert!(!is_accepted(caller, "")?, "{caller:?}");
     }
     Ok(())

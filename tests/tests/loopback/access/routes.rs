@@ -4,18 +4,30 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use serde_json::json;
+use serde_json::{Value, json};
 use slimfaas_tests::access::Role::{Administrator, Anonymous, Viewer};
 use slimfaas_tests::access::{CALLERS, Caller, Installation, Port, RULES, Role, Rules, may_call};
 
 use self::Audience::{
-    FunctionCallers, Internal, JobCallers, Namespace, Operators, PathCallers, Public,
+    Everyone, FunctionCallers, Internal, JobCallers, JobOwner, Namespace, Operators, PathCallers,
+    Public,
 };
-use crate::loopback::client::{self, wait_until};
+use crate::loopback::client::{self, Answer, wait_until};
+
+/// The caller that creates the calls, runs and schedules on which the routes act.
+const OWNER: Caller = Caller::Outside;
+
+/// The value of `SlimFaas__HidePrivateFunctions`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PrivateFunctions {
+    Shown,
+    Hidden,
+}
 
 /// The callers that need no token for a route of the gateway's port.
 #[derive(Clone, Copy)]
 enum Audience {
+    Everyone,
     /// All callers, if the function is public.
     Public,
     /// The callers of the function's root.
@@ -23,6 +35,8 @@ enum Audience {
     /// The callers of the paths below `/admin`.
     PathCallers,
     JobCallers,
+    /// The job's internal callers, and its caller [`OWNER`].
+    JobOwner,
     /// The callers that a private path would admit.
     Internal,
     /// The callers that are internal to any function.
@@ -34,6 +48,8 @@ enum Audience {
 impl Audience {
     fn includes(self, caller: Caller, rules: Rules) -> bool {
         match (self, rules.at_root()) {
+            (Everyone, _) => true,
+            (JobOwner, _) if caller == OWNER => JobCallers.includes(caller, rules),
             (Public, root) => may_call(Caller::Outside, root),
             (FunctionCallers, root) => may_call(caller, root),
             (PathCallers, _) => may_call(caller, rules),
@@ -41,7 +57,7 @@ impl Audience {
                 may_call(caller, Rules::Private)
             }
             (JobCallers | Internal, root) => may_call(caller, root),
-            (Namespace, _) => may_call(caller, Rules::Private),
+            (JobOwner | Namespace, _) => may_call(caller, Rules::Private),
             (Operators, _) => false,
         }
     }
@@ -70,8 +86,12 @@ const WAKE: Roles = Roles {
     gateway: Some(Viewer),
     dashboard: Some(Administrator),
 };
-/// The dashboard's port has another page at `/`.
-const LANDING_PAGE: Roles = Roles {
+/// Only on the dashboard's port does a token make its holder an internal caller.
+const CALL: Roles = Roles {
+    gateway: None,
+    dashboard: Some(Administrator),
+};
+const NO_ROLE: Roles = Roles {
     gateway: None,
     dashboard: None,
 };
@@ -80,9 +100,11 @@ const STORE: Roles = Roles {
     dashboard: None,
 };
 
+#[derive(Clone, Copy)]
 struct Route {
-    /// The method and the target, in which `{id}` stands for a queued request.
+    /// The method and the target, with the placeholders of [`create_subject`].
     line: &'static str,
+    body: &'static str,
     /// Text in the response that only a caller with access gets.
     proof: &'static str,
     audience: Audience,
@@ -92,6 +114,7 @@ struct Route {
 const fn route(line: &'static str, proof: &'static str, audience: Audience, roles: Roles) -> Route {
     Route {
         line,
+        body: "",
         proof,
         audience,
         roles,
@@ -100,22 +123,38 @@ const fn route(line: &'static str, proof: &'static str, audience: Audience, role
 
 const OK: &str = "HTTP/1.1 200";
 const DONE: &str = "HTTP/1.1 204";
+const ACCEPTED: &str = "HTTP/1.1 202";
 const APP: &str = r#""app""#;
 
 const STREAM: &str = "GET /status-functions-stream";
 const DOCUMENT: &str = "GET /openapi.json";
+const WAKE_FORM: &str = "POST /?wake=app";
 const OPERATION: &str = "/function/app/admin/listed";
+const SCHEDULE: &str = r#"{"Schedule": "0 0 29 2 *"}"#;
 
+/// The routes that are open to every caller, unless private functions are hidden.
 #[rustfmt::skip]
-const ROUTES: &[Route] = &[
-    route("GET /", ">app<", Public, LANDING_PAGE),
-    route(STREAM, APP, Public, STATUS),
-    route(DOCUMENT, OPERATION, PathCallers, STATUS),
+const HIDEABLE_ROUTES: &[Route] = &[
     route("GET /status-functions", APP, FunctionCallers, STATUS),
     route("GET /status-function/app", OK, FunctionCallers, STATUS),
     route("GET /metrics", OK, Operators, STATUS),
     route("POST /wake-function/app", DONE, FunctionCallers, WAKE),
+    route("GET /jobs/status", "export", JobCallers, STATUS),
+    route("GET /job/export", OK, JobCallers, STATUS),
+];
+
+#[rustfmt::skip]
+const ROUTES: &[Route] = &[
+    // The dashboard's port has another page at `/`.
+    route("GET /", ">app<", Public, NO_ROLE),
+    route(WAKE_FORM, "HTTP/1.1 303", Public, CALL),
+    route(STREAM, APP, Public, STATUS),
+    route(DOCUMENT, OPERATION, PathCallers, STATUS),
+    route("POST /wake-functions", DONE, Everyone, WAKE),
     route("GET /debug/store", OK, Namespace, STATUS),
+    route("POST /debug/promql/eval", OK, Namespace, STATUS).with_body(r#"{"query": "1"}"#),
+    // An agent would get 400 for the empty report.
+    route("POST /agent/report", "HTTP/1.1 400", Operators, NO_ROLE),
     route("GET /status-group/shop", OK, Operators, STATUS),
     route("POST /wake-group/shop", DONE, Operators, ADMINISTER),
     // `SlimFaas/ReplicasMin` forbids the sleep.
@@ -131,16 +170,55 @@ const ROUTES: &[Route] = &[
     route("GET /async-functions/-/elements/{id}", OK, Operators, READ),
     route("GET /async-functions/app/clients", OK, Internal, ADMINISTER),
     route("POST /async-functions/app/dead-letters/replay", OK, Internal, ADMINISTER),
+    route("DELETE /async-functions/app/elements/{id}", DONE, Internal, ADMINISTER),
+    route("DELETE /async-functions/app/queue", OK, Internal, ADMINISTER),
+    route("DELETE /async-functions/app/dead-letters", OK, Internal, ADMINISTER),
+    route("DELETE /async-functions/app/clients/192.0.2.1", OK, Internal, ADMINISTER),
+    route("DELETE /async-functions/app/clients", OK, Internal, ADMINISTER),
+    route("POST /async-functions/app/resume", DONE, Internal, ADMINISTER),
+    route("POST /async-functions/app/pause", DONE, Internal, ADMINISTER),
+    route("GET {call}", OK, PathCallers, CALL),
+    route("GET {call}/result", ACCEPTED, PathCallers, CALL),
+    route("DELETE {call}", OK, PathCallers, CALL),
+    route("POST /async-function-callback/app/unknown/success", OK, Internal, CALL),
     route("GET /data/dead-letters", APP, Internal, ADMINISTER),
+    route("GET /data/dead-letters/-/metrics", APP, Internal, ADMINISTER),
     route("GET /data/dead-letters/app/messages", OK, Internal, ADMINISTER),
-    route("GET /jobs/status", "export", JobCallers, STATUS),
-    route("GET /job/export", OK, JobCallers, STATUS),
+    route("POST /job/export", ACCEPTED, JobCallers, ADMINISTER).with_body("{}"),
+    route("GET /job/export/{run}/logs", OK, JobCallers, ADMINISTER),
+    route("DELETE /job/export/{run}", OK, JobOwner, ADMINISTER),
+    route("DELETE /job/export?client=192.0.2.1", OK, Operators, ADMINISTER),
     route("GET /job-schedules/export", OK, JobCallers, ADMINISTER),
+    route("POST /job-schedules/export", "HTTP/1.1 201", JobCallers, ADMINISTER).with_body(SCHEDULE),
+    route("DELETE /job-schedules/export/{schedule}", DONE, JobOwner, ADMINISTER),
+    route("DELETE /job-schedules/export?client=192.0.2.1", OK, Operators, ADMINISTER),
     route("GET /store/status", OK, Operators, STORE),
+    route("GET /store/backup", OK, Operators, STORE),
 ];
 
+fn routes(private_functions: PrivateFunctions) -> Vec<Route> {
+    let mut routes = HIDEABLE_ROUTES.to_vec();
+    if private_functions == PrivateFunctions::Shown {
+        for route in &mut routes {
+            route.audience = Everyone;
+        }
+    }
+
+    routes.extend(ROUTES);
+    routes
+}
+
 impl Route {
+    const fn with_body(self, body: &'static str) -> Self {
+        Self { body, ..self }
+    }
+
     fn admits(&self, caller: Caller, rules: Rules, port: Port, role: Role) -> bool {
+        // The landing page wakes no private function, even for an administrator.
+        if self.line == WAKE_FORM && !Public.includes(caller, rules) {
+            return false;
+        }
+
         let has_role = |lowest: Option<Role>| lowest.is_some_and(|lowest| role >= lowest);
         if port == Port::Dashboard {
             has_role(self.roles.dashboard)
@@ -150,6 +228,44 @@ impl Route {
     }
 }
 
+/// Returns the part of a request that follows its credentials.
+fn head_and_body(body: &str) -> String {
+    let length = body.len();
+    format!("Host: slimfaas\r\nContent-Length: {length}\r\n\r\n{body}")
+}
+
+/// Creates the queued request (`{id}`, `{call}`), the `{run}` or the `{schedule}` that a line needs,
+/// and returns the line without its placeholder.
+fn create_subject(installation: &Installation, line: &str) -> Result<String> {
+    let create = |line: &str, body: &str| -> Result<Answer> {
+        let rest = head_and_body(body);
+        installation
+            .begin(OWNER, Port::Dashboard, Administrator, line, &rest)?
+            .answer()
+    };
+
+    if line.contains("{id}") || line.contains("{call}") {
+        let queued = create("POST /async-function/app/admin/held", "")?;
+        let id = queued.header("slimfaas-element-id").context("no id")?;
+        let location = queued.header("location").context("no Location")?;
+        return Ok(line.replace("{id}", id).replace("{call}", location));
+    }
+
+    for (placeholder, creation, body) in [
+        ("{run}", "POST /job/export", "{}"),
+        ("{schedule}", "POST /job-schedules/export", SCHEDULE),
+    ] {
+        if line.contains(placeholder) {
+            let created: Value = serde_json::from_slice(&create(creation, body)?.body)?;
+            let id = created["Id"]
+                .as_str()
+                .with_context(|| created.to_string())?;
+            return Ok(line.replace(placeholder, id));
+        }
+    }
+    Ok(line.to_owned())
+}
+
 /// Returns the head of a response with its body, or with the first event of its stream.
 fn read(
     installation: &Installation,
@@ -157,8 +273,9 @@ fn read(
     port: Port,
     role: Role,
     line: &str,
+    body: &str,
 ) -> Result<String> {
-    let mut connection = installation.begin(caller, port, role, line, "Host: slimfaas\r\n\r\n")?;
+    let mut connection = installation.begin(caller, port, role, line, &head_and_body(body))?;
     if line != STREAM {
         let answer = connection.answer()?;
         return Ok(answer.head.clone() + &answer.text());
@@ -177,53 +294,89 @@ fn read(
 
 fn wait_until_shown(installation: &Installation, line: &str, expected: &str) -> Result<()> {
     wait_until(expected, Duration::from_secs(60), || {
-        let text = read(installation, Caller::Outside, Port::Gateway, Viewer, line)?;
+        let text = read(
+            installation,
+            Caller::Outside,
+            Port::Gateway,
+            Viewer,
+            line,
+            "",
+        )?;
         Ok(text.contains(expected))
     })
 }
 
-fn check_routes(port: Port) -> Result<()> {
+/// Returns the requests for each route. A token is tried by every caller under the strictest rules,
+/// and by one caller under the others.
+fn requesters(rules: Rules) -> Vec<(Caller, Role)> {
+    let mut requesters = Vec::new();
+    for caller in CALLERS {
+        requesters.push((caller, Anonymous));
+        if rules == Rules::PrivateWithoutWeb || caller == Caller::Untrusted {
+            requesters.extend([(caller, Viewer), (caller, Administrator)]);
+        }
+    }
+    requesters
+}
+
+fn check_routes(
+    port: Port,
+    private_functions: PrivateFunctions,
+    all_rules: &[Rules],
+) -> Result<()> {
     let annotations = json!({"SlimFaas/OpenApi": "/openapi.json", "SlimFaas/Group": "shop"});
     let mut installation = Installation::start_with(annotations)?;
     let gateway = &mut installation.gateway;
-    gateway.restart_with("SlimFaas__HidePrivateFunctions", "true")?;
+    if private_functions == PrivateFunctions::Hidden {
+        gateway.restart_with("SlimFaas__HidePrivateFunctions", "true")?;
+    }
     // An anonymous viewer waits up to this interval for its first state.
     gateway.restart_with("SlimFaas__StatusStream__StateIntervalMilliseconds", "100")?;
 
     installation.administer("POST /async-functions/app/pause")?;
-    let queued = installation.administer("POST /async-function/app/held")?;
-    let id = queued.header("slimfaas-element-id").context("no id")?;
 
     let mut failures = Vec::new();
-    for rules in RULES {
+    for &rules in all_rules {
         installation.apply(rules)?;
         installation.apply_job(rules)?;
         wait_until_shown(&installation, STREAM, &installation.revision_marker())?;
         wait_until_shown(&installation, DOCUMENT, OPERATION)?;
 
-        for route in ROUTES {
-            let line = route.line.replace("{id}", id);
-            for role in [Anonymous, Viewer, Administrator] {
-                for caller in CALLERS {
-                    let text = read(&installation, caller, port, role, &line)?;
-                    if text.contains(route.proof) != route.admits(caller, rules, port, role) {
-                        failures.push(format!("{line} {rules:?}/{caller:?}/{role:?}: {text:.12}"));
-                    }
+        for route in routes(private_functions) {
+            let mut line = create_subject(&installation, route.line)?;
+            for (caller, role) in requesters(rules) {
+                let text = read(&installation, caller, port, role, &line, route.body)?;
+                let is_admitted = text.contains(route.proof);
+                if is_admitted != route.admits(caller, rules, port, role) {
+                    failures.push(format!("{line} {rules:?}/{caller:?}/{role:?}: {text:.12}"));
+                }
+
+                if is_admitted && line.starts_with("DELETE") {
+                    line = create_subject(&installation, route.line)?;
                 }
             }
         }
     }
 
-    assert_eq!(failures, [""; 0]);
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
     Ok(())
 }
 
 #[test]
 fn routes_of_the_gateway_follow_the_rule_or_need_a_token() -> Result<()> {
-    check_routes(Port::Gateway)
+    check_routes(Port::Gateway, PrivateFunctions::Hidden, &RULES)
+}
+
+#[test]
+fn by_default_only_status_wake_and_metrics_are_open_to_every_caller() -> Result<()> {
+    check_routes(
+        Port::Gateway,
+        PrivateFunctions::Shown,
+        &[Rules::PrivateWithoutWeb],
+    )
 }
 
 #[test]
 fn routes_of_the_dashboard_need_a_token_from_every_caller() -> Result<()> {
-    check_routes(Port::Dashboard)
+    check_routes(Port::Dashboard, PrivateFunctions::Shown, &RULES)
 }

@@ -286,7 +286,10 @@ const OPTIONS: &[EnvOption] = &[
               requests from these proxies, the client is the last address of `X-Forwarded-For`; \
               otherwise all clients behind a proxy count as one. The header never makes a caller \
               internal. All requests from a listed address are external, and so are those from a \
-              listed network that have a [forwarding header](kubernetes.md#proxies).",
+              listed network that have a [forwarding header](kubernetes.md#proxies), which a TCP \
+              connection never has. This protects only the gateway's routes and Services without \
+              a selector. For other Services and pod addresses, the proxy's pods need \
+              `SlimFaas/DefaultTrust: Untrusted`.",
         value: List(
             "IP addresses and networks, separated by commas",
             |draft, text| set(&mut draft.config.trusted_proxies, values::networks(text)),

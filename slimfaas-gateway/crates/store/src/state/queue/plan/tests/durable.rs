@@ -11,6 +11,9 @@ use crate::state::queue::call::{
 };
 use crate::state::queue::command::NewCall;
 
+/// The result of a command that starts or releases nothing.
+const NONE: [u8; 0] = [];
+
 const SECRET: CallSecret = CallSecret { bytes: [7; 16] };
 const TTL_MS: u64 = 10_000;
 const FILE: BodyFile = BodyFile {
@@ -212,14 +215,14 @@ fn delayed_call_is_not_pending_and_holds_its_ordering_key() {
     let first = submit(1, starting(Start::After(500), ordered(1)));
     let second = submit(2, starting(Start::At(900), ordered(1)));
 
-    assert_eq!(machine.started(100, first), []);
-    assert_eq!(machine.started(100, second), []);
+    assert_eq!(machine.started(100, first), NONE);
+    assert_eq!(machine.started(100, second), NONE);
     assert_eq!(machine.of("a").pending(), 0);
     assert_eq!(machine.of("a").deferred(), 2);
 
-    assert_eq!(machine.started(599, Command::Due), []);
+    assert_eq!(machine.started(599, Command::Due), NONE);
     assert_eq!(machine.started(600, Command::Due), [1]);
-    assert_eq!(machine.started(700, complete(1, 1, 200)), []);
+    assert_eq!(machine.started(700, complete(1, 1, 200)), NONE);
     assert_eq!(machine.started(900, Command::Due), [2]);
 }
 
@@ -230,12 +233,12 @@ fn retry_blocks_an_ordering_key_and_a_dead_letter_releases_it() {
         .map(|(number, key)| machine.started(0, submit(number, ordered(key))));
     assert_eq!(started, [vec![1], vec![], vec![3], vec![]]);
 
-    assert_eq!(machine.started(0, complete(1, 1, 500)), []);
+    assert_eq!(machine.started(0, complete(1, 1, 500)), NONE);
     assert_eq!(machine.started(200, Command::Due), [1]);
     assert_eq!(machine.started(200, complete(1, 2, 400)), [2]);
 
     // A replay goes to the end of the line, and does not change the result.
-    assert_eq!(machine.started(200, Command::Replay(id(1))), []);
+    assert_eq!(machine.started(200, Command::Replay(id(1))), NONE);
     assert_eq!(machine.started(200, complete(2, 1, 200)), [4]);
     assert_eq!(machine.started(200, complete(4, 1, 200)), [1]);
     machine.apply(200, complete(1, 3, 200));
@@ -248,7 +251,7 @@ fn cancelled_attempt_keeps_its_slot_and_is_not_retried() {
     machine.apply(0, submit(1, kept()));
     machine.apply(0, submit(2, kept()));
 
-    assert_eq!(machine.started(0, Command::Cancel(id(1))), []);
+    assert_eq!(machine.started(0, Command::Cancel(id(1))), NONE);
     assert_eq!(machine.started(0, complete(1, 1, 500)), [2]);
     assert_eq!(machine.outcome(1), Some(CallOutcome::Cancelled));
     assert_eq!(machine.of("a").waiting, 0);
@@ -284,7 +287,7 @@ fn result_and_callback_each_own_a_file() {
     assert_eq!(machine.started(200, finish(1, 2, 201, files(20))), [21]);
     assert_eq!(
         machine.released(200, finish(1, 2, 201, files(20))),
-        [],
+        NONE,
         "a repeated command"
     );
 

@@ -7,6 +7,7 @@
 #   docker build --file deploy/docker/Dockerfile --target slimfaas-example --tag slimfaas-example .
 #
 # `--platform linux/amd64` or `--platform linux/arm64` selects the architecture. The build cross-compiles, and needs no emulator.
+# For that, Debian 12's buildah also needs the machine's own platform, as in `--build-arg BUILDPLATFORM=linux/amd64`.
 
 FROM --platform=$BUILDPLATFORM rust:1.95.0-slim-bookworm AS toolchain
 # The cache mount at /cache keeps downloaded and compiled dependencies between builds.

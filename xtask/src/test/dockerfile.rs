@@ -142,6 +142,11 @@ impl ImageBuilder {
         build
             .args(["build", "--isolation=chroot", "--layers", "--pull-never"])
             .arg(format!("--platform=linux/{}", self.architecture.name()))
+            // Debian 12's buildah does not define this argument.
+            .arg(format!(
+                "--build-arg=BUILDPLATFORM=linux/{}",
+                Architecture::HOST.name()
+            ))
             .arg(format!("--output=type=local,dest={}", root.display()))
             .args(["--file", DOCKERFILE, "--target", image])
             .args(["--tag", &reference, "."]);

@@ -35,7 +35,7 @@ ENV CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
 COPY . .
 RUN --mount=type=cache,id=slimfaas,target=/cache,sharing=locked \
     cpu=$(dpkg-architecture --host-arch $TARGETARCH --query DEB_HOST_GNU_CPU) \
-    && export CC=$cpu-linux-gnu-gcc CXX=$cpu-linux-gnu-g++ \
+    && export CC=$cpu-linux-gnu-gcc CXX=$cpu-linux-gnu-g++ HOST_CC=gcc HOST_CXX=g++ \
     && export PKG_CONFIG_ALLOW_CROSS=1 PKG_CONFIG_LIBDIR=/usr/lib/$cpu-linux-gnu/pkgconfig \
     && find slimfaas-gateway slimfaas-ebpf -type f -exec touch {} + \
     && cargo build --release --locked --target $cpu-unknown-linux-gnu \

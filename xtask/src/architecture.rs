@@ -86,12 +86,15 @@ impl Architecture {
             .replace('-', "_");
         let libraries = format!("/usr/lib/{}-linux-gnu/pkgconfig", self.cpu());
 
-        // librdkafka's configure script ignores the variables that name a target.
+        // librdkafka's configure script reads only `CC` and `CXX`. Macros and build scripts that
+        // contain C still need the host's compiler.
         build
             .args(["--target", &target])
             .env(linker, self.tool("gcc"))
             .env("CC", self.tool("gcc"))
             .env("CXX", self.tool("g++"))
+            .env("HOST_CC", "gcc")
+            .env("HOST_CXX", "g++")
             .env("PKG_CONFIG_ALLOW_CROSS", "1")
             .env("PKG_CONFIG_LIBDIR", libraries);
     }

@@ -68,8 +68,10 @@ pub(crate) struct TestOptions {
 enum SoakPart {
     /// Security advisories of all dependencies
     Advisories,
-    /// Every image of the Dockerfile, for both architectures; needs root
-    Dockerfile,
+    /// Every image of the Dockerfile, for amd64; needs root
+    DockerfileAmd64,
+    /// Every image of the Dockerfile, for arm64; needs root
+    DockerfileArm64,
     /// libFuzzer, for five minutes per target
     Fuzzing,
     /// 2,000 simulated clusters
@@ -318,12 +320,15 @@ fn run_soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> 
             SoakPart::Advisories => {
                 steps.run("advisories", |step| deny(step, &["advisories"]));
             }
-            SoakPart::Dockerfile => {
-                for architecture in Architecture::ALL {
-                    steps.run(&format!("Dockerfile for {}", architecture.name()), |step| {
-                        dockerfile::check(step, &runner, architecture)
-                    });
-                }
+            SoakPart::DockerfileAmd64 => {
+                steps.run("Dockerfile for amd64", |step| {
+                    dockerfile::check(step, &runner, Architecture::Amd64)
+                });
+            }
+            SoakPart::DockerfileArm64 => {
+                steps.run("Dockerfile for arm64", |step| {
+                    dockerfile::check(step, &runner, Architecture::Arm64)
+                });
             }
             SoakPart::Fuzzing => {
                 steps.run("fuzzing", |step| fuzz(step, &targets.fuzz_targets));

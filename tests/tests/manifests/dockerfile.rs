@@ -1,7 +1,7 @@
 //! Checks the Dockerfile without building it: its commands name existing packages, and every file
 //! that it copies or starts is produced by an earlier instruction.
 //!
-//! `cargo xtask test --soak dockerfile` builds and runs the images.
+//! `cargo xtask test --soak dockerfile-amd64` builds and runs the images.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;

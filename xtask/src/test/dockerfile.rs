@@ -1,5 +1,5 @@
-//! `cargo xtask test --soak dockerfile`: builds every image of the Dockerfile for both
-//! architectures, and runs tests against them.
+//! `cargo xtask test --soak dockerfile-amd64 dockerfile-arm64`: builds every image of the
+//! Dockerfile, and runs tests against them.
 //!
 //! It uses buildah, and the base images that `xtask/stand-ins.sh` makes, so it needs neither a
 //! Docker engine nor a registry. The images and the build cache stay in the target directory.

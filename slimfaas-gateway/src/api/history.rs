@@ -8,7 +8,7 @@ use slimfaas_platform::clock;
 use slimfaas_proxy::ApiRequest;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_scaler::explain;
+use slimfaas_scaler::{dependency_problems, explain};
 
 use super::access;
 use super::message::json;
@@ -32,6 +32,12 @@ pub(super) fn handle(
         None
     };
 
+    let dependency_problems = dependency_problems(view.functions(), &*api.orchestrator)
+        .into_iter()
+        .filter(|(owner, _)| owner == id)
+        .map(|(_, problem)| problem)
+        .collect();
+
     Ok(json(&FunctionHistory {
         name: id.name.to_string(),
         namespace: id.namespace.to_string(),
@@ -42,6 +48,7 @@ pub(super) fn handle(
         group,
         demand: history.demand(id).map(|demand| explain::demanded(&demand)),
         triggers: function.live.triggers().triggers.clone(),
+        dependency_problems,
         protection: function.live.protection.status(),
         denied: function.live.protection.denied(now_ms),
         steps: views::last_hour(&history.steps(id), now_ms),

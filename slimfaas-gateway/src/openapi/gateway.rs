@@ -16,7 +16,8 @@ use self::operation::{Components, TOKEN_SCHEME};
 use super::parts::{Dialect, Object};
 
 const DESCRIPTION: &str = "\
-    The routes that the gateway answers itself. `/openapi.json` describes the calls of functions. \
+    The routes that the gateway answers itself. A request to `/function/{name}/...` calls a \
+    function, and one to `/async-function/{name}/...` is queued: `/openapi.json` describes those. \
     Each path may end with one slash, and a method that a path does not support gets 405.";
 
 /// Returns the document.

@@ -224,3 +224,26 @@ fn names_denied_callers_and_ignores_forged_agent_reports() -> Result<()> {
     );
     Ok(())
 }
+
+#[test]
+fn why_names_a_missing_dependency_before_any_call() -> Result<()> {
+    const LONELY: &str = r#"  lonely:
+    command: ["${SLIMFAAS_EXE}", example-function]
+    annotations: { SlimFaas/Function: "true", SlimFaas/DependsOn: absent }
+"#;
+    let dir = Scratch::new("why")?;
+    let gateway = gateway(&dir, LONELY)?;
+
+    let mut why = Command::new(tools::gateway_binary()?);
+    why.args(["why", "lonely", "--url"])
+        .arg(format!("http://{}", gateway.address))
+        .arg("--token-file")
+        .arg(dir.path().join("token"));
+    let (succeeded, text) = run("why", &mut why, LIMIT, dir.path())?;
+
+    assert!(
+        succeeded && text.contains("Check DependsOn: no workload absent"),
+        "{text}"
+    );
+    Ok(())
+}

@@ -2,6 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use slimfaas_model::problem::Problem;
 use slimfaas_model::status::{DeniedCaller, FunctionState, ProtectionStatus};
 use slimfaas_model::trigger::TriggerStatus;
 
@@ -32,6 +33,9 @@ pub struct FunctionHistory {
     /// Triggers of `SlimFaas/Scale`, on the gateway that evaluates them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub triggers: Vec<TriggerStatus>,
+    /// Dependencies that do not exist or form a cycle.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dependency_problems: Vec<Problem>,
     /// The state of the pods' guards, if the function wants them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protection: Option<ProtectionStatus>,

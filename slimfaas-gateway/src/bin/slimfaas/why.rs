@@ -85,6 +85,9 @@ impl WhyPage {
         self.push_title(name, history.state, history.state.as_str());
         self.push_paragraph(&history.reason);
         self.push_failing_triggers(&history.triggers);
+        for problem in history.dependency_problems.iter().take(ITEMS_MAX) {
+            self.push_paragraph(&format!("Check {problem}."));
+        }
 
         if let Some(group) = &history.group {
             self.text.push('\n');
@@ -305,6 +308,7 @@ mod tests {
             group: None,
             demand: None,
             triggers: Vec::new(),
+            dependency_problems: Vec::new(),
             protection: None,
             denied: Vec::new(),
             steps: Vec::new(),

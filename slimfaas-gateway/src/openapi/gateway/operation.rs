@@ -145,7 +145,10 @@ impl SharedRejection {
             ),
             Self::NotFound => (
                 404,
-                ApiResponse::empty("The resource does not exist, or is hidden from the caller."),
+                ApiResponse::empty(
+                    "The resource does not exist, or the caller lacks the permission or the token \
+                     for it.",
+                ),
             ),
             Self::TooManyRequests => (429, retry("A limit of the store is reached.")),
             Self::Unavailable => (

@@ -581,7 +581,11 @@ pub(crate) fn calls() -> ApiSection {
 fn on_call(route: &'static str, id: &'static str, summary: &'static str) -> Operation {
     Operation::new(route, id, summary)
         .permission(Permission::CallSecret)
-        .parameter(path("call", "The last segment of the 202's `Location`."))
+        .parameter(path(
+            "call",
+            "The last segment of the `Location` in the 202 of `/async-function/{name}/...`. Only \
+             a function with the annotation `SlimFaas/ResultTtlSeconds` keeps results.",
+        ))
 }
 
 fn call_status(description: &'static str) -> ApiResponse {

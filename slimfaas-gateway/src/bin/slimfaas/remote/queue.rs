@@ -113,8 +113,8 @@ pub(super) async fn run(
     match command {
         QueueCommand::Show(request) => client.show(&request).await,
         QueueCommand::DeadLetters(name) => client.list_dead_letters(&name).await,
-        QueueCommand::Pause(name) => client.post(&name, "/pause", "paused").await,
-        QueueCommand::Resume(name) => client.post(&name, "/resume", "resumed").await,
+        QueueCommand::Pause(name) => client.switch(&name, "/pause", "paused").await,
+        QueueCommand::Resume(name) => client.switch(&name, "/resume", "resumed").await,
         QueueCommand::Clients(name) => client.list_clients(&name).await,
         QueueCommand::Purge(arguments) => client.purge(&arguments).await,
         QueueCommand::Cancel(request) => {
@@ -260,32 +260,46 @@ impl QueueClient<'_> {
         }
     }
 
+    /// Pauses or resumes a queue, and prints `confirmation`.
+    async fn switch(&self, name: &FunctionName, rest: &str, confirmation: &str) -> Result<()> {
+        let path = name.path(ROUTE, rest);
+        self.change(Method::POST, &path, &name.subject(), confirmation)
+            .await
+    }
+
     async fn post(&self, name: &FunctionName, rest: &str, confirmation: &str) -> Result<()> {
-        self.change(Method::POST, name, rest, confirmation).await
+        let path = name.path(ROUTE, rest);
+        self.change(Method::POST, &path, &request_subject(name), confirmation)
+            .await
     }
 
     async fn delete(&self, name: &FunctionName, rest: &str, confirmation: &str) -> Result<()> {
-        self.change(Method::DELETE, name, rest, confirmation).await
+        let path = name.path(ROUTE, rest);
+        self.change(Method::DELETE, &path, &request_subject(name), confirmation)
+            .await
     }
 
     /// Changes a queue, and prints `confirmation` with the number of affected requests, if any.
     async fn change(
         &self,
         method: Method,
-        name: &FunctionName,
-        rest: &str,
+        path: &str,
+        subject: &str,
         confirmation: &str,
     ) -> Result<()> {
-        let path = name.path(ROUTE, rest);
-        let subject = format!("{} or that request", name.subject());
         let count: Option<Received<ChangedCount>> =
-            self.gateway.send(method, &path, &subject).await?;
+            self.gateway.send(method, path, subject).await?;
 
         self.output.print(&count, || match &count {
             Some(count) => format!("{confirmation} {}\n", count.changed),
             None => format!("{confirmation}\n"),
         })
     }
+}
+
+/// Names what may be missing if a change of requests gets 404.
+fn request_subject(name: &FunctionName) -> String {
+    format!("{} or that request", name.subject())
 }
 
 fn describe_all(requests: u64, dead: u64, results: u64, keys: u64) -> String {

@@ -1,3 +1,5 @@
+# check=skip=RedundantTargetPlatform
+
 # The images of the gateway, the node agent, the Kafka connector and the example function. They have no shell, and only the agent runs as root.
 # Build them from the repository's root, with Docker 23 or later and its buildx plugin, or with buildah. They share one compilation:
 #
@@ -60,15 +62,17 @@ RUN --mount=type=cache,id=slimfaas,target=/cache,sharing=locked \
     && cd /cache/target/kernel-programs \
     && cp slimfaas-programs.o /out
 
+# Each image names its platform, because Debian 12's buildah would otherwise take the base image for this machine.
+
 # Runs as root: other users would need ambient capabilities, which Kubernetes cannot grant.
-FROM gcr.io/distroless/cc-debian12 AS slimfaas-agent
+FROM --platform=$TARGETPLATFORM gcr.io/distroless/cc-debian12 AS slimfaas-agent
 COPY --from=binaries /out/slimfaas-agent /usr/bin/slimfaas-agent
 COPY --from=programs /out/slimfaas-programs.o /usr/bin/slimfaas-programs.o
 LABEL org.opencontainers.image.title="SlimFaas node agent" org.opencontainers.image.licenses="MIT"
 ENTRYPOINT ["/usr/bin/slimfaas-agent"]
 CMD ["run"]
 
-FROM gcr.io/distroless/cc-debian12:nonroot AS slimfaas-kafka
+FROM --platform=$TARGETPLATFORM gcr.io/distroless/cc-debian12:nonroot AS slimfaas-kafka
 COPY --from=binaries /out/slimfaas-kafka /usr/bin/slimfaas-kafka
 LABEL org.opencontainers.image.title="SlimFaas Kafka connector" org.opencontainers.image.licenses="MIT"
 # OpenSSL looks for the certificates of an OAuth endpoint in a directory of its own otherwise.
@@ -76,14 +80,14 @@ ENV SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt
 EXPOSE 9090
 ENTRYPOINT ["/usr/bin/slimfaas-kafka"]
 
-FROM gcr.io/distroless/cc-debian12:nonroot AS slimfaas-example
+FROM --platform=$TARGETPLATFORM gcr.io/distroless/cc-debian12:nonroot AS slimfaas-example
 COPY --from=binaries /out/slimfaas /usr/bin/slimfaas
 LABEL org.opencontainers.image.title="SlimFaas example function" org.opencontainers.image.licenses="MIT"
 EXPOSE 8080
 ENTRYPOINT ["/usr/bin/slimfaas", "example-function"]
 
 # The last stage is the default target.
-FROM gcr.io/distroless/cc-debian12:nonroot AS slimfaas
+FROM --platform=$TARGETPLATFORM gcr.io/distroless/cc-debian12:nonroot AS slimfaas
 COPY --from=binaries /out/slimfaas /usr/bin/slimfaas
 LABEL org.opencontainers.image.title="SlimFaas" org.opencontainers.image.licenses="MIT"
 EXPOSE 5000

@@ -51,6 +51,7 @@ pub fn in_repository(binary: &Path) -> Command {
             command.env_remove(name);
         }
     }
+    command.env_remove("OUT_DIR");
 
     if coloured() {
         command.env("CARGO_TERM_COLOR", "always");

@@ -190,14 +190,16 @@ impl Store {
     /// Checks that a function takes and completes every kind of call from the honest client.
     #[track_caller]
     fn assert_open(&mut self, name: &str) {
-        let id = self.send(HONEST, name, MIB, Call::Kept(MIB)).unwrap();
-        assert!(self.has_whole_result(id));
-
+        let kept = self.send(HONEST, name, MIB, Call::Kept(MIB)).unwrap();
         self.send(HONEST, name, MIB, Call::Delayed).unwrap();
-        let dropped_before = self.machine.of(name).retained.dropped_bodies;
         self.send(HONEST, name, 0, Call::CalledBack(MIB)).unwrap();
-        let dropped = self.machine.of(name).retained.dropped_bodies;
-        assert_eq!(dropped, dropped_before);
+
+        assert!(self.has_whole_result(kept));
+
+        // A callback that has kept its body takes the id of the body's file, which is the newest.
+        let file_id = RequestId(self.calls.to_be_bytes());
+        let callback = queued_request(&self.machine.tables, file_id).unwrap();
+        assert_eq!(callback.unwrap().body_file, Some(file(MIB)));
     }
 }
 

@@ -542,9 +542,8 @@ pub(crate) fn calls() -> ApiSection {
     .bytes("*/*");
     let not_found = ApiResponse::empty(
         "The call is unknown, has expired or is hidden. With `SlimFaas-Call-State`, the function \
-         sent this status.",
-    )
-    .bytes("*/*");
+         sent this status, and the response has its body.",
+    );
 
     let operations = vec![
         on_call(

@@ -27,8 +27,8 @@ use xtask::{interrupts, tools};
 
 pub(crate) use self::steps::REQUIRE;
 use self::steps::{Step, Steps};
-use self::suites::{EXCLUSIVE, SuiteRunner};
-use self::targets::{E2E, LOOPBACK, Members, SIMULATION, SUITES, Targets};
+use self::suites::SuiteRunner;
+use self::targets::{LOOPBACK, Members, SIMULATION, SUITES, Targets};
 use crate::tidy;
 
 /// Simulated clusters by default, with `--all` and with `--soak`. Each takes about 2.5 s of CPU
@@ -168,8 +168,8 @@ fn run_all(steps: &Steps, targets: &Targets) -> Result<()> {
     Ok(())
 }
 
-/// Tests the debug and release builds. On a small machine the CPUs limit the run, so steps that
-/// wait overlap with steps that compute. Returns `None` if a build fails.
+/// Tests the debug and release builds. The suites mostly wait, so CPU-bound steps that do not
+/// depend on timing run beside them. Returns `None` if a build or the last step fails.
 fn build_and_test(steps: &Steps, targets: &Targets, runner: &SuiteRunner) -> Option<()> {
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -187,12 +187,15 @@ fn build_and_test(steps: &Steps, targets: &Targets, runner: &SuiteRunner) -> Opt
         });
 
         scope.spawn(|| steps.run_in_background("simulation", long_simulation));
-        run_all_suites(steps, runner, &gateway);
-        Some(())
+        steps.run("suites", |step| runner.run(step, &gateway, SUITES, &[]));
+        steps.run("suites without the fast path", |step| {
+            runner.run_without_fast_path(step, &gateway)
+        })
     })
 }
 
-/// Builds the workspace and runs its unit tests. Returns `None` if the build fails.
+/// Builds the workspace and runs the tests that need no release build. Returns `None` if the build
+/// fails.
 fn test_debug_build(steps: &Steps, targets: &Targets) -> Option<()> {
     steps.run("build and lints", |step| {
         step.check(&mut linted_build(&["--all-targets", WORKSPACE]))
@@ -202,30 +205,10 @@ fn test_debug_build(steps: &Steps, targets: &Targets) -> Option<()> {
         step.tests(unit_tests(targets).arg(WORKSPACE))?;
         step.tests(cargo_test().arg(WORKSPACE).arg("--doc"))
     });
-    Some(())
-}
-
-/// Runs the black-box suites. The tests that need the cluster alone mostly wait, so the suites that
-/// run a second time do so beside them.
-fn run_all_suites(steps: &Steps, runner: &SuiteRunner, gateway: &Path) {
-    let shared = [format!("--filterset=not {EXCLUSIVE}")];
-    steps.run("suites", |step| runner.run(step, gateway, SUITES, &shared));
-
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            steps.run("loopback on the debug build", |step| {
-                step.tests(loopback_tests().arg(WORKSPACE))
-            });
-            steps.run("suites without the fast path", |step| {
-                runner.run_without_fast_path(step, gateway)
-            });
-        });
-
-        let exclusive = [format!("--filterset={EXCLUSIVE}")];
-        steps.run("e2e tests that run alone", |step| {
-            runner.run(step, gateway, &[E2E], &exclusive)
-        });
+    steps.run("loopback on the debug build", |step| {
+        step.tests(loopback_tests().arg(WORKSPACE))
     });
+    Some(())
 }
 
 fn count_instructions(step: &Step, gateway: &Path) -> Result<()> {

@@ -19,11 +19,6 @@ use super::{CLIPPY, WORKSPACE, debug_binary, linted_build};
 const BOTH_PATHS: &str = "binary(hostile) | binary(protocol) \
     | binary(loopback) & test(/smuggling|hosts::|slowness|failures|visibility|streaming|https/)";
 
-/// The e2e tests that lock the whole cluster, as a nextest filterset. `.config/nextest.toml` puts
-/// the same tests last.
-pub(super) const EXCLUSIVE: &str =
-    "test(/^e2e::(outage|services::(cycles|broken_agent)|freezing::(requests|lost_node))::/)";
-
 /// Variables that lengthen tests for `--soak`.
 const SOAK: &[(&str, &str)] = &[
     ("SLIMFAAS_AGENT_OUTAGE_SECONDS", "300"),

@@ -19,6 +19,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
+use rustix::process::{Resource, getrlimit, setrlimit};
 use xtask::architecture::Architecture;
 use xtask::binaries::{Build, agent_binary, all_binaries, connector_binary, gateway_binary};
 use xtask::cargo::{BINARY, cargo, in_repository, repository, target_dir};
@@ -94,6 +95,7 @@ pub(crate) fn run(options: &TestOptions) -> Result<bool> {
 
     // Ctrl-C reaches the child processes too. Catching it lets them clean up before this one exits.
     interrupts::catch()?;
+    raise_open_file_limit()?;
 
     let steps = Steps::new();
     if options.all {
@@ -108,6 +110,14 @@ pub(crate) fn run(options: &TestOptions) -> Result<bool> {
 
     interrupts::check()?;
     Ok(steps.print_summary())
+}
+
+/// Raises the soft limit of open files to the hard limit. The loopback suite runs in one process,
+/// and needs more than the 1,024 that most users start with.
+fn raise_open_file_limit() -> Result<()> {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    setrlimit(Resource::Nofile, limit).context("cannot raise the limit of open files")
 }
 
 fn run_selected_suites(steps: &Steps, options: &TestOptions) -> Result<()> {

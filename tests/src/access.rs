@@ -7,6 +7,8 @@ mod installation;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use serde_json::{Value, json};
+
 pub use self::call::PendingCall;
 pub use self::installation::Installation;
 
@@ -93,6 +95,18 @@ impl Rules {
         }
     }
 
+    /// Returns the annotations that give a function these rules.
+    fn annotations(self) -> Value {
+        let mut annotations = json!({"SlimFaas/DefaultVisibility": self.default_visibility()});
+        if self == Self::PrivatePath {
+            annotations["SlimFaas/PathsStartWithVisibility"] = json!("Private:/admin");
+        }
+        if self == Self::PrivateWithoutWeb {
+            annotations["SlimFaas/ExcludeDeploymentsFromVisibilityPrivate"] = json!("web");
+        }
+        annotations
+    }
+
     /// Returns the value of `SlimFaas/DefaultVisibility`.
     fn default_visibility(self) -> &'static str {
         match self {
@@ -118,6 +132,34 @@ pub enum Role {
     Anonymous,
     Viewer,
     Administrator,
+}
+
+/// An option of the gateway that changes who may use its routes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Setting {
+    Default,
+    HidePrivateFunctions,
+    /// The dashboard's port needs no token.
+    OpenDashboard,
+}
+
+impl Setting {
+    /// Returns the name and the value of the option.
+    fn variable(self) -> Option<(&'static str, &'static str)> {
+        match self {
+            Self::Default => None,
+            Self::HidePrivateFunctions => Some(("SlimFaas__HidePrivateFunctions", "true")),
+            Self::OpenDashboard => Some(("SlimFaas__Dashboard__Access", "Everyone")),
+        }
+    }
+
+    /// Returns the role that the gateway grants to a request with the token of `role`.
+    pub fn granted_role(self, port: Port, role: Role) -> Role {
+        match (self, port, role) {
+            (Self::OpenDashboard, Port::Dashboard, Role::Anonymous) => Role::Administrator,
+            _ => role,
+        }
+    }
 }
 
 /// A port of the gateway.
@@ -154,8 +196,11 @@ pub struct Way {
     /// The target before the path. If it ends with `?`, the function gets the path as the query of
     /// its root.
     pub prefix: &'static str,
-    /// Further header lines, in which `{path}` stands for the function's path.
+    /// Further header lines, in which `{path}` stands for the function's path, and `{server}` for
+    /// the origin of [`Installation::server`].
     pub headers: &'static str,
+    /// The body of an HTTP/1.1 request, in which `{path}` stands for the function's path.
+    pub body: &'static str,
 }
 
 /// Returns a way by an HTTP/1.1 request to the gateway's port.
@@ -169,6 +214,7 @@ pub const fn way(name: &'static str, prefix: &'static str, headers: &'static str
         host: "slimfaas",
         prefix,
         headers,
+        body: "",
     }
 }
 

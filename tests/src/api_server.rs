@@ -31,9 +31,6 @@ const RESOURCES: &[&str] = &[
     "clusterrolebindings",
 ];
 
-/// The message with which the creation of a Job fails.
-pub const JOB_REJECTION: &str = "this server runs no Jobs";
-
 /// The parameter of a watch that begins with a list.
 const STREAMING_LIST: &str = "sendInitialEvents=true";
 
@@ -50,6 +47,8 @@ struct State {
     watchers: BTreeMap<&'static str, Vec<(TcpStream, String)>>,
     /// Targets of all requests so far.
     requests: Vec<String>,
+    /// The Jobs that clients have tried to create.
+    rejected_jobs: Vec<Value>,
     /// Namespaces in which each user is authorized.
     grants: BTreeMap<String, Vec<String>>,
     forbids_secrets: bool,
@@ -167,6 +166,10 @@ impl ApiServer {
     pub fn requests(&self) -> Vec<String> {
         self.state().requests.clone()
     }
+
+    pub fn rejected_jobs(&self) -> Vec<Value> {
+        self.state().rejected_jobs.clone()
+    }
 }
 
 fn send_chunk(stream: &mut TcpStream, event: &Value) -> Result<()> {
@@ -247,7 +250,9 @@ fn serve(mut stream: TcpStream, state: &Mutex<State>) -> Result<()> {
             let review = serde_json::from_slice(&request.body)?;
             Response::new(201, state.review(review))
         } else if last_segment == "jobs" && request.method == "POST" {
-            Response::failure(422, "Invalid", JOB_REJECTION)
+            let job = serde_json::from_slice(&request.body)?;
+            state.rejected_jobs.push(job);
+            Response::failure(422, "Invalid", "this server runs no Jobs")
         } else if state.failing_lists == Some(last_segment) {
             Response::failure(500, "InternalError", "etcd does not answer")
         } else if targets_one_secret {

@@ -19,30 +19,32 @@ pub struct PendingCall {
     path: String,
 }
 
-/// The head of a request.
-pub(super) struct CallHead<'a> {
+/// The parts of a request.
+pub(super) struct CallParts<'a> {
     pub(super) method: &'a str,
     pub(super) target: &'a str,
     pub(super) host: &'a str,
     /// Further header lines.
     pub(super) headers: &'a str,
+    /// Only HTTP/1.1 sends it.
+    pub(super) body: &'a str,
 }
 
 impl PendingCall {
     pub(super) fn send(
         mut connection: Connection,
         protocol: Protocol,
-        head: &CallHead<'_>,
+        parts: &CallParts<'_>,
         path: &str,
     ) -> Result<Self> {
         const UPGRADE: &str = "Connection: upgrade\r\nUpgrade: websocket\r\n";
 
         connection.send(match protocol {
-            Protocol::Http1 => head.http1(""),
-            Protocol::Http2 => head.http2()?,
-            Protocol::Upgrade => head.http1(UPGRADE),
+            Protocol::Http1 => parts.http1(""),
+            Protocol::Http2 => parts.http2()?,
+            Protocol::Upgrade => parts.http1(UPGRADE),
             // The function's script finds the target in any first line.
-            Protocol::Tcp => format!("(tcp) {}\r\n\r\n", head.target).into(),
+            Protocol::Tcp => format!("(tcp) {}\r\n\r\n", parts.target).into(),
         })?;
 
         Ok(Self {
@@ -93,15 +95,21 @@ impl PendingCall {
     }
 }
 
-impl CallHead<'_> {
+impl CallParts<'_> {
     fn http1(&self, more_headers: &str) -> Vec<u8> {
         let Self {
             method,
             target,
             host,
             headers,
+            body,
         } = self;
-        format!("{method} {target} HTTP/1.1\r\nHost: {host}\r\n{headers}{more_headers}\r\n").into()
+
+        let mut head = format!("{method} {target} HTTP/1.1\r\nHost: {host}\r\n{headers}");
+        if !body.is_empty() {
+            head += &format!("Content-Length: {}\r\n", body.len());
+        }
+        format!("{head}{more_headers}\r\n{body}").into()
     }
 
     /// Returns the start of a connection, and its first request.

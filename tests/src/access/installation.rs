@@ -1,5 +1,5 @@
 //! A gateway with the function `app`, whose rules change, the public function `source`, which sends
-//! result callbacks, and a pod for each class of caller. A fake API server lists the pods with
+//! result callbacks to it, and a pod for each class of caller. A fake API server lists the pods with
 //! loopback addresses.
 
 use std::collections::BTreeSet;
@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use super::call::{CallHead, PendingCall};
-use super::{Caller, Port, Role, Rules, Way};
+use super::call::{CallParts, PendingCall};
+use super::{Caller, Port, Role, Rules, Setting, Way};
 use crate::api_server::{self, ApiServer};
 use crate::backend::{Backend, Latch, Reply, Request, keep, ok};
 use crate::gateway::{Fixed, Gateway, claim_ports, loopback};
@@ -21,15 +21,19 @@ const ADMIN_TOKEN: &str = "loopback-loopback-loopback-loopback";
 const VIEWER_TOKEN: &str = "viewer-viewer-viewer-viewer-viewer";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-// The last bytes of the functions' addresses.
+// The last bytes of the backends' addresses.
 const APP: u8 = 2;
 const SOURCE: u8 = 3;
+const SERVER: u8 = 4;
 
 /// The script of `app`.
 fn respond(request: &Request, failures: &Latch) -> Reply {
     if request.header("x-fail").is_some() {
         failures.wait();
         return keep("HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n");
+    }
+    if request.target().contains("/rejected/") {
+        return keep("HTTP/1.1 400 Bad\r\ncontent-length: 0\r\n\r\n");
     }
     if request.header("upgrade").is_some() {
         return keep("HTTP/1.1 101 Go\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n");
@@ -67,10 +71,12 @@ fn replica(name: &str, host: u8, backend: &Backend) -> Value {
 
 fn deployment(name: &str, backend: &Backend, mut annotations: Value) -> Value {
     annotations["SlimFaas/Function"] = json!("true");
-    annotations["SlimFaas/ReplicasMin"] = json!("1");
-    if annotations["SlimFaas/OpenApi"].is_null() {
-        annotations["SlimFaas/OpenApi"] = json!("none");
+    for (key, default) in [("SlimFaas/ReplicasMin", "1"), ("SlimFaas/OpenApi", "none")] {
+        if annotations[key].is_null() {
+            annotations[key] = json!(default);
+        }
     }
+    let replicas = u32::from(annotations["SlimFaas/ReplicasMin"] != "0");
 
     let template = json!({
         "metadata": {"labels": {"app": name}, "annotations": annotations},
@@ -78,12 +84,15 @@ fn deployment(name: &str, backend: &Backend, mut annotations: Value) -> Value {
     });
     json!({
         "metadata": {"name": name, "namespace": "demo", "uid": name},
-        "spec": {"replicas": 1, "selector": {}, "template": template},
+        "spec": {"replicas": replicas, "selector": {}, "template": template},
     })
 }
 
-fn source(backend: &Backend) -> Value {
-    let urls = format!("/function/app,http://{}", backend.address);
+fn source(backend: &Backend, server: &Backend) -> Value {
+    let urls = format!(
+        "/function/app,/async-function/app,http://{}",
+        server.address
+    );
     deployment("source", backend, json!({"SlimFaas/CallbackUrls": urls}))
 }
 
@@ -169,6 +178,10 @@ pub struct Installation {
     pub gateway: Gateway,
     pub backend: Backend,
     pub source_backend: Backend,
+    /// A server outside the cluster, which both functions list in `SlimFaas/CallbackUrls`. It
+    /// subscribes to the public event `open` and to the private event `closed`.
+    pub server: Backend,
+    pub setting: Setting,
     /// Holds the requests with the header `X-Fail`, which then get 503.
     pub failures: Latch,
     api: ApiServer,
@@ -188,16 +201,22 @@ impl Installation {
 
     /// Starts with public rules, and further annotations of `app`.
     pub fn start_with(annotations: Value) -> Result<Self> {
+        Self::start_with_setting(Setting::Default, annotations)
+    }
+
+    /// Starts like [`Self::start_with`], with an option of the gateway.
+    pub fn start_with_setting(setting: Setting, annotations: Value) -> Result<Self> {
         let failures = Latch::default();
         let latch = failures.clone();
         let backend = Backend::start_at(([127, 0, 0, APP], 0).into(), move |request| {
             respond(request, &latch)
         })?;
         let source_backend = Backend::start_at(([127, 0, 0, SOURCE], 0).into(), |_| ok(""))?;
+        let server = Backend::start_at(([127, 0, 0, SERVER], 0).into(), |_| ok(""))?;
 
         let api = ApiServer::start()?;
         add_callers(&api);
-        api.add_object("deployments", source(&source_backend));
+        api.add_object("deployments", source(&source_backend, &server));
         api.add_object("pods", replica("source", SOURCE, &source_backend));
         api.add_object("pods", replica("app", APP, &backend));
 
@@ -210,7 +229,11 @@ impl Installation {
         std::fs::write(file("kubeconfig"), api.kubeconfig())?;
         std::fs::write(file("token"), ADMIN_TOKEN)?;
         std::fs::write(file("viewer"), VIEWER_TOKEN)?;
-        let gateway = Fixed::new()
+        let subscriptions = format!(
+            "open=>http://{0},Private:closed=>http://{0}",
+            server.address
+        );
+        let mut gateway = Fixed::new()
             .set("SlimFaas__Orchestrator", "Kubernetes")
             .set("KUBECONFIG", file("kubeconfig").display())
             .set("SlimFaas__Namespace", "demo")
@@ -219,16 +242,26 @@ impl Installation {
             .set("SlimFaas__AdminTokenFile", file("token").display())
             .set("SlimFaas__ViewerTokenFile", file("viewer").display())
             .set("SlimFaas__Services__Ports", service_ports)
+            .set("SlimFaas__SubscribeEvents", subscriptions)
             .set("SlimFaas__FunctionDomains", "apps.example")
             .set("SlimFaas__TrustedProxies", "127.0.0.14,127.0.0.16/30")
             .set("SlimFaas__Queue__CallbackNetworks", "127.0.0.0/8")
+            // An anonymous viewer waits up to this interval for its first state.
+            .set("SlimFaas__StatusStream__StateIntervalMilliseconds", 100)
             .start_ready()?;
         gateway.wait_for_metric("slimfaas_store_version", &[], 3)?;
+
+        // The setting may hide that metric, so it comes afterwards.
+        if let Some((name, value)) = setting.variable() {
+            gateway.restart_with(name, value)?;
+        }
 
         let mut installation = Self {
             gateway,
             backend,
             source_backend,
+            server,
+            setting,
             failures,
             api,
             annotations,
@@ -259,34 +292,28 @@ impl Installation {
         let marker = self.revision_marker();
         let visibility = rules.default_visibility();
 
-        let mut annotations = json!({
-            "SlimFaas/DefaultVisibility": visibility,
+        let mut annotations = rules.annotations();
+        let features = json!({
             "SlimFaas/SubscribeEvents": format!("{visibility}:broadcast,{visibility}:Stored:stored"),
             "SlimFaas/ResultTtlSeconds": "600",
+            "SlimFaas/CallbackUrls": format!("http://{}", self.server.address),
             "SlimFaas/ExternalOptions": "Delay:60,OrderingKey",
             "SlimFaas/WakeOnService": "true",
             "SlimFaas/NoWake": marker,
         });
-        if rules == Rules::PrivatePath {
-            annotations["SlimFaas/PathsStartWithVisibility"] = json!("Private:/admin");
-        }
-        if rules == Rules::PrivateWithoutWeb {
-            annotations["SlimFaas/ExcludeDeploymentsFromVisibilityPrivate"] = json!("web");
-        }
-        for further in [&self.annotations, replaced] {
+        for further in [&features, &self.annotations, replaced] {
             for (key, value) in further.as_object().context("annotations")? {
                 annotations[key] = value.clone();
             }
         }
+        let needs_gateway =
+            rules == Rules::PrivatePath || annotations["SlimFaas/LimitSynchronousCalls"] == "true";
         self.api
             .add_object("deployments", deployment("app", &self.backend, annotations));
         self.wait_for_status("app", |status| status.text().contains(&marker))?;
 
         // The states of the Services follow a little later.
-        let switched = match rules {
-            Rules::PrivatePath => "NotUsed",
-            _ => "Direct",
-        };
+        let switched = if needs_gateway { "NotUsed" } else { "Direct" };
         self.wait_for_status("app", |status| {
             let status: Value = serde_json::from_slice(&status.body).unwrap_or_default();
             let services = &status["Services"];
@@ -303,11 +330,17 @@ impl Installation {
     /// Defines the job `export`, which depends on `app` and has its default visibility under these
     /// rules. Waits until the gateway has the definition.
     pub fn apply_job(&self, rules: Rules) -> Result<()> {
+        self.apply_job_with_schedules(rules, &json!([]))
+    }
+
+    /// Defines the job like [`Self::apply_job`], with a value of `SlimFaas/Schedules`.
+    pub fn apply_job_with_schedules(&self, rules: Rules, schedules: &Value) -> Result<()> {
         let visibility = rules.default_visibility();
         let annotations = json!({
             "SlimFaas/Job": "true",
             "SlimFaas/DefaultVisibility": visibility,
             "SlimFaas/DependsOn": "app",
+            "SlimFaas/Schedules": schedules.to_string(),
         });
         let pod = json!({"containers": [{"name": "c", "image": "export"}]});
         let job = json!({"ttlSecondsAfterFinished": 3600, "template": {"spec": pod}});
@@ -332,8 +365,27 @@ impl Installation {
     }
 
     pub fn deploy_source(&self) {
-        self.api
-            .add_object("deployments", source(&self.source_backend));
+        let source = source(&self.source_backend, &self.server);
+        self.api.add_object("deployments", source);
+    }
+
+    /// Deploys a function at zero replicas whose root has the visibility of `rules`.
+    pub fn deploy_sleeping(&self, name: &str, rules: Rules) -> Result<()> {
+        let mut annotations = rules.annotations();
+        annotations["SlimFaas/ReplicasMin"] = json!("0");
+
+        let function = deployment(name, &self.backend, annotations);
+        self.api.add_object("deployments", function);
+        self.wait_for_status(name, |status| status.status == 200)
+    }
+
+    /// Returns the arguments of all Jobs that the gateway has tried to create.
+    pub fn job_arguments(&self) -> BTreeSet<String> {
+        let jobs = self.api.rejected_jobs();
+        jobs.iter()
+            .filter_map(|job| job["spec"]["template"]["spec"]["containers"][0]["args"][0].as_str())
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Waits until at least `count` attempts of queued requests have had this outcome.
@@ -421,15 +473,24 @@ impl Installation {
     /// Sends a request for a `path` of `app`, and leaves its response unread.
     pub fn begin_call(&self, caller: Caller, way: &Way, path: &str) -> Result<PendingCall> {
         let credentials = credentials(caller, way.port, way.role);
-        let head = CallHead {
+        let server = format!("http://{}", self.server.address);
+        let headers = way.headers.replace("{path}", path);
+        let parts = CallParts {
             method: way.method,
             target: &format!("{}{path}", way.prefix),
             host: way.host,
-            headers: &(credentials + &way.headers.replace("{path}", path)),
+            headers: &(credentials + &headers.replace("{server}", &server)),
+            body: &way.body.replace("{path}", path),
         };
 
         let connection = Connection::open_from(caller.address(), self.address(way.port))?;
-        PendingCall::send(connection, way.protocol, &head, path)
+        PendingCall::send(connection, way.protocol, &parts, path)
+    }
+
+    /// Applies [`Way::admits`] with the role that this gateway grants on the way.
+    pub fn admits(&self, caller: Caller, way: &Way, rules: Rules) -> bool {
+        let role = self.setting.granted_role(way.port, way.role);
+        way.with_role(role).admits(caller, rules)
     }
 
     /// Sends a request for a `path` of `app`, and returns whether it succeeds.

@@ -31,6 +31,9 @@ const POST_INTERVAL: Duration = Duration::from_millis(400);
 const BACKLOG: i32 = 4096;
 /// An uncompressed gRPC message of length zero.
 const EMPTY_GRPC_MESSAGE: &[u8] = &[0; 5];
+/// A node agent's report without a body.
+const EMPTY_REPORT: &str =
+    "POST /agent/report HTTP/1.1\r\nhost: slimfaas\r\nconnection: close\r\n\r\n";
 
 enum ListenerKind {
     /// The kernel records the tags of callers.
@@ -91,7 +94,10 @@ impl Actor {
             ["knock", address, millis] => {
                 connect_repeatedly(address.parse()?, parse_millis(millis)?)
             }
-            ["get", address, path, forwarded] => get(address.parse()?, path, forwarded),
+            ["get", address, path, forwarded] => {
+                status_of(address.parse()?, &request(path, forwarded))
+            }
+            ["report", address] => status_of(address.parse()?, EMPTY_REPORT),
             ["post", address, count] => post(address.parse()?, count.parse()?),
             ["grpc", address] => grpc(address.parse()?),
 
@@ -354,15 +360,14 @@ fn connect_repeatedly(address: SocketAddr, time: Duration) -> Result<String> {
     Ok(format!("{tried} {answered}"))
 }
 
-/// Sends a request on a new connection and returns its status. `forwarded` is a spoofed client
-/// address, or `-`.
-fn get(address: SocketAddr, path: &str, forwarded: &str) -> Result<String> {
+/// Sends a request on a new connection and returns its status.
+fn status_of(address: SocketAddr, request: &str) -> Result<String> {
     let mut stream = match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
         Ok(stream) => stream,
         Err(error) => return unconnected(error),
     };
     stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.write_all(request(path, forwarded).as_bytes())?;
+    stream.write_all(request.as_bytes())?;
     let mut head = vec![0; 64];
     let len = stream.read(&mut head)?;
     status(&head[..len])
@@ -423,6 +428,7 @@ async fn check_health(address: SocketAddr) -> Result<String> {
     Ok("answered".to_owned())
 }
 
+/// Returns a GET request. `forwarded` is a spoofed client address, or `-`.
 fn request(path: &str, forwarded: &str) -> String {
     let forged = match forwarded {
         "-" => String::new(),

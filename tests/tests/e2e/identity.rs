@@ -40,6 +40,11 @@ fn enforces_access_with_and_without_running_agents() -> Result<()> {
         &topology.fixture,
     );
     phases.record(
+        "agent reports",
+        table::check_agent_reports(&mut topology),
+        &topology.fixture,
+    );
+    phases.record(
         "forged tags",
         forged_tags_are_rejected(&topology),
         &topology.fixture,

@@ -4,19 +4,24 @@
 
 mod jobs;
 mod mistakes;
+mod replays;
+mod results;
 mod routes;
+mod scheduled;
+mod servers;
 mod waiting;
+mod wake_all;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use serde_json::json;
 use slimfaas_tests::access::Port::{Dashboard, ProxiedService, SwitchedService};
 use slimfaas_tests::access::Protocol::{Http2, Tcp, Upgrade};
 use slimfaas_tests::access::Role::{Administrator, Viewer};
 use slimfaas_tests::access::{
-    CALLERS, Caller, Installation, RULES, Rules, Way, differences, may_call, way,
+    CALLERS, Caller, Installation, RULES, Rules, Setting, Way, differences, may_call, way,
 };
 
 use crate::loopback::client::wait_until;
@@ -40,6 +45,14 @@ const fn by_event_type(name: &'static str, headers: &'static str) -> Way {
     Way {
         method: "POST",
         ..way(name, "/events?", headers)
+    }
+}
+
+/// Returns a way by a body with a CloudEvent of the type `broadcast`, or with a batch of them.
+const fn by_event_body(name: &'static str, headers: &'static str, body: &'static str) -> Way {
+    Way {
+        body,
+        ..by_event_type(name, headers)
     }
 }
 
@@ -72,6 +85,11 @@ const SYNCHRONOUS_WAYS: &[Way] = &[
         .over(Upgrade),
     SWITCHED_TCP,
     from_dashboard(by_name("dashboard")),
+    from_dashboard(way(
+        "dashboard-confined",
+        "/function/app",
+        "SlimFaas-Dashboard: function=app\r\n",
+    )),
     from_dashboard(by_name("dashboard-upgrade")).over(Upgrade),
     by_name("dashboard-viewer").on(Dashboard).with_role(Viewer),
     by_name("dashboard-anonymous").on(Dashboard),
@@ -91,7 +109,18 @@ const BROADCAST_WAYS: &[Way] = &[
         "cloud-event",
         "ce-specversion: 1.0\r\nce-type: broadcast\r\nce-source: /\r\nce-id: {path}\r\n",
     ),
+    by_event_body(
+        "structured-event",
+        "Content-Type: application/cloudevents+json\r\n",
+        r#"{"specversion": "1.0", "type": "broadcast", "source": "/", "id": "{path}"}"#,
+    ),
+    by_event_body(
+        "event-batch",
+        "Content-Type: application/cloudevents-batch+json\r\n",
+        r#"[{"specversion": "1.0", "type": "broadcast", "source": "/", "id": "{path}"}]"#,
+    ),
     from_dashboard(way("dashboard-event", "/publish-event/broadcast", "")),
+    way("dashboard-anonymous-event", "/publish-event/broadcast", "").on(Dashboard),
 ];
 
 const QUEUED: Way = way("queued-fast", "/async-function/app", "");
@@ -101,10 +130,16 @@ const STORED_WAYS: &[Way] = &[
     way("delayed", "/async-function/app", "SlimFaas-Delay: 1\r\n"),
     QUEUED,
     way("queued-hyper", "/async-function/app", HYPER),
+    way("queued-qualified", "/async-function/app.demo", ""),
     way(
         "ordered",
         "/async-function/app",
         "SlimFaas-Ordering-Key: {path}\r\n",
+    ),
+    way(
+        "forged-schedule",
+        "/async-function/app",
+        "SlimFaas-Scheduled-At: 2020-01-01T00:00:00Z\r\n",
     ),
     STORED_EVENT,
     by_event_type(
@@ -116,12 +151,22 @@ const STORED_WAYS: &[Way] = &[
         "/async-function/source",
         "X-Callback-Url: /function/app{path}\r\n",
     ),
+    way(
+        "queued-callback",
+        "/async-function/source",
+        "X-Callback-Url: /async-function/app{path}\r\n",
+    ),
     from_dashboard(way("dashboard-queued", "/async-function/app", "")),
     from_dashboard(way("dashboard-stored-event", "/publish-event/stored", "")),
     way("dashboard-viewer", "/async-function/app", "")
         .on(Dashboard)
         .with_role(Viewer),
+    way("dashboard-anonymous", "/async-function/app", "").on(Dashboard),
 ];
+
+fn start_with_open_dashboard() -> Result<Installation> {
+    Installation::start_with_setting(Setting::OpenDashboard, json!({}))
+}
 
 fn start_tcp_function() -> Result<Installation> {
     Installation::start_with(json!({"SlimFaas/AppProtocol": "tcp"}))
@@ -140,7 +185,8 @@ fn check_immediate_ways(mut installation: Installation, ways: &[Way]) -> Result<
             let is_withdrawn = way.name == SWITCHED_TCP.name && rules == Rules::PrivatePath;
 
             for caller in CALLERS {
-                if is_withdrawn && way.admits(caller, rules) {
+                let is_admitted = installation.admits(caller, way, rules);
+                if is_withdrawn && is_admitted {
                     continue;
                 }
 
@@ -148,7 +194,7 @@ fn check_immediate_ways(mut installation: Installation, ways: &[Way]) -> Result<
                 if installation.call(caller, way, &path)? {
                     succeeded.insert(path.clone());
                 }
-                if way.admits(caller, rules) {
+                if is_admitted {
                     expected.insert(path);
                 }
             }
@@ -167,8 +213,39 @@ fn immediate_ways_follow_the_rule() -> Result<()> {
 }
 
 #[test]
+fn an_open_dashboard_opens_no_other_immediate_way() -> Result<()> {
+    let ways = [SYNCHRONOUS_WAYS, BROADCAST_WAYS].concat();
+    check_immediate_ways(start_with_open_dashboard()?, &ways)
+}
+
+#[test]
 fn connections_to_a_tcp_function_follow_the_rule() -> Result<()> {
     check_immediate_ways(start_tcp_function()?, TCP_WAYS)
+}
+
+#[test]
+fn http2_on_a_switched_service_follows_the_rule() -> Result<()> {
+    let http2 = way("switched-http2", "", "")
+        .on(SwitchedService)
+        .over(Http2);
+    let mut installation = Installation::start()?;
+
+    // The function gets HTTP/2 too, which its script cannot read. So its connections are counted.
+    for rules in RULES {
+        installation.apply(rules)?;
+        for caller in CALLERS {
+            let earlier_connections = installation.backend.accepted();
+            installation.call(caller, &http2, "/admin")?;
+
+            let has_connected = installation.backend.accepted() > earlier_connections;
+            assert_eq!(
+                has_connected,
+                http2.admits(caller, rules),
+                "{rules:?}/{caller:?}"
+            );
+        }
+    }
+    Ok(())
 }
 
 #[test]
@@ -205,8 +282,7 @@ fn reports_need_an_internal_caller_that_is_no_proxy() -> Result<()> {
 }
 
 /// Stores work under the rules `before`, and lets the queue deliver it under each of the rules.
-fn check_stored_ways(before: Rules) -> Result<()> {
-    let mut installation = Installation::start()?;
+fn check_stored_ways(mut installation: Installation, before: Rules) -> Result<()> {
     let mut expected = BTreeSet::new();
     let mut denied = 0;
 
@@ -217,9 +293,13 @@ fn check_stored_ways(before: Rules) -> Result<()> {
             for caller in CALLERS {
                 let path = format!("/admin/{before:?}-{after:?}/{caller:?}/{}", way.name);
                 let is_accepted = installation.call(caller, way, &path)?;
-                assert_eq!(is_accepted, way.admits(caller, before), "{path}");
+                assert_eq!(
+                    is_accepted,
+                    installation.admits(caller, way, before),
+                    "{path}"
+                );
 
-                match (is_accepted, way.admits(caller, after)) {
+                match (is_accepted, installation.admits(caller, way, after)) {
                     (true, true) => _ = expected.insert(path),
                     (true, false) => denied += 1,
                     (false, _) => {}
@@ -240,18 +320,23 @@ fn check_stored_ways(before: Rules) -> Result<()> {
 
 #[test]
 fn work_stored_for_a_public_path_follows_the_rule_at_its_delivery() -> Result<()> {
-    check_stored_ways(Rules::Public)
+    check_stored_ways(Installation::start()?, Rules::Public)
 }
 
 #[test]
 fn work_stored_for_a_private_path_follows_the_rule_at_its_delivery() -> Result<()> {
-    check_stored_ways(Rules::PrivatePath)
+    check_stored_ways(Installation::start()?, Rules::PrivatePath)
 }
 
 #[test]
 fn work_stored_for_a_private_function_follows_the_rule_at_its_delivery() -> Result<()> {
-    check_stored_ways(Rules::Private)?;
-    check_stored_ways(Rules::PrivateWithoutWeb)
+    check_stored_ways(Installation::start()?, Rules::Private)?;
+    check_stored_ways(Installation::start()?, Rules::PrivateWithoutWeb)
+}
+
+#[test]
+fn an_open_dashboard_opens_no_other_way_to_the_queue() -> Result<()> {
+    check_stored_ways(start_with_open_dashboard()?, Rules::Public)
 }
 
 #[test]
@@ -285,34 +370,6 @@ fn the_redirect_of_a_delivery_follows_the_rule() -> Result<()> {
     }
 
     assert_eq!(differences(&installation.reached(), &expected), [""; 0]);
-    Ok(())
-}
-
-#[test]
-fn a_result_has_the_visibility_that_its_path_has_now() -> Result<()> {
-    let mut installation = Installation::start()?;
-    let line = "GET /async-function/app/admin/result";
-    let accepted = installation.send(Caller::Worker, line, "Host: slimfaas\r\n")?;
-    let location = accepted.header("location").context("a Location")?;
-    installation.wait_until_empty("app")?;
-
-    let mut failures = Vec::new();
-    for rules in RULES {
-        installation.apply(rules)?;
-        for caller in CALLERS {
-            for route in ["", "/result"] {
-                let line = format!("GET {location}{route}");
-                let status = installation
-                    .send(caller, &line, "Host: slimfaas\r\n")?
-                    .status;
-                if (status == 200) != may_call(caller, rules) {
-                    failures.push(format!("{rules:?} {caller:?} {route}: {status}"));
-                }
-            }
-        }
-    }
-
-    assert_eq!(failures, [""; 0]);
     Ok(())
 }
 
@@ -371,32 +428,5 @@ fn a_public_subscription_opens_a_private_function_to_its_events_only() -> Result
     installation.wait_until_empty("app")?;
 
     assert_eq!(differences(&installation.reached(), &expected), [""; 0]);
-    Ok(())
-}
-
-#[test]
-fn a_stored_callback_needs_its_entry_in_callback_urls() -> Result<()> {
-    let installation = Installation::start()?;
-    installation.administer("POST /async-functions/source/pause")?;
-    let server = installation.source_backend.address;
-    for url in [
-        "/function/app/done".to_owned(),
-        format!("http://{server}/done"),
-    ] {
-        let headers = format!("Host: slimfaas\r\nX-Callback-Url: {url}\r\n");
-        let answer = installation.send(Caller::Worker, "POST /async-function/source/", &headers)?;
-        assert_eq!(answer.status, 202, "{}", answer.text());
-    }
-
-    installation.revoke_callbacks()?;
-    installation.administer("POST /async-functions/source/resume")?;
-    installation.wait_until_empty("source")?;
-
-    for queue in ["app", "source~callbacks"] {
-        installation.wait_until_empty(queue)?;
-        assert_eq!(installation.queue(queue)?["Dead"], 1, "{queue}");
-    }
-    assert_eq!(installation.reached(), BTreeSet::new());
-    assert_eq!(installation.source_backend.requests().len(), 2);
     Ok(())
 }

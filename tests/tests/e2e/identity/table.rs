@@ -1,8 +1,11 @@
 //! The expected result for each caller, function and route, checked on each node.
 
-use anyhow::{Result, ensure};
+use std::net::SocketAddr;
+
+use anyhow::{Context, Result, ensure};
 
 use super::topology::{CALLERS, PATH, Topology};
+use crate::e2e::pods::PodInfo;
 
 /// A network path to a function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +75,7 @@ pub(super) fn check(topology: &mut Topology, forwarded: &str) -> Result<()> {
                 expected,
                 inside,
                 outside,
-                &format!("{path} {forwarded}"),
+                |address| format!("get {address} {path} {forwarded}"),
                 &mut wrong,
             )?;
         }
@@ -97,7 +100,7 @@ pub(super) fn check_peer_ports(topology: &mut Topology) -> Result<()> {
             &[NO; CALLERS.len()],
             peer_port,
             [peer_port; 2],
-            "/ -",
+            |address| format!("get {address} / -"),
             &mut wrong,
         )?;
     }
@@ -105,14 +108,47 @@ pub(super) fn check_peer_ports(topology: &mut Topology) -> Result<()> {
     Ok(())
 }
 
-/// Sends the request from all callers concurrently, since each dropped connection has to time out.
+/// Checks that each gateway reads the reports of both agents, and of no other caller.
+pub(super) fn check_agent_reports(topology: &mut Topology) -> Result<()> {
+    let mut agents = Vec::new();
+    for pod in topology.fixture.agents().pods()? {
+        let pod = PodInfo::of(&pod).context("an agent does not run")?;
+        agents.push(topology.enter(&pod)?);
+    }
+    ensure!(agents.len() == 2, "each node has an agent");
+
+    let node_ports = topology.service("slimfaas")?.outside;
+    let report = |address| format!("report {address}");
+    let mut wrong = Vec::new();
+    for node in 0..2 {
+        let gateway = topology.gateway_pod(node)?.at(5000);
+        let name = format!("report to gateway {node}");
+        let denied = ["404"; CALLERS.len()];
+        column(
+            topology, &name, &denied, gateway, node_ports, report, &mut wrong,
+        )?;
+
+        // The report is empty, so a gateway that reads it answers 400.
+        for agent in &mut agents {
+            let got = agent.send(&report(gateway))?;
+            if got != "400" {
+                wrong.push(format!("{name}: an agent gets {got}, not 400"));
+            }
+        }
+    }
+
+    ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
+    Ok(())
+}
+
+/// Runs the command for all callers concurrently, since each dropped connection has to time out.
 fn column(
     topology: &mut Topology,
     name: &str,
     expected: &[&str],
-    inside: std::net::SocketAddr,
-    outside: [std::net::SocketAddr; 2],
-    request: &str,
+    inside: SocketAddr,
+    outside: [SocketAddr; 2],
+    command: impl Fn(SocketAddr) -> String,
     wrong: &mut Vec<String>,
 ) -> Result<()> {
     for caller in &mut topology.callers {
@@ -121,7 +157,7 @@ fn column(
         } else {
             inside
         };
-        caller.actor.begin(&format!("get {address} {request}"))?;
+        caller.actor.begin(&command(address))?;
     }
     for caller in &mut topology.callers {
         let got = caller.actor.read()?;

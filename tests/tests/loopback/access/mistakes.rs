@@ -52,7 +52,7 @@ fn a_call_outlasts_a_single_denial() -> Result<()> {
 /// Stores a call of `source` whose callback goes to a server, and holds the call in its queue.
 fn store_call_with_callback(installation: &Installation) -> Result<()> {
     installation.administer("POST /async-functions/source/pause")?;
-    let server = installation.source_backend.address;
+    let server = installation.server.address;
     let headers = format!("Host: slimfaas\r\nX-Callback-Url: http://{server}/done\r\n");
     let answer = installation.send(Caller::Worker, "POST /async-function/source/", &headers)?;
     assert_eq!(answer.status, 202, "{}", answer.text());
@@ -70,15 +70,15 @@ fn a_callback_outlasts_narrower_networks_and_a_redeployment_of_its_function() ->
         .restart_with(NETWORKS, "192.0.2.0/24")?;
     installation.administer("POST /async-functions/source/resume")?;
     installation.wait_for_attempts("failed", 1)?;
-    assert_eq!(installation.source_backend.requests().len(), 1);
+    assert_eq!(installation.server.requests().len(), 0);
 
     installation.remove_function("source")?;
     installation.gateway.restart_with(NETWORKS, "127.0.0.0/8")?;
     installation.wait_for_attempts("failed", 1)?;
-    assert_eq!(installation.source_backend.requests().len(), 1);
+    assert_eq!(installation.server.requests().len(), 0);
 
     installation.deploy_source();
-    let requests = installation.source_backend.wait_for_requests(2)?;
-    assert_eq!(requests[1].target(), "/done");
+    let requests = installation.server.wait_for_requests(1)?;
+    assert_eq!(requests[0].target(), "/done");
     Ok(())
 }

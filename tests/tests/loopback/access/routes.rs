@@ -6,7 +6,9 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use slimfaas_tests::access::Role::{Administrator, Anonymous, Viewer};
-use slimfaas_tests::access::{CALLERS, Caller, Installation, Port, RULES, Role, Rules, may_call};
+use slimfaas_tests::access::{
+    CALLERS, Caller, Installation, Port, RULES, Role, Rules, Setting, may_call,
+};
 
 use self::Audience::{
     Everyone, FunctionCallers, Internal, JobCallers, JobOwner, Namespace, Operators, PathCallers,
@@ -16,13 +18,6 @@ use crate::loopback::client::{self, Answer, wait_until};
 
 /// The caller that creates the calls, runs and schedules on which the routes act.
 const OWNER: Caller = Caller::Outside;
-
-/// The value of `SlimFaas__HidePrivateFunctions`.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum PrivateFunctions {
-    Shown,
-    Hidden,
-}
 
 /// The callers that need no token for a route of the gateway's port.
 #[derive(Clone, Copy)]
@@ -128,6 +123,7 @@ const APP: &str = r#""app""#;
 
 const STREAM: &str = "GET /status-functions-stream";
 const DOCUMENT: &str = "GET /openapi.json";
+const API_DOCUMENT: &str = "GET /openapi/gateway.json";
 const WAKE_FORM: &str = "POST /?wake=app";
 const OPERATION: &str = "/function/app/admin/listed";
 const SCHEDULE: &str = r#"{"Schedule": "0 0 29 2 *"}"#;
@@ -139,6 +135,8 @@ const HIDEABLE_ROUTES: &[Route] = &[
     route("GET /status-function/app", OK, FunctionCallers, STATUS),
     route("GET /metrics", OK, Operators, STATUS),
     route("POST /wake-function/app", DONE, FunctionCallers, WAKE),
+    route("GET /wake-function/app", DONE, FunctionCallers, WAKE),
+    route("GET /status-jobs", "export", JobCallers, STATUS),
     route("GET /jobs/status", "export", JobCallers, STATUS),
     route("GET /job/export", OK, JobCallers, STATUS),
 ];
@@ -150,7 +148,13 @@ const ROUTES: &[Route] = &[
     route(WAKE_FORM, "HTTP/1.1 303", Public, CALL),
     route(STREAM, APP, Public, STATUS),
     route(DOCUMENT, OPERATION, PathCallers, STATUS),
+    route("GET /openapi.json?function=app", OPERATION, PathCallers, STATUS),
+    route(API_DOCUMENT, OK, Everyone, STATUS),
+    route("GET /health", OK, Everyone, STATUS),
+    route("GET /ready", OK, Everyone, STATUS),
     route("POST /wake-functions", DONE, Everyone, WAKE),
+    route("GET /wake-functions", DONE, Everyone, WAKE),
+    route("POST /async-function/app/admin", ACCEPTED, PathCallers, CALL),
     route("GET /debug/store", OK, Namespace, STATUS),
     route("POST /debug/promql/eval", OK, Namespace, STATUS).with_body(r#"{"query": "1"}"#),
     // An agent would get 400 for the empty report.
@@ -164,11 +168,15 @@ const ROUTES: &[Route] = &[
     route("GET /status-function/app/logs?tail=x", "HTTP/1.1 400", Operators, ADMINISTER),
     route("GET /status-function/app/history", OK, Internal, READ),
     route("GET /async-functions/app/queue", OK, Internal, READ),
+    route("GET /async-functions/app~callbacks/queue", OK, Internal, READ),
     route("GET /async-functions/app/deferred", OK, Internal, READ),
     route("GET /async-functions/app/dead-letters", OK, Internal, READ),
     route("GET /async-functions/app/elements/{id}", OK, Internal, READ),
     route("GET /async-functions/-/elements/{id}", OK, Operators, READ),
     route("GET /async-functions/app/clients", OK, Internal, ADMINISTER),
+    route("GET /async-functions/app/dead-letters/{letter}", OK, Internal, ADMINISTER),
+    route("POST /async-functions/app/dead-letters/{letter}/replay", DONE, Internal, ADMINISTER),
+    route("DELETE /async-functions/app/dead-letters/{letter}", DONE, Internal, ADMINISTER),
     route("POST /async-functions/app/dead-letters/replay", OK, Internal, ADMINISTER),
     route("DELETE /async-functions/app/elements/{id}", DONE, Internal, ADMINISTER),
     route("DELETE /async-functions/app/queue", OK, Internal, ADMINISTER),
@@ -183,7 +191,12 @@ const ROUTES: &[Route] = &[
     route("POST /async-function-callback/app/unknown/success", OK, Internal, CALL),
     route("GET /data/dead-letters", APP, Internal, ADMINISTER),
     route("GET /data/dead-letters/-/metrics", APP, Internal, ADMINISTER),
+    route("GET /data/dead-letters/app", OK, Internal, ADMINISTER),
     route("GET /data/dead-letters/app/messages", OK, Internal, ADMINISTER),
+    route("GET /data/dead-letters/app/messages/{letter}", OK, Internal, ADMINISTER),
+    route("GET /data/dead-letters/app/messages/{letter}/body", OK, Internal, ADMINISTER),
+    route("POST /data/dead-letters/app/messages/{letter}/requeue", ACCEPTED, Internal, ADMINISTER),
+    route("DELETE /data/dead-letters/app/messages/{letter}", DONE, Internal, ADMINISTER),
     route("POST /job/export", ACCEPTED, JobCallers, ADMINISTER).with_body("{}"),
     route("GET /job/export/{run}/logs", OK, JobCallers, ADMINISTER),
     route("DELETE /job/export/{run}", OK, JobOwner, ADMINISTER),
@@ -196,9 +209,9 @@ const ROUTES: &[Route] = &[
     route("GET /store/backup", OK, Operators, STORE),
 ];
 
-fn routes(private_functions: PrivateFunctions) -> Vec<Route> {
+fn routes(setting: Setting) -> Vec<Route> {
     let mut routes = HIDEABLE_ROUTES.to_vec();
-    if private_functions == PrivateFunctions::Shown {
+    if setting != Setting::HidePrivateFunctions {
         for route in &mut routes {
             route.audience = Everyone;
         }
@@ -211,6 +224,18 @@ fn routes(private_functions: PrivateFunctions) -> Vec<Route> {
 impl Route {
     const fn with_body(self, body: &'static str) -> Self {
         Self { body, ..self }
+    }
+
+    /// Returns whether this is a request for an OpenAPI operation, such as `GET /job/{name}`.
+    fn is_request_for(&self, operation: &str) -> bool {
+        let line = self.line.replace("{call}", "/async-calls/{call}");
+        let without_query = line.split('?').next().unwrap_or_default();
+
+        let segments: Vec<&str> = without_query.split('/').collect();
+        let patterns: Vec<&str> = operation.split('/').collect();
+        let is_match =
+            |(segment, pattern): (&&str, &&str)| pattern.starts_with('{') || segment == pattern;
+        segments.len() == patterns.len() && segments.iter().zip(&patterns).all(is_match)
     }
 
     fn admits(&self, caller: Caller, rules: Rules, port: Port, role: Role) -> bool {
@@ -234,8 +259,8 @@ fn head_and_body(body: &str) -> String {
     format!("Host: slimfaas\r\nContent-Length: {length}\r\n\r\n{body}")
 }
 
-/// Creates the queued request (`{id}`, `{call}`), the `{run}` or the `{schedule}` that a line needs,
-/// and returns the line without its placeholder.
+/// Creates the queued request (`{id}`, `{call}`), the dead `{letter}`, the `{run}` or the
+/// `{schedule}` that a line needs, and returns the line without its placeholder.
 fn create_subject(installation: &Installation, line: &str) -> Result<String> {
     let create = |line: &str, body: &str| -> Result<Answer> {
         let rest = head_and_body(body);
@@ -249,6 +274,16 @@ fn create_subject(installation: &Installation, line: &str) -> Result<String> {
         let id = queued.header("slimfaas-element-id").context("no id")?;
         let location = queued.header("location").context("no Location")?;
         return Ok(line.replace("{id}", id).replace("{call}", location));
+    }
+
+    if line.contains("{letter}") {
+        let queued = create("POST /async-function/app/admin/rejected/", "")?;
+        let id = queued.header("slimfaas-element-id").context("no id")?;
+
+        installation.administer("POST /async-functions/app/resume")?;
+        installation.wait_until_empty("app")?;
+        installation.administer("POST /async-functions/app/pause")?;
+        return Ok(line.replace("{letter}", id));
     }
 
     for (placeholder, creation, body) in [
@@ -319,20 +354,9 @@ fn requesters(rules: Rules) -> Vec<(Caller, Role)> {
     requesters
 }
 
-fn check_routes(
-    port: Port,
-    private_functions: PrivateFunctions,
-    all_rules: &[Rules],
-) -> Result<()> {
+fn check_routes(port: Port, setting: Setting, all_rules: &[Rules]) -> Result<()> {
     let annotations = json!({"SlimFaas/OpenApi": "/openapi.json", "SlimFaas/Group": "shop"});
-    let mut installation = Installation::start_with(annotations)?;
-    let gateway = &mut installation.gateway;
-    if private_functions == PrivateFunctions::Hidden {
-        gateway.restart_with("SlimFaas__HidePrivateFunctions", "true")?;
-    }
-    // An anonymous viewer waits up to this interval for its first state.
-    gateway.restart_with("SlimFaas__StatusStream__StateIntervalMilliseconds", "100")?;
-
+    let mut installation = Installation::start_with_setting(setting, annotations)?;
     installation.administer("POST /async-functions/app/pause")?;
 
     let mut failures = Vec::new();
@@ -342,16 +366,18 @@ fn check_routes(
         wait_until_shown(&installation, STREAM, &installation.revision_marker())?;
         wait_until_shown(&installation, DOCUMENT, OPERATION)?;
 
-        for route in routes(private_functions) {
+        for route in routes(setting) {
             let mut line = create_subject(&installation, route.line)?;
             for (caller, role) in requesters(rules) {
                 let text = read(&installation, caller, port, role, &line, route.body)?;
                 let is_admitted = text.contains(route.proof);
-                if is_admitted != route.admits(caller, rules, port, role) {
+                let granted_role = setting.granted_role(port, role);
+                if is_admitted != route.admits(caller, rules, port, granted_role) {
                     failures.push(format!("{line} {rules:?}/{caller:?}/{role:?}: {text:.12}"));
                 }
 
-                if is_admitted && line.starts_with("DELETE") {
+                // Deleting or replaying uses the subject up.
+                if is_admitted && !line.starts_with("GET") {
                     line = create_subject(&installation, route.line)?;
                 }
             }
@@ -363,20 +389,43 @@ fn check_routes(
 }
 
 #[test]
+fn each_operation_of_the_openapi_document_has_a_route_here() -> Result<()> {
+    let document = Installation::start()?.administer(API_DOCUMENT)?;
+    let document: Value = serde_json::from_slice(&document.body)?;
+    let routes = routes(Setting::Default);
+
+    let mut missing = Vec::new();
+    for (path, item) in document["paths"].as_object().context("no paths")? {
+        for method in item.as_object().context("no operations")?.keys() {
+            let operation = format!("{} {path}", method.to_uppercase());
+            if !routes.iter().any(|route| route.is_request_for(&operation)) {
+                missing.push(operation);
+            }
+        }
+    }
+
+    assert_eq!(missing, [""; 0]);
+    Ok(())
+}
+
+#[test]
 fn routes_of_the_gateway_follow_the_rule_or_need_a_token() -> Result<()> {
-    check_routes(Port::Gateway, PrivateFunctions::Hidden, &RULES)
+    check_routes(Port::Gateway, Setting::HidePrivateFunctions, &RULES)
 }
 
 #[test]
 fn by_default_only_status_wake_and_metrics_are_open_to_every_caller() -> Result<()> {
-    check_routes(
-        Port::Gateway,
-        PrivateFunctions::Shown,
-        &[Rules::PrivateWithoutWeb],
-    )
+    check_routes(Port::Gateway, Setting::Default, &[Rules::PrivateWithoutWeb])
 }
 
 #[test]
 fn routes_of_the_dashboard_need_a_token_from_every_caller() -> Result<()> {
-    check_routes(Port::Dashboard, PrivateFunctions::Shown, &RULES)
+    check_routes(Port::Dashboard, Setting::Default, &RULES)
+}
+
+#[test]
+fn an_open_dashboard_makes_callers_without_a_token_administrators_on_its_port_only() -> Result<()> {
+    let strictest = [Rules::PrivateWithoutWeb];
+    check_routes(Port::Dashboard, Setting::OpenDashboard, &strictest)?;
+    check_routes(Port::Gateway, Setting::OpenDashboard, &strictest)
 }

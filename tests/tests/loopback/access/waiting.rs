@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use anyhow::Result;
 use serde_json::json;
-use slimfaas_tests::access::{CALLERS, Installation, Port, Rules, Way, differences, way};
+use slimfaas_tests::access::{
+    CALLERS, Caller, Installation, Port, Protocol, Rules, Way, differences, way,
+};
 
 use super::{SYNCHRONOUS_WAYS, TCP_WAYS, start_tcp_function};
 
@@ -51,18 +53,19 @@ fn check(
     Ok(())
 }
 
+fn await_waiting_requests(installation: &Installation, count: usize) -> Result<()> {
+    let metric = "slimfaas_function_requests_waiting";
+    installation
+        .gateway
+        .wait_for_metric(metric, &[], count as u64)
+}
+
 fn check_wait_for_replica(installation: Installation, ways: &[Way]) -> Result<()> {
     installation.remove_replica()?;
-
     check(
         installation,
         ways,
-        |installation, count| {
-            let metric = "slimfaas_function_requests_waiting";
-            installation
-                .gateway
-                .wait_for_metric(metric, &[], count as u64)
-        },
+        await_waiting_requests,
         Installation::add_replica,
     )
 }
@@ -75,6 +78,42 @@ fn calls_that_wait_for_a_replica_follow_the_rule_when_they_are_sent() -> Result<
 #[test]
 fn tcp_connections_that_wait_for_a_replica_follow_the_rule_when_they_are_relayed() -> Result<()> {
     check_wait_for_replica(start_tcp_function()?, TCP_WAYS)
+}
+
+#[test]
+fn broadcasts_that_wait_for_a_replica_follow_the_rule_when_they_are_sent() -> Result<()> {
+    let installation = Installation::start_with(json!({"SlimFaas/WakeOnEvent": "true"}))?;
+    let broadcast = way(
+        "broadcast",
+        "/publish-event/broadcast",
+        "Prefer: wait=55\r\n",
+    );
+    check_wait_for_replica(installation, &[broadcast])
+}
+
+#[test]
+fn calls_that_wait_for_a_slot_follow_the_rule_when_they_are_sent() -> Result<()> {
+    let installation = Installation::start_with(json!({
+        "SlimFaas/LimitSynchronousCalls": "true",
+        "SlimFaas/NumberParallelRequest": "1",
+        "SlimFaas/Configuration": r#"{"DefaultSync": {"TimeoutRetries": []}}"#,
+    }))?;
+
+    let held = way("held", "/function/app", "X-Fail: true\r\n");
+    let _holder = installation.begin_call(Caller::Worker, &held, "/held")?;
+    installation.backend.wait_for_requests(1)?;
+
+    // A tunnel would keep the only slot.
+    let mut ways = SYNCHRONOUS_WAYS.to_vec();
+    ways.retain(|way| matches!(way.protocol, Protocol::Http1 | Protocol::Http2));
+    check(
+        installation,
+        &ways,
+        await_waiting_requests,
+        |installation| {
+            installation.failures.open();
+        },
+    )
 }
 
 #[test]

@@ -441,6 +441,11 @@ mod tests {
             covered.extend(routed_variants(&method, target));
         }
         for (path, item) in document()["paths"].as_object().unwrap() {
+            // The proxy's router has this route.
+            if path.starts_with("/async-function/") {
+                continue;
+            }
+
             for (method, operation) in item.as_object().unwrap() {
                 let method = method.to_uppercase().parse().unwrap();
                 covered.extend(routed_variants(&method, &example_target(path, operation)));

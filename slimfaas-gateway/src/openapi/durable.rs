@@ -4,21 +4,10 @@
 
 use serde_json::{Value, json};
 
-use super::gateway::operation::{ApiResponse, Components, header, string};
+use super::gateway::operation::{ApiResponse, Components};
 use super::gateway::routes;
+use super::gateway::submission::{OPTIONS, stored};
 use super::parts::{Dialect, METHODS, Object};
-
-/// A request header that steers a call: the name of its component, and its description.
-type CallOption = (&'static str, fn() -> Value);
-
-const OPTIONS: [CallOption; 6] = [
-    ("SlimFaasIdempotencyKey", routes::idempotency_key),
-    ("SlimFaasIdempotencyTtl", routes::idempotency_ttl),
-    ("SlimFaasDelay", delay),
-    ("SlimFaasNotBefore", not_before),
-    ("SlimFaasOrderingKey", ordering_key),
-    ("SlimFaasCallbackUrl", callback_url),
-];
 
 /// Returns the path item that queues the operations of `item`.
 pub(super) fn queued(item: &Value) -> Value {
@@ -89,47 +78,4 @@ pub(super) fn status_routes(dialect: Dialect) -> StatusRoutes {
         paths,
         components,
     }
-}
-
-fn stored() -> ApiResponse {
-    let id = json!({"type": "string", "format": "uuid"});
-    let response = ApiResponse::empty("The call is stored.")
-        .header("Location", "The status URL. Keep it secret.", string())
-        .header("SlimFaas-Element-Id", "The id of the call.", id);
-    routes::with_replay_flag(response)
-}
-
-fn delay() -> Value {
-    header(
-        "SlimFaas-Delay",
-        "Seconds before the first attempt. External callers get 403 unless \
-         SlimFaas/ExternalOptions allows the delay.",
-        json!({"type": "number", "minimum": 0, "maximum": 2_592_000}),
-    )
-}
-
-fn not_before() -> Value {
-    header(
-        "SlimFaas-Not-Before",
-        "Earliest time of the first attempt. External callers get 403 unless \
-         SlimFaas/ExternalOptions allows the delay.",
-        json!({"type": "string", "format": "date-time"}),
-    )
-}
-
-fn ordering_key() -> Value {
-    header(
-        "SlimFaas-Ordering-Key",
-        "Calls with the same key run one at a time, in order. External callers get 403 unless \
-         SlimFaas/ExternalOptions allows it.",
-        json!({"type": "string", "minLength": 1, "maxLength": 255}),
-    )
-}
-
-fn callback_url() -> Value {
-    header(
-        "X-Callback-Url",
-        "Receives the response, if the function allows this URL.",
-        string(),
-    )
 }

@@ -1,14 +1,15 @@
 //! The OpenAPI document of the gateway's own routes: `/openapi/gateway.json`. It is the same on
 //! every gateway, and names no function.
 //!
-//! `routes` lists the operations in the terms of `operation`. `schemas` derives their bodies from
-//! the types that the handlers serialize.
+//! `routes` lists the operations in the terms of `operation`, with the headers of `submission`.
+//! `schemas` derives their bodies from the types that the handlers serialize.
 //!
 //! Pure.
 
 pub(super) mod operation;
 pub(super) mod routes;
 mod schemas;
+pub(super) mod submission;
 
 use serde_json::{Value, json};
 
@@ -17,8 +18,13 @@ use super::parts::{Dialect, Object};
 
 const DESCRIPTION: &str = "\
     The routes that the gateway answers itself. A request to `/function/{name}/...` calls a \
-    function, and one to `/async-function/{name}/...` is queued: `/openapi.json` describes those. \
+    function, and `/openapi.json` has the documents that functions serve. `/async-function/` \
+    queues a call, whereas `/async-functions/` manages the queues. \
     Each path may end with one slash, and a method that a path does not support gets 405.";
+
+const TOKEN_DESCRIPTION: &str = "\
+    The token of `SlimFaas__AdminTokenFile` or `SlimFaas__ViewerTokenFile`. In local mode, the \
+    admin token follows `#token=` in the link that `slimfaas local up` prints.";
 
 /// Returns the document.
 pub(crate) fn document() -> Value {
@@ -36,7 +42,7 @@ pub(crate) fn document() -> Value {
     let token = json!({
         "type": "http",
         "scheme": "bearer",
-        "description": "The token of `SlimFaas__AdminTokenFile` or `SlimFaas__ViewerTokenFile`.",
+        "description": TOKEN_DESCRIPTION,
     });
     components.insert("securitySchemes".to_owned(), json!({TOKEN_SCHEME: token}));
 

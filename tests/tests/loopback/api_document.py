@@ -36,7 +36,7 @@ RESERVED_SEGMENTS = ["-", "replay"]
 
 RUN = {"Args": ["all"], "Environments": [{"Name": "MONTH", "Value": "May"}]}
 SCHEDULE = RUN | {"Schedule": "0 4 1 1 *", "TimeZone": "Europe/Paris", "ConcurrencyPolicy": "Forbid"}
-BODIES = {"createRun": RUN, "createSchedule": SCHEDULE}
+BODIES = {"createRun": RUN, "createSchedule": SCHEDULE, "queueCall": {"Order": 1}}
 # Generated values of these fields are nearly always rejected, before the other fields are used.
 ACCEPTED_FIELDS = {"Image": "", "Schedule": SCHEDULE["Schedule"], "TimeZone": "UTC"}
 
@@ -111,6 +111,8 @@ def real_values(operation, parameter):
             return ["storefront", "orders", "payroll"]
         return ["orders", "storefront", "payroll"]
 
+    if parameter == "path":
+        return ["echo"]
     if parameter == "client":
         return ["127.0.0.1"]
     if parameter == "call":

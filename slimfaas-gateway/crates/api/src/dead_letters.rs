@@ -138,11 +138,11 @@ pub struct HeaderValues {
 pub struct RequeueReceipt {
     /// The request's id.
     pub dead_letter_id: String,
-    /// Equal to `dead_letter_id`.
+    /// Equal to `DeadLetterId`.
     pub element_id: String,
     /// Name of the function.
     pub function: String,
-    /// Equal to `dead_letter_id`.
+    /// Equal to `DeadLetterId`.
     pub original_element_id: String,
 }
 

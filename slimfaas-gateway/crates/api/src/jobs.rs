@@ -48,9 +48,9 @@ pub struct RunRow {
     pub id: String,
     /// Position from 0 for queued runs; -1, -2, … for others, newest first.
     pub position_in_queue: i64,
-    /// Time at which the run was queued, in .NET ticks.
+    /// Time at which the run was queued, in units of 100 ns since 0001-01-01 UTC.
     pub in_queue_timestamp: i64,
-    /// Start time in .NET ticks, or -1.
+    /// Start time in units of 100 ns since 0001-01-01 UTC, or -1 before the start.
     pub start_timestamp: i64,
     /// The reason why the run has failed or does not start.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -121,9 +121,9 @@ pub struct RunningJob {
     pub status: RunStatus,
     /// Id of the run.
     pub element_id: String,
-    /// Time at which the run was queued, in .NET ticks.
+    /// Time at which the run was queued, in units of 100 ns since 0001-01-01 UTC.
     pub in_queue_timestamp: i64,
-    /// Start time in .NET ticks, or -1.
+    /// Start time in units of 100 ns since 0001-01-01 UTC, or -1 before the start.
     pub start_timestamp: i64,
 }
 

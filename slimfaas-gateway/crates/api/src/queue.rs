@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use slimfaas_model::status::BackoffState;
 use strum::{Display, IntoStaticStr};
 
-/// The response of `GET /async-functions/{name}/queue`.
+/// The response of `GET /async-functions/{name}/queue`. The length of the queue is the sum of
+/// `Ready`, `Running`, `Accepted`, `Waiting`, `Delayed` and `Blocked`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct QueueStatus {

@@ -76,6 +76,7 @@ impl Components {
 pub(super) enum Permission {
     Everyone,
     Status,
+    Caller,
     CallSecret,
     Job,
     Internal,
@@ -91,6 +92,9 @@ impl Permission {
                 "For every caller. `SlimFaas__HidePrivateFunctions` restricts external callers \
                  without a token."
             }
+            Self::Caller => {
+                "For every caller if the path is public, and for the function's internal callers."
+            }
             Self::CallSecret => {
                 "For callers that know the call's `Location`, and may still make the call."
             }
@@ -99,7 +103,8 @@ impl Permission {
                  job is public."
             }
             Self::Internal => {
-                "For administrators, and callers that may use the function's private paths."
+                "Needs the admin token, unless the caller is a workload that may use the function's \
+                 private paths. Other callers get 404."
             }
             Self::Viewer => "For viewers and administrators.",
             Self::Administrator => "For administrators.",
@@ -109,7 +114,7 @@ impl Permission {
     /// Returns the security requirements. An empty requirement makes the token optional.
     fn security(self) -> Value {
         match self {
-            Self::Everyone | Self::CallSecret => json!([]),
+            Self::Everyone | Self::Caller | Self::CallSecret => json!([]),
             Self::Status | Self::Job | Self::Internal => json!([{}, {TOKEN_SCHEME: []}]),
             Self::Viewer | Self::Administrator => json!([{TOKEN_SCHEME: []}]),
         }
@@ -320,7 +325,7 @@ pub(super) fn query(name: &str, description: &str, schema: Value) -> Value {
 }
 
 /// Describes an optional request header.
-pub(crate) fn header(name: &str, description: &str, schema: Value) -> Value {
+pub(super) fn header(name: &str, description: &str, schema: Value) -> Value {
     parameter("header", name, description, schema)
 }
 
@@ -333,10 +338,10 @@ fn parameter(location: &str, name: &str, description: &str, schema: Value) -> Va
     json!({"name": name, "in": location, "description": description, "schema": schema})
 }
 
-pub(crate) fn string() -> Value {
+pub(super) fn string() -> Value {
     json!({"type": "string"})
 }
 
-pub(crate) fn boolean() -> Value {
+pub(super) fn boolean() -> Value {
     json!({"type": "boolean"})
 }

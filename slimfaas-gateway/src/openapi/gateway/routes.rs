@@ -22,6 +22,7 @@ use super::operation::SharedRejection::{
 use super::operation::{
     ApiResponse, ApiSection, Operation, Permission, boolean, header, path, query, required, string,
 };
+use super::submission::{OPTIONS, idempotency_key, idempotency_ttl, stored, with_replay_flag};
 
 /// The rejections of a probe, which is answered even by an overloaded gateway.
 const PROBE: &[SharedRejection] = &[BadRequest, Forbidden];
@@ -45,6 +46,7 @@ pub(super) fn all() -> Vec<ApiSection> {
     vec![
         status(),
         scaling(),
+        queued_calls(),
         queues(),
         clients(),
         dead_letters(),
@@ -209,6 +211,37 @@ fn sleep(route: &'static str, id: &'static str, summary: &'static str) -> Operat
             409,
             ApiResponse::problem("A pause or a setting keeps it up."),
         )
+}
+
+fn queued_calls() -> ApiSection {
+    let function_path = "The path that the function receives. Do not percent-encode its slashes.";
+    let forbidden = "`SlimFaas/ExternalOptions` does not allow a header, or the request has an \
+                     untrusted `Origin` or an unknown `Host`.";
+
+    let mut operation = Operation::new(
+        "POST /async-function/{name}/{path}",
+        "queueCall",
+        "Queue a call of a function",
+    )
+    .permission(Permission::Caller)
+    .parameter(function_name())
+    .parameter(path("path", function_path))
+    .body::<Value>()
+    .rejections(CHANGE)
+    .response(202, stored())
+    .response(403, ApiResponse::problem(forbidden))
+    .default_response(ApiResponse::problem("Another rejection by the gateway."));
+
+    for (_component, describe) in OPTIONS {
+        operation = operation.parameter(describe());
+    }
+
+    ApiSection {
+        tag: "queued-calls",
+        description: "Calls that are stored, and delivered with retries. Other methods, queries \
+                      and content types work too, and so does an empty body",
+        operations: vec![operation],
+    }
 }
 
 fn queues() -> ApiSection {
@@ -808,31 +841,5 @@ fn prefer_wait() -> Value {
         "Prefer",
         "`wait=N` waits up to N seconds for the end of the call.",
         string(),
-    )
-}
-
-pub(crate) fn idempotency_key() -> Value {
-    header(
-        "Idempotency-Key",
-        "Requests with the same key and credentials are stored once. Without credentials, use a \
-         random UUID.",
-        json!({"type": "string", "minLength": 1, "maxLength": 255}),
-    )
-}
-
-pub(crate) fn idempotency_ttl() -> Value {
-    header(
-        "SlimFaas-Idempotency-Ttl",
-        "Seconds for which the idempotency key is kept.",
-        json!({"type": "number", "minimum": 0, "maximum": 86400, "default": 86400}),
-    )
-}
-
-/// Adds the header that marks the response to a repeated idempotency key.
-pub(crate) fn with_replay_flag(response: ApiResponse) -> ApiResponse {
-    response.header(
-        "Idempotent-Replayed",
-        "An earlier request has stored it.",
-        boolean(),
     )
 }

@@ -154,7 +154,7 @@ impl StoreBacklog {
                     "unfinished work will be lost with this gateway's ephemeral volume"
                 );
             } else {
-                tracing::info!(%function, %stored, "unfinished work stays stored");
+                tracing::info!(%function, %stored, "data stays stored for the next start");
             }
         }
     }

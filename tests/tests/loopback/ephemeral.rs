@@ -59,7 +59,7 @@ fn the_last_copy_rejects_new_calls_and_ends_once_it_is_delivered() -> Result<()>
 fn logs_the_requests_that_are_left() -> Result<()> {
     let never_calls_back =
         Backend::start(|_| keep("HTTP/1.1 202 Accepted\r\ncontent-length: 0\r\n\r\n"))?;
-    for (is_ephemeral, fate) in [(true, "work will be lost"), (false, "work stays stored")] {
+    for (is_ephemeral, fate) in [(true, "work will be lost"), (false, "data stays stored")] {
         let dir = Scratch::new("store")?;
         let mut gateway = terminating(&never_calls_back, &dir, is_ephemeral, 1)?;
         gateway.wait()?;

@@ -341,6 +341,8 @@ impl GatewayConnection {
             "see `slimfaas job`"
         } else if path.starts_with("/status-group") {
             "see `slimfaas status`, and try NAME.NAMESPACE"
+        } else if path.contains("/elements/") {
+            "it may have succeeded and left the queue, see the function's log"
         } else {
             "see `slimfaas status`"
         };

@@ -315,6 +315,7 @@ fn describe_all(requests: u64, dead: u64, results: u64, keys: u64) -> String {
 fn describe_request(request: &QueuedRequestStatus) -> String {
     let mut heading = format!("{}, accepted at {}\n", request.state, request.enqueued_at);
     if let Some(body) = &request.last_response_body {
+        heading.push('\n');
         heading += &table(["START OF THE LAST RESPONSE"], [[body.clone()]].into_iter());
     }
 
@@ -328,7 +329,7 @@ fn describe_request(request: &QueuedRequestStatus) -> String {
             cell(&attempt.error),
         ]
     });
-    heading + &table(titles, attempts)
+    heading + "\n" + &table(titles, attempts)
 }
 
 fn status_or_error(attempt: &AttemptStatus) -> Option<String> {

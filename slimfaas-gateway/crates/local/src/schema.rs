@@ -77,13 +77,14 @@ const CLUSTER: &[Key] = &[
     (
         "entrypointPort",
         Scalar,
-        "A further HTTP port of the first gateway, unless it equals `nodeHttpPortBase`. Default: \
-         30020.",
+        "A second HTTP port of the first gateway, with the same routes. To open only one port, \
+         give it the value of `nodeHttpPortBase`. Default: 30020.",
     ),
     (
         "nodeHttpPortBase",
         Scalar,
-        "HTTP port of the first gateway; the others use the following ones. Default: 30021.",
+        "The HTTP port that you call, and that `local up` prints. Further gateways use the \
+         following ports. Default: 30021.",
     ),
     (
         "raftPortBase",

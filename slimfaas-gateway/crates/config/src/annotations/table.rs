@@ -186,9 +186,9 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         name: "SlimFaas/PathsStartWithVisibility",
         allowed: "comma-separated `[Public:\\|Private:]/path`",
         default: "empty",
-        doc: "Visibility of paths. `Private:/admin` covers every path that starts with this \
-              text, such as `/admin.json`; `Private:/admin/` and `Public:/admin` cover only \
-              `/admin` and paths below it. The first matching entry decides, and a private \
+        doc: "Visibility of paths. `Private:/admin/` closes `/admin` and everything below it. \
+              Without the final slash, it also closes `/admin.json`. A `Public:` entry always \
+              matches whole segments. The first matching entry decides, and a private \
               entry that cannot match is reported. Entries without a \
               prefix have `DefaultVisibility`; an unknown prefix counts as `Private:`. A private \
               entry also covers other spellings of its path (case, encodings, `;x`), a public one \

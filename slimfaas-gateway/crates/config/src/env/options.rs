@@ -597,8 +597,8 @@ const OPTIONS: &[EnvOption] = &[
         default: "",
         doc: "A file whose first line is a token of at least 32 characters, such as a mounted \
               Secret. Requests with it (`Authorization: Bearer …`) may use `/async-functions/…` \
-              of every function, also from outside. It is reloaded every 5 seconds. Without it \
-              only internal callers may.",
+              of every function, also from outside. It is reloaded every 5 seconds. Without a \
+              token, only internal callers may use these routes.",
         value: Text("a file's path", |draft, text| {
             set(&mut draft.config.admin_token_file, Ok(Some(text.into())))
         }),

@@ -179,7 +179,7 @@ fn run_all(steps: &Steps, targets: &Targets) -> Result<()> {
 }
 
 /// Tests the debug and release builds. The suites mostly wait, so CPU-bound steps that do not
-/// depend on timing run beside them. Returns `None` if a build or the last step fails.
+/// depend on timing run beside them. Returns `None` if a build or the suites fail.
 fn build_and_test(steps: &Steps, targets: &Targets, runner: &SuiteRunner) -> Option<()> {
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -188,29 +188,31 @@ fn build_and_test(steps: &Steps, targets: &Targets, runner: &SuiteRunner) -> Opt
                 check_fuzz_targets(step, &targets.fuzz_targets)
             })
         });
+
         let release_build = scope.spawn(|| steps.run("release build", |_| all_binaries()));
-        test_debug_build(steps, targets)?;
+        steps.run("build and lints", |step| {
+            step.check(&mut linted_build(&["--all-targets", WORKSPACE]))
+        })?;
+
+        scope.spawn(|| steps.run_in_background("simulation", long_simulation));
+        let debug_tests = scope.spawn(|| test_debug_build(steps, targets));
 
         let gateway = release_build.join().ok()??;
         steps.run("instructions per call", |step| {
             count_instructions(step, &gateway)
         });
-
-        scope.spawn(|| steps.run_in_background("simulation", long_simulation));
-        steps.run("suites", |step| runner.run(step, &gateway, SUITES, &[]));
         steps.run("suites without the fast path", |step| {
             runner.run_without_fast_path(step, &gateway)
-        })
+        });
+
+        // The cluster's cgroup would leave too little CPU to gateways that are not optimized.
+        debug_tests.join().ok()?;
+        steps.run("suites", |step| runner.run(step, &gateway, SUITES, &[]))
     })
 }
 
-/// Builds the workspace and runs the tests that need no release build. Returns `None` if the build
-/// fails.
-fn test_debug_build(steps: &Steps, targets: &Targets) -> Option<()> {
-    steps.run("build and lints", |step| {
-        step.check(&mut linted_build(&["--all-targets", WORKSPACE]))
-    })?;
-
+/// Runs the tests that need no release build.
+fn test_debug_build(steps: &Steps, targets: &Targets) {
     steps.run("unit tests", |step| {
         step.tests(unit_tests(targets).arg(WORKSPACE))?;
         step.tests(cargo_test().arg(WORKSPACE).arg("--doc"))
@@ -218,7 +220,6 @@ fn test_debug_build(steps: &Steps, targets: &Targets) -> Option<()> {
     steps.run("loopback on the debug build", |step| {
         step.tests(loopback_tests().arg(WORKSPACE))
     });
-    Some(())
 }
 
 fn count_instructions(step: &Step, gateway: &Path) -> Result<()> {

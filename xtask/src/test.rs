@@ -178,8 +178,8 @@ fn run_all(steps: &Steps, targets: &Targets) -> Result<()> {
     Ok(())
 }
 
-/// Tests the debug and release builds. The suites mostly wait, so CPU-bound steps that do not
-/// depend on timing run beside them. Returns `None` if a build or the suites fail.
+/// Tests the debug and release builds. Most tests wait, so steps overlap, and the CPU-bound ones
+/// that do not depend on timing run in the background. Returns `None` if a build fails.
 fn build_and_test(steps: &Steps, targets: &Targets, runner: &SuiteRunner) -> Option<()> {
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -197,17 +197,19 @@ fn build_and_test(steps: &Steps, targets: &Targets, runner: &SuiteRunner) -> Opt
         scope.spawn(|| steps.run_in_background("simulation", long_simulation));
         let debug_tests = scope.spawn(|| test_debug_build(steps, targets));
 
-        let gateway = release_build.join().ok()??;
-        steps.run("instructions per call", |step| {
-            count_instructions(step, &gateway)
-        });
+        let gateway = release_build.join().expect("the build does not panic")?;
         steps.run("suites without the fast path", |step| {
             runner.run_without_fast_path(step, &gateway)
         });
 
-        // The cluster's cgroup would leave too little CPU to gateways that are not optimized.
-        debug_tests.join().ok()?;
-        steps.run("suites", |step| runner.run(step, &gateway, SUITES, &[]))
+        // The count of instructions needs a quiet machine, and the cluster's cgroup would leave
+        // too little CPU to gateways that are not optimized.
+        debug_tests.join().expect("the steps do not panic");
+        steps.run("instructions per call", |step| {
+            count_instructions(step, &gateway)
+        });
+        steps.run("suites", |step| runner.run(step, &gateway, SUITES, &[]));
+        Some(())
     })
 }
 

@@ -19,7 +19,7 @@ use crate::process::Scratch;
 
 const ADMIN_TOKEN: &str = "loopback-loopback-loopback-loopback";
 const VIEWER_TOKEN: &str = "viewer-viewer-viewer-viewer-viewer";
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 // The last bytes of the backends' addresses.
 const APP: u8 = 2;

@@ -67,7 +67,8 @@ fn a_long_poll_follows_the_rule_when_it_is_answered() -> Result<()> {
             }
         }
 
-        // The gateway reads the polls while this request waits for the store.
+        // No metric counts the polls. This request waits for the store, which gives the gateway
+        // time to read them. A poll that it reads later is checked by the new rules too.
         installation.administer("POST /async-functions/app/pause")?;
         installation.apply(after)?;
         installation.administer("POST /async-functions/app/resume")?;

@@ -11,6 +11,8 @@ use slimfaas_tests::access::{
 
 use crate::loopback::client::wait_until;
 
+const TIMEOUT: Duration = Duration::from_secs(60);
+
 fn is_asleep(installation: &Installation, name: &str) -> Result<bool> {
     let history = installation.administer(&format!("GET /status-function/{name}/history"))?;
     let history: Value = serde_json::from_slice(&history.body)?;
@@ -21,7 +23,7 @@ fn is_asleep(installation: &Installation, name: &str) -> Result<bool> {
 fn wait_for_scaler(installation: &Installation) -> Result<()> {
     installation.deploy_sleeping("sentinel", Rules::Public)?;
     installation.administer("POST /wake-function/sentinel")?;
-    wait_until("the sentinel's wake", Duration::from_secs(60), || {
+    wait_until("the sentinel's wake", TIMEOUT, || {
         Ok(!is_asleep(installation, "sentinel")?)
     })?;
     installation.remove_function("sentinel")
@@ -37,6 +39,9 @@ fn check(setting: Setting, is_visible: fn(Caller, Rules) -> bool) -> Result<()> 
         let name_of = |rules| format!("{caller:?}-{rules:?}").to_lowercase();
         for rules in RULES {
             installation.deploy_sleeping(&name_of(rules), rules)?;
+            wait_until("a sleeping function", TIMEOUT, || {
+                is_asleep(&installation, &name_of(rules))
+            })?;
         }
 
         installation.send(caller, "POST /wake-functions", "Host: slimfaas\r\n")?;

@@ -127,6 +127,12 @@ impl Broker {
         self.run()
     }
 
+    /// Stops the broker with SIGSTOP: its connections stay open, and get no responses.
+    pub fn hang(&self) -> Result<()> {
+        let server = self.server.as_ref().context("the broker does not run")?;
+        server.signal(Signal::STOP)
+    }
+
     fn properties(&self) -> String {
         self.scratch
             .path()

@@ -164,3 +164,26 @@ fn a_revocation_waits_for_requests_in_flight() -> Result<()> {
         Ok(second.metric("slimfaaskafka_records_total", &[])? == 1)
     })
 }
+
+#[test]
+fn a_broker_that_hangs_during_the_last_commit_does_not_block_the_exit() -> Result<()> {
+    let broker = Broker::start()?;
+    broker.create_topic("orders", 1)?;
+    broker.produce_raw("orders", 0, &[RawRecord::new("last")])?;
+
+    let dir = Scratch::new("store")?;
+    let (backend, latch) = Backend::blocked()?;
+    let gateway = gateway(&backend, &dir, &[])?;
+    let binding =
+        "Topic=orders ConsumerGroupId=g FunctionName=shop Deliver=InOrder StartAt=earliest";
+    let mut connector = connector(&broker, &gateway, &[binding])?;
+    wait_for(&backend, b"last")?;
+
+    broker.hang()?;
+    latch.open();
+    ensure!(connector.terminate()?.success());
+
+    let log = connector.log();
+    ensure!(log.contains("has not confirmed the last commit"), "{log}");
+    Ok(())
+}

@@ -13,8 +13,8 @@ use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::drain::Watch;
 use slimfaas_platform::workers::unless_panicked;
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::interval;
+use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
+use tokio::time::{interval, timeout};
 
 use crate::client::{AssignmentChange, ClientSettings, KafkaConsumer, is_undecodable};
 use crate::delivery::Deliverer;
@@ -31,6 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum wait for the requests in flight of revoked partitions. The group waits five minutes for
 /// a member (`max.poll.interval.ms`).
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(240);
+/// Maximum wait for the last commit and for leaving the group.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Consumes the topics until the drain. Broker errors are logged and retried.
 pub(crate) async fn run(
@@ -40,9 +42,32 @@ pub(crate) async fn run(
 ) -> io::Result<()> {
     let (change_sender, changes) = mpsc::unbounded_channel();
     let consumer = Arc::new(settings.connect_consumer(change_sender)?);
+    let consumed = subscribe_and_consume(&consumer, changes, &settings, deliverer, &mut stop).await;
+
+    // Dropping the consumer commits its offsets and leaves the group. That blocks for as long as the
+    // broker does not answer, which must stop neither the other bindings nor the process's exit.
+    let closing = spawn_blocking(move || drop(consumer));
+    match timeout(CLOSE_TIMEOUT, closing).await {
+        Ok(closed) => _ = unless_panicked(closed),
+        Err(_elapsed) => tracing::warn!(
+            topic = settings.binding.topic,
+            "Kafka has not confirmed the last commit; its records may be delivered again"
+        ),
+    }
+    consumed
+}
+
+/// Returns once the requests in flight have ended, and no task of the runtime has the `consumer`.
+async fn subscribe_and_consume(
+    consumer: &Arc<KafkaConsumer>,
+    changes: mpsc::UnboundedReceiver<AssignmentChange>,
+    settings: &ClientSettings,
+    deliverer: Arc<Deliverer>,
+    stop: &mut Watch,
+) -> io::Result<()> {
     let start = tokio::select! {
         () = stop.signaled() => return Ok(()),
-        start = StartOffsets::find(&consumer, &settings) => start,
+        start = StartOffsets::find(consumer, settings) => start,
     };
     let mut start_commit = JoinSet::new();
     start_commit.spawn(Arc::clone(&start).commit_eventually());
@@ -53,7 +78,7 @@ pub(crate) async fn run(
 
     let mut assignment = PartitionAssignment {
         changes,
-        consumer: Arc::clone(&consumer),
+        consumer: Arc::clone(consumer),
         deliverer,
         start,
         budget: Arc::new(Semaphore::new(BUDGET_KIB as usize)),
@@ -61,10 +86,10 @@ pub(crate) async fn run(
         revocation: None,
         tasks: JoinSet::new(),
     };
-    let consumed = assignment.consume(&settings, &mut stop).await;
+    let consumed = assignment.consume(settings, stop).await;
 
     start_commit.shutdown().await;
-    assignment.close(&mut stop).await;
+    assignment.close(stop).await;
     consumed
 }
 
@@ -286,8 +311,7 @@ impl PartitionAssignment {
         gauge.set(i64::try_from(paused).unwrap_or(i64::MAX));
     }
 
-    /// Waits for in-flight requests, within the drain timeout. Dropping the consumer commits their
-    /// offsets.
+    /// Waits for in-flight requests, within the drain timeout.
     async fn close(mut self, stop: &mut Watch) {
         self.partitions.clear();
         tokio::select! {

@@ -20,7 +20,7 @@ jobs:
   all:
     if: github.event_name == 'push'
     runs-on: [self-hosted, linux]
-    timeout-minutes: 90
+    timeout-minutes: 150
     steps:
       - uses: actions/checkout@v4
       - run: .ci/run

@@ -49,7 +49,7 @@ const WORKSPACE: &str = "--workspace";
 
 #[derive(Args)]
 pub(crate) struct TestOptions {
-    /// Run every check and suite, as CI does; takes about 50 minutes on two cores after
+    /// Run every check and suite, as CI does; takes about an hour on two cores after
     /// `cargo xtask tools`
     #[arg(long, conflicts_with_all = ["suites", "soak"])]
     all: bool,

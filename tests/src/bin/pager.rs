@@ -108,11 +108,13 @@ fn read_mib(cgroup: &Path, file: &str) -> Result<u64> {
     Ok(bytes >> 20)
 }
 
+/// Rounds to the nearest MiB, since `memory.stat` can lag by a batch of pages for each CPU.
 fn page_cache_mib(cgroup: &Path) -> Result<u64> {
     let stat = fs::read_to_string(cgroup.join("memory.stat"))?;
     let bytes = stat
         .lines()
         .find_map(|line| line.strip_prefix("file "))
         .context("a kernel counts these")?;
-    Ok(bytes.parse::<u64>()? >> 20)
+    let half_mib = 1 << 19;
+    Ok((bytes.parse::<u64>()? + half_mib) >> 20)
 }

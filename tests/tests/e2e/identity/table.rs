@@ -58,7 +58,8 @@ pub(super) fn check(topology: &mut Topology, forwarded: &str) -> Result<()> {
             PATH.to_owned()
         };
         // Pods are addressed on each node; a Service picks its own endpoint.
-        for node in 0..if *route == Pod { 2 } else { 1 } {
+        let node_count = if *route == Pod { 2 } else { 1 };
+        for node in 0..node_count {
             let inside = match route {
                 Gateway => topology.fixture.address,
                 Service => topology.service(target)?.inside,

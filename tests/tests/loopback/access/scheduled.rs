@@ -11,8 +11,8 @@ use crate::loopback::client::wait_until;
 
 const PATH: &str = "/admin/scheduled";
 
-/// Starts a gateway that runs a job and stores a call under `rules` each minute. It delivers none
-/// of the calls.
+/// Starts a gateway that runs a job and stores a call under `rules` each minute. Its queue is
+/// paused, so the calls wait.
 fn start_paused(rules: Rules) -> Result<Installation> {
     let schedules = json!([{"Schedule": "* * * * *", "Path": PATH}]);
     let annotations = json!({"SlimFaas/ScheduledCalls": schedules.to_string()});

@@ -7,6 +7,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::inotify;
 use serde_json::{Value, json};
 use slimfaas_model::agent::NodeReport;
 use slimfaas_model::freeze::FreezeState;
@@ -107,6 +109,20 @@ impl FreezingSetup {
         Ok(freezing)
     }
 
+    /// Creates a pod without annotations, which is not frozen before [`Self::join_group`].
+    fn member(fixture: &Fixture) -> Result<Self> {
+        let freezing = Self::new(fixture)?;
+        let mut member = orders("True");
+        member["metadata"]["annotations"] = json!({});
+        freezing.setup.api.add_object("pods", member);
+        Ok(freezing)
+    }
+
+    fn join_group(&self) {
+        let group = json!({"SlimFaas/Group": "staging", "SlimFaas/FreezeSeconds": "3600"});
+        self.setup.annotate_namespace("shop", &group);
+    }
+
     fn start_agent(&self) -> Result<Server> {
         let dir = self.watchdog_dir();
         let dir = dir.to_str().context("the path is not UTF-8")?;
@@ -187,6 +203,37 @@ impl FreezingSetup {
             std::thread::sleep(QUIET / 2);
             Ok(freezing.reported().is_some_and(|state| state.is_frozen()))
         })
+    }
+
+    /// Sends `request` at the moment at which the agent begins to freeze the pod, at the end of
+    /// several quiet periods. Each must be answered with 200.
+    fn request_during_freezes(
+        &mut self,
+        mut request: impl FnMut(&mut Self) -> Result<String>,
+    ) -> Result<()> {
+        let freeze_file = container(&self.setup.node, ORDERS)?.join("cgroup.freeze");
+
+        for cycle in 0..10 {
+            self.gateway.allow(false);
+            self.wait("the pod is awake", |freezing| {
+                Ok(freezing.reported() == Some(FreezeState::Awake))
+            })?;
+
+            // Polling would miss the moment, which lasts less than a millisecond.
+            let writes = inotify::init(inotify::CreateFlags::CLOEXEC)?;
+            inotify::add_watch(&writes, &freeze_file, inotify::WatchFlags::MODIFY)?;
+            self.gateway.allow(true);
+            let mut watched = [PollFd::new(&writes, PollFlags::IN)];
+            let written = poll(&mut watched, Some(&TIMEOUT.try_into()?))?;
+            ensure!(written == 1, "the agent does not freeze the pod");
+
+            let status = request(self).with_context(|| format!("in cycle {cycle}"))?;
+            ensure!(status == "200", "the function answers with {status}");
+            self.wait("the pod is reported as frozen", |freezing| {
+                Ok(freezing.reported().is_some_and(|state| state.is_frozen()))
+            })?;
+        }
+        Ok(())
     }
 
     fn call(&mut self) -> Result<Duration> {
@@ -314,16 +361,12 @@ fn only_authorized_callers_thaw_a_pod() {
 #[test]
 fn a_member_is_frozen_with_an_open_pool_and_still_answers() {
     with_fixture("a_member_is_frozen_with_an_open_pool", |fixture| {
-        let mut freezing = FreezingSetup::new(fixture)?;
-        let mut member = orders("True");
-        member["metadata"]["annotations"] = json!({});
-        freezing.setup.api.add_object("pods", member);
+        let mut freezing = FreezingSetup::member(fixture)?;
         let _watchdog = freezing.start_watchdog()?;
         let _agent = freezing.start_agent()?;
         ensure!(freezing.web.send(&format!("connect {ADDRESS}"))? == "connected");
 
-        let group = json!({"SlimFaas/Group": "staging", "SlimFaas/FreezeSeconds": "3600"});
-        freezing.setup.annotate_namespace("shop", &group);
+        freezing.join_group();
         for _ in 0..3 {
             freezing.wait_frozen()?;
             ensure!(freezing.web.send("scrape")? == "200");
@@ -332,6 +375,33 @@ fn a_member_is_frozen_with_an_open_pool_and_still_answers() {
         freezing.wait_frozen()?;
         freezing.gateway.allow(false);
         freezing.wait("the pod is thawed", |freezing| Ok(!freezing.is_frozen()))
+    });
+}
+
+#[test]
+fn a_request_of_a_pool_that_arrives_during_the_freeze_is_answered() {
+    with_fixture("a_request_of_a_pool_during_the_freeze", |fixture| {
+        let mut freezing = FreezingSetup::member(fixture)?;
+        let _watchdog = freezing.start_watchdog()?;
+        let _agent = freezing.start_agent()?;
+        ensure!(freezing.web.send(&format!("connect {ADDRESS}"))? == "connected");
+        freezing.join_group();
+
+        freezing.request_during_freezes(|freezing| freezing.web.send("scrape"))
+    });
+}
+
+#[test]
+fn a_scrape_that_arrives_during_the_freeze_is_answered() {
+    with_fixture("a_scrape_during_the_freeze", |fixture| {
+        let mut freezing = FreezingSetup::new(fixture)?;
+        let mut collector = freezing.start_collector()?;
+        let _watchdog = freezing.start_watchdog()?;
+        let _agent = freezing.start_agent()?;
+        freezing.wait_frozen()?;
+        ensure!(collector.send(&format!("connect 127.0.0.1:{METRICS_PORT}"))? == "connected");
+
+        freezing.request_during_freezes(|_| collector.send("scrape"))
     });
 }
 

@@ -20,6 +20,8 @@ const MIB: u64 = 1 << 20;
 /// the pod is thawed.
 const FREEZE_TIMEOUT: Duration = Duration::from_millis(20);
 const FREEZE_POLL_INTERVAL: Duration = Duration::from_micros(100);
+/// Maximum number of threads whose state is read before a freeze. Each takes one file.
+const THREADS_MAX: usize = 1000;
 /// Bytes that are paged out per step. A thaw can cancel the page-out between steps.
 const STEP_MAX: u64 = 64 * MIB;
 const STEP_MIN: u64 = 4 * MIB;
@@ -133,6 +135,17 @@ impl Containers {
             .iter()
             .flat_map(|cgroup| processes_below(cgroup))
             .collect()
+    }
+
+    /// Returns whether a thread is running, waits for a CPU, or is in uninterruptible sleep, such
+    /// as for a page in swap.
+    pub(super) fn has_busy_thread(&self, procfs: &Path) -> bool {
+        self.cgroups
+            .iter()
+            .flat_map(|cgroup| ids_below(cgroup, "cgroup.threads"))
+            .take(THREADS_MAX)
+            .filter_map(|tid| stat_after_name(procfs, tid))
+            .any(|stat| stat.starts_with(['R', 'D']))
     }
 
     /// Returns whether the runtime has started more of these processes than the containers' own
@@ -252,24 +265,36 @@ fn is_container(name: &str, id: &str) -> bool {
     }
 }
 
-/// Returns the PIDs in a cgroup, or in its children, where some runtimes put the processes.
 fn processes_below(cgroup: &Path) -> Vec<u32> {
-    let text = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
+    ids_below(cgroup, "cgroup.procs")
+}
+
+/// Returns the PIDs or TIDs in `file` of a cgroup, or of its children, where some runtimes put the
+/// processes.
+fn ids_below(cgroup: &Path, file: &str) -> Vec<u32> {
+    let text = fs::read_to_string(cgroup.join(file)).unwrap_or_default();
     if !text.is_empty() {
         return text.lines().filter_map(|line| line.parse().ok()).collect();
     }
 
     entries(cgroup)
         .filter(|path| path.is_dir())
-        .flat_map(|path| processes_below(&path))
+        .flat_map(|path| ids_below(&path, file))
         .collect()
 }
 
+/// Returns the fields `STATE PPID …` of a thread's `stat` file.
+fn stat_after_name(procfs: &Path, tid: u32) -> Option<String> {
+    // The file of the whole process would sum up the counters of all its threads.
+    let text = fs::read_to_string(procfs.join(format!("{tid}/task/{tid}/stat"))).ok()?;
+    // The format is `TID (NAME) STATE PPID …`, and the name may contain anything.
+    let (_, after_name) = text.rsplit_once(") ")?;
+    Some(after_name.to_owned())
+}
+
 fn parent(procfs: &Path, pid: u32) -> Option<u32> {
-    let text = fs::read_to_string(procfs.join(format!("{pid}/stat"))).ok()?;
-    // The format is `PID (NAME) STATE PPID …`, and the name may contain anything.
-    let (_, after_name) = text.rsplit_once(')')?;
-    after_name.split_whitespace().nth(1)?.parse().ok()
+    let stat = stat_after_name(procfs, pid)?;
+    stat.split_whitespace().nth(1)?.parse().ok()
 }
 
 /// Returns whether a process has a pending stop signal, which it can handle only after a thaw.
@@ -406,19 +431,35 @@ mod tests {
         // 21 is a child, and 22 an orphan.
         for (pid, parent) in [(10, 5), (20, 5), (21, 20), (22, 10), (30, 5)] {
             let stat = format!("{pid} (a ) b) S {parent} 1 1");
-            write(&procfs, &format!("{pid}/stat"), &stat);
+            write(&procfs, &format!("{pid}/task/{pid}/stat"), &stat);
         }
 
         let containers = Containers::find(&pod, &["main".into(), "side".into()]).expect("found");
         assert!(!containers.has_exec_command(&procfs, &containers.processes()));
 
         write(&pod, "main/cgroup.procs", "20\n21\n22\n23\n");
-        write(&procfs, "23/stat", "23 (runc:[2:INIT]) S 6 1 1");
+        write(&procfs, "23/task/23/stat", "23 (runc:[2:INIT]) S 6 1 1");
         assert!(containers.has_exec_command(&procfs, &containers.processes()));
 
         // CRI-O's monitors may be in the pod.
         write(&pod, "crio-conmon-main.scope/cgroup.procs", "5\n6\n");
         assert!(containers.has_exec_command(&procfs, &containers.processes()));
+    }
+
+    #[test]
+    fn a_thread_that_waits_for_a_cpu_or_a_page_is_busy() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let pod = dir.path().join("pod");
+        let procfs = dir.path().join("proc");
+        // 22 has exited.
+        write(&pod, "main/container/cgroup.threads", "20\n22\n21\n");
+        write(&procfs, "20/task/20/stat", "20 (a) R b) S 5 1 1");
+        let containers = Containers::find(&pod, &["main".into()]).expect("found");
+
+        for (state, expected) in [('S', false), ('Z', false), ('R', true), ('D', true)] {
+            write(&procfs, "21/task/21/stat", &format!("21 (a) {state} 5 1 1"));
+            assert_eq!(containers.has_busy_thread(&procfs), expected, "{state}");
+        }
     }
 
     #[test]

@@ -37,6 +37,8 @@ pub(crate) enum FreezeBlocker {
     Traffic,
     #[error("it uses CPU without receiving requests")]
     CpuUsage,
+    #[error("one of its threads always waits for a CPU or a disk")]
+    BusyThread,
     #[error("an exec command is running in it")]
     ExecCommand,
     #[error("clients keep connections to it open")]

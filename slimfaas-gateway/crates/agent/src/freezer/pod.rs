@@ -268,43 +268,48 @@ impl ManagedPod {
         };
         let counts = counters.connections.read(self.candidate.cgroup.id)?;
 
-        match self.check_clients(&settings.procfs, pid, counts)? {
-            ClientPresence::Pending => Ok(COUNT_POLL_INTERVAL),
-            ClientPresence::Connected => {
-                let reason = FreezeAbort::Blocked(FreezeBlocker::OpenConnections);
-                Ok(self.plan.record_abort(idle_sample, settings.times, reason))
-            }
+        let reason = match self.check_clients(&settings.procfs, pid, counts)? {
+            ClientPresence::Pending => return Ok(COUNT_POLL_INTERVAL),
+            ClientPresence::Connected => Some(FreezeAbort::Blocked(FreezeBlocker::OpenConnections)),
             ClientPresence::Absent => {
-                if self.detect_running_answer(containers, counts)? {
-                    let reason = FreezeAbort::Activity;
-                    Ok(self.plan.record_abort(idle_sample, settings.times, reason))
-                } else {
-                    self.freeze(containers, counters, idle_sample, settings)
-                }
+                self.detect_running_answer(containers, counts, &settings.procfs)?
             }
+        };
+
+        match reason {
+            Some(reason) => Ok(self.plan.record_abort(idle_sample, settings.times, reason)),
+            None => self.freeze(containers, counters, idle_sample, settings),
         }
     }
 
-    /// Returns whether the pod may be answering a scrape or a member. Collectors and pools never
-    /// disconnect, so only the CPU usage since the previous call shows that.
+    /// Returns a reason not to freeze the pod if it may be answering a scrape or a member.
+    /// Collectors and pools never disconnect, so only the pod's threads show that.
     fn detect_running_answer(
         &mut self,
         containers: &Containers,
         counts: Connections,
-    ) -> Result<bool, FreezeError> {
-        let may_be_answering = if self.candidate.is_member() {
-            // Before the first freeze, the plan has checked the CPU usage.
-            self.plan.is_frozen()
-        } else {
-            connections::open_count(counts.scrapes) > 0
-        };
-        if !may_be_answering {
-            return Ok(false);
+        procfs: &Path,
+    ) -> Result<Option<FreezeAbort>, FreezeError> {
+        let is_member = self.candidate.is_member();
+        if !is_member && connections::open_count(counts.scrapes) == 0 {
+            return Ok(None);
+        }
+
+        // A thread that a request has woken may not have had any CPU time yet. If it were frozen
+        // now, no further packet would thaw it.
+        if containers.has_busy_thread(procfs) {
+            return Ok(Some(FreezeAbort::Blocked(FreezeBlocker::BusyThread)));
+        }
+
+        // Before a member's first freeze, the plan has checked the CPU usage.
+        if is_member && !self.plan.is_frozen() {
+            return Ok(None);
         }
 
         let previous_cpu_time = self.cpu_time;
         self.cpu_time = containers.cpu_time()?;
-        Ok(self.cpu_time > previous_cpu_time + ANSWER_CPU_TIME)
+        let has_worked = self.cpu_time > previous_cpu_time + ANSWER_CPU_TIME;
+        Ok(has_worked.then_some(FreezeAbort::Activity))
     }
 
     fn check_clients(

@@ -4,7 +4,9 @@
 //! `watchdog` thaws all pods if the agent exits. To lose no request, the freezer reads the arrival
 //! counters, freezes, and reads the counters again. A pod with open client connections is not
 //! frozen, so every request to a frozen pod comes on a new connection, which thaws it. Only the
-//! members of a group keep their pools, whose data thaws them too.
+//! members of a group keep their pools, whose data thaws them too. A request that is already on an
+//! open connection causes no further packet, so a freeze also waits for a pause in the traffic and
+//! for all threads to sleep.
 //!
 //! The freezer has a dedicated thread, so that other work never delays a thaw.
 

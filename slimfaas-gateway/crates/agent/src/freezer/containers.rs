@@ -286,8 +286,10 @@ fn ids_below(cgroup: &Path, file: &str) -> Vec<u32> {
 /// Returns the fields `STATE PPID …` of a thread's `stat` file.
 fn stat_after_name(procfs: &Path, tid: u32) -> Option<String> {
     // The file of the whole process would sum up the counters of all its threads.
-    let text = fs::read_to_string(procfs.join(format!("{tid}/task/{tid}/stat"))).ok()?;
+    let bytes = fs::read(procfs.join(format!("{tid}/task/{tid}/stat"))).ok()?;
+
     // The format is `TID (NAME) STATE PPID …`, and the name may contain anything.
+    let text = String::from_utf8_lossy(&bytes);
     let (_, after_name) = text.rsplit_once(") ")?;
     Some(after_name.to_owned())
 }

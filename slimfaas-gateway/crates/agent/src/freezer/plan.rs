@@ -59,6 +59,9 @@ pub(crate) enum TrafficMeaning {
 
 /// Delay after a visit before the pod is frozen again.
 const VISIT_LINGER: Duration = Duration::from_millis(200);
+/// Maximum wait for such a pause at the end of a quiet period. Members that poll each other may
+/// pause only once one of them is frozen.
+const PAUSE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Maximum duration of a visit; a longer one counts as use.
 const VISIT_MAX: Duration = Duration::from_secs(10);
 /// Consecutive visits of that duration after which a member is unfit. The first ones may come from
@@ -83,6 +86,8 @@ pub(crate) struct FreezePlan {
     traffic: TrafficMeaning,
     /// Number of a member's consecutive visits that did not end.
     long_visits: u32,
+    /// The first sample that had the current arrival counts.
+    last_arrival: Option<ActivitySample>,
 }
 
 #[derive(Debug, Default)]
@@ -190,6 +195,10 @@ impl FreezePlan {
     /// Decides the next step while freezing is allowed. Call it again after [`FreezeStep::Thaw`]
     /// and [`FreezeStep::PageOut`].
     pub(crate) fn step(&mut self, sample: ActivitySample, times: FreezeTimes) -> FreezeStep {
+        if self.last_arrival.map(|last| last.arrivals) != Some(sample.arrivals) {
+            self.last_arrival = Some(sample);
+        }
+
         match self.phase {
             FreezePhase::Awake => {
                 self.begin_quiet_period(sample);
@@ -257,6 +266,12 @@ impl FreezePlan {
         // An exec command only delays the freeze; it does not restart the period.
         if sample.has_exec_command {
             return FreezeStep::Wait(self.postpone(now, times, FreezeBlocker::ExecCommand));
+        }
+
+        // A visit gets the same time for its answer as if the pod had been thawed for it.
+        let answer_deadline = self.last_arrival.map_or(now, |last| last.at + VISIT_LINGER);
+        if now < answer_deadline && quiet_for < times.quiet + PAUSE_WAIT_MAX {
+            return FreezeStep::Wait(answer_deadline - now);
         }
         FreezeStep::Freeze
     }

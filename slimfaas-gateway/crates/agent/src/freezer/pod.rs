@@ -290,19 +290,19 @@ impl ManagedPod {
         counts: Connections,
         procfs: &Path,
     ) -> Result<Option<FreezeAbort>, FreezeError> {
-        let is_member = self.candidate.is_member();
-        if !is_member && connections::open_count(counts.scrapes) == 0 {
-            return Ok(None);
-        }
-
         // A thread that a request has woken may not have had any CPU time yet. If it were frozen
         // now, no further packet would thaw it.
         if containers.has_busy_thread(procfs) {
             return Ok(Some(FreezeAbort::Blocked(FreezeBlocker::BusyThread)));
         }
 
-        // Before a member's first freeze, the plan has checked the CPU usage.
-        if is_member && !self.plan.is_frozen() {
+        let may_be_answering = if self.candidate.is_member() {
+            // Before the first freeze, the plan has checked the CPU usage.
+            self.plan.is_frozen()
+        } else {
+            connections::open_count(counts.scrapes) > 0
+        };
+        if !may_be_answering {
             return Ok(None);
         }
 

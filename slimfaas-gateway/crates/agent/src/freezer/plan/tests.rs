@@ -118,6 +118,19 @@ fn visits_thaw_for_a_moment() {
 }
 
 #[test]
+fn a_visit_at_the_end_of_the_quiet_period_has_time_to_be_answered() {
+    for traffic in [TrafficMeaning::Use, TrafficMeaning::Visit] {
+        let mut pod = SimulatedPod::new();
+        pod.plan = FreezePlan::new(traffic);
+        assert_eq!(pod.steps(TIMES.quiet), []);
+
+        pod.sample.arrivals.visits += 1;
+        assert_eq!(pod.steps(VISIT_LINGER), [], "{traffic:?}");
+        assert_eq!(pod.steps(secs(1)), [FreezeStep::Freeze], "{traffic:?}");
+    }
+}
+
+#[test]
 fn endless_visit_counts_as_use() {
     let mut pod = SimulatedPod::new();
     pod.pass(secs(31));

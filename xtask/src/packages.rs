@@ -84,7 +84,9 @@ pub fn build_go(
     let partial = binary.with_extension("partial");
     let mut go = Command::new("go");
     go.args(["build", "-mod=readonly", "-trimpath", "-buildvcs=false"])
-        .args(["-ldflags", linker_flags])
+        // Debug info takes time to compile and link, and Go's stack traces do not need it.
+        .arg("-gcflags=all=-dwarf=false")
+        .arg(format!("-ldflags=-w {linker_flags}"))
         .arg("-o")
         .arg(&partial)
         .arg(package)

@@ -7,6 +7,8 @@ use anyhow::{Context, Result, ensure};
 
 /// Names the gateway to test. The agent and the Kafka connector are expected beside it.
 const BINARY: &str = "SLIMFAAS_BIN";
+/// Names a Kafka connector that is not beside the gateway.
+const CONNECTOR_BINARY: &str = "SLIMFAAS_KAFKA_BIN";
 /// The Linux versions that tests boot in an emulator.
 const KERNELS: [&str; 4] = ["5.10", "6.1", "6.12", "6.18"];
 
@@ -65,12 +67,16 @@ pub fn agent_binary() -> Result<PathBuf> {
     beside_gateway("slimfaas-agent", &[])
 }
 
-/// Returns the Kafka connector beside the gateway that `SLIMFAAS_BIN` names, or builds one.
+/// Returns the Kafka connector that `SLIMFAAS_KAFKA_BIN` names or that is beside `SLIMFAAS_BIN`, or
+/// builds one.
 ///
 /// # Errors
 /// Fails if the build fails.
 pub fn connector_binary() -> Result<PathBuf> {
-    beside_gateway("slimfaas-kafka", &["--workspace"])
+    match path_variable(CONNECTOR_BINARY) {
+        Some(named) => Ok(named),
+        None => beside_gateway("slimfaas-kafka", &["--workspace"]),
+    }
 }
 
 fn beside_gateway(name: &str, package_flags: &[&str]) -> Result<PathBuf> {
@@ -80,15 +86,14 @@ fn beside_gateway(name: &str, package_flags: &[&str]) -> Result<PathBuf> {
     }
 }
 
-/// Builds the binary `name` and returns its path. The profile `test` shares its compiled
-/// dependencies with the running test.
+/// Builds the binary `name` and returns its path.
 fn build(name: &str, package_flags: &[&str]) -> Result<PathBuf> {
     let workspace_root = Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
         .context("the package has no parent directory")?;
     let mut cargo = Command::new(path_variable("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo
-        .args(["build", "--profile=test", "--bin", name])
+        .args(["build", "--bin", name])
         .args(package_flags)
         .current_dir(workspace_root);
 
@@ -104,7 +109,6 @@ fn build(name: &str, package_flags: &[&str]) -> Result<PathBuf> {
     let status = cargo.status().context("cannot run cargo")?;
     ensure!(status.success(), "failed to build {name}");
 
-    // Cargo writes the output of the `test` profile to `debug`.
     let target_dir = path_variable("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
     Ok(workspace_root.join(target_dir).join("debug").join(name))
 }

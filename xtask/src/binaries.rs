@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 
 use crate::architecture::Architecture;
-use crate::cargo::{BINARY, build_optimized, optimized_build, target_dir};
+use crate::cargo::{BINARY, CONNECTOR_BINARY, build_optimized, optimized_build, target_dir};
 use crate::dist;
 use crate::packages::{path_variable, run};
 
@@ -34,12 +34,11 @@ pub fn gateway_binary(build: Build) -> Result<PathBuf> {
     Ok(std::path::absolute(named)?)
 }
 
-/// Returns the gateway that [`BINARY`] names, or builds one with the agent and the Kafka connector
-/// beside it.
-pub fn all_binaries() -> Result<PathBuf> {
+/// Returns the gateway that [`BINARY`] names, or builds one with the agent beside it.
+pub fn gateway_and_agent() -> Result<PathBuf> {
     match path_variable(BINARY) {
         Some(_) => gateway_binary(Build::Release),
-        None => build_optimized("release", &ALL, ""),
+        None => build_optimized("release", &["slimfaas", "slimfaas-agent"], ""),
     }
 }
 
@@ -63,9 +62,13 @@ pub fn agent_binary(build: Build) -> Result<PathBuf> {
     binary_beside("slimfaas-agent", build)
 }
 
-/// Returns the Kafka connector beside the gateway that [`BINARY`] names, or builds one.
+/// Returns the Kafka connector that [`CONNECTOR_BINARY`] names or that is beside [`BINARY`], or
+/// builds one.
 pub fn connector_binary(build: Build) -> Result<PathBuf> {
-    binary_beside("slimfaas-kafka", build)
+    match path_variable(CONNECTOR_BINARY) {
+        Some(named) => Ok(std::path::absolute(named)?),
+        None => binary_beside("slimfaas-kafka", build),
+    }
 }
 
 fn binary_beside(name: &str, build: Build) -> Result<PathBuf> {

@@ -10,6 +10,8 @@ use crate::terminal::coloured;
 
 /// Names a gateway binary to use instead of building one. Black-box suites read it too.
 pub const BINARY: &str = "SLIMFAAS_BIN";
+/// Names a Kafka connector that is not beside [`BINARY`]. Black-box suites read it too.
+pub const CONNECTOR_BINARY: &str = "SLIMFAAS_KAFKA_BIN";
 
 /// The root of the repository that this tool was built from.
 pub fn repository() -> PathBuf {
@@ -34,8 +36,7 @@ pub fn cargo(arguments: &[&str]) -> Command {
 
 /// Returns a command that runs a package's binary. Arguments that are added go to the binary.
 pub fn run_package(name: &str) -> Command {
-    // The profile of the tests has optimized dependencies, which a load generator needs.
-    cargo(&["run", "--quiet", "--profile=test", "--package", name, "--"])
+    cargo(&["run", "--quiet", "--package", name, "--"])
 }
 
 /// Returns a command for Cargo or one of its plugins, to run in the repository's root.

@@ -6,6 +6,7 @@
 )]
 
 mod ci;
+mod debug_build;
 mod test;
 mod tidy;
 
@@ -16,13 +17,15 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand};
 use xtask::cargo::run_package;
-use xtask::{dist, ebpf, terminal};
+use xtask::{dist, ebpf, packages, terminal};
+
+use crate::debug_build::Members;
 
 #[derive(Parser)]
 #[command(
     name = "xtask",
     bin_name = "cargo xtask",
-    about = "Tests, checks and benchmarks SlimFaas",
+    about = "Runs, tests and benchmarks SlimFaas",
     disable_help_subcommand = true
 )]
 struct XtaskArguments {
@@ -32,6 +35,9 @@ struct XtaskArguments {
 
 #[derive(Subcommand)]
 enum XtaskCommand {
+    /// Build the gateway as `test` does, and run `slimfaas local up`
+    #[command(disable_help_flag = true)]
+    Up(ForwardedArguments),
     /// Run the checks, the unit tests, a short simulation and the tests of a gateway on loopback
     Test(test::TestOptions),
     /// Check pure modules, import cycles, shared fields, file layout and the map in ARCHITECTURE.md
@@ -72,7 +78,8 @@ impl ForwardedArguments {
     /// Replaces this process, so that signals and exit codes need no forwarding. Returns only on
     /// failure.
     fn run(&self, command: &mut Command) -> Result<bool> {
-        Err(command.args(&self.arguments).exec()).context("cannot run cargo")
+        let error = command.args(&self.arguments).exec();
+        Err(error).with_context(|| format!("cannot run {}", command.get_program().display()))
     }
 }
 
@@ -85,6 +92,7 @@ fn run(command: XtaskCommand) -> Result<bool> {
     const CLUSTER_TOOL: &str = "slimfaas-test-cluster";
 
     match command {
+        XtaskCommand::Up(arguments) => up(&arguments),
         XtaskCommand::Test(options) => test::run(&options),
         XtaskCommand::Tidy => tidy::run().map(|()| true),
         XtaskCommand::Ci => ci::run(),
@@ -97,4 +105,14 @@ fn run(command: XtaskCommand) -> Result<bool> {
         XtaskCommand::Image(arguments) => arguments.run(run_package(CLUSTER_TOOL).arg("image")),
         XtaskCommand::Release(arguments) => arguments.run(run_package(CLUSTER_TOOL).arg("release")),
     }
+}
+
+fn up(arguments: &ForwardedArguments) -> Result<bool> {
+    packages::run(&mut debug_build::build(
+        Members::Default,
+        &["--bin=slimfaas"],
+    ))?;
+
+    let mut gateway = Command::new(debug_build::binary("slimfaas"));
+    arguments.run(gateway.args(["local", "up"]))
 }

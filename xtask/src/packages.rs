@@ -66,11 +66,21 @@ fn run_apt(apt: &Path, arguments: &[&str]) -> Result<()> {
     run(&mut command)
 }
 
+/// The optimization of a Go binary.
+#[derive(Clone, Copy)]
+pub enum GoBuild {
+    /// For a peer in a benchmark, or a checker that computes for long.
+    Optimized,
+    /// Without inlining and optimization, for a tool that compiles for longer than it runs.
+    Quick,
+}
+
 /// Builds `package` of the Go module in `module`, whose `go.sum` pins all dependencies. `toolchain`
 /// overrides the installed Go version.
 pub fn build_go(
     module: &Path,
     package: &str,
+    build: GoBuild,
     linker_flags: &str,
     binary: &Path,
     toolchain: Option<&str>,
@@ -80,12 +90,21 @@ pub fn build_go(
         "go is not installed: get version 1.26 or newer from go.dev/dl"
     );
 
+    // Debug info takes time to compile and link, and Go's stack traces do not need it. All binaries
+    // share one optimized build of the standard library.
+    let compiler_flags: &[&str] = match build {
+        GoBuild::Optimized => &["-gcflags=all=-dwarf=false"],
+        GoBuild::Quick => &[
+            "-gcflags=all=-dwarf=false -N -l",
+            "-gcflags=std=-dwarf=false",
+        ],
+    };
+
     // An interrupted build must not leave a file with the binary's name.
     let partial = binary.with_extension("partial");
     let mut go = Command::new("go");
     go.args(["build", "-mod=readonly", "-trimpath", "-buildvcs=false"])
-        // Debug info takes time to compile and link, and Go's stack traces do not need it.
-        .arg("-gcflags=all=-dwarf=false")
+        .args(compiler_flags)
         .arg(format!("-ldflags=-w {linker_flags}"))
         .arg("-o")
         .arg(&partial)

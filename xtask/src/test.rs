@@ -21,7 +21,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use xtask::architecture::Architecture;
-use xtask::binaries::{Build, agent_binary, all_binaries, connector_binary, gateway_binary};
+use xtask::binaries::{Build, agent_binary, connector_binary, gateway_and_agent, gateway_binary};
 use xtask::cargo::{BINARY, cargo, in_repository, repository, target_dir};
 use xtask::packages::{self, path_variable};
 use xtask::{interrupts, tools};
@@ -29,7 +29,8 @@ use xtask::{interrupts, tools};
 pub(crate) use self::steps::REQUIRE;
 use self::steps::{Step, Steps};
 use self::suites::SuiteRunner;
-use self::targets::{LOOPBACK, Members, SIMULATION, SUITES, Targets};
+use self::targets::{LOOPBACK, SIMULATION, SUITES, Targets};
+use crate::debug_build::{self, Members};
 use crate::tidy;
 
 /// Simulated clusters by default, with `--all` and with `--soak`. Each takes about 2.5 s of CPU
@@ -42,10 +43,6 @@ const SOAK_SEEDS: &str = "2000";
 const INSTRUCTIONS_MAX: &str = "18950";
 /// Tests that run at once for each CPU. Most tests wait for timers or other processes.
 const TESTS_PER_CPU: usize = 3;
-
-/// Selects all members. Cargo resolves features per selection, so all commands of a run use the
-/// same one.
-const WORKSPACE: &str = "--workspace";
 
 #[derive(Args)]
 pub(crate) struct TestOptions {
@@ -124,7 +121,7 @@ fn run_selected_suites(steps: &Steps, options: &TestOptions) -> Result<()> {
     let runner = SuiteRunner::new()?;
     let suites: Vec<&str> = options.suites.iter().map(String::as_str).collect();
 
-    if let Some(gateway) = steps.run("release build", |_| all_binaries()) {
+    if let Some(gateway) = steps.run("release build", |_| gateway_and_agent()) {
         steps.run(&suites.join(", "), |step| {
             runner.run(step, &gateway, &suites, &options.nextest)
         });
@@ -135,31 +132,47 @@ fn run_selected_suites(steps: &Steps, options: &TestOptions) -> Result<()> {
 /// Needs only Rust and a C compiler.
 fn run_quick(steps: &Steps, targets: &Targets) {
     source_checks(steps);
+    test_debug_build(steps, targets);
+}
 
-    let loopback = ["--test", LOOPBACK];
-    let built = steps.run("build and lints", |step| {
-        step.check(unit_tests(targets).args(loopback).arg("--no-run"))?;
-        step.check(linted_build(&["--bin=slimfaas", "--bin=slimfaas-sim"]).args(loopback))
-    });
-    if built.is_none() {
-        return;
-    }
+/// Builds and runs the loopback suite, the unit tests and a short simulation. Returns `None` if a
+/// build fails.
+///
+/// The loopback suite mostly waits, so it starts first, and the rest compiles and runs beside it.
+fn test_debug_build(steps: &Steps, targets: &Targets) -> Option<()> {
+    let members = targets.members;
+    let mut loopback = steps.run("build of the gateway", |step| {
+        step.check(debug_build::build(members, &["--bin=slimfaas"]).args(["--test", LOOPBACK]))?;
+        loopback_tests(members)
+    })?;
 
     std::thread::scope(|scope| {
+        scope.spawn(|| steps.run(LOOPBACK, |step| step.tests(&mut loopback)));
+
+        steps.run("build of the other tests", |step| match members {
+            Members::Default => {
+                step.check(&mut debug_build::build(members, &["--bin=slimfaas-sim"]))?;
+                step.check(unit_tests(targets).arg("--no-run"))
+            }
+            Members::All => step.check(&mut debug_build::build(members, &["--all-targets"])),
+        })?;
+
         scope.spawn(|| steps.run("simulation", |step| simulate(step, QUICK_SEEDS)));
         steps.run("unit tests", |step| step.tests(&mut unit_tests(targets)));
-    });
-
-    steps.run(LOOPBACK, |step| step.tests(&mut loopback_tests()));
+        Some(())
+    })
 }
 
 /// Returns the command that runs the loopback suite against the debug build, unless [`BINARY`]
-/// names another.
-fn loopback_tests() -> Command {
-    let gateway = path_variable(BINARY).unwrap_or_else(|| target_dir().join("debug/slimfaas"));
-    let mut command = cargo_test();
-    command.args(["--test", LOOPBACK]).env(BINARY, gateway);
-    command
+/// names another. It bypasses Cargo, which would wait for the build of the other tests.
+fn loopback_tests(members: Members) -> Result<Command> {
+    let gateway = path_variable(BINARY).unwrap_or_else(|| debug_build::binary("slimfaas"));
+
+    let mut command = Command::new(debug_build::test_executable(members, LOOPBACK)?);
+    command.current_dir(repository().join("tests"));
+    command.env(BINARY, gateway);
+    set_test_threads(&mut command);
+    Ok(command)
 }
 
 /// Runs every check and suite, a superset of [`run_quick`].
@@ -189,39 +202,32 @@ fn build_and_test(steps: &Steps, targets: &Targets, runner: &SuiteRunner) -> Opt
             })
         });
 
-        let release_build = scope.spawn(|| steps.run("release build", |_| all_binaries()));
-        steps.run("build and lints", |step| {
-            step.check(&mut linted_build(&["--all-targets", WORKSPACE]))
-        })?;
+        let release_build = scope.spawn(|| steps.run("release build", |_| gateway_and_agent()));
+        test_debug_build(steps, targets)?;
 
-        scope.spawn(|| steps.run_in_background("simulation", long_simulation));
-        let debug_tests = scope.spawn(|| test_debug_build(steps, targets));
+        scope.spawn(|| {
+            steps.run_in_background("long simulation", long_simulation);
+            steps.run_in_background("doc tests", |step| {
+                step.tests(cargo_test(Members::All).arg("--doc"))
+            })
+        });
 
         let gateway = release_build.join().expect("the build does not panic")?;
         steps.run("suites without the fast path", |step| {
             runner.run_without_fast_path(step, &gateway)
         });
 
-        // The count of instructions needs a quiet machine, and the cluster's cgroup would leave
-        // too little CPU to gateways that are not optimized.
-        debug_tests.join().expect("the steps do not panic");
+        // The count of instructions needs a quiet machine.
         steps.run("instructions per call", |step| {
             count_instructions(step, &gateway)
         });
-        steps.run("suites", |step| runner.run(step, &gateway, SUITES, &[]));
+
+        // The loopback suite has run on the debug build.
+        let mut suites = SUITES.to_vec();
+        suites.retain(|suite| *suite != LOOPBACK);
+        steps.run("suites", |step| runner.run(step, &gateway, &suites, &[]));
         Some(())
     })
-}
-
-/// Runs the tests that need no release build.
-fn test_debug_build(steps: &Steps, targets: &Targets) {
-    steps.run("unit tests", |step| {
-        step.tests(unit_tests(targets).arg(WORKSPACE))?;
-        step.tests(cargo_test().arg(WORKSPACE).arg("--doc"))
-    });
-    steps.run("loopback on the debug build", |step| {
-        step.tests(loopback_tests().arg(WORKSPACE))
-    });
 }
 
 fn count_instructions(step: &Step, gateway: &Path) -> Result<()> {
@@ -229,17 +235,17 @@ fn count_instructions(step: &Step, gateway: &Path) -> Result<()> {
         return step.skip("Valgrind is not installed");
     }
 
-    let mut bench = debug_binary("slimfaas-bench");
+    let mut bench = Command::new(debug_build::binary("slimfaas-bench"));
     bench.args(["instructions", "--at-most", INSTRUCTIONS_MAX]);
     step.check(bench.env(BINARY, gateway))
 }
 
 fn simulate(step: &Step, seeds: &str) -> Result<()> {
-    step.check(debug_binary("slimfaas-sim").args(["--seeds", seeds]))
+    step.check(Command::new(debug_build::binary("slimfaas-sim")).args(["--seeds", seeds]))
 }
 
 fn long_simulation(step: &Step) -> Result<()> {
-    step.tests(cargo_test().arg(WORKSPACE).args(["--test", SIMULATION]))?;
+    step.tests(cargo_test(Members::All).args(["--test", SIMULATION]))?;
     simulate(step, ALL_SEEDS)
 }
 
@@ -264,7 +270,7 @@ fn without_linking(arguments: &[&str]) -> Result<Command> {
     let mut command = cargo(arguments);
     // A separate directory, because Cargo's lock on the shared one would block the suites.
     command
-        .arg(WORKSPACE)
+        .arg("--workspace")
         .arg("--target-dir")
         .arg(target_dir().join("rustdoc"));
 
@@ -371,49 +377,27 @@ fn source_checks(steps: &Steps) {
     steps.run("tidy", |_| tidy::run());
 }
 
-/// Returns a Cargo command that compiles the workspace with clippy and fails on warnings. A
-/// separate `cargo clippy` would check all dependencies a second time.
-fn linted(arguments: &[&str]) -> Command {
-    let mut command = cargo(arguments);
-    command.args(CLIPPY);
+fn cargo_test(members: Members) -> Command {
+    let mut command = debug_build::test(members);
+    set_test_threads(&mut command);
     command
 }
 
-/// Returns a [`linted`] build that shares its artifacts with `cargo test`.
-fn linted_build(arguments: &[&str]) -> Command {
-    let mut command = linted(&["build", "--profile=test"]);
-    command.args(arguments);
-    command
-}
-
-/// Cargo options with the effect of `cargo clippy -- --deny warnings`.
-const CLIPPY: &[&str] = &[
-    "--config=build.rustc-workspace-wrapper='clippy-driver'",
-    "--config=env.CLIPPY_ARGS='--deny__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__'",
-];
-
-fn cargo_test() -> Command {
+fn set_test_threads(command: &mut Command) {
     const THREADS: &str = "RUST_TEST_THREADS";
-    let mut command = linted(&["test", "--no-fail-fast"]);
     if std::env::var_os(THREADS).is_none() {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         command.env(THREADS, (TESTS_PER_CPU * cpus).min(16).to_string());
     }
-    command
 }
 
 fn unit_tests(targets: &Targets) -> Command {
-    let mut command = cargo_test();
+    let mut command = cargo_test(targets.members);
     command.args(["--lib", "--bins"]);
     for name in &targets.integration_tests {
         command.args(["--test", name]);
     }
     command
-}
-
-/// Returns a command for a binary that an earlier step has built.
-fn debug_binary(name: &str) -> Command {
-    Command::new(target_dir().join("debug").join(name))
 }
 
 /// Returns the command of `cargo xtask sim`: the simulation, optimized for many seeds.

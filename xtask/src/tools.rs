@@ -11,27 +11,28 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail};
 
 use crate::cargo::{cargo, repository};
-use crate::packages::{self, build_go, run};
+use crate::packages::{self, GoBuild, build_go, run};
 use crate::terminal::{line, progress};
 
 /// Environment variable that overrides the tools directory.
 pub const DIR: &str = "SLIMFAAS_TOOLS";
 
-/// Binaries built from Go modules: name, directory below `xtask/tools`, package.
-const GO_TOOLS: &[(&str, &str, &str)] = &[
+/// Binaries built from Go modules: name, directory below `xtask/tools`, package, optimization.
+const GO_TOOLS: &[(&str, &str, &str, GoBuild)] = &[
     // Linearizability checker of the crash suite.
-    ("historycheck", "porcupine", "."),
+    ("historycheck", "porcupine", ".", GoBuild::Optimized),
     // Server behind the gateway in the hostile suite.
-    ("fileserver", "fileserver", "."),
+    ("fileserver", "fileserver", ".", GoBuild::Quick),
     // OpenTelemetry Collector, for the loopback suite.
-    ("otelcol", "collector", "."),
+    ("otelcol", "collector", ".", GoBuild::Quick),
     // The PromQL engine of Prometheus, as a reference for the evaluator of scaling triggers.
-    ("promqlcheck", "promql", "."),
+    ("promqlcheck", "promql", ".", GoBuild::Quick),
     // Needs a module: `go install` rejects it because its release predates Go modules.
     (
         "h2spec",
         "h2spec",
         "github.com/summerwind/h2spec/cmd/h2spec",
+        GoBuild::Quick,
     ),
 ];
 
@@ -102,8 +103,8 @@ pub fn cargo_fuzz() -> Result<PathBuf> {
 /// Builds the tools that are written in Go, if they are missing or outdated.
 pub fn install_go_tools() -> Result<()> {
     let sources = repository().join("xtask/tools");
-    for (name, module, package) in GO_TOOLS {
-        install_go(name, &sources.join(module), package)?;
+    for (name, module, package, build) in GO_TOOLS {
+        install_go(name, &sources.join(module), package, *build)?;
     }
     Ok(())
 }
@@ -202,9 +203,9 @@ fn install_kafka(binary: &Path) -> Result<()> {
 }
 
 /// Installs `package` of the Go module in `module` as `name`, if it is missing or outdated.
-pub fn install_go(name: &str, module: &Path, package: &str) -> Result<PathBuf> {
+pub fn install_go(name: &str, module: &Path, package: &str, build: GoBuild) -> Result<PathBuf> {
     install(name, module, |binary| {
-        build_go(module, package, "", binary, None)
+        build_go(module, package, build, "", binary, None)
     })
 }
 

@@ -11,6 +11,7 @@ use clap::{Args, ValueEnum};
 use serde_json::json;
 use xtask::binaries::{Build, gateway_binary};
 use xtask::cargo::repository;
+use xtask::packages::GoBuild;
 use xtask::terminal::{Colour, line, paint, progress};
 use xtask::{interrupts, packages, tools};
 
@@ -144,7 +145,12 @@ impl QueueBinaries {
 
         if servers.contains(&QueueServer::Nats) {
             let module = repository().join("tests/bench/nats-server");
-            match tools::install_go("nats-server", &module, "github.com/nats-io/nats-server/v2") {
+            match tools::install_go(
+                "nats-server",
+                &module,
+                "github.com/nats-io/nats-server/v2",
+                GoBuild::Optimized,
+            ) {
                 Ok(binary) => binaries.nats = Some(binary),
                 Err(error) => print_skipped(&format!("NATS: {error:#}")),
             }

@@ -1,13 +1,12 @@
-//! The cluster's binaries: Debian packages, prebuilt Kubernetes and Helm, and Go modules that are
-//! built once.
+//! The cluster's binaries: Debian packages, prebuilt Kubernetes, CoreDNS and Helm, and Go modules
+//! that are built once.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use xtask::cargo::repository;
-use xtask::packages::{self, build_go, find, output};
+use xtask::packages::{self, GoBuild, build_go, find, output};
 use xtask::terminal::progress;
 use xtask::tools;
 
@@ -59,7 +58,7 @@ impl Binaries {
             etcd: find("etcd").context("etcd not found")?,
             containerd: find("containerd").context("containerd not found")?,
             cni: cni_dir().context("network plugins not found")?,
-            dns: tools::install_go("coredns", &repository().join("tests/cluster/coredns"), ".")?,
+            dns: tools::ensure_prebuilt("coredns")?,
             kubernetes: tools::dir()?.join("bin"),
         })
     }
@@ -121,7 +120,14 @@ impl GoBinary {
                 "building {}: up to 20 minutes, once",
                 binary.display()
             ));
-            build_go(&dir, self.package, "-s -w", &binary, Some(GO_VERSION))?;
+            build_go(
+                &dir,
+                self.package,
+                GoBuild::Optimized,
+                "-s -w",
+                &binary,
+                Some(GO_VERSION),
+            )?;
         }
         Ok((binary, dir))
     }

@@ -5,14 +5,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Result;
-use xtask::cargo::{BINARY, in_repository};
+use xtask::cargo::{BINARY, CONNECTOR_BINARY, in_repository};
 use xtask::ebpf;
+use xtask::packages::path_variable;
 use xtask::tools;
 
 use super::cgroup::CpuCgroup;
 use super::steps::{Step, wrap};
 use super::targets::{E2E, KERNEL};
-use super::{CLIPPY, WORKSPACE, debug_binary, linted_build};
+use crate::debug_build::{self, Members};
 
 /// Tests of hostile, malformed and slow traffic, as a nextest filterset. Both HTTP paths must pass
 /// them.
@@ -54,8 +55,8 @@ impl SuiteRunner {
         })
     }
 
-    /// Runs `suites` together, against `gateway` and the binaries beside it. `arguments` are passed
-    /// to nextest.
+    /// Runs `suites` together, against `gateway` and the agent beside it. `arguments` are passed to
+    /// nextest.
     pub(super) fn run(
         &self,
         step: &Step,
@@ -68,6 +69,9 @@ impl SuiteRunner {
             .args(suites.iter().flat_map(|suite| ["--test", suite]))
             .args(arguments);
 
+        if path_variable(BINARY).is_none() {
+            provide_connector(step, &mut tests)?;
+        }
         if suites.contains(&KERNEL) {
             provide_ebpf_programs(&mut tests);
         }
@@ -136,11 +140,19 @@ impl SuiteRunner {
         let mut command = in_repository(&self.nextest);
         command
             .args(["nextest", "run"])
-            .args(CLIPPY)
-            .arg(WORKSPACE)
+            .args(debug_build::options(Members::All))
             .env(BINARY, gateway);
         command
     }
+}
+
+/// Passes the debug build of the Kafka connector to the suites. Its unit tests need that build
+/// anyway, and a release build would compile librdkafka again.
+fn provide_connector(step: &Step, tests: &mut Command) -> Result<()> {
+    const CONNECTOR: &str = "slimfaas-kafka";
+    step.check(&mut debug_build::build(Members::All, &["--bin", CONNECTOR]))?;
+    tests.env(CONNECTOR_BINARY, debug_build::binary(CONNECTOR));
+    Ok(())
 }
 
 /// Passes the eBPF object to the kernel suite, or the reason why there is none. The suite then
@@ -161,11 +173,9 @@ fn provide_ebpf_programs(tests: &mut Command) {
 /// running.
 fn on_a_cluster(step: &Step, tests: &Command, options: &[String]) -> Result<Command> {
     const TOOL: &str = "slimfaas-test-cluster";
-    step.check(&mut linted_build(&[
-        "--bin", TOOL, "--test", E2E, WORKSPACE,
-    ]))?;
+    step.check(&mut debug_build::build(Members::All, &["--bin", TOOL]))?;
 
-    let mut tool = debug_binary(TOOL);
+    let mut tool = Command::new(debug_build::binary(TOOL));
     tool.arg("run-tests").args(options);
     Ok(wrap(tool, tests))
 }

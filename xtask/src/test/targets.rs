@@ -8,6 +8,8 @@ use serde::Deserialize;
 use xtask::cargo::{cargo, repository};
 use xtask::packages::output;
 
+use crate::debug_build::Members;
+
 /// The black-box suites in `tests/tests`. Their scheduling rules are in `.config/nextest.toml`.
 pub(super) const SUITES: &[&str] = &[
     LOOPBACK,
@@ -60,13 +62,6 @@ impl Metadata {
     }
 }
 
-/// A selection of the workspace's members.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Members {
-    Default,
-    All,
-}
-
 #[derive(Deserialize)]
 struct Package {
     id: String,
@@ -117,8 +112,8 @@ fn owner(package: &str, target: &CargoTarget, has_tests: bool) -> Option<Owner> 
 }
 
 /// The targets that steps have to select by name.
-#[derive(Default)]
 pub(super) struct Targets {
+    pub(super) members: Members,
     pub(super) integration_tests: Vec<String>,
     pub(super) fuzz_targets: Vec<String>,
 }
@@ -130,7 +125,11 @@ impl Targets {
     /// workspace.
     pub(super) fn read(members: Members) -> Result<Self> {
         let metadata = Metadata::read()?;
-        let mut targets = Self::default();
+        let mut targets = Self {
+            members,
+            integration_tests: Vec::new(),
+            fuzz_targets: Vec::new(),
+        };
         let mut unassigned = metadata.missing_members()?;
 
         for package in &metadata.packages {

@@ -35,6 +35,11 @@ pub(super) const TOOLS: &[Tool] = &[
         binary: "cargo-nextest",
     },
     Tool {
+        name: "coredns",
+        package: "coredns=1.8.4",
+        binary: "coredns",
+    },
+    Tool {
         name: "gitea",
         package: "gitea=1.25.5",
         binary: "gitea",

@@ -12,7 +12,7 @@ use slimfaas_test_cluster::api_server::{self, API_SERVER, ETCD_PORT};
 use slimfaas_test_cluster::layout::{ADMINISTRATOR, ClusterDir, ClusterNode};
 use tempfile::TempDir;
 use xtask::cargo::repository;
-use xtask::packages::{self, output};
+use xtask::packages::{self, GoBuild, output};
 use xtask::tools::{self, ensure_prebuilt};
 
 use super::cgroup::ScratchCgroup;
@@ -33,7 +33,12 @@ const ETCD: &str = "bench-etcd";
 
 pub(super) fn install_tools() -> Result<()> {
     packages::install("the benchmark", || packages::missing(PACKAGED))?;
-    tools::install_go(ETCD, &repository().join("tests/bench/etcd"), ".")?;
+    tools::install_go(
+        ETCD,
+        &repository().join("tests/bench/etcd"),
+        ".",
+        GoBuild::Optimized,
+    )?;
     for name in [API_SERVER, "kubectl", "helm"] {
         ensure_prebuilt(name)?;
     }

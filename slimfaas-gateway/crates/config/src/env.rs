@@ -2,7 +2,7 @@
 //!
 //! `schema` defines how an option is declared, `options` and `otlp` list all options, and `values`
 //! parses them. `variables` finds an option under its names, and `resolve` settles the options that
-//! depend on each other.
+//! depend on each other. `otel` reads the standard variables of OpenTelemetry.
 //!
 //! Invalid values are all reported at once and prevent startup. Unknown names that look like
 //! options cause a warning. So does an invalid telemetry option, as OpenTelemetry specifies.
@@ -10,6 +10,7 @@
 mod dotnet;
 mod draft;
 mod options;
+mod otel;
 mod otlp;
 mod resolve;
 mod schema;
@@ -25,7 +26,7 @@ use std::fmt;
 use slimfaas_model::problem::Problem;
 
 use self::draft::ConfigDraft;
-use self::options::{advanced_options, all_options, common_options};
+use self::options::{ADVANCED_OPTIONS, all_options, common_options};
 use self::schema::EnvOption;
 use self::unused::{UNUSED, UnusedOptions};
 pub use self::values::{OptionError, hosts, origins};
@@ -168,6 +169,7 @@ fn load_onto(
     add_dotnet_options(&mut vars, &mut draft.warnings);
 
     let used_names = apply_options(&mut draft, &vars);
+    otel::apply(&mut draft, &vars);
     resolve::resolve_dependent_options(&mut draft);
     otlp::merge_into_config(&mut draft);
     warn_of_unused_variables(&mut draft, &vars, &used_names);
@@ -230,8 +232,9 @@ fn apply_option(draft: &mut ConfigDraft, option: &EnvOption, assignments: &[Assi
         return;
     };
     if otlp::is_telemetry_option(option.name()) {
-        // The value is not quoted, since endpoints and headers may contain tokens.
-        draft.warn(name, format!("ignored, so the default applies; {error}"));
+        draft
+            .warnings
+            .push(otel::invalid_value_warning(name, &error));
         apply_default(draft, option);
     } else if first.text.trim_start().starts_with(['{', '[']) && first.text.contains('"') {
         // A JSON document may contain environment variables and arguments.
@@ -257,7 +260,7 @@ pub fn reference() -> String {
     page.extend(common_options().map(option_row));
 
     page.push_str(include_str!("env/advanced.md"));
-    page.extend(advanced_options().map(option_row));
+    page.extend(ADVANCED_OPTIONS.iter().map(option_row));
 
     page.push_str(include_str!("env/unused.md"));
     page.extend(UNUSED.iter().map(unused_row));

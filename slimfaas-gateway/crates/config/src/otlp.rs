@@ -27,8 +27,8 @@ pub struct Otlp {
     pub span_batches: BatchOptions,
     /// Batching of log records.
     pub log_batches: BatchOptions,
-    /// Limits of each span.
-    pub span_limits: SpanLimits,
+    /// Limits on the attributes of each span.
+    pub attribute_limits: AttributeLimits,
     /// Formats of the context in headers. If a request has several, the last one counts.
     pub propagators: Vec<PropagatorName>,
     /// Sampling policy for traces.
@@ -66,17 +66,13 @@ pub struct BatchOptions {
     pub batch_size: Option<usize>,
 }
 
-/// The limits of a span; `None` is unlimited.
+/// The limits on the attributes of a span; `None` is unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct SpanLimits {
+pub struct AttributeLimits {
     /// Number of attributes.
-    pub attributes: Option<usize>,
+    pub count: Option<usize>,
     /// Characters of an attribute's value.
     pub value_length: Option<usize>,
-    /// Number of events.
-    pub events: Option<usize>,
-    /// Number of links.
-    pub links: Option<usize>,
 }
 
 /// The buckets of a histogram.

@@ -21,9 +21,9 @@ use opentelemetry_sdk::metrics::{
     MeterProviderBuilder, PeriodicReader, SdkMeterProvider, Temporality,
 };
 use opentelemetry_sdk::trace::{
-    BatchConfigBuilder, BatchSpanProcessor, SpanData, SpanExporter, SpanProcessor as _,
+    BatchConfigBuilder, BatchSpanProcessor, SpanData, SpanExporter, SpanLimits, SpanProcessor as _,
 };
-use slimfaas_config::otlp::{OtlpTarget, SpanLimits};
+use slimfaas_config::otlp::{AttributeLimits, OtlpTarget};
 use slimfaas_config::{Config, OrchestratorConfig};
 
 use self::export::{Accounted, batch_size, queue_bytes};
@@ -74,7 +74,9 @@ pub(crate) fn resource(config: &Config) -> Resource {
 /// The spans that wait for their export.
 pub(crate) struct SpanQueue {
     processor: BatchSpanProcessor,
-    limits: SpanLimits,
+    attribute_limits: AttributeLimits,
+    /// The limits on events and links, which the SDK reads from the environment.
+    sdk_limits: SpanLimits,
     pub(crate) export: Arc<Export>,
 }
 
@@ -98,14 +100,15 @@ impl SpanQueue {
         processor.set_resource(&resource(config));
         Ok(Self {
             processor,
-            limits: config.otlp.span_limits,
+            attribute_limits: config.otlp.attribute_limits,
+            sdk_limits: opentelemetry_sdk::trace::Config::default().span_limits,
             export,
         })
     }
 
     pub(crate) fn push(&self, mut span: SpanData) {
         if self.export.admit(SPAN_BYTES) {
-            apply_limits(&mut span, self.limits);
+            apply_limits(&mut span, self.attribute_limits, self.sdk_limits);
             self.processor.on_end(span);
         }
     }
@@ -118,12 +121,13 @@ impl SpanQueue {
 }
 
 /// Applies the limits that the SDK's tracer would, which does not build these spans.
-fn apply_limits(span: &mut SpanData, limits: SpanLimits) {
-    span.dropped_attributes_count = truncate(&mut span.attributes, limits.attributes);
-    span.events.dropped_count = truncate(&mut span.events.events, limits.events);
-    span.links.dropped_count = truncate(&mut span.links.links, limits.links);
+fn apply_limits(span: &mut SpanData, attributes: AttributeLimits, sdk: SpanLimits) {
+    let attributes_max = attributes.count.unwrap_or(usize::MAX);
+    span.dropped_attributes_count = truncate(&mut span.attributes, attributes_max);
+    span.events.dropped_count = truncate(&mut span.events.events, sdk.max_events_per_span as usize);
+    span.links.dropped_count = truncate(&mut span.links.links, sdk.max_links_per_span as usize);
 
-    let Some(length) = limits.value_length else {
+    let Some(length) = attributes.value_length else {
         return;
     };
     for attribute in &mut span.attributes {
@@ -135,9 +139,9 @@ fn apply_limits(span: &mut SpanData, limits: SpanLimits) {
 }
 
 /// Removes the items beyond `limit`, and returns their number.
-fn truncate<T>(items: &mut Vec<T>, limit: Option<usize>) -> u32 {
+fn truncate<T>(items: &mut Vec<T>, limit: usize) -> u32 {
     let count = items.len();
-    items.truncate(limit.unwrap_or(count));
+    items.truncate(limit);
     (count - items.len()) as u32
 }
 

@@ -210,8 +210,6 @@ fn settings_apply_and_unusable_ones_are_only_warnings() -> Result<()> {
         ("OTEL_PROPAGATORS", "ottrace"),
         ("OTEL_LOGS_EXPORTER", "console"),
         ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json"),
-        ("OTEL_EXPORTER_OTLP_COMPRESSION", "zstd"),
-        ("OTEL_EXPORTER_OTLP_HEADERS", "a b=c,=,d=%0a"),
         ("OTEL_EXPORTER_OTLP_TIMEOUT", "-1"),
         ("OTEL_EXPORTER_OTLP_CERTIFICATE", "/missing"),
         ("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE", "/missing"),
@@ -221,6 +219,9 @@ fn settings_apply_and_unusable_ones_are_only_warnings() -> Result<()> {
     let backend = Backend::start(|_| ok("done"))?;
     let store = Scratch::new("store")?;
     let mut gateway = exporting(&backend, &collector, &store)
+        // The exporter ignores these two without a warning.
+        .set("OTEL_EXPORTER_OTLP_COMPRESSION", "zstd")
+        .set("OTEL_EXPORTER_OTLP_HEADERS", "a b=c,=,d=%0a")
         .set("OTEL_ATTRIBUTE_VALUE_LENGTH_LIMIT", 40)
         .set("OTEL_SPAN_EVENT_COUNT_LIMIT", 0)
         .set("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", 1)

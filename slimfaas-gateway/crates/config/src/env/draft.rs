@@ -69,11 +69,6 @@ pub(super) struct OtlpDraft {
     /// Endpoint from the .NET option; implies OTLP over gRPC.
     pub(super) dotnet_endpoint: Option<Uri>,
     pub(super) service_name: Option<String>,
-    pub(super) sampler: Option<SamplerName>,
-    pub(super) ratio: Option<f64>,
-    /// Limits of attributes for all signals, which those of spans override.
-    pub(super) attribute_count: Option<usize>,
-    pub(super) attribute_length: Option<usize>,
     pub(super) all: TargetDraft,
     pub(super) traces: TargetDraft,
     pub(super) metrics: TargetDraft,
@@ -94,11 +89,4 @@ pub(super) struct TargetDraft {
     pub(super) client_key: Option<PathBuf>,
     /// The signal is disabled by `OTEL_…_EXPORTER=none`.
     pub(super) is_off: bool,
-}
-
-#[derive(Clone, Copy)]
-pub(super) struct SamplerName {
-    /// Sampling ratio; `None` uses `OTEL_TRACES_SAMPLER_ARG`.
-    pub(super) ratio: Option<f64>,
-    pub(super) follows_caller: bool,
 }

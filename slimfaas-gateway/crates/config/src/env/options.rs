@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::draft::OrchestratorKind;
-use super::otlp::{LOGS_OPTIONS, METRICS_OPTIONS, OTLP_OPTIONS, SDK_OPTIONS, TRACES_OPTIONS};
+use super::otlp::OTLP_OPTIONS;
 use super::schema::OptionValue::{Bytes, Integer, List, Seconds, Text};
 use super::schema::{DAY_MS, EnvOption, HOUR_MS, MINUTE_MS, set};
 use super::values::{self, OptionError};
@@ -23,23 +23,11 @@ pub(super) const PORTS: &str = "SlimFaas__Ports";
 
 /// Lists all options, in the order of the reference page.
 pub(super) fn all_options() -> impl Iterator<Item = &'static EnvOption> {
-    common_options().chain(advanced_options())
+    common_options().chain(ADVANCED_OPTIONS)
 }
 
 pub(super) fn common_options() -> impl Iterator<Item = &'static EnvOption> {
     OPTIONS.iter().chain(OTLP_OPTIONS)
-}
-
-pub(super) fn advanced_options() -> impl Iterator<Item = &'static EnvOption> {
-    [
-        ADVANCED_OPTIONS,
-        SDK_OPTIONS,
-        TRACES_OPTIONS,
-        METRICS_OPTIONS,
-        LOGS_OPTIONS,
-    ]
-    .into_iter()
-    .flatten()
 }
 
 /// Converts a number that the option's range keeps within `T`.
@@ -782,7 +770,7 @@ const OPTIONS: &[EnvOption] = &[
 ];
 
 /// The options that no guide or manifest needs.
-const ADVANCED_OPTIONS: &[EnvOption] = &[
+pub(super) const ADVANCED_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &[
             "SlimFaas__Limits__HeadersTimeoutSeconds",

@@ -831,6 +831,7 @@ fn option_names_are_unique() {
     let mut seen = BTreeSet::new();
     for name in all_options()
         .flat_map(|option| option.names.iter().copied())
+        .chain(otel::names())
         .chain(UNUSED.iter().flat_map(UnusedOptions::names))
     {
         assert!(seen.insert(name.to_ascii_lowercase()), "{name}");

@@ -6,6 +6,7 @@ use std::ffi::OsString;
 use slimfaas_model::problem::Problem;
 
 use super::options::all_options;
+use super::otel;
 use super::schema::{EnvOption, OptionValue};
 use super::unused::{UNUSED, UnusedOptions};
 use crate::suggest;
@@ -150,11 +151,17 @@ fn is_hierarchical(name: &str) -> bool {
 }
 
 fn option_names() -> impl Iterator<Item = &'static str> {
-    all_options().flat_map(|option| option.names.iter().copied())
+    all_options()
+        .flat_map(|option| option.names.iter().copied())
+        .chain(otel::names())
 }
 
 /// Returns the warning about a variable that no option reads, if it looks like an option.
 pub(super) fn unread_warning(name: &str, text: &str) -> Option<Problem> {
+    if otel::names().any(|standard| standard == name) {
+        return None;
+    }
+
     for unused in UNUSED {
         if unused.names().any(|option| is_same(option, name)) {
             let message = format!("this option has no effect: {}", unused.why);

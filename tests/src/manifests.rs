@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::tools;
 
@@ -131,6 +131,21 @@ pub fn deploy() -> PathBuf {
         .parent()
         .expect("the package lies in the repository")
         .join("deploy")
+}
+
+/// Returns a Prometheus rule file with the default and the optional alerts.
+///
+/// # Errors
+/// Fails if a file cannot be read, or is not a `PrometheusRule`.
+pub fn alert_rules() -> Result<Value> {
+    let mut groups = Vec::new();
+    for file in ["monitoring/alerts.yaml", "monitoring/optional/alerts.yaml"] {
+        for rule in objects(&std::fs::read_to_string(deploy().join(file))?)? {
+            let found = rule["spec"]["groups"].as_array();
+            groups.extend_from_slice(found.with_context(|| format!("{file} has no groups"))?);
+        }
+    }
+    Ok(json!({"groups": groups}))
 }
 
 /// The directories of the Helm charts.

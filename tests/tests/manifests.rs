@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use slimfaas_tests::manifests::{Renderer, charts, deploy, objects};
+use slimfaas_tests::manifests::{Renderer, alert_rules, charts, deploy, objects};
 use slimfaas_tests::process::{self, Scratch};
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::tools;
@@ -54,7 +54,7 @@ const EVERYTHING: &[&str] = &[
     "image.tag=dev,image.pullPolicy=Never,image.pullSecrets={registry}",
     "resources.limits.cpu=2,terminationGracePeriodSeconds=60,disruptionBudget.maxUnavailable=50%",
     "spread.nodes=DoNotSchedule,spread.zones=ScheduleAnyway",
-    "monitoring.enabled=true,monitoring.labels.a=b,serviceAccount.annotations.a=b",
+    "monitoring.enabled=true,monitoring.labels.a=b,monitoring.optionalAlerts=true,serviceAccount.annotations.a=b",
     "podAnnotations.a=b,podLabels.a=b,nodeSelector.a=b,tolerations[0].operator=Exists,priorityClassName=high",
     "podSecurityContext.seLinuxOptions.type=container_t,topologySpreadConstraints[0].maxSkew=1",
     "topologySpreadConstraints[0].topologyKey=zone,topologySpreadConstraints[0].whenUnsatisfiable=ScheduleAnyway",
@@ -1098,19 +1098,12 @@ fn every_annotation_of_the_examples_is_in_the_reference() -> Result<()> {
     Ok(())
 }
 
-/// Returns the Prometheus rule file inside `alerts.yaml`.
-fn rules() -> Result<Value> {
-    let rules = objects(&fs::read_to_string(
-        deploy().join("monitoring/alerts.yaml"),
-    )?)?;
-    Ok(rules.first().context("alerts.yaml is empty")?["spec"].clone())
+fn alerts() -> Result<Vec<Value>> {
+    alerts_in(&alert_rules()?)
 }
 
-fn alerts() -> Result<Vec<Value>> {
-    let rules = rules()?;
-    let groups = rules["groups"]
-        .as_array()
-        .context("alerts.yaml has groups")?;
+fn alerts_in(rules: &Value) -> Result<Vec<Value>> {
+    let groups = rules["groups"].as_array().context("rules have groups")?;
     Ok(groups
         .iter()
         .filter_map(|group| group["rules"].as_array())
@@ -1169,6 +1162,67 @@ fn expected_alerts(cases: &str) -> Result<String> {
 }
 
 #[test]
+fn the_default_alerts_are_exactly_these() -> Result<()> {
+    let Some(renderer) = renderer("the_default_alerts_are_exactly_these") else {
+        return Ok(());
+    };
+    let expected = [
+        "SlimFaasNoGateway",
+        "SlimFaasFunctionCannotStart",
+        "SlimFaasFunctionUnprotected",
+        "SlimFaasQueueBehind",
+        "SlimFaasDeadLetters",
+        "SlimFaasDiskFull",
+        "SlimFaasNoLeader",
+        "SlimFaasStoreUnavailable",
+        "SlimFaasSplitBrain",
+        "SlimFaasLogConflict",
+        "SlimFaasStoreDiverged",
+    ];
+
+    let mut installed = Vec::new();
+    for object in objects(&renderer.chart("default", &["monitoring.enabled=true"])?)? {
+        if object["kind"] == "PrometheusRule" {
+            installed.extend(alerts_in(&object["spec"])?);
+        }
+    }
+    let names: Vec<_> = installed
+        .iter()
+        .filter_map(|alert| alert["alert"].as_str())
+        .collect();
+    assert_eq!(names, expected);
+
+    let docs = deploy().with_file_name("docs");
+    let guide = fs::read_to_string(docs.join("operations/telemetry.md"))?;
+    let rows = guide.lines().filter(|line| line.starts_with("| `SlimFaas"));
+    let documented: Vec<_> = rows.filter_map(|row| row.split('`').nth(1)).collect();
+    assert_eq!(documented, expected);
+    Ok(())
+}
+
+#[test]
+fn the_chart_installs_the_component_of_optional_alerts() -> Result<()> {
+    let Some(renderer) = renderer("the_chart_installs_the_component_of_optional_alerts") else {
+        return Ok(());
+    };
+    let scratch = Scratch::new("kustomize")?;
+    let overlay = relative_path(scratch.path(), "overlays/monitoring")?;
+    let component = relative_path(scratch.path(), "../monitoring/optional")?;
+    write_kustomization(
+        scratch.path(),
+        json!({"resources": [overlay], "components": [component]}),
+    )?;
+    let expected = objects(&renderer.kustomize(scratch.path())?)?;
+
+    let values = ["monitoring.enabled=true,monitoring.optionalAlerts=true"];
+    let installed = objects(&renderer.chart("default", &values)?)?;
+
+    find(&installed, "PrometheusRule/default/slimfaas-optional")?;
+    assert_same(&without_labels(installed)?, &without_labels(expected)?);
+    Ok(())
+}
+
+#[test]
 fn alerts_fire_when_they_should() -> Result<()> {
     let skip = |missing: &anyhow::Error| {
         skip_or_fail("manifests", "alerts_fire_when_they_should", missing)
@@ -1191,7 +1245,10 @@ fn alerts_fire_when_they_should() -> Result<()> {
     }
     let scratch = Scratch::new("alerts")?;
     // JSON is YAML.
-    fs::write(scratch.path().join("alerts.yaml"), rules()?.to_string())?;
+    fs::write(
+        scratch.path().join("alerts.yaml"),
+        alert_rules()?.to_string(),
+    )?;
     fs::write(scratch.path().join("cases.yaml"), cases)?;
     // As recording rules, so that their syntax is checked too.
     let queries = dashboard_queries()?.into_iter().enumerate();

@@ -149,6 +149,8 @@ monitoring:
   enabled: false
   # Labels that your Prometheus selects.
   labels: {}
+  # Adds early warnings, and alerts about single features such as Kafka and jobs (docs/operations/telemetry.md).
+  optionalAlerts: false
 
 # For all pods of the chart. They opt out of Linkerd and Istio, unless these values say otherwise (docs/operations/platforms.md).
 # The uninstall hook gets no podAnnotations, since an injected sidecar would keep it from ending.

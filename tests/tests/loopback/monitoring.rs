@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::gateway::{claim_ports, loopback};
-use slimfaas_tests::manifests::{deploy, objects};
+use slimfaas_tests::manifests::{alert_rules, deploy};
 use slimfaas_tests::process::{Scratch, Server};
 use slimfaas_tests::{require, tools};
 
@@ -38,10 +38,7 @@ impl Prometheus {
     /// Starts a Prometheus that scrapes `gateway` and evaluates the shipped alerts each second.
     fn start(gateway: SocketAddr) -> Result<Self> {
         let scratch = Scratch::new("prometheus")?;
-        let alerts = objects(&std::fs::read_to_string(
-            deploy().join("monitoring/alerts.yaml"),
-        )?)?;
-        let rules = &alerts.first().context("alerts.yaml is empty")?["spec"];
+        let rules = alert_rules()?;
         let configuration = json!({
             "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
             "rule_files": ["rules.yaml"],

@@ -2,7 +2,11 @@
 {{- with .Values.monitoring }}
 {{- if .enabled }}
 {{- $labels := merge (dict) .labels (include "slimfaas.labels" $ | fromYaml) }}
-{{- range list "servicemonitor" "alerts" }}
+{{- $files := list "servicemonitor" "alerts" }}
+{{- if .optionalAlerts }}
+{{- $files = append $files "optional/alerts" }}
+{{- end }}
+{{- range $files }}
 {{- $object := $.Files.Get (printf "monitoring/%s.yaml" .) | fromYaml }}
 {{- $metadata := dict "name" $object.metadata.name "namespace" $.Release.Namespace "labels" $labels }}
 ---

@@ -52,9 +52,9 @@ const EVERYTHING: &[&str] = &[
     "kafka.extraEnv[0].name=Kafka__BootstrapServers,kafka.extraEnv[0].value=kafka:9092",
     "extraEnv[0].name=SlimFaas__Log__Format,extraEnv[0].value=json",
     "image.tag=dev,image.pullPolicy=Never,image.pullSecrets={registry}",
-    "resources.limits.cpu=2,terminationGracePeriodSeconds=60,disruptionBudget.maxUnavailable=50%",
+    "resources.limits.cpu=2,terminationGracePeriodSeconds=60",
     "spread.nodes=DoNotSchedule,spread.zones=ScheduleAnyway",
-    "monitoring.enabled=true,monitoring.labels.a=b,monitoring.optionalAlerts=true,serviceAccount.annotations.a=b",
+    "monitoring.enabled=true,monitoring.labels.a=b,monitoring.optionalAlerts=true",
     "podAnnotations.a=b,podLabels.a=b,nodeSelector.a=b,tolerations[0].operator=Exists,priorityClassName=high",
     "podSecurityContext.seLinuxOptions.type=container_t,topologySpreadConstraints[0].maxSkew=1",
     "topologySpreadConstraints[0].topologyKey=zone,topologySpreadConstraints[0].whenUnsatisfiable=ScheduleAnyway",
@@ -379,10 +379,7 @@ fn gateways_are_labelled_for_agents_by_default() -> Result<()> {
         (base(&renderer)?, Some("true")),
         (chart(&[])?, Some("true")),
         // `helm upgrade --reuse-values` passes the defaults of an earlier chart.
-        (
-            chart(&["agent.enabled=false,ignoreAgent=null"])?,
-            Some("true"),
-        ),
+        (chart(&["ignoreAgent=null"])?, Some("true")),
         (chart(&["ignoreAgent=true"])?, None),
     ] {
         let account = find(&objects, "ServiceAccount/default/slimfaas")?;
@@ -985,10 +982,6 @@ fn the_chart_rejects_invalid_values() -> Result<()> {
             "at '/resources/limits/memory'",
         ),
         (
-            "disruptionBudget.maxUnavailable=200%",
-            "at '/disruptionBudget/maxUnavailable'",
-        ),
-        (
             "functionDomains={*.apps.example}",
             "at '/functionDomains/0'",
         ),
@@ -1006,7 +999,7 @@ fn the_chart_rejects_invalid_values() -> Result<()> {
         ),
         ("httpRoute.enabled=true", "needs httpRoute.parentRefs"),
         ("spread.nodes=Always", "at '/spread/nodes'"),
-        ("agent.enabled=true", "install the chart slimfaas-agent"),
+        ("agent.enabled=true", "'agent' not allowed"),
     ] {
         let refused = renderer
             .chart("default", &[values])

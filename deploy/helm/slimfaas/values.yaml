@@ -70,9 +70,8 @@ persistence:
   size: 2Gi
   # Empty: the cluster's default class.
   storageClass: ""
-  # PVC retention policy on uninstall and scale-down: Retain or Delete. Scaling to zero is a scale-down too.
+  # PVC retention policy on uninstall: Retain or Delete.
   whenDeleted: Retain
-  whenScaled: Retain
 
 peerKey:
   # A Secret with an entry `key` of at least 32 characters. Empty: the gateways make and share `slimfaas-peer`. With one,
@@ -122,9 +121,9 @@ resources:
 # end of the store (up to 10) together.
 terminationGracePeriodSeconds: 75
 
+# Lets only one gateway be evicted at a time.
 disruptionBudget:
   enabled: true
-  maxUnavailable: 1
 
 spread:
   # Topology spread across nodes: ScheduleAnyway (preferred) or DoNotSchedule (required).
@@ -140,9 +139,6 @@ podSecurityContext:
   fsGroup: auto
   # As in a pod. Empty: the container runtime chooses the label.
   seLinuxOptions: {}
-
-serviceAccount:
-  annotations: {}
 
 # For the Prometheus operator, whose resource kinds must be there: scraping, alerts, and a Grafana dashboard.
 monitoring:

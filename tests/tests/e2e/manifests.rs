@@ -19,9 +19,7 @@ const FOREIGN: &str = "monitoring.coreos.com/";
 /// Sets of chart values to validate.
 const VALUES: &[&[&str]] = &[
     &[],
-    &[
-        "replicas=3,spread.nodes=DoNotSchedule,spread.zones=ScheduleAnyway,disruptionBudget.maxUnavailable=50%",
-    ],
+    &["replicas=3,spread.nodes=DoNotSchedule,spread.zones=ScheduleAnyway"],
     &[
         "service.type=NodePort,service.nodePort=30021,ingress.enabled=true,ingress.tlsSecret=certificate",
     ],

@@ -119,7 +119,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- fail (printf "extraEnv has %s, which node agents would not see: use the value namespaces or namespaceLabel" .name) }}
 {{- end }}
 {{- end }}
-{{- toYaml (merge $own (.Values.serviceAccount.annotations | default dict)) }}
+{{- toYaml $own }}
 {{- end }}
 
 {{/* The value of SlimFaas__WorkloadKinds. */}}

@@ -1,7 +1,3 @@
-{{- if (.Values.agent).enabled }}
-{{- $advice := "install the chart slimfaas-agent once per cluster, and remove this value or set it to false" }}
-{{- fail (printf "agent.enabled is no longer supported: %s (docs/operations/kubernetes.md#node-agent)" $advice) }}
-{{- end -}}
 apiVersion: v1
 kind: ServiceAccount
 metadata:

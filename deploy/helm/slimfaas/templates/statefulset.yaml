@@ -157,7 +157,8 @@ spec:
           secret: {secretName: slimfaas-admin, optional: true}
   {{- with .Values.persistence }}
   {{- if .enabled }}
-  persistentVolumeClaimRetentionPolicy: {whenDeleted: {{ .whenDeleted }}, whenScaled: {{ .whenScaled }}}
+  # With `whenScaled: Delete`, scaling to zero would delete every copy of the queues.
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: {{ .whenDeleted }}, whenScaled: Retain}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -275,8 +275,6 @@ pub struct Limits {
     pub slot_timeout: Duration,
     /// Timeout for connecting to a pod.
     pub connect_timeout: Duration,
-    /// Idle connections per endpoint and core.
-    pub idle_upstream: usize,
     /// Lifetime of an idle upstream connection. It should be shorter than the server's keep-alive
     /// timeout.
     pub idle_upstream_timeout: Duration,

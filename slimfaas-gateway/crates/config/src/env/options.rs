@@ -896,15 +896,6 @@ pub(super) const ADVANCED_OPTIONS: &[EnvOption] = &[
         }),
     },
     EnvOption {
-        names: &["SlimFaas__Limits__IdleUpstream"],
-        default: "128",
-        doc: "Idle connections per pod and traffic thread: as many requests can start at once \
-              without connecting. `0` keeps none.",
-        value: Integer(0..=10_000, |draft, n| {
-            draft.config.limits.idle_upstream = narrow(n)
-        }),
-    },
-    EnvOption {
         names: &["SlimFaas__Limits__IdleUpstreamTimeoutSeconds"],
         default: "4",
         doc: "Lifetime of an idle connection to a pod. Shorter than the 5 seconds of Node and \

@@ -96,7 +96,6 @@ fn default_limits() -> Limits {
         wake_timeout: None,
         slot_timeout: Duration::from_secs(120),
         connect_timeout: Duration::from_secs(2),
-        idle_upstream: 128,
         idle_upstream_timeout: Duration::from_secs(4),
     }
 }
@@ -239,7 +238,6 @@ fn other_limits() -> Limits {
         wake_timeout: None,
         slot_timeout: second,
         connect_timeout: second,
-        idle_upstream: 1,
         idle_upstream_timeout: second,
     }
 }

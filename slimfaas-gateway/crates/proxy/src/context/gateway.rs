@@ -24,6 +24,10 @@ use crate::upstream::target::TargetEndpoints;
 use crate::wire::date::HttpDate;
 use crate::wire::io::ReadBuffers;
 
+/// Idle connections that a core keeps to one endpoint. As many requests can start at once without
+/// connecting.
+const IDLE_PER_ENDPOINT_MAX: usize = 128;
+
 /// State shared by all cores.
 pub struct Gateway {
     /// The budget of client connections.
@@ -99,7 +103,7 @@ impl Core {
     /// Creates a core that keeps at most `idle_upstream_max` unused connections to functions.
     pub(crate) fn new(gateway: Arc<Gateway>, idle_upstream_max: usize) -> Self {
         let limits = PoolLimits {
-            idle: gateway.limits.idle_upstream,
+            idle: IDLE_PER_ENDPOINT_MAX,
             idle_total: idle_upstream_max,
             idle_timeout: gateway.limits.idle_upstream_timeout,
             connect_timeout: gateway.limits.connect_timeout,

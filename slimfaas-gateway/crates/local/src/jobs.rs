@@ -1,4 +1,4 @@
-//! The state of local jobs and their runs; `job_runner` executes the runs.
+//! The state of local jobs and their runs; `worker::job_runner` executes the runs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

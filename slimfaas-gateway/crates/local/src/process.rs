@@ -21,8 +21,7 @@ use tokio::time::timeout;
 
 use crate::caller::{LocalCallers, Registration};
 use crate::child::{REAPER_SUBCOMMAND, RUN_VARIABLE, SUBCOMMAND};
-use crate::expand::Placeholders;
-use crate::manifest::Launch;
+use crate::manifest::{Launch, Placeholders};
 use crate::output::{OutputSource, OutputTail};
 use crate::state::{STATE_VARIABLE, StateDirectory};
 

@@ -1,4 +1,13 @@
 //! The task that starts replicas, job runs and dependencies, and stops them at shutdown.
+//!
+//! It spawns a task for each replica (`replica`, `readiness`), job run (`job_runner`) and
+//! dependency (`dependency`). `reload` applies changes of the manifest and of watched files.
+
+mod dependency;
+mod job_runner;
+mod readiness;
+mod reload;
+mod replica;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,11 +18,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 
-use crate::dependency::DependencyTask;
+use self::dependency::DependencyTask;
 use crate::manifest::ProcessEntry;
 use crate::process::SHUTDOWN_TIMEOUT;
 use crate::supervisor::LocalOrchestrator;
-use crate::{job_runner, reload, replica};
 
 /// Margin that the shutdown of the orchestrator adds to the longest shutdown timeout.
 const STOP_MARGIN: Duration = Duration::from_secs(2);

@@ -16,7 +16,7 @@ use slimfaas_gateway::app::source::{self, FunctionSource};
 use slimfaas_gateway::app::{App, BuildError};
 use slimfaas_local::manifest::{self, Manifest, StateOptions};
 use slimfaas_local::starter::{self, Starter};
-use slimfaas_local::{ManifestReload, StateDirectory, StateError, schema};
+use slimfaas_local::{ManifestReload, StateDirectory, StateError};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::visibility::Visibility;
 use slimfaas_platform::net;
@@ -71,7 +71,7 @@ pub(super) enum LocalCommand {
         #[command(flatten)]
         serving: ServingArguments,
     },
-    /// Check the manifest and report all problems.
+    /// Check the manifest and report its problems.
     Validate {
         #[command(flatten)]
         files: ManifestFiles,
@@ -184,7 +184,7 @@ pub(super) fn run(command: LocalCommand) -> Result<(), CliFailure> {
         LocalCommand::Init { function, command } => init(&function.manifest(command)),
         LocalCommand::Up { files, serving } => up(files, &serving),
         LocalCommand::Validate { files } => validate(&files),
-        LocalCommand::Schema => Ok(print(&format!("{:#}\n", schema::json_schema()))?),
+        LocalCommand::Schema => Ok(print(&format!("{:#}\n", manifest::json_schema()))?),
     }
 }
 

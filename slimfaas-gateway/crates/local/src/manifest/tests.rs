@@ -307,15 +307,37 @@ fn other_problems_name_position_and_allowed_values() {
 
 #[test]
 fn messages_do_not_contain_values_of_variables() {
-    let problems =
-        load_text("cluster: {nodes: '${SECRET}', raftPortBase: '${MISSING}'}").unwrap_err();
-    assert_eq!(
-        problems,
-        [
+    fails(
+        "cluster: {nodes: '${SECRET}', raftPortBase: '${MISSING}'}",
+        &[
             "m.yaml:1 cluster.raftPortBase: variable MISSING is not set: set it in the \
              environment or in a file given with --env-file",
-            r#"m.yaml:1 cluster.nodes: "${SECRET}" is not a whole number from 1 to 3"#,
-        ]
+        ],
+    );
+    fails(
+        "cluster: {nodes: '${SECRET}'}",
+        &[r#"m.yaml:1 cluster.nodes: "${SECRET}" is not a whole number from 1 to 3"#],
+    );
+    fails(
+        "cluster: {allowedOrigins: ['http://a', '${SECRET} /']}",
+        &[
+            "m.yaml:1 cluster.allowedOrigins: \"${SECRET} /\" is invalid or has no effect with the \
+             values of its variables, which are not shown",
+        ],
+    );
+}
+
+#[test]
+fn only_the_last_value_of_a_key_is_checked() {
+    let files = Files::new();
+    let base = files.write("base.yaml", "name: ${MISSING}\ncluster: {nodes: 8}");
+    let over = files.write("over.yaml", "name: a\ncluster:\n  NODES: 9");
+
+    let problems = load(&[base, over], &[], &env(&[])).unwrap_err();
+
+    assert_eq!(
+        files.messages(&problems),
+        [r#"over.yaml:3 cluster.nodes: "9" is not a whole number from 1 to 3"#]
     );
 }
 
@@ -334,7 +356,6 @@ fn reports_problems_of_all_files_at_once() {
 
     let messages: Vec<String> = problems.iter().map(ToString::to_string).collect();
     for part in [
-        "one.yaml:1 name",
         "one.yaml:4 functions.fib.comand",
         "two.yaml:1",
         "missing.yaml: there is no such file",
@@ -407,14 +428,16 @@ fn reads_jobs() {
         )]
     );
 
-    let problems = load_text("jobs: {report: {command: [x], backoffLimit: -1}, r: {command: [x]}}")
-        .unwrap_err();
+    fails(
+        "jobs: {report: {command: [x], backoffLimit: -1}}",
+        &["m.yaml:1 jobs.report.backoffLimit: \"-1\" is not a whole number from 0 to 4294967295"],
+    );
+    let problems = load_text("jobs: {report: {command: [x]}, r: {command: [x]}}").unwrap_err();
     assert_eq!(
         problems,
         [
             "m.yaml:1 jobs.r: jobs are named by 3 to 30 lower-case letters, digits, `_` and `-`",
             "m.yaml:1 jobs.r.annotations: SlimFaas/Job: \"true\" is required",
-            "m.yaml:1 jobs.report.backoffLimit: \"-1\" is not a whole number from 0 to 4294967295",
             "m.yaml:1 jobs.report.annotations: SlimFaas/Job: \"true\" is required",
         ]
     );

@@ -3,9 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::document::{ManifestReport, YamlNode, YamlValue};
-use crate::env_file::is_name;
-use crate::schema::join;
+use serde_json::Value;
+use slimfaas_model::problem::Problem;
+
+use super::env_file::is_name;
+use super::report::{ManifestReport, WrittenText, child_key, item_key};
 
 #[derive(Debug, thiserror::Error)]
 enum ExpandError {
@@ -20,34 +22,37 @@ enum ExpandError {
     Unset(String),
 }
 
-/// Expands every text below `node`. The first of the `layers` that defines a variable wins.
-/// A text that fails to expand is marked invalid, and reported under its `path` in the manifest.
-pub(crate) fn expand_all(
-    node: &mut YamlNode,
+/// Expands every string in the `value` of `key`. The first of the `layers` that defines a variable
+/// wins.
+pub(super) fn expand_all(
+    value: &mut Value,
+    key: &str,
     layers: &[&BTreeMap<String, String>],
-    path: &str,
-    report: &ManifestReport,
-) {
-    match &mut node.value {
-        YamlValue::Text(text) => match expand(&text.value, layers) {
-            Ok(value) => text.value = value,
-            Err(error) => {
-                report.problem(node.at, path, error.to_string());
-                node.value = YamlValue::Invalid;
-            }
-        },
-        YamlValue::List(nodes) => {
-            for (index, item) in nodes.iter_mut().enumerate() {
-                expand_all(item, layers, &format!("{path}[{index}]"), report);
+    report: &mut ManifestReport,
+) -> Result<(), Problem> {
+    match value {
+        Value::String(text) => {
+            let expanded =
+                expand(text, layers).map_err(|error| report.locate(key, error.to_string()))?;
+            let written = WrittenText {
+                has_variables: expanded != *text,
+                text: std::mem::replace(text, expanded),
+            };
+            report.written.insert(key.to_owned(), written);
+        }
+        Value::Array(items) => {
+            for (index, item) in items.iter_mut().enumerate() {
+                expand_all(item, &item_key(key, index), layers, report)?;
             }
         }
-        YamlValue::Map(entries) => {
-            for (key, entry) in entries {
-                expand_all(entry, layers, &join(path, key), report);
+        Value::Object(entries) => {
+            for (name, entry) in entries {
+                expand_all(entry, &child_key(key, name), layers, report)?;
             }
         }
-        YamlValue::Null | YamlValue::Invalid => {}
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
     }
+    Ok(())
 }
 
 /// Replaces `${NAME}`, and `$$` by a dollar sign; other dollar signs are kept.

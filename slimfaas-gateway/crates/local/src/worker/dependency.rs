@@ -16,8 +16,7 @@ use slimfaas_registry::view::Address;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::expand::Placeholders;
-use crate::manifest::{ProcessEntry, ProcessPort, ProcessRestart};
+use crate::manifest::{Placeholders, ProcessEntry, ProcessPort, ProcessRestart};
 use crate::output::OutputSource;
 use crate::ports::PortLease;
 use crate::process::{ChildProcess, restart_backoff, status_text};
@@ -45,17 +44,17 @@ struct DependencyExit {
 }
 
 /// The task that runs one entry of `processes`.
-pub(crate) struct DependencyTask {
-    pub(crate) orchestrator: Arc<LocalOrchestrator>,
-    pub(crate) name: String,
-    pub(crate) entry: ProcessEntry,
+pub(super) struct DependencyTask {
+    pub(super) orchestrator: Arc<LocalOrchestrator>,
+    pub(super) name: String,
+    pub(super) entry: ProcessEntry,
     /// Ends the task when it becomes true or is closed.
-    pub(crate) stopping: watch::Receiver<bool>,
+    pub(super) stopping: watch::Receiver<bool>,
 }
 
 impl DependencyTask {
     /// Runs the process, with restarts according to its policy, until it is stopped.
-    pub(crate) async fn run(self) {
+    pub(super) async fn run(self) {
         // A dependency has a single process, so its name is also the label of its output.
         let output = self.orchestrator.output_source(&self.name, &self.name);
         let mut backoff = restart_backoff();

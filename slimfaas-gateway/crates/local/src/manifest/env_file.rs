@@ -14,7 +14,7 @@ enum EnvLineError {
 
 /// Returns the variables and problems of a file. Messages omit the text of invalid lines, which may
 /// be a secret.
-pub(crate) fn parse(source: &str, file: &str) -> (BTreeMap<String, String>, Vec<Problem>) {
+pub(super) fn parse(source: &str, file: &str) -> (BTreeMap<String, String>, Vec<Problem>) {
     let mut variables = BTreeMap::new();
     let mut problems = Vec::new();
     for (line, number) in source.lines().zip(1..) {
@@ -79,7 +79,7 @@ fn unescape_until_quote(rest: &str) -> Option<String> {
 }
 
 /// Returns whether shells accept the name for a variable.
-pub(crate) fn is_name(name: &str) -> bool {
+pub(super) fn is_name(name: &str) -> bool {
     name.starts_with(|first: char| !first.is_ascii_digit())
         && name
             .bytes()

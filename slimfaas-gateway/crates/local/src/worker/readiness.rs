@@ -13,10 +13,9 @@ use slimfaas_registry::start::StartPhase;
 use slimfaas_registry::view::Address;
 use tokio::time::sleep;
 
-use crate::expand::Placeholders;
 use crate::freeze;
 use crate::function::Replica;
-use crate::manifest::Health;
+use crate::manifest::{Health, Placeholders};
 use crate::supervisor::LocalOrchestrator;
 
 /// Interval at which the reason why a starting replica is not ready is updated.
@@ -28,12 +27,12 @@ const LISTEN_GRACE: Duration = Duration::from_secs(3);
 /// Interval at which a starting replica is checked for listening on IPv6 only.
 const IPV6_PERIOD: Duration = Duration::from_millis(50);
 
-pub(crate) fn ipv4_loopback(port: u16) -> Address {
+pub(super) fn ipv4_loopback(port: u16) -> Address {
     Address::Socket((Ipv4Addr::LOCALHOST, port).into())
 }
 
 /// The health check of one process, or of the server at a `debugUrl`.
-pub(crate) struct ReplicaProber<'a> {
+pub(super) struct ReplicaProber<'a> {
     orchestrator: &'a LocalOrchestrator,
     replica: &'a Replica,
     health: &'a Health,
@@ -43,7 +42,7 @@ pub(crate) struct ReplicaProber<'a> {
 }
 
 impl<'a> ReplicaProber<'a> {
-    pub(crate) fn new(
+    pub(super) fn new(
         orchestrator: &'a LocalOrchestrator,
         replica: &'a Replica,
         placeholders: Placeholders,
@@ -67,12 +66,12 @@ impl<'a> ReplicaProber<'a> {
     }
 
     /// Returns the address of the process; that of IPv4 if it has never been ready.
-    pub(crate) fn address(&self, port: u16) -> Address {
+    pub(super) fn address(&self, port: u16) -> Address {
         self.ready_at.get().cloned().unwrap_or(ipv4_loopback(port))
     }
 
     /// Follows a process from its start on; returns only if it never becomes ready.
-    pub(crate) async fn watch_process(
+    pub(super) async fn watch_process(
         &self,
         pid: Pid,
         port: u16,
@@ -93,7 +92,7 @@ impl<'a> ReplicaProber<'a> {
     }
 
     /// Follows the server at a `debugUrl`, which may start at any time.
-    pub(crate) async fn watch_external(&self, address: &Address) -> Infallible {
+    pub(super) async fn watch_external(&self, address: &Address) -> Infallible {
         self.set_state(PodState::Starting, address);
         while !self.passes(address, &self.probe).await {
             sleep(self.health.period).await;

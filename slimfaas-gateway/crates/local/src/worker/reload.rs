@@ -12,7 +12,7 @@ use crate::supervisor::LocalOrchestrator;
 use crate::watch::{FileWatch, WatchPattern};
 
 /// Follows the files for as long as it is polled.
-pub(crate) async fn run(
+pub(super) async fn run(
     orchestrator: &LocalOrchestrator,
     reload: Option<&ManifestReload>,
 ) -> Infallible {

@@ -22,9 +22,8 @@ use slimfaas_platform::clock;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::expand::Placeholders;
 use crate::jobs::LocalRun;
-use crate::manifest::{JobEntry, Launch};
+use crate::manifest::{JobEntry, Launch, Placeholders};
 use crate::process::{ChildProcess, EXIT_NOT_STARTED};
 use crate::supervisor::LocalOrchestrator;
 
@@ -112,7 +111,7 @@ impl JobRunner for LocalOrchestrator {
 }
 
 /// Repeats the run until it succeeds, has used its attempts, or is stopped.
-pub(crate) async fn run(orchestrator: Arc<LocalOrchestrator>, run: LocalRun) {
+pub(super) async fn run(orchestrator: Arc<LocalOrchestrator>, run: LocalRun) {
     let jobs = &orchestrator.local_jobs;
     let id = run.name.id;
 

@@ -15,14 +15,13 @@ use slimfaas_registry::start::StartPhase;
 use slimfaas_registry::view::Address;
 use tokio::time::{sleep, timeout};
 
-use crate::expand::Placeholders;
+use super::readiness::{ReplicaProber, ipv4_loopback};
 use crate::function::Replica;
-use crate::manifest::{FunctionRuntime, Launch};
+use crate::manifest::{FunctionRuntime, Launch, Placeholders};
 use crate::ports::PortLease;
 use crate::process::{
     ChildProcess, EXIT_NOT_STARTED, ShutdownRequest, restart_backoff, status_text,
 };
-use crate::readiness::{ReplicaProber, ipv4_loopback};
 use crate::supervisor::LocalOrchestrator;
 
 /// The shortest drain timeout; functions with a longer request timeout get that.
@@ -34,7 +33,7 @@ enum ReplicaEnd {
 }
 
 /// Runs the replica until it is stopped, and restarts its process whenever it exits.
-pub(crate) async fn run(orchestrator: Arc<LocalOrchestrator>, replica: Replica) {
+pub(super) async fn run(orchestrator: Arc<LocalOrchestrator>, replica: Replica) {
     match &replica.entry.runtime {
         FunctionRuntime::Processes(launch) => {
             let task = ReplicaTask {

@@ -416,12 +416,17 @@ mod tests {
     }
 
     /// Returns a request target with the required parameters of an operation.
-    fn example_target(path: &str, operation: &Value) -> String {
+    fn example_target(path: &str, operation: &Value, document: &Value) -> String {
         // An address is valid for every parameter.
         const VALUE: &str = "10.0.0.1";
 
         let mut target = path.to_owned();
-        for parameter in operation["parameters"].as_array().unwrap() {
+        for parameter in operation["parameters"].as_array().into_iter().flatten() {
+            let parameter = match parameter["$ref"].as_str() {
+                Some(reference) => document.pointer(reference.trim_start_matches('#')).unwrap(),
+                None => parameter,
+            };
+
             let name = parameter["name"].as_str().unwrap();
             if parameter["in"] == "path" {
                 target = target.replace(&format!("{{{name}}}"), VALUE);
@@ -440,7 +445,9 @@ mod tests {
         for (method, target) in UNDOCUMENTED {
             covered.extend(routed_variants(&method, target));
         }
-        for (path, item) in document()["paths"].as_object().unwrap() {
+
+        let document = document();
+        for (path, item) in document["paths"].as_object().unwrap() {
             // The proxy's router has this route.
             if path.starts_with("/async-function/") {
                 continue;
@@ -448,7 +455,8 @@ mod tests {
 
             for (method, operation) in item.as_object().unwrap() {
                 let method = method.to_uppercase().parse().unwrap();
-                covered.extend(routed_variants(&method, &example_target(path, operation)));
+                let target = example_target(path, operation, &document);
+                covered.extend(routed_variants(&method, &target));
             }
         }
 
@@ -464,7 +472,7 @@ mod tests {
         ]
         .concat();
         missing.retain(|name| !covered.contains(name));
-        assert!(missing.is_empty(), "add to openapi::gateway: {missing:?}");
+        assert!(missing.is_empty(), "add to gateway.yaml: {missing:?}");
     }
 
     #[test]

@@ -2,12 +2,22 @@
 //!
 //! Pure.
 
+use std::sync::LazyLock;
+
 use serde_json::{Value, json};
 
-use super::gateway::operation::{ApiResponse, Components};
-use super::gateway::routes;
-use super::gateway::submission::{OPTIONS, stored};
-use super::parts::{Dialect, METHODS, Object};
+use super::gateway::{self, schemas};
+use super::parts::{Dialect, METHODS, Object, reachable};
+
+/// The components of the request headers that steer a call.
+const OPTIONS: [&str; 6] = [
+    "SlimFaasIdempotencyKey",
+    "SlimFaasIdempotencyTtl",
+    "SlimFaasDelay",
+    "SlimFaasNotBefore",
+    "SlimFaasOrderingKey",
+    "SlimFaasCallbackUrl",
+];
 
 /// Returns the path item that queues the operations of `item`.
 pub(super) fn queued(item: &Value) -> Value {
@@ -30,7 +40,7 @@ fn make_queued(operation: &mut Value) {
         .cloned()
         .unwrap_or_default();
     parameters.retain(|parameter| !is_idempotency_key(parameter));
-    for (name, _describe) in OPTIONS {
+    for name in OPTIONS {
         parameters.push(json!({"$ref": format!("#/components/parameters/{name}")}));
     }
     operation["parameters"] = parameters.into();
@@ -47,6 +57,7 @@ fn is_idempotency_key(parameter: &Value) -> bool {
 }
 
 /// The description of the routes that report on a call.
+#[derive(Clone)]
 pub(super) struct StatusRoutes {
     pub(super) tag: &'static str,
     pub(super) description: &'static str,
@@ -56,26 +67,56 @@ pub(super) struct StatusRoutes {
 }
 
 pub(super) fn status_routes(dialect: Dialect) -> StatusRoutes {
-    let section = routes::calls();
-    let tag = section.tag;
-    let description = section.description;
+    static WITHOUT_SCHEMAS: LazyLock<StatusRoutes> = LazyLock::new(copy_from_gateway_document);
 
-    let mut components = Components::new(dialect);
-    let paths = section.into_paths(&mut components);
-    components.add_response("SlimFaasStored", stored());
-    components.add_response(
-        "SlimFaasProblem",
-        ApiResponse::problem("A rejection by the gateway."),
-    );
+    let mut routes = WITHOUT_SCHEMAS.clone();
+    let schemas = schemas::of_calls(dialect);
+    routes
+        .components
+        .insert("schemas".to_owned(), schemas.into());
+    routes
+}
 
-    let mut components = components.into_object();
-    let options = OPTIONS.iter().map(|(name, describe)| (*name, describe()));
-    components.insert("parameters".to_owned(), options.collect());
+fn copy_from_gateway_document() -> StatusRoutes {
+    let document = gateway::without_schemas();
+    let mut paths = document["paths"].as_object().cloned().unwrap_or_default();
+    paths.retain(|path, _| path.starts_with("/async-calls/"));
+
+    // Every queued operation refers to the same components, so one stands for all.
+    let mut referrers = paths.clone();
+    referrers.insert("/queued".to_owned(), queued(&json!({"post": {}})));
+
+    let mut available = document["components"]
+        .as_object()
+        .cloned()
+        .unwrap_or_default();
+    let mut components = Object::new();
+    for id in reachable(&mut referrers, &mut available) {
+        if let Some(component) = document["components"][id.section].get(&id.name) {
+            let section = components.entry(id.section).or_insert(Value::Null);
+            section[id.name] = component.clone();
+        }
+    }
 
     StatusRoutes {
-        tag,
-        description,
+        tag: "async-calls",
+        description: "Status and results of asynchronous calls",
         paths,
         components,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn status_routes_include_the_components_of_durable_calls() {
+        let mut routes = status_routes(Dialect::V3_0);
+        assert!(routes.paths.contains_key("/async-calls/{call}/result"));
+
+        let item = queued(&json!({"get": {}}));
+        routes.paths.insert("/async-function/f/x".to_owned(), item);
+        gateway::tests::assert_references_resolve(routes.paths, routes.components);
     }
 }

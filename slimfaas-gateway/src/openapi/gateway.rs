@@ -1,61 +1,57 @@
 //! The OpenAPI document of the gateway's own routes: `/openapi/gateway.json`. It is the same on
 //! every gateway, and names no function.
 //!
-//! `routes` lists the operations in the terms of `operation`, with the headers of `submission`.
-//! `schemas` derives their bodies from the types that the handlers serialize.
+//! `gateway.yaml` describes the operations. `schemas` derives their bodies from the types that the
+//! handlers serialize.
 //!
 //! Pure.
 
-pub(super) mod operation;
-pub(super) mod routes;
-mod schemas;
-pub(super) mod submission;
+pub(super) mod schemas;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use self::operation::{Components, TOKEN_SCHEME};
-use super::parts::{Dialect, Object};
-
-const DESCRIPTION: &str = "\
-    The routes that the gateway answers itself. A request to `/function/{name}/...` calls a \
-    function, and `/openapi.json` has the documents that functions serve. `/async-function/` \
-    queues a call, whereas `/async-functions/` manages the queues. \
-    Each path may end with one slash, and a method that a path does not support gets 405.";
-
-const TOKEN_DESCRIPTION: &str = "\
-    The token of `SlimFaas__AdminTokenFile` or `SlimFaas__ViewerTokenFile`. In local mode, the \
-    admin token follows `#token=` in the link that `slimfaas local up` prints.";
+use super::parts::Object;
 
 /// Returns the document.
 pub(crate) fn document() -> Value {
-    let dialect = Dialect::V3_1;
-    let mut components = Components::new(dialect);
+    let mut document = without_schemas();
+    document["info"]["version"] = env!("CARGO_PKG_VERSION").into();
+    document["components"]["schemas"] = schemas::of_all_routes().into();
+    document
+}
 
-    let mut paths = Object::new();
-    let mut tags = Vec::new();
-    for section in routes::all() {
-        tags.push(json!({"name": section.tag, "description": section.description}));
-        paths.extend(section.into_paths(&mut components));
+/// Parses the part of the document that is written by hand.
+pub(super) fn without_schemas() -> Value {
+    // The file is trusted, and its many aliases would soon exceed the default budget.
+    let options = serde_saphyr::options! { budget: None };
+    let mut document: Object =
+        serde_saphyr::from_str_with_options(include_str!("gateway.yaml"), options)
+            .expect("gateway.yaml is valid YAML");
+
+    document.remove("x-shared");
+    document.into()
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::super::parts::reachable;
+    use super::*;
+
+    #[track_caller]
+    pub(crate) fn assert_references_resolve(mut paths: Object, mut components: Object) {
+        let referenced = reachable(&mut paths, &mut components);
+        assert!(!referenced.is_empty());
+        for id in referenced {
+            let component = &components[id.section][&id.name];
+            assert!(component.is_object(), "{} is missing", id.reference());
+        }
     }
 
-    let mut components = components.into_object();
-    let token = json!({
-        "type": "http",
-        "scheme": "bearer",
-        "description": TOKEN_DESCRIPTION,
-    });
-    components.insert("securitySchemes".to_owned(), json!({TOKEN_SCHEME: token}));
-
-    json!({
-        "openapi": dialect.version(),
-        "info": {
-            "title": "SlimFaas gateway",
-            "version": env!("CARGO_PKG_VERSION"),
-            "description": DESCRIPTION,
-        },
-        "servers": [{"url": "/"}],
-        "tags": tags,
-        "paths": paths,
-        "components": components,
-    })
+    #[test]
+    fn every_reference_resolves() {
+        let document = document();
+        let paths = document["paths"].as_object().unwrap();
+        let components = document["components"].as_object().unwrap();
+        assert_references_resolve(paths.clone(), components.clone());
+    }
 }

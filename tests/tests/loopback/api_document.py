@@ -167,10 +167,20 @@ def check_success(operation, values):
     assert 200 <= response.status_code < 300, f"{operation.label}: {response.status_code} {response.text}"
 
 
+def parameters(operation):
+    """Yields the documented parameters, without the header that Schemathesis adds for the token."""
+    shared = operation.schema.raw_schema["components"]["parameters"]
+    for parameter in operation.definition.raw.get("parameters", []):
+        if "$ref" in parameter:
+            yield shared[parameter["$ref"].rsplit("/", 1)[1]]
+        else:
+            yield parameter
+
+
 def generation_modes(operation):
     """Includes the mode for invalid requests, unless the operation takes nothing but strings."""
     definition = operation.definition.raw
-    has_constraints = any(parameter["schema"] != {"type": "string"} for parameter in definition["parameters"])
+    has_constraints = any(parameter["schema"] != {"type": "string"} for parameter in parameters(operation))
     if has_constraints or "requestBody" in definition:
         return list(schemathesis.GenerationMode)
     return [schemathesis.GenerationMode.POSITIVE]

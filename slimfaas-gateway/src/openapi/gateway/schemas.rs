@@ -4,12 +4,65 @@ use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use schemars::{Schema, SchemaGenerator};
 use serde_json::{Value, json};
+use slimfaas_api::calls::CallStatus;
+use slimfaas_api::dead_letters::{
+    CursorPage, DeadLetterConflict, DeadLetterMessage, DeadLetterSummary, RequeueReceipt,
+};
+use slimfaas_api::error::ProblemDetails;
+use slimfaas_api::group::{GroupOverview, SleepAccepted};
+use slimfaas_api::history::FunctionHistory;
+use slimfaas_api::jobs::{CreatedId, JobStatus, RunRow, ScheduleRow};
+use slimfaas_api::queue::{
+    ChangedCount, DeadLetterPage, FoundRequest, QueueClientStatus, QueueStatus, QueuedRequestStatus,
+};
+use slimfaas_api::status::FunctionStatus;
+use slimfaas_api::store::StoreStatus;
+use slimfaas_model::job::{RunRequest, ScheduleRequest};
 
 use crate::openapi::parts::{Dialect, Object};
 
+/// Returns the schemas of the models that `gateway.yaml` refers to, and of their fields.
+pub(super) fn of_all_routes() -> Object {
+    let mut generator = generator(Dialect::V3_1);
+    generator.subschema_for::<CallStatus>();
+    generator.subschema_for::<ChangedCount>();
+    generator.subschema_for::<CreatedId>();
+    generator.subschema_for::<CursorPage<DeadLetterMessage>>();
+    generator.subschema_for::<CursorPage<DeadLetterSummary>>();
+    generator.subschema_for::<DeadLetterConflict>();
+    generator.subschema_for::<DeadLetterMessage>();
+    generator.subschema_for::<DeadLetterPage>();
+    generator.subschema_for::<DeadLetterSummary>();
+    generator.subschema_for::<FoundRequest>();
+    generator.subschema_for::<FunctionHistory>();
+    generator.subschema_for::<FunctionStatus>();
+    generator.subschema_for::<GroupOverview>();
+    generator.subschema_for::<JobStatus>();
+    generator.subschema_for::<ProblemDetails>();
+    generator.subschema_for::<QueueClientStatus>();
+    generator.subschema_for::<QueueStatus>();
+    generator.subschema_for::<QueuedRequestStatus>();
+    generator.subschema_for::<RequeueReceipt>();
+    generator.subschema_for::<RunRequest>();
+    generator.subschema_for::<RunRow>();
+    generator.subschema_for::<ScheduleRequest>();
+    generator.subschema_for::<ScheduleRow>();
+    generator.subschema_for::<SleepAccepted>();
+    generator.subschema_for::<StoreStatus>();
+    generator.take_definitions(true)
+}
+
+/// Returns the schemas that the routes of a durable call need.
+pub(crate) fn of_calls(dialect: Dialect) -> Object {
+    let mut generator = generator(dialect);
+    generator.subschema_for::<CallStatus>();
+    generator.subschema_for::<ProblemDetails>();
+    generator.take_definitions(true)
+}
+
 /// Returns a generator that describes the models as they are serialized. The models of requests
 /// have the same form in both directions.
-pub(super) fn generator(dialect: Dialect) -> SchemaGenerator {
+fn generator(dialect: Dialect) -> SchemaGenerator {
     let mut settings = match dialect {
         Dialect::V3_0 => SchemaSettings::openapi3(),
         Dialect::V3_1 => SchemaSettings::draft2020_12(),
@@ -87,8 +140,6 @@ fn forbid_null(field: &mut Object) {
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_api::history::FunctionHistory;
-
     use super::*;
 
     fn schemas(dialect: Dialect) -> Value {

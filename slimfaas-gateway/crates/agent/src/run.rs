@@ -1065,8 +1065,6 @@ impl Agent {
         *self.status.lock() = AgentStatus {
             pending: self.pending(),
 
-            cgroups: maps.cgroups.len(),
-            known_workloads: maps.known.len(),
             guarded_pods,
             contested_workloads: self.enforced.contested.len(),
             key_generation: maps.keys.generation,

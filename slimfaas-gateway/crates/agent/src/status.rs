@@ -15,8 +15,6 @@ pub(crate) struct AgentStatus {
     pub(crate) pending: Vec<&'static str>,
     pub(crate) counters: KernelCounters,
     pub(crate) forgers: Vec<Forger>,
-    pub(crate) cgroups: usize,
-    pub(crate) known_workloads: usize,
     pub(crate) guarded_pods: usize,
     pub(crate) installations: usize,
     pub(crate) contested_workloads: usize,
@@ -157,7 +155,6 @@ fn register_totals(registry: &Registry, status: &AgentStatus) -> prometheus::Res
 /// Registers the gauges of `status`, each given by its name, help text and value.
 fn register_gauges(registry: &Registry, status: &AgentStatus) -> prometheus::Result<()> {
     let gauges = [
-        ("cgroups", "Cgroups with an identity.", status.cgroups),
         (
             "pods_awaited",
             "Pods without a known cgroup.",
@@ -172,11 +169,6 @@ fn register_gauges(registry: &Registry, status: &AgentStatus) -> prometheus::Res
             "pinned",
             "1 if the programs are pinned in a bpffs, 0 if the guards end with the agent.",
             usize::from(status.is_pinned),
-        ),
-        (
-            "known_workloads",
-            "Workloads that the kernel knows.",
-            status.known_workloads,
         ),
         (
             "guarded_pods",

@@ -56,11 +56,6 @@ impl PeerStats {
                 |stats, series| stats.observe_calls(series),
             )
             .counter(
-                "slimfaas_peer_served_total",
-                "Calls from peers to this gateway.",
-                |stats, series| stats.observe_served(series),
-            )
-            .counter(
                 "slimfaas_peer_bytes_total",
                 "Bytes on peer connections.",
                 |stats, series| stats.observe_bytes(series),
@@ -148,15 +143,6 @@ impl PeerStats {
                     let outcome_label = KeyValue::new("outcome", <&str>::from(outcome));
                     series.observe(&[kind_label(kind), outcome_label], count);
                 }
-            }
-        }
-    }
-
-    fn observe_served(&self, series: &Series<'_>) {
-        for kind in CallKind::ALL {
-            let count = self.served(kind);
-            if count > 0 {
-                series.observe(&[kind_label(kind)], count);
             }
         }
     }

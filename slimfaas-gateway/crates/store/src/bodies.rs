@@ -259,11 +259,6 @@ impl Bodies {
                 "slimfaas_bodies_damaged_total",
                 "Corrupt body files, local or from peers.",
                 |shared| read(&shared.stats.corrupt),
-            )
-            .total(
-                "slimfaas_bodies_swept_total",
-                "Removed bodies of no queued request.",
-                |shared| read(&shared.stats.swept),
             );
     }
 }
@@ -426,8 +421,6 @@ struct BodyStats {
     /// Bodies fetched from a peer.
     repaired: AtomicU64,
     corrupt: AtomicU64,
-    /// Files removed because no queued request referred to them.
-    swept: AtomicU64,
     /// Bodies that this node lacks, as of the last comparison.
     missing: AtomicU64,
 }

@@ -42,11 +42,6 @@ fn register_raft(instruments: &Instruments, store: &Store) {
             |store| store.role().borrow().votes,
         )
         .value(
-            "slimfaas_store_log_index",
-            "Last index of the local log.",
-            |store| store.role().borrow().last_log,
-        )
-        .value(
             "slimfaas_store_applied_index",
             "Last entry applied.",
             |store| store.role().borrow().last_applied,
@@ -73,11 +68,6 @@ fn register_raft(instruments: &Instruments, store: &Store) {
 fn register_disk(instruments: &Instruments, store: &Store) {
     instruments
         .observe(store.clone())
-        .total(
-            "slimfaas_store_commands_total",
-            "Commands applied.",
-            |store| store.counters().commands(),
-        )
         .total(
             "slimfaas_store_syncs_total",
             "Syncs of the disk.",

@@ -29,7 +29,6 @@ pub(crate) use self::service::IDENTIFY_INTERVAL;
 use self::service::ServiceClient;
 pub(crate) use self::shares::RequestShare;
 use super::gateway::{Core, Gateway};
-use super::stats::IdentityProof;
 use crate::authorize::call::RequestSender;
 use crate::authorize::port_guard::PortGuard;
 use crate::client::admission::Admitted;
@@ -256,26 +255,16 @@ impl Connection {
     /// Returns the workload at the other end of the connection, if it is known without waiting. If
     /// that runs a browser, the request may still come from a cross-site page.
     pub(crate) fn workload_now(&self) -> Option<Caller> {
-        let stats = &self.gateway().stats;
-        if let Some(caller) = self.kernel_workload() {
-            stats.record_identity(IdentityProof::Kernel);
-            return Some(caller);
-        }
-
-        let caller = self.known_caller()?;
-        stats.record_identity(IdentityProof::Address);
-        Some(caller)
+        self.kernel_workload().or_else(|| self.known_caller())
     }
 
     /// Identifies the workload like `workload_now`, and waits if necessary.
     pub(crate) async fn workload(&self) -> Caller {
         let gateway = &self.core.gateway;
         if let Some(caller) = self.kernel_workload() {
-            gateway.stats.record_identity(IdentityProof::Kernel);
             return caller;
         }
 
-        gateway.stats.record_identity(IdentityProof::Address);
         // Not cached: a pod may become known after its first call, and its address may be reused.
         if let Some(caller) = gateway.callers.identify_now(self.peer) {
             return caller;

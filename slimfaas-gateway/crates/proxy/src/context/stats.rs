@@ -84,7 +84,6 @@ pub struct TrafficStats {
     /// Durations of the phases in `ColdStart::PARTS`, followed by the gateway's own share.
     phases: Vec<BoundHistogram<f64>>,
     rejections: Counter<u64>,
-    proofs: Counter<u64>,
     verdicts: Counter<u64>,
     pub(crate) clients_gone: Counter<u64>,
     pub(crate) responses_aborted: Counter<u64>,
@@ -156,12 +155,6 @@ impl TrafficStats {
                 "slimfaas_rejections_total",
                 "Requests that the gateway refused, by reason.",
                 REASONS.map(|reason| KeyValue::new("reason", reason)),
-            ),
-            proofs: instruments.labelled_counter(
-                "slimfaas_caller_decisions_total",
-                "Access checks of private calls, by the source of the caller's identity: kernel \
-                 or address.",
-                [IdentityProof::Kernel, IdentityProof::Address].map(IdentityProof::label),
             ),
             verdicts: instruments.labelled_counter(
                 "slimfaas_caller_verdicts_total",
@@ -273,11 +266,6 @@ impl TrafficStats {
         self.rejections.add(1, &[KeyValue::new("reason", reason)]);
     }
 
-    /// Counts an identified caller.
-    pub(crate) fn record_identity(&self, proof: IdentityProof) {
-        self.proofs.add(1, &[proof.label()]);
-    }
-
     /// Counts the kernel's verdict on an accepted connection; an unknown one counts as untagged.
     pub(crate) fn record_verdict(&self, verdict: Option<Verdict>) {
         let verdict = VERDICTS[verdict.unwrap_or(Verdict::Untagged).as_u32() as usize];
@@ -306,20 +294,6 @@ fn phase_histograms(instruments: &Instruments) -> Vec<BoundHistogram<f64>> {
         .chain(["gateway"])
         .map(|name| phases.bind(&[KeyValue::new("phase", name)]))
         .collect()
-}
-
-/// The source of a caller's identity.
-#[derive(Clone, Copy, strum::IntoStaticStr)]
-#[strum(serialize_all = "lowercase")]
-pub(crate) enum IdentityProof {
-    Kernel,
-    Address,
-}
-
-impl IdentityProof {
-    fn label(self) -> KeyValue {
-        KeyValue::new("proof", <&str>::from(self))
-    }
 }
 
 /// Counts a request or a TCP connection that came by a Service.

@@ -13,10 +13,10 @@ use slimfaas_model::request::BodyFile;
 use slimfaas_peer::{CallError, CallKind, PeerClient};
 use slimfaas_platform::clock::{self, Instant};
 
+use super::BodiesShared;
 use super::dir::Directory;
 use super::fetch::{self, Missing};
 use super::wire::{ReadCall, ReadReply};
-use super::{BodiesShared, increment};
 use crate::raft::Store;
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
@@ -201,7 +201,6 @@ pub(super) async fn sweep(shared: &Arc<BodiesShared>, old: Vec<RequestId>) {
     for id in old {
         if shared.named(id).await == Ok(None) {
             tracing::info!(request = %id, "removing a request body without a queued request");
-            increment(&shared.stats.swept);
             shared.release(id).await;
         }
     }

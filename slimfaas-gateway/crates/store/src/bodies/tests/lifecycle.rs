@@ -179,6 +179,5 @@ async fn sweeps_bodies_without_a_request() {
     maintenance::sweep(&cluster.bodies("a").0, vec![id(1), id(2), id(3)]).await;
 
     assert_eq!(cluster.files("a"), [id(1).to_string(), id(3).to_string()]);
-    assert_eq!(cluster.bodies("a").count(|stats| &stats.swept), 1);
     assert!(cluster.read("a", id(1), named).await.is_ok());
 }

@@ -14,8 +14,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_gateway::queue::stats::AsyncStats;
-use slimfaas_gateway::queue::worker::{QueueWorker, QueueWorkerOptions};
+use slimfaas_dispatch::queue::stats::AsyncStats;
+use slimfaas_dispatch::queue::worker::{QueueWorker, QueueWorkerOptions};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
@@ -109,7 +109,7 @@ async fn spawn_queue_worker(dir: &Path, registry: &Arc<Registry>) -> Result<()> 
     let name: Arc<str> = "node".into();
     let (store, store_worker, effects) =
         Store::new(StoreOptions::alone(&name, Storage::Volume(Volume::at(dir))))?;
-    tokio::spawn(store_worker.run(std::future::pending()));
+    tokio::spawn(store_worker.run(Box::pin(std::future::pending())));
     store.role().wait_for(|role| role.leads).await?;
 
     // No request is ever queued, so bodies need neither disk space nor memory.
@@ -176,7 +176,7 @@ fn spawn_scaler(registry: &Arc<Registry>, wake: &WakeHandle) -> mpsc::UnboundedR
         wake.clone(),
         false,
     );
-    tokio::spawn(scaler.run(std::future::pending()));
+    tokio::spawn(scaler.run(Box::pin(std::future::pending())));
     scalings
 }
 

@@ -1,37 +1,39 @@
 //! The composition root: `build` creates all parts and binds ports, `run` starts the parts and
 //! stops them in order.
+//!
+//! [`source`] creates the orchestrator, and `budgets` sizes the parts. `asynchronous`, `jobs` and
+//! `dashboard` connect the parts of one feature each. `shutdown` owns the tasks.
 
 mod asynchronous;
-mod backlog;
 mod budgets;
 mod dashboard;
-mod history;
 mod jobs;
-mod peers;
-mod readiness;
 mod shutdown;
 pub mod source;
-mod store_record;
 
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::thread;
+use std::{io, thread};
 
+use futures::future::BoxFuture;
+use slimfaas_admin::{
+    Api, ApiThreads, DeadLetterRetention, History, RoleTokens, StatusWorker, dashboard_link,
+    job_log_readers,
+};
 use slimfaas_config::{Config, Limits, OrchestratorConfig};
+use slimfaas_coordination::{PeerServices, SleepRequests};
+use slimfaas_dispatch::backlog::StoreBacklog;
+use slimfaas_dispatch::jobs::worker::JobsWorker;
 use slimfaas_model::callback::CallbackNetworks;
-use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::logs::{self, LogStreamer};
 use slimfaas_peer::BindError;
-use slimfaas_platform::drain;
 use slimfaas_platform::metrics::Instruments;
-use slimfaas_platform::net;
 use slimfaas_platform::net::upstream::UpstreamConnector;
 use slimfaas_platform::readiness::Readiness;
 use slimfaas_platform::resources::{ProcessResources, fit_allocator};
 use slimfaas_platform::workers::Workers;
+use slimfaas_platform::{drain, net};
 use slimfaas_proxy::budget::body::BodyMemory;
-use slimfaas_proxy::budget::{Budget, Revocation};
 use slimfaas_proxy::events::{Events, EventsError};
 use slimfaas_proxy::queued::{Deliveries, Delivery, Intake};
 use slimfaas_proxy::{
@@ -41,23 +43,16 @@ use slimfaas_proxy::{
 use slimfaas_registry::Registry;
 use slimfaas_scaler::scraper::{Scraper, ScraperOptions};
 use slimfaas_scaler::{Authority, Scaler, WakeHandle};
-use slimfaas_store::Store;
+use slimfaas_store::{Store, readiness};
 use slimfaas_telemetry::{Telemetry, log};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
-use crate::api::stream::StatusWorker;
-use crate::api::token::RoleTokens;
-use crate::api::{Api, BlockingWork, DeadLetterRetention};
 pub use crate::app::asynchronous::{AsynchronousError, open_offline_store};
 use crate::app::asynchronous::{QueueContext, QueueStorage, delivery_channels};
-use crate::app::backlog::StoreBacklog;
 use crate::app::budgets::Budgets;
-use crate::app::peers::PeerServices;
 use crate::app::shutdown::{DrainSignals, Shutdown, Tasks};
 use crate::app::source::FunctionSource;
-use crate::history::History;
-use crate::sleep_requests::SleepRequests;
 
 /// A gateway that is ready to run.
 pub struct App {
@@ -89,7 +84,7 @@ struct Foundation {
 struct ApiWorkers {
     status: StatusWorker,
     logs: LogStreamer,
-    jobs: Option<jobs::JobsWorker>,
+    jobs: Option<JobsWorker>,
 }
 
 /// The bound HTTP ports.
@@ -160,7 +155,7 @@ impl App {
     /// there is no dashboard.
     pub fn dashboard_link(&self) -> Option<String> {
         let token = self.foundation.tokens.admin.as_deref();
-        Some(dashboard::link(self.listeners.dashboard?, token))
+        Some(dashboard_link(self.listeners.dashboard?, token))
     }
 
     /// Serves until `termination` resolves with a reason. Stops traffic first, then everything it
@@ -285,15 +280,10 @@ impl Foundation {
     }
 
     fn scaler(&self) -> Scaler {
-        let observer = history::ScaleLog {
-            registry: Arc::clone(&self.source.registry),
-            history: Arc::clone(&self.history),
-        };
-
         let mut scaler = Scaler::new(
             Arc::clone(&self.source.registry),
             Arc::clone(&self.source.orchestrator),
-            Arc::new(observer),
+            Arc::<History>::clone(&self.history),
             self.authority(),
             self.wake.clone(),
             self.config.awake_when_never_called,
@@ -349,6 +339,7 @@ impl Foundation {
             samples: scraper.reader(),
             logs,
             job_log_readers: job_log_readers(&self.instruments),
+            threads: ApiThreads::new(&Handle::current()),
 
             // Access and monitoring.
             tokens: self.tokens.clone(),
@@ -364,18 +355,12 @@ impl Foundation {
             jobs: jobs.clone(),
             documents: storage.map(|storage| Arc::clone(&storage.documents)),
             retention: DeadLetterRetention::of(config),
-
-            // Each kind of blocking work has its own thread limit, so none can starve the others.
-            scrape_threads: BlockingWork::new(Handle::current(), SCRAPE_THREADS_MAX),
-            read_threads: BlockingWork::new(Handle::current(), READ_THREADS_MAX),
-            merge_threads: BlockingWork::new(Handle::current(), MERGE_THREADS_MAX),
-            query_threads: BlockingWork::new(Handle::current(), QUERY_THREADS_MAX),
         };
 
         let workers = ApiWorkers {
             status: status_worker,
             logs: log_streamer,
-            jobs: jobs.map(|jobs| jobs::JobsWorker::new(jobs, Arc::new(self.wake.clone()))),
+            jobs: jobs.map(|jobs| JobsWorker::new(jobs, Arc::new(self.wake.clone()))),
         };
         (api, workers)
     }
@@ -537,7 +522,10 @@ fn spawn_source(
 
     if let (Some(store), Some(record)) = (store, source.store_record) {
         let end = signals.control.named("store-record");
-        tasks.spawn("store-record", store_record::run(store, record, end));
+        tasks.spawn(
+            "store-record",
+            slimfaas_store::record::run(store, record, end),
+        );
     }
 }
 
@@ -586,8 +574,8 @@ async fn open_store(
     Ok(Some(storage))
 }
 
-async fn signaled(mut end: drain::Watch) {
-    end.signaled().await;
+fn signaled(mut end: drain::Watch) -> BoxFuture<'static, ()> {
+    Box::pin(async move { end.signaled().await })
 }
 
 /// Notifies the scaler of each change until `end`.
@@ -651,15 +639,6 @@ fn admission(config: &Config, connections: u64, instruments: &Instruments) -> (A
     (admission, limits)
 }
 
-/// Creates the budget of log streams for callers of jobs. The other half is for administrators.
-fn job_log_readers(instruments: &Instruments) -> Arc<Budget<FunctionId, Revocation>> {
-    let readers = Budget::new(logs::STREAMS_MAX as u64 / 2);
-
-    let for_metrics = Arc::clone(&readers);
-    instruments.budget("job_log_readers", move || for_metrics.state());
-    readers
-}
-
 fn body_memory(budgets: &Budgets, instruments: &Instruments) -> Arc<BodyMemory> {
     let memory = Arc::new(BodyMemory::new(budgets.process.body_memory));
 
@@ -697,18 +676,6 @@ fn queue_intake(
     instruments.budget("uploads", move || for_metrics.uploading());
     Arc::new(intake)
 }
-
-/// Threads that read the store for the gateway's own routes.
-const READ_THREADS_MAX: usize = 2;
-
-/// Threads that encode the gateway's metrics.
-const SCRAPE_THREADS_MAX: usize = 1;
-
-/// Threads that merge API documents. The memory budget covers only one merge.
-const MERGE_THREADS_MAX: usize = 1;
-
-/// Threads that evaluate PromQL queries for the debug routes.
-const QUERY_THREADS_MAX: usize = 1;
 
 impl Listeners {
     fn bind(config: &Config) -> Result<Self, BuildError> {

@@ -19,13 +19,13 @@ use slimfaas_registry::{FunctionReport, Registry};
 use tokio::sync::watch;
 
 /// An orchestrator for which each function is one external address that always counts as ready.
-pub struct FixedOrchestrator {
+pub(crate) struct FixedOrchestrator {
     functions: BTreeSet<FunctionId>,
 }
 
 impl FixedOrchestrator {
     /// Writes `functions` to `registry`, as functions of `namespace`. Earlier ones count as older.
-    pub fn new(functions: Vec<FixedFunction>, namespace: &str, registry: &Registry) -> Self {
+    pub(crate) fn new(functions: Vec<FixedFunction>, namespace: &str, registry: &Registry) -> Self {
         let mut ids = BTreeSet::new();
         for (function, position) in functions.into_iter().zip(0..) {
             let id = FunctionId::new(namespace, &function.name);
@@ -86,14 +86,14 @@ impl Orchestrator for FixedOrchestrator {
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Peer discovery from a static list of names and addresses.
-pub struct FixedPeers {
+pub(crate) struct FixedPeers {
     listed: Vec<PeerNode>,
     peers: watch::Sender<Arc<[Peer]>>,
 }
 
 impl FixedPeers {
     /// Creates the peer list without `me`, the name of this gateway.
-    pub fn new(listed: &[PeerNode], me: &str) -> Self {
+    pub(crate) fn new(listed: &[PeerNode], me: &str) -> Self {
         let listed: Vec<PeerNode> = listed
             .iter()
             .filter(|node| node.name != me)
@@ -104,12 +104,12 @@ impl FixedPeers {
     }
 
     /// Subscribes to the peers. A host name has the address [`NOWHERE`] until it is resolved.
-    pub fn peers(&self) -> watch::Receiver<Arc<[Peer]>> {
+    pub(crate) fn peers(&self) -> watch::Receiver<Arc<[Peer]>> {
         self.peers.subscribe()
     }
 
     /// Resolves names periodically; never returns.
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         loop {
             let mut peers = self.peers.borrow().to_vec();
             for (node, peer) in self.listed.iter().zip(&mut peers) {

@@ -90,7 +90,7 @@ fn run(test: u16, pool: u16, functions: &str) -> Running {
 
     let (stop, stopped) = oneshot::channel::<()>();
     let mut tasks = JoinSet::new();
-    let running = Arc::clone(&orchestrator).run(async { drop(stopped.await) });
+    let running = Arc::clone(&orchestrator).run(Box::pin(async { drop(stopped.await) }));
     tasks.spawn(running);
 
     Running {

@@ -6,7 +6,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use slimfaas_admin::{ApiDocuments, store_admin};
 use slimfaas_config::{Config, OrchestratorConfig};
+use slimfaas_coordination::{PeerServices, log_unreached};
+use slimfaas_dispatch::queue;
+use slimfaas_dispatch::queue::intake::QueueIntake;
+use slimfaas_dispatch::queue::stats::AsyncStats;
+use slimfaas_dispatch::queue::worker::{QueueWorker, QueueWorkerOptions};
 use slimfaas_model::peer::DesiredNodes;
 use slimfaas_peer::{CallKind, PeerNetwork};
 use slimfaas_platform::metrics::Instruments;
@@ -17,6 +23,7 @@ use slimfaas_proxy::queued::{Deliveries, Delivery};
 use slimfaas_registry::Registry;
 use slimfaas_registry::wake::Wake;
 use slimfaas_store::bodies::{Bodies, BodiesOptions, BodiesWorker};
+use slimfaas_store::readiness::ReadinessWorker;
 use slimfaas_store::state::version::VERSION_MAX;
 use slimfaas_store::volume::Volume;
 use slimfaas_store::{Effects, Storage, Store, StoreAdmin, StoreOptions, StoreWorker, filesystem};
@@ -25,15 +32,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::app::budgets::Budgets;
-use crate::app::peers::PeerServices;
-use crate::app::readiness::ReadinessWorker;
 use crate::app::source::always;
-use crate::openapi::ApiDocuments;
-use crate::queue::intake::QueueIntake;
-use crate::queue::stats::AsyncStats;
-use crate::queue::worker::{QueueWorker, QueueWorkerOptions};
-use crate::queue::{cron, evictions, removed, suspensions};
-use crate::store_admin;
 
 /// Time with an empty peer list after which a gateway without a log assumes that it is alone.
 const PEER_DISCOVERY_WAIT: Duration = Duration::from_secs(2);
@@ -174,7 +173,7 @@ impl QueueStorage {
         Ok(Self {
             admin: StoreAdmin::new(store.clone(), bodies.clone())?,
             documents: ApiDocuments::new(config, registry, store.clone(), budgets.process),
-            readiness_worker: ReadinessWorker::new(store.clone(), peer_services),
+            readiness_worker: readiness_worker(store.clone(), peer_services),
             stats: Arc::new(AsyncStats::new(instruments)),
             store,
             bodies,
@@ -211,27 +210,32 @@ impl QueueStorage {
 
         // 1. Start the store and the body files, and then the background tasks that use them.
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.bodies_worker.run(wait_for_stop(stop_receiver.clone())));
+        tasks.spawn(
+            self.bodies_worker
+                .run(Box::pin(wait_for_stop(stop_receiver.clone()))),
+        );
         tasks.spawn(run_store_once_peers_are_known(
             self.store_worker,
             self.is_membership_known,
             stop_receiver,
         ));
 
-        let cron_task = cron::run(store.clone(), Arc::clone(registry), Arc::clone(&self.stats));
         let readiness_task = self
             .readiness_worker
             .run(context.readiness, context.blocker);
-        let background_tasks = [
+        let mut background_tasks = queue::spawn_background_tasks(
+            &mut tasks,
+            &store,
+            registry,
+            &self.stats,
+            &self.control_runtime,
+        );
+        background_tasks.extend([
             tasks.spawn(store_admin::run(self.admin)),
             tasks.spawn_on(self.documents.collect(), &self.control_runtime),
-            tasks.spawn(evictions::run(store.clone())),
-            tasks.spawn(suspensions::run(store.clone())),
-            tasks.spawn(removed::run(store.clone(), Arc::clone(registry))),
-            tasks.spawn_on(cron_task, &self.control_runtime),
             tasks.spawn(log_unreached(self.unreachable_peers)),
             tasks.spawn(readiness_task),
-        ];
+        ]);
 
         // 2. Deliver until the process ends, and store the results of the last deliveries.
         let worker = QueueWorker::new(QueueWorkerOptions {
@@ -296,6 +300,16 @@ fn store_options(
     options
 }
 
+fn readiness_worker(store: Store, peer_services: Option<&PeerServices>) -> ReadinessWorker {
+    ReadinessWorker {
+        store,
+        peers: peer_services.map_or_else(|| always(Arc::from([])), PeerServices::membership),
+        is_membership_known: peer_services
+            .map_or_else(|| always(true), PeerServices::is_membership_known),
+        are_peers_probed: peer_services.and_then(PeerServices::unreached).is_some(),
+    }
+}
+
 /// Lets peers replicate the log and the body files.
 fn serve_peers(network: &PeerNetwork, store: &Store, bodies: &Bodies) {
     network.register(CallKind::BodyWrite, bodies.writes());
@@ -354,29 +368,6 @@ fn warn_of_original_store(dir: &Path, pod_name: &str) {
     }
 }
 
-/// Logs each gateway that becomes unreachable while it runs.
-async fn log_unreached(unreachable_peers: Option<watch::Receiver<Arc<[Arc<str>]>>>) {
-    let Some(mut unreachable_peers) = unreachable_peers else {
-        return;
-    };
-
-    let mut before: Arc<[Arc<str>]> = Arc::from([]);
-    loop {
-        let now = unreachable_peers.borrow_and_update().clone();
-        for peer in now.iter().filter(|peer| !before.contains(peer)) {
-            tracing::error!(
-                %peer,
-                "cannot reach a running peer; requests are stored only if it belongs to the same \
-                 store: check that all gateways have the same key, and that network policies let \
-                 them reach the peer port"
-            );
-        }
-
-        before = now;
-        workers::changed_or_pending(&mut unreachable_peers).await;
-    }
-}
-
 /// Does `work`, and panics at once if one of the `tasks` does.
 async fn supervise_during(tasks: &mut JoinSet<()>, work: impl Future<Output = ()>) {
     let mut work = pin!(work);
@@ -407,7 +398,7 @@ async fn run_store_once_peers_are_known(
             _known_or_gone = is_membership_known.wait_for(|is_known| *is_known) => {}
         }
     }
-    worker.run(wait_for_stop(stopped)).await;
+    worker.run(Box::pin(wait_for_stop(stopped))).await;
 }
 
 /// A channel of deliveries for each core.

@@ -3,17 +3,17 @@
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
+use slimfaas_admin::{
+    Dashboard, RoleTokens, StatusSources, StatusStream, StatusWorker, status_channel,
+};
 use slimfaas_config::{Config, OrchestratorConfig};
+use slimfaas_coordination::PeerServices;
+use slimfaas_dispatch::jobs::handle::Jobs;
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_platform::net;
 use slimfaas_proxy::PortGuard;
 
-use crate::api::dashboard::Dashboard;
-use crate::api::stream::{self, StatusSources, StatusStream, StatusWorker};
-use crate::api::token::{RoleToken, RoleTokens};
-use crate::app::peers::PeerServices;
 use crate::app::{BuildError, Foundation, listen};
-use crate::jobs::handle::Jobs;
 
 const PORT: u16 = 5001;
 /// Default dashboard port in local mode, next to the gateway's ports.
@@ -93,7 +93,7 @@ pub(super) fn status_stream(
         has_pages: config.dashboard.is_enabled,
     };
 
-    let (stream, worker) = stream::channel(sources, &config.dashboard);
+    let (stream, worker) = status_channel(sources, &config.dashboard);
     register_viewer_budgets(&foundation.instruments, &stream);
     (stream, worker)
 }
@@ -112,38 +112,4 @@ fn register_viewer_budgets(instruments: &Instruments, stream: &StatusStream) {
     instruments.budget("anonymous_viewers", move || for_metrics.viewers()[0]);
     let for_metrics = stream.clone();
     instruments.budget("viewers", move || for_metrics.viewers()[1]);
-}
-
-/// A link that opens the dashboard on this machine.
-pub(super) fn link(address: SocketAddr, admin: Option<&RoleToken>) -> String {
-    let host = match address.ip() {
-        ip if ip.is_loopback() || ip.is_unspecified() => "localhost".to_owned(),
-        _ => address.ip().to_string(),
-    };
-    let token = admin
-        .and_then(RoleToken::current)
-        .map(|token| format!("#token={token}"))
-        .unwrap_or_default();
-    format!("http://{host}:{}/{token}", address.port())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_link_has_the_token() {
-        let dir = tempfile::tempdir().expect("it can be created");
-        let file = dir.path().join("token");
-        crate::api::token::create_file(&file).expect("it can be written");
-        let token = RoleToken::in_file("administrator", file);
-        let secret = token.current().expect("it is valid");
-        let link = |address: &str, token| link(address.parse().expect("an address"), token);
-        assert_eq!(
-            link("127.0.0.1:30019", Some(&token)),
-            format!("http://localhost:30019/#token={secret}")
-        );
-        assert_eq!(link("[::]:5001", None), "http://localhost:5001/");
-        assert_eq!(link("192.0.2.7:5001", None), "http://192.0.2.7:5001/");
-    }
 }

@@ -3,15 +3,14 @@
 use std::sync::Arc;
 
 use slimfaas_config::Config;
+use slimfaas_dispatch::jobs::definitions::Definitions;
+use slimfaas_dispatch::jobs::handle::Jobs;
+use slimfaas_dispatch::jobs::stats::{self, JobStats};
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_telemetry::tracer::Tracer;
 
 use crate::app::asynchronous::QueueStorage;
 use crate::app::source::FunctionSource;
-use crate::jobs::definitions::Definitions;
-use crate::jobs::handle::Jobs;
-use crate::jobs::stats::{self, JobStats};
-pub(super) use crate::jobs::worker::JobsWorker;
 
 /// Creates the handle for jobs. Returns `None` if the orchestrator cannot run jobs, or if there is
 /// no store for their runs.

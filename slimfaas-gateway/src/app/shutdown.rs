@@ -6,13 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use slimfaas_dispatch::backlog::StoreBacklog;
 use slimfaas_platform::drain;
 use slimfaas_platform::readiness::{Readiness, ReadinessBlocker};
 use slimfaas_platform::workers::{RuntimeThread, Workers};
 use slimfaas_proxy::Gateway;
 use slimfaas_telemetry::Telemetry;
-
-use crate::app::backlog::StoreBacklog;
 
 /// Shutdown timeout for workers to hand over body files, leave the cluster, and stop local
 /// processes.

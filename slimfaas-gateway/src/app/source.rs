@@ -1,20 +1,19 @@
 //! Creates the orchestrator that provides functions, from the command line and the configuration.
 
-use std::fs::DirBuilder;
-use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use slimfaas_admin::create_token_file;
 use slimfaas_config::url_template::UrlError;
 use slimfaas_config::{Config, CorsOrigins, fixed_functions};
+use slimfaas_coordination::PeerDiscovery;
 use slimfaas_kubernetes::{ConnectError, KubeOptions, KubeOrchestrator};
 use slimfaas_local::manifest::Manifest;
 use slimfaas_local::{
-    LocalOptions, LocalOrchestrator, ManifestReload, Output, StateDirectory, StateError,
+    DASHBOARD_TOKEN, LocalOptions, LocalOrchestrator, ManifestReload, Output, StateDirectory,
+    StateError, gateway_config,
 };
 use slimfaas_model::caller::Caller;
 use slimfaas_model::peer::{DesiredNodes, Peer, StoreRecord};
@@ -22,18 +21,13 @@ use slimfaas_model::problem::Problem;
 use slimfaas_orchestrator::jobs::JobRunner;
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture};
 use slimfaas_peer::key::{self, KeySource, Keys};
-use slimfaas_platform::drain;
 use slimfaas_platform::readiness::Readiness;
+use slimfaas_platform::{directory, drain};
 use slimfaas_registry::{CallerIndex, IdentityIndex, Registry};
 use slimfaas_scaler::WakeHandle;
 use tokio::sync::watch;
 
-use crate::api::token;
 use crate::fixed::{FixedOrchestrator, FixedPeers};
-
-/// Token file in the state directory of local mode, which keeps the dashboard link valid across
-/// restarts.
-pub const DASHBOARD_TOKEN: &str = "dashboard-token";
 
 /// An orchestrator with everything that depends on its type.
 pub struct FunctionSource {
@@ -63,25 +57,6 @@ pub struct FunctionSource {
 pub type OrchestratorWorker =
     Box<dyn FnOnce(Readiness, drain::Watch) -> OrchestratorFuture<'static, ()> + Send>;
 
-/// The other gateways, and this one's role.
-#[derive(Clone)]
-pub(crate) struct PeerDiscovery {
-    pub(crate) keys: KeySource,
-    /// True if this gateway is the one that scales.
-    pub(crate) is_scaling_leader: watch::Receiver<bool>,
-    pub(crate) membership: watch::Receiver<Arc<[Peer]>>,
-    /// Gateways that should exist, running or not.
-    pub(crate) desired_nodes: watch::Receiver<DesiredNodes>,
-    /// True if `membership` is known yet.
-    pub(crate) is_membership_known: watch::Receiver<bool>,
-    /// True if this gateway sees all calls itself.
-    pub(crate) sees_all_calls: watch::Receiver<bool>,
-    /// True if only running gateways have an address in `membership`.
-    pub(crate) lists_only_running: bool,
-    /// All gateways are in this process and share the registry.
-    pub(crate) shares_registry: bool,
-}
-
 /// Runs functions as child processes. Returns the configuration and the source of each gateway in
 /// the manifest; the first one leads.
 ///
@@ -100,7 +75,7 @@ pub fn local(
     let state = StateDirectory::open(&manifest, should_clean_state)?;
     let common_config = with_local_state(config, &manifest, &state)?;
     let mut node_configs: Vec<Config> = (0..manifest.nodes)
-        .map(|node| local_gateway_config(node, &manifest, &common_config))
+        .map(|node| gateway_config(node, &manifest, &common_config))
         .collect();
 
     // All gateways have the same host rules, and share one registry and one orchestrator.
@@ -164,7 +139,7 @@ fn with_local_state(
 
     if config.admin_token_file.is_none() {
         let path = state.path().join(DASHBOARD_TOKEN);
-        if let Err(source) = token::create_file(&path) {
+        if let Err(source) = create_token_file(&path) {
             return Err(StateError::Io { path, source });
         }
         config.admin_token_file = Some(path);
@@ -203,54 +178,13 @@ fn local_source(
 /// Runs the processes on the first gateway. The others share them, and only wait.
 async fn run_local(node: usize, orchestrator: Arc<LocalOrchestrator>, mut end: drain::Watch) {
     if node == 0 {
-        orchestrator.run(end.signaled()).await;
+        // The drain lasts until `end` is dropped, so it must outlive the processes.
+        let mut stop = end.clone();
+        orchestrator
+            .run(Box::pin(async move { stop.signaled().await }))
+            .await;
     } else {
         end.signaled().await;
-    }
-}
-
-/// Returns the configuration of the local gateway with the index `node`, counted from 0.
-pub fn local_gateway_config(node: u16, manifest: &Manifest, config: &Config) -> Config {
-    let mut config = config.clone();
-
-    // Only the first gateway serves the dashboard and the entry point, which may be its own port.
-    let is_first_gateway = node == 0;
-    config.listen.ports = vec![manifest.node_http_port + node];
-    if is_first_gateway {
-        config.listen.ports.insert(0, manifest.entrypoint_port);
-        config.listen.ports.dedup();
-    } else {
-        config.dashboard.is_enabled = false;
-    }
-
-    allow_manifest_clients(&mut config, manifest);
-
-    // Several gateways each need their own name, peer port and store directory.
-    let store_root = config
-        .store_directory
-        .unwrap_or_else(|| manifest.state.directory.join("store"));
-    if manifest.nodes == 1 {
-        config.store_directory = Some(store_root);
-    } else {
-        config.pod_name = format!("slimfaas-{node}");
-        config.peer.port = manifest.raft_port + node;
-        config.store_directory = Some(store_root.join(&config.pod_name));
-    }
-    config
-}
-
-/// Adds the manifest's allowed hosts and origins to those from the environment.
-fn allow_manifest_clients(config: &mut Config, manifest: &Manifest) {
-    config
-        .allowed_hosts
-        .extend_from_slice(&manifest.allowed_hosts);
-
-    match (&mut config.cors, &manifest.allowed_origins) {
-        (CorsOrigins::Listed(origins), Some(CorsOrigins::Listed(additional))) => {
-            origins.extend_from_slice(additional);
-        }
-        (cors, Some(CorsOrigins::Any)) => *cors = CorsOrigins::Any,
-        _ => {}
     }
 }
 
@@ -358,7 +292,7 @@ pub fn create_or_disable_temporary_store(config: &mut Config) {
         return;
     };
 
-    match create_private_directory(dir) {
+    match directory::create_private(dir) {
         Ok(()) => tracing::warn!(
             ?dir,
             "storing queued requests in a temporary directory; {REMEDY}"
@@ -371,25 +305,6 @@ pub fn create_or_disable_temporary_store(config: &mut Config) {
             );
             config.store_directory = None;
         }
-    }
-}
-
-/// Creates a directory that only this user can access, unless it exists.
-///
-/// # Errors
-///
-/// Fails if it cannot be created, is a symbolic link, or belongs to another user.
-pub fn create_private_directory(dir: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    // The name is predictable, so another user may have created it first.
-    let found = dir.symlink_metadata()?;
-    let is_own = found.is_dir() && found.uid() == rustix::process::geteuid().as_raw();
-    if is_own {
-        Ok(())
-    } else {
-        Err(io::Error::other(
-            "it is a symbolic link, or belongs to another user",
-        ))
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use slimfaas_gateway::concurrency_limit::{
+use slimfaas_coordination::concurrency_limit::{
     ConcurrencyLimiter, LOST_AFTER, PermitRpc, PermitTransport,
 };
 use slimfaas_model::address::{Address, BaseUrl};

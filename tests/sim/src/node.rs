@@ -9,12 +9,12 @@ use std::time::Duration;
 use chrono::{DateTime, TimeDelta, Utc};
 use slimfaas_config::JobLimits;
 use slimfaas_config::jobs::JobsConfiguration;
-use slimfaas_gateway::jobs;
-use slimfaas_gateway::jobs::definitions::Definitions;
-use slimfaas_gateway::jobs::handle::Jobs;
-use slimfaas_gateway::jobs::stats::JobStats;
-use slimfaas_gateway::queue::stats::AsyncStats;
-use slimfaas_gateway::queue::worker::{QueueWorker, QueueWorkerOptions};
+use slimfaas_dispatch::jobs;
+use slimfaas_dispatch::jobs::definitions::Definitions;
+use slimfaas_dispatch::jobs::handle::Jobs;
+use slimfaas_dispatch::jobs::stats::JobStats;
+use slimfaas_dispatch::queue::stats::AsyncStats;
+use slimfaas_dispatch::queue::worker::{QueueWorker, QueueWorkerOptions};
 use slimfaas_model::duration::millis;
 use slimfaas_model::peer::{DesiredNodes, Peer};
 use slimfaas_orchestrator::jobs::JobRunner;
@@ -312,7 +312,7 @@ impl Node {
         let node = Arc::clone(&self.name);
         let journal = self.journal.clone();
         self.runtime.spawn(async move {
-            worker.run(async { drop(stop.await) }).await;
+            worker.run(Box::pin(async { drop(stop.await) })).await;
             journal.note(Event::Ended { node });
         });
     }

@@ -47,10 +47,8 @@ pub(super) fn read<'a>(files: &'a BTreeMap<&str, String>) -> Vec<SourceModule<'a
 
 /// Returns the module path of a source file, or `None` for tests and other files.
 fn module_path(file: &str) -> Option<String> {
-    // These binaries are crates of their own inside a library's directory.
-    let file = file
-        .replace("/src/bin/slimfaas/", "/cli/src/")
-        .replace("/src/programs/", "/programs/src/");
+    // The eBPF programs are a crate of their own inside a library's directory.
+    let file = file.replace("/src/programs/", "/programs/src/");
     let (package, path) = file.strip_suffix(".rs")?.split_once("/src/")?;
     if path.split('/').any(|part| part.ends_with("tests")) {
         return None;

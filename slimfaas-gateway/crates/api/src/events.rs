@@ -87,3 +87,11 @@ impl DeliveryOutcome {
         matches!(self, Self::Delivered | Self::Stored)
     }
 }
+
+/// Returns whether CloudEvents allows `name` for an attribute: lower-case letters and digits.
+pub fn is_attribute_name(name: &str) -> bool {
+    !name.is_empty()
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
+}

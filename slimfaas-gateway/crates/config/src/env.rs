@@ -79,8 +79,8 @@ pub fn from_process() -> Result<Loaded, Invalid> {
 /// The default log of local mode, which shares the terminal with the functions: problems, and why
 /// processes start and stop.
 const LOCAL_LOG_FILTER: &str = concat!(
-    "warn,slimfaas_local=info,slimfaas_scaler=info,slimfaas_gateway::app=info,",
-    "slimfaas_gateway::app::budgets=warn,slimfaas_gateway::app::dashboard=warn",
+    "warn,slimfaas_local=info,slimfaas_scaler=info,",
+    "slimfaas_gateway::app::shutdown=info,slimfaas_dispatch::backlog=info",
 );
 
 /// Loads the configuration for local mode, overriding the orchestrator in the environment.

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet};
@@ -45,7 +46,11 @@ impl RunningProcess {
 impl LocalOrchestrator {
     /// Runs until `stop`, then ends all processes in parallel, each with its own timeout. Call it
     /// once, on a runtime whose threads live as long as the gateway.
-    pub async fn run(self: Arc<Self>, stop: impl Future<Output = ()>) {
+    pub fn run(self: Arc<Self>, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        Box::pin(self.run_until(stop))
+    }
+
+    async fn run_until(self: Arc<Self>, stop: BoxFuture<'static, ()>) {
         let reaper = self.launcher.start_reaper();
         let mut tasks = JoinSet::new();
         self.spawn_tasks_until(stop, &mut tasks).await;

@@ -30,14 +30,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 pub use client::PeerClient;
-use futures::future::join;
+use futures::future::{BoxFuture, join};
 pub use service::{
     CallError, CallKind, Lost, NotDone, PayloadLimits, PeerService, ServiceError, ServiceFuture,
 };
 use slimfaas_model::peer::Peer;
-use slimfaas_platform::drain;
 use slimfaas_platform::net::{self, TcpListener};
-use slimfaas_platform::workers;
+use slimfaas_platform::{drain, workers};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -158,7 +157,15 @@ impl PeerNetwork {
     ///
     /// # Errors
     /// Fails if the listener cannot be registered with the runtime.
-    pub async fn run(
+    pub fn run(
+        self,
+        membership: watch::Receiver<Arc<[Peer]>>,
+        drain: drain::Watch,
+    ) -> BoxFuture<'static, io::Result<()>> {
+        Box::pin(self.run_until_drained(membership, drain))
+    }
+
+    async fn run_until_drained(
         self,
         membership: watch::Receiver<Arc<[Peer]>>,
         drain: drain::Watch,

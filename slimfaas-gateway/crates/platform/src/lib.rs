@@ -4,10 +4,11 @@
 //! Read the modules in the order of a process's life: [`resources`] reads its limits, [`workers`]
 //! supervises its tasks, [`readiness`] admits traffic, and [`signal`] and [`drain`] shut it down.
 //! [`clock`] and [`net`] provide time and sockets throughout, and every crate declares its metrics
-//! with [`metrics`].
+//! with [`metrics`]. [`directory`] creates private directories.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod clock;
+pub mod directory;
 pub mod drain;
 pub mod metrics;
 pub mod net;

@@ -8,8 +8,6 @@
 //! - `subscribers` finds the targets, and `delivery` sends the event to one of them;
 //! - `stored` queues it for the functions with a stored subscription;
 //! - `report` answers the publisher as it would [`prefer`], and `stats` has the metrics.
-//!
-//! [`publisher`] is the client of `slimfaas publish`.
 
 mod backlog;
 mod cloud_event;
@@ -18,7 +16,6 @@ mod limits;
 mod name;
 pub mod prefer;
 pub(crate) mod publish;
-pub mod publisher;
 mod receive;
 mod report;
 mod spool;

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use http::Uri;
 use parking_lot::Mutex;
@@ -142,8 +143,11 @@ impl Scraper {
     }
 
     /// Evaluates triggers until `stop` resolves, while this gateway is the leader.
-    pub async fn run(self, stop: impl Future<Output = ()>) {
-        let mut stop = pin!(stop);
+    pub fn run(self, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        Box::pin(self.run_until(stop))
+    }
+
+    async fn run_until(self, mut stop: BoxFuture<'static, ()>) {
         let mut authority = self.authority.clone();
         let mut changes = self.registry.changes();
         let mut evaluators = Evaluators::default();

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use futures::future::BoxFuture;
 use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::{Orchestrator, ScaleError, Scaling};
 use slimfaas_platform::clock::{self, Instant, Tick};
@@ -141,11 +141,14 @@ impl Scaler {
 
     /// Scales until `stop` resolves; requests that the orchestrator has not answered by then are
     /// dropped.
-    pub async fn run(mut self, stop: impl Future<Output = ()>) {
-        let mut stop = pin!(stop);
+    pub fn run(self, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        Box::pin(self.run_until(stop))
+    }
+
+    async fn run_until(mut self, mut stop: BoxFuture<'static, ()>) {
         let mut changes = self.registry.changes();
 
-        if let Err(ScalingUnsupported) = self.scale_until(stop.as_mut(), &mut changes).await {
+        if let Err(ScalingUnsupported) = self.scale_until(&mut stop, &mut changes).await {
             info!("this cluster does not scale; functions keep their replicas");
             // A worker must not end before it is asked to.
             stop.await;

@@ -97,7 +97,9 @@ async fn start_cluster(dir: &Path, node_count: u16) -> Result<Cluster> {
         let (store, worker, effects) = Store::new(options)?;
 
         net.stores.lock().insert(peer.address, store.clone());
-        cluster.tasks.spawn(worker.run(std::future::pending()));
+        cluster
+            .tasks
+            .spawn(worker.run(Box::pin(std::future::pending())));
         cluster.stores.push(store);
         cluster.effects.push(effects);
     }

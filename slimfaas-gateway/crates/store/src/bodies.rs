@@ -38,6 +38,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::peer::Peer;
@@ -214,7 +215,11 @@ impl Bodies {
     }
 
     /// Waits until the remaining nodes have all bodies, within `limit`.
-    pub async fn hand_over(&self, limit: Duration) {
+    pub fn hand_over(&self, limit: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(self.hand_over_within(limit))
+    }
+
+    async fn hand_over_within(&self, limit: Duration) {
         let handed_over = maintenance::hand_over(&self.0);
         if tokio::time::timeout(limit, handed_over).await.is_err() {
             tracing::warn!("handover timeout exceeded; some peers lack bodies of queued requests");
@@ -266,7 +271,11 @@ impl Bodies {
 impl BodiesWorker {
     /// Runs uploads, removals and maintenance until `stop`. Uploads in progress then get a limited
     /// time to finish.
-    pub async fn run(self, stop: impl Future<Output = ()>) {
+    pub fn run(self, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        Box::pin(self.run_until(stop))
+    }
+
+    async fn run_until(self, stop: BoxFuture<'static, ()>) {
         let Self {
             shared,
             uploads: mut new_uploads,

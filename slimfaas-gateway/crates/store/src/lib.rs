@@ -12,17 +12,22 @@
 //! 4. [`bodies`]: request bodies that are too large for the log.
 //! 5. [`status`], [`budget`] and [`volume`]: the problems that a member can have, and the space
 //!    that it may use.
-//! 6. [`StoreAdmin`] and [`backup`]: backup, restore and recovery.
+//! 6. [`StoreAdmin`] and [`backup`]: backup, restore and recovery. The CLI reaches them through
+//!    [`admin_socket`].
+//! 7. [`readiness`] and [`record`]: what the store reports to `/ready` and to the orchestrator.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 mod admin;
+pub mod admin_socket;
 pub mod backup;
 pub mod bodies;
 pub mod budget;
 pub mod filesystem;
 pub mod metrics;
 mod raft;
+pub mod readiness;
 mod reads;
+pub mod record;
 pub mod state;
 pub mod status;
 #[cfg(any(test, feature = "test-util"))]

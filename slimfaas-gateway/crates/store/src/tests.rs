@@ -46,7 +46,7 @@ impl SingleNode {
 
     pub(crate) async fn with(options: StoreOptions) -> Result<Self, StoreError> {
         let (store, worker, effects) = Store::new(options).unwrap();
-        let _worker = JoinSet::from_iter([worker.run(std::future::pending())]);
+        let _worker = JoinSet::from_iter([worker.run(Box::pin(std::future::pending()))]);
         store.opened().await?;
         Ok(Self {
             store,

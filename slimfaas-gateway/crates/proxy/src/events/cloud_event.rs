@@ -8,6 +8,7 @@ use chrono::DateTime;
 use http::{HeaderMap, HeaderName, header};
 use serde::Deserialize;
 use serde::de::{Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use slimfaas_api::events::is_attribute_name;
 use slimfaas_model::percent;
 
 /// Maximum number of attributes of an event, including extensions.
@@ -370,13 +371,6 @@ fn required_text<'a>(
         Some(Scalar::Text(text)) => Ok(text),
         _ => Err(AttributeError::Missing(name)),
     }
-}
-
-pub(super) fn is_attribute_name(name: &str) -> bool {
-    !name.is_empty()
-        && name
-            .bytes()
-            .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
 }
 
 /// The attributes of the specification, which are all strings.

@@ -232,9 +232,9 @@ fn start_with_fault(
 
     let (stop, stopped) = tokio::sync::oneshot::channel();
     let mut worker = JoinSet::new();
-    worker.spawn(scaler.run(async move {
+    worker.spawn(scaler.run(Box::pin(async move {
         stopped.await.unwrap_or_default();
-    }));
+    })));
 
     Running {
         orchestrator,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use slimfaas_platform::clock;
 use slimfaas_platform::workers::wait_or_pending;
 use tokio::sync::mpsc;
@@ -65,7 +66,11 @@ impl ReopenBackoff {
 impl StoreWorker {
     /// Opens the files and runs until `stop`, then hands this node's deliveries to its peers and
     /// closes the files.
-    pub async fn run(mut self, stop: impl Future<Output = ()>) {
+    pub fn run(self, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        Box::pin(self.run_until(stop))
+    }
+
+    async fn run_until(mut self, stop: BoxFuture<'static, ()>) {
         let inner = Arc::clone(&self.inner);
         let stop = stop.shared();
 

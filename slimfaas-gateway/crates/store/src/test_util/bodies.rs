@@ -99,11 +99,11 @@ impl BodiesCluster {
         let listed = self.listed.subscribe();
         let mut tasks = JoinSet::new();
         tasks.spawn(async move { network.run(listed, drained).await.unwrap() });
-        tasks.spawn(store_worker.run(std::future::pending()));
+        tasks.spawn(store_worker.run(Box::pin(std::future::pending())));
         super::cluster::until_opened(&store).await;
 
         let (deliver, deliveries) = mpsc::unbounded_channel();
-        tasks.spawn(bodies_worker.run(std::future::pending()));
+        tasks.spawn(bodies_worker.run(Box::pin(std::future::pending())));
         tasks.spawn(route_effects(effects, bodies.clone(), deliver));
 
         let node = BodiesNode {

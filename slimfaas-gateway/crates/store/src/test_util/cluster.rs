@@ -153,9 +153,9 @@ impl StoreCluster {
 
         let (stop, stopped) = oneshot::channel();
         let mut tasks = JoinSet::new();
-        tasks.spawn(worker.run(async {
+        tasks.spawn(worker.run(Box::pin(async {
             let _ = stopped.await;
-        }));
+        })));
         until_opened(&store).await;
 
         let node = TestNode {

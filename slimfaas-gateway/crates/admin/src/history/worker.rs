@@ -1,0 +1,329 @@
+//! The history worker: records queue changes and errors, and saves the history periodically.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use slimfaas_api::history::HistoryKind;
+use slimfaas_model::status::{ProtectionState, ProtectionStatus};
+use slimfaas_orchestrator::Orchestrator;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::drain;
+use slimfaas_registry::agents::AgentPresence;
+use slimfaas_registry::view::Function;
+use slimfaas_scaler::explain::Concern;
+use slimfaas_store::Store;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::{History, file};
+
+/// Name of the history file in the store's directory.
+const FILE: &str = "history";
+
+/// Minimum interval between scans of the queues, which may change thousands of times a second.
+const QUEUE_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval between checks for functions that need attention.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Ticks between sweeps: one minute.
+const SWEEP_TICKS: u32 = 60;
+
+/// Ticks between saves: five minutes.
+const SAVE_TICKS: u32 = 300;
+
+/// Maximum wait for the file to be read or written, as the disk may hang.
+const FILE_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl History {
+    /// Records until `end`, then saves the history in `dir`. Without `dir`, nothing is persisted.
+    pub fn run(
+        self: Arc<Self>,
+        orchestrator: Arc<dyn Orchestrator>,
+        dir: Option<PathBuf>,
+        end: drain::Watch,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(self.record_and_save(orchestrator, dir, end))
+    }
+
+    async fn record_and_save(
+        self: Arc<Self>,
+        orchestrator: Arc<dyn Orchestrator>,
+        dir: Option<PathBuf>,
+        mut end: drain::Watch,
+    ) {
+        let mut saver = HistorySaver {
+            path: dir.map(|dir| dir.join(FILE)),
+            writing: JoinSet::new(),
+        };
+        saver.restore(&self).await;
+
+        let mut scanner = QueueScanner::new(self.store.clone());
+        let mut tick_count = 0_u32;
+        let mut next_tick = clock::now() + TICK;
+        loop {
+            tokio::select! {
+                biased;
+                () = end.signaled() => break,
+                () = clock::until(Some(next_tick)) => {
+                    next_tick = clock::now() + TICK;
+                    tick_count = tick_count.wrapping_add(1);
+                    self.tick(tick_count, &*orchestrator, &mut saver).await;
+                }
+                () = scanner.due() => scanner.scan(&self),
+            }
+        }
+
+        self.sweep();
+        saver.save(&self).await;
+    }
+
+    async fn tick(
+        &self,
+        tick_count: u32,
+        orchestrator: &dyn Orchestrator,
+        saver: &mut HistorySaver,
+    ) {
+        self.records.lock().expired_lease = orchestrator.expired_lease();
+        self.report_attention(orchestrator);
+        if orchestrator.supports_guards() {
+            self.update_protection(orchestrator);
+        }
+
+        if tick_count.is_multiple_of(SWEEP_TICKS) {
+            self.sweep();
+        }
+        if tick_count.is_multiple_of(SAVE_TICKS) {
+            saver.save(self).await;
+        }
+    }
+
+    /// Records the changes of all queues since the last call.
+    fn observe_queues(&self, store: &Store) {
+        let queues: BTreeMap<_, _> = store
+            .queues()
+            .into_iter()
+            .map(|queue| (queue.id.clone(), queue))
+            .collect();
+        let now = clock::unix_millis();
+        let view = Arc::clone(&self.registry.view());
+
+        let mut records = self.records.lock();
+        for function in view.iter() {
+            records.change(&function.id, |record| {
+                record.observe_queue(queues.get(&function.id), now)
+            });
+        }
+    }
+
+    /// Updates the protection status of all functions, and reports lost and restored guards.
+    fn update_protection(&self, orchestrator: &dyn Orchestrator) {
+        let view = Arc::clone(&self.registry.view());
+        let now = Tick::of(clock::now());
+        let agents = self.registry.agents.presence(now);
+
+        // Normally only the leader sends Kubernetes Events. It cannot know that the agent on this
+        // gateway's node is unauthenticated, so in that case this gateway sends them itself.
+        let is_leader = self.records.lock().is_leader;
+        let sends_events = is_leader || agents == AgentPresence::Unauthenticated;
+
+        for function in view.iter() {
+            let pods_to_guard = if function.spec.is_guarded() {
+                Some(&function.pods[..])
+            } else {
+                None
+            };
+            let change = function.live.protection.update(pods_to_guard, agents, now);
+            let Some(ProtectionStatus { state, message }) = change else {
+                continue;
+            };
+
+            let is_protected = state == ProtectionState::Guarded;
+            if sends_events {
+                orchestrator.report_protection(&function.id, is_protected, &message);
+            }
+            let text = if is_protected {
+                "Protected"
+            } else {
+                "Unprotected"
+            };
+            self.note(&function.id, HistoryKind::Replica, text, Some(message));
+        }
+    }
+
+    /// Diagnoses failed starts, and reports each new reason for attention once. Only the leader
+    /// sends reports.
+    fn report_attention(&self, orchestrator: &dyn Orchestrator) {
+        let is_leader = self.records.lock().is_leader;
+
+        for function in self.attention_candidates() {
+            self.diagnose(&function, orchestrator);
+            let explanation = self.explain(&function);
+
+            // Problems with annotations have Events of their own.
+            let concern = match explanation.concern {
+                Some(concern) if is_leader && concern != Concern::Annotation => Some(concern),
+                _ => None,
+            };
+            let is_new = self
+                .records
+                .lock()
+                .change(&function.id, |record| record.set_reported(concern));
+            if is_new {
+                orchestrator.report_attention(&function.id, &explanation.text);
+            }
+        }
+    }
+
+    /// Returns the functions that may need attention, or whose reported problem may have ended.
+    fn attention_candidates(&self) -> Vec<Arc<Function>> {
+        let view = Arc::clone(&self.registry.view());
+        let records = self.records.lock();
+        records
+            .functions
+            .iter()
+            .filter(|(_, record)| record.is_reported() || record.may_need_attention())
+            .filter_map(|(id, _)| view.function(id).cloned())
+            .collect()
+    }
+}
+
+/// Scans the queues after the store has changed, at most once in [`QUEUE_SCAN_INTERVAL`].
+struct QueueScanner {
+    store: Option<Store>,
+    applied: Option<watch::Receiver<Option<u64>>>,
+    is_outdated: bool,
+    last_scan: clock::Instant,
+    /// The store's Raft node id at the last scan, if its files were open.
+    node: Option<u64>,
+}
+
+impl QueueScanner {
+    fn new(store: Option<Store>) -> Self {
+        Self {
+            applied: store.as_ref().map(Store::applied),
+            store,
+            is_outdated: true,
+            last_scan: clock::now(),
+            node: None,
+        }
+    }
+
+    /// Waits until a scan is due. Cancel safe.
+    async fn due(&mut self) {
+        if !self.is_outdated {
+            self.store_changed().await;
+            self.is_outdated = true;
+        }
+        clock::until(Some(self.last_scan + QUEUE_SCAN_INTERVAL)).await;
+    }
+
+    async fn store_changed(&mut self) {
+        let has_changed = match &mut self.applied {
+            Some(applied) => applied.changed().await.is_ok(),
+            None => false,
+        };
+        if !has_changed {
+            // There is no store, or it has stopped.
+            std::future::pending().await
+        }
+    }
+
+    fn scan(&mut self, history: &History) {
+        self.last_scan = clock::now();
+        self.is_outdated = false;
+        let Some(store) = &self.store else {
+            return;
+        };
+
+        // The counts of a closed or replaced store must not appear as events.
+        let is_open = store.applied().borrow().is_some();
+        let node = is_open.then(|| store.me().node);
+        if node != self.node {
+            self.node = node;
+            for record in history.records.lock().functions.values_mut() {
+                record.forget_queue();
+            }
+        }
+
+        history.observe_queues(store);
+    }
+}
+
+/// Reads and writes the history file on a blocking thread.
+struct HistorySaver {
+    /// The file; `None` if nothing is persisted.
+    path: Option<PathBuf>,
+    /// The last write, which outlives its timeout if the disk hangs.
+    writing: JoinSet<io::Result<()>>,
+}
+
+impl HistorySaver {
+    async fn restore(&self, history: &History) {
+        let Some(path) = self.path.clone() else {
+            return;
+        };
+
+        let file_name = path.display().to_string();
+        let reading = tokio::task::spawn_blocking(move || file::read(&path));
+        let result = match timeout(FILE_TIMEOUT, reading).await {
+            Ok(Ok(result)) => result,
+            // Reading panicked, which the runtime has logged.
+            Ok(Err(_panicked)) => return,
+            Err(elapsed) => Err(elapsed.into()),
+        };
+
+        match result {
+            Ok(functions) => history.restore(functions.unwrap_or_default()),
+            Err(error) => tracing::warn!(
+                %error,
+                file = file_name,
+                "failed to read the history of functions; starting with an empty one"
+            ),
+        }
+    }
+
+    /// Saves the history, unless an earlier write still hangs.
+    async fn save(&mut self, history: &History) {
+        let Some(path) = self.path.clone() else {
+            return;
+        };
+
+        if self.has_pending_write() {
+            return;
+        }
+
+        let file_name = path.display().to_string();
+        let functions = Vec::from_iter(history.records.lock().functions.clone());
+        self.writing
+            .spawn_blocking(move || file::write(&path, functions));
+
+        // A blocking write cannot be cancelled. After a timeout it stays in `writing`, where the
+        // next save finds it.
+        let result = match timeout(FILE_TIMEOUT, self.writing.join_next()).await {
+            Ok(Some(Ok(write_result))) => write_result,
+            // The task panicked or was cancelled, so there is no I/O error to report.
+            Ok(Some(Err(_)) | None) => return,
+            Err(elapsed) => Err(elapsed.into()),
+        };
+        if let Err(error) = result {
+            tracing::warn!(
+                %error,
+                file = file_name,
+                "failed to write the history of functions; a restart will lose it"
+            );
+        }
+    }
+
+    /// Returns whether an earlier write still hangs.
+    fn has_pending_write(&mut self) -> bool {
+        // A write that ended after its timeout has already been reported as failed.
+        let _ = self.writing.try_join_next();
+        !self.writing.is_empty()
+    }
+}

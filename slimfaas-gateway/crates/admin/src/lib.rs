@@ -1,0 +1,21 @@
+//! Everything that a gateway answers itself: its HTTP API, the dashboard, and the store's socket.
+//!
+//! Function calls never enter this crate; they stay in [`slimfaas_proxy`]. Read it in this order:
+//!
+//! 1. `api` has the routes, whose handlers share an [`Api`].
+//! 2. `history` records the events of each function, and explains its state.
+//! 3. `openapi` describes the gateway's routes, and merges the documents of functions.
+//! 4. [`store_admin`] serves `slimfaas store`.
+#![deny(missing_docs, clippy::missing_errors_doc)]
+
+mod api;
+mod history;
+mod openapi;
+pub mod store_admin;
+
+pub use self::api::dashboard::{Dashboard, dashboard_link};
+pub use self::api::stream::{StatusSources, StatusStream, StatusWorker, status_channel};
+pub use self::api::token::{RoleToken, RoleTokens, create_token_file};
+pub use self::api::{Api, ApiThreads, DeadLetterRetention, job_log_readers};
+pub use self::history::History;
+pub use self::openapi::ApiDocuments;

@@ -1,0 +1,218 @@
+//! A local project: its state directory, and the file by which commands find its running gateway.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::BufReader;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use http::Uri;
+use rustix::process::geteuid;
+use serde::{Deserialize, Serialize};
+use slimfaas_config::env;
+use slimfaas_local::{manifest, starter};
+use slimfaas_platform::directory;
+use slimfaas_registry::view::stable_hash;
+
+/// The file in the state directory that holds the [`LocalEndpoint`].
+const ENDPOINT_FILE: &str = "endpoint.json";
+
+/// Returns whether the working directory belongs to a project with a manifest, or `local run` has
+/// ever served in it.
+pub(super) fn exists_here() -> bool {
+    let directories = state_directories(Path::new("."));
+    let has_run_here = directories
+        .iter()
+        .any(|dir| dir.join(ENDPOINT_FILE).is_file());
+    has_run_here || find_root().is_some()
+}
+
+/// Returns the closest directory with a manifest, from the working directory upwards.
+fn find_root() -> Option<PathBuf> {
+    let here = std::env::current_dir().ok()?;
+    here.ancestors()
+        .find(|dir| dir.join(manifest::DEFAULT_FILE).is_file())
+        .map(Path::to_owned)
+}
+
+/// Returns the variables for a manifest in the directory `project`: the environment, and
+/// [`starter::STATE_VARIABLE`].
+pub(super) fn variables(project: &Path) -> BTreeMap<String, String> {
+    let mut variables = BTreeMap::new();
+    if let Some(dir) = usable_state_directory(project) {
+        variables.insert(
+            starter::STATE_VARIABLE.to_owned(),
+            dir.display().to_string(),
+        );
+    }
+
+    // The environment takes precedence.
+    variables.extend(env::process_variables());
+    variables
+}
+
+/// Returns the first state directory whose parent can be created, and creates that parent.
+fn usable_state_directory(project: &Path) -> Option<PathBuf> {
+    for dir in state_directories(project) {
+        if let Some(parent) = dir.parent()
+            && directory::create_private(parent).is_ok()
+        {
+            return Some(dir);
+        }
+    }
+    None
+}
+
+/// Lists the possible state directories for a project. They are outside of it, since a file server
+/// would otherwise serve the admin token.
+fn state_directories(project: &Path) -> Vec<PathBuf> {
+    // `project` is empty for the working directory.
+    let absolute = Path::new(".")
+        .join(project)
+        .canonicalize()
+        .unwrap_or_default();
+    let name = format!("{:016x}", stable_hash(&[absolute.as_os_str().as_bytes()]));
+
+    let mut directories = Vec::new();
+    if let Some(state_home) = state_home() {
+        directories.push(state_home.join("slimfaas").join(&name));
+    }
+
+    directories.push(temporary_home().join(&name));
+    directories
+}
+
+/// Returns the parent of the state directories of a user without a writable home.
+pub(super) fn temporary_home() -> PathBuf {
+    std::env::temp_dir().join(format!("slimfaas-run-{}", geteuid().as_raw()))
+}
+
+/// Lists the default state directories of a project's manifests. Each is named after the project's
+/// `state_dir`, a dot and the manifest.
+fn manifest_directories(state_dir: &Path) -> Vec<PathBuf> {
+    let Some(Ok(siblings)) = state_dir.parent().map(fs::read_dir) else {
+        return Vec::new();
+    };
+
+    siblings
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|path| path.file_prefix() == state_dir.file_name() && path != state_dir)
+        .collect()
+}
+
+/// Returns the user's state directory by the XDG Base Directory Specification.
+fn state_home() -> Option<PathBuf> {
+    if let Some(dir) = absolute_path_variable("XDG_STATE_HOME") {
+        return Some(dir);
+    }
+    absolute_path_variable("HOME").map(|home| home.join(".local/state"))
+}
+
+fn absolute_path_variable(name: &str) -> Option<PathBuf> {
+    env::process_variables()
+        .get(name)
+        .map(PathBuf::from)
+        .filter(|path| path.is_absolute())
+}
+
+/// The addresses of a running local gateway.
+#[derive(Serialize, Deserialize)]
+pub(super) struct LocalEndpoint {
+    pub(super) urls: Vec<String>,
+    pub(super) token_file: PathBuf,
+    /// The link to the dashboard, with the token.
+    pub(super) dashboard: Option<String>,
+}
+
+impl LocalEndpoint {
+    /// Finds the gateway that this user has started in the working directory, or in the project
+    /// above it.
+    pub(super) fn find() -> Option<Self> {
+        Self::find_in(Path::new(".")).or_else(|| Self::find_in(&find_root()?))
+    }
+
+    fn find_in(project: &Path) -> Option<Self> {
+        let mut directories = Vec::new();
+
+        let files = [project.join(manifest::DEFAULT_FILE)];
+        if let Ok((manifest, _warnings)) = manifest::load(&files, &[], &env::process_variables()) {
+            directories.push(manifest.state.directory);
+        }
+
+        // The manifest may have another name, or be invalid at the moment.
+        if let Ok(entries) = fs::read_dir(project.join(".slimfaas")) {
+            directories.extend(entries.flatten().map(|entry| entry.path()));
+        }
+        for dir in state_directories(project) {
+            directories.extend(manifest_directories(&dir));
+            directories.push(dir);
+        }
+
+        directories.iter().find_map(|dir| Self::read(dir))
+    }
+
+    /// Returns whether `url` is one of this gateway's, on the loopback interface.
+    pub(super) fn serves(&self, url: &Uri) -> bool {
+        if !matches!(url.host(), Some("localhost" | "127.0.0.1" | "[::1]")) {
+            return false;
+        }
+
+        self.urls
+            .iter()
+            .filter_map(|text| text.parse::<Uri>().ok())
+            .any(|served| served.port_u16() == url.port_u16())
+    }
+
+    /// Writes the file, which is valid until the returned handle is closed.
+    pub(super) fn write(&self, state_dir: &Path) -> Result<fs::File> {
+        let file = fs::File::options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(state_dir.join(ENDPOINT_FILE))?;
+        file.lock()?;
+        serde_json::to_writer(&file, self)?;
+        Ok(file)
+    }
+
+    /// Reads the file if it is this user's and a gateway holds its lock. Otherwise it is stale or
+    /// came with a repository, and could have any file sent to any address as a token.
+    fn read(state_dir: &Path) -> Option<Self> {
+        let path = state_dir.join(ENDPOINT_FILE);
+        let metadata = path.symlink_metadata().ok()?;
+        if !metadata.is_file() || metadata.uid() != geteuid().as_raw() {
+            return None;
+        }
+
+        let file = fs::File::open(path).ok()?;
+        let is_locked = matches!(file.try_lock_shared(), Err(fs::TryLockError::WouldBlock));
+        if !is_locked {
+            return None;
+        }
+
+        serde_json::from_reader(BufReader::new(file)).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_local_token_is_only_for_the_gateways_own_ports() {
+        let urls = vec!["http://127.0.0.1:30021".to_owned()];
+        let endpoint = LocalEndpoint {
+            urls,
+            token_file: PathBuf::new(),
+            dashboard: None,
+        };
+
+        assert!(endpoint.serves(&Uri::from_static("http://localhost:30021")));
+        assert!(!endpoint.serves(&Uri::from_static("http://localhost:8080")));
+        assert!(!endpoint.serves(&Uri::from_static("http://gateway.example:30021")));
+    }
+}

@@ -1,0 +1,339 @@
+//! `slimfaas queue`: inspects and changes the queue of a function.
+
+use anyhow::{Result, bail, ensure};
+use clap::{Args, Subcommand};
+use http::Method;
+use slimfaas_api::queue::{
+    AttemptStatus, ChangedCount, DeadLetterPage, QueueClientStatus, QueueStatus,
+    QueuedRequestStatus, RequestState,
+};
+use slimfaas_config::plural::counted;
+use slimfaas_model::client::ClientId;
+
+use super::function::FunctionName;
+use super::overview;
+use crate::connection::{GatewayConnection, encoded};
+use crate::output::{OutputOptions, cell, format_bytes, table};
+use crate::received::Received;
+
+const ROUTE: &str = "async-functions";
+
+#[derive(Args)]
+pub(crate) struct QueueArguments {
+    #[command(subcommand)]
+    command: Option<QueueCommand>,
+}
+
+#[derive(Subcommand)]
+enum QueueCommand {
+    /// Stop delivering a function's requests; new ones are still accepted.
+    Pause(FunctionName),
+    /// Deliver a function's requests again.
+    Resume(FunctionName),
+    /// Show a queued request or a dead letter, with its attempts.
+    Show(RequestArguments),
+    /// Cancel a queued request.
+    Cancel(RequestArguments),
+    /// List the requests whose attempts have all failed.
+    DeadLetters(FunctionName),
+    /// Deliver dead letters again.
+    Replay(DeadLetterSelection),
+    /// Delete dead letters.
+    Delete(DeadLetterSelection),
+    /// List the clients that hold most of a function's queue.
+    Clients(FunctionName),
+    /// Delete the requests that wait for a slot, a start time or an ordering key.
+    Purge(PurgeArguments),
+}
+
+#[derive(Args)]
+struct PurgeArguments {
+    #[command(flatten)]
+    name: FunctionName,
+    /// Also delete all other requests, dead letters, results and idempotency keys.
+    #[arg(long)]
+    all: bool,
+    /// Like --all, but only for this client of `slimfaas queue clients`.
+    #[arg(long, value_name = "ADDRESS", conflicts_with = "all")]
+    client: Option<ClientId>,
+    /// Confirm the loss. Without it, the command only names what would be lost.
+    #[arg(long)]
+    yes: bool,
+}
+
+#[derive(Args)]
+struct RequestArguments {
+    #[command(flatten)]
+    name: FunctionName,
+    /// The SlimFaas-Element-Id of its 202.
+    id: String,
+}
+
+#[derive(Args)]
+struct DeadLetterSelection {
+    #[command(flatten)]
+    name: FunctionName,
+    /// The dead letter.
+    #[arg(required_unless_present = "all")]
+    id: Option<String>,
+    /// All dead letters of the function.
+    #[arg(long, conflicts_with = "id")]
+    all: bool,
+}
+
+impl DeadLetterSelection {
+    /// Returns the path of the selection, below that of its queue.
+    fn path(&self) -> Result<String> {
+        match &self.id {
+            Some(id) => item_path("/dead-letters", id),
+            None => Ok("/dead-letters".to_owned()),
+        }
+    }
+}
+
+/// Returns the path of one request. An empty id could address the whole collection.
+fn item_path(collection: &str, id: &str) -> Result<String> {
+    ensure!(!id.is_empty(), "the id is empty");
+    Ok(format!("{collection}/{}", encoded(id)))
+}
+
+/// Runs a subcommand of `slimfaas queue`, or lists the queues if there is none. Each change prints
+/// a word of confirmation, such as "paused".
+pub(super) async fn run(
+    arguments: QueueArguments,
+    gateway: &GatewayConnection,
+    output: &OutputOptions,
+) -> Result<()> {
+    let Some(command) = arguments.command else {
+        return overview::list_queues(gateway, output).await;
+    };
+
+    let client = QueueClient { gateway, output };
+    match command {
+        QueueCommand::Show(request) => client.show(&request).await,
+        QueueCommand::DeadLetters(name) => client.list_dead_letters(&name).await,
+        QueueCommand::Pause(name) => client.switch(&name, "/pause", "paused").await,
+        QueueCommand::Resume(name) => client.switch(&name, "/resume", "resumed").await,
+        QueueCommand::Clients(name) => client.list_clients(&name).await,
+        QueueCommand::Purge(arguments) => client.purge(&arguments).await,
+        QueueCommand::Cancel(request) => {
+            let path = item_path("/elements", &request.id)?;
+            client.delete(&request.name, &path, "cancelled").await
+        }
+        QueueCommand::Replay(selection) => {
+            let path = selection.path()? + "/replay";
+            client.post(&selection.name, &path, "replayed").await
+        }
+        QueueCommand::Delete(selection) => {
+            let path = selection.path()?;
+            client.delete(&selection.name, &path, "deleted").await
+        }
+    }
+}
+
+/// Sends requests about queues, and prints the responses.
+struct QueueClient<'a> {
+    gateway: &'a GatewayConnection,
+    output: &'a OutputOptions,
+}
+
+impl QueueClient<'_> {
+    async fn show(&self, arguments: &RequestArguments) -> Result<()> {
+        let RequestArguments { name, id } = arguments;
+        let path = name.path(ROUTE, &format!("/elements/{}", encoded(id)));
+        let subject = format!("request {id} of {}", name.subject());
+        let mut request: Received<QueuedRequestStatus> = self.gateway.get(&path, &subject).await?;
+
+        // Only administrators may read the content of a dead letter. Others still see its attempts.
+        if request.state == RequestState::Dead {
+            let path = name.path(ROUTE, &format!("/dead-letters/{}", encoded(id)));
+            if let Ok(dead_letter) = self.gateway.get(&path, &subject).await {
+                request = dead_letter;
+            }
+        }
+
+        self.output.print(&request, || describe_request(&request))
+    }
+
+    async fn list_dead_letters(&self, name: &FunctionName) -> Result<()> {
+        let dead_letters = self.fetch_dead_letters(name).await?;
+
+        let titles = ["ID", "ACCEPTED", "ATTEMPTS", "LAST RESULT"];
+        self.output.list(&dead_letters, titles, |request| {
+            let last_result = request.attempts.last().and_then(status_or_error);
+            [
+                cell(&request.id),
+                cell(&request.enqueued_at),
+                request.tries.to_string(),
+                cell(&last_result),
+            ]
+        })
+    }
+
+    async fn list_clients(&self, name: &FunctionName) -> Result<()> {
+        let clients = self.fetch_clients(name).await?;
+
+        let titles = [
+            "CLIENT", "PENDING", "DEFERRED", "DEAD", "RESULTS", "KEYS", "SIZE",
+        ];
+        self.output.list(&clients, titles, |client| {
+            [
+                cell(&client.client),
+                client.pending.to_string(),
+                client.deferred.to_string(),
+                client.dead.to_string(),
+                client.results.to_string(),
+                client.idempotency_keys.to_string(),
+                format_bytes(client.bytes),
+            ]
+        })
+    }
+
+    async fn fetch_clients(&self, name: &FunctionName) -> Result<Vec<Received<QueueClientStatus>>> {
+        let path = name.path(ROUTE, "/clients");
+        self.gateway.get(&path, &name.subject()).await
+    }
+
+    async fn purge(&self, arguments: &PurgeArguments) -> Result<()> {
+        if !arguments.yes {
+            let loss = self.describe_purge(arguments).await?;
+            bail!("this would delete {loss}: add --yes to confirm");
+        }
+
+        let path = match &arguments.client {
+            Some(client) => item_path("/clients", &client.to_string())?,
+            None if arguments.all => "/clients".to_owned(),
+            None => "/queue".to_owned(),
+        };
+        self.delete(&arguments.name, &path, "deleted").await
+    }
+
+    /// Names the data that a purge would delete.
+    async fn describe_purge(&self, arguments: &PurgeArguments) -> Result<String> {
+        let name = &arguments.name;
+        if let Some(client) = arguments.client {
+            let address = client.to_string();
+            let clients = self.fetch_clients(name).await?;
+            let Some(held) = clients.iter().find(|held| held.client == address) else {
+                return Ok(format!(
+                    "all that {address} holds; it is not among the largest holders"
+                ));
+            };
+            let requests = held.pending + held.deferred;
+            let loss = describe_all(requests, held.dead, held.results, held.idempotency_keys);
+            return Ok(loss);
+        }
+
+        let path = name.path(ROUTE, "/queue");
+        let queue: Received<QueueStatus> = self.gateway.get(&path, &name.subject()).await?;
+        if !arguments.all {
+            return Ok(format!(
+                "{} ready, {} delayed and {}",
+                queue.ready,
+                queue.delayed,
+                counted(queue.blocked, "blocked request")
+            ));
+        }
+
+        let pending = queue.ready + queue.running + queue.accepted + queue.waiting;
+        let requests = pending + queue.delayed + queue.blocked;
+        let loss = describe_all(requests, queue.dead, queue.results, queue.idempotency_keys);
+        Ok(loss)
+    }
+
+    /// Reads all pages of a function's dead letters.
+    async fn fetch_dead_letters(
+        &self,
+        name: &FunctionName,
+    ) -> Result<Vec<Received<QueuedRequestStatus>>> {
+        let mut dead_letters = Vec::new();
+        let mut path = name.path(ROUTE, "/dead-letters");
+        loop {
+            let mut page: DeadLetterPage<_> = self.gateway.get(&path, &name.subject()).await?;
+            dead_letters.append(&mut page.dead_letters);
+
+            let Some(cursor) = page.next else {
+                return Ok(dead_letters);
+            };
+            path = name.path(ROUTE, &format!("/dead-letters?after={cursor}"));
+        }
+    }
+
+    /// Pauses or resumes a queue, and prints `confirmation`.
+    async fn switch(&self, name: &FunctionName, rest: &str, confirmation: &str) -> Result<()> {
+        let path = name.path(ROUTE, rest);
+        self.change(Method::POST, &path, &name.subject(), confirmation)
+            .await
+    }
+
+    async fn post(&self, name: &FunctionName, rest: &str, confirmation: &str) -> Result<()> {
+        let path = name.path(ROUTE, rest);
+        self.change(Method::POST, &path, &request_subject(name), confirmation)
+            .await
+    }
+
+    async fn delete(&self, name: &FunctionName, rest: &str, confirmation: &str) -> Result<()> {
+        let path = name.path(ROUTE, rest);
+        self.change(Method::DELETE, &path, &request_subject(name), confirmation)
+            .await
+    }
+
+    /// Changes a queue, and prints `confirmation` with the number of affected requests, if any.
+    async fn change(
+        &self,
+        method: Method,
+        path: &str,
+        subject: &str,
+        confirmation: &str,
+    ) -> Result<()> {
+        let count: Option<Received<ChangedCount>> =
+            self.gateway.send(method, path, subject).await?;
+
+        self.output.print(&count, || match &count {
+            Some(count) => format!("{confirmation} {}\n", count.changed),
+            None => format!("{confirmation}\n"),
+        })
+    }
+}
+
+/// Names what may be missing if a change of requests gets 404.
+fn request_subject(name: &FunctionName) -> String {
+    format!("{} or that request", name.subject())
+}
+
+fn describe_all(requests: u64, dead: u64, results: u64, keys: u64) -> String {
+    format!(
+        "{}, {}, {} and {}",
+        counted(requests, "unfinished request"),
+        counted(dead, "dead letter"),
+        counted(results, "result"),
+        counted(keys, "idempotency key")
+    )
+}
+
+fn describe_request(request: &QueuedRequestStatus) -> String {
+    let mut heading = format!("{}, accepted at {}\n", request.state, request.enqueued_at);
+    if let Some(body) = &request.last_response_body {
+        heading.push('\n');
+        heading += &table(["START OF THE LAST RESPONSE"], [[body.clone()]].into_iter());
+    }
+
+    let titles = ["ATTEMPT", "STARTED", "OUTCOME", "STATUS", "ERROR"];
+    let attempts = request.attempts.iter().map(|attempt| {
+        [
+            attempt.try_number.to_string(),
+            cell(&attempt.started_at),
+            attempt.outcome.to_string(),
+            cell(&attempt.status),
+            cell(&attempt.error),
+        ]
+    });
+    heading + "\n" + &table(titles, attempts)
+}
+
+fn status_or_error(attempt: &AttemptStatus) -> Option<String> {
+    match attempt.status {
+        Some(status) => Some(status.to_string()),
+        None => attempt.error.clone(),
+    }
+}

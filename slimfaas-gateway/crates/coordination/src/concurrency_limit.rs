@@ -1,0 +1,900 @@
+//! Enforces concurrency limits across all gateways by transferring permits between them.
+//!
+//! Each gateway owns a share of every limit ([`slimfaas_permits`]) and uses it without
+//! coordination. It borrows from its peers only while requests wait for a permit. Four rules keep
+//! the total within the limit:
+//!
+//! 1. A gateway transfers only permits that it owns, and stops using them before it replies.
+//! 2. The owner reclaims permits once each borrower has confirmed that it does not use them. A peer
+//!    that confirms also discards transfers that are still in transit.
+//! 3. When gateways join or leave, shares shrink immediately and grow as in rule 2, with every peer
+//!    as a borrower. A gateway rejects requests from a peer that disagrees on the set of gateways.
+//! 4. A gateway uses permits under a lease, which it renews while it reaches a majority. The
+//!    majority excludes a silent peer only after [`LOST_AFTER`], long after its lease. A gateway
+//!    whose lease has expired starts again without permits, as in rule 3.
+//!
+//! Rules 1 to 3 hold however messages are delayed, reordered or lost, so `mesh` may send them
+//! around a failed link. Only rule 4 needs clocks, and only for a gateway that is paused or cut off
+//! from all peers.
+
+mod mesh;
+mod wire;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use slimfaas_model::backoff::Backoff;
+use slimfaas_model::codec::Codec;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::peer::{NOWHERE, Peer};
+use slimfaas_peer::{
+    CallError, CallKind, NotDone, PeerClient, PeerService, ServiceError, ServiceFuture,
+};
+use slimfaas_permits::{Gateways, PermitScope, Reservation, Shortage};
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::{drain, workers};
+use slimfaas_registry::Registry;
+use slimfaas_registry::view::Function;
+use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::task::JoinSet;
+
+use self::mesh::Mesh;
+pub use self::mesh::{LOST_AFTER, PermitRpc, PermitTransport};
+use self::wire::{BorrowRequest, PermitsReply, PermitsRequest, ReturnRequest};
+
+/// Timeout of an RPC that waits for in-flight requests to finish. The RPC is then retried.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Timeout of an RPC that the peer answers immediately.
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Initial backoff after a peer rejected a request or did not reply.
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_millis(160);
+
+/// Poll interval while requests are about to start or finish.
+const IN_FLIGHT_POLL: Duration = Duration::from_millis(1);
+
+/// Poll interval for checking whether requests are still waiting.
+const WAITER_POLL: Duration = Duration::from_millis(5);
+
+/// Minimum time that a gateway keeps contended permits.
+const TIME_SLICE: Duration = Duration::from_millis(10);
+
+/// Interval at which unused permits return to their owners.
+const REBALANCE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum functions per RPC. Each id may have two names of 253 bytes.
+const FUNCTIONS_MAX: usize = 25;
+
+/// Maximum functions for which permits are requested concurrently, since Raft and relayed RPCs
+/// share the peer connections.
+const ACQUISITIONS_MAX: usize = 64;
+
+/// Duration of the lease. The rest of [`LOST_AFTER`] is for detecting a partition, and for requests
+/// to finish.
+const LEASE: Duration = Duration::from_secs(10);
+const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The production transport, over the peer port.
+pub struct PeerPermitTransport {
+    /// RPC client for the peer port.
+    pub client: PeerClient,
+    /// Current peers and their addresses.
+    pub membership: watch::Receiver<Arc<[Peer]>>,
+}
+
+impl PermitTransport for PeerPermitTransport {
+    fn call<'a>(&'a self, gateway: &'a str, request: Bytes, timeout: Duration) -> PermitRpc<'a> {
+        let address = self
+            .membership
+            .borrow()
+            .iter()
+            .find(|peer| *peer.name == *gateway)
+            .map_or(NOWHERE, |peer| peer.address);
+        if address == NOWHERE {
+            let reason = NotDone::Unreachable("its address is unknown".into());
+            return Box::pin(std::future::ready(Err(CallError::NotDone(reason))));
+        }
+
+        let deadline = clock::now() + timeout;
+        Box::pin(
+            self.client
+                .call(address, CallKind::Permits, request, deadline),
+        )
+    }
+}
+
+/// The worker that transfers permits between this gateway and its peers.
+pub struct ConcurrencyLimiter(Arc<PermitBroker>);
+
+struct PermitBroker {
+    registry: Arc<Registry>,
+    mesh: Mesh,
+    /// Pending borrow requests of this gateway, by request number.
+    pending_borrows: Mutex<BTreeMap<u64, PendingBorrow>>,
+    next_number: AtomicU64,
+    /// Pending borrow requests of peers, as peer name and request number.
+    unanswered: Mutex<BTreeSet<(Arc<str>, u64)>>,
+    /// Functions that may have permits transferred to or from peers.
+    to_rebalance: Mutex<BTreeSet<FunctionId>>,
+    acquisitions: Semaphore,
+}
+
+struct PendingBorrow {
+    gateway: Arc<str>,
+    function: FunctionId,
+    /// Cancels the request when dropped.
+    _cancel: oneshot::Sender<()>,
+}
+
+/// The way in which borrowers are asked for permits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReclaimMode {
+    /// Borrowers answer at once, and keep the permits that they need.
+    UnusedOnly,
+    /// Borrowers give up all permits, and answer when their requests have finished.
+    Revoke,
+}
+
+enum BorrowOutcome {
+    Granted,
+    Refused,
+    /// The peer reclaimed its permits before the reply arrived.
+    Canceled,
+}
+
+/// A permit that this gateway has stopped using, in order to transfer it.
+struct ReservedPermit {
+    scope: PermitScope,
+    /// The function's number of reclaims at the time. Another reclaim cancels the transfer.
+    reclaim_count: u64,
+}
+
+impl ConcurrencyLimiter {
+    /// Creates the limiter and suspends all permits until it runs, because a previous process of
+    /// this gateway may have transferred them.
+    pub fn new(registry: Arc<Registry>, name: &Arc<str>, peers: impl PermitTransport) -> Self {
+        registry.permits.lease_until(Tick::NEVER);
+
+        let broker = PermitBroker {
+            registry,
+            mesh: Mesh::new(name, peers),
+            pending_borrows: Mutex::default(),
+            next_number: AtomicU64::new(0),
+            unanswered: Mutex::default(),
+            to_rebalance: Mutex::default(),
+            acquisitions: Semaphore::new(ACQUISITIONS_MAX),
+        };
+        Self(Arc::new(broker))
+    }
+
+    /// Returns the handler for [`CallKind::Permits`].
+    pub fn service(&self) -> Arc<dyn PeerService> {
+        Arc::<PermitBroker>::clone(&self.0)
+    }
+
+    /// Runs until the drain starts. `listed` becomes true once `membership` is known.
+    pub fn run(
+        self,
+        membership: watch::Receiver<Arc<[Peer]>>,
+        listed: watch::Receiver<bool>,
+        drain: drain::Watch,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(self.run_until_drain(membership, listed, drain))
+    }
+
+    async fn run_until_drain(
+        self,
+        membership: watch::Receiver<Arc<[Peer]>>,
+        mut listed: watch::Receiver<bool>,
+        mut drain: drain::Watch,
+    ) {
+        let probe = async {
+            workers::wait_or_pending(&mut listed, |listed| *listed).await;
+            self.0.mesh.run(membership).await;
+        };
+        tokio::select! {
+            biased; // nothing has to be finished at the end
+            () = drain.signaled() => {}
+            () = probe => {}
+            () = self.0.track_gateways() => {}
+        }
+    }
+}
+
+/// The lease and the set of gateways (rules 3 and 4).
+impl PermitBroker {
+    /// Divides the limits among the running gateways, while this one reaches a majority; never
+    /// returns.
+    async fn track_gateways(self: &Arc<Self>) {
+        let mut decided = self.mesh.gateways();
+        loop {
+            let gateways = decided.borrow_and_update().clone();
+            let Some(gateways) = gateways else {
+                workers::changed_or_pending(&mut decided).await;
+                continue;
+            };
+
+            self.divide_limits(&gateways);
+            tokio::select! {
+                biased; // sharing depends on the gateways and on the lease
+                () = workers::changed_or_pending(&mut decided) => {}
+                () = self.renew_lease() => {}
+                () = self.share(gateways) => {}
+            }
+        }
+    }
+
+    /// Applies a set of gateways. Without a lease, this gateway starts again without permits.
+    fn divide_limits(&self, gateways: &Gateways) {
+        let registry = &self.registry;
+        if !registry.permits.has_lease() {
+            registry.share_limits(gateways.clone());
+            for function in registry.view().iter() {
+                function.limits().lock().suspend();
+            }
+            registry.permits.lease_until(Tick::of(clock::now() + LEASE));
+        } else if *gateways != registry.gateways() {
+            registry.share_limits(gateways.clone());
+        }
+    }
+
+    /// Keeps renewing the lease. Returns if it has expired, because the process was paused.
+    async fn renew_lease(&self) {
+        loop {
+            // Read first, so that a pause after the check does not extend the lease.
+            let now = clock::now();
+            if !self.registry.permits.has_lease() {
+                return;
+            }
+            self.registry.permits.lease_until(Tick::of(now + LEASE));
+            tokio::time::sleep(LEASE_RENEWAL_INTERVAL).await;
+        }
+    }
+
+    /// Shares limits with these gateways; never returns.
+    async fn share(self: &Arc<Self>, gateways: Gateways) {
+        self.wait_for_agreement(&gateways).await;
+        self.registry.agree(&gateways);
+
+        // Any peer may still hold a part of the new shares.
+        *self.to_rebalance.lock() = self.limited_functions();
+        self.rebalance(&gateways).await;
+
+        if gateways.others().next().is_none() {
+            return std::future::pending().await;
+        }
+        for id in self.limited_functions() {
+            self.note_if_awaited(&id);
+        }
+        self.resolve_shortages(&gateways).await;
+    }
+
+    /// Waits until every peer uses the same set of gateways, and so has shrunk its shares.
+    async fn wait_for_agreement(&self, gateways: &Gateways) {
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        for peer in gateways.others() {
+            while !self.peer_agrees(gateways, peer).await {
+                tokio::time::sleep(backoff.next_delay()).await;
+            }
+        }
+    }
+
+    async fn peer_agrees(&self, gateways: &Gateways, peer: &Arc<str>) -> bool {
+        let reply = self.request_return(gateways, peer, Vec::new(), ReclaimMode::UnusedOnly);
+        reply.await.is_some()
+    }
+
+    /// Runs one acquisition for each function that lacks permits, and rebalances when idle; never
+    /// returns.
+    async fn resolve_shortages(self: &Arc<Self>, gateways: &Gateways) {
+        let mut tasks = JoinSet::new();
+        let mut acquiring = BTreeSet::new();
+
+        loop {
+            tokio::select! {
+                biased; // waiting calls first
+                functions = self.registry.permits.shortages() => {
+                    for id in functions.difference(&acquiring) {
+                        tasks.spawn(Arc::clone(self).acquire(gateways.clone(), id.clone()));
+                    }
+                    acquiring.extend(functions);
+                }
+                Some(ended) = tasks.join_next() => {
+                    if let Some(id) = workers::unless_panicked(ended) {
+                        acquiring.remove(&id);
+                        // A call may have begun to wait while the task ended.
+                        self.note_if_awaited(&id);
+                    }
+                }
+                () = tokio::time::sleep(REBALANCE_INTERVAL) => self.rebalance(gateways).await,
+            }
+        }
+    }
+
+    fn function(&self, id: &FunctionId) -> Option<Arc<Function>> {
+        self.registry.view().function(id).cloned()
+    }
+
+    fn limited_functions(&self) -> BTreeSet<FunctionId> {
+        let view = self.registry.view();
+        view.iter()
+            .filter(|function| function.is_limited())
+            .map(|function| function.id.clone())
+            .collect()
+    }
+
+    fn note_if_awaited(&self, id: &FunctionId) {
+        if let Some(function) = self.function(id)
+            && function.limits().has_waiters()
+        {
+            self.registry.note_shortage(&function);
+        }
+    }
+}
+
+/// This gateway's requests to borrow and reclaim permits.
+impl PermitBroker {
+    /// Acquires permits for a function while its requests are waiting. Returns the function's id.
+    async fn acquire(self: Arc<Self>, gateways: Gateways, id: FunctionId) -> FunctionId {
+        let Ok(_permit) = self.acquisitions.acquire().await else {
+            return id;
+        };
+
+        let borrows = gateways
+            .others()
+            .map(|peer| self.borrow_from(&gateways, peer, &id));
+        tokio::select! {
+            () = self.waiters_served(&id) => {}
+            _ = join_all(borrows) => {}
+            () = self.reclaim(&gateways, &id) => {}
+            // Yield to other functions.
+            () = tokio::time::sleep(LONG_POLL_TIMEOUT) => {}
+        }
+        id
+    }
+
+    /// Waits until no request of the function waits for a permit.
+    async fn waiters_served(&self, id: &FunctionId) {
+        while let Some(function) = self.function(id)
+            && function.limits().has_waiters()
+        {
+            tokio::time::sleep(WAITER_POLL).await;
+        }
+    }
+
+    /// Borrows permits from one peer, one at a time; never returns.
+    async fn borrow_from(&self, gateways: &Gateways, peer: &Arc<str>, id: &FunctionId) {
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        loop {
+            let Some(request) = self.borrow_request(gateways, id) else {
+                tokio::time::sleep(IN_FLIGHT_POLL).await;
+                continue;
+            };
+
+            match self.borrow_once(gateways, peer, request).await {
+                BorrowOutcome::Granted => backoff.reset(),
+                BorrowOutcome::Refused => tokio::time::sleep(backoff.next_delay()).await,
+                BorrowOutcome::Canceled => {}
+            }
+        }
+    }
+
+    /// Describes the permit that the function's next waiting request lacks, if there is one.
+    fn borrow_request(&self, gateways: &Gateways, id: &FunctionId) -> Option<BorrowRequest> {
+        let function = self.function(id)?;
+        let limits = function.limits();
+        let shortage = limits.shortage()?;
+
+        Some(BorrowRequest {
+            gateways: joined_names(gateways),
+            number: self.next_number.fetch_add(1, Ordering::Relaxed),
+            function: id.clone(),
+            per_function: shortage.per_function,
+            per_pod: shortage.per_pod,
+            pod: shortage.pod.map(str::to_owned),
+            is_starved: limits.is_starved(&shortage),
+        })
+    }
+
+    /// Asks a peer for one permit, and adds the permit to the function.
+    async fn borrow_once(
+        &self,
+        gateways: &Gateways,
+        peer: &Arc<str>,
+        request: BorrowRequest,
+    ) -> BorrowOutcome {
+        // If the peer reclaims its permits meanwhile, `confirm_return` removes this entry, which
+        // drops the sender and so cancels the request.
+        let (cancel, canceled) = oneshot::channel();
+        let pending = PendingBorrow {
+            gateway: Arc::clone(peer),
+            function: request.function.clone(),
+            _cancel: cancel,
+        };
+        self.pending_borrows.lock().insert(request.number, pending);
+        let _unregister = OnDrop(|| {
+            self.pending_borrows.lock().remove(&request.number);
+        });
+
+        let message = PermitsRequest::Borrow(request.clone());
+        let reply = tokio::select! {
+            reply = self.mesh.call(peer, &message, LONG_POLL_TIMEOUT) => reply,
+            _ = canceled => return BorrowOutcome::Canceled,
+        };
+        let PermitsReply::Transferred { pod } = reply else {
+            return BorrowOutcome::Refused;
+        };
+
+        // A reclaim may have removed the entry since the reply. The peer then counts the permit as
+        // returned, so it is discarded here. Holding the lock until the permit is in the ledger
+        // ensures that a later reclaim finds it there.
+        let pending_borrows = self.pending_borrows.lock();
+        if pending_borrows.contains_key(&request.number) {
+            self.add_borrowed_permit(gateways, peer, &request, pod.as_deref());
+        }
+        BorrowOutcome::Granted
+    }
+
+    /// Adds the permit that a peer has granted; `pod` is set if it counts against a per-pod limit.
+    ///
+    /// The permit is ignored if its function or pod is gone, or the set of gateways has changed.
+    /// That leaks nothing, because its owner reclaims it.
+    fn add_borrowed_permit(
+        &self,
+        gateways: &Gateways,
+        from: &Arc<str>,
+        request: &BorrowRequest,
+        pod: Option<&str>,
+    ) {
+        let Some(function) = self.function(&request.function) else {
+            return;
+        };
+
+        let endpoint_id = if let Some(pod) = pod {
+            let endpoint = function
+                .ready_endpoints
+                .iter()
+                .find(|endpoint| &*endpoint.pod == pod);
+            let Some(endpoint) = endpoint else {
+                // The pod has left this gateway's view.
+                return;
+            };
+            Some(endpoint.id)
+        } else {
+            None
+        };
+        let scope = PermitScope {
+            per_function: request.per_function,
+            endpoint: endpoint_id,
+        };
+
+        self.to_rebalance.lock().insert(function.id.clone());
+        let limits = function.limits();
+        let added = self
+            .registry
+            .while_shared_by(gateways, || limits.lock().add_borrowed(from, scope));
+        if added.is_some() {
+            limits.notify_waiters();
+        }
+    }
+
+    /// Keeps reclaiming a function's transferred permits; never returns.
+    async fn reclaim(&self, gateways: &Gateways, id: &FunctionId) {
+        loop {
+            let is_confirmed = match self.function(id) {
+                Some(function) if should_reclaim(&function) => {
+                    let in_use = self
+                        .reclaim_all(gateways, &[function], ReclaimMode::Revoke)
+                        .await;
+                    in_use.is_empty()
+                }
+                _ => true,
+            };
+
+            let pause = if is_confirmed {
+                WAITER_POLL
+            } else {
+                BACKOFF_MIN
+            };
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Reclaims the unused permits of these functions. Returns the functions whose permits a
+    /// borrower may still use.
+    async fn reclaim_all(
+        &self,
+        gateways: &Gateways,
+        functions: &[Arc<Function>],
+        mode: ReclaimMode,
+    ) -> BTreeSet<FunctionId> {
+        // A permit that is lent during the RPCs makes the replies outdated. `finish_reclaim`
+        // detects that by comparing the ledger with these counts.
+        let mut transfer_counts = Vec::new();
+        let mut by_borrower: BTreeMap<Arc<str>, Vec<FunctionId>> = BTreeMap::new();
+        for function in functions {
+            let ledger = function.limits().lock();
+            transfer_counts.push((&function.id, ledger.transfer_count()));
+            for peer in ledger.borrowers() {
+                let lent = by_borrower.entry(Arc::clone(peer)).or_default();
+                lent.push(function.id.clone());
+            }
+        }
+
+        let in_use = self.ask_borrowers(gateways, by_borrower, mode).await;
+
+        for (id, transfer_count) in transfer_counts {
+            if !in_use.contains(id) {
+                self.finish_reclaim(gateways, id, transfer_count);
+            }
+        }
+        in_use
+    }
+
+    /// Returns the functions whose permits some borrower may still use.
+    async fn ask_borrowers(
+        &self,
+        gateways: &Gateways,
+        by_borrower: BTreeMap<Arc<str>, Vec<FunctionId>>,
+        mode: ReclaimMode,
+    ) -> BTreeSet<FunctionId> {
+        let requests = by_borrower
+            .iter()
+            .map(|(peer, lent)| self.request_return(gateways, peer, lent.clone(), mode));
+        let replies = join_all(requests).await;
+
+        // A borrower that did not reply may use everything that it was lent.
+        replies
+            .into_iter()
+            .zip(by_borrower.into_values())
+            .flat_map(|(in_use, lent)| in_use.unwrap_or(lent))
+            .collect()
+    }
+
+    /// Makes a function's permits usable again, unless one was transferred since the borrowers were
+    /// asked.
+    fn finish_reclaim(&self, gateways: &Gateways, id: &FunctionId, transfer_count: u64) {
+        // Read the function again, since pods may have been added.
+        let Some(function) = self.function(id) else {
+            return;
+        };
+
+        self.registry.while_shared_by(gateways, || {
+            let mut ledger = function.limits().lock();
+            if ledger.transfer_count() == transfer_count {
+                ledger.reclaim();
+            }
+        });
+        function.limits().notify_waiters();
+    }
+
+    /// Returns the `functions` for which a peer uses this gateway's permits, or `None` if it did
+    /// not reply or disagrees on the set of gateways.
+    async fn request_return(
+        &self,
+        gateways: &Gateways,
+        peer: &Arc<str>,
+        functions: Vec<FunctionId>,
+        mode: ReclaimMode,
+    ) -> Option<Vec<FunctionId>> {
+        let request = PermitsRequest::Return(ReturnRequest {
+            gateways: joined_names(gateways),
+            functions,
+            unanswered: self.unanswered_borrows(peer),
+            waits: mode == ReclaimMode::Revoke,
+        });
+        let timeout = match mode {
+            ReclaimMode::UnusedOnly => RPC_TIMEOUT,
+            ReclaimMode::Revoke => LONG_POLL_TIMEOUT,
+        };
+
+        match self.mesh.call(peer, &request, timeout).await {
+            PermitsReply::Returned { used } => Some(used),
+            _ => None,
+        }
+    }
+
+    /// Returns the numbers of a peer's borrow requests for which no permit is in transit yet.
+    fn unanswered_borrows(&self, peer: &Arc<str>) -> Vec<u64> {
+        let unanswered = self.unanswered.lock();
+        unanswered
+            .iter()
+            .filter(|(from, _)| from == peer)
+            .map(|(_, number)| *number)
+            .collect()
+    }
+
+    /// Returns unused permits to their owners.
+    async fn rebalance(&self, gateways: &Gateways) {
+        let to_rebalance = std::mem::take(&mut *self.to_rebalance.lock());
+        let mut to_reclaim = Vec::new();
+        for function in to_rebalance.iter().filter_map(|id| self.function(id)) {
+            let mut ledger = function.limits().lock();
+            if !function.limits().has_waiters() && !ledger.needs_borrowed() {
+                ledger.release_all_borrowed();
+            }
+
+            let has_transferred = ledger.has_transferred();
+            if has_transferred || ledger.has_borrowed() {
+                // The next rebalance checks the function again.
+                self.to_rebalance.lock().insert(function.id.clone());
+            }
+            if has_transferred {
+                to_reclaim.push(Arc::clone(&function));
+            }
+        }
+
+        for functions in to_reclaim.chunks(FUNCTIONS_MAX) {
+            self.reclaim_all(gateways, functions, ReclaimMode::UnusedOnly)
+                .await;
+        }
+    }
+}
+
+/// The answers to the requests of peers.
+impl PermitBroker {
+    /// Dispatches a peer's request. A relayed one is handled as coming from its original sender.
+    async fn handle_request(
+        &self,
+        peer: Arc<str>,
+        encoded: Bytes,
+    ) -> Result<PermitsReply, ServiceError> {
+        let (sender, request) = match decode(encoded)? {
+            PermitsRequest::Relayed { from, request } => (Arc::<str>::from(from), decode(request)?),
+            direct => (peer, direct),
+        };
+        self.mesh.note_heard(&sender);
+
+        let gateways = self.registry.gateways();
+        let reply = match request {
+            PermitsRequest::Ping => PermitsReply::Pong,
+            PermitsRequest::Relay {
+                to,
+                request: encoded,
+            } => {
+                self.mesh
+                    .relay(&sender, &to, encoded, LONG_POLL_TIMEOUT)
+                    .await
+            }
+            PermitsRequest::Borrow(borrow)
+                if self.shares_limits_with(&gateways, &borrow.gateways) =>
+            {
+                self.lend(&sender, &gateways, borrow).await
+            }
+            PermitsRequest::Return(returned)
+                if self.shares_limits_with(&gateways, &returned.gateways) =>
+            {
+                self.confirm_return(&sender, returned).await
+            }
+            PermitsRequest::Borrow(_) | PermitsRequest::Return(_) => {
+                // This gateway has lost its lease, or the two disagree on which gateways are
+                // running. The peer may have the newer information.
+                self.mesh.probe_now();
+                PermitsReply::Refused
+            }
+            // A relayed request was unwrapped above, and routes have at most one relay.
+            PermitsRequest::Relayed { .. } => PermitsReply::Refused,
+        };
+        Ok(reply)
+    }
+
+    /// Returns whether this gateway holds its lease, and divides the limits as a peer does.
+    fn shares_limits_with(&self, gateways: &Gateways, peer_gateways: &str) -> bool {
+        self.registry.permits.has_lease() && peer_gateways == joined_names(gateways)
+    }
+
+    /// Transfers one permit to a peer: reserves it, waits until no local request uses it, and then
+    /// records the transfer.
+    async fn lend(
+        &self,
+        to: &Arc<str>,
+        gateways: &Gateways,
+        request: BorrowRequest,
+    ) -> PermitsReply {
+        let Some(function) = self.function(&request.function) else {
+            return PermitsReply::Refused;
+        };
+        // Local requests have priority, unless the peer would starve.
+        if function.limits().has_waiters() && !request.is_starved {
+            return PermitsReply::Refused;
+        }
+
+        // While the request is listed as unanswered, our reclaims do not make the peer cancel it.
+        let key = (Arc::clone(to), request.number);
+        self.unanswered.lock().insert(key.clone());
+        let unanswered_guard = OnDrop(|| {
+            self.unanswered.lock().remove(&key);
+        });
+
+        finish_time_slice(&function).await;
+        let Some(permit) = self.reserve(gateways, &function, &request).await else {
+            return PermitsReply::Refused;
+        };
+        // If this future is dropped during the wait, the next rebalance restores the permit.
+        self.to_rebalance.lock().insert(function.id.clone());
+        self.wait_until_within_limits(&function.id).await;
+
+        // The reservation is void if a reclaim has made the permit usable here again, or if the
+        // set of gateways has changed.
+        let is_still_reserved = self.registry.while_shared_by(gateways, || {
+            let mut ledger = function.limits().lock();
+            ledger.record_transfer(to);
+            // The permit is now in transit, so any later reclaim must make the peer discard it.
+            drop(unanswered_guard);
+            ledger.reclaim_count() == permit.reclaim_count
+        });
+        // A rebalance during the wait may have taken the function out of this set.
+        self.to_rebalance.lock().insert(function.id.clone());
+
+        match is_still_reserved {
+            Some(true) => PermitsReply::Transferred {
+                pod: pod_name(&function, permit.scope),
+            },
+            Some(false) | None => PermitsReply::Refused,
+        }
+    }
+
+    /// Reserves a permit. For a starved peer, it is reclaimed from a third gateway if necessary.
+    async fn reserve(
+        &self,
+        gateways: &Gateways,
+        function: &Arc<Function>,
+        request: &BorrowRequest,
+    ) -> Option<ReservedPermit> {
+        if let Some(permit) = self.try_reserve(gateways, function, request) {
+            return Some(permit);
+        }
+        if !request.is_starved || !function.limits().lock().has_transferred() {
+            return None;
+        }
+
+        let functions = std::slice::from_ref(function);
+        self.reclaim_all(gateways, functions, ReclaimMode::Revoke)
+            .await;
+        self.try_reserve(gateways, function, request)
+    }
+
+    /// Takes one permit out of local use. Returns `None` if none can be spared, or if the set of
+    /// gateways has changed.
+    fn try_reserve(
+        &self,
+        gateways: &Gateways,
+        function: &Function,
+        request: &BorrowRequest,
+    ) -> Option<ReservedPermit> {
+        let shortage = Shortage {
+            per_function: request.per_function,
+            per_pod: request.per_pod,
+            pod: request.pod.as_deref(),
+        };
+        // A peer without any permit could never serve its requests, so it may get one that is in
+        // use.
+        let mode = if request.is_starved {
+            Reservation::IncludingUsed
+        } else {
+            Reservation::FreeOnly
+        };
+
+        self.registry.while_shared_by(gateways, || {
+            let mut ledger = function.limits().lock();
+            let scope = ledger.reserve(&shortage, mode)?;
+            Some(ReservedPermit {
+                scope,
+                reclaim_count: ledger.reclaim_count(),
+            })
+        })?
+    }
+
+    /// Waits until the in-flight requests fit the remaining permits.
+    async fn wait_until_within_limits(&self, id: &FunctionId) {
+        while let Some(function) = self.function(id)
+            && function.limits().is_overcommitted()
+        {
+            tokio::time::sleep(IN_FLIGHT_POLL).await;
+        }
+    }
+
+    /// Reports the functions for which this gateway still uses permits of `owner` (rule 2).
+    async fn confirm_return(&self, owner: &Arc<str>, request: ReturnRequest) -> PermitsReply {
+        if request.waits {
+            let releases = request
+                .functions
+                .iter()
+                .map(|id| self.release_borrowed(owner, id));
+            join_all(releases).await;
+        }
+
+        // The owner is about to reclaim the permits that are in transit, so they must be discarded.
+        self.pending_borrows.lock().retain(|number, pending| {
+            let is_reclaimed =
+                pending.gateway == *owner && request.functions.contains(&pending.function);
+            !is_reclaimed || request.unanswered.contains(number)
+        });
+
+        let mut used = request.functions;
+        used.retain(|id| self.uses_permits_of(owner, id));
+        PermitsReply::Returned { used }
+    }
+
+    /// Releases the permits borrowed from `owner`, and waits until no request uses them.
+    async fn release_borrowed(&self, owner: &str, id: &FunctionId) {
+        if let Some(function) = self.function(id) {
+            let has_borrowed = function.limits().lock().has_borrowed_from(owner);
+            if has_borrowed {
+                finish_time_slice(&function).await;
+            }
+        }
+
+        // Read the function again, since pods may have been added.
+        if let Some(function) = self.function(id) {
+            function.limits().lock().release_borrowed_from(owner);
+        }
+        self.wait_until_within_limits(id).await;
+    }
+
+    fn uses_permits_of(&self, owner: &str, id: &FunctionId) -> bool {
+        let Some(function) = self.function(id) else {
+            return false;
+        };
+        let limits = function.limits();
+        limits.lock().has_borrowed_from(owner) || limits.is_overcommitted()
+    }
+}
+
+impl PeerService for PermitBroker {
+    fn serve(&self, from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
+        Box::pin(async move { Ok(self.handle_request(from, request).await?.to_row().into()) })
+    }
+}
+
+fn should_reclaim(function: &Function) -> bool {
+    // An overcommitted function is about to transfer a permit. Cancelling that would starve
+    // the peer.
+    let limits = function.limits();
+    limits.lock().has_transferred() && !limits.is_overcommitted()
+}
+
+/// Waits out the time slice while local requests are waiting too, since a permit is idle during
+/// each transfer.
+async fn finish_time_slice(function: &Function) {
+    let received_at = function.limits().lock().received_at();
+    if let Some(received_at) = received_at
+        && function.limits().has_waiters()
+    {
+        tokio::time::sleep_until(received_at + TIME_SLICE).await;
+    }
+}
+
+/// Returns the pod whose limit a permit counts against.
+fn pod_name(function: &Function, scope: PermitScope) -> Option<String> {
+    let id = scope.endpoint?;
+    let endpoint = function
+        .ready_endpoints
+        .iter()
+        .find(|endpoint| endpoint.id == id)?;
+    Some(endpoint.pod.to_string())
+}
+
+fn decode(request: Bytes) -> Result<PermitsRequest, ServiceError> {
+    PermitsRequest::from_row(request).map_err(|error| ServiceError(error.to_string()))
+}
+
+/// Formats a set of gateways as requests carry it.
+fn joined_names(gateways: &Gateways) -> String {
+    gateways.names().join(",")
+}
+
+struct OnDrop<F: FnMut()>(F);
+
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        (self.0)();
+    }
+}

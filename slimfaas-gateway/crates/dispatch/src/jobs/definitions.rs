@@ -1,0 +1,165 @@
+//! The defined jobs: those of the orchestrator, and those of the configuration. A job of the
+//! orchestrator takes precedence.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use slimfaas_config::jobs::JobsConfiguration;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::job::DEFAULT_JOB;
+use slimfaas_orchestrator::jobs::{DiscoveredJobs, JobDefinition};
+use slimfaas_registry::listing::Listing;
+use tokio::sync::watch;
+
+/// Looks up job definitions in the orchestrator and in the configuration.
+#[derive(Clone)]
+pub struct Definitions {
+    configured: Arc<JobsConfiguration>,
+    discovered: watch::Receiver<Arc<DiscoveredJobs>>,
+    namespace: Arc<str>,
+}
+
+impl Definitions {
+    /// Combines both sources. Configured jobs and unqualified names belong to `namespace`, the
+    /// gateway's own.
+    pub fn new(
+        configured: JobsConfiguration,
+        discovered: watch::Receiver<Arc<DiscoveredJobs>>,
+        namespace: &str,
+    ) -> Self {
+        Self {
+            configured: Arc::new(configured),
+            discovered,
+            namespace: namespace.into(),
+        }
+    }
+
+    /// Parses `name` or `name.namespace`. The job need not exist.
+    pub fn id(&self, name: &str) -> FunctionId {
+        match name.split_once('.') {
+            Some((name, namespace)) => FunctionId::new(namespace, &name.to_ascii_lowercase()),
+            None => FunctionId {
+                namespace: Arc::clone(&self.namespace),
+                name: name.to_ascii_lowercase().into(),
+            },
+        }
+    }
+
+    /// Formats an id as [`Self::id`] parses it, omitting the gateway's own namespace.
+    pub fn display_name(&self, id: &FunctionId) -> String {
+        if id.namespace == self.namespace {
+            id.name.to_string()
+        } else {
+            format!("{}.{}", id.name, id.namespace)
+        }
+    }
+
+    /// Returns the definition of a job, falling back to the dynamic one in the gateway's namespace.
+    pub fn find(&self, id: &FunctionId) -> Option<JobDefinition> {
+        if let Some(job) = self.discovered.borrow().jobs.get(id) {
+            return Some(job.clone());
+        }
+        if id.namespace != self.namespace || &*id.name == DEFAULT_JOB {
+            return None;
+        }
+
+        let spec = self
+            .configured
+            .jobs
+            .get(&*id.name)
+            .or(self.configured.dynamic.as_ref())?;
+        Some(JobDefinition {
+            spec: Arc::clone(spec),
+            problems: Vec::new(),
+        })
+    }
+
+    /// All jobs except dynamic ones.
+    pub fn all(&self) -> BTreeMap<FunctionId, JobDefinition> {
+        let mut all = self.discovered.borrow().jobs.clone();
+        for (name, spec) in &self.configured.jobs {
+            let id = FunctionId::new(&self.namespace, name);
+            all.entry(id).or_insert_with(|| JobDefinition {
+                spec: Arc::clone(spec),
+                problems: Vec::new(),
+            });
+        }
+        all
+    }
+
+    /// Returns the namespaces in which a job that is not found does not exist.
+    pub fn listing(&self) -> Listing {
+        self.discovered.borrow().listing.clone()
+    }
+
+    /// Watches the jobs of the orchestrator.
+    pub fn changes(&self) -> watch::Receiver<Arc<DiscoveredJobs>> {
+        self.discovered.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use slimfaas_model::job::JobSpec;
+
+    use super::*;
+
+    #[test]
+    fn discovered_jobs_take_precedence_and_dynamic_jobs_are_in_the_own_namespace() {
+        let spec = |parallel| {
+            Arc::new(JobSpec {
+                concurrency: parallel,
+                ..JobSpec::default()
+            })
+        };
+        let job = |parallel| JobDefinition {
+            spec: spec(parallel),
+            problems: Vec::new(),
+        };
+        let concurrency_of = |definitions: &Definitions, name: &str| {
+            definitions
+                .find(&definitions.id(name))
+                .map(|definition| definition.spec.concurrency)
+        };
+        let jobs = BTreeMap::from([
+            (FunctionId::new("own", "both"), job(2)),
+            (FunctionId::new("other", "far"), job(3)),
+        ]);
+        let discovered = watch::Sender::new(Arc::new(DiscoveredJobs {
+            listing: Listing::COMPLETE,
+            jobs,
+        }));
+        let named = BTreeMap::from([("both".to_owned(), spec(1)), ("file".to_owned(), spec(4))]);
+        let fixed = JobsConfiguration {
+            jobs: named,
+            dynamic: None,
+        };
+        let definitions = Definitions::new(fixed.clone(), discovered.subscribe(), "own");
+        let all = |definitions: &Definitions| {
+            ["both", "FILE", "far", "far.other", "none", "default"]
+                .map(|name| concurrency_of(definitions, name))
+        };
+
+        assert_eq!(
+            all(&definitions),
+            [Some(2), Some(4), None, Some(3), None, None]
+        );
+        let names: Vec<String> = definitions
+            .all()
+            .keys()
+            .map(|id| definitions.display_name(id))
+            .collect();
+        assert_eq!(names, ["far.other", "both", "file"]);
+
+        let dynamic = JobsConfiguration {
+            dynamic: Some(spec(9)),
+            ..fixed
+        };
+        let definitions = Definitions::new(dynamic, discovered.subscribe(), "own");
+        assert_eq!(
+            all(&definitions),
+            [Some(2), Some(4), Some(9), Some(3), Some(9), None]
+        );
+        assert_eq!(concurrency_of(&definitions, "none.other"), None);
+    }
+}

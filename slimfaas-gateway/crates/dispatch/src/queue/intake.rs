@@ -1,0 +1,854 @@
+//! Accepts asynchronous requests and stores them through the replicated log.
+//!
+//! The rule of [`admission`] is applied here first, so that the clients that hold most of a queue
+//! are rejected before their requests reach the log. Requests that are being proposed count as
+//! stored, since one that the state machine rejects has used the log all the same. Uploads may only
+//! use space that queued requests do not need.
+
+mod event;
+
+use std::collections::HashMap;
+use std::collections::hash_map::RandomState;
+use std::hash::{BuildHasher, Hash};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use slimfaas_model::client::ClientId;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::request::{BodyFile, PayloadHead, QueuedBody};
+use slimfaas_model::stats::BudgetState;
+use slimfaas_platform::clock;
+use slimfaas_proxy::budget::body::{BodyBudget, BodyGrant, Buffer};
+use slimfaas_proxy::budget::{Budget, Exhausted};
+use slimfaas_proxy::queued::{
+    Accepted, AcceptedEvent, BodyUpload, EventReceipt, Intake, IntakeFuture, Receipt, Reporter,
+};
+use slimfaas_proxy::rejection::Rejection;
+use slimfaas_store::bodies::{Bodies, StoredBody, Upload, UploadError};
+use slimfaas_store::state::queue::admission::{self, FirstPhase, NewWork, StoredWork};
+use slimfaas_store::state::queue::call::{CallOptions, IdempotencyKey, ResultRetention, Start};
+use slimfaas_store::state::queue::command::{Command, Enqueue, Limit, NewCall, QueueQuota, Reply};
+use slimfaas_store::state::queue::request::LogPosition;
+use slimfaas_store::state::queue::share::{self, HELD_PER_FREE};
+use slimfaas_store::state::version::{VERSION_BACKOFF, VERSION_DURABLE_CALLS};
+use slimfaas_store::{REQUEST_OVERHEAD_BYTES, Store, StoreError};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+use super::options::{self, policy};
+use super::rejection::store_rejection;
+use crate::queue::stats::AsyncStats;
+
+/// Maximum wait for a majority to store a request. Longer than an election.
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum wait for the latest keys to become readable while the queue is full.
+const KEY_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The share of an upload in the memory for bodies. `bodies` accepts 64 uploads; the memory always
+/// has room for fewer, so that a revoked upload leaves room for another one.
+const UPLOAD_MEMORY_BYTES: u64 = 1 << 20;
+const UPLOADS_IN_MEMORY: u64 = 48;
+
+/// Uploads are accounted for received bytes, in steps of this size.
+const UPLOAD_STEP_BYTES: u64 = 256 << 10;
+
+/// Interval at which an upload checks that it leaves room for others, also while it is stalled.
+const HEADROOM_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Size assumed for a body that does not exist yet.
+const EMPTY_BODY_BYTES: u64 = 0;
+
+/// The handle through which the proxy stores requests and events.
+#[derive(Clone)]
+pub struct QueueIntake(Arc<IntakeShared>);
+
+struct IntakeShared {
+    store: Store,
+    bodies: Bodies,
+    /// Limits that this gateway asks for; see [`IntakeShared::quota`].
+    limits: QueueQuota,
+    proposing: Mutex<ProposedBytes>,
+    /// The tasks of [`IntakeShared::despite_disconnect`].
+    storing: Mutex<JoinSet<()>>,
+    stats: Arc<AsyncStats>,
+    /// Maximum size of one body in bytes.
+    body_bytes: u64,
+    /// Received bytes of bodies that are not stored yet.
+    uploading: Arc<BodyBudget>,
+    /// The limit of [`slimfaas_proxy::budget::body::BodyMemory`].
+    memory_bytes: u64,
+    /// Makes ids unpredictable: keyed at random in each process.
+    entropy: RandomState,
+    count: AtomicU64,
+}
+
+/// Bytes of the encoded requests that are being proposed, with their overhead.
+#[derive(Default)]
+struct ProposedBytes {
+    total: u64,
+    by_function: HashMap<FunctionId, u64>,
+    by_client: HashMap<ClientId, u64>,
+}
+
+impl ProposedBytes {
+    fn add(&mut self, function: &FunctionId, client: ClientId, bytes: u64) {
+        self.total += bytes;
+        *self.by_function.entry(function.clone()).or_default() += bytes;
+        *self.by_client.entry(client).or_default() += bytes;
+    }
+
+    fn remove(&mut self, function: &FunctionId, client: ClientId, bytes: u64) {
+        self.total -= bytes;
+        subtract(&mut self.by_function, function, bytes);
+        subtract(&mut self.by_client, &client, bytes);
+    }
+}
+
+/// Reduces the amount of `key`, and removes the key at zero.
+fn subtract<K: Eq + Hash>(amounts: &mut HashMap<K, u64>, key: &K, bytes: u64) {
+    match amounts.get_mut(key) {
+        Some(amount) if *amount > bytes => *amount -= bytes,
+        _ => {
+            amounts.remove(key);
+        }
+    }
+}
+
+/// An encoded request, which counts in [`ProposedBytes`] until it is dropped.
+struct ProposedRequest {
+    intake: Arc<IntakeShared>,
+    function: FunctionId,
+    client: ClientId,
+    encoded: Bytes,
+}
+
+impl AsRef<[u8]> for ProposedRequest {
+    fn as_ref(&self) -> &[u8] {
+        &self.encoded
+    }
+}
+
+impl Drop for ProposedRequest {
+    fn drop(&mut self) {
+        let bytes = self.encoded.len() as u64 + REQUEST_OVERHEAD_BYTES;
+        let mut proposing = self.intake.proposing.lock();
+        proposing.remove(&self.function, self.client, bytes);
+    }
+}
+
+impl QueueIntake {
+    /// Creates the intake. `body_bytes` limits one body, and `memory_bytes` all upload buffers.
+    pub fn new(
+        store: Store,
+        bodies: Bodies,
+        limits: QueueQuota,
+        body_bytes: u64,
+        memory_bytes: u64,
+        stats: Arc<AsyncStats>,
+    ) -> Self {
+        Self(Arc::new(IntakeShared {
+            store,
+            bodies,
+            limits,
+            proposing: Mutex::default(),
+            storing: Mutex::default(),
+            stats,
+            body_bytes,
+            uploading: Budget::new(limits.total_bytes),
+            memory_bytes,
+            entropy: RandomState::new(),
+            count: AtomicU64::new(0),
+        }))
+    }
+
+    /// The budget of bodies that are being uploaded.
+    pub fn uploading(&self) -> BudgetState {
+        self.0.uploading.state()
+    }
+}
+
+impl IntakeShared {
+    fn next_id(&self) -> RequestId {
+        let count = self.count.fetch_add(1, Ordering::Relaxed);
+        let mut entropy = [0; 10];
+        entropy[..8].copy_from_slice(&self.entropy.hash_one(count).to_be_bytes());
+        entropy[8..].copy_from_slice(&self.entropy.hash_one((count, 1)).to_be_bytes()[..2]);
+        RequestId::new(clock::unix_millis(), entropy)
+    }
+
+    /// Returns the limits in force. A peer with a smaller volume lowers them.
+    fn quota(&self) -> QueueQuota {
+        let agreed = self.store.quota();
+        let total_bytes = self.limits.total_bytes.min(agreed.total_bytes);
+        let function_bytes = self
+            .limits
+            .function_bytes
+            .min(agreed.function_bytes)
+            .min(total_bytes);
+        QueueQuota {
+            total_bytes,
+            function_bytes,
+            ..self.limits
+        }
+    }
+
+    /// Returns the size of the largest body that an empty queue has room for, beside a head of
+    /// `head_bytes`.
+    fn body_bytes_max(&self, head_bytes: u64) -> u64 {
+        self.copied_body_bytes_max(head_bytes, 1)
+    }
+
+    /// Returns [`Self::body_bytes_max`] for a body that is stored in the queues of `copies`
+    /// functions.
+    fn copied_body_bytes_max(&self, head_bytes: u64, copies: u64) -> u64 {
+        let quota = self.quota();
+        let store_share = admission::store_share(&quota);
+        let queue_bytes = quota.function_bytes.min(store_share / copies.max(1));
+
+        let overhead = head_bytes + REQUEST_OVERHEAD_BYTES;
+        let room = share::largest_share(queue_bytes).saturating_sub(overhead);
+        room.min(self.body_bytes)
+    }
+
+    /// Checks that a request can be admitted whose body is not on the disk yet.
+    fn check_room(
+        &self,
+        function: &FunctionId,
+        client: ClientId,
+        body_bytes: u64,
+    ) -> Result<(), Rejection> {
+        let written_bytes = 0;
+        self.check_room_for_upload(function, client, body_bytes, written_bytes)
+    }
+
+    /// Checks that a body can be admitted of which `written_bytes` are already on the disk.
+    fn check_room_for_upload(
+        &self,
+        function: &FunctionId,
+        client: ClientId,
+        body_bytes: u64,
+        written_bytes: u64,
+    ) -> Result<(), Rejection> {
+        self.store.check_accepting().map_err(store_rejection)?;
+
+        let work = NewWork {
+            client,
+            bytes: body_bytes.saturating_add(REQUEST_OVERHEAD_BYTES),
+            phase: FirstPhase::Pending,
+        };
+        self.check_limits(&self.proposing.lock(), function, work)?;
+
+        let unwritten_bytes = body_bytes.saturating_sub(written_bytes);
+        if self.store.has_room(unwritten_bytes) {
+            Ok(())
+        } else {
+            Err(Rejection::StorageFull)
+        }
+    }
+
+    /// Checks that the queue of `function` has room for another request. The requests that are
+    /// still being proposed count as stored.
+    fn check_limits(
+        &self,
+        proposing: &ProposedBytes,
+        function: &FunctionId,
+        work: NewWork,
+    ) -> Result<(), Rejection> {
+        // Proposals wait in memory, so a slow store must push back before they exhaust it.
+        let by_client = proposing.by_client.get(&work.client).copied().unwrap_or(0);
+        let free_memory_bytes = self.memory_bytes.saturating_sub(proposing.total);
+        if free_memory_bytes == 0 || by_client / HELD_PER_FREE > free_memory_bytes {
+            return Err(store_rejection(StoreError::Busy));
+        }
+
+        let mut store = self.store.work();
+        let mut queue = self.store.queue(function).unwrap_or_default();
+        // Only the largest holders are known here. The state machine checks every client.
+        let mut holding = queue.holders.holding(work.client);
+
+        let for_function = proposing.by_function.get(function).copied().unwrap_or(0);
+        store.bytes += proposing.total;
+        queue.bytes += for_function;
+        holding.pending.bytes += by_client.min(for_function);
+
+        let stored = StoredWork {
+            store,
+            queue: &queue,
+            holding,
+        };
+        let client_bytes = || self.store.client_work_bytes(work.client) + by_client;
+        match admission::limit_reached(&self.quota(), &stored, work, client_bytes) {
+            Some(limit) => Err(queue_full(limit)),
+            None => Ok(()),
+        }
+    }
+
+    /// Encodes a request if the queue has room for it. Its size stays reserved until the last clone
+    /// of the returned bytes is dropped, since a proposal can outlive its client's connection.
+    fn admit(
+        self: &Arc<Self>,
+        function: FunctionId,
+        client: ClientId,
+        phase: FirstPhase,
+        head: PayloadHead,
+        body: &QueuedBody,
+    ) -> Result<Bytes, Rejection> {
+        let (inline_bytes, file_bytes) = match body {
+            QueuedBody::Inline(bytes) => (bytes.len() as u64, 0),
+            QueuedBody::File(file) => (0, file.bytes),
+        };
+        let encoded = head.with_body(body);
+
+        let head_bytes = encoded.len() as u64 - inline_bytes;
+        let limit = self.body_bytes_max(head_bytes);
+        if inline_bytes + file_bytes > limit {
+            return Err(Rejection::BodyTooLarge { limit });
+        }
+        // A body file is already on the disk, so only an inline body needs more space.
+        if !self.store.has_room(inline_bytes) {
+            return Err(Rejection::StorageFull);
+        }
+
+        // One lock covers the check and the reservation. A body file counts against the limits, but
+        // is not reserved here, since its upload has a budget of its own.
+        let reserved_bytes = encoded.len() as u64 + REQUEST_OVERHEAD_BYTES;
+        let work = NewWork {
+            client,
+            bytes: reserved_bytes + file_bytes,
+            phase,
+        };
+        let mut proposing = self.proposing.lock();
+        self.check_limits(&proposing, &function, work)?;
+        proposing.add(&function, client, reserved_bytes);
+        drop(proposing);
+
+        Ok(Bytes::from_owner(ProposedRequest {
+            intake: Arc::clone(self),
+            function,
+            client,
+            encoded,
+        }))
+    }
+
+    /// Limits uploads to the space that queued requests do not need.
+    fn update_upload_limit(&self) {
+        let work_bytes = self.store.work().bytes;
+        self.uploading
+            .set_limit(self.quota().total_bytes.saturating_sub(work_bytes));
+    }
+
+    /// Runs `storing` to its end even if the client disconnects, so that the files of a request that
+    /// turns out not to be stored are removed at once. All of its steps have timeouts.
+    async fn despite_disconnect<T: Send + 'static>(
+        &self,
+        storing: impl Future<Output = Result<T, Rejection>> + Send + 'static,
+    ) -> Result<T, Rejection> {
+        let (sender, outcome) = oneshot::channel();
+        {
+            let mut tasks = self.storing.lock();
+            while tasks.try_join_next().is_some() {}
+            tasks.spawn(async move {
+                // The client may be gone.
+                let _ = sender.send(storing.await);
+            });
+        }
+        outcome.await.unwrap_or(Err(Rejection::QueueUnavailable))
+    }
+
+    /// Returns the room for body files that large uploads must leave to small ones and to responses.
+    fn headroom_bytes(&self) -> u64 {
+        self.limits.total_bytes / 8
+    }
+
+    /// Aborts an upload of a client that has much under way, if the room for body files is short.
+    /// Each gateway has the files of all, so each sees the shortage and acts on its own clients.
+    fn keep_headroom(&self) {
+        let headroom_bytes = self.headroom_bytes();
+        if self.bodies.upload_room() < headroom_bytes {
+            self.uploading.revoke_above(headroom_bytes / 2);
+        }
+    }
+
+    /// Checks that the queue of a call's callback has room for an empty request. The size of the
+    /// response that the callback will carry is unknown.
+    fn check_callback_room(
+        &self,
+        client: ClientId,
+        options: Option<&CallOptions>,
+    ) -> Result<(), Rejection> {
+        match options.and_then(|options| options.callback.as_ref()) {
+            Some(callback) => self.check_room(&callback.queue, client, EMPTY_BODY_BYTES),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the options with which a call can be stored, or `None` to store it as a plain
+    /// request. During an upgrade, older gateways cannot apply any options.
+    async fn restrict_to_cluster_version(
+        &self,
+        options: Box<CallOptions>,
+    ) -> Result<Option<Box<CallOptions>>, Rejection> {
+        if self.store.version() >= VERSION_DURABLE_CALLS {
+            return Ok(Some(options));
+        }
+
+        // This node's version may only lag, as after a start. An unavailable store is rejected
+        // first, so that the caller does not wait for it.
+        self.store.check_accepting().map_err(store_rejection)?;
+        let is_upgraded = self
+            .store
+            .reaches_version(VERSION_DURABLE_CALLS, STORE_TIMEOUT)
+            .await
+            .map_err(store_rejection)?;
+        if is_upgraded {
+            return Ok(Some(options));
+        }
+
+        // An idempotency key may be ignored: its header still reaches the function, as it does
+        // through older gateways. Ignoring any other option would change the call.
+        let without_key = CallOptions {
+            key: None,
+            ..*options
+        };
+        if without_key == CallOptions::default() {
+            Ok(None)
+        } else {
+            Err(Rejection::UpgradePending)
+        }
+    }
+
+    /// Returns the client that is stored with a request. During an upgrade, older gateways cannot
+    /// read one.
+    fn recordable(&self, client: ClientId) -> ClientId {
+        if self.store.version() >= VERSION_BACKOFF {
+            client
+        } else {
+            ClientId::Gateway
+        }
+    }
+
+    /// Admits and stores a request, unless one with its idempotency key was stored before. `file`
+    /// is its body if that was too large to be stored inline.
+    async fn propose(
+        self: &Arc<Self>,
+        id: RequestId,
+        request: Accepted,
+        file: Option<BodyFile>,
+    ) -> Result<Receipt, NotStored> {
+        let retention = options::result_retention(&request.function);
+        match self.prepare(id, request, file, retention).await? {
+            Admission::New(call) => self.submit(call).await,
+            Admission::Replayed(receipt) => Ok(receipt),
+        }
+    }
+
+    /// Admits a request, and converts it to the call that is proposed. `retention` keeps its
+    /// result.
+    async fn prepare(
+        self: &Arc<Self>,
+        id: RequestId,
+        request: Accepted,
+        file: Option<BodyFile>,
+        retention: Option<ResultRetention>,
+    ) -> Result<Admission, Rejection> {
+        let function = request.function;
+        let client = self.recordable(request.client);
+        let body = file.map_or(QueuedBody::Inline(request.body), QueuedBody::File);
+        let resolved = options::resolve_call_options(
+            &self.store,
+            &function,
+            request.options,
+            retention,
+            &body,
+        )
+        .await;
+        let options = match resolved {
+            Some(options) => self.restrict_to_cluster_version(options).await?,
+            None => None,
+        };
+
+        // Only the state machine knows whether an ordering key will block the call.
+        let phase = match &options {
+            Some(options) if options.start != Start::Now => FirstPhase::Deferred,
+            _ => FirstPhase::Pending,
+        };
+        let admission = self
+            .check_callback_room(client, options.as_deref())
+            .and_then(|()| self.admit(function.id.clone(), client, phase, request.head, &body));
+        // The encoded request has a copy, so the body's memory is released before the wait.
+        drop(body);
+
+        match admission {
+            Ok(payload) => {
+                let enqueue = Enqueue {
+                    id,
+                    function: function.id.clone(),
+                    policy: policy(&function.spec.async_calls),
+                    request: payload,
+                    // The store sets the position when it reads the command from the log.
+                    position: LogPosition::default(),
+                    body_file: file,
+                    client,
+                };
+                Ok(Admission::New(NewCall { enqueue, options }))
+            }
+            // A retry of a stored call succeeds even if the queue is full.
+            Err(rejection) => {
+                let key = options.and_then(|options| options.key);
+                let receipt = self.replay_or_reject(key, rejection).await?;
+                Ok(Admission::Replayed(receipt))
+            }
+        }
+    }
+
+    /// Answers a request for which the queue has no room. If it repeats a stored one, a 429 would
+    /// wrongly tell the caller that its call is not stored.
+    async fn replay_or_reject(
+        &self,
+        key: Option<IdempotencyKey>,
+        rejection: Rejection,
+    ) -> Result<Receipt, Rejection> {
+        let Some(key) = key else {
+            return Err(rejection);
+        };
+
+        // After a timeout, the lookup misses only the latest keys.
+        let _ = tokio::time::timeout(KEY_LOOKUP_TIMEOUT, self.store.make_readable()).await;
+        let lookup = self.store.read_async(move |store| store.known_key(&key));
+
+        match lookup.await {
+            Ok(Some(reply)) => receipt_if_duplicate(reply)?.ok_or(rejection),
+            Ok(None) | Err(_) => Err(rejection),
+        }
+    }
+
+    /// Proposes an admitted request, and waits until a majority has it.
+    async fn submit(&self, call: NewCall) -> Result<Receipt, NotStored> {
+        let id = call.enqueue.id;
+        let retention = call.options.as_ref().and_then(|options| options.result);
+        // The request's size is reserved while a clone of it exists. This one lasts until the
+        // reply.
+        let _reservation = call.enqueue.request.clone();
+        let command = Command::from(call);
+
+        let started_at = clock::now();
+        let reply = self.store.propose(command, STORE_TIMEOUT).await?;
+        if let Some(receipt) = receipt_if_duplicate(reply)? {
+            return Ok(receipt);
+        }
+
+        let duration = clock::now().saturating_duration_since(started_at);
+        self.stats
+            .store_duration
+            .record(duration.as_secs_f64(), &[]);
+        Ok(Receipt {
+            id,
+            secret: retention.map(|retention| retention.secret),
+            is_replayed: false,
+        })
+    }
+
+    /// Stores a callback if the request belongs to `function`. That never changes, so the check
+    /// still holds on apply.
+    async fn call_back(
+        &self,
+        function: &FunctionId,
+        id: RequestId,
+        succeeded: bool,
+        reporter: Reporter,
+    ) -> Result<(), Rejection> {
+        let not_stored = |error: StoreError| {
+            tracing::warn!(%error, request = %id, "failed to store a callback");
+            store_rejection(error)
+        };
+
+        self.store
+            .catch_up(STORE_TIMEOUT)
+            .await
+            .map_err(not_stored)?;
+        let reading = self.store.read_async(move |store| store.queued_request(id));
+        let found = reading.await.map_err(not_stored)?;
+        let Some(found) = found.filter(|found| found.function == *function) else {
+            return Ok(());
+        };
+
+        let extras = found.queued.extras.as_ref();
+        let publishes_outcome = extras.is_some_and(|extras| extras.options.receivers() > 0);
+        if reporter == Reporter::Anonymous && publishes_outcome {
+            return Err(Rejection::NotFound);
+        }
+
+        let command = Command::CompletionReport { id, succeeded };
+        self.store
+            .propose(command, STORE_TIMEOUT)
+            .await
+            .map_err(not_stored)?;
+        Ok(())
+    }
+}
+
+impl Intake for QueueIntake {
+    fn body_bytes_max(&self) -> u64 {
+        self.0.body_bytes_max(0)
+    }
+
+    fn stores_provenance(&self) -> bool {
+        self.0.store.version() >= VERSION_BACKOFF
+    }
+
+    fn ensure_room(
+        &self,
+        function: &FunctionId,
+        client: ClientId,
+        bytes: u64,
+    ) -> Result<(), Rejection> {
+        self.0.check_room(function, client, bytes)
+    }
+
+    fn store(&self, request: Accepted) -> IntakeFuture<'_, Receipt> {
+        Box::pin(async move {
+            self.0
+                .propose(self.0.next_id(), request, None)
+                .await
+                .map_err(|failure| failure.rejection)
+        })
+    }
+
+    fn store_event(&self, event: AcceptedEvent) -> IntakeFuture<'_, EventReceipt> {
+        Box::pin(self.0.store_event(event))
+    }
+
+    /// Starts streaming a large body to a file, after reserving its memory and its first disk
+    /// space. The disk space grows with the bytes that arrive, whatever length was declared.
+    fn upload(
+        &self,
+        function: FunctionId,
+        client: ClientId,
+        declared_bytes: Option<u64>,
+        mut buffer: Buffer,
+    ) -> IntakeFuture<'_, Box<dyn BodyUpload>> {
+        Box::pin(async move {
+            let intake = &self.0;
+            buffer.grow_to(upload_memory(intake.memory_bytes)).await?;
+            intake.update_upload_limit();
+            let disk_grant = buffer
+                .share_of(&intake.uploading, UPLOAD_STEP_BYTES)
+                .map_err(budget_rejection)?;
+
+            let id = intake.next_id();
+            let file_upload = intake
+                .bodies
+                .upload(id, declared_bytes)
+                .await
+                .map_err(upload_rejection)?;
+
+            let mut headroom_check = JoinSet::new();
+            headroom_check.spawn(check_headroom(Arc::clone(intake)));
+
+            let intake = Arc::clone(intake);
+            let upload: Box<dyn BodyUpload> = Box::new(Uploading {
+                intake,
+                id,
+                function,
+                client,
+                written: 0,
+                upload: file_upload,
+                grant: disk_grant,
+                _buffer: buffer,
+                _headroom_check: headroom_check,
+            });
+            Ok(upload)
+        })
+    }
+
+    fn called_back<'a>(
+        &'a self,
+        function: &'a FunctionId,
+        id: &'a str,
+        succeeded: bool,
+        reporter: Reporter,
+    ) -> IntakeFuture<'a, ()> {
+        Box::pin(async move {
+            // An invalid id belongs to no request.
+            let Some(id) = RequestId::parse(id) else {
+                return Ok(());
+            };
+
+            self.0.call_back(function, id, succeeded, reporter).await
+        })
+    }
+}
+
+async fn check_headroom(intake: Arc<IntakeShared>) {
+    loop {
+        tokio::time::sleep(HEADROOM_INTERVAL).await;
+        intake.keep_headroom();
+    }
+}
+
+/// Returns the share of one upload in a memory for bodies of this size.
+pub(super) fn upload_memory(memory_bytes: u64) -> u64 {
+    UPLOAD_MEMORY_BYTES.max(memory_bytes / UPLOADS_IN_MEMORY)
+}
+
+/// A request that was not rejected before its proposal.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly every value is the large variant, and a box would cost each call an allocation"
+)]
+enum Admission {
+    /// The queue has room for this call.
+    New(NewCall),
+    /// The queue is full, but an earlier request with the same idempotency key has stored the call.
+    Replayed(Receipt),
+}
+
+struct NotStored {
+    rejection: Rejection,
+    /// True if the log certainly does not have the request.
+    is_definitely_absent: bool,
+}
+
+impl From<Rejection> for NotStored {
+    fn from(rejection: Rejection) -> Self {
+        Self {
+            rejection,
+            is_definitely_absent: true,
+        }
+    }
+}
+
+impl From<StoreError> for NotStored {
+    fn from(error: StoreError) -> Self {
+        Self {
+            is_definitely_absent: error != StoreError::Unknown,
+            rejection: store_rejection(error),
+        }
+    }
+}
+
+/// Interprets the reply to a request. Returns the receipt of an earlier request with the same key,
+/// or `None` if this request was stored.
+fn receipt_if_duplicate(reply: Reply) -> Result<Option<Receipt>, Rejection> {
+    match reply {
+        Reply::Refused(limit) => Err(queue_full(limit)),
+        Reply::KeyReused => Err(Rejection::KeyReused),
+        Reply::Duplicate { id, secret } => Ok(Some(Receipt {
+            id: RequestId(id),
+            secret,
+            is_replayed: true,
+        })),
+        Reply::Done | Reply::Stale | Reply::Changed { .. } | Reply::Skipped => Ok(None),
+    }
+}
+
+struct Uploading {
+    intake: Arc<IntakeShared>,
+    id: RequestId,
+    function: FunctionId,
+    client: ClientId,
+    written: u64,
+    upload: Upload,
+    grant: BodyGrant,
+    _buffer: Buffer,
+    /// Runs [`check_headroom`] until the upload ends.
+    _headroom_check: JoinSet<()>,
+}
+
+impl Uploading {
+    /// Grows the grant to cover the written bytes, by a whole step if the body may become as large.
+    fn grow_grant(&mut self) -> Result<(), Rejection> {
+        let granted = self.grant.amount();
+        if self.written <= granted {
+            return Ok(());
+        }
+
+        // Other requests may have been stored meanwhile.
+        self.intake.check_room_for_upload(
+            &self.function,
+            self.client,
+            self.written,
+            self.written,
+        )?;
+        self.intake.update_upload_limit();
+        self.intake.keep_headroom();
+
+        let needed = self.written - granted;
+        let remaining = self.intake.body_bytes_max(0).saturating_sub(granted);
+        let step = UPLOAD_STEP_BYTES.min(remaining);
+        self.grant.grow(needed.max(step)).map_err(budget_rejection)
+    }
+}
+
+impl BodyUpload for Uploading {
+    fn write(&mut self, data: Bytes) -> IntakeFuture<'_, ()> {
+        Box::pin(async move {
+            self.grant.holding().received(data.len());
+            self.written += data.len() as u64;
+            self.grow_grant()?;
+
+            self.upload.write(data).await.map_err(upload_rejection)
+        })
+    }
+
+    /// Completes the body file, and stores the request that refers to it.
+    fn finish(self: Box<Self>, request: Accepted) -> IntakeFuture<'static, Receipt> {
+        let owner = Arc::clone(&self.intake);
+        let storing = async move {
+            // `_buffer` keeps the memory of the upload reserved until the request is stored.
+            let Self {
+                intake,
+                id,
+                upload,
+                grant,
+                _buffer,
+                ..
+            } = *self;
+
+            // The body is complete, so its grant can no longer be revoked for another client.
+            grant.holding().hand_on();
+            let body: StoredBody = upload.finish().await.map_err(upload_rejection)?;
+
+            let outcome = intake.propose(id, request, Some(body.file)).await;
+            match &outcome {
+                Ok(receipt) if receipt.id == id => body.keep(),
+                // An earlier request with the same key has its own body.
+                Ok(_) => body.discard(),
+                Err(failure) if failure.is_definitely_absent => body.discard(),
+                // The log may have the request, so the body must not be deleted yet.
+                Err(_) => {}
+            }
+
+            outcome.map_err(|failure| failure.rejection)
+        };
+        Box::pin(async move { owner.despite_disconnect(storing).await })
+    }
+}
+
+fn queue_full(limit: Limit) -> Rejection {
+    Rejection::QueueFull {
+        limit: limit.as_str(),
+    }
+}
+
+fn budget_rejection(_error: Exhausted) -> Rejection {
+    Rejection::QueueFull {
+        limit: "bytes being uploaded",
+    }
+}
+
+fn upload_rejection(error: UploadError) -> Rejection {
+    match error {
+        UploadError::Busy => Rejection::QueueFull { limit: "uploads" },
+        UploadError::OverQuota => Rejection::QueueFull {
+            limit: "bytes of body files",
+        },
+        UploadError::Full => Rejection::StorageFull,
+        UploadError::NoMajority | UploadError::Failed => Rejection::QueueUnavailable,
+    }
+}

@@ -1,0 +1,1091 @@
+//! Delivers the queued requests that the log assigns to this node, and reports the outcome to the
+//! log.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use http::{HeaderName, HeaderValue, Request, StatusCode, request};
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::request::{BodyFile, QueuedBody, RequestPayload};
+use slimfaas_model::stats::{STATUS_CLASSES, status_class};
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::drain;
+use slimfaas_proxy::budget::body::BodyMemory;
+use slimfaas_proxy::headers::{self, ELEMENT_ID, PROVENANCE, TRY_NUMBER};
+use slimfaas_proxy::queued::{Content, Delivered, Delivery, DeliveryDenied, ResponsePart};
+use slimfaas_registry::Registry;
+use slimfaas_registry::usage::QueueCounts;
+use slimfaas_registry::view::Function;
+use slimfaas_registry::wake::Wake;
+use slimfaas_store::bodies::{Bodies, Missing};
+use slimfaas_store::state::queue::call::{CallResponse, ResponseContent};
+use slimfaas_store::state::queue::command::{Assignment, Command};
+use slimfaas_store::state::queue::function::FunctionQueue;
+use slimfaas_store::state::queue::request::AttemptEnd;
+use slimfaas_store::state::version::VERSION_BACKOFF;
+use slimfaas_store::status::MemberStatus;
+use slimfaas_store::{AssignedRequest, Effect, Effects, Role, Store, StoreError};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::MissedTickBehavior;
+
+use super::dead_letter_log::DeadLetterLog;
+use super::response::Recorder;
+use super::stats::AsyncStats;
+
+/// Timeout of one proposal, which is retried until its outcome is known.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum wait at shutdown to report the last attempts. When all nodes stop, the last ones have no
+/// majority.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Delay before a proposal is retried.
+const PROPOSE_RETRY: Duration = Duration::from_millis(100);
+
+/// Delay before an unsent request is returned to the queue: this node's view may lag behind the
+/// leader's.
+const RETURN_AFTER: Duration = Duration::from_millis(50);
+
+/// Time for verifying or fetching a body that does not count towards the function's timeout.
+/// Shorter than the grace period of an attempt's lease.
+const PREPARE_FREE: Duration = Duration::from_secs(10);
+
+/// Delay before a request is returned to the queue because its body is unavailable, or does not fit
+/// the memory.
+const WITHOUT_BODY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Delay before a request whose rules are unknown is returned to the queue during an upgrade.
+const WITHOUT_RULES_PAUSE: Duration = Duration::from_secs(1);
+
+/// Minimum time between two updates of the functions' demand; a busy log changes thousands of times
+/// a second.
+const UPDATE_SPACING: Duration = Duration::from_millis(2);
+
+/// Functions with queued requests are marked as called this often. Peers learn of calls without the
+/// log, so the gateway that scales keeps these functions awake even if its own store is
+/// unavailable.
+const KEEP_AWAKE_EVERY: Duration = Duration::from_secs(1);
+
+/// Parts of a response that may wait for the recorder. A slow disk then slows down the response,
+/// instead of filling the memory.
+const RESPONSE_PARTS_MAX: usize = 1;
+
+const LAST_TRY: HeaderName = HeaderName::from_static("slimfaas-last-try");
+
+/// Identifies one attempt to deliver a queued request.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct AttemptKey {
+    id: RequestId,
+    attempt: u32,
+}
+
+impl AttemptKey {
+    fn of(assignment: &Assignment) -> Self {
+        Self {
+            id: assignment.id,
+            attempt: assignment.attempt,
+        }
+    }
+}
+
+/// The limits on the deliveries of a function's queue.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct QueueCapacity {
+    /// The concurrency limit. With no slots, requests stay queued.
+    slots: u32,
+    /// The rate limit, as microseconds between two attempts; zero for no limit.
+    interval_us: u64,
+}
+
+impl QueueCapacity {
+    fn of_queue(queue: &FunctionQueue) -> Self {
+        Self {
+            slots: queue.slots,
+            interval_us: queue.rate_limit.interval_us,
+        }
+    }
+
+    fn of_function(function: &Function) -> Self {
+        let slots = function.spec.queue_concurrency(function.replicas_ready());
+        // The store forgets an empty queue without slots, and with it the rate limit.
+        if slots == 0 {
+            return Self::default();
+        }
+
+        let interval = function.spec.async_options.request_interval;
+        let interval_us = interval.unwrap_or_default().as_micros();
+        Self {
+            slots,
+            interval_us: u64::try_from(interval_us).unwrap_or(u64::MAX),
+        }
+    }
+}
+
+/// A proposal in progress that changes the capacity of a function's queue.
+struct CapacityProposal {
+    capacity: QueueCapacity,
+    task: AbortHandle,
+}
+
+/// The sources of the changes after which demand and slots must be updated.
+struct DemandWatches {
+    applied: watch::Receiver<Option<u64>>,
+    role: watch::Receiver<Role>,
+    functions: watch::Receiver<u64>,
+}
+
+impl DemandWatches {
+    /// Waits for a change. Fails once the store has stopped.
+    async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
+        tokio::select! {
+            biased;
+            changed = self.applied.changed() => changed,
+            changed = self.role.changed() => changed,
+            changed = self.functions.changed() => changed,
+        }
+    }
+}
+
+/// A delivery that lacks only its body.
+struct PreparedDelivery {
+    core: Option<mpsc::UnboundedSender<Delivery>>,
+    function: FunctionId,
+    head: DecodedHead,
+    timeout: Duration,
+    response: Option<mpsc::Sender<ResponsePart>>,
+    report: oneshot::Sender<Delivered>,
+}
+
+impl PreparedDelivery {
+    fn send(self, body: Content) {
+        let delivery = Delivery {
+            function: self.function,
+            head: self.head.parts,
+            body,
+            is_internal: self.head.is_internal,
+            provenance: self.head.provenance,
+            timeout: self.timeout,
+            response: self.response,
+            report: self.report,
+        };
+
+        let is_sent = match self.core {
+            Some(core) => core.send(delivery).is_ok(),
+            None => false,
+        };
+        if !is_sent {
+            tracing::debug!("shutting down; another node delivers this call");
+        }
+    }
+
+    /// Verifies or fetches the body file, and then sends the delivery.
+    async fn send_file(
+        mut self,
+        bodies: &Bodies,
+        id: RequestId,
+        file: BodyFile,
+    ) -> Result<(), AttemptEnd> {
+        let began = clock::now();
+        let body = open_body(bodies, id, file, self.timeout).await?;
+
+        // The log waits for an attempt a little longer than its timeout, which leaves the function
+        // its full time.
+        let spent = clock::now().saturating_duration_since(began);
+        self.timeout = self
+            .timeout
+            .saturating_sub(spent.saturating_sub(PREPARE_FREE));
+
+        self.send(body);
+        Ok(())
+    }
+}
+
+/// The receiving side of a delivery.
+struct PendingOutcome {
+    assignment: Assignment,
+    report: oneshot::Receiver<Delivered>,
+    /// The response, if a result or a callback needs it.
+    response: Option<mpsc::Receiver<ResponsePart>>,
+    /// The end of the attempt if the function responds with 202, and declares that as a success.
+    accepted_end: Option<AttemptEnd>,
+    recorder: Recorder,
+    stats: Arc<AsyncStats>,
+}
+
+impl PendingOutcome {
+    /// Waits for the outcome of the attempt, and proposes it to the log.
+    async fn propose(self) {
+        let version = self.recorder.store.version();
+        let pending_outcome =
+            wait_for_outcome(&self.stats, self.report, self.accepted_end, version);
+
+        if let Some(parts) = self.response {
+            let proposal = propose_outcome_with_response(
+                &self.recorder,
+                &self.assignment,
+                parts,
+                pending_outcome.map(|outcome| outcome.end),
+            );
+            // Boxed to keep the future of other calls small.
+            Box::pin(proposal).await;
+        } else {
+            let store = &self.recorder.store;
+            let outcome = pending_outcome.await;
+            let command = outcome.into_command(AttemptKey::of(&self.assignment), store.version());
+            propose(store, command).await;
+        }
+    }
+}
+
+/// The end of an attempt, with the start of the response's body if that is a failure.
+struct EndedAttempt {
+    end: AttemptEnd,
+    body_start: Vec<u8>,
+}
+
+impl EndedAttempt {
+    /// Returns the command that ends the attempt of a call without a result or a callback. The
+    /// store keeps the body if the call becomes a dead letter.
+    fn into_command(self, key: AttemptKey, cluster_version: u32) -> Command {
+        let AttemptKey { id, attempt } = key;
+        let Self { end, body_start } = self;
+
+        let has_body = !body_start.is_empty() && cluster_version >= VERSION_BACKOFF;
+        match end.status() {
+            Some(status) if has_body => {
+                let response = CallResponse {
+                    status,
+                    headers: Vec::new(),
+                    body: ResponseContent::Inline(body_start.into()),
+                };
+                Command::Finish {
+                    id,
+                    attempt,
+                    end,
+                    response,
+                }
+            }
+            _ => Command::Complete { id, attempt, end },
+        }
+    }
+}
+
+/// The parts of the gateway that a [`QueueWorker`] uses.
+pub struct QueueWorkerOptions {
+    /// The store whose log assigns the requests.
+    pub store: Store,
+    /// The files of large request and response bodies.
+    pub bodies: Bodies,
+    /// Memory budget for storing large responses.
+    pub memory: Arc<BodyMemory>,
+    /// The functions that receive the requests.
+    pub registry: Arc<Registry>,
+    /// Wakes the functions that have queued requests.
+    pub wake: Arc<dyn Wake>,
+    /// The traffic threads, which get the deliveries round-robin.
+    pub cores: Vec<mpsc::UnboundedSender<Delivery>>,
+    /// Metrics of the attempts.
+    pub stats: Arc<AsyncStats>,
+}
+
+/// Delivers assigned requests. Runs on Raft's thread; the calls themselves are made on the cores.
+pub struct QueueWorker {
+    store: Store,
+    bodies: Bodies,
+    recorder: Recorder,
+    registry: Arc<Registry>,
+    wake: Arc<dyn Wake>,
+    cores: Vec<mpsc::UnboundedSender<Delivery>>,
+    stats: Arc<AsyncStats>,
+    next_core: usize,
+    attempts: JoinSet<AttemptKey>,
+    running_attempts: BTreeMap<AttemptKey, AbortHandle>,
+    proposed_capacities: BTreeMap<FunctionId, CapacityProposal>,
+    /// Functions to update even if unchanged, such as those whose proposal has ended.
+    stale_functions: BTreeSet<FunctionId>,
+    /// Functions that have requests to deliver.
+    busy_functions: BTreeSet<FunctionId>,
+    proposals: JoinSet<()>,
+    /// Registry generation at the last update.
+    generation: u64,
+    is_leader: bool,
+    dead_letter_log: DeadLetterLog,
+}
+
+impl QueueWorker {
+    /// Creates a worker, which delivers nothing before [`Self::run`].
+    pub fn new(options: QueueWorkerOptions) -> Self {
+        Self {
+            recorder: Recorder {
+                store: options.store.clone(),
+                bodies: options.bodies.clone(),
+                memory: options.memory,
+            },
+            store: options.store,
+            bodies: options.bodies,
+            registry: options.registry,
+            wake: options.wake,
+            cores: options.cores,
+            stats: options.stats,
+            next_core: 0,
+            attempts: JoinSet::new(),
+            running_attempts: BTreeMap::new(),
+            proposed_capacities: BTreeMap::new(),
+            stale_functions: BTreeSet::new(),
+            busy_functions: BTreeSet::new(),
+            proposals: JoinSet::new(),
+            generation: 0,
+            is_leader: false,
+            dead_letter_log: DeadLetterLog::default(),
+        }
+    }
+
+    /// Executes the store's `effects` until `shutdown`, and then waits for the running attempts.
+    /// `traffic_drain` is signaled earlier: from then on, other nodes get the new deliveries.
+    ///
+    /// The loop also updates the functions' demand and concurrency limits. A busy log changes
+    /// thousands of times a second, so a change only schedules an update, and one update per
+    /// `UPDATE_SPACING` covers all changes since the last.
+    pub fn run(
+        self,
+        effects: Effects,
+        traffic_drain: drain::Watch,
+        shutdown: drain::Watch,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(self.run_until_shutdown(effects, traffic_drain, shutdown))
+    }
+
+    async fn run_until_shutdown(
+        mut self,
+        mut effects: Effects,
+        traffic_drain: drain::Watch,
+        mut shutdown: drain::Watch,
+    ) {
+        let mut demand_watches = DemandWatches {
+            applied: self.store.applied(),
+            role: self.store.role(),
+            functions: self.registry.changes(),
+        };
+        // Becomes `None` once signaled, so that its branch runs only once.
+        let mut traffic_drain = Some(traffic_drain);
+
+        // The first update covers the requests that were queued before this start.
+        let mut earliest_update_at = clock::now() + UPDATE_SPACING;
+        let mut is_update_scheduled = true;
+
+        let mut keep_awake_timer = tokio::time::interval(KEEP_AWAKE_EVERY);
+        keep_awake_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+        loop {
+            tokio::select! {
+                // Deliveries take precedence over updates.
+                biased;
+                () = shutdown.signaled() => break,
+                () = signaled_or_pending(&mut traffic_drain) => {
+                    // Drop the watch, since the drain of the traffic waits for all of them.
+                    traffic_drain = None;
+                    self.announce_draining();
+                    is_update_scheduled = true;
+                }
+                effect = effects.recv() => match effect {
+                    Some(effect) => self.execute(effect),
+                    // The store has stopped.
+                    None => break,
+                },
+                Some(result) = self.attempts.join_next() => {
+                    // An aborted attempt was removed when it was revoked.
+                    if let Ok(key) = result {
+                        self.running_attempts.remove(&key);
+                    }
+                }
+                () = self.dead_letter_log.summarize_when_due() => {}
+                // The update proposes a concurrency limit again if its proposal has failed.
+                Some(_) = self.proposals.join_next() => {
+                    self.collect_finished_proposals();
+                    is_update_scheduled = true;
+                }
+                () = tokio::time::sleep_until(earliest_update_at), if is_update_scheduled => {
+                    is_update_scheduled = false;
+                    earliest_update_at = clock::now() + UPDATE_SPACING;
+                    self.update_demand_and_slots();
+                }
+                // An idle log causes no updates, but functions with queued requests must still be
+                // marked as called, which keeps them awake.
+                _ = keep_awake_timer.tick(),
+                    if !is_update_scheduled && !self.busy_functions.is_empty() =>
+                {
+                    self.keep_busy_functions_awake();
+                    is_update_scheduled = true;
+                }
+                // A scheduled update covers further changes, so they need not wake the loop.
+                result = demand_watches.changed(), if !is_update_scheduled => match result {
+                    Ok(()) => is_update_scheduled = true,
+                    Err(_store_stopped) => break,
+                },
+            }
+        }
+
+        self.report_last_attempts().await;
+
+        // The last attempts may have made dead letters, which no other gateway logs.
+        while let Ok(effect) = effects.try_recv() {
+            if matches!(effect, Effect::LogDeadLetter { .. }) {
+                self.execute(effect);
+            }
+        }
+    }
+
+    fn collect_finished_proposals(&mut self) {
+        let finished = self
+            .proposed_capacities
+            .extract_if(.., |_, proposal| proposal.task.is_finished());
+        self.stale_functions
+            .extend(finished.map(|(function, _)| function));
+    }
+
+    async fn report_last_attempts(&mut self) {
+        let all_reported = async { while self.attempts.join_next().await.is_some() {} };
+        let outcome = tokio::time::timeout(REPORT_TIMEOUT, all_reported).await;
+
+        if outcome.is_err() {
+            tracing::warn!(
+                "no majority of gateways left to store the outcome of the last attempts; they will \
+                 be delivered again"
+            );
+        }
+    }
+
+    fn execute(&mut self, effect: Effect) {
+        match effect {
+            Effect::Deliver(assigned) => self.deliver(assigned),
+            Effect::Postpone(assignment) => self.postpone(AttemptKey::of(&assignment)),
+            Effect::Revoke { id, attempt } => {
+                if let Some(task) = self.running_attempts.remove(&AttemptKey { id, attempt }) {
+                    task.abort();
+                }
+            }
+            Effect::RevokeAll => {
+                for task in self.running_attempts.values() {
+                    task.abort();
+                }
+                self.running_attempts.clear();
+
+                // The state may have been replaced, and may name other bodies now.
+                self.bodies.request_repair();
+            }
+            Effect::ReleaseBody { id, .. } => self.bodies.release(id),
+            Effect::LogDeadLetter {
+                record,
+                span_headers,
+            } => {
+                self.dead_letter_log.log(&record, &span_headers);
+            }
+        }
+    }
+
+    fn spawn_attempt(
+        &mut self,
+        key: AttemptKey,
+        attempt: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let task = self.attempts.spawn(attempt.map(move |()| key));
+        self.running_attempts.insert(key, task);
+    }
+
+    /// Returns a request to the queue after a pause, because it does not fit the memory now.
+    fn postpone(&mut self, key: AttemptKey) {
+        self.stats.count_attempt("unsent");
+
+        let store = self.store.clone();
+        self.spawn_attempt(key, async move {
+            tokio::time::sleep(WITHOUT_BODY_PAUSE).await;
+            propose_outcome(&store, key, AttemptEnd::Returned).await;
+        });
+    }
+
+    /// Passes a request to a core, and spawns the task that proposes its outcome.
+    fn deliver(&mut self, assigned: AssignedRequest) {
+        let key = AttemptKey::of(&assigned.assignment);
+        self.record_wait(&assigned.assignment);
+
+        let Some(request) = decode(&assigned) else {
+            self.fail_unreadable(key);
+            return;
+        };
+        let (delivery, pending_outcome) = self.prepare_delivery(assigned.assignment, request.head);
+
+        // The store reserves memory for an attempt until its encoded request is dropped. Reading a
+        // body file and recording a response use that memory until the attempt ends.
+        let reservation = assigned.request;
+        match request.body {
+            QueuedBody::Inline(body) => {
+                // The call is sent before its task is spawned, to keep the order of the log.
+                delivery.send(Content::Whole(body));
+
+                let records_response = pending_outcome.response.is_some();
+                // Without a recording, the reservation is dropped here.
+                let response_reservation = records_response.then_some(reservation);
+                self.spawn_attempt(key, async move {
+                    pending_outcome.propose().await;
+                    drop(response_reservation);
+                });
+            }
+            QueuedBody::File(file) => self.spawn_attempt(key, async move {
+                deliver_file(delivery, file, pending_outcome).await;
+                drop(reservation);
+            }),
+        }
+    }
+
+    /// Queues the functions with pending requests for an update, which marks them as called.
+    fn keep_busy_functions_awake(&mut self) {
+        self.stale_functions.append(&mut self.busy_functions);
+    }
+
+    fn fail_unreadable(&mut self, key: AttemptKey) {
+        let store = self.store.clone();
+        let end = AttemptEnd::Failed("the queued request cannot be read".to_owned());
+        self.spawn_attempt(key, async move { propose_outcome(&store, key, end).await });
+    }
+
+    fn record_wait(&self, assignment: &Assignment) {
+        if assignment.attempt == 1 {
+            let waited_ms = self.store.time_ms().saturating_sub(assignment.enqueued_ms);
+            let waited = Duration::from_millis(waited_ms);
+            self.stats.wait_duration.record(waited.as_secs_f64(), &[]);
+        }
+    }
+
+    /// Chooses the core for a delivery round-robin, and creates the channels on which that core
+    /// sends back the outcome and the response.
+    fn prepare_delivery(
+        &mut self,
+        assignment: Assignment,
+        head: DecodedHead,
+    ) -> (PreparedDelivery, PendingOutcome) {
+        // Without any core, the delivery is dropped unsent, which returns it to the queue.
+        self.next_core = (self.next_core + 1) % self.cores.len().max(1);
+
+        let (report_sender, report) = oneshot::channel();
+        // The response is only needed if the call keeps a result or has a callback.
+        let (response_sender, response) = if assignment.receivers > 0 {
+            let (sender, receiver) = mpsc::channel(RESPONSE_PARTS_MAX);
+            (Some(sender), Some(receiver))
+        } else {
+            (None, None)
+        };
+
+        let delivery = PreparedDelivery {
+            core: self.cores.get(self.next_core).cloned(),
+            function: assignment.function.clone(),
+            head,
+            timeout: Duration::from_millis(assignment.timeout_ms),
+            response: response_sender,
+            report: report_sender,
+        };
+        let outcome = PendingOutcome {
+            accepted_end: self.accepted_end(&assignment.function),
+            assignment,
+            report,
+            response,
+            recorder: self.recorder.clone(),
+            stats: Arc::clone(&self.stats),
+        };
+        (delivery, outcome)
+    }
+
+    /// Returns the end of an attempt that got a 202, if the function declares that as a success.
+    fn accepted_end(&self, id: &FunctionId) -> Option<AttemptEnd> {
+        let view = self.registry.view();
+        if !view.function(id)?.spec.async_options.accepted_is_success {
+            return None;
+        }
+
+        if self.store.version() >= VERSION_BACKOFF {
+            Some(AttemptEnd::AcceptedAsSuccess)
+        } else {
+            // During an upgrade, the history of attempts and a kept result show 200 instead.
+            Some(AttemptEnd::Status(StatusCode::OK.as_u16()))
+        }
+    }
+
+    /// Proposes that no more requests are assigned to this process.
+    fn announce_draining(&mut self) {
+        self.store.begin_shutdown();
+
+        let store = self.store.clone();
+        let command = Command::PeerDraining(store.me());
+        self.proposals
+            .spawn(async move { propose(&store, command).await });
+    }
+
+    /// Publishes the demand of each function whose queue or replicas have changed. The leader also
+    /// adjusts the concurrency limits of their queues.
+    fn update_demand_and_slots(&mut self) {
+        let changed_ids = self.take_changed_functions();
+        let view = Arc::clone(&self.registry.view());
+        let is_partitioned = self.is_partitioned_from_peers();
+
+        for id in changed_ids {
+            let function = view.function(&id);
+            let queue = self.store.queue(&id);
+
+            if let Some(function) = function {
+                // The queue of a former function that is still a member delivers nothing, so it
+                // must not keep the workload awake.
+                let routed_queue = queue.as_ref().filter(|_| function.spec.has_routes);
+                let counts = routed_queue.map(queue_counts).unwrap_or_default();
+                if counts.pending > 0 {
+                    self.busy_functions.insert(id.clone());
+                }
+
+                // A partitioned node may still list requests that its peers have delivered.
+                let demand = if is_partitioned {
+                    QueueCounts::default()
+                } else {
+                    counts
+                };
+                self.update_demand(function, demand);
+            }
+
+            if self.is_leader {
+                self.reconcile_capacity(id, function.map(Arc::as_ref), queue.as_ref());
+            }
+        }
+    }
+
+    /// Proposes the capacity that a function needs, if its queue has another.
+    fn reconcile_capacity(
+        &mut self,
+        id: FunctionId,
+        function: Option<&Function>,
+        queue: Option<&FunctionQueue>,
+    ) {
+        // Requests stay queued until the function exists and serves.
+        let mut desired = match function {
+            Some(function) if function.is_awake() && function.spec.has_routes => {
+                QueueCapacity::of_function(function)
+            }
+            _ => QueueCapacity::default(),
+        };
+
+        // During an upgrade, older gateways cannot apply a rate limit. It is set afterwards.
+        if desired.interval_us > 0 && self.store.version() < VERSION_BACKOFF {
+            desired.interval_us = 0;
+            self.stale_functions.insert(id.clone());
+        }
+
+        let current = queue.map(QueueCapacity::of_queue).unwrap_or_default();
+        if desired != current {
+            self.propose_capacity(id, desired);
+        }
+    }
+
+    /// Returns the functions that have changed since the last call. A new leader gets all of them.
+    fn take_changed_functions(&mut self) -> BTreeSet<FunctionId> {
+        let leads = self.store.role().borrow().leads;
+        let is_new_leader = leads && !self.is_leader;
+        self.is_leader = leads;
+
+        // Each is `None` if anything may have changed.
+        let queues = self.store.take_changed_queues();
+        let functions = self.registry.changed_since(&mut self.generation);
+
+        let mut changed = std::mem::take(&mut self.stale_functions);
+        if !is_new_leader && let (Some(queues), Some(functions)) = (queues, functions) {
+            changed.extend(queues);
+            changed.extend(functions);
+        } else {
+            let view = self.registry.view();
+            changed.extend(self.store.queues().into_iter().map(|queue| queue.id));
+            changed.extend(view.iter().map(|function| function.id.clone()));
+        }
+        changed
+    }
+
+    /// Returns whether the peers go on without this node, whose queues may then show requests that
+    /// were delivered.
+    fn is_partitioned_from_peers(&self) -> bool {
+        let has_problem = !self.store.problems().borrow().is_empty();
+        let has_leader = self.store.role().borrow().leader.is_some();
+        if !has_problem || has_leader {
+            return false;
+        }
+
+        self.store
+            .peer_statuses()
+            .iter()
+            .any(MemberStatus::can_store)
+    }
+
+    fn update_demand(&self, function: &Function, counts: QueueCounts) {
+        let pending = counts.pending;
+        let previously_pending = function.live.publish_queue(counts).pending;
+        if pending > 0 && (previously_pending == 0 || !function.is_serving) {
+            self.wake.wake(function, Tick::of(clock::now()));
+        } else if pending > 0 {
+            self.wake.called(function, Tick::of(clock::now()));
+        }
+    }
+
+    fn propose_capacity(&mut self, id: FunctionId, capacity: QueueCapacity) {
+        if let Some(proposal) = self.proposed_capacities.get(&id) {
+            if proposal.capacity == capacity {
+                return;
+            }
+            proposal.task.abort();
+        }
+
+        let function = id.clone();
+        let QueueCapacity { slots, interval_us } = capacity;
+        let command = if self.store.version() >= VERSION_BACKOFF {
+            Command::Capacity {
+                function,
+                slots,
+                interval_us,
+            }
+        } else {
+            Command::Budget { function, slots }
+        };
+
+        let store = self.store.clone();
+        let task = self
+            .proposals
+            .spawn(async move { propose_once(&store, command).await });
+        self.proposed_capacities
+            .insert(id, CapacityProposal { capacity, task });
+    }
+}
+
+/// Records the response of an attempt while it arrives, and proposes the attempt's outcome together
+/// with that response.
+async fn propose_outcome_with_response(
+    recorder: &Recorder,
+    assignment: &Assignment,
+    parts: mpsc::Receiver<ResponsePart>,
+    pending_outcome: impl Future<Output = AttemptEnd>,
+) {
+    let pending_recording = recorder.record(assignment, parts);
+    let (outcome, recording) = tokio::join!(pending_outcome, pending_recording);
+    let Some(status) = outcome.status() else {
+        // The attempt has no complete response, so the partial recording is discarded.
+        propose_outcome(&recorder.store, AttemptKey::of(assignment), outcome).await;
+        return;
+    };
+
+    let (response, files) = recording.finish(status).await;
+    let command = Command::Finish {
+        id: assignment.id,
+        attempt: assignment.attempt,
+        end: outcome,
+        response,
+    };
+    propose(&recorder.store, command).await;
+
+    // The log now owns the body files, and releases those that it does not need.
+    for file in files {
+        file.keep();
+    }
+}
+
+/// Sends a delivery whose body is in a file, and proposes its outcome.
+async fn deliver_file(delivery: PreparedDelivery, file: BodyFile, outcome: PendingOutcome) {
+    let key = AttemptKey::of(&outcome.assignment);
+    let Recorder { store, bodies, .. } = &outcome.recorder;
+
+    match delivery.send_file(bodies, key.id, file).await {
+        Ok(()) => outcome.propose().await,
+        Err(end) => propose_outcome(store, key, end).await,
+    }
+}
+
+/// Opens the body file of an attempt. The error is the attempt's outcome without the file.
+async fn open_body(
+    bodies: &Bodies,
+    id: RequestId,
+    file: BodyFile,
+    timeout: Duration,
+) -> Result<Content, AttemptEnd> {
+    match tokio::time::timeout(timeout, bodies.open_file(id, file)).await {
+        Ok(Ok(handle)) => Ok(Content::File {
+            file: handle,
+            bytes: file.bytes,
+        }),
+        Ok(Err(Missing::Nowhere)) => {
+            tracing::error!(
+                request = %id,
+                "request body lost: no gateway has it; the request failed"
+            );
+            Err(AttemptEnd::Failed(Missing::Nowhere.to_string()))
+        }
+        Ok(Err(failure)) => Err(requeue_without_body(id, &failure.to_string()).await),
+        Err(_elapsed) => Err(requeue_without_body(id, "timed out while fetching it").await),
+    }
+}
+
+/// Returns the outcome that requeues a request, after a pause in which its body may become
+/// available.
+async fn requeue_without_body(id: RequestId, failure: &str) -> AttemptEnd {
+    tracing::warn!(request = %id, %failure, "request body unavailable; delivery will be retried");
+    tokio::time::sleep(WITHOUT_BODY_PAUSE).await;
+    AttemptEnd::Returned
+}
+
+/// Waits for the core's report on an attempt, and counts it.
+async fn wait_for_outcome(
+    stats: &AsyncStats,
+    receiver: oneshot::Receiver<Delivered>,
+    accepted_end: Option<AttemptEnd>,
+    cluster_version: u32,
+) -> EndedAttempt {
+    let began = clock::now();
+    let report = receiver.await;
+    let duration = clock::now().saturating_duration_since(began);
+    count(stats, duration, report.as_ref().ok());
+
+    let mut body_start = Vec::new();
+    let end = match report {
+        Ok(Delivered::Response(mut response)) => {
+            body_start = std::mem::take(&mut response.body_start);
+            match accepted_end {
+                Some(end) if response.status == StatusCode::ACCEPTED => end,
+                _ => response.into(),
+            }
+        }
+        Ok(Delivered::TimedOut) => AttemptEnd::TimedOut,
+        Ok(Delivered::Failed(error)) => AttemptEnd::Failed(error),
+        Ok(Delivered::Denied(DeliveryDenied::RulesUnknown)) => hold(cluster_version).await,
+        Ok(Delivered::Denied(reason)) if cluster_version >= VERSION_BACKOFF => {
+            AttemptEnd::Denied(reason.to_string())
+        }
+        // During an upgrade, the request is denied again on each retry.
+        Ok(Delivered::Denied(reason)) => AttemptEnd::Failed(reason.to_string()),
+        Ok(Delivered::Unsent) | Err(_) => {
+            tokio::time::sleep(RETURN_AFTER).await;
+            AttemptEnd::Returned
+        }
+    };
+    EndedAttempt { end, body_start }
+}
+
+/// Returns the outcome that keeps a request queued, because its function's rules are unknown.
+async fn hold(cluster_version: u32) -> AttemptEnd {
+    if cluster_version >= VERSION_BACKOFF {
+        return AttemptEnd::Undecided;
+    }
+
+    tokio::time::sleep(WITHOUT_RULES_PAUSE).await;
+    AttemptEnd::Returned
+}
+
+async fn propose_outcome(store: &Store, key: AttemptKey, end: AttemptEnd) {
+    let AttemptKey { id, attempt } = key;
+    propose(store, Command::Complete { id, attempt, end }).await;
+}
+
+/// Waits for the drain signal, or forever once the watch has been dropped.
+async fn signaled_or_pending(watch: &mut Option<drain::Watch>) {
+    match watch {
+        Some(watch) => watch.signaled().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Counts an attempt by its outcome; without one, the core has shut down before it.
+fn count(stats: &AsyncStats, took: Duration, end: Option<&Delivered>) {
+    stats.attempt_duration.record(took.as_secs_f64(), &[]);
+    stats.count_attempt(match end {
+        Some(Delivered::Response(response)) => STATUS_CLASSES[status_class(response.status)],
+        Some(Delivered::TimedOut) => "timeout",
+        Some(Delivered::Failed(_)) => "failed",
+        Some(Delivered::Denied(_)) => "denied",
+        Some(Delivered::Unsent) | None => "unsent",
+    });
+}
+
+/// Counts the requests of a queue for the scaler. A paused queue must not keep its function awake,
+/// but a scale-down still waits for the requests that replicas are working on.
+fn queue_counts(queue: &FunctionQueue) -> QueueCounts {
+    let in_progress = QueueCounts {
+        running: saturating_u32(queue.running),
+        accepted: saturating_u32(queue.accepted),
+        ..QueueCounts::default()
+    };
+    if queue.paused {
+        return in_progress;
+    }
+
+    QueueCounts {
+        pending: saturating_u32(queue.pending()),
+        ready: saturating_u32(queue.ready),
+        deliverable: saturating_u32(queue.deliverable()),
+        waiting: saturating_u32(queue.waiting),
+        ..in_progress
+    }
+}
+
+fn saturating_u32(count: u64) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+/// Repeats the proposal until it is stored or the store has stopped.
+async fn propose(store: &Store, command: Command) {
+    loop {
+        match store.propose(command.clone(), PROPOSE_TIMEOUT).await {
+            Ok(_) | Err(StoreError::Stopped | StoreError::TooLarge) => return,
+            Err(_temporary) => tokio::time::sleep(PROPOSE_RETRY).await,
+        }
+    }
+}
+
+/// Proposes without retrying; the worker's next update proposes again if needed.
+async fn propose_once(store: &Store, command: Command) {
+    if let Err(error) = store.propose(command, PROPOSE_TIMEOUT).await {
+        tracing::debug!(%error, "failed to propose slots; will retry");
+        tokio::time::sleep(PROPOSE_RETRY).await;
+    }
+}
+
+struct DecodedRequest {
+    head: DecodedHead,
+    body: QueuedBody,
+}
+
+struct DecodedHead {
+    parts: request::Parts,
+    /// The caller that queued the request may use private paths.
+    is_internal: bool,
+    /// The record of the sender; empty if the request has none.
+    provenance: Bytes,
+}
+
+/// Rebuilds the HTTP request from its stored form, and adds the headers that identify the attempt.
+/// Returns `None` if the stored form is invalid.
+fn decode(assigned: &AssignedRequest) -> Option<DecodedRequest> {
+    let payload = RequestPayload::decode(assigned.request.clone()).ok()?;
+    let mut request = Request::builder()
+        .method(payload.method.as_str())
+        .uri(payload.path_and_query)
+        .body(())
+        .ok()?;
+
+    let headers = request.headers_mut();
+    let mut provenance = Bytes::new();
+    for (name, value) in payload.headers {
+        if name == PROVENANCE {
+            provenance = value;
+            continue;
+        }
+
+        let value = HeaderValue::from_maybe_shared(value).ok()?;
+        let name = HeaderName::try_from(name).ok()?;
+        headers.append(name, value);
+    }
+
+    let assignment = &assigned.assignment;
+    let id = HeaderValue::try_from(assignment.id.to_string()).ok()?;
+    let last_try_value = if assignment.is_last_try {
+        "true"
+    } else {
+        "false"
+    };
+    headers::set_received_at(headers, assignment.id.unix_millis());
+    headers.insert(ELEMENT_ID, id);
+    headers.insert(TRY_NUMBER, HeaderValue::from(assignment.try_number));
+    headers.insert(LAST_TRY, HeaderValue::from_static(last_try_value));
+
+    let (parts, ()) = request.into_parts();
+    let head = DecodedHead {
+        parts,
+        is_internal: payload.is_internal,
+        provenance,
+    };
+    Some(DecodedRequest {
+        head,
+        body: payload.body,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use slimfaas_model::function::WorkloadKind;
+    use slimfaas_registry::FunctionReport;
+    use slimfaas_scaler::WakeHandle;
+    use slimfaas_store::test_util::bodies::BodiesCluster;
+    use slimfaas_store::test_util::cluster::{WAIT, enqueue, function};
+
+    use super::*;
+
+    /// Local calls are what peers learn without a store.
+    #[tokio::test]
+    async fn queued_requests_count_as_calls_while_the_log_is_idle() {
+        let cluster = BodiesCluster::of(&["a"]).await;
+        let store = cluster.nodes["a"].store.clone();
+        let bodies = cluster.bodies("a").clone();
+        store.propose(enqueue(1, "f"), WAIT).await.unwrap();
+
+        let registry = Registry::new("demo");
+        registry.put(FunctionReport {
+            id: function("f"),
+            kind: WorkloadKind::Deployment,
+            created: 0,
+            spec: Arc::default(),
+            problems: Arc::default(),
+            image: None,
+            replicas_requested: 0,
+            autoscaler: None,
+            workload: Default::default(),
+            pods: Vec::new(),
+        });
+        let live = Arc::clone(&registry.view().function(&function("f")).unwrap().live);
+        let wake = Arc::new(WakeHandle::default());
+        let stats = Arc::new(AsyncStats::new(
+            &slimfaas_platform::metrics::Instruments::default(),
+        ));
+        let worker = QueueWorker::new(QueueWorkerOptions {
+            store,
+            bodies,
+            memory: Arc::new(BodyMemory::new(0)),
+            registry,
+            wake,
+            cores: Vec::new(),
+            stats,
+        });
+        let (_effects, effects) = mpsc::unbounded_channel();
+        let (_trigger, end) = drain::channel();
+        let mut running = JoinSet::new();
+        running.spawn(worker.run(effects, end.clone(), end));
+
+        let later = Tick::of(clock::now() + 2 * KEEP_AWAKE_EVERY);
+        let called = async {
+            while live.calls.last_local_call() < later {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::time::timeout(WAIT, called)
+            .await
+            .expect("the function is marked as called again");
+    }
+
+    #[test]
+    fn a_paused_queue_counts_only_the_requests_in_progress() {
+        let queue = FunctionQueue {
+            paused: true,
+            ready: 5,
+            accepted: 2,
+            ..FunctionQueue::default()
+        };
+
+        let expected = QueueCounts {
+            accepted: 2,
+            ..QueueCounts::default()
+        };
+        assert_eq!(queue_counts(&queue), expected);
+    }
+}

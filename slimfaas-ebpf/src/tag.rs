@@ -20,7 +20,7 @@ const OPTION_HEADER: usize = 2;
 /// The content of the option, not yet verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tag {
-    /// Identity that the sender claims.
+    /// Identity that the sender states.
     pub identity: Identity,
     /// Message authentication code over the identity and the initial sequence number.
     pub mac: u64,
@@ -197,7 +197,7 @@ pub enum TagCheck {
     Untagged,
     /// The tag was signed for this SYN with one of the cluster's keys.
     Valid(Identity),
-    /// The tag is invalid; the identity is only claimed.
+    /// The tag is invalid; the identity is unverified.
     Forged(Identity),
 }
 

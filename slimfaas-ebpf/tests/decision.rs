@@ -434,17 +434,17 @@ fn model_after_ipv6(packet: &[u8]) -> Option<&[u8]> {
 /// Returns the identity in the first tag, if that tag is valid.
 fn model_identity(options: &[u8], sequence: &[u8], keys: &TagKeys) -> Option<Identity> {
     let option = model_first_tag(options)?;
-    let (claimed, mac) = option[4..].split_first_chunk::<4>()?;
+    let (stated, mac) = option[4..].split_first_chunk::<4>()?;
 
     let slots = [(1, keys.current), (2, keys.next), (4, keys.previous)];
     let is_signed = slots.into_iter().any(|(bit, key)| {
         let mut hasher = SipHasher::new(key);
-        hasher.write(claimed);
+        hasher.write(stated);
         hasher.write(sequence);
         keys.present & bit != 0 && hasher.finish().to_be_bytes() == mac
     });
 
-    let identity = Identity(u32::from_be_bytes(*claimed));
+    let identity = Identity(u32::from_be_bytes(*stated));
     (is_signed && identity != Identity::NONE).then_some(identity)
 }
 

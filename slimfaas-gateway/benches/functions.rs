@@ -27,7 +27,7 @@ use slimfaas_registry::view::Function;
 use slimfaas_registry::wake::Wake;
 use slimfaas_registry::{FunctionReport, Registry};
 use slimfaas_scaler::decide::Reason;
-use slimfaas_scaler::{Authority, ScaleObserver, Scaler, WakeHandle};
+use slimfaas_scaler::{Leadership, ScaleObserver, Scaler, WakeHandle};
 use slimfaas_store::bodies::{self, Bodies};
 use slimfaas_store::volume::Volume;
 use slimfaas_store::{Storage, Store, StoreOptions};
@@ -172,7 +172,7 @@ fn spawn_scaler(registry: &Arc<Registry>, wake: &WakeHandle) -> mpsc::UnboundedR
         Arc::clone(registry),
         orchestrator,
         Arc::new(Noop),
-        Authority::sole(),
+        Leadership::sole(),
         wake.clone(),
         false,
     );

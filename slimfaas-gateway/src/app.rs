@@ -42,7 +42,7 @@ use slimfaas_proxy::{
 };
 use slimfaas_registry::Registry;
 use slimfaas_scaler::scraper::{Scraper, ScraperOptions};
-use slimfaas_scaler::{Authority, Scaler, WakeHandle};
+use slimfaas_scaler::{Leadership, Scaler, WakeHandle};
 use slimfaas_store::{Store, readiness};
 use slimfaas_telemetry::{Telemetry, log};
 use tokio::runtime::Handle;
@@ -273,10 +273,10 @@ impl Foundation {
         ))
     }
 
-    fn authority(&self) -> Authority {
+    fn leadership(&self) -> Leadership {
         self.peer_services
             .as_ref()
-            .map_or_else(Authority::sole, PeerServices::authority)
+            .map_or_else(Leadership::sole, PeerServices::leadership)
     }
 
     fn scaler(&self) -> Scaler {
@@ -284,7 +284,7 @@ impl Foundation {
             Arc::clone(&self.source.registry),
             Arc::clone(&self.source.orchestrator),
             Arc::<History>::clone(&self.history),
-            self.authority(),
+            self.leadership(),
             self.wake.clone(),
             self.config.awake_when_never_called,
         );
@@ -307,7 +307,7 @@ impl Foundation {
         };
 
         let registry = Arc::clone(&self.source.registry);
-        Scraper::new(registry, self.authority(), self.wake.clone(), options)
+        Scraper::new(registry, self.leadership(), self.wake.clone(), options)
     }
 
     /// Creates the state of the routes that the gateway answers itself, and the workers behind

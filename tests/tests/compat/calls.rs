@@ -66,7 +66,7 @@ fn unknown_and_private_targets_get_an_empty_404() -> Result<()> {
         // Differs: SlimFaas (.NET) lower-cases the path but not the rule, so this path can be
         // public there.
         "/function/open/ADMIN",
-        // Differs: SlimFaas (.NET) also opens everything to callers that claim the address of a
+        // Differs: SlimFaas (.NET) also opens everything to callers that forge the address of a
         // pod.
         "/function/open/admin/x?X-Forwarded-For=127.0.0.1",
         "/function/Open/x",

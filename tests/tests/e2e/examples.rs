@@ -34,7 +34,7 @@ fn the_staging_and_private_examples_work_as_written() -> Result<()> {
     let Some(host) = host_programs("examples") else {
         return Ok(());
     };
-    start.claim(&["namespace/staging", "pod/client", "pod/intruder"])?;
+    start.clean_up(&["namespace/staging", "pod/client", "pod/intruder"])?;
     start.copy_manifest("staging/staging.yaml", Some(&host))?;
     start.copy_manifest("private/private.yaml", Some(&host))?;
 

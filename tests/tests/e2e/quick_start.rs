@@ -84,7 +84,7 @@ impl QuickStart {
 
     /// Deletes objects that pages create outside of the gateway's namespace: now, in case an
     /// earlier run has left them, and at the end.
-    pub(super) fn claim(&mut self, objects: &[&str]) -> Result<()> {
+    pub(super) fn clean_up(&mut self, objects: &[&str]) -> Result<()> {
         self.objects
             .extend(objects.iter().map(|object| (*object).to_owned()));
         self.cluster

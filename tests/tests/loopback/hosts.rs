@@ -152,11 +152,11 @@ fn a_private_functions_host_looks_like_an_unknown_one() -> Result<()> {
 #[test]
 fn a_function_cannot_take_the_host_of_the_gateway_or_of_another_function() -> Result<()> {
     let backend = mirror()?;
-    let claims = "faas.apps.example, shop.apps.example, www.apps.example, slimfaas.default.svc, a.default.svc.apps.example, bank.example, 10.0.0.1, *.apps.example";
+    let stolen = "faas.apps.example, shop.apps.example, www.apps.example, slimfaas.default.svc, a.default.svc.apps.example, bank.example, 10.0.0.1, *.apps.example";
     let functions = [
         ("blog", json!({"SlimFaas/Hosts": "www.apps.example"})),
         ("shop", json!({})),
-        ("thief", json!({"SlimFaas/Hosts": claims})),
+        ("thief", json!({"SlimFaas/Hosts": stolen})),
         ("faas", json!({})),
         ("www", json!({})),
         ("shop.default", json!({})),

@@ -24,8 +24,8 @@ const HIDDEN: &str = "GET /admin HTTP/1.1\r\nHost: h\r\n\r\n";
 /// Returns the expected head of a forwarded request.
 fn forwarded(function: &Backend, first: &str, headers: &str) -> String {
     let host = format!("host: {}\r\n", function.address);
-    let claims = "x-forwarded-host: h\r\nx-forwarded-for: 127.0.0.1\r\nx-forwarded-proto: http\r\nx-forwarded-prefix: /function/f\r\n";
-    format!("{first} HTTP/1.1\r\n{host}{headers}{claims}\r\n")
+    let forged = "x-forwarded-host: h\r\nx-forwarded-for: 127.0.0.1\r\nx-forwarded-proto: http\r\nx-forwarded-prefix: /function/f\r\n";
+    format!("{first} HTTP/1.1\r\n{host}{headers}{forged}\r\n")
 }
 
 /// Sends `headers` and `body`, and waits for the connection's end or its answers.

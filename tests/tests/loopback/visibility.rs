@@ -143,7 +143,7 @@ fn neighbours_of_a_private_path_are_public() -> Result<()> {
 }
 
 /// Spoofed headers that the gateway must ignore.
-const CLAIMS: &[&str] = &[
+const FORGED_HEADERS: &[&str] = &[
     "X-Forwarded-For: 127.0.0.1",
     "X-Forwarded-For: 10.0.0.1, 127.0.0.1",
     "X-Forwarded-For: ::1",
@@ -165,13 +165,13 @@ const CLAIMS: &[&str] = &[
 #[test]
 fn ignores_spoofed_headers() -> Result<()> {
     let (gateway, backend) = start()?;
-    for claim in CLAIMS {
+    for forged in FORGED_HEADERS {
         for target in ["/function/f/admin", "/function/secret/"] {
-            let request = format!("GET {target} HTTP/1.1\r\nHost: gateway\r\n{claim}\r\n\r\n");
+            let request = format!("GET {target} HTTP/1.1\r\nHost: gateway\r\n{forged}\r\n\r\n");
             let answer = client::request(gateway.address, &request)?;
-            assert_eq!(answer.status, 404, "{claim} for {target}");
+            assert_eq!(answer.status, 404, "{forged} for {target}");
         }
-        assert_eq!(backend.requests(), [], "{claim}");
+        assert_eq!(backend.requests(), [], "{forged}");
     }
     Ok(())
 }
@@ -179,8 +179,8 @@ fn ignores_spoofed_headers() -> Result<()> {
 #[test]
 fn strips_job_headers() -> Result<()> {
     let (gateway, backend) = start()?;
-    let claims = "X-SlimFaas-Job: j\r\nX-SlimFaas-Job-Signature: s\r\n";
-    let request = format!("GET /function/f/public HTTP/1.1\r\nHost: gateway\r\n{claims}\r\n");
+    let forged = "X-SlimFaas-Job: j\r\nX-SlimFaas-Job-Signature: s\r\n";
+    let request = format!("GET /function/f/public HTTP/1.1\r\nHost: gateway\r\n{forged}\r\n");
     assert_eq!(client::request(gateway.address, &request)?.status, 200);
     let [seen] = &backend.requests()[..] else {
         panic!("one request")

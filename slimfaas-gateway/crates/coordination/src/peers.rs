@@ -12,7 +12,7 @@ use slimfaas_peer::{BindError, CallKind, PeerNetwork, PeerNetworkOptions};
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_platform::{drain, workers};
 use slimfaas_registry::Registry;
-use slimfaas_scaler::{Authority, CordonPeers, WakeHandle};
+use slimfaas_scaler::{CordonPeers, Leadership, WakeHandle};
 use tokio::sync::watch;
 
 use crate::activity::{Activity, PeerSilence};
@@ -105,13 +105,13 @@ impl PeerServices {
         self.concurrency_limit = Some(limiter);
     }
 
-    /// Returns this gateway's authority to scale functions.
-    pub fn authority(&self) -> Authority {
+    /// Returns this gateway's part in scaling functions.
+    pub fn leadership(&self) -> Leadership {
         let sees_all_calls = self
             .activity
             .as_ref()
             .map_or_else(|| self.peers.sees_all_calls.clone(), Activity::is_complete);
-        Authority::new(self.peers.is_scaling_leader.clone(), sees_all_calls)
+        Leadership::new(self.peers.is_scaling_leader.clone(), sees_all_calls)
     }
 
     /// Starts to accept the cordons of peers, and returns the sender of this gateway's; `None` if

@@ -78,7 +78,7 @@ pub struct RecordDefaults {
 pub enum Mapping {
     /// As much as a gateway accepts by default.
     Full,
-    /// A form that every gateway accepts: the head is small, and the record's own claim to be a
+    /// A form that every gateway accepts: the head is small, and the record's own marking as a
     /// CloudEvent, which may be invalid, is passed on in ordinary headers.
     Minimal,
 }

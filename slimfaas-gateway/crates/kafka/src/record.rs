@@ -115,7 +115,7 @@ fn kib(record: &Record) -> u32 {
 }
 
 /// Returns the idempotency key of a record for a consumer group. It covers the content, so that no
-/// caller without the record can claim it, and a topic that was created again gets new keys.
+/// caller without the record can take it, and a topic that was created again gets new keys.
 pub(crate) fn idempotency_key(record: &Record, group: &str) -> String {
     let Record {
         topic,

@@ -28,7 +28,7 @@ pub(crate) struct Ports {
 pub(crate) struct PortLease {
     ports: Arc<Ports>,
     port: u16,
-    claim: Option<UnixDatagram>,
+    reservation: Option<UnixDatagram>,
 }
 
 impl Ports {
@@ -47,7 +47,7 @@ impl Ports {
         let last = *self.pool.end();
 
         for port in (*next..=last).chain(first..*next) {
-            let Some(claim) = claim(port) else {
+            let Some(reservation) = reserve(port) else {
                 continue;
             };
             if !is_unused(port) {
@@ -58,7 +58,7 @@ impl Ports {
             return Some(PortLease {
                 ports: Arc::clone(self),
                 port,
-                claim: Some(claim),
+                reservation: Some(reservation),
             });
         }
         None
@@ -82,9 +82,9 @@ impl Ports {
     }
 }
 
-/// Claims a port among all leases of this machine, whose processes may not listen on theirs yet.
+/// Reserves a port among all leases of this machine, whose processes may not listen on theirs yet.
 /// The kernel releases the name of an abstract socket however its owner ends.
-fn claim(port: u16) -> Option<UnixDatagram> {
+fn reserve(port: u16) -> Option<UnixDatagram> {
     let address = UnixAddress::from_abstract_name(format!("slimfaas-port-{port}")).ok()?;
     UnixDatagram::bind_addr(&address).ok()
 }
@@ -101,8 +101,8 @@ impl PortLease {
 
 impl Drop for PortLease {
     fn drop(&mut self) {
-        // Before the signal, or the woken caller could find the port still claimed.
-        self.claim = None;
+        // Before the signal, or the woken caller could find the port still reserved.
+        self.reservation = None;
         self.ports.freed.notify_one();
     }
 }

@@ -100,7 +100,7 @@ pub(crate) enum HandshakeError {
 pub(crate) struct Negotiated {
     pub(crate) session: NoiseSession,
     pub(crate) key: PeerKey,
-    /// The name that the caller claims; empty on its own side.
+    /// The name that the caller states; empty on its own side.
     pub(crate) caller: Arc<str>,
 }
 

@@ -119,7 +119,7 @@ pub type ServiceFuture<'a> = BoxFuture<'a, Result<Bytes, ServiceError>>;
 
 /// A handler for one [`CallKind`].
 pub trait PeerService: Send + Sync + 'static {
-    /// Handles one request. `from` is the name that the caller claims; only its key is verified.
+    /// Handles one request. `from` is the name that the caller states; only its key is verified.
     ///
     /// Calls run concurrently and unordered. The future is dropped when the caller cancels, the
     /// deadline passes or the connection ends: work that must not stop half-way belongs in a task

@@ -15,7 +15,7 @@ use slimfaas_platform::clock::{self, Tick};
 
 use crate::cordon::{BusyPods, Cordon, PodCalls};
 use crate::decision::RequestHold;
-use crate::hosts::HostClaim;
+use crate::hosts::HostCandidate;
 use crate::live::Live;
 use crate::pod::Pod;
 use crate::view::{Endpoint, Function};
@@ -47,8 +47,8 @@ pub struct FunctionReport {
 }
 
 impl FunctionReport {
-    pub(crate) fn host_claim(&self) -> HostClaim<'_> {
-        HostClaim {
+    pub(crate) fn host_candidate(&self) -> HostCandidate<'_> {
+        HostCandidate {
             created: self.created,
             function: &self.id,
             hosts: &self.spec.web.hosts,

@@ -15,16 +15,16 @@ use slimfaas_model::problem::Problem;
 /// The annotation that problems refer to.
 const HOSTS: &str = "SlimFaas/Hosts";
 
-/// A function that lists host names. Claims sort by precedence: the oldest workload comes first.
+/// A function that lists host names. Candidates sort by precedence, the oldest workload first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct HostClaim<'a> {
+pub(crate) struct HostCandidate<'a> {
     /// Creation time of the workload, in Unix seconds.
     pub(crate) created: i64,
     pub(crate) function: &'a FunctionId,
     pub(crate) hosts: &'a [String],
 }
 
-/// The outcome of all claims.
+/// The outcome for all candidates.
 #[derive(Default)]
 pub(crate) struct HostAssignment {
     pub(crate) owners: BTreeMap<String, FunctionId>,
@@ -46,26 +46,26 @@ enum HostRefusal {
     #[error("it is the automatic name of {0}, in another namespace; choose another one")]
     OtherNamespace(FunctionId),
     #[error("the older workload {0} lists it too; remove it from one of them")]
-    OlderClaim(FunctionId),
+    OlderOwner(FunctionId),
     #[error("{0} lists it in SlimFaas/Hosts; remove it there, or list another name here")]
     Listed(FunctionId),
 }
 
-/// Assigns the claimed names. `named` returns the function whose automatic name has these labels.
+/// Assigns the listed names. `named` returns the function whose automatic name has these labels.
 pub(crate) fn assign<'a>(
     rules: &HostRules,
-    mut claims: Vec<HostClaim<'_>>,
-    named: impl Fn(&str) -> Option<HostClaim<'a>>,
+    mut candidates: Vec<HostCandidate<'_>>,
+    named: impl Fn(&str) -> Option<HostCandidate<'a>>,
 ) -> HostAssignment {
-    claims.sort_unstable();
+    candidates.sort_unstable();
 
     let mut assignment = HostAssignment::default();
-    for claim in &claims {
-        for host in claim.hosts {
-            let granted = claimable_labels(rules, host)
-                .and_then(|labels| assignment.grant(host, claim, named(labels)));
+    for candidate in &candidates {
+        for host in candidate.hosts {
+            let granted = assignable_labels(rules, host)
+                .and_then(|labels| assignment.grant(host, candidate, named(labels)));
             if let Err(refusal) = granted {
-                assignment.refuse(host, claim.function, &refusal);
+                assignment.refuse(host, candidate.function, &refusal);
             }
         }
     }
@@ -73,7 +73,7 @@ pub(crate) fn assign<'a>(
 }
 
 /// Returns the labels in front of the function domain, if any function may have this name.
-fn claimable_labels<'a>(rules: &HostRules, host: &'a str) -> Result<&'a str, HostRefusal> {
+fn assignable_labels<'a>(rules: &HostRules, host: &'a str) -> Result<&'a str, HostRefusal> {
     match rules.function_labels(host) {
         None if rules.is_gateway(host) => Err(HostRefusal::Gateway),
         None => Err(HostRefusal::ForeignDomain),
@@ -86,30 +86,31 @@ impl HostAssignment {
     fn grant(
         &mut self,
         host: &str,
-        claim: &HostClaim<'_>,
-        automatic: Option<HostClaim<'_>>,
+        candidate: &HostCandidate<'_>,
+        automatic: Option<HostCandidate<'_>>,
     ) -> Result<(), HostRefusal> {
-        let automatic = automatic.filter(|automatic| automatic.function != claim.function);
+        let automatic = automatic.filter(|automatic| automatic.function != candidate.function);
         match self.owners.get(host) {
-            Some(owner) if owner == claim.function => return Ok(()),
-            Some(owner) => return Err(HostRefusal::OlderClaim(owner.clone())),
+            Some(owner) if owner == candidate.function => return Ok(()),
+            Some(owner) => return Err(HostRefusal::OlderOwner(owner.clone())),
             None => {}
         }
 
         if let Some(automatic) = automatic {
             // An old workload can add a name at any time, so its age proves nothing to other tenants.
-            if automatic.function.namespace != claim.function.namespace {
+            if automatic.function.namespace != candidate.function.namespace {
                 return Err(HostRefusal::OtherNamespace(automatic.function.clone()));
             }
-            if automatic.created < claim.created {
+            if automatic.created < candidate.created {
                 return Err(HostRefusal::AutomaticName(automatic.function.clone()));
             }
 
-            let refusal = HostRefusal::Listed(claim.function.clone());
+            let refusal = HostRefusal::Listed(candidate.function.clone());
             self.refuse(host, automatic.function, &refusal);
         }
 
-        self.owners.insert(host.to_owned(), claim.function.clone());
+        self.owners
+            .insert(host.to_owned(), candidate.function.clone());
         Ok(())
     }
 

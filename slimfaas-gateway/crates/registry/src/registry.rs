@@ -66,7 +66,7 @@ struct Entries {
     caller_pairs: Arc<AtomicU32>,
     allocation: Allocation,
     /// The functions that list host names, or have lost an automatic one.
-    claimants: BTreeSet<FunctionId>,
+    host_candidates: BTreeSet<FunctionId>,
     /// The end of each cordon's lease.
     cordon_expiries: BTreeMap<FunctionId, Instant>,
 }
@@ -428,7 +428,7 @@ impl Entries {
                 if entry.report == report {
                     return;
                 }
-                if entry.report.host_claim() != report.host_claim()
+                if entry.report.host_candidate() != report.host_candidate()
                     || entry.report.spec.has_routes != report.spec.has_routes
                 {
                     change.affects_hosts = true;
@@ -460,9 +460,9 @@ impl Entries {
             }
         };
 
-        // `assign_hosts` removes former claimants, after it has cleared their problems.
+        // `assign_hosts` removes former candidates, after it has cleared their problems.
         if entry.lists_hosts() {
-            self.claimants.insert(entry.report.id.clone());
+            self.host_candidates.insert(entry.report.id.clone());
         }
 
         let function = entry.build_function(&mut change.retired);
@@ -478,24 +478,25 @@ impl Entries {
         }
     }
 
-    /// Assigns each host name to one of the functions that claim it. Rebuilds the functions whose
+    /// Assigns each host name to one of the functions that list it. Rebuilds the functions whose
     /// host conflicts change, adds them to `view` and `change`, and returns their ids.
     fn assign_hosts(&mut self, view: &mut View, change: &mut ViewChange) -> Vec<FunctionId> {
-        let claims = self
-            .claimants
+        let candidates = self
+            .host_candidates
             .iter()
             .filter_map(|id| self.functions.get(id))
-            .map(|entry| entry.report.host_claim())
+            .map(|entry| entry.report.host_candidate())
             .collect();
-        let mut assignment = hosts::assign(view.host_rules(), claims, |labels| {
+        let mut assignment = hosts::assign(view.host_rules(), candidates, |labels| {
             let function = view.find_by_labels(labels)?;
-            Some(self.functions.get(&function.id)?.report.host_claim())
+            Some(self.functions.get(&function.id)?.report.host_candidate())
         });
         view.host_owners = Arc::new(assignment.owners);
-        self.claimants.extend(assignment.problems.keys().cloned());
+        self.host_candidates
+            .extend(assignment.problems.keys().cloned());
 
         let mut rebuilt_ids = Vec::new();
-        for id in &self.claimants {
+        for id in &self.host_candidates {
             let problems = assignment.problems.remove(id).unwrap_or_default();
             if let Some(entry) = self.functions.get_mut(id)
                 && entry.host_problems != problems
@@ -508,8 +509,8 @@ impl Entries {
             }
         }
 
-        // Former claimants were kept until here, so that their problems are cleared.
-        self.claimants.retain(|id| {
+        // Former candidates were kept until here, so that their problems are cleared.
+        self.host_candidates.retain(|id| {
             let entry = self.functions.get(id);
             entry.is_some_and(|entry| entry.lists_hosts() || !entry.host_problems.is_empty())
         });
@@ -556,7 +557,12 @@ mod tests {
     }
 
     /// Reports a function that lists `hosts`, and returns those whose host problems change.
-    fn claim(registry: &Registry, name: &str, created: i64, hosts: &[&str]) -> Vec<FunctionId> {
+    fn put_with_hosts(
+        registry: &Registry,
+        name: &str,
+        created: i64,
+        hosts: &[&str],
+    ) -> Vec<FunctionId> {
         let mut spec = FunctionSpec::default();
         spec.web.hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
         let report = FunctionReport {
@@ -583,28 +589,28 @@ mod tests {
         };
         let registry = Registry::with_hosts("own", rules);
 
-        assert_eq!(claim(&registry, "blog", 2, &[HOST]), []);
+        assert_eq!(put_with_hosts(&registry, "blog", 2, &[HOST]), []);
         assert_eq!(owner(&registry), Some(id("blog")));
 
-        assert_eq!(claim(&registry, "shop", 1, &[HOST]), [id("blog")]);
+        assert_eq!(put_with_hosts(&registry, "shop", 1, &[HOST]), [id("blog")]);
         assert_eq!(owner(&registry), Some(id("shop")));
         assert_eq!(problems(&registry, "blog"), 1);
         assert_eq!(problems(&registry, "shop"), 0);
 
         for created in [3, 1] {
-            claim(&registry, "www", created, &[]);
+            put_with_hosts(&registry, "www", created, &[]);
             assert_eq!(owner(&registry), Some(id("shop")));
             assert_eq!(problems(&registry, "shop"), 0);
             assert_eq!(problems(&registry, "www"), 1);
         }
 
-        claim(&registry, "www", 0, &[]);
+        put_with_hosts(&registry, "www", 0, &[]);
         assert_eq!(owner(&registry), Some(id("www")));
         assert_eq!(problems(&registry, "shop"), 1);
         assert_eq!(problems(&registry, "www"), 0);
 
         registry.remove(&id("www"));
-        claim(&registry, "shop", 1, &[]);
+        put_with_hosts(&registry, "shop", 1, &[]);
         assert_eq!(owner(&registry), Some(id("blog")));
         assert_eq!(problems(&registry, "blog"), 0);
         assert_eq!(problems(&registry, "shop"), 0);
@@ -622,8 +628,8 @@ mod tests {
         let registry = Registry::with_hosts("own", rules);
         let other = FunctionId::new("b", "a");
         registry.put(report(other.clone(), 0));
-        claim(&registry, "blog", 1, &[HOST]);
-        claim(&registry, "www", 0, &[]);
+        put_with_hosts(&registry, "blog", 1, &[HOST]);
+        put_with_hosts(&registry, "www", 0, &[]);
 
         for name in ["www", "a.b"] {
             let mut member = report(id(name), 0);

@@ -20,7 +20,7 @@ use slimfaas_registry::usage::Usage;
 use slimfaas_registry::view::Function;
 
 use crate::changes::ScalerRole;
-use crate::decide::{self, ClaimKind, Decision, Dependents, Reason, ScaleInput};
+use crate::decide::{self, Decision, Dependents, MotiveKind, Reason, ScaleInput};
 use crate::depends::{self, Blocker, BlockerKind, DependencyGraph, OwnActivity};
 use crate::group::{self, GroupMember, WakeProgress};
 use crate::input::{self, Moment, TrackedFunction};
@@ -313,14 +313,14 @@ impl ScaleAgenda {
         let mut decision = decide::decide(&input);
         self.complete_decision(id, &input, &mut decision, now, orchestrator);
 
-        let claim = match decision.reason {
-            Reason::FailedRollout | Reason::UnknownConnections => Some(ClaimKind::Keep),
+        let motive = match decision.reason {
+            Reason::FailedRollout | Reason::UnknownConnections => Some(MotiveKind::Keep),
             Reason::Idle | Reason::SleepRequested if is_draining(&function) => {
-                Some(ClaimKind::Keep)
+                Some(MotiveKind::Keep)
             }
             _ => None,
         };
-        self.set_claim_on_dependencies(id, claim);
+        self.set_motive_for_dependencies(id, motive);
         Some((function, decision))
     }
 
@@ -349,7 +349,7 @@ impl ScaleAgenda {
 
         for (member, decision) in members.iter().zip(&mut outcome.decisions) {
             self.complete_decision(member.id, &member.input, decision, now, orchestrator);
-            self.set_claim_on_dependencies(member.id, outcome.claim_on_dependencies);
+            self.set_motive_for_dependencies(member.id, outcome.motive_for_dependencies);
         }
         functions.into_iter().zip(outcome.decisions).collect()
     }
@@ -390,7 +390,7 @@ impl ScaleAgenda {
 
         let mut input = self.functions.input(function, &usage, now)?;
         input.dependents = self.dependents(id, now)?;
-        input.lingering_dependent = self.claiming_dependent(id, ClaimKind::Keep);
+        input.lingering_dependent = self.dependent_with_motive(id, MotiveKind::Keep);
         input.blocked_by = self.blocker(id, orchestrator);
 
         let tracked = self.functions.by_id.get_mut(id)?;
@@ -466,24 +466,24 @@ impl ScaleAgenda {
     }
 
     /// Records what a function asks of its dependencies, and decides for them again if that is new.
-    fn set_claim_on_dependencies(&mut self, id: &FunctionId, claim: Option<ClaimKind>) {
+    fn set_motive_for_dependencies(&mut self, id: &FunctionId, motive: Option<MotiveKind>) {
         if let Some(tracked) = self.functions.by_id.get_mut(id)
-            && tracked.claim_on_dependencies != claim
+            && tracked.motive_for_dependencies != motive
         {
-            tracked.claim_on_dependencies = claim;
+            tracked.motive_for_dependencies = motive;
             self.due
                 .extend(self.graph.dependencies(id).into_iter().cloned());
         }
     }
 
-    /// Returns a dependent outside of the function's group that has this claim on its dependencies.
-    fn claiming_dependent(&self, id: &FunctionId, kind: ClaimKind) -> Option<FunctionId> {
+    /// Returns a dependent outside of the function's group with this motive for its dependencies.
+    fn dependent_with_motive(&self, id: &FunctionId, kind: MotiveKind) -> Option<FunctionId> {
         let dependents = self.graph.dependents(id).into_iter();
-        let claiming = dependents
+        let dependent = dependents
             .filter_map(|dependent| self.functions.by_id.get(dependent))
-            .filter(|tracked| tracked.claim_on_dependencies == Some(kind))
+            .filter(|tracked| tracked.motive_for_dependencies == Some(kind))
             .find(|tracked| !self.functions.share_group(id, &tracked.function.id))?;
-        Some(claiming.function.id.clone())
+        Some(dependent.function.id.clone())
     }
 
     /// Amends `decision` to hold the requests of a function with replicas while a direct or
@@ -574,7 +574,7 @@ impl ScaleAgenda {
     }
 
     fn dependents(&mut self, id: &FunctionId, now: Moment) -> Option<Dependents> {
-        let in_used_group = self.claiming_dependent(id, ClaimKind::Start);
+        let in_used_group = self.dependent_with_motive(id, MotiveKind::Start);
 
         let functions = &mut self.functions;
         let mut activity = self.graph.dependent_activity(id, |dependent| {

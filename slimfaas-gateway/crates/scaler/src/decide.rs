@@ -111,25 +111,25 @@ pub(crate) enum StayUp {
 
 /// A reason for a function to be up, which extends to its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Claim {
-    pub kind: ClaimKind,
+pub(crate) struct Motive {
+    pub kind: MotiveKind,
     pub reason: Reason,
-    /// Time for which the claim holds without further calls.
+    /// Time for which the motive holds without further calls.
     pub lasts: Duration,
 }
 
-/// The effect of a [`Claim`], the weaker one first.
+/// The effect of a [`Motive`], the weaker one first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ClaimKind {
+pub(crate) enum MotiveKind {
     /// Replicas that run are kept.
     Keep,
     /// Replicas are started too.
     Start,
 }
 
-impl Claim {
+impl Motive {
     fn keep(reason: Reason, lasts: Duration) -> Self {
-        let kind = ClaimKind::Keep;
+        let kind = MotiveKind::Keep;
         Self {
             kind,
             reason,
@@ -138,7 +138,7 @@ impl Claim {
     }
 
     fn start(reason: Reason, lasts: Duration) -> Self {
-        let kind = ClaimKind::Start;
+        let kind = MotiveKind::Start;
         Self {
             kind,
             reason,
@@ -150,8 +150,8 @@ impl Claim {
 /// The use of a group, as it applies to one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GroupClock {
-    /// The strongest claim of any member.
-    pub claim: Option<Claim>,
+    /// The strongest motive of any member.
+    pub motive: Option<Motive>,
     /// Time since any member was last used.
     pub unused_for: Duration,
 }
@@ -319,7 +319,7 @@ fn apply_stay_up(input: &ScaleInput<'_>, target: &mut Target) {
 
 /// Adds a replica to a needed function whose frozen pods do not come back. Kubernetes still counts
 /// them, so the function would be less available than one that starts from zero.
-fn surge_for_lost_pods(input: &ScaleInput<'_>, need: Option<&Claim>, target: &mut Target) {
+fn surge_for_lost_pods(input: &ScaleInput<'_>, need: Option<&Motive>, target: &mut Target) {
     let workload = &input.workload;
     // An autoscaler would remove the replica.
     if workload.lost_pods == 0 || !workload.can_surge || input.autoscaler.is_some() {
@@ -354,7 +354,7 @@ fn surge_for_starved_pod(
 }
 
 /// Returns the replicas that the function's use calls for.
-fn target_by_use(input: &ScaleInput<'_>, need: Option<&Claim>) -> Target {
+fn target_by_use(input: &ScaleInput<'_>, need: Option<&Motive>) -> Target {
     if let Some(target) = target_by_autoscaler(input, need) {
         return target;
     }
@@ -368,10 +368,10 @@ fn target_by_use(input: &ScaleInput<'_>, need: Option<&Claim>) -> Target {
     }
 
     if input.replicas_requested > 0
-        && let Some(claim) = input.reason_not_to_stop()
+        && let Some(motive) = input.reason_not_to_stop()
     {
         let replicas = input.replicas_requested.max(input.replicas_min());
-        return Target::lasting(replicas, claim.reason, claim.lasts);
+        return Target::lasting(replicas, motive.reason, motive.lasts);
     }
 
     input
@@ -381,7 +381,7 @@ fn target_by_use(input: &ScaleInput<'_>, need: Option<&Claim>) -> Target {
 
 /// Keeps the replicas that an external autoscaler has set. Returns `None` if the gateway decides:
 /// without an autoscaler, and for the steps from and to zero.
-fn target_by_autoscaler(input: &ScaleInput<'_>, need: Option<&Claim>) -> Option<Target> {
+fn target_by_autoscaler(input: &ScaleInput<'_>, need: Option<&Motive>) -> Option<Target> {
     let autoscaler = input.autoscaler?;
     let requested = input.replicas_requested;
     if requested == 0 {
@@ -396,7 +396,7 @@ fn target_by_autoscaler(input: &ScaleInput<'_>, need: Option<&Claim>) -> Option<
 }
 
 /// Returns the replicas of a needed function that no external autoscaler controls.
-fn target_when_needed(input: &ScaleInput<'_>, need: &Claim) -> Target {
+fn target_when_needed(input: &ScaleInput<'_>, need: &Motive) -> Target {
     let requested = input.replicas_requested;
     let floor = input.floor();
     let by_triggers = input.triggers.unwrap_or(0);
@@ -419,7 +419,7 @@ fn target_when_needed(input: &ScaleInput<'_>, need: &Claim) -> Target {
 }
 
 /// Returns the replicas of a needed function that scales by demand or by triggers.
-fn target_by_load(input: &ScaleInput<'_>, need: &Claim) -> Target {
+fn target_by_load(input: &ScaleInput<'_>, need: &Motive) -> Target {
     let requested = input.replicas_requested;
     let by_triggers = input.triggers.unwrap_or(0);
 
@@ -442,7 +442,7 @@ fn target_by_load(input: &ScaleInput<'_>, need: &Claim) -> Target {
 /// Returns the demand rule's replicas within the function's other rules, with its measurements.
 fn demand_recommendation(
     input: &ScaleInput<'_>,
-    need: Option<&Claim>,
+    need: Option<&Motive>,
 ) -> Option<(u32, DemandSummary)> {
     let demand = input.demand?;
     let replicas = match need {
@@ -455,7 +455,7 @@ fn demand_recommendation(
 /// Returns whether the scaler must learn of the next call at once.
 fn must_notice_call(
     input: &ScaleInput<'_>,
-    need: Option<&Claim>,
+    need: Option<&Motive>,
     target: &Target,
     may_freeze: MayFreeze,
 ) -> bool {
@@ -589,7 +589,7 @@ pub(crate) fn recheck_on_own_activity(input: &ScaleInput<'_>, decision: &mut Dec
 
 /// Returns a member's own reason to be up. Its minimum of replicas is none, and neither is a
 /// conflict: the rest of its group sleeps without it.
-pub(crate) fn own_claim(input: &ScaleInput<'_>) -> Option<Claim> {
+pub(crate) fn own_motive(input: &ScaleInput<'_>) -> Option<Motive> {
     if input.is_left_stopped() {
         return None;
     }
@@ -600,7 +600,7 @@ pub(crate) fn own_claim(input: &ScaleInput<'_>) -> Option<Claim> {
     // One started member starts the others, also if the gateway that began the wake has failed.
     let timeout = input.idle_timeout();
     if let Some(lasts) = input.since_start.and_then(|age| remaining(timeout, age)) {
-        return Some(Claim::start(Reason::RecentStart, lasts));
+        return Some(Motive::start(Reason::RecentStart, lasts));
     }
 
     // A member that has to run would wait for ever for a dependency that sleeps with the group.
@@ -611,29 +611,29 @@ pub(crate) fn own_claim(input: &ScaleInput<'_>) -> Option<Claim> {
         && blocker.kind == BlockerKind::Function
     {
         let reason = Reason::BlockedByDependency(blocker.clone());
-        return Some(Claim::start(reason, KEEP_RECHECK));
+        return Some(Motive::start(reason, KEEP_RECHECK));
     }
 
     let is_triggered = input.triggers_above_minimum().is_some();
     if input.replicas_requested == 0 {
         if is_triggered {
-            return Some(Claim::start(Reason::Triggers, KEEP_RECHECK));
+            return Some(Motive::start(Reason::Triggers, KEEP_RECHECK));
         }
         return None;
     }
     if is_triggered {
-        return Some(Claim::keep(Reason::Triggers, KEEP_RECHECK));
+        return Some(Motive::keep(Reason::Triggers, KEEP_RECHECK));
     }
     // A member lacks a Service only if nothing could wake its group, and resume its CronJobs.
     if matches!(
         input.stay_up,
         Some(StayUp::SwitchBlocked | StayUp::NoService)
     ) {
-        return Some(Claim::keep(Reason::ServiceObstacle, KEEP_RECHECK));
+        return Some(Motive::keep(Reason::ServiceObstacle, KEEP_RECHECK));
     }
     input
         .own_reason_not_to_stop()
-        .or_else(|| input.claim_of_new_replicas())
+        .or_else(|| input.motive_of_new_replicas())
 }
 
 /// Returns the rest of a period after `elapsed`, or `None` if it is over.
@@ -816,38 +816,38 @@ impl ScaleInput<'_> {
     }
 
     /// Returns the reason why the function or its group is needed, if there is one.
-    fn need(&self) -> Option<Claim> {
+    fn need(&self) -> Option<Motive> {
         let own = self.own_need();
         if self.needed_now().is_some() || !self.starts_with_group() {
             return own;
         }
-        self.group_claim(ClaimKind::Start).or(own)
+        self.group_motive(MotiveKind::Start).or(own)
     }
 
-    fn group_claim(&self, kind: ClaimKind) -> Option<Claim> {
-        let claim = self.group.as_ref()?.claim.clone();
-        claim.filter(|claim| claim.kind == kind)
+    fn group_motive(&self, kind: MotiveKind) -> Option<Motive> {
+        let motive = self.group.as_ref()?.motive.clone();
+        motive.filter(|motive| motive.kind == kind)
     }
 
     /// Returns the most immediate reason why the function itself is needed.
-    fn own_need(&self) -> Option<Claim> {
+    fn own_need(&self) -> Option<Motive> {
         let timeout = self.idle_timeout();
         if let Some(reason) = self.needed_now() {
-            return Some(Claim::start(reason, timeout.max(BUSY_RECHECK_MIN)));
+            return Some(Motive::start(reason, timeout.max(BUSY_RECHECK_MIN)));
         }
 
         if let Some((age, reason)) = self.latest_use()
             && let Some(lasts) = remaining(timeout, age)
         {
-            return Some(Claim::start(reason, lasts));
+            return Some(Motive::start(reason, lasts));
         }
 
         if let Some(ExpectedCall::Now(lasts)) = self.expected_call {
-            return Some(Claim::start(Reason::ExpectedCall, lasts));
+            return Some(Motive::start(Reason::ExpectedCall, lasts));
         }
 
         self.pending_wake
-            .map(|lasts| Claim::start(Reason::RecentStart, lasts))
+            .map(|lasts| Motive::start(Reason::RecentStart, lasts))
     }
 
     fn needed_now(&self) -> Option<Reason> {
@@ -873,14 +873,14 @@ impl ScaleInput<'_> {
     }
 
     /// Returns why an unneeded function keeps running for now.
-    fn reason_not_to_stop(&self) -> Option<Claim> {
+    fn reason_not_to_stop(&self) -> Option<Motive> {
         let job = self.workload.running_job.clone();
         self.own_reason_not_to_stop()
-            .or_else(|| self.group_claim(ClaimKind::Keep))
-            .or(job.map(|job| Claim::keep(Reason::RunningJob(job), KEEP_RECHECK)))
+            .or_else(|| self.group_motive(MotiveKind::Keep))
+            .or(job.map(|job| Motive::keep(Reason::RunningJob(job), KEEP_RECHECK)))
     }
 
-    fn own_reason_not_to_stop(&self) -> Option<Claim> {
+    fn own_reason_not_to_stop(&self) -> Option<Motive> {
         let reason = if self.workload.rollout == Rollout::Failed {
             Reason::FailedRollout
         } else if self.has_unknown_connections {
@@ -888,27 +888,29 @@ impl ScaleInput<'_> {
         } else {
             Reason::DependentUp(self.lingering_dependent.clone()?)
         };
-        Some(Claim::keep(reason, KEEP_RECHECK))
+        Some(Motive::keep(reason, KEEP_RECHECK))
     }
 
     /// Gives replicas one inactivity timeout after their start, or after this gateway first saw
     /// them.
-    fn claim_of_new_replicas(&self) -> Option<Claim> {
+    fn motive_of_new_replicas(&self) -> Option<Motive> {
         // The function may have been called just before this gateway first saw it.
         if self.since_call.is_none()
             && let Some(left) = remaining(self.idle_timeout(), self.since_seen)
         {
-            return Some(Claim::keep(Reason::FoundRunning, left));
+            return Some(Motive::keep(Reason::FoundRunning, left));
         }
 
         self.grace
-            .map(|grace| Claim::keep(Reason::RecentStart, grace.left))
+            .map(|grace| Motive::keep(Reason::RecentStart, grace.left))
     }
 
     fn may_freeze(&self, reason: &Reason) -> MayFreeze {
         match reason {
             // The obstacle keeps the other members running, and they may call this one.
-            Reason::ServiceObstacle if self.group_claim(ClaimKind::Keep).is_some() => MayFreeze::No,
+            Reason::ServiceObstacle if self.group_motive(MotiveKind::Keep).is_some() => {
+                MayFreeze::No
+            }
             Reason::Frozen
             | Reason::ReplicasMin
             | Reason::ServiceObstacle
@@ -974,8 +976,8 @@ impl ScaleInput<'_> {
             return Target::indefinite(min, reason);
         }
 
-        match self.claim_of_new_replicas() {
-            Some(claim) => Target::lasting(requested, claim.reason, claim.lasts),
+        match self.motive_of_new_replicas() {
+            Some(motive) => Target::lasting(requested, motive.reason, motive.lasts),
             None => Target::indefinite(min, Reason::Idle),
         }
     }

@@ -1,6 +1,6 @@
 //! Decides for the members of a group together: one clock, one start, and one ordered stop. Pure.
 //!
-//! Each member has its own claim to be up, and the strongest one applies to all. Without any, the
+//! Each member has its own motive to be up, and the strongest one applies to all. Without any, the
 //! members stop in the order of `stop_order`. During a start, callers from outside wait for the
 //! members that `wake_progress` names.
 
@@ -20,7 +20,7 @@ use slimfaas_registry::decision::{Blocker, BlockerKind, GroupDecision, MemberRea
 use self::stop_order::{RunningMember, StopOrder};
 pub(crate) use self::wake_progress::{MemberReadiness, WakeProgress};
 use crate::decide::{
-    self, Claim, ClaimKind, Decision, GroupClock, KEEP_RECHECK, Reason, ScaleInput,
+    self, Decision, GroupClock, KEEP_RECHECK, Motive, MotiveKind, Reason, ScaleInput,
 };
 
 /// Interval at which a start is checked for a broken member and for its deadline.
@@ -65,19 +65,19 @@ pub(crate) struct GroupOutcome {
     /// The decision for each member, in their order.
     pub decisions: Vec<Decision>,
     /// The effect on the members' dependencies outside of the group.
-    pub claim_on_dependencies: Option<ClaimKind>,
+    pub motive_for_dependencies: Option<MotiveKind>,
 }
 
-/// A claim with the member that has it.
-struct MemberClaim {
+/// A motive with the member that has it.
+struct MemberMotive {
     member: FunctionId,
-    claim: Claim,
+    motive: Motive,
 }
 
-impl MemberClaim {
-    /// Returns the claim as it applies to `member`.
-    fn seen_by(&self, member: &FunctionId) -> Claim {
-        let own_reason = &self.claim.reason;
+impl MemberMotive {
+    /// Returns the motive as it applies to `member`.
+    fn seen_by(&self, member: &FunctionId) -> Motive {
+        let own_reason = &self.motive.reason;
 
         // These reasons report no use. They are passed on unchanged, so that no member is thawed.
         let is_assumed = matches!(own_reason, Reason::FoundRunning | Reason::NeverCalled);
@@ -88,9 +88,9 @@ impl MemberClaim {
         } else {
             Reason::MemberUp(self.member.clone())
         };
-        Claim {
+        Motive {
             reason,
-            ..self.claim
+            ..self.motive
         }
     }
 }
@@ -107,11 +107,11 @@ pub(crate) fn decide(
         .map(|member| decide::decide(&member.input))
         .collect();
 
-    let kind = strongest.as_ref().map(|strongest| strongest.claim.kind);
+    let kind = strongest.as_ref().map(|strongest| strongest.motive.kind);
     let is_up = match kind {
-        Some(ClaimKind::Start) => true,
+        Some(MotiveKind::Start) => true,
         // A reason not to stop does not end a sleep that has begun.
-        Some(ClaimKind::Keep) => !members
+        Some(MotiveKind::Keep) => !members
             .iter()
             .any(|member| member.is_stopped() || member.is_frozen()),
         None => false,
@@ -132,7 +132,7 @@ pub(crate) fn decide(
         progress.reset();
         order_stop(members, &mut decisions)
     };
-    let claim_on_dependencies = claim_on_dependencies(members, group.phase, kind);
+    let motive_for_dependencies = motive_for_dependencies(members, group.phase, kind);
 
     let group = Arc::new(group);
     for decision in &mut decisions {
@@ -143,19 +143,19 @@ pub(crate) fn decide(
         if group.phase == GroupPhase::Starting {
             decision.recheck_within(Some(START_RECHECK));
         }
-        if kind != Some(ClaimKind::Start) {
+        if kind != Some(MotiveKind::Start) {
             decision.awaits_call = true;
         }
     }
 
     GroupOutcome {
         decisions,
-        claim_on_dependencies,
+        motive_for_dependencies,
     }
 }
 
-/// Gives each member the strongest claim and the latest use of any, and returns that claim.
-fn share_clock(members: &mut [GroupMember<'_>]) -> Option<MemberClaim> {
+/// Gives each member the strongest motive and the latest use of any, and returns that motive.
+fn share_clock(members: &mut [GroupMember<'_>]) -> Option<MemberMotive> {
     // The rejected calls of a paused member are no use of its group.
     let unused_for = members
         .iter()
@@ -165,25 +165,30 @@ fn share_clock(members: &mut [GroupMember<'_>]) -> Option<MemberClaim> {
     let strongest =
         members
             .iter()
-            .filter_map(own_claim)
-            .max_by_key(|MemberClaim { claim, .. }| {
+            .filter_map(own_motive)
+            .max_by_key(|MemberMotive { motive, .. }| {
                 // A start follows from a call, which is the better explanation while it lasts.
-                let is_cause = claim.reason != Reason::RecentStart;
-                (claim.kind, claim.reason.is_awaited(), is_cause, claim.lasts)
+                let is_cause = motive.reason != Reason::RecentStart;
+                (
+                    motive.kind,
+                    motive.reason.is_awaited(),
+                    is_cause,
+                    motive.lasts,
+                )
             });
 
     for member in members {
-        let claim = strongest
+        let motive = strongest
             .as_ref()
             .map(|strongest| strongest.seen_by(member.id));
-        member.input.group = Some(GroupClock { claim, unused_for });
+        member.input.group = Some(GroupClock { motive, unused_for });
     }
     strongest
 }
 
-fn own_claim(member: &GroupMember<'_>) -> Option<MemberClaim> {
-    Some(MemberClaim {
-        claim: decide::own_claim(&member.input)?,
+fn own_motive(member: &GroupMember<'_>) -> Option<MemberMotive> {
+    Some(MemberMotive {
+        motive: decide::own_motive(&member.input)?,
         member: member.id.clone(),
     })
 }
@@ -209,15 +214,15 @@ fn order_start(members: &[GroupMember<'_>], awaited: &[FunctionId], decisions: &
     }
 }
 
-fn describe_start(awaited: Vec<FunctionId>, strongest: Option<MemberClaim>) -> GroupDecision {
+fn describe_start(awaited: Vec<FunctionId>, strongest: Option<MemberMotive>) -> GroupDecision {
     let phase = if awaited.is_empty() {
         GroupPhase::Awake
     } else {
         GroupPhase::Starting
     };
-    let kept_up_by = strongest.map(|MemberClaim { member, claim }| MemberReason {
+    let kept_up_by = strongest.map(|MemberMotive { member, motive }| MemberReason {
         member,
-        reason: claim.reason,
+        reason: motive.reason,
     });
     GroupDecision {
         phase,
@@ -293,27 +298,27 @@ fn running_members<'a>(
     running
 }
 
-/// Returns what a group with the `strongest` claim asks of its dependencies. The claim of a
+/// Returns what a group with the `strongest` motive asks of its dependencies. The motive of a
 /// dependent is passed on in a weaker form, or groups that depend on each other would never sleep.
-fn claim_on_dependencies(
+fn motive_for_dependencies(
     members: &[GroupMember<'_>],
     phase: GroupPhase,
-    strongest: Option<ClaimKind>,
-) -> Option<ClaimKind> {
-    let is_needed = strongest == Some(ClaimKind::Start);
-    let own = members.iter().filter_map(claim_without_dependents).max();
+    strongest: Option<MotiveKind>,
+) -> Option<MotiveKind> {
+    let is_needed = strongest == Some(MotiveKind::Start);
+    let own = members.iter().filter_map(motive_without_dependents).max();
 
     match phase {
-        GroupPhase::Starting | GroupPhase::Awake if is_needed => own.or(Some(ClaimKind::Keep)),
+        GroupPhase::Starting | GroupPhase::Awake if is_needed => own.or(Some(MotiveKind::Keep)),
         GroupPhase::Starting | GroupPhase::Awake => own,
-        GroupPhase::Stopping => Some(ClaimKind::Keep),
+        GroupPhase::Stopping => Some(MotiveKind::Keep),
         GroupPhase::Asleep => None,
     }
 }
 
-fn claim_without_dependents(member: &GroupMember<'_>) -> Option<ClaimKind> {
+fn motive_without_dependents(member: &GroupMember<'_>) -> Option<MotiveKind> {
     let mut input = member.input.clone();
     input.dependents.waiting = None;
     input.lingering_dependent = None;
-    decide::own_claim(&input).map(|claim| claim.kind)
+    decide::own_motive(&input).map(|motive| motive.kind)
 }

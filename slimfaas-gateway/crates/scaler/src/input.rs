@@ -15,7 +15,7 @@ use slimfaas_registry::usage::Usage;
 use slimfaas_registry::view::Function;
 
 use crate::changes::ReplicaChanges;
-use crate::decide::{ClaimKind, Dependents, ScaleInput, ScheduleAges, StayUp};
+use crate::decide::{Dependents, MotiveKind, ScaleInput, ScheduleAges, StayUp};
 use crate::demand::Needed;
 use crate::depends::DependentActivity;
 use crate::forecast::CallForecast;
@@ -47,7 +47,7 @@ pub(crate) struct TrackedFunction {
     /// The inactivity timeout of the function's group, which replaces its own.
     pub(crate) group_timeout: Option<Duration>,
     /// The effect of the last decision on the function's dependencies, beyond that of its own use.
-    pub(crate) claim_on_dependencies: Option<ClaimKind>,
+    pub(crate) motive_for_dependencies: Option<MotiveKind>,
     /// Time at which an operator's request for sleep took effect.
     timeout_ended_at: Option<Tick>,
     rollout_ended_at: Option<Tick>,
@@ -103,7 +103,7 @@ impl TrackedFunction {
             lost_pods_max: 0,
             deadline: None,
             group_timeout: None,
-            claim_on_dependencies: None,
+            motive_for_dependencies: None,
             timeout_ended_at: None,
             rollout_ended_at: None,
             first_seen: now,

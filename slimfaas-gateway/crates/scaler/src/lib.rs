@@ -8,22 +8,22 @@
 //! function's usage, `depends`, `schedule`, `forecast`, `changes`, [`demand`] (fed by `tracker`)
 //! and [`triggers`] (fed by [`scraper`]). `group` combines the members of a group, and `agenda`
 //! selects the functions to decide for. [`Scaler`] publishes the decisions, and acts on them within
-//! its [`Authority`] and the backoff of `attempts`; `drain` precedes a scale-down. [`explain`]
+//! its [`Leadership`] and the backoff of `attempts`; `scale_down` drains pods first. [`explain`]
 //! describes the decisions to operators.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 mod agenda;
 mod attempts;
-mod authority;
 mod changes;
 pub mod decide;
 pub mod demand;
 mod depends;
-mod drain;
 pub mod explain;
 mod forecast;
 mod group;
 mod input;
+mod leadership;
+mod scale_down;
 mod schedule;
 pub mod scraper;
 mod tracker;
@@ -32,8 +32,8 @@ mod wake;
 mod worker;
 
 pub use agenda::dependency_problems;
-pub use authority::Authority;
-pub use drain::CordonPeers;
+pub use leadership::Leadership;
+pub use scale_down::CordonPeers;
 pub use slimfaas_registry::decision::BlockerKind;
 pub use wake::WakeHandle;
 pub use worker::{ScaleObserver, Scaler};

@@ -8,7 +8,6 @@ mod memory;
 pub mod reader;
 
 use std::collections::BTreeSet;
-use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +30,7 @@ use slimfaas_registry::pod::Pod;
 use slimfaas_registry::view::Function;
 use tokio::task::JoinSet;
 
-use crate::authority::Authority;
+use crate::leadership::Leadership;
 use crate::scraper::budget::{TriggerBudget, TriggerShare};
 use crate::scraper::fetch::{MetricsClient, MetricsFetchError, TIMEOUT};
 use crate::scraper::memory::{MetricsOrigin, TriggerError, TriggerMemory};
@@ -62,7 +61,7 @@ pub struct ScraperOptions {
 /// The worker that scrapes and evaluates the triggers of all functions.
 pub struct Scraper {
     registry: Arc<Registry>,
-    authority: Authority,
+    leadership: Leadership,
     wake: WakeHandle,
     options: ScraperOptions,
     client: MetricsClient,
@@ -120,7 +119,7 @@ impl Scraper {
     /// Creates the worker.
     pub fn new(
         registry: Arc<Registry>,
-        authority: Authority,
+        leadership: Leadership,
         wake: WakeHandle,
         options: ScraperOptions,
     ) -> Self {
@@ -128,7 +127,7 @@ impl Scraper {
         let budget = TriggerBudget::new(options.sample_bytes);
         Self {
             registry,
-            authority,
+            leadership,
             wake,
             options,
             client,
@@ -148,7 +147,7 @@ impl Scraper {
     }
 
     async fn run_until(self, mut stop: BoxFuture<'static, ()>) {
-        let mut authority = self.authority.clone();
+        let mut leadership = self.leadership.clone();
         let mut changes = self.registry.changes();
         let mut evaluators = Evaluators::default();
         let scraper = Arc::new(self);
@@ -156,7 +155,7 @@ impl Scraper {
         loop {
             // This precedes the read of the registry, so that no later change is missed.
             changes.mark_unchanged();
-            if authority.is_leader() {
+            if leadership.is_leader() {
                 scraper.start_evaluators(&mut evaluators);
             } else if !evaluators.functions.is_empty() {
                 scraper.stop_evaluators(&mut evaluators).await;
@@ -166,7 +165,7 @@ impl Scraper {
             tokio::select! {
                 biased; // a stream of changes must not delay the shutdown
                 () = &mut stop => return,
-                () = authority.changed() => {}
+                () = leadership.changed() => {}
                 Some(task_result) = evaluators.tasks.join_next() => {
                     if let Some(id) = workers::unless_panicked(task_result) {
                         evaluators.remove(&id);

@@ -19,12 +19,12 @@ use tracing::{debug, error, info, warn};
 
 use crate::agenda::ScaleAgenda;
 use crate::attempts::{ScaleAttempts, ScaleStep};
-use crate::authority::Authority;
 use crate::decide::{Decision, Reason};
 use crate::depends::{Blocker, BlockerKind};
-use crate::drain::{CordonPeers, ScaleDown};
 use crate::explain;
 use crate::input::Moment;
+use crate::leadership::Leadership;
+use crate::scale_down::{CordonPeers, ScaleDown};
 use crate::wake::WakeHandle;
 
 /// Minimum interval between two passes when the first had nothing to do, so that a burst of calls
@@ -65,7 +65,7 @@ pub struct Scaler {
     orchestrator: Arc<dyn Orchestrator>,
     observer: Arc<dyn ScaleObserver>,
     wake: WakeHandle,
-    authority: Authority,
+    leadership: Leadership,
     wall_clock: Box<dyn Fn() -> DateTime<Utc> + Send + Sync>,
     agenda: ScaleAgenda,
     attempts: ScaleAttempts,
@@ -108,7 +108,7 @@ impl Scaler {
         registry: Arc<Registry>,
         orchestrator: Arc<dyn Orchestrator>,
         observer: Arc<dyn ScaleObserver>,
-        authority: Authority,
+        leadership: Leadership,
         wake: WakeHandle,
         awake_when_never_called: bool,
     ) -> Self {
@@ -118,7 +118,7 @@ impl Scaler {
             orchestrator,
             observer,
             wake,
-            authority,
+            leadership,
             wall_clock: Box::new(clock::utc),
             agenda: ScaleAgenda::new(awake_when_never_called),
             attempts: ScaleAttempts::default(),
@@ -200,7 +200,7 @@ impl Scaler {
             }
             _ = changes.changed() => Ok(NextPass::Debounced),
             () = self.wake.notified() => Ok(NextPass::Debounced),
-            () = self.authority.changed() => {
+            () = self.leadership.changed() => {
                 self.agenda.recheck_all();
                 Ok(NextPass::Debounced)
             }
@@ -218,7 +218,7 @@ impl Scaler {
             let decisions = self.decide_and_act(now);
 
             self.observer
-                .explained(&decisions, self.authority.is_leader());
+                .explained(&decisions, self.leadership.is_leader());
             let elapsed = clock::now().duration_since(now);
             self.observer.passed(decisions.len(), elapsed);
 
@@ -240,7 +240,7 @@ impl Scaler {
 
         let mut decisions = self.agenda.decide(moment, &*self.orchestrator);
         for (function, decision) in &mut decisions {
-            let role = self.authority.role();
+            let role = self.leadership.role();
             self.agenda
                 .record_decision(function, decision, role, Tick::of(now));
             self.publish(function, decision, now);
@@ -315,7 +315,7 @@ impl Scaler {
 
         if let Some(wanted) = self.scale_downs.get(&function.id) {
             let from = function.replicas_requested;
-            let may_scale = self.authority.allows(from, decision);
+            let may_scale = self.leadership.allows(from, decision);
             wanted.send_replace(if may_scale { decision.replicas } else { from });
         }
 
@@ -335,7 +335,7 @@ impl Scaler {
 
     fn next_step(&self, function: &Function, decision: &Decision, now: Instant) -> ScaleStep {
         let from = function.replicas_requested;
-        if decision.replicas == from || !self.authority.allows(from, decision) {
+        if decision.replicas == from || !self.leadership.allows(from, decision) {
             return ScaleStep::Wait;
         }
         if let Some(conflict) = &decision.conflict

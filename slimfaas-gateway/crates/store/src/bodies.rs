@@ -222,7 +222,7 @@ impl Bodies {
     async fn hand_over_within(&self, limit: Duration) {
         let handed_over = maintenance::hand_over(&self.0);
         if tokio::time::timeout(limit, handed_over).await.is_err() {
-            tracing::warn!("handover timeout exceeded; some peers lack bodies of queued requests");
+            tracing::warn!("timed out copying bodies; some peers lack bodies of queued requests");
         }
     }
 

@@ -47,7 +47,7 @@ const TABLE: &[(&str, Route, [&str; CALLERS.len()])] = &[
     ("closed",  Pod,     [NO,        NO,      NO,       NO,       NO,      NO,      "200",   NO]),
 ];
 
-/// Checks every cell and reports all mismatches. `forwarded` is the origin that the requests claim
+/// Checks every cell and reports all mismatches. `forwarded` is the origin that the requests state
 /// in their headers.
 pub(super) fn check(topology: &mut Topology, forwarded: &str) -> Result<()> {
     let mut wrong = Vec::new();

@@ -201,13 +201,13 @@ fn private_events_and_paths_get_404() -> Result<()> {
         "/publish-event/reload/admin",
         "/publish-event/reload/x/..%2fADMIN/",
     ] {
-        for claim in [
+        for forged in [
             "",
             "X-Forwarded-For: 127.0.0.1\r\n",
             "X-SlimFaas-Job: j\r\nX-SlimFaas-Job-Signature: s\r\n",
         ] {
             assert_eq!(
-                publish(&gateway, target, claim, b"")?.without_date(),
+                publish(&gateway, target, forged, b"")?.without_date(),
                 absent.without_date(),
                 "{target}"
             );

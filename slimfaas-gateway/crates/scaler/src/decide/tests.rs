@@ -810,8 +810,8 @@ fn a_reason_not_to_stop_keeps_the_present_replicas() {
             let input = function(0, 1).requested(requested).with(reason);
             assert_eq!(decide(&input).replicas, requested, "{input:?}");
 
-            let claim = own_claim(&input).map(|claim| claim.kind);
-            assert_ne!(claim, Some(ClaimKind::Start), "{input:?}");
+            let motive = own_motive(&input).map(|motive| motive.kind);
+            assert_ne!(motive, Some(MotiveKind::Start), "{input:?}");
         }
     }
 }
@@ -832,11 +832,11 @@ fn a_group_that_could_not_be_woken_neither_sleeps_nor_freezes() {
         let mut input = freezable().running(1);
         input.stay_up = Some(stay_up);
 
-        let claim = own_claim(&input).expect("a claim");
-        assert_eq!(claim.kind, ClaimKind::Keep);
+        let motive = own_motive(&input).expect("a motive");
+        assert_eq!(motive.kind, MotiveKind::Keep);
 
         input.group = Some(GroupClock {
-            claim: Some(claim),
+            motive: Some(motive),
             unused_for: input.unused_for(),
         });
         assert_eq!(decide(&input).may_freeze, MayFreeze::No);

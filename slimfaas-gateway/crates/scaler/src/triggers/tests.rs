@@ -422,8 +422,8 @@ fn a_pod_cannot_pose_as_another() {
 
     let actual = parse("x{instance='b',exported_instance='a'}").unwrap();
     assert_eq!(evaluate(&actual, &samples, secs(1), secs(5)), Ok(1.0));
-    let claimed = parse("x{instance='a'}").unwrap();
-    assert_eq!(evaluate(&claimed, &samples, secs(1), secs(5)), missing("x"));
+    let spoofed = parse("x{instance='a'}").unwrap();
+    assert_eq!(evaluate(&spoofed, &samples, secs(1), secs(5)), missing("x"));
 }
 
 const fn trigger(metric_type: MetricType, value: Option<f64>, threshold: f64) -> TriggerReading {

@@ -222,7 +222,7 @@ fn start_with_fault(
         registry,
         Arc::<MemoryOrchestrator>::clone(&orchestrator),
         observer,
-        Authority::sole(),
+        Leadership::sole(),
         WakeHandle::default(),
         false,
     );

@@ -99,7 +99,7 @@ pub(super) async fn obtain(
         }
 
         if !shared.is_incoming(id)
-            && let Some(_claim) = Claim::on(shared, id)
+            && let Some(_guard) = FetchGuard::acquire(shared, id)
         {
             return fetch(shared, id, file).await;
         }
@@ -108,15 +108,15 @@ pub(super) async fn obtain(
     }
 }
 
-/// An exclusive claim on fetching a body, released on drop.
-pub(super) struct Claim<'a> {
+/// The exclusive right to fetch a body, released on drop.
+pub(super) struct FetchGuard<'a> {
     shared: &'a BodiesShared,
     id: RequestId,
 }
 
-impl<'a> Claim<'a> {
-    pub(super) fn on(shared: &'a BodiesShared, id: RequestId) -> Option<Self> {
-        // The lock must be released first: dropping a claim takes it.
+impl<'a> FetchGuard<'a> {
+    pub(super) fn acquire(shared: &'a BodiesShared, id: RequestId) -> Option<Self> {
+        // The lock must be released first: dropping a guard takes it.
         let is_free = shared.fetching.lock().insert(id);
         if is_free {
             Some(Self { shared, id })
@@ -126,7 +126,7 @@ impl<'a> Claim<'a> {
     }
 }
 
-impl Drop for Claim<'_> {
+impl Drop for FetchGuard<'_> {
     fn drop(&mut self) {
         self.shared.fetching.lock().remove(&self.id);
         self.shared.transfer_finished.notify_waiters();

@@ -113,7 +113,7 @@ impl StoreInner {
             replaces: node.replaces.clone(),
             discards: node.discards,
             inherited: node.inherited.clone(),
-            // A node that is about to bootstrap claims a log, so that its peers wait for it.
+            // A node that is about to bootstrap reports a log, so that its peers wait for it.
             has_log: links.cluster() != UNSET || links.is_bootstrapping.load(Ordering::Acquire),
             version: applied.version,
             leader: role.leader.map(|leader| leader.to_string()),

@@ -15,7 +15,7 @@ use crate::wire::headers::STATE;
 pub(crate) enum PassiveReason {
     /// The owner has listed its path, for which a sleeping function counts as healthy.
     MonitoredPath,
-    /// Its user agent is listed. Any client can claim that for any path, such as the one that a
+    /// Its user agent is listed. Any client can send that for any path, such as the one that a
     /// proxy asks whether a user is signed in, so the gateway reports no success.
     MonitorAgent,
     /// It came by a Service from a client that needs the function's real response.

@@ -1,6 +1,6 @@
 //! Unreachable nodes and full disks.
 
-use crate::bodies::fetch::Claim;
+use crate::bodies::fetch::FetchGuard;
 use crate::bodies::wire::{WriteCall, WriteReply};
 use crate::bodies::{UPLOADS_MAX, UploadError};
 use crate::test_util::bodies::{BodiesCluster, content, id, until, upload};
@@ -100,16 +100,16 @@ async fn limits_the_number_of_uploads() {
 async fn fetches_a_body_once_at_a_time() {
     let cluster = BodiesCluster::of(&["a"]).await;
     let shared = &cluster.bodies("a").0;
-    let first = Claim::on(shared, id(1));
+    let first = FetchGuard::acquire(shared, id(1));
     assert!(first.is_some());
-    assert!(Claim::on(shared, id(1)).is_none());
+    assert!(FetchGuard::acquire(shared, id(1)).is_none());
     assert!(
-        Claim::on(shared, id(1)).is_none(),
-        "the rejected claim has not released the first one"
+        FetchGuard::acquire(shared, id(1)).is_none(),
+        "the rejected guard has not released the first one"
     );
 
     drop(first);
-    assert!(Claim::on(shared, id(1)).is_some());
+    assert!(FetchGuard::acquire(shared, id(1)).is_some());
 }
 
 #[tokio::test]

@@ -7,19 +7,19 @@ use crate::decide::Decision;
 
 /// The current role of this gateway among its peers.
 #[derive(Clone)]
-pub struct Authority {
+pub struct Leadership {
     leads: watch::Receiver<bool>,
     knows_all: watch::Receiver<bool>,
 }
 
-impl Authority {
+impl Leadership {
     /// Follows two signals: `leads` is true on one gateway at a time, and `knows_all` while every
     /// peer has reported its calls to this gateway.
     pub fn new(leads: watch::Receiver<bool>, knows_all: watch::Receiver<bool>) -> Self {
         Self { leads, knows_all }
     }
 
-    /// Returns the authority of a gateway without peers, which always leads.
+    /// Returns the leadership of a gateway without peers, which always leads.
     pub fn sole() -> Self {
         Self {
             leads: watch::Sender::new(true).subscribe(),
@@ -90,18 +90,18 @@ mod tests {
             ..Decision::default()
         };
         let gateways = [
-            ("sole", Authority::sole()),
-            ("leader", Authority::new(constant(true), constant(true))),
+            ("sole", Leadership::sole()),
+            ("leader", Leadership::new(constant(true), constant(true))),
             (
                 "blind leader",
-                Authority::new(constant(true), constant(false)),
+                Leadership::new(constant(true), constant(false)),
             ),
-            ("follower", Authority::new(constant(false), constant(true))),
+            ("follower", Leadership::new(constant(false), constant(true))),
         ];
 
         gateways
             .into_iter()
-            .filter(|(_, authority)| authority.allows(from, &decision))
+            .filter(|(_, leadership)| leadership.allows(from, &decision))
             .map(|(name, _)| name)
             .collect()
     }

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
-use crate::gateway::{claim_ports, loopback};
+use crate::gateway::{loopback, reserve_ports};
 use crate::process::{Scratch, Server, Signal};
 use crate::tools;
 
@@ -33,7 +33,7 @@ impl Collector {
 
     /// Like [`Self::start`], with this `tls` section in its receivers.
     pub fn start_with_tls(tls: Value) -> Result<Self> {
-        let first = claim_ports(2)?;
+        let first = reserve_ports(2)?;
         let mut collector = Self {
             grpc: loopback(first),
             http: loopback(first + 1),

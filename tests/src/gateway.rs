@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::http1 as client;
-pub use crate::ports::{claim_ports, loopback};
+pub use crate::ports::{loopback, reserve_ports};
 use crate::process::{Scratch, Server, Signal};
 use crate::{metrics, tools};
 
@@ -105,7 +105,7 @@ impl<'a> Fixed<'a> {
 
     /// Starts the gateway with additional listening ports.
     pub fn start_on(self, others: &[SocketAddr]) -> Result<Gateway> {
-        let address = loopback(claim_ports(1)?);
+        let address = loopback(reserve_ports(1)?);
         let addresses = std::iter::once(&address).chain(others);
         let ports: Vec<String> = addresses
             .map(|address| address.port().to_string())
@@ -152,8 +152,8 @@ struct LocalPorts {
 }
 
 impl LocalPorts {
-    fn claim(count: u16) -> Result<Self> {
-        let first = claim_ports(count)?;
+    fn reserve(count: u16) -> Result<Self> {
+        let first = reserve_ports(count)?;
         Ok(Self {
             entrypoint: first,
             http: first + 1,
@@ -199,7 +199,7 @@ impl Gateway {
         environment: &[(&str, &str)],
         ports: u16,
     ) -> Result<Self> {
-        let ports = LocalPorts::claim(ports)?;
+        let ports = LocalPorts::reserve(ports)?;
         let scratch = Scratch::new("local")?;
         let manifest_file = scratch.path().join("slimfaas.local.yaml");
         let overlay_file = scratch.path().join("ports.yaml");
@@ -220,7 +220,7 @@ impl Gateway {
     }
 
     fn start(mut command: Command, address: SocketAddr, scratch: Scratch) -> Result<Self> {
-        let dashboard = loopback(claim_ports(1)?);
+        let dashboard = loopback(reserve_ports(1)?);
         command.env("SlimFaas__Dashboard__Port", dashboard.port().to_string());
         if let Some(fast_path) = std::env::var_os(FAST_PATH) {
             command.env("SlimFaas__FastPath", fast_path);
@@ -430,7 +430,7 @@ fn clean_command(binary: &Path) -> Command {
 
 /// Starts the example function as a child of the test.
 pub fn start_example(name: &str) -> Result<(Server, Scratch)> {
-    let address = loopback(claim_ports(1)?);
+    let address = loopback(reserve_ports(1)?);
     let scratch = Scratch::new("example")?;
     let mut command = gateway_command()?;
     command.args(["example-function", "--name", name]);

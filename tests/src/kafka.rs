@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 pub use self::wire::RawRecord;
-use crate::gateway::{claim_ports, loopback};
+use crate::gateway::{loopback, reserve_ports};
 use crate::process::{Scratch, Server, Signal, run};
 use crate::{http1, metrics, tools};
 
@@ -51,7 +51,7 @@ impl Broker {
     /// Configures a broker and formats its storage, without starting it.
     pub fn prepare() -> Result<Self> {
         let binary = tools::find("kafka")?;
-        let first = claim_ports(3)?;
+        let first = reserve_ports(3)?;
         let [address, secure, controller] = [0, 1, 2].map(|offset| loopback(first + offset));
         let broker = Self {
             address,
@@ -312,7 +312,7 @@ pub struct Connector {
 impl Connector {
     /// Starts the connector. Each binding is a list of fields, such as `Topic=t FunctionName=f`.
     pub fn start(options: &[(&str, &str)], bindings: &[&str]) -> Result<Self> {
-        let address = loopback(claim_ports(1)?);
+        let address = loopback(reserve_ports(1)?);
         let scratch = Scratch::new("connector")?;
         let mut command = Command::new(tools::connector_binary()?);
         command

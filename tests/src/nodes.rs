@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 
-use crate::gateway::{Fixed, claim_ports, loopback};
+use crate::gateway::{Fixed, loopback, reserve_ports};
 use crate::process::Scratch;
 
 /// Peer key of the tests; it is not a secret.
@@ -21,7 +21,7 @@ impl PeerGroup {
         std::fs::write(scratch.path().join("key"), KEY)?;
         Ok(Self {
             dir: scratch.path().to_owned(),
-            first_port: claim_ports(3)?,
+            first_port: reserve_ports(3)?,
         })
     }
 

@@ -30,40 +30,40 @@ pub fn loopback(port: u16) -> SocketAddr {
 ///
 /// # Errors
 /// Fails if `count` exceeds 100, or if all blocks are locked.
-pub fn claim_ports(count: u16) -> Result<u16> {
+pub fn reserve_ports(count: u16) -> Result<u16> {
     static ALLOCATOR: Mutex<PortAllocator> = Mutex::new(PortAllocator::new());
     ALLOCATOR
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
-        .claim(count)
+        .reserve(count)
 }
 
 struct PortAllocator {
     locks: Vec<UnixDatagram>,
     /// Remaining ports of the block that was locked last.
-    unclaimed: Range<u16>,
+    unreserved: Range<u16>,
 }
 
 impl PortAllocator {
     const fn new() -> Self {
         Self {
             locks: Vec::new(),
-            unclaimed: 0..0,
+            unreserved: 0..0,
         }
     }
 
-    fn claim(&mut self, count: u16) -> Result<u16> {
+    fn reserve(&mut self, count: u16) -> Result<u16> {
         ensure!(
             count <= BLOCK_SIZE,
-            "cannot claim {count} consecutive ports; the maximum is {BLOCK_SIZE}"
+            "cannot reserve {count} consecutive ports; the maximum is {BLOCK_SIZE}"
         );
 
         loop {
-            if self.unclaimed.len() < usize::from(count) {
+            if self.unreserved.len() < usize::from(count) {
                 self.lock_block()?;
             }
-            let first = self.unclaimed.start;
-            self.unclaimed.start += count;
+            let first = self.unreserved.start;
+            self.unreserved.start += count;
             if (first..first + count).all(|port| try_bind(port).is_ok()) {
                 return Ok(first);
             }
@@ -80,7 +80,7 @@ impl PortAllocator {
             match UnixDatagram::bind_addr(&name) {
                 Ok(lock) => {
                     self.locks.push(lock);
-                    self.unclaimed = first..first + BLOCK_SIZE;
+                    self.unreserved = first..first + BLOCK_SIZE;
                     return Ok(());
                 }
                 Err(error) if error.kind() == ErrorKind::AddrInUse => {}
@@ -106,14 +106,14 @@ mod tests {
     #[test]
     fn independent_allocators_never_share_a_port() -> Result<()> {
         let mut allocators = [PortAllocator::new(), PortAllocator::new()];
-        let mut claimed = std::collections::BTreeSet::new();
+        let mut reserved = std::collections::BTreeSet::new();
 
         for count in [1, 24, 64, 64, BLOCK_SIZE] {
             for allocator in &mut allocators {
-                let first = allocator.claim(count)?;
+                let first = allocator.reserve(count)?;
                 for port in first..first + count {
                     assert!(PORTS.contains(&port));
-                    assert!(claimed.insert(port));
+                    assert!(reserved.insert(port));
                 }
             }
         }

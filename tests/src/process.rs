@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process};
 
-use crate::ports::{claim_ports, loopback};
+use crate::ports::{loopback, reserve_ports};
 
 /// Timeout for a server to accept connections. On saturated CPUs, a Kafka broker needs more than a
 /// minute.
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// # Errors
 /// When the machine has no free port.
 pub fn free_address() -> Result<SocketAddr> {
-    claim_ports(1).map(loopback)
+    reserve_ports(1).map(loopback)
 }
 
 /// A temporary directory, removed when dropped.

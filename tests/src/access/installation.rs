@@ -13,7 +13,7 @@ use super::call::{CallParts, PendingCall};
 use super::{Caller, Port, Role, Rules, Setting, Way};
 use crate::api_server::{self, ApiServer};
 use crate::backend::{Backend, Latch, Reply, Request, keep, ok};
-use crate::gateway::{Fixed, Gateway, claim_ports, loopback};
+use crate::gateway::{Fixed, Gateway, loopback, reserve_ports};
 use crate::http1::{Answer, Connection, wait_until};
 use crate::process::Scratch;
 
@@ -220,7 +220,7 @@ impl Installation {
         api.add_object("pods", replica("source", SOURCE, &source_backend));
         api.add_object("pods", replica("app", APP, &backend));
 
-        let first_service_port = claim_ports(2)?;
+        let first_service_port = reserve_ports(2)?;
         let service_ports = format!("{first_service_port}-{}", first_service_port + 1);
         add_services(&api, first_service_port, backend.address.port());
 
@@ -237,7 +237,7 @@ impl Installation {
             .set("SlimFaas__Orchestrator", "Kubernetes")
             .set("KUBECONFIG", file("kubeconfig").display())
             .set("SlimFaas__Namespace", "demo")
-            .set("SlimFaas__Peer__Port", claim_ports(1)?)
+            .set("SlimFaas__Peer__Port", reserve_ports(1)?)
             .set("SlimFaas__Store__Directory", file("store").display())
             .set("SlimFaas__AdminTokenFile", file("token").display())
             .set("SlimFaas__ViewerTokenFile", file("viewer").display())

@@ -1,7 +1,7 @@
 //! Synchronous calls.
 
 use anyhow::Result;
-use slimfaas_tests::gateway::{Fixed, claim_ports, loopback};
+use slimfaas_tests::gateway::{Fixed, loopback, reserve_ports};
 use slimfaas_tests::http1;
 
 use super::fixture::{ANY7, ANY7_ALLOWED, Fixture, NOT_FOUND, not_allowed};
@@ -138,7 +138,7 @@ fn only_reserved_headers_are_removed() -> Result<()> {
 
 #[test]
 fn a_function_that_cannot_be_reached_is_a_503() -> Result<()> {
-    let gateway = Fixed::at(loopback(claim_ports(1)?)).start()?;
+    let gateway = Fixed::at(loopback(reserve_ports(1)?)).start()?;
     // Differs: the 503 of SlimFaas (.NET) is empty; here it says why, and when to try again.
     let body = r#"{"detail":"no replica of the function accepts connections","status":503,"title":"Service Unavailable","type":"urn:slimfaas:problem:connect-failed"}"#;
     assert_eq!(

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use slimfaas_tests::gateway::{claim_ports, loopback};
+use slimfaas_tests::gateway::{loopback, reserve_ports};
 use slimfaas_tests::process::{Server, Signal};
 use slimfaas_tests::{metrics, tools};
 
@@ -77,7 +77,7 @@ pub(super) struct NodeAddresses {
 
 pub(super) fn on_loopback() -> Result<Vec<NodeAddresses>> {
     let addresses = |_| -> Result<NodeAddresses> {
-        let port = claim_ports(2)?;
+        let port = reserve_ports(2)?;
         let (address, peer) = (loopback(port), loopback(port + 1));
         Ok(NodeAddresses {
             address,

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use slimfaas_tests::api_server::{self, ApiServer};
 use slimfaas_tests::backend::{Backend, ok};
-use slimfaas_tests::gateway::claim_ports;
+use slimfaas_tests::gateway::reserve_ports;
 use slimfaas_tests::http1::{self, Answer, eventually};
 use slimfaas_tests::process::{Scratch, Server};
 use slimfaas_tests::{metrics, tools};
@@ -50,7 +50,7 @@ impl Cluster {
         api.add_object("pods", pod);
         let scratch = Scratch::new("gateways")?;
         std::fs::write(scratch.path().join("kubeconfig"), api.kubeconfig())?;
-        let http = claim_ports(2)?;
+        let http = reserve_ports(2)?;
         Ok(Self {
             api,
             scratch,

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use serde_json::json;
-use slimfaas_tests::gateway::{Fixed, claim_ports, loopback};
+use slimfaas_tests::gateway::{Fixed, loopback, reserve_ports};
 use slimfaas_tests::http1::Connection;
 use slimfaas_tests::process::{Scratch, Server};
 use slimfaas_tests::random::Random;
@@ -321,7 +321,7 @@ fn start_servers(dir: &Path) -> Result<Vec<(&'static str, Server)>> {
     let mut servers = Vec::new();
     let mut start =
         |name: &'static str, binary: &Path, arguments: &dyn Fn(u16, &mut Command)| -> Result<()> {
-            let port = claim_ports(1)?;
+            let port = reserve_ports(1)?;
             let mut command = Command::new(binary);
             arguments(port, &mut command);
             servers.push((

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use slimfaas_tests::backend::{Backend, ok};
-use slimfaas_tests::gateway::{Fixed, Gateway, claim_ports};
+use slimfaas_tests::gateway::{Fixed, Gateway, reserve_ports};
 use slimfaas_tests::http1::{self, eventually};
 use slimfaas_tests::process::{Scratch, run};
 use slimfaas_tests::tools;
@@ -151,7 +151,7 @@ fn the_advice_for_a_corrupt_store_works_without_a_restart() -> Result<()> {
 /// Returns a function that starts one of `count` peers. Its number names its directory below
 /// `root`.
 fn peers(backend: &Backend, root: &Path, count: u16) -> Result<impl Fn(u16) -> Result<Gateway>> {
-    let (key, port) = (root.join("key"), claim_ports(count)?);
+    let (key, port) = (root.join("key"), reserve_ports(count)?);
     std::fs::write(&key, "a peer key for tests, which is not a secret\n")?;
     let nodes: Vec<String> = (0..count)
         .map(|node| format!("node-{node}=127.0.0.1:{}", port + node))

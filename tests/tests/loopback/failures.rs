@@ -9,7 +9,7 @@ use slimfaas_tests::process::Scratch;
 
 use super::backend::{Backend, Reply, keep, ok};
 use super::client::{self, Answer, Connection, eventually, status_of};
-use super::gateway::{Fixed, Gateway, claim_ports, loopback, start_example};
+use super::gateway::{Fixed, Gateway, loopback, reserve_ports, start_example};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -139,7 +139,7 @@ fn a_client_that_goes_away_while_its_function_starts_leaves_nothing_waiting() ->
 
 #[test]
 fn reports_refused_connections() -> Result<()> {
-    let gateway = Fixed::at(loopback(claim_ports(1)?)).start()?;
+    let gateway = Fixed::at(loopback(reserve_ports(1)?)).start()?;
     let answer = gateway.get("/function/f/x")?;
     let detail = "no replica of the function accepts connections";
     check_problem(&answer, 503, "connect-failed", Some("1"), detail);
@@ -156,7 +156,7 @@ fn reports_refused_connections() -> Result<()> {
 #[test]
 fn a_function_that_comes_back_within_a_second_loses_no_call() -> Result<()> {
     eventually("a function that was back in time", LIMIT, || {
-        let address = loopback(claim_ports(1)?);
+        let address = loopback(reserve_ports(1)?);
         let gateway = Fixed::at(address).start_ready()?;
         let mut connection = Connection::open(gateway.address)?;
         let begin = Instant::now();

@@ -15,7 +15,7 @@ use slimfaas_tests::transcript::{Page, Terminal};
 use slimfaas_tests::{report, tools};
 
 use super::client::{self, eventually};
-use super::gateway::{Gateway, claim_ports, loopback};
+use super::gateway::{Gateway, loopback, reserve_ports};
 
 const LIMIT: Duration = Duration::from_secs(180);
 const NOBODY: u32 = 65_534;
@@ -72,7 +72,7 @@ impl Project {
             .env("HOME", self.home.path());
         command.env(
             "SlimFaas__Dashboard__Port",
-            claim_ports(1).unwrap_or_default().to_string(),
+            reserve_ports(1).unwrap_or_default().to_string(),
         );
         if is_root() {
             command.uid(NOBODY).gid(NOBODY);
@@ -82,7 +82,7 @@ impl Project {
 
     /// Starts `slimfaas local run` with these further arguments.
     fn serve(&self, arguments: &str) -> Result<(Server, SocketAddr)> {
-        let address = loopback(claim_ports(1)?);
+        let address = loopback(reserve_ports(1)?);
         let mut command = self.shell(&format!(
             "exec slimfaas local run --port {} {arguments}",
             address.port()
@@ -220,7 +220,7 @@ fn logs_show_what_python_prints_across_restarts() -> Result<()> {
 
 #[test]
 fn run_needs_only_its_own_port_and_names_the_option_for_another() -> Result<()> {
-    let (project, port) = (Project::new()?, claim_ports(2)?);
+    let (project, port) = (Project::new()?, reserve_ports(2)?);
     let _other = std::net::TcpListener::bind(loopback(port))?;
     let script =
         |port| format!("exec slimfaas local run --port {port} -- slimfaas example-function");
@@ -294,7 +294,7 @@ fn commands_address_only_a_gateway_that_runs() -> Result<()> {
 /// Starts `slimfaas local up` for a manifest whose function `app` has these annotations, and whose
 /// `state` section is `state`.
 fn up(project: &Project, state: &str, annotations: &str) -> Result<(Server, SocketAddr)> {
-    let port = claim_ports(4)?;
+    let port = reserve_ports(4)?;
     let manifest = format!(
         "cluster: {{entrypointPort: {port}, nodeHttpPortBase: {port}}}\n\
          processPorts: {{from: {}, to: {}}}\n\

@@ -9,7 +9,7 @@ use slimfaas_tests::random::Random;
 
 use super::backend::{Backend, keep, ok};
 use super::client::{self, Connection, eventually, header, status_of};
-use super::gateway::{Fixed, claim_ports, loopback};
+use super::gateway::{Fixed, loopback, reserve_ports};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -348,8 +348,8 @@ fn skips_interim_responses() -> Result<()> {
 #[test]
 fn every_port_serves_the_same() -> Result<()> {
     let backend = Backend::start(|request| ok(request.target()))?;
-    let second = loopback(claim_ports(1)?);
-    let third = loopback(claim_ports(1)?);
+    let second = loopback(reserve_ports(1)?);
+    let third = loopback(reserve_ports(1)?);
     let gateway = Fixed::at(backend.address).start_on(&[second, third])?;
     for address in [gateway.address, second, third] {
         assert_eq!(client::get(address, "/function/f/x")?.text(), "/x");

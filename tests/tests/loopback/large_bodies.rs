@@ -10,7 +10,7 @@ use slimfaas_tests::process::Scratch;
 
 use super::backend::{Backend, Request, keep, ok};
 use super::client::{self, Connection, eventually};
-use super::gateway::{Fixed, Gateway, claim_ports, loopback};
+use super::gateway::{Fixed, Gateway, loopback, reserve_ports};
 use super::nodes::{Nodes, wait_voters};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -111,7 +111,7 @@ fn a_large_body_is_streamed_both_ways() -> Result<()> {
 
 #[test]
 fn an_accepted_large_body_survives_a_kill() -> Result<()> {
-    let (function, dir) = (loopback(claim_ports(1)?), Scratch::new("store")?);
+    let (function, dir) = (loopback(reserve_ports(1)?), Scratch::new("store")?);
     let first = gateway(function, &dir).start_ready()?;
     let body = content(8 * MIB + 7);
     for path in ["/async-function/f/1", "/async-function/f/2"] {
@@ -157,7 +157,7 @@ fn every_attempt_gets_the_whole_body() -> Result<()> {
 
 #[test]
 fn limits_hold_before_the_body_is_read() -> Result<()> {
-    let (function, dir) = (loopback(claim_ports(1)?), Scratch::new("store")?);
+    let (function, dir) = (loopback(reserve_ports(1)?), Scratch::new("store")?);
     let gateway = gateway(function, &dir)
         .set("SlimFaas__Queue__BodyBytes", "2MiB")
         .set("SlimFaas__Queue__BytesPerFunction", "3MiB")
@@ -200,7 +200,7 @@ fn limits_hold_before_the_body_is_read() -> Result<()> {
 
 #[test]
 fn a_disk_that_is_nearly_full_keeps_what_was_accepted() -> Result<()> {
-    let (function, dir) = (loopback(claim_ports(1)?), Scratch::new("store")?);
+    let (function, dir) = (loopback(reserve_ports(1)?), Scratch::new("store")?);
     let body = content(MIB);
     let first = gateway(function, &dir).start_ready()?;
     assert_eq!(
@@ -249,7 +249,7 @@ fn an_aborted_upload_leaves_no_file() -> Result<()> {
 
 #[test]
 fn delivers_a_body_accepted_by_a_killed_peer() -> Result<()> {
-    let (function, scratch) = (loopback(claim_ports(1)?), Scratch::new("nodes")?);
+    let (function, scratch) = (loopback(reserve_ports(1)?), Scratch::new("nodes")?);
     let nodes = Nodes::new(function, &scratch)?;
     let (receiver, others) = (nodes.start(0)?, [nodes.start(1)?, nodes.start(2)?]);
     for gateway in others.iter().chain([&receiver]) {

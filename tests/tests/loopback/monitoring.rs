@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use slimfaas_tests::gateway::{claim_ports, loopback};
+use slimfaas_tests::gateway::{loopback, reserve_ports};
 use slimfaas_tests::manifests::{alert_rules, deploy};
 use slimfaas_tests::process::{Scratch, Server};
 use slimfaas_tests::{require, tools};
@@ -54,7 +54,7 @@ impl Prometheus {
             configuration.to_string(),
         )?;
 
-        let address = loopback(claim_ports(1)?);
+        let address = loopback(reserve_ports(1)?);
         let mut command = Command::new(tools::find("prometheus")?);
         command
             .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"])

@@ -11,7 +11,7 @@ use slimfaas_tests::process::Scratch;
 
 use super::backend::{Backend, ok};
 use super::client::{Answer, Connection, wait_until};
-use super::gateway::{Fixed, Gateway, claim_ports};
+use super::gateway::{Fixed, Gateway, reserve_ports};
 
 const EXCLUSIONS: &str = "SlimFaas/ExcludeDeploymentsFromVisibilityPrivate";
 const TOKEN: &str = "viewer-viewer-viewer-viewer-1234";
@@ -57,7 +57,7 @@ impl Installation {
                 "SlimFaas__JobsConfiguration",
                 r#"{"Configurations":{"my_export":{"Image":"export"}}}"#,
             )
-            .set("SlimFaas__Peer__Port", claim_ports(1)?)
+            .set("SlimFaas__Peer__Port", reserve_ports(1)?)
             .set(
                 "SlimFaas__Store__Directory",
                 dir.path().join("store").display(),

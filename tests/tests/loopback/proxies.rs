@@ -11,7 +11,7 @@ use slimfaas_tests::process::Scratch;
 
 use super::backend::{Backend, ok};
 use super::client::{Answer, Connection, eventually};
-use super::gateway::{Fixed, Gateway, claim_ports};
+use super::gateway::{Fixed, Gateway, reserve_ports};
 
 // The last bytes of the pods' addresses.
 const INSIDER: u8 = 10;
@@ -116,7 +116,7 @@ impl Installation {
             .set("SlimFaas__Orchestrator", "Kubernetes")
             .set("KUBECONFIG", dir.path().join("kubeconfig").display())
             .set("SlimFaas__Namespace", "demo")
-            .set("SlimFaas__Peer__Port", claim_ports(1)?)
+            .set("SlimFaas__Peer__Port", reserve_ports(1)?)
             .set(
                 "SlimFaas__Store__Directory",
                 dir.path().join("store").display(),

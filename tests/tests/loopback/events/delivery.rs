@@ -182,7 +182,7 @@ fn reports_failed_subscribers_and_delivers_to_the_rest() -> Result<()> {
     let good = Backend::start(|_| ok("done"))?;
     let hanging = Backend::raw(|_stream, _| std::thread::sleep(LIMIT))?;
     let broken = Backend::raw(|stream, _| drop(stream.shutdown(Shutdown::Both)))?;
-    let closed = loopback(slimfaas_tests::gateway::claim_ports(1)?);
+    let closed = loopback(slimfaas_tests::gateway::reserve_ports(1)?);
     let mut fixed = gateway(good.address, &tried_twice(3600));
     for (name, address, timeout) in [
         ("hanging", hanging.address, 1),

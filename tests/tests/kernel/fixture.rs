@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use anyhow::{Context, Result, bail, ensure};
 use slimfaas_agent::AgentPaths;
 use slimfaas_agent::desired::MapContents;
+use slimfaas_agent::kernel::pins::Pins;
 use slimfaas_agent::kernel::{AttachPoints, Kernel, LoadOptions};
-use slimfaas_agent::pins::Pins;
 use slimfaas_ebpf::contract::{
     GuardEntry, GuardFlags, Identity, IdentityEntry, IdentityFlags, Key, NameDigest, TagKeys,
 };

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use slimfaas_agent::kernel::attached_programs;
-use slimfaas_agent::pins::Pins;
+use slimfaas_agent::kernel::pins::Pins;
 use slimfaas_ebpf::contract::{GuardFlags, Identity, IdentityFlags, MAPS_VERSION, Verdict};
 use slimfaas_tests::process::Scratch;
 

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use slimfaas_agent::kernel::attached_programs;
-use slimfaas_agent::pins::Pins;
+use slimfaas_agent::kernel::pins::Pins;
 use slimfaas_ebpf::contract::{GuardFlags, Identity, IdentityFlags};
 use slimfaas_tests::http1;
 

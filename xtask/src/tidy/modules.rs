@@ -55,6 +55,7 @@ fn module_path(file: &str) -> Option<String> {
     }
 
     let name = package.rsplit('/').next()?.trim_start_matches("slimfaas-");
+    let name = name.replace('-', "_");
     match path {
         "lib" | "main" => Some(format!("slimfaas_{name}")),
         _ => Some(format!("slimfaas_{name}::{}", path.replace('/', "::"))),

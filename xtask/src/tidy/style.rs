@@ -9,7 +9,7 @@ const LINES_MAX: usize = 1500;
 /// Paths in which `unsafe` is allowed, each with the reason.
 const UNSAFE_ALLOWED: &[(&str, &str)] = &[
     (
-        "slimfaas-gateway/crates/agent/src/bpf.rs",
+        "slimfaas-gateway/crates/agent/src/kernel/bpf.rs",
         "two calls of bpf(2) that no crate offers for all our programs",
     ),
     (
@@ -193,7 +193,7 @@ mod tests {
     fn unsafe_is_allowed_only_in_listed_files() {
         let code = "//! A.\nunsafe fn f() {}\n";
         check_text("a.rs", code, &["a.rs:2: `unsafe` is not allowed here"]);
-        check_text("slimfaas-gateway/crates/agent/src/bpf.rs", code, &[]);
+        check_text("slimfaas-gateway/crates/agent/src/kernel/bpf.rs", code, &[]);
         check_text(
             "a.rs",
             "//! No unsafe.\n#![deny(unsafe_code)]\nconst A: &str = \"unsafe\";\n",

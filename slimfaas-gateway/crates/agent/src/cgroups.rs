@@ -2,10 +2,9 @@
 //! with any cgroup driver and at any depth.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use super::observed::{CgroupId, FoundCgroups, PodCgroup};
 

@@ -9,14 +9,18 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_ebpf::contract::{self, Connections, Identity};
-use slimfaas_kubernetes::node::objects::{AgentLimit, NodePod, PodOwner};
+use slimfaas_ebpf::contract::{
+    Connections, Identity, {self},
+};
+use slimfaas_kube_objects::object::PodOwner;
 use slimfaas_model::agent::PodConnections;
 use slimfaas_model::duration::millis;
 use slimfaas_model::group::GroupId;
 use slimfaas_model::network::IpNetwork;
 
 use super::observed::CgroupId;
+use crate::api_server::objects::NodePod;
+use crate::limits::AgentLimit;
 
 /// Maximum number of callers that a report names for one pod.
 const CALLERS_MAX: usize = 4;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use slimfaas_ebpf::contract::Identity;
 use slimfaas_ebpf::policy::GuardOutcome;
-use slimfaas_kubernetes::node::objects::PodOwner;
+use slimfaas_kube_objects::object::PodOwner;
 use slimfaas_model::agent::Denial;
 
 /// The SYNs of one caller that a function's guard dropped on one port for one reason.

@@ -25,7 +25,9 @@ use std::time::{Duration, TryFromFloatSecsError};
 
 use rustix::event::{PollFd, PollFlags, Timespec};
 use slimfaas_model::freeze::PodReport;
-use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::clock::{
+    Instant, {self},
+};
 use tokio::sync::{mpsc, watch};
 pub use watchdog::watch as run_watchdog;
 

@@ -16,15 +16,20 @@ use futures::future::join_all;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
 use parking_lot::Mutex;
-use slimfaas_kubernetes::node::objects::AgentLimit;
 use slimfaas_model::address::Address;
 use slimfaas_model::agent::{
     Denial, GuardReport, NodeReport, PodConnections, REPORT_PATH, ReportReply,
 };
 use slimfaas_model::spec::UpstreamProtocol;
-use slimfaas_platform::clock::{self, Instant};
-use slimfaas_platform::net::client::{self, ResponseBodyError};
-use slimfaas_platform::net::{self, TcpStream};
+use slimfaas_platform::clock::{
+    Instant, {self},
+};
+use slimfaas_platform::net::client::{
+    ResponseBodyError, {self},
+};
+use slimfaas_platform::net::{
+    TcpStream, {self},
+};
 use slimfaas_platform::workers::wait_or_pending;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::watch;
@@ -35,6 +40,7 @@ use super::freezer::{FreezerChannels, PodReports};
 use super::limits::ExceededLimits;
 use super::policy::{KnownGateway, NodeFacts};
 use super::redirects::Confirmation;
+use crate::limits::AgentLimit;
 
 /// Interval between reports while no pod's freezer state changes.
 const PERIOD: Duration = Duration::from_secs(2);

@@ -1,11 +1,13 @@
 //! The eBPF programs as the agent uses them: loads and attaches them, and reads and writes their
-//! maps.
+//! maps. [`pins`] lets them outlive the agent's process.
 
 mod arrivals;
+mod bpf;
 mod connections;
 mod error;
 mod links;
 mod maps;
+pub mod pins;
 mod programs;
 mod redirects;
 
@@ -25,12 +27,11 @@ pub(crate) use self::connections::ConnectionCounts;
 pub use self::error::KernelError;
 pub(crate) use self::maps::now;
 pub use self::maps::{Forger, KernelCounters};
+use self::pins::Pins;
 pub use self::programs::LoadedProgram;
 use self::programs::{ARRIVALS, AT_ROOT, Attachment, CONNECT, GUARD};
 pub(crate) use self::redirects::{Handover, KernelRedirect};
-use super::bpf;
 use super::desired::{MapChange, MapContents};
-use super::pins::Pins;
 pub use crate::denials::KernelDenial;
 
 /// The maps that outlive the agent.

@@ -1,20 +1,21 @@
 //! The node agent: loads the eBPF programs that tag connections and guard private functions, and
 //! keeps their maps up to date.
 //!
-//! Start with `run`, which watches the API server and the node. `observed` holds what it has seen,
-//! including the `pod_cache`, the `authority` of installations, the `secrets`, and the
-//! `agent_objects`. `limits` records what did not fit.
-//! `policy` derives the map contents ([`desired`]) from that, [`kernel`] writes them, and [`pins`]
-//! lets them outlive the agent's process. `gateways` reports the result, and the direct
-//! `connections` of pods. `redirects` sends connections for sleeping functions to a gateway.
-//! [`capabilities`] reports what a node lacks, `paths` locates the cgroups and the bpffs, and
-//! [`freezer`] freezes idle pods. `hold` bounds the wait of new pods, and `uninstall` cleans all
-//! nodes.
+//! Start with `run`, the main loop. In the order of the data:
+//!
+//! 1. `api_server` watches the cluster, and `cgroups` finds the pods of the node.
+//! 2. `observed` holds what they have seen, and `limits` records what did not fit.
+//! 3. `policy` derives the map contents ([`desired`]) from that. `redirects` sends connections for
+//!    sleeping functions to a gateway.
+//! 4. [`kernel`] loads the programs and writes their maps, and [`freezer`] freezes idle pods.
+//! 5. `gateways` reports the result, with the `denials` and the direct `connections` of pods.
+//!    `status` serves probes and metrics.
+//!
+//! [`capabilities`] reports what a node lacks, and `paths` locates the cgroups and the bpffs.
+//! `rotation` replaces the tag key, and `uninstall` cleans all nodes.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
-mod agent_objects;
-mod authority;
-mod bpf;
+mod api_server;
 pub mod capabilities;
 mod cgroups;
 mod connections;
@@ -22,21 +23,18 @@ mod denials;
 pub mod desired;
 pub mod freezer;
 mod gateways;
-mod hold;
 pub mod kernel;
 mod limits;
 mod observed;
 mod paths;
-pub mod pins;
-mod pod_cache;
 mod policy;
 mod redirects;
 mod rotation;
 mod run;
-mod secrets;
 mod status;
 mod uninstall;
 
+pub use api_server::NodeApiError;
 pub use paths::{AgentPaths, AgentPathsError, read_object};
 pub use rotation::{RotationError, rotate_key};
 pub use run::{AgentError, RunOptions, run};

@@ -1,4 +1,12 @@
 //! The state that the agent has observed from the API server and the node. Pure.
+//!
+//! `pod_cache` has the pods of all nodes, `authority` the namespaces of each installation,
+//! `secrets` the keys, and `agent_objects` the objects whose deletion means an uninstall.
+
+pub(crate) mod agent_objects;
+pub(crate) mod authority;
+pub(crate) mod pod_cache;
+pub(crate) mod secrets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,19 +15,21 @@ use std::sync::Arc;
 
 use slimfaas_ebpf::contract::{GuardFlags, KNOWN_MAX};
 use slimfaas_ebpf::identity::namespace_digest;
-use slimfaas_kubernetes::node::objects::{
-    AgentLimit, AgentSecret, AgentWatch, Installation, InstallationAccount, NodeChange, NodePod,
-    ServiceSlice,
-};
+use slimfaas_kube_objects::installation::Installation;
+use slimfaas_kube_objects::services::slice::ServiceSlice;
 use slimfaas_platform::clock::Instant;
 
-use super::agent_objects::AgentObjects;
-use super::authority::{AuthorityCache, NeededNamespaces};
+use self::agent_objects::AgentObjects;
+use self::authority::{AuthorityCache, NeededNamespaces};
+use self::pod_cache::{CallerTraits, PodCache};
+use self::secrets::ObservedSecret;
 use super::desired::MapContents;
 use super::limits::ExceededLimits;
-use super::pod_cache::{CallerTraits, PodCache};
 use super::redirects::{ObservedServices, RedirectPlan};
-use super::secrets::ObservedSecret;
+use crate::api_server::objects::{
+    AgentSecret, AgentWatch, InstallationAccount, NodeChange, NodePod,
+};
+use crate::limits::AgentLimit;
 
 /// Maximum number of cached pods, so that their workloads always fit the kernel's map. Tests reach
 /// it sooner.

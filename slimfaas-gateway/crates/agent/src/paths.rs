@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::capabilities::facts::Facts;
 use super::capabilities::{CapabilityReport, FindingState};
-use super::pins::Pins;
+use crate::kernel::pins::Pins;
 
 /// The directory of pins in the root of a bpffs.
 const PINS: &str = "slimfaas";

@@ -1,5 +1,9 @@
 //! Derives the contents of the kernel's maps from the observed state. Gateways have no influence on
 //! them. Pure.
+//!
+//! `hold` bounds the wait of new pods, about which nothing is known yet.
+
+pub(crate) mod hold;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +16,8 @@ use slimfaas_ebpf::contract::{
 use slimfaas_ebpf::identity::{
     entry_of, group_digest, identity_of, installation_digest, name_digest, namespace_digest,
 };
-use slimfaas_kubernetes::node::objects::{AgentLimit, Installation, NodePod, PodAccess, PodOwner};
+use slimfaas_kube_objects::installation::Installation;
+use slimfaas_kube_objects::object::PodOwner;
 use slimfaas_model::agent::GuardReport;
 use slimfaas_model::visibility::{CallerSelector, Trust};
 
@@ -20,7 +25,9 @@ use super::connections::{CallerKey, CallingMember};
 use super::desired::{MapContents, MapUpdate};
 use super::limits::ExceededLimits;
 use super::observed::{CgroupId, ObservedState, PodCgroup};
-use super::pod_cache::{CallerTraits, ChangedCallers};
+use crate::api_server::objects::{NodePod, PodAccess};
+use crate::limits::AgentLimit;
+use crate::observed::pod_cache::{CallerTraits, ChangedCallers};
 
 /// Length of a UID that the API server assigns. The kubelet gives static pods a shorter hash.
 const UID_LEN: usize = 36;
@@ -131,15 +138,15 @@ impl NodePolicy {
         let colliding = self
             .contested
             .extract_if(.., |other| identity(salt, other) == planned);
-        let mut claimants: BTreeSet<_> = colliding.collect();
-        claimants.extend(self.workloads.remove(&planned));
-        claimants.insert(workload);
-        claimants.retain(|claimant| observed.pods.traits_of(claimant).next().is_some());
-        if claimants.len() > 1 {
-            self.contested.extend(claimants);
+        let mut candidates: BTreeSet<_> = colliding.collect();
+        candidates.extend(self.workloads.remove(&planned));
+        candidates.insert(workload);
+        candidates.retain(|candidate| observed.pods.traits_of(candidate).next().is_some());
+        if candidates.len() > 1 {
+            self.contested.extend(candidates);
             return;
         }
-        let Some(holder) = claimants.pop_first() else {
+        let Some(holder) = candidates.pop_first() else {
             return;
         };
 

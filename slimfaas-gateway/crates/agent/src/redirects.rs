@@ -12,9 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_ebpf::contract::REDIRECTS_MAX;
-use slimfaas_kubernetes::node::objects::{
-    AgentLimit, NodeChange, NodePod, NodeService, PodOwner, ServiceSlice,
-};
+use slimfaas_kube_objects::object::PodOwner;
+use slimfaas_kube_objects::services::slice::ServiceSlice;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::group::GroupId;
 use slimfaas_model::plan::RoutePath;
@@ -22,6 +21,8 @@ use slimfaas_model::switch::SliceMode;
 use slimfaas_platform::clock::Instant;
 
 use super::limits::ExceededLimits;
+use crate::api_server::objects::{NodeChange, NodePod, NodeService};
+use crate::limits::AgentLimit;
 
 /// Maximum number of cached Services and slices in one namespace; Kubernetes is tested with 5,000
 /// Services in one.
@@ -565,7 +566,7 @@ fn remove<T>(all: &mut ByName<T>, uid: &str, ObjectName { namespace, name }: &Ob
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use slimfaas_kubernetes::node::objects::{SliceEndpoint, SlicePort};
+    use slimfaas_kube_objects::services::slice::{SliceEndpoint, SlicePort};
     use slimfaas_platform::clock;
 
     use super::*;

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use rand::Rng as _;
 use rand::rngs::OsRng;
-use slimfaas_kubernetes::ConnectError;
-use slimfaas_kubernetes::node::{NodeApi, NodeApiError};
+use slimfaas_kube_objects::client::ConnectError;
 
-use super::secrets::Keyring;
+use crate::api_server::{NodeApi, NodeApiError};
+use crate::observed::secrets::Keyring;
 
 /// Returns a key or salt from the operating system's random number generator.
 pub(crate) fn random_key() -> u128 {

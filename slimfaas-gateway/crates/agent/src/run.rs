@@ -11,36 +11,44 @@ use std::time::Duration;
 use futures::stream::StreamExt;
 use parking_lot::Mutex;
 use slimfaas_ebpf::contract::{GuardFlags, Identity};
-use slimfaas_kubernetes::ConnectError;
-use slimfaas_kubernetes::node::objects::{
-    AGENT_NAME, AgentLimit, AgentSecret, AgentWatch, NodeChange, NodePod, RbacEvent,
-};
-use slimfaas_kubernetes::node::{NodeApi, NodeApiError};
+use slimfaas_kube_objects::client::ConnectError;
+use slimfaas_kube_objects::installation::AGENT_NAME;
 use slimfaas_model::agent::PodConnections;
 use slimfaas_model::visibility::CallerSelector;
-use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::clock::{
+    Instant, {self},
+};
 use slimfaas_platform::net;
 use slimfaas_platform::signal::Termination;
 use tokio::task::JoinSet;
 
-use super::authority::{ReviewRequest, ReviewResult};
-use super::connections::{self, CallerCounts, CallerKey, PodCallers};
+use super::connections::{
+    CallerCounts, CallerKey, PodCallers, {self},
+};
 use super::desired::MapUpdate;
 use super::freezer::{Candidates, FreezeCandidate, FreezeOptions, Freezer, FreezerChannels};
 use super::gateways::{GatewayLink, NodeTraffic};
-use super::hold::Hold;
 use super::kernel::{
-    self, AttachPoints, Handover, Kernel, KernelDenial, KernelError, KernelRedirect, LoadOptions,
+    AttachPoints, Handover, Kernel, KernelDenial, KernelError, KernelRedirect, LoadOptions, {self},
 };
 use super::limits::{ExceededLimits, LimitHistory};
 use super::observed::{CgroupId, ObservedState, PolicyImpact};
 use super::paths::{AgentPaths, AgentPathsError, read_object};
-use super::pins::{Pins, PinsError};
-use super::policy::{self, NodePolicy, PolicySettings};
+use super::policy::{
+    NodePolicy, PolicySettings, {self},
+};
 use super::redirects::{DestinationKind, RedirectPlan};
 use super::rotation::random_key;
-use super::status::{self, AgentStatus};
+use super::status::{
+    AgentStatus, {self},
+};
 use super::{cgroups, denials, uninstall};
+use crate::api_server::objects::{AgentSecret, AgentWatch, NodeChange, NodePod, RbacEvent};
+use crate::api_server::{NodeApi, NodeApiError};
+use crate::kernel::pins::{Pins, PinsError};
+use crate::limits::AgentLimit;
+use crate::observed::authority::{ReviewRequest, ReviewResult};
+use crate::policy::hold::Hold;
 
 /// Scan period while a new pod's cgroup is missing: shorter than its containers take to connect
 /// anywhere, since a process without a known cgroup has no identity.
@@ -206,13 +214,13 @@ fn serve_status(
     Ok(JoinSet::from_iter([server]))
 }
 
-fn claim_pins(pins: &Pins, cgroup_root: &Path) -> Result<(), AgentError> {
+fn reserve_pins(pins: &Pins, cgroup_root: &Path) -> Result<(), AgentError> {
     let root = std::fs::metadata(cgroup_root).map_err(|source| AgentError::Cgroups {
         path: cgroup_root.to_owned(),
         source,
     })?;
 
-    if !pins.claim(root.ino()).map_err(AgentError::Pins)? {
+    if !pins.reserve(root.ino()).map_err(AgentError::Pins)? {
         return Err(AgentError::ForeignPins);
     }
     Ok(())
@@ -364,7 +372,7 @@ impl Agent {
             .or(default_paths.pins);
         let cgroup_root = options.cgroup.clone().unwrap_or(default_paths.cgroups);
         if let Some(pins) = &pins {
-            claim_pins(pins, &cgroup_root)?;
+            reserve_pins(pins, &cgroup_root)?;
         }
 
         let mut kernel = load_kernel(options, pins.clone())?;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use http::StatusCode;
 use prometheus::{Gauge, GaugeVec, IntCounter, IntCounterVec, Opts, Registry, TextEncoder};
 use slimfaas_ebpf::contract::Counter;
-use slimfaas_kubernetes::node::objects::AgentLimit;
 
 use super::kernel::{Forger, KernelCounters};
+use crate::limits::AgentLimit;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AgentStatus {

@@ -5,18 +5,17 @@
 //! reaches nodes whose agent has crashed.
 
 use std::collections::BTreeSet;
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
+use std::{fmt, io};
 
 use http::StatusCode;
-use slimfaas_kubernetes::ConnectError;
-use slimfaas_kubernetes::node::{NodeApi, NodeApiError, UninstallProgress};
+use slimfaas_kube_objects::client::ConnectError;
 use slimfaas_platform::signal::Termination;
 use slimfaas_platform::{clock, net};
 
-use super::pins::{Pins, PinsError};
+use crate::api_server::{NodeApi, NodeApiError, UninstallProgress};
+use crate::kernel::pins::{Pins, PinsError};
 
 /// Interval at which [`uninstall`] reads the DaemonSet's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

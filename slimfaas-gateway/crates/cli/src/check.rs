@@ -7,11 +7,11 @@ use std::{fs, io};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde_json::json;
-use slimfaas_config::plural::counted;
-use slimfaas_kubernetes::check::{
+use slimfaas_cli::manifests::{
     self, CheckReport, Examination, Finding, GroupPreview, Manifests, Origin, Permission,
     ScalerRules, Severity, SleepObstacle, SleepingMember,
 };
+use slimfaas_config::plural::counted;
 use slimfaas_scaler::dependency_problems;
 use slimfaas_scaler::scraper::query_problems;
 

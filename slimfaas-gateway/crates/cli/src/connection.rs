@@ -13,7 +13,7 @@ use http_body_util::Full;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use slimfaas_kubernetes::remote::{RemoteCluster, RemoteError};
+use slimfaas_cli::cluster::{RemoteCluster, RemoteError};
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::net::client::{self, OpenResponse};
 use slimfaas_platform::net::{self, TcpListener};

@@ -4,14 +4,18 @@
 //! `example`, and `remote` for those that query a running gateway. They find that gateway with
 //! `connection` and `project`, parse its responses with `received`, and print with `output`, `why`
 //! and `exit`. Commands that run a gateway leave that to the binary's [`Launcher`].
+//!
+//! `cluster` reaches a Kubernetes cluster from outside, and `manifests` has the rules of `check`.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 mod check;
+mod cluster;
 mod connection;
 mod example;
 mod exit;
 mod launcher;
 mod local;
+mod manifests;
 mod output;
 mod project;
 mod publish;

@@ -4,12 +4,11 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use kube::Client;
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use slimfaas_config::plural::counted;
+use slimfaas_kube_objects::rbac::MissingPermissions;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::problem::Problem;
 use slimfaas_platform::drain;
 use tokio::sync::mpsc;
-
-use crate::rbac::MissingPermissions;
 
 /// Maximum number of queued Events; more are dropped, since they are only informational.
 const WAITING_MAX: usize = 256;

@@ -44,25 +44,25 @@ use slimfaas_config::annotations::NamespaceAnnotations;
 use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_ebpf::identity::workload_digest;
+use slimfaas_kube_objects::autoscalers::{AutoscalerFacts, Autoscalers};
+use slimfaas_kube_objects::budgets::BudgetFacts;
+use slimfaas_kube_objects::failure::StartEvents;
+use slimfaas_kube_objects::ingress::IngressFacts;
+use slimfaas_kube_objects::object::{PodOwner, Uid};
+use slimfaas_kube_objects::pod::{PodFacts, Stage};
+use slimfaas_kube_objects::services::{BalancerTargets, ServiceFacts};
+use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::{AgentSupport, Mesh, ServiceSupport};
 use slimfaas_platform::clock::Instant;
 
-use self::budgets::BudgetFacts;
 use self::exclusions::Exclusions;
 use self::members::ServedNamespaces;
 use self::policies::NetworkPolicies;
 use self::records::ReconcilerFindings;
 use self::tracked::{Eviction, MultiMap, ParsedFunction, PodByTrust, TrackedPod, TrackedWorkload};
-use crate::autoscalers::{AutoscalerFacts, Autoscalers};
-use crate::failure::StartEvents;
-use crate::ingress::IngressFacts;
-use crate::object::{PodOwner, Uid};
-use crate::pod::{PodFacts, Stage};
 use crate::readiness::ProbeResult;
 use crate::record_rules;
-use crate::services::{BalancerTargets, ServiceFacts};
-use crate::workload::Workload;
 
 /// The workloads, pods, Services and autoscalers that watches have reported, with the results of
 /// probes.
@@ -114,14 +114,17 @@ pub(crate) struct Index {
 
 /// The inputs that the plans of all functions have in common.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct PlanEnvironment {
-    pub(crate) agents: AgentSupport,
-    pub(crate) services: ServiceSupport,
+pub struct PlanEnvironment {
+    /// The features that the node agents support.
+    pub agents: AgentSupport,
+    /// Whether Services may lead to the gateways.
+    pub services: ServiceSupport,
     /// The primary addresses of the gateways are IPv6.
-    pub(crate) is_ipv6: bool,
-    pub(crate) is_dual_stack: bool,
+    pub is_ipv6: bool,
+    /// The gateways have addresses of both families.
+    pub is_dual_stack: bool,
     /// Percentage of their requests that frozen pods may release.
-    pub(crate) release_percent: u8,
+    pub release_percent: u8,
 }
 
 /// The parts of the registry that a change may affect.

@@ -11,6 +11,11 @@ use futures::stream::{BoxStream, SelectAll};
 use k8s_openapi::api::batch::v1::{CronJob, Job, JobSpec as KubeJobSpec};
 use kube::{Client, ResourceExt};
 use parking_lot::Mutex;
+use slimfaas_kube_objects::namespaces::WatchScope;
+use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::rbac::MissingPermissions;
+use slimfaas_kube_objects::watches;
+use slimfaas_kube_objects::watches::WatchNotice;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_orchestrator::jobs::DiscoveredJobs;
@@ -21,12 +26,9 @@ use tokio::sync::{Notify, watch};
 use self::object::CronJobDefinition;
 use self::seen::ObservedRun;
 use crate::channel::send_if_changed;
+use crate::first_lists::FirstLists;
 use crate::index::Index;
 use crate::index::members::ServedNamespaces;
-use crate::namespaces::{FirstLists, WatchScope};
-use crate::object::Uid;
-use crate::rbac::MissingPermissions;
-use crate::watches::{self, WatchNotice};
 
 /// The jobs and runs that the watches have reported.
 pub(crate) struct KubeJobs {

@@ -1,4 +1,12 @@
 //! Implements the traits by which the gateway scales functions and identifies callers.
+//!
+//! `scale` changes replicas, and `victims` chooses the pods that a scale-down removes. `job_runner`
+//! creates the Jobs of runs, and `logs` streams the logs of pods.
+
+mod job_runner;
+mod logs;
+mod scale;
+mod victims;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +21,9 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::logs::{LogError, LogStream, ReplicaLog};
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling};
-use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::clock::{
+    Tick, {self},
+};
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_registry::view::Function;
 use slimfaas_registry::{CallerIndex, IdentityIndex, PolicyQuery, PolicyVerdict};

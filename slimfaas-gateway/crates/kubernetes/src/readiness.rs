@@ -5,16 +5,15 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::pod::PodFacts;
+use slimfaas_kube_objects::pod_spec::serving::ReadinessCheck;
 use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::probe::{HealthPolicy, Probe, StartPolicy, wait_ready, watch_health};
 use slimfaas_platform::clock;
 use slimfaas_registry::view::Address;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
-
-use crate::object::Uid;
-use crate::pod::PodFacts;
-use crate::serving::ReadinessCheck;
 
 /// Timeout of one probe, equal to the kubelet's default.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);

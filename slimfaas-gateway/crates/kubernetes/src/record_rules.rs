@@ -1,11 +1,10 @@
 //! The rules for a workload's record: what it means, and when it changes. Pure.
 
+use slimfaas_kube_objects::workload::Workload;
+use slimfaas_kube_objects::workload::record::{SleepRecord, WorkloadRecord};
+use slimfaas_kube_objects::workload::rollout::RolloutStatus;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_model::workload::Rollout;
-
-use crate::record::{SleepRecord, WorkloadRecord};
-use crate::rollout::RolloutStatus;
-use crate::workload::Workload;
 
 /// Time after which a recorded scale-down is no longer expected to arrive, even from a gateway that
 /// has lost its Lease, in seconds. The API server ends a request after a minute.
@@ -214,9 +213,9 @@ pub(crate) fn decide_restore(workload: &Workload, gateway: &str) -> Option<Recor
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use slimfaas_kube_objects::workload::record::RECORD;
 
     use super::*;
-    use crate::record::RECORD;
 
     const GATEWAY: &str = "gateway";
 

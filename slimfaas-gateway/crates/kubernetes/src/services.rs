@@ -1,309 +1,702 @@
-//! A Service, reduced to what the plan of a function needs. Pure.
+//! Lets Services wake their functions; `docs/reference/services.md` describes the behaviour.
+//!
+//! Every gateway follows the EndpointSlices, and publishes their ports and states in the registry.
+//! The leader also writes them, and lets the scaler stop the last pod only after a closing.
+//!
+//! This file gathers the inputs and executes. `decide` derives the status and the slices of one
+//! function, `own_nodes` reads the reports that its stop needs, `ports` assigns its ports on the
+//! gateways, and `owner` names the slices' owner.
 
-use std::collections::BTreeMap;
+mod decide;
+mod own_nodes;
+mod owner;
+mod ports;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Service, ServicePort as PortObject, ServiceSpec};
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use serde_json::Value;
-use slimfaas_config::annotations;
-use slimfaas_model::function::{FunctionId, WorkloadKind};
-use slimfaas_model::plan::{ServicePort, ServiceTraits, TargetPort};
+use futures::future::try_join_all;
+use futures::stream::{
+    BoxStream, StreamExt, {self},
+};
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
+use kube::{Client, ResourceExt};
+use slimfaas_kube_objects::client::{CONFLICT, NOT_FOUND};
+use slimfaas_kube_objects::namespaces::WatchScope;
+use slimfaas_kube_objects::object::{FIELD_MANAGER, Uid};
+use slimfaas_kube_objects::services::slice;
+use slimfaas_kube_objects::services::slice::ServiceSlice;
+use slimfaas_kube_objects::watches;
+use slimfaas_kube_objects::watches::WatchNotice;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::plan::{AgentSupport, FunctionPlan, RoutePath, ScaleToZero};
+use slimfaas_model::service::{FunctionServices, StopBlocker};
+use slimfaas_model::switch::{ClosingOutcome, SliceMode, SwitchInput};
+use slimfaas_orchestrator::ScaleError;
+use slimfaas_platform::clock::{
+    Instant, Tick, {self},
+};
+use slimfaas_platform::drain;
+use slimfaas_platform::readiness::ReadinessBlocker;
+use slimfaas_registry::decision::RequestHold;
+use slimfaas_registry::view::Function;
 
-use crate::kinds::KindInfo;
-use crate::object::Uid;
-use crate::serving::{is_tcp, valid_port};
-use crate::wake_service::{self, POD_NAME_LABEL};
+use self::decide::{PodSummary, SliceWrite, SwitchFacts, SwitchedFunction};
+use self::own_nodes::OwnNodes;
+use self::owner::SliceOwner;
+use self::ports::PortPool;
+use crate::first_lists::FirstLists;
+use crate::index::addresses::FunctionAddresses;
+use crate::index::gateways::ReadyGateways;
+use crate::state::KubeOrchestrator;
+use crate::write_queue::{FinishedWrite, WriteQueue};
 
-const POD_INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
-/// Annotation of a Service or an Ingress that selects the targets of an AWS ALB.
-pub(crate) const ALB_TARGET_TYPE: &str = "alb.ingress.kubernetes.io/target-type";
+/// Interval at which a function is checked during a switch.
+const SWITCH_PERIOD: Duration = Duration::from_millis(50);
+/// Interval at which all functions with Services are checked, for changes of the agents and of
+/// other workloads.
+const REST_PERIOD: Duration = Duration::from_secs(2);
+/// Time before the same write is repeated, in which the watch shows its result.
+const REWRITE_DELAY: Duration = Duration::from_secs(2);
+/// Maximum number of functions whose slices are written at once.
+const WRITES_MAX: usize = 8;
+/// Maximum number of watch events that are applied together.
+const WATCH_BATCH_MAX: usize = 512;
 
-/// A Service that selects pods, or names a function.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct ServiceFacts {
-    pub(crate) uid: Uid,
-    pub(crate) namespace: String,
-    pub(crate) selector: BTreeMap<String, String>,
-    /// The function in `SlimFaas/Service`, if the Service has no selector; or that of a wake
-    /// Service.
-    pub(crate) function: Option<FunctionId>,
-    /// A gateway has created the Service. Its selector is left out, so that no plan depends on it.
-    pub(crate) is_wake_service: bool,
-    /// Value of `publishNotReadyAddresses`.
-    pub(crate) includes_unready_pods: bool,
-    pub(crate) ip_families: Vec<String>,
-    pub(crate) balancer_targets: BalancerTargets,
-    /// The index also sets `has_pod_load_balancer` if an Ingress is the reason.
-    pub(crate) traits: ServiceTraits,
+/// An event of the watch of EndpointSlices.
+enum SliceChange {
+    Applied(Uid, ServiceSlice),
+    Notice(WatchScope, WatchNotice),
 }
 
-/// The targets of a Service's cloud load balancers, as far as the Service itself decides them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BalancerTargets {
-    /// Its annotations show a load balancer that targets its pods.
-    Pods,
-    /// It has no node ports, so the load balancer of an Ingress can only target its pods.
-    PodsIfAny,
-    /// Its annotation selects its node ports, which overrides that of an Ingress.
-    Nodes,
-    /// An Ingress chooses between its pods and its node ports.
-    Either,
+struct SwitchWorker {
+    kube: Arc<KubeOrchestrator>,
+    /// The first lists of slices.
+    lists: FirstLists<()>,
+    /// The functions that have slices, or ask for them.
+    functions: BTreeMap<FunctionId, SwitchedFunction>,
+    /// The function of each slice.
+    owners: BTreeMap<Uid, FunctionId>,
+    gateways: ReadyGateways,
+    /// Functions to check in the next pass.
+    due: BTreeSet<FunctionId>,
+    /// Functions to check at the next [`SWITCH_PERIOD`].
+    switching: BTreeSet<FunctionId>,
+    /// Time at which all functions are due.
+    next_resync: Instant,
+    writes: WriteQueue<FunctionId, Vec<ServiceSlice>>,
 }
 
-impl BalancerTargets {
-    fn of(annotations: &BTreeMap<String, String>, spec: &ServiceSpec) -> Self {
-        let has_node_ports = matches!(spec.type_.as_deref(), Some("NodePort" | "LoadBalancer"));
+/// Watches and writes the gateways' EndpointSlices until `end`. `readiness_blocker` is dropped once
+/// the gateway knows their ports.
+pub(crate) async fn run(
+    kube: Arc<KubeOrchestrator>,
+    readiness_blocker: ReadinessBlocker,
+    mut end: drain::Watch,
+) {
+    // Without the option, the gateway has no permission to list slices.
+    let scopes = match kube.options.service_ports {
+        Some(_) => kube.namespaces.scopes(),
+        None => Vec::new(),
+    };
+    let watches = scopes
+        .iter()
+        .map(|scope| watch_slices(&kube, scope.clone()));
+    let mut changes = stream::select_all(watches).ready_chunks(WATCH_BATCH_MAX);
 
-        if has_aws_ip_targets(annotations, spec) || has_gke_neg(annotations) {
-            Self::Pods
-        } else if !has_node_ports {
-            Self::PodsIfAny
-        } else if annotations
-            .get(ALB_TARGET_TYPE)
-            .is_some_and(|value| value == "instance")
-        {
-            Self::Nodes
-        } else {
-            Self::Either
+    let mut worker = SwitchWorker::new(Arc::clone(&kube), &scopes);
+    let own_namespace = kube.options.namespace.as_str().into();
+    let mut readiness_blocker = Some(readiness_blocker);
+
+    loop {
+        // With an incomplete list of slices, the leader could assign a port that is in use.
+        let start_time = worker.lists.start_time(&own_namespace);
+        if readiness_blocker.is_none() || start_time.is_some_and(|time| time <= clock::now()) {
+            worker.reconcile_due();
+            drop(readiness_blocker.take());
         }
+
+        let next_pass = worker.next_pass();
+        tokio::select! {
+            biased; // events before timers
+            () = end.signaled() => return,
+            Some(batch) = changes.next() => worker.observe(batch),
+            Some(finished) = worker.writes.next_finished() => worker.finish_write(finished),
+            () = kube.switches.notified() => {}
+            () = kube.registry.agents.handover_reported() => {}
+            () = clock::until(Some(next_pass)) => {}
+        }
+        worker.resync_if_due();
     }
 }
 
-impl ServiceFacts {
-    /// Extracts the facts, or returns `None` if the Service leads to no pod or function, or lacks a
-    /// required field.
-    pub(crate) fn of(object: Service) -> Option<Self> {
-        let metadata = object.metadata;
-        let woken_function = wake_service::function_of(&metadata);
-        let is_wake_service = woken_function.is_some();
-        let namespace = metadata.namespace?;
-        let mut spec = object.spec?;
-        if spec.type_.as_deref() == Some("ExternalName") {
-            return None;
-        }
+fn watch_slices(
+    kube: &Arc<KubeOrchestrator>,
+    scope: WatchScope,
+) -> BoxStream<'static, SliceChange> {
+    let reader = Arc::clone(kube);
+    watches::follow(
+        watches::api(&kube.clients.background, &scope),
+        watches::config().labels(slice::SELECTOR),
+        move |object| read_slice(&reader, &object),
+        move |notice| SliceChange::Notice(scope.clone(), notice),
+    )
+}
 
-        let mut selector = spec.selector.clone().unwrap_or_default();
-        let function = if is_wake_service {
-            selector.clear();
-            woken_function
-        } else if selector.is_empty() {
-            let name = metadata.annotations.as_ref()?.get(annotations::SERVICE)?;
-            Some(FunctionId::new(&namespace, name.trim()))
+/// Reads a slice, unless it belongs to another installation.
+fn read_slice(kube: &KubeOrchestrator, object: &EndpointSlice) -> Option<SliceChange> {
+    let slice = ServiceSlice::of(object)?;
+    let owner = SliceOwner::of(kube, &slice.function.namespace);
+    if !owner.accepts(object.owner_references()) {
+        return None;
+    }
+    Some(SliceChange::Applied(object.uid()?.into(), slice))
+}
+
+impl SwitchWorker {
+    fn new(kube: Arc<KubeOrchestrator>, scopes: &[WatchScope]) -> Self {
+        Self {
+            kube,
+            lists: FirstLists::new(scopes, &[()], clock::now()),
+            functions: BTreeMap::new(),
+            owners: BTreeMap::new(),
+            gateways: ReadyGateways::default(),
+            due: BTreeSet::new(),
+            switching: BTreeSet::new(),
+            next_resync: clock::now() + REST_PERIOD,
+            writes: WriteQueue::new(WRITES_MAX),
+        }
+    }
+
+    fn next_pass(&self) -> Instant {
+        if self.switching.is_empty() {
+            self.next_resync
         } else {
-            None
+            clock::now() + SWITCH_PERIOD
+        }
+    }
+
+    fn resync_if_due(&mut self) {
+        let now = clock::now();
+        if now >= self.next_resync {
+            self.next_resync = now + REST_PERIOD;
+            self.due.extend(self.functions.keys().cloned());
+        }
+    }
+
+    fn observe(&mut self, changes: Vec<SliceChange>) {
+        for change in changes {
+            match change {
+                SliceChange::Applied(uid, slice) => self.put_slice(uid, slice),
+                SliceChange::Notice(scope, notice) => self.apply_notice(&scope, notice),
+            }
+        }
+        self.publish_ports();
+    }
+
+    fn apply_notice(&mut self, scope: &WatchScope, notice: WatchNotice) {
+        match notice {
+            WatchNotice::Gone(uid) => self.remove_slice(&uid),
+            WatchNotice::Listed => {
+                self.lists.complete(scope, (), clock::now());
+            }
+            WatchNotice::Failed(error) => {
+                let is_denied = self.kube.permissions.report_if_watch_denied(&error);
+                if is_denied {
+                    // Functions are served even without permission to list slices.
+                    self.lists.complete(scope, (), clock::now());
+                } else {
+                    tracing::warn!(kind = "endpointslices", %error, "a watch failed; will retry");
+                }
+            }
+        }
+    }
+
+    fn put_slice(&mut self, uid: Uid, slice: ServiceSlice) {
+        // The former version may have named another function.
+        self.remove_slice(&uid);
+
+        let id = slice.function.clone();
+        self.due.insert(id.clone());
+        self.owners.insert(Uid::clone(&uid), id.clone());
+        let state = self.functions.entry(id).or_default();
+        state.slices.insert(uid, slice);
+    }
+
+    fn remove_slice(&mut self, uid: &Uid) {
+        let Some(id) = self.owners.remove(uid) else {
+            return;
         };
 
-        let service_annotations = metadata.annotations.unwrap_or_default();
-        let balancer_targets = BalancerTargets::of(&service_annotations, &spec);
-        Some(Self {
-            uid: metadata.uid?.into(),
-            namespace,
-            selector,
-            function,
-            is_wake_service,
-            includes_unready_pods: spec.publish_not_ready_addresses == Some(true),
-            ip_families: spec.ip_families.take().unwrap_or_default(),
-            balancer_targets,
-            traits: read_traits(metadata.name?, balancer_targets, spec),
-        })
-    }
-
-    /// Returns the only pod of a StatefulSet that the Service selects, if it names one.
-    pub(crate) fn selected_pod(&self, workload: &str) -> Option<Arc<str>> {
-        if let Some(name) = self.selector.get(POD_NAME_LABEL) {
-            return Some(name.as_str().into());
+        if let Some(state) = self.functions.get_mut(&id) {
+            state.slices.remove(uid);
         }
-        let ordinal = self.selector.get(POD_INDEX_LABEL)?;
-        Some(format!("{workload}-{ordinal}").into())
+        self.due.insert(id);
     }
 
-    /// Returns whether the Service selects pods of a workload, by its template's `labels` or those
-    /// of its controller.
-    pub(crate) fn selects(
-        &self,
-        id: &FunctionId,
-        kind: WorkloadKind,
-        labels: &BTreeMap<String, String>,
-    ) -> bool {
-        if *self.namespace != *id.namespace || self.selector.is_empty() {
+    fn publish_ports(&self) {
+        let Some(range) = &self.kube.options.service_ports else {
+            return;
+        };
+
+        // A slice in a namespace that is not served may be forged.
+        let index = self.kube.index();
+        let slices = self
+            .functions
+            .iter()
+            .filter(|(id, _)| !index.is_foreign(&id.namespace))
+            .flat_map(|(_, state)| state.slices.values());
+
+        let registry = &self.kube.registry;
+        let mut ports = slice::port_owners(slices, &registry.service_ports().borrow());
+        ports.retain(|port, _| range.contains(port));
+        registry.set_service_ports(ports);
+    }
+
+    fn finish_write(&mut self, finished: FinishedWrite<FunctionId, Vec<ServiceSlice>>) {
+        let id = finished.key;
+        self.writes
+            .postpone(id.clone(), finished.write, REWRITE_DELAY);
+        let Some(state) = self.functions.get_mut(&id) else {
+            return;
+        };
+
+        if let Err(error) = &finished.result {
+            let is_denied = self.kube.permissions.report_if_request_denied(error);
+            if !is_denied && state.write_error.is_none() {
+                tracing::warn!(
+                    %error,
+                    function = %id,
+                    "failed to write an EndpointSlice; will retry"
+                );
+            }
+        }
+
+        state.write_error = finished.result.err().map(|error| error.to_string());
+        self.due.insert(id);
+    }
+
+    fn reconcile_due(&mut self) {
+        self.refresh_environment();
+        if self.kube.switches.take_namespaces_changed() {
+            self.publish_ports();
+        }
+
+        let mut due = std::mem::take(&mut self.due);
+        due.append(&mut self.switching);
+        due.append(&mut self.kube.switches.take_changed());
+        for id in due {
+            if self.is_known(&id) {
+                self.reconcile(&id);
+            } else {
+                self.due.insert(id);
+            }
+        }
+    }
+
+    /// Returns whether a function and its slices are listed, or are known not to exist.
+    fn is_known(&self, id: &FunctionId) -> bool {
+        let is_listed = self.kube.index().listing().covers(&id.namespace);
+        if !is_listed || !self.lists.covers(&id.namespace) {
             return false;
         }
 
-        let has_stable_pods = KindInfo::of(kind).has_stable_pods;
-        self.selector.iter().all(|(key, value)| match key.as_str() {
-            // Both values are the workload's name with a suffix.
-            POD_NAME_LABEL | "controller-revision-hash" => {
-                let owner = value.rsplit_once('-').map(|(owner, _)| owner);
-                has_stable_pods && owner == Some(&id.name)
+        // An unknown function may be of a custom kind whose list has failed.
+        let view = self.kube.registry.view();
+        view.function(id).is_some() || view.listing().covers(&id.namespace)
+    }
+
+    /// Reads the gateways and the agents, on which the plans of functions with Services depend.
+    fn refresh_environment(&mut self) {
+        let now = Tick::of(clock::now());
+        let agents = if self.kube.registry.agents.is_any_reporting(now) {
+            AgentSupport::Available
+        } else {
+            AgentSupport::NotReporting
+        };
+
+        let mut index = self.kube.index();
+        let gateways = match self.kube.gateway_workload.get() {
+            Some(workload) => index.ready_gateways(workload),
+            None => ReadyGateways::default(),
+        };
+        index.environment.agents = agents;
+        index.environment.is_ipv6 = gateways.is_ipv6;
+        index.environment.is_dual_stack = gateways.is_dual_stack;
+
+        if gateways != self.gateways {
+            self.gateways = gateways;
+            self.due.extend(self.functions.keys().cloned());
+        }
+    }
+
+    /// Publishes the state of one function's Services, and as the leader advances it.
+    fn reconcile(&mut self, id: &FunctionId) {
+        let function = self.kube.registry.view().function(id).cloned();
+        let wakes_on_service = function
+            .as_ref()
+            .is_some_and(|function| function.spec.wakes_on_service);
+        let is_served = self.kube.index().serves(&id.namespace);
+        let is_named_by_service = is_served && self.kube.index().is_named_by_service(id);
+        let uses_services = wakes_on_service || is_named_by_service;
+        if !uses_services && !self.functions.contains_key(id) {
+            self.kube.switches.reply_to_stop(id, Ok(()));
+            return;
+        }
+
+        let mut state = self.functions.remove(id).unwrap_or_default();
+        // Each pass finds out anew whether ports are missing.
+        self.kube.index().clear_port_shortage(id);
+        let plan = self.kube.index().plan(id);
+        match (function, plan) {
+            (Some(function), Some(plan)) => self.reconcile_existing(&function, plan, &mut state),
+            _ => self.reconcile_removed(id, &mut state),
+        }
+
+        // A function that no longer uses its Services is tracked until its slices are deleted.
+        if uses_services || !state.slices.is_empty() {
+            self.functions.insert(id.clone(), state);
+        }
+    }
+
+    fn reconcile_existing(
+        &mut self,
+        function: &Function,
+        mut plan: FunctionPlan,
+        state: &mut SwitchedFunction,
+    ) {
+        let id = &function.id;
+        let facts = self.gather_facts(function, &plan, state);
+        let agents = &self.kube.registry.agents;
+        state.track(&facts, |slice| {
+            agents.confirm_handover(slice, Tick::of(facts.now))
+        });
+        let services = state.services(&facts);
+
+        if self.kube.is_leader() {
+            if let Some(with_shortage) = self.assign_ports(&facts, state) {
+                plan = with_shortage;
             }
-            POD_INDEX_LABEL => has_stable_pods,
-            // The hash does not show its workload, so another label must.
-            "pod-template-hash" | "rollouts-pod-template-hash" => {
-                !has_stable_pods && self.selector.len() > 1
+            self.advance_switch(function, &services, state);
+            let desired = state.desired_slices(&facts, &self.gateways);
+            self.write_slices(id, desired, &facts.addresses, state);
+        } else {
+            self.abandon_switch(id, state, ScaleError::NotLeader);
+        }
+
+        if state.is_switching(&facts) {
+            self.switching.insert(id.clone());
+        }
+        self.kube.registry.set_plan(id, plan);
+        self.kube.registry.set_services(id, services);
+    }
+
+    fn reconcile_removed(&mut self, id: &FunctionId, state: &mut SwitchedFunction) {
+        self.abandon_switch(id, state, ScaleError::FunctionRemoved);
+        if self.kube.is_leader() {
+            let addresses = self.kube.index().addresses(id, &[], 0);
+            self.write_slices(id, Vec::new(), &addresses, state);
+        }
+    }
+
+    /// Drops the state that only a leader has, and refuses a request to stop the last pod.
+    fn abandon_switch(&self, id: &FunctionId, state: &mut SwitchedFunction, reason: ScaleError) {
+        state.ports.clear();
+        state.switch = None;
+        self.kube.switches.reply_to_stop(id, Err(reason));
+    }
+
+    fn gather_facts(
+        &self,
+        function: &Function,
+        plan: &FunctionPlan,
+        state: &SwitchedFunction,
+    ) -> SwitchFacts {
+        let now = clock::now();
+        let mut routes = plan.traffic.routes.clone();
+        if needs_no_switch(function, plan, state) {
+            routes.retain(|route| route.path == RoutePath::Proxied);
+        }
+
+        let replicas = replicas_when_awake(function);
+        let addresses = self.kube.index().addresses(&function.id, &routes, replicas);
+        let routable = function.workload.replicas_routable.unwrap_or(0);
+        let ready = function.replicas_ready().max(routable);
+        let own_nodes = self.own_nodes(function);
+
+        SwitchFacts {
+            id: function.id.clone(),
+            now,
+            routes,
+            addresses,
+            scale_to_zero: plan.sleep.scale_to_zero,
+            hold: function.hold,
+            pods: PodSummary {
+                replicas_requested: function.replicas_requested,
+                existing: function.pods.len(),
+                has_ready: function.replicas_requested > 0 && ready > 0,
+                uncounted: own_nodes.counted_until(Tick::of(now)).err(),
+            },
+        }
+    }
+
+    /// Gives each target of a function a port on the gateways. If some get none, returns the plan
+    /// with that conflict. `state` is not in [`Self::functions`] meanwhile.
+    fn assign_ports(
+        &self,
+        facts: &SwitchFacts,
+        state: &mut SwitchedFunction,
+    ) -> Option<FunctionPlan> {
+        let id = &facts.id;
+        let mut targets = BTreeSet::new();
+        for frontend in &facts.addresses.frontends {
+            targets.extend(frontend.ports.iter().map(|port| frontend.target(id, port)));
+        }
+
+        let recorded = self.kube.registry.service_ports();
+        let pool = PortPool {
+            range: self.kube.options.service_ports.clone()?,
+            recorded: &recorded.borrow(),
+            others: &self.functions,
+            has_several_namespaces: self.kube.namespaces.may_be_several(),
+        };
+        state.ports = pool.assign(id, state, &targets);
+        if state.ports.len() == targets.len() {
+            return None;
+        }
+
+        let mut index = self.kube.index();
+        index.note_port_shortage(id);
+        index.plan(id)
+    }
+
+    /// Advances the state machine that routes a function's Services to its pods or to the gateways.
+    /// If that decides the scaler's request to stop the last pod, sends the reply.
+    fn advance_switch(
+        &self,
+        function: &Function,
+        services: &FunctionServices,
+        state: &mut SwitchedFunction,
+    ) {
+        let now = Tick::of(clock::now());
+        let stop_id = self.answer_or_admit_stop(&function.id, services);
+
+        // Before the last pod stops, its own nodes must confirm that they redirect connections.
+        // A missing confirmation only delays the stop, and is given as the reason if it times out.
+        let (confirmed_until, blocker) = match stop_id {
+            Some(id) => match self.confirmed_until(function, state, id, now) {
+                Ok(time) => (Some(time), None),
+                Err(blocker) => (None, Some(blocker)),
+            },
+            None => (None, None),
+        };
+        let agents = &self.kube.registry.agents;
+        let slices = state.switched_slices().count();
+        let is_confirmed_everywhere =
+            stop_id.is_some_and(|id| agents.is_confirmed_everywhere(id, slices, now));
+
+        let input = SwitchInput {
+            now: since_start(now),
+            has_replicas: function.replicas_requested > 0,
+            has_ready_pod: self.kube.index().has_service_endpoint(&function.id),
+            holds_callers: function.hold == RequestHold::NonMembers,
+            stop: stop_id,
+            used_at: since_start(last_use(function, now)),
+            reported_at: confirmed_until.map(since_start),
+            is_confirmed_everywhere,
+        };
+
+        if let Some(stop_outcome) = state.step(&input) {
+            function.live.direct.count_closing(stop_outcome);
+            if stop_outcome == ClosingOutcome::Unconfirmed {
+                tracing::warn!(
+                    function = %function.id,
+                    "stopping without the confirmation of every node; check the node agents"
+                );
             }
-            _ => labels.get(key) == Some(value),
-        })
-    }
-}
 
-fn read_traits(
-    name: String,
-    balancer_targets: BalancerTargets,
-    spec: ServiceSpec,
-) -> ServiceTraits {
-    let cluster_ips = spec.cluster_ips.iter().flatten();
-    // A headless Service needs no ports.
-    let ports = spec.ports.unwrap_or_default();
-    let selector = spec.selector.unwrap_or_default();
-
-    ServiceTraits {
-        name,
-        has_other_protocols: ports.iter().any(|port| !is_tcp(port.protocol.as_deref())),
-        ports: ports.into_iter().filter_map(read_tcp_port).collect(),
-        addresses: cluster_ips.filter_map(|ip| ip.parse().ok()).collect(),
-        is_headless: spec.cluster_ip.as_deref() == Some("None"),
-        selects_one_pod: selector.contains_key(POD_NAME_LABEL)
-            || selector.contains_key(POD_INDEX_LABEL),
-        is_node_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
-        has_pod_load_balancer: balancer_targets == BalancerTargets::Pods,
-    }
-}
-
-/// Returns whether an ALB or an NLB registers the addresses of the Service's pods.
-fn has_aws_ip_targets(annotations: &BTreeMap<String, String>, spec: &ServiceSpec) -> bool {
-    let value = |key: &str| annotations.get(key).map(String::as_str);
-    if value(ALB_TARGET_TYPE) == Some("ip") {
-        return true;
+            let result = stop_result(stop_outcome, blocker);
+            self.kube.switches.reply_to_stop(&function.id, result);
+        }
     }
 
-    // The controller ignores other Services, whatever their target type.
-    let balancer_type = value("service.beta.kubernetes.io/aws-load-balancer-type");
-    let has_nlb = spec.type_.as_deref() == Some("LoadBalancer")
-        || matches!(balancer_type, Some("external" | "nlb-ip"));
-    if !has_nlb {
-        return false;
+    /// Answers a stop request that needs no closing or cannot have one. Returns the id of the
+    /// closing that remains to be carried out.
+    fn answer_or_admit_stop(&self, id: &FunctionId, services: &FunctionServices) -> Option<u64> {
+        let inbox = &self.kube.switches;
+        if services.stop_blocker.is_some() {
+            inbox.reply_to_stop(id, Err(ScaleError::CannotSwitchServices));
+        } else if !services.is_switched() {
+            inbox.reply_to_stop(id, Ok(()));
+        }
+
+        // A request that is already granted stays in force despite a new blocker.
+        if services.is_switched() {
+            inbox.stop_id(id)
+        } else {
+            None
+        }
     }
 
-    match value("service.beta.kubernetes.io/aws-load-balancer-nlb-target-type") {
-        Some(target_type) => target_type == "ip",
-        // IP targets are the default of EKS Auto Mode.
-        None => {
-            spec.load_balancer_class.as_deref() == Some("eks.amazonaws.com/nlb")
-                || balancer_type == Some("nlb-ip")
+    /// Returns the time up to which the function's own nodes have confirmed a closing and counted
+    /// connections.
+    fn confirmed_until(
+        &self,
+        function: &Function,
+        state: &SwitchedFunction,
+        closing: u64,
+        now: Tick,
+    ) -> Result<Tick, StopBlocker> {
+        // Without a ready pod there is no own node whose confirmation would prove this.
+        if !state.has_published(closing) {
+            return Err(StopBlocker::ClosingNotWritten);
+        }
+
+        let slices = state.switched_slices().count();
+        self.own_nodes(function)
+            .confirmed_until(closing, slices, now)
+    }
+
+    fn own_nodes<'a>(&'a self, function: &'a Function) -> OwnNodes<'a> {
+        OwnNodes {
+            names: self.kube.index().nodes_of_ready_pods(&function.id),
+            pods: &function.pods,
+            traffic: &function.live.direct,
+            agents: &self.kube.registry.agents,
+        }
+    }
+
+    /// Writes the function's slices and wake Services, if they differ from the desired ones.
+    fn write_slices(
+        &mut self,
+        id: &FunctionId,
+        desired: Vec<ServiceSlice>,
+        addresses: &FunctionAddresses,
+        state: &SwitchedFunction,
+    ) {
+        if !self.kube.switches.knows_services_of(&id.namespace) {
+            return;
+        }
+        let Some(write) = state.plan_write(&desired, addresses) else {
+            return;
+        };
+
+        let client = self.kube.clients.background.clone();
+        let owner = SliceOwner::of(&self.kube, &id.namespace);
+        let request = send(client, Arc::clone(&id.namespace), owner, write);
+        self.writes.offer(id.clone(), desired, request);
+
+        // A failed write is retried with the next resync.
+        if state.write_error.is_none() {
+            self.switching.insert(id.clone());
         }
     }
 }
 
-/// Returns whether GKE keeps a network endpoint group with the Service's pods.
-///
-/// `{"ingress": true}` is no evidence, since GKE adds it to Services that no Ingress uses.
-fn has_gke_neg(annotations: &BTreeMap<String, String>) -> bool {
-    let requested = annotations.get("cloud.google.com/neg");
-    let created = annotations.get("cloud.google.com/neg-status");
+/// Returns whether a member neither sleeps nor wakes, so that its Services need no gateway.
+fn needs_no_switch(function: &Function, plan: &FunctionPlan, state: &SwitchedFunction) -> bool {
+    let never_stops =
+        function.spec.group.is_some() && plan.sleep.scale_to_zero == ScaleToZero::Harmful;
+    let is_awake = function.replicas_requested > 0 && state.recorded_mode() == SliceMode::Standby;
 
-    requested.is_some_and(|json| lists_pod_group(json, "exposed_ports"))
-        || created.is_some_and(|json| lists_pod_group(json, "network_endpoint_groups"))
+    let stays_up = never_stops && is_awake;
+    function.workload.is_stopped_by_owner || stays_up
 }
 
-/// Returns whether `field` in a JSON object maps a port to a group of pods. The groups of a
-/// passthrough load balancer contain nodes, and are listed under port 0.
-fn lists_pod_group(json: &str, field: &str) -> bool {
-    let Ok(object) = serde_json::from_str::<Value>(json) else {
-        return false;
-    };
-
-    let groups = object[field].as_object();
-    groups.is_some_and(|groups| groups.keys().any(|port| port != "0"))
+fn replicas_when_awake(function: &Function) -> u32 {
+    let before_sleep = function.workload.sleep.map_or(1, |sleep| sleep.replicas);
+    let at_start = function.spec.replicas_at_start;
+    function.replicas_requested.max(before_sleep).max(at_start)
 }
 
-fn read_tcp_port(port: PortObject) -> Option<ServicePort> {
-    if !is_tcp(port.protocol.as_deref()) {
-        return None;
+fn last_use(function: &Function, now: Tick) -> Tick {
+    let live = &function.live;
+    if function.usage(now).has_requests() || live.decision().wants_replicas() {
+        now
+    } else {
+        live.calls.total().last_call
     }
-
-    let number = valid_port(port.port)?;
-    let target = match port.target_port {
-        Some(IntOrString::String(name)) => TargetPort::Name(name),
-        Some(IntOrString::Int(target)) => TargetPort::Number(valid_port(target)?),
-        None => TargetPort::Number(number),
-    };
-
-    Some(ServicePort {
-        name: port.name.unwrap_or_default(),
-        number,
-        target,
-        app_protocol: port.app_protocol.unwrap_or_default(),
-    })
 }
 
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
+fn since_start(Tick(millis): Tick) -> Duration {
+    Duration::from_millis(millis)
+}
 
-    use super::*;
-
-    const NLB_TARGET_TYPE: &str = "service.beta.kubernetes.io/aws-load-balancer-nlb-target-type";
-    const NEG: &str = "cloud.google.com/neg";
-    const NEG_STATUS: &str = "cloud.google.com/neg-status";
-
-    #[track_caller]
-    fn check(annotations: &Value, class: Option<&str>, expected: bool) {
-        check_type("LoadBalancer", annotations, class, expected);
-    }
-
-    #[track_caller]
-    fn check_type(service_type: &str, annotations: &Value, class: Option<&str>, expected: bool) {
-        let object = json!({
-            "metadata": {"uid": "u", "namespace": "shop", "name": "a", "annotations": annotations},
-            "spec": {"type": service_type, "selector": {"app": "a"}, "loadBalancerClass": class},
-        });
-        let facts = ServiceFacts::of(serde_json::from_value(object).unwrap()).unwrap();
-        assert_eq!(
-            facts.traits.has_pod_load_balancer, expected,
-            "{annotations}"
-        );
-    }
-
-    #[test]
-    fn an_nlb_target_type_counts_only_if_the_controller_selects_the_service() {
-        let selected = json!({
-            NLB_TARGET_TYPE: "ip",
-            "service.beta.kubernetes.io/aws-load-balancer-type": "external",
-        });
-
-        check_type("ClusterIP", &json!({NLB_TARGET_TYPE: "ip"}), None, false);
-        check_type("ClusterIP", &selected, None, true);
-        check_type("ClusterIP", &json!({ALB_TARGET_TYPE: "ip"}), None, true);
-    }
-
-    #[test]
-    fn recognizes_load_balancers_that_target_pods() {
-        for (key, value, expected) in [
-            (ALB_TARGET_TYPE, "ip", true),
-            (ALB_TARGET_TYPE, "instance", false),
-            (NLB_TARGET_TYPE, "ip", true),
-            (NEG, r#"{"exposed_ports": {"80": {}}}"#, true),
-            (NEG, r#"{"ingress": true}"#, false),
-            (NEG, "7", false),
-            (NEG, "{", false),
-            (
-                NEG_STATUS,
-                r#"{"network_endpoint_groups":{"80":"a"}}"#,
-                true,
-            ),
-            (
-                NEG_STATUS,
-                r#"{"network_endpoint_groups":{"0":"a"}}"#,
-                false,
-            ),
-        ] {
-            check(&json!({key: value}), None, expected);
+fn stop_result(outcome: ClosingOutcome, blocker: Option<StopBlocker>) -> Result<(), ScaleError> {
+    match outcome {
+        ClosingOutcome::Done | ClosingOutcome::Unconfirmed => Ok(()),
+        ClosingOutcome::Called => Err(ScaleError::CalledMeanwhile),
+        ClosingOutcome::AgentMissing => {
+            let blocker = blocker.unwrap_or(StopBlocker::ReportLate);
+            Err(ScaleError::Refused(blocker.to_string()))
         }
+    }
+}
 
-        let auto_mode = Some("eks.amazonaws.com/nlb");
-        check(&json!({}), None, false);
-        check(&json!({}), auto_mode, true);
-        check(&json!({NLB_TARGET_TYPE: "instance"}), auto_mode, false);
+async fn send(
+    client: Client,
+    namespace: Arc<str>,
+    owner: SliceOwner,
+    write: SliceWrite,
+) -> kube::Result<()> {
+    let slices = Api::<EndpointSlice>::namespaced(client.clone(), &namespace);
+    let services = Api::<Service>::namespaced(client.clone(), &namespace);
+
+    // Read each time: the garbage collector would delete an object whose owner was created anew.
+    let owner = owner.read_reference(client).await?;
+
+    // No agent confirms DNS records, so they are written before the closing that needs them.
+    let (records, others): (Vec<_>, Vec<_>) = write
+        .apply
+        .into_iter()
+        .partition(|slice| slice.path == RoutePath::Headless);
+    for batch in [records, others] {
+        let requests = batch.into_iter().map(|slice| apply(&slices, slice, &owner));
+        try_join_all(requests).await?;
+    }
+    for name in &write.delete {
+        ignore_status(
+            NOT_FOUND,
+            slices.delete(name, &DeleteParams::default()).await,
+        )?;
+    }
+
+    // Services come last, so that an exhausted quota does not keep a slice from being written.
+    for name in &write.delete_services {
+        ignore_status(
+            NOT_FOUND,
+            services.delete(name, &DeleteParams::default()).await,
+        )?;
+    }
+    for service in &write.create_services {
+        let object =
+            serde_json::from_value(service.manifest(&owner)).map_err(kube::Error::SerdeError)?;
+        ignore_status(
+            CONFLICT,
+            services.create(&PostParams::default(), &object).await,
+        )?;
+    }
+    Ok(())
+}
+
+async fn apply(
+    api: &Api<EndpointSlice>,
+    slice: ServiceSlice,
+    owner: &OwnerReference,
+) -> kube::Result<()> {
+    let params = PatchParams::apply(FIELD_MANAGER).force();
+    let patch = Patch::Apply(slice.manifest(owner));
+    api.patch(&slice.name, &params, &patch).await.map(drop)
+}
+
+/// Accepts the answer to a request that was repeated before the watch showed its result.
+fn ignore_status<T>(code: u16, result: kube::Result<T>) -> kube::Result<()> {
+    match result {
+        Err(kube::Error::Api(status)) if status.code == code => Ok(()),
+        result => result.map(drop),
     }
 }

@@ -1,5 +1,7 @@
 //! The state that the tasks of this crate share, and the channels by which the gateway follows it.
 
+pub(crate) mod switch_inbox;
+
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::ops::RangeInclusive;
@@ -11,6 +13,12 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use parking_lot::{Mutex, MutexGuard};
 use slimfaas_config::namespace_label::NamespaceLabel;
 use slimfaas_config::url_template::UrlTemplates;
+use slimfaas_kube_objects::client;
+use slimfaas_kube_objects::client::{ApiClients, ConnectError, RequestError};
+use slimfaas_kube_objects::namespaces::NamespaceSelection;
+use slimfaas_kube_objects::object::{PodOwner, Uid};
+use slimfaas_kube_objects::rbac::MissingPermissions;
+use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::{CustomKind, FunctionId};
 use slimfaas_model::peer::{DesiredNodes, Peer, StoreRecord};
 use slimfaas_model::plan::{AgentSupport, ServiceSupport};
@@ -19,17 +27,15 @@ use slimfaas_registry::Registry;
 use slimfaas_registry::listing::Listing;
 use tokio::sync::watch;
 
-use crate::client::{self, ApiClients, ConnectError, RequestError};
-use crate::events::{self, EventQueue, EventSender};
+use self::switch_inbox::SwitchInbox;
+use crate::events::{
+    EventQueue, EventSender, {self},
+};
+use crate::gateways::own_pod;
+use crate::gateways::own_pod::OwnPod;
+use crate::gateways::peer_key::SharedKey;
 use crate::index::{Index, PlanEnvironment};
 use crate::jobs::KubeJobs;
-use crate::namespaces::NamespaceSelection;
-use crate::object::{PodOwner, Uid};
-use crate::own_pod::{self, OwnPod};
-use crate::peer_key::SharedKey;
-use crate::rbac::MissingPermissions;
-use crate::switch_inbox::SwitchInbox;
-use crate::workload::Workload;
 
 /// The Lease's name where the gateway is not run by a workload.
 const LEASE: &str = "slimfaas";
@@ -89,7 +95,7 @@ pub struct KubeOrchestrator {
     pub(crate) event_sender: EventSender,
     pub(crate) jobs: KubeJobs,
     pub(crate) switches: SwitchInbox,
-    /// The workloads that this gateway is putting to sleep. `sleep_reconciler` skips them.
+    /// The workloads that this gateway is putting to sleep. `sleep::reconciler` skips them.
     pub(crate) stopping: Mutex<BTreeSet<Uid>>,
     index: Mutex<Index>,
     /// The workload that runs the gateways, once this gateway's pod was found.

@@ -1,41 +1,49 @@
 //! The task that applies what watches and probes report to the registry, and reports dependencies
 //! and peers.
 
+mod changes;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use futures::stream::{self, Stream, StreamExt};
+use futures::stream::{
+    Stream, StreamExt, {self},
+};
 use kube::runtime::watcher;
 use slimfaas_config::annotations::caller_name;
+use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, RequestError};
+use slimfaas_kube_objects::namespaces::WatchScope;
+use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::watches::WatchNotice;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::peer::RecordedStore;
 use slimfaas_model::plan::{Conflict, Mesh};
 use slimfaas_model::problem::Problem;
-use slimfaas_platform::clock::{self, Instant};
-use slimfaas_platform::drain;
+use slimfaas_platform::clock::{
+    Instant, {self},
+};
 use slimfaas_platform::readiness::ReadinessBlocker;
-use slimfaas_platform::workers;
+use slimfaas_platform::{drain, workers};
 use slimfaas_registry::listing::Listing;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
+use self::changes::{Change, NamespaceFacts, StartEventChange, WatchedKind};
 use crate::channel::{replace_if_changed, send_if_changed};
-use crate::client::{FORBIDDEN, NOT_FOUND, RequestError};
+use crate::first_lists::FirstLists;
+use crate::freezing::resizer;
+use crate::freezing::resizer::Resizer;
+use crate::freezing::thaw_monitor::ThawMonitor;
+use crate::gateways::lease;
+use crate::gateways::lease::LeaseCandidate;
+use crate::gateways::store_record::StoreLease;
 use crate::index::Affected;
 use crate::index::policies::PolicyGateway;
-use crate::lease::{self, LeaseCandidate};
-use crate::namespaces::{FirstLists, WatchScope};
-use crate::object::Uid;
 use crate::readiness::{ProbeResult, RunningProbes};
-use crate::resizer::{self, Resizer};
-use crate::sleep_reconciler;
 use crate::state::{KubeOptions, KubeOrchestrator};
-use crate::store_record::StoreLease;
-use crate::switches;
-use crate::thaw_monitor::ThawMonitor;
-use crate::watches::{self, Change, NamespaceFacts, StartEventChange, WatchNotice, WatchedKind};
+use crate::{services, sleep};
 
 /// Changes that are applied together, so that a first list costs a few views of the registry
 /// instead of one for each object.
@@ -175,7 +183,7 @@ impl KubeOrchestrator {
         let scopes = self.namespaces.scopes();
         let watches = scopes
             .iter()
-            .map(|scope| watches::start_events(&self.clients.background, scope, is_wanted.clone()));
+            .map(|scope| changes::start_events(&self.clients.background, scope, is_wanted.clone()));
         let mut changes = stream::select_all(watches);
 
         loop {
@@ -607,9 +615,9 @@ impl KubeWorker {
 
         let start_events = Arc::clone(&self.kube).watch_start_events(self.end.clone());
         self.tasks.spawn(start_events);
-        let switches = switches::run(Arc::clone(&self.kube), blocker, self.end.clone());
+        let switches = services::run(Arc::clone(&self.kube), blocker, self.end.clone());
         self.tasks.spawn(switches);
-        let reconciler = sleep_reconciler::run(Arc::clone(&self.kube), self.end.clone());
+        let reconciler = sleep::reconciler::run(Arc::clone(&self.kube), self.end.clone());
         self.tasks.spawn(reconciler);
     }
 

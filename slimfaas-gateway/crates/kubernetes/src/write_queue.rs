@@ -8,11 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use slimfaas_platform::clock::{self, Instant};
+use slimfaas_kube_objects::client::{RequestError, with_timeout};
+use slimfaas_platform::clock::{
+    Instant, {self},
+};
 use slimfaas_platform::workers;
 use tokio::task::JoinSet;
-
-use crate::client::{RequestError, with_timeout};
 
 /// The writes to objects with keys `K`. Writes with an equal `W` count as the same.
 pub(crate) struct WriteQueue<K, W> {

@@ -1,10 +1,11 @@
 //! Reads this machine's support for BPF, cgroups and capabilities from `/proc` and `/sys`.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use super::mountinfo::{self, Mount};
+use super::mountinfo::{
+    Mount, {self},
+};
 use crate::cgroups;
 
 /// Path of the kernel's BTF. Like the paths below, it is relative to the root.

@@ -1,7 +1,6 @@
 //! Tests of the report on a node's requirements.
 
-use std::fs;
-use std::io;
+use std::{fs, io};
 
 use super::*;
 

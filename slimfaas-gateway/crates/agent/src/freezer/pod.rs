@@ -8,17 +8,21 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use slimfaas_ebpf::contract::Connections;
-use slimfaas_kubernetes::node::objects::NodePod;
 use slimfaas_model::freeze::{FreezeState, PodReport};
 use slimfaas_model::plan::FreezeConflict;
-use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::clock::{
+    Instant, {self},
+};
 use tokio::task::JoinHandle;
 
 use super::clients::{ClientPresence, Clients, PooledConnections};
-use super::containers::{self, Containers};
+use super::containers::{
+    Containers, {self},
+};
 use super::plan::{
     ActivitySample, FreezeAbort, FreezeBlocker, FreezePlan, FreezeStep, FreezeTimes, TrafficMeaning,
 };
+use crate::api_server::objects::NodePod;
 use crate::connections;
 use crate::kernel::{ArrivalCounters, KernelError};
 use crate::observed::PodCgroup;

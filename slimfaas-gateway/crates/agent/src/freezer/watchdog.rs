@@ -4,7 +4,9 @@
 //! long as it lives, and the kernel releases it. The watchdog waits for the agent's lock; the agent
 //! checks whether the watchdog's is held.
 
-use std::fs::{self, File};
+use std::fs::{
+    File, {self},
+};
 use std::io;
 use std::path::Path;
 use std::time::Duration;

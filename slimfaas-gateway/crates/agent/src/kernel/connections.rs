@@ -11,7 +11,9 @@ use slimfaas_ebpf::contract::{
 
 use super::error::KernelError;
 use super::maps::{KernelMap, address, source_address};
-use crate::connections::{self, CallerCounts, CallerKey};
+use crate::connections::{
+    CallerCounts, CallerKey, {self},
+};
 
 /// The open connections of pods, by the inode number of their cgroup. The main loop and the freezer
 /// share a clone.

@@ -9,7 +9,7 @@ use aya::maps::MapError;
 use aya::programs::ProgramError;
 use libc::{E2BIG, EACCES, EINVAL, ENODEV, EPERM};
 
-use crate::pins::PinsError;
+use super::pins::PinsError;
 
 /// A failed BPF operation.
 #[derive(Debug, thiserror::Error)]

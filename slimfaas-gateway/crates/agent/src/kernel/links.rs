@@ -1,15 +1,17 @@
 //! The links that keep programs attached: pinned in a bpffs, or open in this process.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{
+    File, {self},
+};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
+use super::bpf;
 use super::error::KernelError;
+use super::pins::{Pins, remove_links};
 use super::programs::Attachment;
-use crate::bpf;
-use crate::pins::{Pins, remove_links};
 
 /// Attaches a loaded program to a cgroup, for as long as the returned link is open or pinned.
 pub(super) fn attach(

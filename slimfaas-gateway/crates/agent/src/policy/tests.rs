@@ -2,15 +2,14 @@
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use slimfaas_kubernetes::node::objects::{
-    AGENT_NAME, AgentSecret, AgentWatch, InstallationAccount, NodeChange,
-};
+use slimfaas_kube_objects::installation::AGENT_NAME;
 use slimfaas_model::group::GroupId;
 use slimfaas_platform::clock;
 
 use super::*;
-use crate::authority::ReviewResult;
+use crate::api_server::objects::{AgentSecret, AgentWatch, InstallationAccount, NodeChange};
 use crate::desired::MapChange;
+use crate::observed::authority::ReviewResult;
 use crate::observed::{PODS_MAX, PolicyImpact};
 
 const SALT: Key = Key::from_secret([0x11; 16]);

@@ -4,6 +4,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use slimfaas_kube_objects::kinds::KindInfo;
+use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::pod::PodFacts;
+use slimfaas_kube_objects::services::ServiceFacts;
+use slimfaas_kube_objects::services::wake_service::{POD_NAME_LABEL, WakeService};
+use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::{POD_NAMES_MAX, RoutePath, ServiceRoute, TargetPort, WakePort};
 use slimfaas_model::service::ServiceTarget;
@@ -11,12 +17,6 @@ use slimfaas_model::spec::Pause;
 
 use super::Index;
 use super::tracked::TrackedPod;
-use crate::kinds::KindInfo;
-use crate::object::Uid;
-use crate::pod::PodFacts;
-use crate::services::ServiceFacts;
-use crate::wake_service::{POD_NAME_LABEL, WakeService};
-use crate::workload::Workload;
 
 /// The addresses of one function.
 #[derive(Debug, Default)]

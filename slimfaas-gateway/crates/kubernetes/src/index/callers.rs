@@ -3,14 +3,14 @@
 use std::net::IpAddr;
 
 use slimfaas_ebpf::contract::NameDigest;
+use slimfaas_kube_objects::object::{JOB, PodOwner};
+use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::visibility::Trust;
 
 use super::Index;
 use super::tracked::ParsedFunction;
-use crate::object::{JOB, PodOwner};
-use crate::pod::PodFacts;
 
 /// The pod of this gateway, and the workload that runs it with its peers.
 #[derive(Clone, Copy)]

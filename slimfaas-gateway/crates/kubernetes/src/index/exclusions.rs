@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use slimfaas_config::annotations;
+use slimfaas_kube_objects::object::Uid;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::visibility::ALL_WORKLOADS;
 
 use super::Index;
 use super::tracked::{MultiMap, TrackedWorkload};
-use crate::object::Uid;
 
 /// Maximum number of names that are reported for one function.
 const UNMATCHED_MAX: usize = 8;

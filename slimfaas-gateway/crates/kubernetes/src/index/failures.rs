@@ -1,13 +1,13 @@
 //! Combines the failures of a workload, its pods and their Events into one explanation.
 
+use slimfaas_kube_objects::object::{PodOwner, Uid};
+use slimfaas_kube_objects::pod::{PodFacts, Stage};
+use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::FunctionId;
 
 use super::Index;
 use super::tracked::{Eviction, PortUse, TrackedPod, TrackedWorkload};
-use crate::object::{PodOwner, Uid};
-use crate::pod::{PodFacts, Stage};
-use crate::workload::Workload;
 
 /// Time for which an eviction explains a missing replica, in seconds. Evicted pods may remain for
 /// days.

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use slimfaas_kube_objects::object::{BARE_POD, PodOwner};
+use slimfaas_kube_objects::pod::Stage;
+use slimfaas_kube_objects::services::slice::{PodReference, SliceEndpoint};
 use slimfaas_model::peer::{DesiredNodes, NOWHERE, Peer};
 
 use super::Index;
-use crate::object::{BARE_POD, PodOwner};
-use crate::pod::Stage;
-use crate::slice::{PodReference, SliceEndpoint};
 
 /// The gateways to which Services can send connections.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slimfaas_config::annotations::NamespaceAnnotations;
+use slimfaas_kube_objects::object::PodOwner;
+use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::FunctionId;
 use slimfaas_registry::listing::Listing;
 
 use super::{Affected, Index};
-use crate::object::PodOwner;
-use crate::workload::Workload;
 
 /// The namespaces that a gateway serves at one time.
 #[derive(Clone)]

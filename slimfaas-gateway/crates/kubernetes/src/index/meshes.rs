@@ -1,12 +1,12 @@
 //! Finds the service meshes that the pods of gateways and functions are in.
 
+use slimfaas_kube_objects::object::{PodOwner, Uid};
+use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::Mesh;
 
 use super::Index;
 use super::callers::ThisGateway;
-use crate::object::{PodOwner, Uid};
-use crate::pod::{PodFacts, Stage};
 
 impl Index {
     /// Returns the mesh whose sidecar runs in the pod of this gateway itself. Scans all pods.

@@ -4,6 +4,10 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use slimfaas_config::annotations;
+use slimfaas_kube_objects::kinds::KindInfo;
+use slimfaas_kube_objects::pod::PodFacts;
+use slimfaas_kube_objects::services::ServiceFacts;
+use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::{
     BoundService, FunctionPlan, GatewayTraits, PlanInput, PodPorts, PortChoice, ServiceBinding,
@@ -14,10 +18,6 @@ use slimfaas_model::spec::{FunctionSpec, UpstreamProtocol};
 
 use super::Index;
 use super::tracked::{ParsedFunction, TrackedWorkload};
-use crate::kinds::KindInfo;
-use crate::pod::PodFacts;
-use crate::services::ServiceFacts;
-use crate::workload::Workload;
 
 impl Index {
     /// Resolves the plan of a function, or returns `None` if there is no such function.

@@ -9,6 +9,16 @@ use std::sync::Arc;
 
 use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_ebpf::identity::namespace_digest;
+use slimfaas_kube_objects::network_policy;
+use slimfaas_kube_objects::network_policy::PolicyMatch::{No, Unknown, Yes};
+use slimfaas_kube_objects::network_policy::PolicyType::{Egress, Ingress};
+use slimfaas_kube_objects::network_policy::{
+    DestinationPorts, KnownLabels, PodLabels, PolicyFacts, PolicyMatch, PolicyParty, PolicyPeer,
+    PolicyType,
+};
+use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::pod::PodFacts;
+use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::PolicyConflict;
 use slimfaas_registry::{PolicyQuery, PolicyVerdict};
@@ -16,15 +26,6 @@ use slimfaas_registry::{PolicyQuery, PolicyVerdict};
 use super::callers::ThisGateway;
 use super::tracked::ParsedFunction;
 use super::{Index, digest};
-use crate::network_policy::PolicyMatch::{No, Unknown, Yes};
-use crate::network_policy::PolicyType::{Egress, Ingress};
-use crate::network_policy::{
-    self, DestinationPorts, KnownLabels, PodLabels, PolicyFacts, PolicyMatch, PolicyParty,
-    PolicyPeer, PolicyType,
-};
-use crate::object::Uid;
-use crate::pod::PodFacts;
-use crate::workload::Workload;
 
 /// Maximum number of policies of one namespace that are evaluated. More count as unreadable.
 const POLICIES_MAX: usize = 256;
@@ -36,13 +37,15 @@ const PORTS_MAX: usize = 64;
 const NEW_PODS_MAX: usize = 64;
 
 /// The gateways, as policies see them.
-pub(crate) struct PolicyGateway {
-    pub(crate) namespace: String,
-    pub(crate) labels: PodLabels,
+pub struct PolicyGateway {
+    /// Namespace of the gateways' pods.
+    pub namespace: String,
+    /// Labels of the gateways' pods.
+    pub labels: PodLabels,
     /// The ports to which Services lead.
-    pub(crate) ports: RangeInclusive<u16>,
+    pub ports: RangeInclusive<u16>,
     /// The namespaces whose pods the gateways know.
-    pub(crate) served: Vec<String>,
+    pub served: Vec<String>,
 }
 
 impl PolicyGateway {

@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::workload::Workload;
+use slimfaas_kube_objects::workload::record::WorkloadRecord;
+use slimfaas_kube_objects::workload::rollout::TemplateHash;
 use slimfaas_model::group::GroupId;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_model::workload::{RecordedSleep, Rollout, WorkloadState};
 
 use super::Index;
-use crate::object::Uid;
-use crate::record::WorkloadRecord;
 use crate::record_rules;
-use crate::rollout::TemplateHash;
-use crate::workload::Workload;
 
-/// The facts about functions that `sleep_reconciler` determines.
+/// The facts about functions that `sleep::reconciler` determines.
 #[derive(Default, PartialEq, Eq)]
 pub(crate) struct ReconcilerFindings {
     /// The template that does not start, by workload.

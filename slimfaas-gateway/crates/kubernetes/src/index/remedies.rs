@@ -11,7 +11,7 @@ use super::Index;
 use super::tracked::ParsedFunction;
 
 /// A change after which the clients of a Service wake its function.
-pub(crate) enum WakeRemedy {
+pub enum WakeRemedy {
     /// The function gets `SlimFaas/WakeOnService`.
     WakeOnService,
     /// The Service gets `SlimFaas/Service` instead of its selector.

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use slimfaas_config::url_template::{PodUrls, UrlError, UrlValues};
+use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::PodPorts;
 use slimfaas_model::problem::Problem;
@@ -17,7 +18,6 @@ use slimfaas_registry::start::StartPhase;
 use super::Index;
 use super::tracked::{Replacement, ThawCheck, TrackedPod, TrackedWorkload};
 use crate::readiness::ProbeTarget;
-use crate::workload::Workload;
 
 impl Index {
     /// Returns the registry entry for a function, or `None` if there is no such function.

@@ -1,14 +1,14 @@
 //! Sums the CPU and memory requests of a function's pods, and holds the resizer's view of them.
 
+use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::pod::PodFacts;
+use slimfaas_kube_objects::pod_spec::resource_requests::PodRequests;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::ReleaseConflict;
 use slimfaas_model::resources::FunctionResources;
 
 use super::Index;
 use super::tracked::ResizeState;
-use crate::object::Uid;
-use crate::pod::PodFacts;
-use crate::resource_requests::PodRequests;
 
 impl Index {
     /// Returns the state of a function's requests.

@@ -3,6 +3,9 @@
 
 use std::time::Duration;
 
+use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::pod::PodFacts;
+use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::group::MemberRole;
 use slimfaas_model::plan::{AgentSupport, ServiceSupport};
@@ -10,9 +13,6 @@ use slimfaas_platform::clock::Instant;
 
 use super::tracked::{ParsedFunction, PortUse, ReadyAge, TrackedPod, TrackedWorkload};
 use super::{Affected, Index};
-use crate::object::Uid;
-use crate::pod::PodFacts;
-use crate::workload::Workload;
 
 /// Time from a pod's readiness until all nodes route to it, which no API reports. It is twice the
 /// default `minSyncPeriod` of kube-proxy.

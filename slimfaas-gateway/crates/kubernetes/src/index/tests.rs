@@ -1,4 +1,6 @@
 use serde_json::{Value, json};
+use slimfaas_kube_objects::failure::{PendingStep, StartEvent};
+use slimfaas_kube_objects::pod_spec::traits;
 use slimfaas_model::autoscaler::Autoscaler;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
@@ -7,15 +9,15 @@ use slimfaas_model::plan::{Mesh, PodPorts};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::{Pause, UpstreamProtocol};
 use slimfaas_model::visibility::Trust;
-use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::clock::{
+    Tick, {self},
+};
 use slimfaas_registry::pod::{PodState, ThawStatus};
 use slimfaas_registry::view::{Address, BaseUrl};
 
 use super::callers::ThisGateway;
 use super::routable::{PORT_WAIT_MAX, ROUTING_DELAY};
 use super::*;
-use crate::failure::{PendingStep, StartEvent};
-use crate::pod_traits;
 use crate::readiness::ProbeState;
 
 const DEMO: &str = "demo";
@@ -304,7 +306,7 @@ fn own_probe_counts_only_while_the_container_runs() {
 }
 
 fn ports(container: Value) -> PodPorts {
-    pod_traits::read_ports(
+    traits::read_ports(
         &serde_json::from_value(json!({"containers": [container]})).expect("a pod spec"),
         &BTreeMap::new(),
     )

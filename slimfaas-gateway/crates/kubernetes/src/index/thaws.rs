@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_platform::clock::Tick;
@@ -13,8 +15,6 @@ use slimfaas_registry::pod::ThawStatus;
 
 use super::Index;
 use super::tracked::ThawCheck;
-use crate::object::Uid;
-use crate::workload::Workload;
 
 /// Time within which a response or an agent's report usually confirms a thaw.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);

@@ -5,6 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::pod::{PodFacts, Stage};
+use slimfaas_kube_objects::services::ServiceFacts;
+use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::FunctionSpec;
@@ -13,11 +17,7 @@ use slimfaas_platform::clock::{Instant, Tick};
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::start::StartPhase;
 
-use crate::object::Uid;
-use crate::pod::{PodFacts, Stage};
 use crate::readiness::{ProbeResult, ProbeState, ProbeTarget};
-use crate::services::ServiceFacts;
-use crate::workload::Workload;
 
 pub(super) struct TrackedWorkload {
     pub(super) workload: Workload,

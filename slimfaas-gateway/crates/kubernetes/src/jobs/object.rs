@@ -24,7 +24,8 @@ use slimfaas_orchestrator::jobs::{JobDefinition, RunToStart};
 
 /// Labels that SlimFaas (.NET) also sets on a Job and its pods.
 pub(super) const JOB_NAME: &str = "slimfaas-job-name";
-pub(crate) const RUN_ID: &str = "slimfaas-job-element-id";
+/// The label with the id of the run that a Job executes.
+pub const RUN_ID: &str = "slimfaas-job-element-id";
 pub(super) const QUEUED: &str = "slimfaas-in-queue-timestamp";
 pub(super) const STARTED: &str = "slimfaas-job-start-timestamp";
 

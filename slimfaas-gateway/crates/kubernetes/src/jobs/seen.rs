@@ -2,6 +2,8 @@
 
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
 use kube::ResourceExt;
+use slimfaas_kube_objects::object::{JOB, PodOwner};
+use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::{RunState, millis_of_ticks};
@@ -9,8 +11,6 @@ use slimfaas_orchestrator::seen_runs::SeenRun;
 
 use super::object;
 use crate::index::Index;
-use crate::object::{JOB, PodOwner};
-use crate::pod::{PodFacts, Stage};
 
 /// Reasons of a waiting container whose image cannot be pulled.
 const IMAGE_ERRORS: [&str; 3] = ["ImagePullBackOff", "ErrImagePull", "InvalidImageName"];

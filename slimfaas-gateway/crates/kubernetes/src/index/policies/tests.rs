@@ -3,11 +3,11 @@
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use slimfaas_ebpf::contract::IdentityEntry;
+use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_model::plan::Conflict;
 
 use super::*;
 use crate::index::tests::index as empty_index;
-use crate::services::ServiceFacts;
 
 const WEB: &str = "10.0.0.1";
 const OTHER: &str = "10.0.0.2";

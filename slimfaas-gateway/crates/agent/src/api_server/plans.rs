@@ -1,0 +1,432 @@
+//! Joins pods with their Namespace, which may make them members of a group, and the pods of the
+//! agent's node with the Services that select them. So the agent resolves the same port as the
+//! gateways; otherwise it could take calls for scrapes, which do not keep a function awake. Pure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Namespace, Service};
+use kube::ResourceExt;
+use slimfaas_config::annotations::{
+    NamespaceAnnotations, {self},
+};
+use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::services::ServiceFacts;
+
+use super::objects::{AgentWatch, NamespaceLabels, NodeChange, NodeService};
+use super::pods::{PlannedPod, WatchedPod};
+use crate::limits::AgentLimit;
+
+/// Maximum number of cached Services in one namespace; Kubernetes is tested with as many.
+const SERVICES_PER_NAMESPACE_MAX: usize = 5000;
+/// Maximum number of labels in the selector of a cached Service. The API server has no limit.
+const SELECTOR_LABELS_MAX: usize = 16;
+
+/// A Namespace with annotations for its pods.
+#[derive(PartialEq)]
+struct GroupNamespace {
+    uid: Uid,
+    name: Arc<str>,
+    /// Name of the group, unless it is invalid.
+    group: Option<Arc<str>>,
+    annotations: NamespaceAnnotations,
+}
+
+impl GroupNamespace {
+    fn of(object: &Namespace) -> Option<Self> {
+        let inherited = NamespaceAnnotations::of(object.annotations());
+        if inherited == NamespaceAnnotations::NONE {
+            return None;
+        }
+
+        Some(Self {
+            uid: object.uid()?.into(),
+            name: object.name_any().into(),
+            group: annotations::group_name(object.annotations()).map(Arc::from),
+            annotations: inherited,
+        })
+    }
+}
+
+/// An event of the watch of Namespaces, pods or Services.
+pub(super) enum PlanEvent {
+    Namespace(Box<Namespace>),
+    Pod(WatchedPod),
+    Service(Uid, Box<Service>),
+    /// An event without an object.
+    Notice(NodeChange),
+}
+
+/// The inputs of the plans of one node's pods.
+#[derive(Default)]
+pub(super) struct NodePlans {
+    pods: BTreeMap<Uid, Box<PlannedPod>>,
+    /// The Namespaces with a group, by name.
+    groups: BTreeMap<Arc<str>, GroupNamespace>,
+    /// The Services with a selector, by namespace.
+    services: BTreeMap<String, BTreeMap<Uid, ServiceFacts>>,
+    /// The namespace of each of these Services.
+    namespaces: BTreeMap<Uid, String>,
+}
+
+impl NodePlans {
+    /// Applies an event, and returns the changes that follow for the agent.
+    pub(super) fn apply(&mut self, event: PlanEvent) -> Vec<NodeChange> {
+        match event {
+            PlanEvent::Namespace(namespace) => self.put_namespace(&namespace),
+            PlanEvent::Notice(NodeChange::Gone(AgentWatch::AllNamespaces, uid)) => {
+                let mut changes = self.remove_group(&uid);
+                changes.push(NodeChange::Gone(AgentWatch::AllNamespaces, uid));
+                changes
+            }
+            PlanEvent::Pod(pod) => vec![self.put_pod(pod)],
+            PlanEvent::Service(uid, object) => self.set_service(uid, Some(*object)),
+            PlanEvent::Notice(NodeChange::Gone(AgentWatch::Services, uid)) => {
+                self.set_service(uid, None)
+            }
+            PlanEvent::Notice(change) => {
+                if let NodeChange::Gone(AgentWatch::LocalPods, uid) = &change {
+                    self.pods.remove(uid);
+                }
+                vec![change]
+            }
+        }
+    }
+
+    fn put_namespace(&mut self, object: &Namespace) -> Vec<NodeChange> {
+        let Some(labels) = NamespaceLabels::of(object) else {
+            return Vec::new();
+        };
+
+        let mut changes = match GroupNamespace::of(object) {
+            Some(namespace) => self.put_group(namespace),
+            None => self.remove_group(&labels.uid),
+        };
+        changes.push(NodeChange::Labels(labels));
+        changes
+    }
+
+    fn put_group(&mut self, namespace: GroupNamespace) -> Vec<NodeChange> {
+        let name = Arc::clone(&namespace.name);
+        if self.groups.get(&name) == Some(&namespace) {
+            return Vec::new();
+        }
+
+        self.groups.insert(Arc::clone(&name), namespace);
+        self.replan_namespace(name)
+    }
+
+    fn remove_group(&mut self, uid: &Uid) -> Vec<NodeChange> {
+        let removed = self
+            .groups
+            .extract_if(.., |_, namespace| namespace.uid == *uid)
+            .next();
+        match removed {
+            Some((name, _)) => self.replan_namespace(name),
+            None => Vec::new(),
+        }
+    }
+
+    /// Returns the group of a namespace, and then its local pods with their new rules.
+    fn replan_namespace(&mut self, namespace: Arc<str>) -> Vec<NodeChange> {
+        let pods: Vec<_> = self
+            .pods
+            .extract_if(.., |_, local| local.pod.owner.namespace == namespace)
+            .collect();
+
+        let name = self.group_name(&namespace).map(Arc::from);
+        let mut changes = vec![NodeChange::Group { namespace, name }];
+        for (_, local) in pods {
+            changes.push(self.put_pod(WatchedPod::Planned(local)));
+        }
+        changes
+    }
+
+    fn group_name(&self, namespace: &str) -> Option<&str> {
+        self.groups.get(namespace)?.group.as_deref()
+    }
+
+    fn put_pod(&mut self, pod: WatchedPod) -> NodeChange {
+        match pod {
+            WatchedPod::Planned(mut local) => {
+                match self.groups.get(&local.pod.owner.namespace) {
+                    Some(namespace) => local.inherit(&namespace.annotations),
+                    None => local.inherit(&NamespaceAnnotations::NONE),
+                }
+                let services = self.services.get(&*local.pod.owner.namespace);
+                local.replan(services.into_iter().flat_map(BTreeMap::values));
+
+                let change = NodeChange::Pod(Box::new(local.pod.clone()));
+                self.pods.insert(Uid::clone(&local.pod.uid), local);
+                change
+            }
+            WatchedPod::Other(mut pod) => {
+                pod.inherit_group(self.group_name(&pod.owner.namespace));
+                // The annotations of a running pod can change.
+                self.pods.remove(&pod.uid);
+                NodeChange::Pod(pod)
+            }
+        }
+    }
+
+    /// Stores or removes a Service. Returns the pods whose rules change, and then the Service.
+    fn set_service(&mut self, uid: Uid, object: Option<Service>) -> Vec<NodeChange> {
+        let addresses = object.as_ref().and_then(NodeService::of);
+
+        let mut versions = Vec::from_iter(self.remove_service(&uid));
+        let mut changes = Vec::new();
+        if let Some(facts) = object.and_then(ServiceFacts::of) {
+            let namespace = facts.namespace.as_str().into();
+            if let Some(limit) = self.insert_service(facts.clone()) {
+                changes.push(NodeChange::Exceeded(limit, namespace));
+            }
+            versions.push(facts);
+        }
+
+        changes.extend(self.replan_pods_of(&versions));
+        changes.push(match addresses {
+            Some(service) => NodeChange::Service(uid, Box::new(service)),
+            None => NodeChange::Gone(AgentWatch::Services, uid),
+        });
+        changes
+    }
+
+    /// Stores a Service if it has a selector. Any tenant can write one, so their size and number
+    /// are limited. Returns the limit that the Service exceeds.
+    fn insert_service(&mut self, mut facts: ServiceFacts) -> Option<AgentLimit> {
+        if facts.selector.is_empty() {
+            return None;
+        }
+        if facts.selector.len() > SELECTOR_LABELS_MAX {
+            return Some(AgentLimit::ServiceSize);
+        }
+
+        let services = self.services.entry(facts.namespace.clone()).or_default();
+        if services.len() >= SERVICES_PER_NAMESPACE_MAX {
+            return Some(AgentLimit::Services);
+        }
+
+        let has_too_many_ports = facts.traits.ports.len() > NodeService::PORTS_MAX;
+        facts.traits.ports.truncate(NodeService::PORTS_MAX);
+        facts.traits.ports.shrink_to_fit();
+
+        self.namespaces
+            .insert(Uid::clone(&facts.uid), facts.namespace.clone());
+        services.insert(Uid::clone(&facts.uid), facts);
+        has_too_many_ports.then_some(AgentLimit::ServiceSize)
+    }
+
+    fn remove_service(&mut self, uid: &Uid) -> Option<ServiceFacts> {
+        let namespace = self.namespaces.remove(uid)?;
+        let services = self.services.get_mut(&namespace)?;
+
+        let removed = services.remove(uid);
+        if services.is_empty() {
+            self.services.remove(&namespace);
+        }
+        removed
+    }
+
+    /// Plans the pods that one of the `changed` Services selects, and returns those that differ.
+    fn replan_pods_of(&mut self, changed: &[ServiceFacts]) -> Vec<NodeChange> {
+        let mut changes = Vec::new();
+        for local in self.pods.values_mut() {
+            if !changed.iter().any(|service| local.is_selected_by(service)) {
+                continue;
+            }
+
+            let former = local.pod.clone();
+            let services = self.services.get(&*local.pod.owner.namespace);
+            local.replan(services.into_iter().flat_map(BTreeMap::values));
+            if local.pod != former {
+                changes.push(NodeChange::Pod(Box::new(local.pod.clone())));
+            }
+        }
+        changes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use slimfaas_kube_objects::fixtures::ports::{HTTP, loki, port_choices, service};
+
+    use super::*;
+    use crate::api_server::pods::{NodePod, PodAccess};
+
+    fn pod_event() -> PlanEvent {
+        let object = serde_json::from_value(loki()).unwrap();
+        PlanEvent::Pod(WatchedPod::of(&object, "node").unwrap())
+    }
+
+    fn service_event(service: &Service) -> PlanEvent {
+        let uid = service.metadata.uid.as_deref().unwrap();
+        PlanEvent::Service(uid.into(), Box::new(service.clone()))
+    }
+
+    fn gone(watch: AgentWatch, uid: &str) -> PlanEvent {
+        PlanEvent::Notice(NodeChange::Gone(watch, uid.into()))
+    }
+
+    /// Returns the pod as the agent last received it.
+    fn pod_after(events: impl IntoIterator<Item = PlanEvent>) -> Box<NodePod> {
+        let mut plans = NodePlans::default();
+        let mut latest = None;
+        for change in events.into_iter().flat_map(|event| plans.apply(event)) {
+            if let NodeChange::Pod(pod) = change {
+                latest = Some(pod);
+            }
+        }
+        latest.unwrap()
+    }
+
+    fn access_after(events: impl IntoIterator<Item = PlanEvent>) -> Box<PodAccess> {
+        pod_after(events).access.unwrap()
+    }
+
+    fn namespace_event() -> PlanEvent {
+        let object = json!({"metadata": {
+            "uid": "namespace", "name": "demo",
+            "annotations": {"SlimFaas/Group": "staging", "SlimFaas/FreezeSeconds": "60"},
+        }});
+        PlanEvent::Namespace(serde_json::from_value(object).unwrap())
+    }
+
+    /// Returns a ready pod without ports, with further `metadata`.
+    fn worker_event(node: &str, kind: &str, metadata: &Value) -> PlanEvent {
+        let mut object = json!({
+            "metadata": {
+                "uid": "pod", "namespace": "demo", "name": "worker-0",
+                "ownerReferences": [{"kind": kind, "name": "worker", "controller": true}],
+            },
+            "spec": {"nodeName": node, "containers": [{"name": "main"}]},
+            "status": {
+                "conditions": [{"type": "Ready", "status": "True"}],
+                "containerStatuses": [{"name": "main", "ready": true, "state": {"running": {}}}],
+            },
+        });
+        json_patch::merge(&mut object["metadata"], metadata);
+        PlanEvent::Pod(WatchedPod::of(&serde_json::from_value(object).unwrap(), "node").unwrap())
+    }
+
+    #[test]
+    fn all_nodes_agree_on_membership() {
+        let plain = json!({});
+        let own_group = json!({"annotations": {"SlimFaas/Group": "own"}});
+        let foreign_group = json!({"annotations": {"SlimFaas/Group": "bank/staging"}});
+        let opted_out = json!({"annotations": {"SlimFaas/Function": "false"}});
+        let gateway = json!({"labels": {"app.kubernetes.io/name": "slimfaas"}});
+
+        for (kind, metadata, group, is_managed) in [
+            ("StatefulSet", &plain, Some("demo/staging"), true),
+            ("CloneSet", &plain, Some("demo/staging"), true),
+            ("Job", &plain, Some("demo/staging"), false),
+            ("StatefulSet", &own_group, Some("demo/own"), true),
+            ("StatefulSet", &foreign_group, None, false),
+            ("StatefulSet", &opted_out, None, false),
+            ("StatefulSet", &gateway, None, false),
+            ("DaemonSet", &own_group, None, false),
+            ("Node", &plain, None, false),
+        ] {
+            for node in ["node", "other"] {
+                let pod = pod_after([namespace_event(), worker_event(node, kind, metadata)]);
+
+                let found = pod.group.as_ref().map(ToString::to_string);
+                assert_eq!(found.as_deref(), group, "{kind} {metadata}");
+                assert_eq!(pod.is_managed(), is_managed, "{kind} {metadata}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_running_pod_joins_and_leaves_without_a_guard() {
+        let metadata = json!({"annotations": {"SlimFaas/DefaultVisibility": "Private"}});
+        let worker = || worker_event("node", "StatefulSet", &metadata);
+
+        let joined = pod_after([worker(), namespace_event()]);
+        assert_eq!(joined, pod_after([namespace_event(), worker()]));
+        assert!(!joined.access.unwrap().is_guarded);
+        assert_eq!(joined.freezable.unwrap().conflict, None);
+
+        let left = pod_after([
+            namespace_event(),
+            worker(),
+            gone(AgentWatch::AllNamespaces, "namespace"),
+        ]);
+        assert_eq!(left, pod_after([worker()]));
+        assert_eq!(left.access, None);
+    }
+
+    /// The gateway has the other half of this test.
+    #[test]
+    fn agent_and_gateway_choose_the_same_port() {
+        for (service, expected) in port_choices() {
+            let pod_first = access_after([pod_event(), service_event(&service)]);
+            let service_first = access_after([service_event(&service), pod_event()]);
+
+            assert_eq!(pod_first.call_ports, [expected]);
+            assert_eq!(pod_first, service_first);
+        }
+    }
+
+    #[test]
+    fn calls_are_not_scrapes_while_the_service_exists() {
+        let service = service("loki", "loki", "10.96.0.1");
+        let deletion = gone(AgentWatch::Services, "loki");
+
+        let with_service = access_after([pod_event(), service_event(&service)]);
+        let after_deletion = access_after([pod_event(), service_event(&service), deletion]);
+
+        assert!(!with_service.only_serves_metrics(HTTP));
+        assert!(after_deletion.only_serves_metrics(HTTP));
+    }
+
+    #[test]
+    fn the_only_port_of_a_member_is_for_scrapes_unless_a_service_calls_it() {
+        let mut object = loki();
+        object["metadata"]["annotations"] = json!({"SlimFaas/Group": "logs"});
+        object["metadata"]["ownerReferences"] =
+            json!([{"kind": "StatefulSet", "name": "loki", "controller": true}]);
+        object["spec"]["containers"][0]["ports"] =
+            json!([{"name": "http-metrics", "containerPort": HTTP}]);
+        let object = serde_json::from_value(object).unwrap();
+
+        for (service, expected) in [
+            (service("other", "other", "10.96.0.1"), true),
+            (service("loki-metrics", "loki", "10.96.0.1"), true),
+            (service("loki", "loki", "10.96.0.1"), false),
+        ] {
+            let pod = PlanEvent::Pod(WatchedPod::of(&object, "node").unwrap());
+            let access = access_after([pod, service_event(&service)]);
+            assert_eq!(access.only_serves_metrics(HTTP), expected, "{service:?}");
+        }
+    }
+
+    #[test]
+    fn a_service_does_not_bring_back_a_deleted_pod() {
+        let mut plans = NodePlans::default();
+        plans.apply(pod_event());
+        plans.apply(gone(AgentWatch::LocalPods, "pod"));
+
+        let changes = plans.apply(service_event(&service("loki", "loki", "10.96.0.1")));
+
+        assert!(matches!(changes[..], [NodeChange::Service(..)]));
+    }
+
+    #[test]
+    fn caches_a_limited_number_of_services_per_namespace() {
+        let mut plans = NodePlans::default();
+
+        for number in 0..SERVICES_PER_NAMESPACE_MAX {
+            plans.apply(service_event(&service(&number.to_string(), "app", "None")));
+        }
+        let changes = plans.apply(service_event(&service("last", "app", "None")));
+
+        assert!(matches!(
+            changes[0],
+            NodeChange::Exceeded(AgentLimit::Services, _)
+        ));
+        assert_eq!(plans.services["demo"].len(), SERVICES_PER_NAMESPACE_MAX);
+        assert_eq!(plans.namespaces.len(), SERVICES_PER_NAMESPACE_MAX);
+    }
+}

@@ -1,0 +1,255 @@
+//! The agents' DaemonSet during an uninstall, in which its pods only remove the eBPF programs.
+
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use kube::ResourceExt;
+use kube::api::{Api, ListParams, Patch, PatchParams};
+use serde_json::json;
+use slimfaas_kube_objects::client::with_timeout;
+use slimfaas_kube_objects::installation::AGENT_NAME;
+use slimfaas_kube_objects::pod::is_node_lost;
+
+use super::{NodeApi, NodeApiError};
+
+/// The command that replaces the agent. Its pod is ready once the node is clean.
+const DETACH_COMMAND: [&str; 3] = ["slimfaas-agent", "detach", "--stay"];
+
+const PODS_PER_PAGE: u32 = 100;
+
+/// The state of an uninstall, according to the agents' DaemonSet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum UninstallProgress {
+    /// The DaemonSet does not exist.
+    NoDaemonSet,
+    /// Some nodes may still have their programs.
+    Unconfirmed,
+    /// All nodes of the DaemonSet are clean.
+    Confirmed {
+        /// The number of these nodes.
+        nodes: u32,
+    },
+}
+
+/// The nodes that hold up an uninstall, according to the pods of the DaemonSet.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct PendingNodes {
+    /// The nodes that have not confirmed that they are clean.
+    pub(crate) unconfirmed: BTreeSet<String>,
+    /// Those of them whose kubelet does not report, so that they cannot confirm.
+    pub(crate) not_ready: BTreeSet<String>,
+}
+
+impl PendingNodes {
+    fn add(&mut self, pod: &Pod) {
+        let mut owners = pod.owner_references().iter();
+        if !owners.any(|owner| owner.kind == "DaemonSet" && owner.name == AGENT_NAME) {
+            return;
+        }
+        let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else {
+            return;
+        };
+
+        let mut conditions = status.conditions.iter().flatten();
+        let is_ready = conditions.any(|found| found.type_ == "Ready" && found.status == "True");
+        if !is_ready || !runs_detach(spec) {
+            self.unconfirmed.extend(spec.node_name.clone());
+        }
+        if is_node_lost(status) {
+            self.not_ready.extend(spec.node_name.clone());
+        }
+    }
+}
+
+impl NodeApi {
+    /// Returns the nodes that hold up an uninstall, or would.
+    ///
+    /// # Errors
+    /// Fails if a request does.
+    pub(crate) async fn pending_nodes(&self) -> Result<PendingNodes, NodeApiError> {
+        let pods = Api::<Pod>::namespaced(self.client.clone(), &self.namespace);
+        let mut params = ListParams::default().limit(PODS_PER_PAGE);
+        let mut nodes = PendingNodes::default();
+
+        loop {
+            let page = with_timeout(pods.list(&params))
+                .await
+                .map_err(NodeApiError::of)?;
+            for pod in &page.items {
+                nodes.add(pod);
+            }
+
+            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+            if params.continue_token.is_none() {
+                return Ok(nodes);
+            }
+        }
+    }
+
+    /// Replaces the agents of all nodes at once with pods that remove the eBPF programs.
+    ///
+    /// # Errors
+    /// Fails if the DaemonSet does not exist, or the request fails.
+    pub(crate) async fn begin_uninstall(&self) -> Result<(), NodeApiError> {
+        let patch = Patch::Strategic(json!({"spec": {
+            "updateStrategy": {
+                "type": "RollingUpdate",
+                "rollingUpdate": {"maxUnavailable": "100%", "maxSurge": 0},
+            },
+            "template": {"spec": {"containers": [{"name": "agent", "command": DETACH_COMMAND}]}},
+        }}));
+
+        let api = self.daemon_sets();
+        with_timeout(api.patch(AGENT_NAME, &PatchParams::default(), &patch))
+            .await
+            .map(drop)
+            .map_err(NodeApiError::of)
+    }
+
+    /// Returns whether [`Self::begin_uninstall`] has changed the DaemonSet.
+    ///
+    /// # Errors
+    /// Fails if the request does.
+    pub(crate) async fn has_uninstall_begun(&self) -> Result<bool, NodeApiError> {
+        Ok(self.read_daemon_set().await?.as_ref().is_some_and(detaches))
+    }
+
+    /// Returns whether all nodes have confirmed the uninstall.
+    ///
+    /// # Errors
+    /// Fails if the request does.
+    pub(crate) async fn uninstall_progress(&self) -> Result<UninstallProgress, NodeApiError> {
+        let Some(set) = self.read_daemon_set().await? else {
+            return Ok(UninstallProgress::NoDaemonSet);
+        };
+        if !detaches(&set) || !is_rolled_out(&set) {
+            return Ok(UninstallProgress::Unconfirmed);
+        }
+
+        let nodes = set
+            .status
+            .map_or(0, |status| status.number_ready.unsigned_abs());
+        Ok(UninstallProgress::Confirmed { nodes })
+    }
+
+    /// Lists by name, which the permission for the agents' watch includes.
+    async fn read_daemon_set(&self) -> Result<Option<DaemonSet>, NodeApiError> {
+        let params = ListParams::default().fields(&format!("metadata.name={AGENT_NAME}"));
+        let list = with_timeout(self.daemon_sets().list(&params))
+            .await
+            .map_err(NodeApiError::of)?;
+        Ok(list.items.into_iter().next())
+    }
+
+    fn daemon_sets(&self) -> Api<DaemonSet> {
+        Api::namespaced(self.client.clone(), &self.namespace)
+    }
+}
+
+fn detaches(set: &DaemonSet) -> bool {
+    let pod = set
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.template.spec.as_ref());
+    pod.is_some_and(runs_detach)
+}
+
+fn runs_detach(pod: &PodSpec) -> bool {
+    pod.containers
+        .iter()
+        .filter_map(|container| container.command.as_deref())
+        .any(|command| command == DETACH_COMMAND)
+}
+
+fn is_rolled_out(set: &DaemonSet) -> bool {
+    let Some(status) = &set.status else {
+        return false;
+    };
+
+    let nodes = status.desired_number_scheduled;
+    status.observed_generation == set.metadata.generation
+        && status.updated_number_scheduled.unwrap_or(0) == nodes
+        && status.number_ready == nodes
+        // An agent on a node whose taint it does not tolerate is neither counted nor replaced.
+        && status.number_misscheduled == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rollout_is_complete_when_each_node_has_a_ready_pod_of_the_current_template() {
+        #[track_caller]
+        fn check(observed_generation: i64, updated: i32, ready: i32, expected: bool) {
+            let set = json!({"metadata": {"generation": 2}, "status": {
+                "observedGeneration": observed_generation, "desiredNumberScheduled": 3,
+                "updatedNumberScheduled": updated, "numberReady": ready,
+            }});
+            let set = serde_json::from_value(set).expect("a DaemonSet");
+            assert_eq!(is_rolled_out(&set), expected);
+        }
+
+        check(2, 3, 3, true);
+        // The status still describes the agents.
+        check(1, 3, 3, false);
+        // One agent has not stopped.
+        check(2, 2, 3, false);
+        // One node cannot start the pod, or cannot detach.
+        check(2, 3, 2, false);
+    }
+
+    #[test]
+    fn a_misscheduled_agent_keeps_a_rollout_incomplete() {
+        let set = json!({"metadata": {"generation": 2}, "status": {
+            "observedGeneration": 2, "desiredNumberScheduled": 3, "updatedNumberScheduled": 3,
+            "numberReady": 3, "numberMisscheduled": 1,
+        }});
+        let set = serde_json::from_value(set).expect("a DaemonSet");
+        assert!(!is_rolled_out(&set));
+    }
+
+    #[test]
+    fn names_the_nodes_that_are_lost_or_have_not_confirmed() {
+        let agent = ["slimfaas-agent", "run"].as_slice();
+        let mut nodes = PendingNodes::default();
+
+        for (node, owner, command, ready, containers_ready) in [
+            (
+                "clean",
+                "DaemonSet",
+                DETACH_COMMAND.as_slice(),
+                "True",
+                "True",
+            ),
+            (
+                "failing",
+                "DaemonSet",
+                DETACH_COMMAND.as_slice(),
+                "False",
+                "False",
+            ),
+            ("lost", "DaemonSet", agent, "False", "True"),
+            ("running", "DaemonSet", agent, "True", "True"),
+            ("hook", "Job", agent, "False", "True"),
+        ] {
+            let owner = json!({"apiVersion": "v1", "kind": owner, "name": AGENT_NAME, "uid": "u"});
+            let pod = json!({
+                "metadata": {"ownerReferences": [owner]},
+                "spec": {"nodeName": node, "containers": [{"name": "agent", "command": command}]},
+                "status": {"conditions": [
+                    {"type": "Ready", "status": ready},
+                    {"type": "ContainersReady", "status": containers_ready},
+                ]},
+            });
+            nodes.add(&serde_json::from_value(pod).expect("a pod"));
+        }
+
+        assert_eq!(Vec::from_iter(nodes.not_ready), ["lost"]);
+        assert_eq!(
+            Vec::from_iter(nodes.unconfirmed),
+            ["failing", "lost", "running"]
+        );
+    }
+}

@@ -1,0 +1,372 @@
+//! Reaches a cluster from outside, with the user's kubeconfig and permissions.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::io;
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::authorization::v1::ResourceAttributes;
+use k8s_openapi::api::core::v1::{Pod, Secret};
+use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams};
+use kube::config::KubeConfigOptions;
+use kube::{Client, ResourceExt};
+use serde_json::{Value, json};
+use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, RequestError};
+use slimfaas_kube_objects::installation::INSTALLATION_LABEL;
+use slimfaas_kube_objects::kinds::{KINDS, KindInfo};
+use slimfaas_kube_objects::pod::PodFacts;
+use slimfaas_kube_objects::rbac;
+use slimfaas_platform::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+use crate::manifests;
+use crate::manifests::Permission;
+
+const GATEWAYS: &str = "app.kubernetes.io/name=slimfaas";
+const AGENTS: &str = "app.kubernetes.io/name=slimfaas-agent";
+
+/// The reason why a cluster or its gateway cannot be reached.
+#[derive(Debug, thiserror::Error)]
+pub enum RemoteError {
+    /// There is no usable kubeconfig.
+    #[error("cannot read the kubeconfig: {0}")]
+    Config(String),
+    /// A request failed.
+    #[error("the Kubernetes API server: {0}")]
+    Api(String),
+    /// The namespace has no gateway pod that runs.
+    #[error(
+        "no gateway runs in the namespace {0}; select that of the gateway with --namespace, or run \
+         `slimfaas check`"
+    )]
+    NoGateway(String),
+    /// Only other namespaces have gateways.
+    #[error(
+        "gateways run only in other namespaces: {0}; select one with --namespace, \
+         and name the functions that it serves elsewhere as NAME.NAMESPACE"
+    )]
+    Elsewhere(String),
+    /// The selected namespace does not exist.
+    #[error("the namespace {0} does not exist; see `kubectl get namespaces`")]
+    NoNamespace(String),
+}
+
+impl From<kube::Error> for RemoteError {
+    fn from(error: kube::Error) -> Self {
+        Self::Api(RequestError::Failed(error).message())
+    }
+}
+
+/// A cluster of the kubeconfig.
+pub struct RemoteCluster {
+    client: Client,
+    /// The namespace that the user has selected.
+    namespace: Option<String>,
+}
+
+/// A gateway's pod.
+pub struct RemoteGateway {
+    client: Client,
+    pod: Pod,
+}
+
+/// The objects of a cluster that [`manifests`] examines.
+#[derive(Default)]
+pub struct ClusterObjects {
+    /// The objects that the user may list.
+    pub objects: Vec<Value>,
+    /// The kinds that the user may not list everywhere.
+    pub forbidden: BTreeSet<String>,
+    uids: BTreeSet<String>,
+}
+
+impl ClusterObjects {
+    /// Adds the new objects of a list, which is `None` if it was forbidden.
+    fn add(&mut self, resource: &ApiResource, list: Option<Vec<DynamicObject>>) {
+        let Some(list) = list else {
+            self.forbidden.insert(resource.kind.clone());
+            return;
+        };
+
+        for item in list {
+            let is_new = self.uids.insert(item.uid().unwrap_or_default());
+            if is_new {
+                // The items of a list lack their type.
+                let mut object = json!(item);
+                object["apiVersion"] = json!(resource.api_version);
+                object["kind"] = json!(resource.kind);
+                self.objects.push(object);
+            }
+        }
+    }
+}
+
+impl RemoteCluster {
+    /// Reads the kubeconfig; sends no request yet.
+    ///
+    /// # Errors
+    /// Fails if there is no kubeconfig, or it lacks the context.
+    pub async fn connect(
+        context: Option<String>,
+        namespace: Option<String>,
+    ) -> Result<Self, RemoteError> {
+        let options = KubeConfigOptions {
+            context,
+            ..KubeConfigOptions::default()
+        };
+        let config = kube::Config::from_kubeconfig(&options)
+            .await
+            .map_err(|error| RemoteError::Config(error.to_string()))?;
+
+        Ok(Self {
+            client: Client::try_from(config)?,
+            namespace,
+        })
+    }
+
+    fn namespace(&self) -> &str {
+        self.namespace
+            .as_deref()
+            .unwrap_or(self.client.default_namespace())
+    }
+
+    /// Finds a running gateway, preferably a ready one: in the selected namespace, or else in the
+    /// only one that has any.
+    ///
+    /// # Errors
+    /// Fails if there is none, or pods cannot be listed.
+    pub async fn gateway(&self) -> Result<RemoteGateway, RemoteError> {
+        let running = ListParams::default()
+            .labels(GATEWAYS)
+            .fields("status.phase=Running");
+        let api = Api::<Pod>::namespaced(self.client.clone(), self.namespace());
+        let mut pods = api.list(&running).await?.items;
+        if pods.is_empty() {
+            pods = self.gateways_elsewhere(&running).await?;
+        }
+
+        let ready = pods
+            .iter()
+            .find(|pod| PodFacts::of(pod).is_some_and(|facts| facts.is_routable()));
+        let Some(pod) = ready.or(pods.first()).cloned() else {
+            return Err(RemoteError::NoGateway(self.namespace().to_owned()));
+        };
+        Ok(RemoteGateway {
+            client: self.client.clone(),
+            pod,
+        })
+    }
+
+    /// Lists the gateways of all namespaces, as far as the user may. Fails unless it is clear that
+    /// these are the ones meant.
+    async fn gateways_elsewhere(&self, running: &ListParams) -> Result<Vec<Pod>, RemoteError> {
+        let listed = Api::<Pod>::all(self.client.clone()).list(running).await;
+        let pods = listed.map(|list| list.items).unwrap_or_default();
+
+        let mut namespaces: Vec<String> = pods.iter().filter_map(ResourceExt::namespace).collect();
+        namespaces.dedup();
+        match namespaces.len() {
+            0 => Ok(pods),
+            1 if self.namespace.is_none() => Ok(pods),
+            _ => Err(RemoteError::Elsewhere(namespaces.join(", "))),
+        }
+    }
+
+    /// Lists what [`manifests`] examines: in the selected namespace, or else in all that
+    /// the user may read.
+    ///
+    /// # Errors
+    /// Fails if the API server does not respond, or the selected namespace does not exist.
+    pub async fn objects(&self) -> Result<ClusterObjects, RemoteError> {
+        let mut found = ClusterObjects::default();
+        let namespaces = resource("", "v1", "Namespace");
+        found.add(&namespaces, self.selected_namespaces(&namespaces).await?);
+
+        for resource in namespaced_resources() {
+            found.add(&resource, self.list_selected(&resource).await?);
+        }
+
+        // Gateways and agents serve other namespaces than their own.
+        for (resource, labels) in [
+            (resource("apps", "v1", "StatefulSet"), GATEWAYS),
+            (resource("", "v1", "ServiceAccount"), INSTALLATION_LABEL),
+            (resource("apps", "v1", "DaemonSet"), AGENTS),
+            (resource("", "v1", "Node"), ""),
+        ] {
+            let api = Api::all_with(self.client.clone(), &resource);
+            found.add(&resource, list(api, labels).await?);
+        }
+
+        for custom in manifests::custom_kinds(&found.objects) {
+            let resource = KindInfo::of(custom.leak()).api_resource();
+            match self.list_selected(&resource).await {
+                // The kind is not installed.
+                Err(kube::Error::Api(status)) if status.code == NOT_FOUND => {}
+                listed => found.add(&resource, listed?),
+            }
+        }
+        Ok(found)
+    }
+
+    /// Reads the Namespaces whose objects [`Self::list_selected`] lists.
+    async fn selected_namespaces(
+        &self,
+        resource: &ApiResource,
+    ) -> Result<Option<Vec<DynamicObject>>, RemoteError> {
+        let api = Api::<DynamicObject>::all_with(self.client.clone(), resource);
+        if self.namespace.is_none()
+            && let Some(all) = list(api.clone(), "").await?
+        {
+            return Ok(Some(all));
+        }
+
+        match unless_forbidden(api.get_opt(self.namespace()).await)? {
+            Some(Some(namespace)) => Ok(Some(vec![namespace])),
+            Some(None) => Err(RemoteError::NoNamespace(self.namespace().to_owned())),
+            // A user who may not read namespaces may still read their objects.
+            None => Ok(None),
+        }
+    }
+
+    /// Lists a resource in the selected namespace. Without one, lists it everywhere if the user
+    /// may, and otherwise in the default namespace.
+    async fn list_selected(
+        &self,
+        resource: &ApiResource,
+    ) -> kube::Result<Option<Vec<DynamicObject>>> {
+        if self.namespace.is_none() {
+            let everywhere = list(Api::all_with(self.client.clone(), resource), "").await?;
+            if everywhere.is_some() {
+                return Ok(everywhere);
+            }
+        }
+
+        let api = Api::namespaced_with(self.client.clone(), self.namespace(), resource);
+        list(api, "").await
+    }
+
+    /// Asks the API server whether a gateway has a permission. Returns `None` if the user may not
+    /// ask that.
+    ///
+    /// # Errors
+    /// Fails if the API server does not respond.
+    pub async fn is_granted(&self, permission: &Permission) -> Result<Option<bool>, RemoteError> {
+        let Permission {
+            account, target, ..
+        } = permission;
+        let path = target.resource.as_str();
+        let (resource, subresource) = path.split_once('/').unwrap_or((path, ""));
+        let access = ResourceAttributes {
+            namespace: Some(permission.namespace.clone()),
+            group: Some(target.group.to_owned()),
+            resource: Some(resource.to_owned()),
+            subresource: Some(subresource.to_owned()),
+            verb: Some(permission.verb.to_owned()),
+            name: Some(target.name.to_owned()),
+            ..ResourceAttributes::default()
+        };
+
+        let client = self.client.clone();
+        let reviewed = rbac::review_access(client, &account.namespace, &account.name, access).await;
+        Ok(unless_forbidden(reviewed)?.flatten())
+    }
+}
+
+/// Returns the namespaced resources that [`manifests`] examines.
+fn namespaced_resources() -> Vec<ApiResource> {
+    let mut resources: Vec<_> = KINDS.iter().map(KindInfo::api_resource).collect();
+    resources.extend([
+        resource("apps", "v1", "DaemonSet"),
+        resource("batch", "v1", "CronJob"),
+        resource("autoscaling", "v2", "HorizontalPodAutoscaler"),
+        resource("policy", "v1", "PodDisruptionBudget"),
+        resource("networking.k8s.io", "v1", "Ingress"),
+        resource("networking.k8s.io", "v1", "NetworkPolicy"),
+        resource("", "v1", "Service"),
+        resource("", "v1", "PersistentVolumeClaim"),
+    ]);
+    resources
+}
+
+fn resource(group: &str, version: &str, kind: &str) -> ApiResource {
+    ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind))
+}
+
+/// Returns `None` if the list is forbidden.
+async fn list(api: Api<DynamicObject>, labels: &str) -> kube::Result<Option<Vec<DynamicObject>>> {
+    let listed = unless_forbidden(api.list(&ListParams::default().labels(labels)).await)?;
+    Ok(listed.map(|list| list.items))
+}
+
+fn unless_forbidden<T>(result: kube::Result<T>) -> kube::Result<Option<T>> {
+    match result {
+        Err(kube::Error::Api(status)) if status.code == FORBIDDEN => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+impl RemoteGateway {
+    /// Returns the pod's namespace.
+    pub fn namespace(&self) -> String {
+        self.pod.namespace().unwrap_or_default()
+    }
+
+    /// Returns the administrator's token, or else the viewer's, if the user may read the pod's
+    /// Secret with them.
+    pub async fn token(&self) -> Option<String> {
+        let mut volumes = self.pod.spec.as_ref()?.volumes.iter().flatten();
+        let volume = volumes.find(|volume| volume.name == "admin-token")?;
+        let secret_name = volume.secret.as_ref()?.secret_name.as_ref()?;
+
+        let secrets = Api::<Secret>::namespaced(self.client.clone(), &self.namespace());
+        let data = secrets.get(secret_name).await.ok()?.data?;
+
+        let ByteString(token) = data.get("token").or(data.get("viewer-token"))?;
+        let first_line = str::from_utf8(token).ok()?.lines().next()?;
+        Some(first_line.to_owned())
+    }
+
+    /// Forwards the connections of `listener` to the pod's port of this name, as
+    /// `kubectl port-forward` does. Reports failures to `failed`.
+    pub async fn forward(
+        self,
+        name: &str,
+        listener: TcpListener,
+        failed: fn(io::Error),
+    ) -> Infallible {
+        let pods = Api::namespaced(self.client.clone(), &self.namespace());
+        let mut tunnels = JoinSet::new();
+
+        loop {
+            let accepted = listener.accept().await;
+            while tunnels.try_join_next().is_some() {}
+
+            match (self.port_named(name), accepted) {
+                (Ok(port), Ok((client, _))) => {
+                    let tunnel = tunnel(pods.clone(), self.pod.name_any(), port, client);
+                    tunnels.spawn(async move { tunnel.await.map_err(failed) });
+                }
+                (Err(error), _) | (_, Err(error)) => failed(error),
+            }
+        }
+    }
+
+    fn port_named(&self, name: &str) -> io::Result<u16> {
+        let port = PodFacts::of(&self.pod).and_then(|facts| facts.ports.lookup(name));
+        let pod = self.pod.name_any();
+        port.ok_or_else(|| io::Error::other(format!("pod {pod} has no port named {name}")))
+    }
+}
+
+async fn tunnel(pods: Api<Pod>, pod: String, port: u16, mut client: TcpStream) -> io::Result<()> {
+    let mut forwarder = pods
+        .portforward(&pod, &[port])
+        .await
+        .map_err(io::Error::other)?;
+    let mut stream = forwarder.take_stream(port).expect("the port was requested");
+
+    // Either side may end the connection with a reset.
+    let _ = tokio::io::copy_bidirectional(&mut client, &mut stream).await;
+    forwarder.abort();
+    Ok(())
+}

@@ -1,0 +1,144 @@
+//! Finds mistakes in the objects of a cluster, or in manifests. It does no I/O.
+//!
+//! `functions` passes the objects through the gateway's own index and plan, so it reports what a
+//! gateway would. `placement` finds annotations that a gateway would not see, `installation`
+//! examines the gateways and agents, and `permissions` their RBAC. `groups` describes the effect of
+//! each group, and `relays` that of meshes and load balancers. All read the objects from
+//! `inventory`. Before them, `stream` parses manifests, and `schema` finds the objects that they
+//! could not read.
+
+mod finding;
+mod functions;
+mod gateway;
+mod groups;
+mod installation;
+mod inventory;
+mod manifest;
+mod permissions;
+mod placement;
+mod relays;
+mod schema;
+mod stream;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+use slimfaas_model::function::CustomKind;
+
+pub use self::finding::{Finding, Severity};
+pub use self::functions::ScalerRules;
+use self::gateway::Gateway;
+pub use self::groups::{GroupPreview, SleepObstacle, SleepingMember};
+use self::inventory::Inventory;
+pub use self::inventory::Origin;
+pub use self::manifest::only_namespace;
+pub use self::permissions::Permission;
+pub use self::stream::Manifests;
+
+/// The objects under examination.
+pub struct Examination {
+    inventory: Inventory,
+    findings: Vec<Finding>,
+    previews_groups: bool,
+}
+
+/// The result of an [`Examination`].
+pub struct CheckReport {
+    /// The mistakes, errors first.
+    pub findings: Vec<Finding>,
+    /// Number of workloads that run gateways.
+    pub installations: usize,
+    /// Number of workloads with `SlimFaas/Function`.
+    pub functions: usize,
+    /// Number of members of groups, which may be functions too.
+    pub members: usize,
+    /// Number of CronJobs that define a job.
+    pub jobs: usize,
+    /// The effect of each group, after [`Examination::assume_groups`].
+    pub groups: Vec<GroupPreview>,
+}
+
+impl Examination {
+    /// Prepares the objects of a cluster, or those of manifests, which are in `namespace` unless
+    /// they name one. On a cluster, a `namespace` that is not empty excludes the gateways that do
+    /// not serve it.
+    pub fn new(objects: Vec<Value>, origin: Origin, namespace: &str) -> Self {
+        let mut findings = Vec::new();
+        let inventory = Inventory::new(objects, origin, namespace, &mut findings);
+        Self {
+            inventory,
+            findings,
+            previews_groups: false,
+        }
+    }
+
+    /// Reads the objects as if each namespace had `SlimFaas/Group`, and describes all groups in
+    /// the report.
+    pub fn assume_groups(&mut self) {
+        self.inventory.assume_groups();
+        self.previews_groups = true;
+    }
+
+    /// Adds findings about input that is not among the objects.
+    pub fn report_unread(&mut self, unread: Vec<Finding>) {
+        self.findings.extend(unread);
+    }
+
+    /// Returns the permissions that the gateways need.
+    pub fn permissions(&self) -> Vec<Permission> {
+        self.inventory
+            .gateways
+            .iter()
+            .flat_map(permissions::needed)
+            .collect()
+    }
+
+    /// Returns whether the Roles and bindings among the objects grant a permission.
+    pub fn grants(&self, permission: &Permission) -> bool {
+        permission.is_granted_by(&self.inventory.objects)
+    }
+
+    /// Applies all rules, given the permissions that the gateways lack.
+    pub fn finish(self, denied: &[Permission], rules: ScalerRules) -> CheckReport {
+        let inventory = self.inventory;
+        let mut findings = self.findings;
+
+        findings.extend(permissions::findings(denied));
+        installation::examine(&inventory, &mut findings);
+        placement::examine(&inventory, &mut findings);
+        let jobs = functions::examine_jobs(&inventory, &mut findings);
+        let functions = functions::examine(&inventory, rules, &mut findings);
+        let groups = if self.previews_groups {
+            groups::preview(&inventory, &functions, &mut findings)
+        } else {
+            Vec::new()
+        };
+
+        findings.sort();
+        findings.dedup();
+
+        let specs = functions.iter().map(|function| &function.spec);
+        CheckReport {
+            findings,
+            installations: inventory.gateways.len(),
+            functions: specs.clone().filter(|spec| spec.has_routes).count(),
+            members: specs.filter(|spec| spec.group.is_some()).count(),
+            jobs,
+            groups,
+        }
+    }
+}
+
+/// Returns the custom kinds that the gateways among `objects` scale.
+pub(crate) fn custom_kinds(objects: &[Value]) -> BTreeSet<CustomKind> {
+    objects
+        .iter()
+        .filter_map(|object| Gateway::of(object, &BTreeMap::new(), |_, _| {}, &mut Vec::new()))
+        .flat_map(|gateway| gateway.config.workload_kinds)
+        .collect()
+}
+
+#[cfg(test)]
+mod compatibility_tests;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,455 @@
+//! Examines functions, jobs and their Services with the gateway's own rules.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde_json::Value;
+use slimfaas_config::annotations::caller_name;
+use slimfaas_config::url_template::UrlTemplates;
+use slimfaas_config::{Config, annotations};
+use slimfaas_kube_objects::network_policy::{PodLabels, PolicyFacts};
+use slimfaas_kube_objects::object::PodOwner;
+use slimfaas_kube_objects::pod_spec::data;
+use slimfaas_kube_objects::services::ServiceFacts;
+use slimfaas_kube_objects::workload::Workload;
+use slimfaas_kubernetes::offline::{
+    OfflineIndex, PlanEnvironment, PolicyGateway, WakeRemedy, job_problems,
+};
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::plan::{
+    AgentSupport, Conflict, PodData, ScaleToZero, ServiceSupport, TargetPort,
+};
+use slimfaas_model::problem::Problem;
+use slimfaas_model::spec::{Dependency, FunctionSpec};
+use slimfaas_orchestrator::Orchestrator;
+use slimfaas_registry::Registry;
+use slimfaas_registry::view::Function;
+
+use super::finding::Finding;
+use super::inventory::Inventory;
+use super::manifest::{creates_pods, is_function, kind, name, namespace, template, text, typed};
+use super::relays;
+
+/// The rules that belong to the scaler.
+#[derive(Clone, Copy)]
+pub struct ScalerRules {
+    /// Finds cycles and unknown names in `SlimFaas/DependsOn`.
+    pub dependencies: DependencyRule,
+    /// Parses the queries of a function's triggers.
+    pub triggers: fn(&Function) -> Vec<Problem>,
+}
+
+type DependencyRule = fn(&[Arc<Function>], &dyn Orchestrator) -> Vec<(FunctionId, Problem)>;
+
+/// Adds the problems of all proxied Services and functions to `findings`. Returns the functions
+/// and members that a gateway would register.
+pub(super) fn examine(
+    inventory: &Inventory,
+    rules: ScalerRules,
+    findings: &mut Vec<Finding>,
+) -> Vec<Arc<Function>> {
+    for service in inventory.of_kind("Service") {
+        examine_proxied_service(inventory, service, findings);
+    }
+
+    let functions = inventory
+        .objects
+        .iter()
+        .filter(|object| inventory.is_managed(object));
+    let namespaces: BTreeSet<&str> = functions.map(namespace).collect();
+
+    let mut registered = Vec::new();
+    for namespace in namespaces {
+        let gateway = SimulatedGateway::new(inventory, namespace);
+        gateway.examine(rules, findings);
+        registered.extend_from_slice(gateway.registry.view().functions());
+    }
+    registered
+}
+
+/// Adds the problems of all jobs to `findings`, and returns the number of jobs.
+pub(super) fn examine_jobs(inventory: &Inventory, findings: &mut Vec<Finding>) -> usize {
+    let mut count = 0;
+    for cron_job in inventory.of_kind("CronJob") {
+        let Some(problems) = typed(cron_job).and_then(job_problems) else {
+            continue;
+        };
+
+        count += 1;
+        for problem in problems {
+            findings.push(Finding::error(cron_job, problem));
+        }
+    }
+    count
+}
+
+fn examine_proxied_service(inventory: &Inventory, service: &Value, findings: &mut Vec<Finding>) {
+    let Some(function) = service["metadata"]["annotations"][annotations::SERVICE].as_str() else {
+        return;
+    };
+
+    let exists = inventory
+        .in_namespace(namespace(service))
+        .any(|object| name(object) == function.trim() && is_function(object));
+    if !exists {
+        let message = format!("SlimFaas/Service: there is no function {function}; check the name");
+        findings.push(inventory.dangling_reference(service, message));
+    }
+}
+
+/// The state that a gateway would have for one namespace.
+struct SimulatedGateway<'a> {
+    inventory: &'a Inventory,
+    namespace: &'a str,
+    /// The options of the gateway that serves the namespace, if it is in the inventory.
+    config: Option<&'a Config>,
+    index: OfflineIndex,
+    registry: Arc<Registry>,
+}
+
+impl<'a> SimulatedGateway<'a> {
+    fn new(inventory: &'a Inventory, namespace: &'a str) -> Self {
+        let config = inventory
+            .gateway_for(namespace)
+            .map(|gateway| &gateway.config);
+
+        let environment = plan_environment(inventory, namespace, config);
+        let mut index = OfflineIndex::new(url_templates(config), environment);
+        index.set_namespace(namespace, inventory.inherited(namespace));
+        if let Some(config) = config
+            && config.namespace == namespace
+        {
+            let names = config.jobs_configuration.jobs.keys();
+            let jobs = names.map(|name| FunctionId::new(namespace, &caller_name(name)));
+            index.set_jobs(jobs.collect());
+        }
+        for object in inventory.in_namespace(namespace) {
+            add_to_index(&mut index, object);
+        }
+        for object in inventory.of_kind("NetworkPolicy") {
+            if let Some(policy) = typed(object).and_then(PolicyFacts::of) {
+                index.add_policy(policy);
+            }
+        }
+        if let Some(gateway) = policy_gateway(inventory, namespace) {
+            index.set_gateway(gateway);
+        }
+
+        let host_rules = config.map(Config::host_rules).unwrap_or_default();
+        let registry = Registry::with_hosts(namespace, host_rules);
+        index.publish(&registry);
+
+        Self {
+            inventory,
+            namespace,
+            config,
+            index,
+            registry,
+        }
+    }
+
+    /// Adds the problems of the namespace's functions to `findings`.
+    fn examine(&self, rules: ScalerRules, findings: &mut Vec<Finding>) {
+        let view = self.registry.view();
+        let unmet_dependencies = (rules.dependencies)(view.functions(), &self.index);
+
+        let objects = self.inventory.in_namespace(self.namespace);
+        for object in objects.filter(|object| self.inventory.is_managed(object)) {
+            let id = FunctionId::new(self.namespace, name(object));
+            // Invalid and terminating workloads are not in the registry.
+            let Some(function) = view.function(&id) else {
+                continue;
+            };
+
+            let trigger_problems = (rules.triggers)(function);
+            for problem in trigger_problems {
+                findings.push(Finding::error(object, problem));
+            }
+            for (dependent, problem) in &unmet_dependencies {
+                if *dependent == id {
+                    findings.push(self.inventory.dangling_reference(object, problem));
+                }
+            }
+
+            self.examine_configuration(object, &id, findings);
+            self.examine_exclusions(object, &id, findings);
+            self.examine_plan(object, function, findings);
+            self.examine_hidden_data(object, function, findings);
+            self.examine_target_ports(object, findings);
+            self.examine_bypasses(object, &function.spec, findings);
+            relays::examine_function(self.inventory, object, function, findings);
+            self.examine_internal_services(object, function, findings);
+        }
+    }
+
+    fn examine_configuration(&self, object: &Value, id: &FunctionId, findings: &mut Vec<Finding>) {
+        let problems = self
+            .index
+            .problems(id)
+            .into_iter()
+            .filter(|(workload, _)| object["metadata"]["uid"] == *workload.uid)
+            .flat_map(|(_, problems)| problems);
+        for problem in problems {
+            findings.push(Finding::error(object, problem));
+        }
+
+        // Manifests of functions alone say nothing about the gateway or its host names.
+        let expects_gateway = self.inventory.is_cluster() || !self.inventory.gateways.is_empty();
+        if self.config.is_some() {
+            for problem in self.registry.host_problems(id) {
+                findings.push(Finding::error(object, problem));
+            }
+        } else if expects_gateway {
+            let message = "no gateway serves its namespace; install one there, add it to the \
+                           chart's value namespaces, or give it the chart's namespaceLabel";
+            findings.push(self.inventory.dangling_reference(object, message));
+        }
+    }
+
+    /// Warns of exclusions that match nothing. The caller may be among the objects that were not read.
+    fn examine_exclusions(&self, object: &Value, id: &FunctionId, findings: &mut Vec<Finding>) {
+        let known = if self.inventory.is_cluster() {
+            "a Deployment, StatefulSet, DaemonSet or CronJob (`slimfaas status` knows all kinds)"
+        } else {
+            "a job or a workload with replicas of this namespace in these manifests"
+        };
+
+        for problem in self.index.unmatched_exclusions(id, known) {
+            findings.push(Finding::warning(object, problem));
+        }
+    }
+
+    fn examine_plan(&self, object: &Value, function: &Function, findings: &mut Vec<Finding>) {
+        for conflict in &function.plan.conflicts {
+            let finding = match conflict {
+                Conflict::NoService | Conflict::GroupUnreachable => self
+                    .inventory
+                    .dangling_reference(object, conflict.to_problem()),
+                Conflict::Operated(_) | Conflict::ProbeCallsPod(_) => {
+                    Finding::warning(object, conflict.to_problem())
+                }
+                _ => Finding::error(object, conflict.to_problem()),
+            };
+            findings.push(finding);
+        }
+    }
+
+    /// Reports a loss of data that only ConfigMaps or Secrets show, which the gateways do not read.
+    fn examine_hidden_data(
+        &self,
+        object: &Value,
+        function: &Function,
+        findings: &mut Vec<Finding>,
+    ) {
+        let is_protected = function.plan.sleep.scale_to_zero == ScaleToZero::Harmful;
+        if is_protected || function.spec.is_disposable || !function.spec.wakes_on_service {
+            return;
+        }
+        let Some(mut pod) = template(object).and_then(|template| template.spec) else {
+            return;
+        };
+
+        let sidecars = pod.init_containers.iter_mut().flatten();
+        for container in pod.containers.iter_mut().chain(sidecars) {
+            self.inventory.resolve_variables(self.namespace, container);
+        }
+        if let PodData::Lost(loss) = data::read(&pod) {
+            let message = format!(
+                "sleep would lose data, and the gateway does not read the ConfigMap or Secret that \
+                 shows it: {loss}; {remedy}, opt out with SlimFaas/Function: \"false\", or accept \
+                 the loss with SlimFaas/Disposable: \"true\"",
+                remedy = loss.remedy()
+            );
+            findings.push(Finding::error(object, message));
+        }
+    }
+
+    /// Warns of named target ports that the template lacks. An injected sidecar, or another
+    /// workload of the Service, may still declare them.
+    fn examine_target_ports(&self, object: &Value, findings: &mut Vec<Finding>) {
+        let Some(function) = Workload::of_manifest(object).and_then(|workload| workload.function)
+        else {
+            return;
+        };
+        let pod_ports = &function.pod.ports;
+        let services = self
+            .inventory
+            .services_of(object)
+            .filter_map(typed)
+            .filter_map(ServiceFacts::of);
+
+        for ServiceFacts { traits, .. } in services {
+            for port in &traits.ports {
+                if let TargetPort::Name(target) = &port.target
+                    && pod_ports.named(target).is_none()
+                {
+                    let message = format!(
+                        "no container declares the targetPort {target} of the Service {}; check \
+                         the name",
+                        traits.name
+                    );
+                    findings.push(Finding::warning(object, message));
+                }
+            }
+        }
+    }
+
+    /// Warns of a Service that refuses its clients in the cluster while the function sleeps.
+    fn examine_internal_services(
+        &self,
+        object: &Value,
+        function: &Function,
+        findings: &mut Vec<Finding>,
+    ) {
+        let spec = &function.spec;
+        let stays_up =
+            spec.replicas_min > 0 || function.plan.sleep.scale_to_zero == ScaleToZero::Harmful;
+        let is_woken = spec.wakes_on_service || self.has_dependents(&function.id);
+        // An exposed Service has a finding of its own.
+        if stays_up || is_woken || self.inventory.exposing_service(object).is_some() {
+            return;
+        }
+
+        if let Some(service) = self.index.service_for_clients(&function.id) {
+            let message = format!(
+                "the Service {service} refuses connections while the function sleeps; {}call the \
+                 gateway and delete the Service",
+                self.wake_advice(object, service)
+            );
+            findings.push(Finding::warning(object, message));
+        }
+    }
+
+    /// Returns a prefix such as `set SlimFaas/WakeOnService, or `, which lets `service` wake a
+    /// function. It is empty if each such change would cause a conflict.
+    fn wake_advice(&self, object: &Value, service: &str) -> String {
+        let function = name(object);
+        let id = FunctionId::new(self.namespace, function);
+        let mesh = relays::mesh_of(self.inventory, object);
+
+        let mut steps = Vec::new();
+        if self
+            .config
+            .is_some_and(|config| config.service_ports.is_none())
+        {
+            steps.push("set the chart's value services.enabled".to_owned());
+        }
+
+        match self.index.wake_remedy(&id, service, mesh) {
+            None => return String::new(),
+            Some(WakeRemedy::WakeOnService) => steps.push("set SlimFaas/WakeOnService".to_owned()),
+            Some(WakeRemedy::RemoveSelector { pod_annotations }) => {
+                steps.push(format!(
+                    "replace its selector with the annotation SlimFaas/Service: {function} \
+                     (see docs/guides/services.md)"
+                ));
+                for (key, value) in pod_annotations {
+                    steps.push(format!("annotate the pods with {key}: \"{value}\""));
+                }
+            }
+        }
+        format!("{}, or ", steps.join(" and "))
+    }
+
+    /// Returns whether another function starts this one before it calls its Services.
+    fn has_dependents(&self, id: &FunctionId) -> bool {
+        let dependency = Dependency::Workload(id.name.to_string());
+        let view = self.registry.view();
+        view.functions()
+            .iter()
+            .any(|function| function.spec.depends_on.contains(&dependency))
+    }
+
+    /// Reports the ways to a function's pods that bypass the gateway.
+    fn examine_bypasses(&self, object: &Value, spec: &FunctionSpec, findings: &mut Vec<Finding>) {
+        if spec.is_restricted() && self.inventory.agent_support() == AgentSupport::NotInstalled {
+            let message = "any pod can bypass the gateway to its private paths; install the chart \
+                           slimfaas-agent, or a NetworkPolicy";
+            findings.push(Finding::warning(object, message));
+        }
+
+        let Some(service) = self.inventory.exposing_service(object) else {
+            return;
+        };
+        if spec.has_private_paths() {
+            let message = format!(
+                "has private paths, but the Service {service} exposes its pods; route external \
+                 clients to the gateway"
+            );
+            findings.push(Finding::warning(object, message));
+        } else if spec.replicas_min == 0 && !spec.wakes_on_service {
+            let message = format!(
+                "external clients of the Service {service} do not wake it; {}route them to the \
+                 gateway",
+                self.wake_advice(object, service)
+            );
+            findings.push(Finding::error(object, message));
+        }
+    }
+}
+
+/// Without a gateway's `config`, its options are assumed to suit the functions.
+fn plan_environment(
+    inventory: &Inventory,
+    namespace: &str,
+    config: Option<&Config>,
+) -> PlanEnvironment {
+    let services = match config {
+        Some(config) if config.service_ports.is_none() => ServiceSupport::Disabled,
+        _ => ServiceSupport::Available,
+    };
+    // The gateways' pods are not among the objects, so the Services stand for the cluster.
+    let is_ipv6 = inventory
+        .in_namespace(namespace)
+        .any(|object| object["spec"]["ipFamilies"][0] == "IPv6");
+    let is_dual_stack = inventory
+        .in_namespace(namespace)
+        .any(|object| object["spec"]["ipFamilies"][1].is_string());
+
+    PlanEnvironment {
+        agents: inventory.agent_support(),
+        services,
+        is_ipv6,
+        is_dual_stack,
+        release_percent: config.map_or(1, |config| config.release_percent),
+    }
+}
+
+fn url_templates(config: Option<&Config>) -> UrlTemplates {
+    match config.map(Config::url_templates) {
+        Some(Ok(templates)) => templates,
+        _ => UrlTemplates::parse("http://{pod_ip}:{pod_port}", None).expect("a valid template"),
+    }
+}
+
+fn add_to_index(index: &mut OfflineIndex, object: &Value) {
+    if creates_pods(object) {
+        let owner = PodOwner::new(namespace(object), kind(object), name(object));
+        let uid = text(&object["metadata"]["uid"]).into();
+        index.add_caller(&owner, &uid);
+    }
+
+    index.add(object);
+}
+
+/// Describes the gateway of a namespace, or returns `None` if it serves no Services. Without one in
+/// the inventory, assumes the chart's defaults and the namespace `slimfaas`.
+fn policy_gateway(inventory: &Inventory, namespace: &str) -> Option<PolicyGateway> {
+    let Some(gateway) = inventory.gateway_for(namespace) else {
+        let label = ("app.kubernetes.io/name".to_owned(), "slimfaas".to_owned());
+        return Some(PolicyGateway {
+            namespace: "slimfaas".to_owned(),
+            labels: PodLabels::of(&[label].into()),
+            ports: 20000..=21999,
+            served: vec!["slimfaas".to_owned(), namespace.to_owned()],
+        });
+    };
+
+    let labels = typed(&gateway.object["spec"]["template"]["metadata"]["labels"]);
+    Some(PolicyGateway {
+        namespace: gateway.config.namespace.clone(),
+        labels: PodLabels::of(&labels.unwrap_or_default()),
+        ports: gateway.config.service_ports.clone()?,
+        served: gateway.namespaces().map(str::to_owned).collect(),
+    })
+}

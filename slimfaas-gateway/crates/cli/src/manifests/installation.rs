@@ -1,0 +1,239 @@
+//! Examines the gateways, their storage, the node agents, and the proxies in front of them.
+
+use k8s_openapi::api::core::v1::{Container, Volume};
+use serde_json::Value;
+use slimfaas_config::annotations;
+use slimfaas_config::plural::counted;
+use slimfaas_kube_objects::installation::{
+    DeclaredNamespaces, INSTALLATION_LABEL, NAMESPACE_LABEL, NAMESPACES,
+};
+use slimfaas_kubernetes::OwnPod;
+use slimfaas_model::visibility::Trust;
+
+use super::finding::Finding;
+use super::gateway::Gateway;
+use super::inventory::Inventory;
+use super::manifest::{is_function, items, name, namespace, template, typed};
+use super::relays;
+
+/// Parts of the names of images that forward requests.
+const PROXY_IMAGES: [&str; 11] = [
+    "nginx",
+    "traefik",
+    "envoy",
+    "haproxy",
+    "caddy",
+    "kong",
+    "apisix",
+    "httpd",
+    "oauth2-proxy",
+    "varnish",
+    "cloudflared",
+];
+
+pub(super) fn examine(inventory: &Inventory, findings: &mut Vec<Finding>) {
+    for gateway in &inventory.gateways {
+        examine_replicas(inventory, &gateway.object, findings);
+        examine_storage(inventory, gateway, findings);
+        examine_declaration(inventory, gateway, findings);
+        relays::examine_gateway(inventory, &gateway.object, findings);
+    }
+
+    if inventory.is_cluster()
+        && let Some(agents) = inventory.agents()
+    {
+        examine_agents(inventory, agents, findings);
+    }
+
+    for object in &inventory.objects {
+        if opens_private_functions(inventory, object) {
+            let message = "looks like a proxy for external clients, but counts as an internal \
+                           caller, so they can call private functions; annotate its pods with \
+                           SlimFaas/DefaultTrust: Untrusted";
+            findings.push(Finding::error(object, message));
+        }
+    }
+}
+
+fn examine_replicas(inventory: &Inventory, gateway: &Value, findings: &mut Vec<Finding>) {
+    let replicas = gateway["spec"]["replicas"].as_u64().unwrap_or(1);
+    let ready = gateway["status"]["readyReplicas"].as_u64().unwrap_or(0);
+
+    let is_healthy = replicas > 0 && ready >= replicas;
+    if inventory.is_cluster() && !is_healthy {
+        let message = format!(
+            "has {ready} of {} ready; see `kubectl describe pod {}-0` and its log",
+            counted(replicas, "gateway"),
+            name(gateway)
+        );
+        findings.push(Finding::error(gateway, message));
+    }
+
+    if replicas > 0 && replicas.is_multiple_of(2) {
+        let message = format!(
+            "{replicas} gateways tolerate no more failures than {}; use an odd number",
+            replicas - 1
+        );
+        findings.push(Finding::warning(gateway, message));
+    }
+}
+
+/// Reports what a gateway serves, but its ServiceAccount does not declare to the node agents.
+fn examine_declaration(inventory: &Inventory, gateway: &Gateway, findings: &mut Vec<Finding>) {
+    let Some(account) = labelled_account(inventory, gateway) else {
+        return;
+    };
+    let annotations = typed(&account["metadata"]["annotations"]).unwrap_or_default();
+    // Without a declaration, agents review the installation in all namespaces.
+    let Ok(Some(declared)) = DeclaredNamespaces::of(&annotations) else {
+        return;
+    };
+
+    let config = &gateway.config;
+    for served in config.other_namespaces.iter().chain([&config.namespace]) {
+        if served != namespace(account) && !declared.names.contains(served.as_str()) {
+            let message = format!(
+                "its gateways serve the namespace {served}, but node agents guard no pod there; \
+                 add it to the annotation {NAMESPACES}"
+            );
+            findings.push(Finding::error(account, message));
+        }
+    }
+
+    if let Some(label) = &config.namespace_label {
+        let label = format!("{}={}", label.key, label.value);
+        if declared.label.as_ref() != Some(&label) {
+            let message = format!(
+                "its gateways serve the namespaces with the label {label}, but node agents guard \
+                 no pod there; set the annotation {NAMESPACE_LABEL} to it"
+            );
+            findings.push(Finding::error(account, message));
+        }
+    }
+}
+
+/// Returns the ServiceAccount of a gateway, if it has the label of an installation.
+fn labelled_account<'a>(inventory: &'a Inventory, gateway: &Gateway) -> Option<&'a Value> {
+    let (key, value) = INSTALLATION_LABEL.split_once('=')?;
+    inventory.of_kind("ServiceAccount").find(|account| {
+        *namespace(account) == *gateway.account.namespace
+            && *name(account) == *gateway.account.name
+            && account["metadata"]["labels"][key] == value
+    })
+}
+
+fn examine_storage(inventory: &Inventory, gateway: &Gateway, findings: &mut Vec<Finding>) {
+    if has_ephemeral_store(gateway) {
+        let message = "queued requests are lost with its pods; give it a persistent volume (the \
+                       chart's persistence.enabled)";
+        findings.push(Finding::warning(&gateway.object, message));
+    }
+
+    for claim in inventory.of_kind("PersistentVolumeClaim") {
+        if is_claim_of(&gateway.object, claim) && claim["status"]["phase"] == "Pending" {
+            let message = "is not bound; mark a StorageClass as the default, or set the chart's \
+                           persistence.storageClass";
+            findings.push(Finding::error(claim, message));
+        }
+    }
+}
+
+fn has_ephemeral_store(gateway: &Gateway) -> bool {
+    let Some(directory) = &gateway.config.store_directory else {
+        return false;
+    };
+
+    // A StatefulSet adds a volume to its pods for each claim template.
+    let mut pod = gateway.pod.clone();
+    for name in claim_templates(&gateway.object) {
+        pod.volumes.get_or_insert_default().push(Volume {
+            name: name.into(),
+            ..Volume::default()
+        });
+    }
+
+    OwnPod::of(&pod, directory).is_some_and(|pod| pod.is_ephemeral)
+}
+
+fn claim_templates(workload: &Value) -> impl Iterator<Item = &str> {
+    items(&workload["spec"]["volumeClaimTemplates"]).map(name)
+}
+
+fn is_claim_of(workload: &Value, claim: &Value) -> bool {
+    let mut prefixes =
+        claim_templates(workload).map(|template| format!("{template}-{}-", name(workload)));
+    namespace(claim) == namespace(workload)
+        && prefixes.any(|prefix| name(claim).starts_with(&prefix))
+}
+
+fn examine_agents(inventory: &Inventory, agents: &Value, findings: &mut Vec<Finding>) {
+    let status = &agents["status"];
+    let ready = status["numberReady"].as_u64().unwrap_or(0);
+    let desired = status["desiredNumberScheduled"].as_u64().unwrap_or(0);
+    if ready < desired {
+        let message = format!(
+            "has {ready} of {} ready; see their logs, and run `slimfaas-agent check` on the node",
+            counted(desired, "agent")
+        );
+        findings.push(Finding::error(agents, message));
+    }
+
+    let nodes = inventory
+        .of_kind("Node")
+        .filter(|node| node["metadata"]["labels"]["kubernetes.io/os"] != "windows")
+        .count() as u64;
+    if desired < nodes {
+        let message = format!(
+            "covers {desired} of {}, and pods on the others are not guarded; check its \
+             nodeSelector and tolerations",
+            counted(nodes, "node")
+        );
+        findings.push(Finding::warning(agents, message));
+    }
+}
+
+/// Returns whether a workload forwards the requests of external clients as an internal caller.
+fn opens_private_functions(inventory: &Inventory, object: &Value) -> bool {
+    let Some(containers) = trusted_containers(object) else {
+        return false;
+    };
+    if !containers.iter().any(is_proxy) {
+        return false;
+    }
+
+    let gateway = inventory.gateway_for(namespace(object));
+    let declares_proxies =
+        gateway.is_some_and(|gateway| !gateway.config.trusted_proxies.is_empty());
+    let has_functions = inventory.in_namespace(namespace(object)).any(is_function);
+    if declares_proxies || !has_functions {
+        return false;
+    }
+
+    containers.iter().any(has_host_port) || inventory.exposing_service(object).is_some()
+}
+
+/// Returns the containers of a workload that is no function, and counts as an internal caller.
+fn trusted_containers(object: &Value) -> Option<Vec<Container>> {
+    let template = template(object)?;
+    let pod = template.spec?;
+    let metadata = template.metadata?;
+    let labels = metadata.labels.unwrap_or_default();
+    let pod_annotations = metadata.annotations.unwrap_or_default();
+
+    let is_external = pod.host_network == Some(true)
+        || annotations::pod_trust(&labels, &pod_annotations) != Trust::Trusted;
+    if is_external || annotations::is_function(&pod_annotations) {
+        return None;
+    }
+    Some(pod.containers)
+}
+
+fn is_proxy(container: &Container) -> bool {
+    let image = container.image.as_deref().unwrap_or_default();
+    PROXY_IMAGES.iter().any(|name| image.contains(name))
+}
+
+fn has_host_port(container: &Container) -> bool {
+    let mut ports = container.ports.iter().flatten();
+    ports.any(|port| port.host_port.is_some())
+}

@@ -1,0 +1,392 @@
+//! The objects under examination, and the relations between them.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{
+    Container, EnvFromSource, EnvVar, EnvVarSource, SecretKeySelector,
+};
+use serde_json::{Value, json};
+use slimfaas_config::annotations::{
+    NamespaceAnnotations, {self},
+};
+use slimfaas_kube_objects::installation::AGENT_NAME;
+use slimfaas_kube_objects::kinds::KindInfo;
+use slimfaas_kube_objects::services::ServiceFacts;
+use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::plan::AgentSupport;
+
+use super::finding::{Finding, Severity};
+use super::gateway::{Gateway, NamespaceLabels};
+use super::manifest::{
+    convert_types, is_scalable, items, kind, name, namespace, pod_labels, pod_template,
+    slimfaas_annotations, text, typed,
+};
+
+/// The source of the objects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// An API server, so an object that is missing does not exist.
+    Cluster,
+    /// Files, which others may complete.
+    Manifests,
+}
+
+pub(super) struct Inventory {
+    pub(super) objects: Vec<Value>,
+    pub(super) gateways: Vec<Gateway>,
+    /// The `SlimFaas/…` annotations of each namespace.
+    namespaces: BTreeMap<String, BTreeMap<String, String>>,
+    origin: Origin,
+    /// Positions in `objects`, so that no rule reads all objects for each function.
+    by_kind: BTreeMap<String, Vec<usize>>,
+    by_namespace: BTreeMap<String, Vec<usize>>,
+    /// The Services of each namespace, with their positions.
+    services: BTreeMap<String, Vec<(usize, ServiceFacts)>>,
+}
+
+impl Inventory {
+    /// Normalizes the objects, and reports those that Kubernetes or a gateway would reject.
+    /// `namespace` is the namespace to check, or empty for all.
+    pub(super) fn new(
+        mut objects: Vec<Value>,
+        origin: Origin,
+        namespace: &str,
+        findings: &mut Vec<Finding>,
+    ) -> Self {
+        for (position, object) in objects.iter_mut().enumerate() {
+            normalize(object, position, namespace, findings);
+        }
+
+        let mut labels = NamespaceLabels::new();
+        for object in objects.iter().filter(|object| kind(object) == "Namespace") {
+            let own = typed(&object["metadata"]["labels"]).unwrap_or_default();
+            labels.insert(name(object).to_owned(), own);
+        }
+
+        // A check of one namespace ignores the gateways that do not serve it, and their findings.
+        let checks_one_namespace = !namespace.is_empty();
+        if origin == Origin::Cluster && checks_one_namespace {
+            objects.retain(|object| {
+                let mut ignored_findings = Vec::new();
+                let gateway = Gateway::of(object, &labels, |_, _| {}, &mut ignored_findings);
+                gateway.is_none_or(|gateway| gateway.serves(namespace))
+            });
+        }
+
+        let namespaces = objects
+            .iter()
+            .filter(|object| kind(object) == "Namespace")
+            .map(|object| (name(object).to_owned(), slimfaas_annotations(object)))
+            .collect();
+        let mut inventory = Self {
+            objects,
+            gateways: Vec::new(),
+            namespaces,
+            origin,
+            by_kind: BTreeMap::new(),
+            by_namespace: BTreeMap::new(),
+            services: BTreeMap::new(),
+        };
+        inventory.index_objects();
+
+        let gateways = inventory.objects.iter().filter_map(|object| {
+            let resolve = |container: &mut Container, findings: &mut Vec<Finding>| {
+                // A cluster's ConfigMaps are not listed.
+                if origin == Origin::Manifests {
+                    warn_of_absent_options(object, container, &inventory, findings);
+                    inventory.resolve_variables(self::namespace(object), container);
+                }
+            };
+            Gateway::of(object, &labels, resolve, findings)
+        });
+        inventory.gateways = gateways.collect();
+        inventory
+    }
+
+    fn index_objects(&mut self) {
+        for (position, object) in self.objects.iter().enumerate() {
+            let of_kind = self.by_kind.entry(kind(object).to_owned());
+            of_kind.or_default().push(position);
+            let in_namespace = self.by_namespace.entry(namespace(object).to_owned());
+            in_namespace.or_default().push(position);
+
+            if kind(object) == "Service"
+                && let Some(facts) = typed(object).and_then(ServiceFacts::of)
+            {
+                let services = self.services.entry(namespace(object).to_owned());
+                services.or_default().push((position, facts));
+            }
+        }
+    }
+
+    /// Gives each namespace without a group one of its own name.
+    pub(super) fn assume_groups(&mut self) {
+        for object in &self.objects {
+            // A listing of one namespace includes the gateways and agents of others.
+            let namespace = namespace(object);
+            let is_infrastructure = kind(object) == "ServiceAccount"
+                || annotations::is_infrastructure(&pod_labels(object));
+            if namespace.is_empty() || is_infrastructure {
+                continue;
+            }
+
+            let own = self.namespaces.entry(namespace.to_owned()).or_default();
+            own.entry(annotations::GROUP.to_owned())
+                .or_insert_with(|| namespace.to_owned());
+        }
+    }
+
+    /// Returns the annotations that the workloads of a namespace inherit.
+    pub(super) fn inherited(&self, namespace: &str) -> NamespaceAnnotations {
+        let own = self.namespaces.get(namespace);
+        own.map(NamespaceAnnotations::of).unwrap_or_default()
+    }
+
+    /// Returns whether an object is a function or a member of a group.
+    pub(super) fn is_managed(&self, object: &Value) -> bool {
+        let own = slimfaas_annotations(pod_template(object));
+        let inherited = self.inherited(namespace(object));
+        is_scalable(object) && inherited.apply_to(&pod_labels(object), &own).is_some()
+    }
+
+    /// Returns the group that an object's pods name, or else its namespace, even if the object is
+    /// no member.
+    pub(super) fn declared_group(&self, object: &Value) -> Option<String> {
+        let own = slimfaas_annotations(pod_template(object));
+        annotations::group_name(&own)
+            .or_else(|| annotations::group_name(self.namespaces.get(namespace(object))?))
+            .map(str::to_owned)
+    }
+
+    pub(super) fn is_cluster(&self) -> bool {
+        self.origin == Origin::Cluster
+    }
+
+    /// Reports a reference of `object` to another that is not in the inventory.
+    pub(super) fn dangling_reference(
+        &self,
+        object: &Value,
+        message: impl std::fmt::Display,
+    ) -> Finding {
+        let severity = match self.origin {
+            Origin::Cluster => Severity::Error,
+            Origin::Manifests => Severity::Warning,
+        };
+        Finding::new(severity, object, message)
+    }
+
+    pub(super) fn of_kind(&self, wanted: &'static str) -> impl Iterator<Item = &Value> {
+        let positions = self.by_kind.get(wanted).into_iter().flatten();
+        positions.map(|position| &self.objects[*position])
+    }
+
+    pub(super) fn in_namespace(&self, wanted: &str) -> impl Iterator<Item = &Value> {
+        let positions = self.by_namespace.get(wanted).into_iter().flatten();
+        positions.map(|position| &self.objects[*position])
+    }
+
+    pub(super) fn gateway_for(&self, namespace: &str) -> Option<&Gateway> {
+        self.gateways
+            .iter()
+            .find(|gateway| gateway.serves(namespace))
+    }
+
+    /// Copies the values that a container takes from ConfigMaps and Secrets into its `env`. A value
+    /// from a Secret keeps a `secretKeyRef`, which keeps it out of all messages.
+    pub(super) fn resolve_variables(&self, namespace: &str, container: &mut Container) {
+        let env = container.env.get_or_insert_default();
+        for variable in env.iter_mut() {
+            let Some(source) = &variable.value_from else {
+                continue;
+            };
+            if let Some(key) = &source.secret_key_ref {
+                variable.value = self.secret(namespace, &key.name).remove(&key.key);
+            } else if let Some(key) = &source.config_map_key_ref {
+                variable.value = self.config_map(namespace, &key.name).remove(&key.key);
+            }
+        }
+
+        // `env` takes precedence, and then the last source.
+        for source in container.env_from.iter().flatten().rev() {
+            for imported in self.imported_variables(namespace, source) {
+                if env.iter().all(|variable| variable.name != imported.name) {
+                    env.push(imported);
+                }
+            }
+        }
+    }
+
+    fn imported_variables(&self, namespace: &str, source: &EnvFromSource) -> Vec<EnvVar> {
+        let (values, value_from) = match (&source.secret_ref, &source.config_map_ref) {
+            (Some(secret), _) => {
+                let marker = EnvVarSource {
+                    secret_key_ref: Some(SecretKeySelector::default()),
+                    ..EnvVarSource::default()
+                };
+                (self.secret(namespace, &secret.name), Some(marker))
+            }
+            (None, Some(map)) => (self.config_map(namespace, &map.name), None),
+            (None, None) => return Vec::new(),
+        };
+
+        let prefix = source.prefix.as_deref().unwrap_or_default();
+        values
+            .into_iter()
+            .map(|(key, value)| EnvVar {
+                name: format!("{prefix}{key}"),
+                value: Some(value),
+                value_from: value_from.clone(),
+            })
+            .collect()
+    }
+
+    fn config_map(&self, namespace: &str, wanted: &str) -> BTreeMap<String, String> {
+        self.entries("ConfigMap", namespace, wanted, "data")
+            .map(|(key, value)| (key.clone(), text(value).to_owned()))
+            .collect()
+    }
+
+    fn secret(&self, namespace: &str, wanted: &str) -> BTreeMap<String, String> {
+        let mut values = BTreeMap::new();
+        for (key, encoded) in self.entries("Secret", namespace, wanted, "data") {
+            if let Some(ByteString(bytes)) = typed(encoded) {
+                values.insert(key.clone(), String::from_utf8_lossy(&bytes).into_owned());
+            }
+        }
+        for (key, value) in self.entries("Secret", namespace, wanted, "stringData") {
+            values.insert(key.clone(), text(value).to_owned());
+        }
+        values
+    }
+
+    /// Returns the entries of the map in a `field` of an object.
+    fn entries(
+        &self,
+        wanted_kind: &str,
+        namespace: &str,
+        wanted: &str,
+        field: &str,
+    ) -> impl Iterator<Item = (&String, &Value)> {
+        self.in_namespace(namespace)
+            .filter(move |object| kind(object) == wanted_kind && name(object) == wanted)
+            .filter_map(move |object| object[field].as_object())
+            .flatten()
+    }
+
+    /// Returns the DaemonSet of the node agents.
+    pub(super) fn agents(&self) -> Option<&Value> {
+        self.of_kind("DaemonSet").find(|set| {
+            set["spec"]["template"]["metadata"]["labels"]["app.kubernetes.io/name"] == AGENT_NAME
+        })
+    }
+
+    pub(super) fn agent_support(&self) -> AgentSupport {
+        match self.agents() {
+            Some(agents) if !has_freezer(agents) => AgentSupport::WithoutFreezer,
+            None if self.is_cluster() => AgentSupport::NotInstalled,
+            Some(_) | None => AgentSupport::Available,
+        }
+    }
+
+    /// Returns the Services that select a workload's pods.
+    pub(super) fn services_of(&self, workload: &Value) -> impl Iterator<Item = &Value> {
+        let id = FunctionId::new(namespace(workload), name(workload));
+        // The pods of a DaemonSet have no ordinals either.
+        let kind =
+            KindInfo::named(kind(workload)).map_or(WorkloadKind::Deployment, |info| info.kind);
+        let labels = pod_labels(workload);
+
+        let services = self.services.get(namespace(workload)).into_iter().flatten();
+        services
+            .filter(move |(_, facts)| facts.selects(&id, kind, &labels))
+            .map(|(position, _)| &self.objects[*position])
+    }
+
+    /// Returns the name of a Service by which external clients reach a workload's pods.
+    pub(super) fn exposing_service(&self, workload: &Value) -> Option<&str> {
+        self.services_of(workload)
+            .find(|service| self.is_exposed(service))
+            .map(name)
+    }
+
+    fn is_exposed(&self, service: &Value) -> bool {
+        if matches!(text(&service["spec"]["type"]), "LoadBalancer" | "NodePort") {
+            return true;
+        }
+
+        let mut ingresses = self.ingresses_of(namespace(service), name(service));
+        ingresses.next().is_some()
+    }
+
+    /// Returns the Ingresses that have a Service among their backends.
+    fn ingresses_of(&self, service_namespace: &str, service: &str) -> impl Iterator<Item = &Value> {
+        self.of_kind("Ingress").filter(move |ingress| {
+            namespace(ingress) == service_namespace
+                && backends(ingress).any(|backend| backend["service"]["name"] == service)
+        })
+    }
+}
+
+/// Warns of the ConfigMaps with a gateway's options that are not among the manifests.
+fn warn_of_absent_options(
+    object: &Value,
+    container: &Container,
+    inventory: &Inventory,
+    findings: &mut Vec<Finding>,
+) {
+    let variables = container.env.iter().flatten();
+    let by_key = variables
+        .filter_map(|variable| variable.value_from.as_ref()?.config_map_key_ref.as_ref())
+        .map(|selector| &selector.name);
+    let sources = container.env_from.iter().flatten();
+    let whole = sources.filter_map(|source| Some(&source.config_map_ref.as_ref()?.name));
+
+    for name in by_key.chain(whole) {
+        if inventory.config_map(namespace(object), name).is_empty() {
+            let message = format!(
+                "its options in the ConfigMap {name} were not examined; add it to the manifests"
+            );
+            findings.push(Finding::warning(object, message));
+        }
+    }
+}
+
+/// Gives an object the form that an API server would return, with its `position` as its UID.
+fn normalize(
+    object: &mut Value,
+    position: usize,
+    default_namespace: &str,
+    findings: &mut Vec<Finding>,
+) {
+    if !object["metadata"].is_object() {
+        return;
+    }
+
+    let metadata = &mut object["metadata"];
+    metadata["uid"] = json!(position.to_string());
+    if metadata["namespace"].is_null() {
+        metadata["namespace"] = json!(default_namespace);
+    }
+
+    let mut unquoted = Vec::new();
+    convert_types(object, &mut unquoted);
+    for key in unquoted {
+        let message =
+            format!("{key}: Kubernetes rejects a value that is not a string; put it in quotes");
+        findings.push(Finding::error(object, message));
+    }
+}
+
+/// The watchdog, which thaws pods if the agent fails, is only installed with the freezer.
+fn has_freezer(agents: &Value) -> bool {
+    let containers = &agents["spec"]["template"]["spec"]["containers"];
+    items(containers).any(|container| container["name"] == "watchdog")
+}
+
+fn backends(ingress: &Value) -> impl Iterator<Item = &Value> {
+    let paths = items(&ingress["spec"]["rules"]).flat_map(|rule| items(&rule["http"]["paths"]));
+    paths
+        .map(|path| &path["backend"])
+        .chain([&ingress["spec"]["defaultBackend"]])
+}

@@ -1,0 +1,291 @@
+//! The RBAC permissions that a gateway needs, and their evaluation in manifests.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+use slimfaas_kube_objects::installation::Installation;
+use slimfaas_kube_objects::kinds::{KINDS, KindInfo};
+use slimfaas_kube_objects::rbac::format_rule;
+
+use super::finding::{Finding, Severity};
+use super::gateway::Gateway;
+use super::manifest::{items, kind, name, namespace, text};
+
+/// RBAC's name for the API group of pods, Services and Secrets.
+const CORE_GROUP: &str = "";
+
+/// Resources without which functions are still served and scaled.
+const OPTIONAL_RESOURCES: [&str; 8] = [
+    "services",
+    "horizontalpodautoscalers",
+    "poddisruptionbudgets",
+    "cronjobs",
+    "jobs",
+    "pods/log",
+    "pods/status",
+    "events",
+];
+
+/// One verb on one resource, for a gateway's service account.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Permission {
+    pub(crate) account: Installation,
+    pub(crate) namespace: String,
+    pub(crate) target: RuleTarget,
+    pub(crate) verb: &'static str,
+}
+
+/// The objects to which a rule applies.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RuleTarget {
+    pub(crate) group: &'static str,
+    pub(crate) resource: String,
+    /// Name of the object; empty for all.
+    pub(crate) name: &'static str,
+}
+
+struct Rule {
+    target: RuleTarget,
+    /// The verbs, separated by spaces.
+    verbs: &'static str,
+}
+
+impl Rule {
+    fn new(group: &'static str, resource: &str, verbs: &'static str) -> Self {
+        let target = RuleTarget {
+            group,
+            resource: resource.to_owned(),
+            name: "",
+        };
+        Self { target, verbs }
+    }
+
+    fn only(mut self, name: &'static str) -> Self {
+        self.target.name = name;
+        self
+    }
+}
+
+/// Returns the rules that every gateway needs in each namespace that it serves.
+fn common_rules() -> Vec<Rule> {
+    let mut rules = vec![
+        Rule::new(CORE_GROUP, "pods", "list watch"),
+        Rule::new(CORE_GROUP, "services", "list watch"),
+        Rule::new("autoscaling", "horizontalpodautoscalers", "list watch"),
+        Rule::new("policy", "poddisruptionbudgets", "list watch"),
+        Rule::new("batch", "cronjobs", "list watch"),
+        Rule::new("batch", "jobs", "get list watch create patch delete"),
+        Rule::new(CORE_GROUP, "pods/log", "get"),
+        Rule::new(CORE_GROUP, "pods/status", "patch"),
+        Rule::new(CORE_GROUP, "events", "list watch"),
+        Rule::new("events.k8s.io", "events", "create patch"),
+    ];
+
+    rules.extend(KINDS.iter().flat_map(workload_rules));
+    rules
+}
+
+fn workload_rules(kind: &KindInfo) -> [Rule; 3] {
+    [
+        Rule::new(kind.group, kind.plural, "list watch"),
+        Rule::new(kind.group, &kind.scale_resource(), "patch"),
+        Rule::new(kind.group, &kind.record_resource(), "patch"),
+    ]
+}
+
+/// Returns the RBAC rules that a gateway needs in `namespace` for its enabled features.
+fn rules_in(namespace: &str, gateway: &Gateway) -> Vec<Rule> {
+    let config = &gateway.config;
+    let is_gateway_namespace = namespace == config.namespace;
+    let mut rules = common_rules();
+
+    for custom in &config.workload_kinds {
+        rules.extend(workload_rules(&KindInfo::of(custom.clone().leak())));
+    }
+
+    // RBAC cannot restrict `create` to an object's name, so that verb has separate rules.
+    if is_gateway_namespace {
+        rules.extend([
+            Rule::new("coordination.k8s.io", "leases", "create"),
+            Rule::new("coordination.k8s.io", "leases", "get update").only("slimfaas"),
+            Rule::new("coordination.k8s.io", "leases", "get update").only("slimfaas-store"),
+        ]);
+    }
+    // Without a key file, the gateways share their peer key through a Secret.
+    if is_gateway_namespace && config.peer.key_file.is_none() {
+        rules.push(Rule::new(CORE_GROUP, "secrets", "create"));
+        rules.push(Rule::new(CORE_GROUP, "secrets", "get").only("slimfaas-peer"));
+    }
+
+    // Services wake functions through EndpointSlices.
+    if config.service_ports.is_some() {
+        let slice_verbs = "list watch create patch delete";
+        rules.extend([
+            Rule::new("discovery.k8s.io", "endpointslices", slice_verbs),
+            Rule::new("", "services", "create delete"),
+            Rule::new("networking.k8s.io", "networkpolicies", "list watch"),
+            Rule::new("networking.k8s.io", "ingresses", "list watch"),
+            // Groups drain their workers, and suspend their CronJobs.
+            Rule::new(CORE_GROUP, "pods", "delete"),
+            Rule::new("batch", "cronjobs", "patch"),
+            Rule::new(CORE_GROUP, "namespaces", "get"),
+        ]);
+    }
+    // The RoleBinding owns the EndpointSlices. A namespace that has joined by a label has none.
+    let is_named =
+        is_gateway_namespace || config.other_namespaces.iter().any(|name| name == namespace);
+    if config.service_ports.is_some() && is_named {
+        let bindings = Rule::new("rbac.authorization.k8s.io", "rolebindings", "get");
+        rules.push(bindings.only("slimfaas-services"));
+    }
+    if config.namespace_label.is_some() && is_gateway_namespace {
+        rules.push(Rule::new(CORE_GROUP, "namespaces", "list watch"));
+    }
+
+    // Frozen pods release their resource requests, and are evicted if they cannot regain them.
+    if config.release_percent > 0 {
+        rules.push(Rule::new(CORE_GROUP, "pods/resize", "patch"));
+        rules.push(Rule::new(CORE_GROUP, "pods/eviction", "create"));
+    }
+    rules
+}
+
+pub(super) fn needed(gateway: &Gateway) -> Vec<Permission> {
+    let mut needed = Vec::new();
+    for namespace in gateway.namespaces() {
+        for rule in rules_in(namespace, gateway) {
+            needed.extend(rule.verbs.split(' ').map(|verb| Permission {
+                account: gateway.account.clone(),
+                namespace: namespace.to_owned(),
+                target: rule.target.clone(),
+                verb,
+            }));
+        }
+    }
+    needed
+}
+
+impl Permission {
+    /// Returns whether the Roles and bindings among `objects` grant the permission.
+    pub(super) fn is_granted_by(&self, objects: &[Value]) -> bool {
+        let bindings: Vec<_> = self
+            .applicable(objects, "RoleBinding")
+            .filter(|binding| self.is_subject_of(binding))
+            .collect();
+
+        self.applicable(objects, "Role")
+            .filter(|role| bindings.iter().any(|binding| binds(binding, role)))
+            .flat_map(|role| items(&role["rules"]))
+            .any(|rule| self.is_allowed_by(rule))
+    }
+
+    /// Returns the objects of the `wanted` kind in the permission's namespace, and those of its
+    /// cluster-wide variant.
+    fn applicable<'a>(
+        &self,
+        objects: &'a [Value],
+        wanted: &str,
+    ) -> impl Iterator<Item = &'a Value> {
+        objects
+            .iter()
+            .filter(move |object| match kind(object).strip_prefix("Cluster") {
+                Some(cluster_wide) => cluster_wide == wanted,
+                None => kind(object) == wanted && namespace(object) == self.namespace,
+            })
+    }
+
+    fn is_subject_of(&self, binding: &Value) -> bool {
+        items(&binding["subjects"]).any(|subject| {
+            let home = subject["namespace"].as_str().unwrap_or(namespace(binding));
+            subject["kind"] == "ServiceAccount"
+                && subject["name"] == *self.account.name
+                && *home == *self.account.namespace
+        })
+    }
+
+    fn is_allowed_by(&self, rule: &Value) -> bool {
+        let names = &rule["resourceNames"];
+        let covers_object = items(names).next().is_none() || covers(names, self.target.name);
+
+        covers_object
+            && covers(&rule["apiGroups"], self.target.group)
+            && covers(&rule["resources"], &self.target.resource)
+            && covers(&rule["verbs"], self.verb)
+    }
+}
+
+/// Returns whether a binding refers to `role`. A Role must be in the binding's namespace.
+pub(super) fn binds(binding: &Value, role: &Value) -> bool {
+    let reference = &binding["roleRef"];
+    let is_in_scope = kind(role) == "ClusterRole" || namespace(role) == namespace(binding);
+    is_in_scope && reference["kind"] == kind(role) && reference["name"] == name(role)
+}
+
+fn covers(list: &Value, wanted: &str) -> bool {
+    items(list).any(|entry| [wanted, "*"].contains(&text(entry)))
+}
+
+/// The verbs that one account lacks in one namespace.
+type MissingVerbs<'a> = BTreeMap<&'a RuleTarget, Vec<&'static str>>;
+
+/// Returns one finding for each rule that a Role lacks, or one for a namespace without any
+/// permission.
+pub(super) fn findings(denied: &[Permission]) -> Vec<Finding> {
+    let mut by_role = BTreeMap::<_, MissingVerbs<'_>>::new();
+    for permission in denied {
+        let role = (&permission.account, &permission.namespace);
+        let missing = by_role.entry(role).or_default();
+        missing
+            .entry(&permission.target)
+            .or_default()
+            .push(permission.verb);
+    }
+
+    by_role
+        .iter()
+        .flat_map(|((account, namespace), missing)| role_findings(account, namespace, missing))
+        .collect()
+}
+
+/// Reports the permissions that an account lacks in a namespace: one finding per rule, or a single
+/// one if the whole Role is missing.
+fn role_findings(
+    account: &Installation,
+    namespace: &str,
+    missing: &MissingVerbs<'_>,
+) -> Vec<Finding> {
+    // A gap in every common rule suggests that no Role is bound at all.
+    let lacks_role = common_rules()
+        .iter()
+        .all(|rule| missing.contains_key(&rule.target));
+    if lacks_role {
+        let message = format!(
+            "has no permissions in the namespace {namespace}; add the gateway's Role and \
+             RoleBinding there"
+        );
+        return vec![account_finding(Severity::Error, account, message)];
+    }
+
+    let mut findings = Vec::new();
+    for (target, verbs) in missing {
+        let severity = if OPTIONAL_RESOURCES.contains(&target.resource.as_str()) {
+            Severity::Warning
+        } else {
+            Severity::Error
+        };
+        let verbs = verbs.join(", ");
+        let rule = format_rule(target.group, &target.resource, target.name, &verbs);
+        let message =
+            format!("lacks a permission in the namespace {namespace}; add {rule} to its Role");
+        findings.push(account_finding(severity, account, message));
+    }
+    findings
+}
+
+fn account_finding(severity: Severity, account: &Installation, message: String) -> Finding {
+    Finding {
+        severity,
+        object: format!("ServiceAccount {}/{}", account.namespace, account.name),
+        message,
+    }
+}

@@ -1,0 +1,435 @@
+//! A workload of any kind, reduced to what the gateway needs. Pure.
+//!
+//! [`rollout`] reads its status, and [`record`] the annotation that gateways keep on it.
+
+pub mod record;
+pub mod rollout;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use k8s_openapi::api::apps::v1::{Deployment, DeploymentStrategy, StatefulSet};
+use k8s_openapi::api::core::v1::{ObjectReference, PodTemplateSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
+    ManagedFieldsEntry, ObjectMeta, OwnerReference,
+};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kube::api::DynamicObject;
+use serde::Deserialize;
+use serde_json::Value;
+use slimfaas_config::annotations;
+use slimfaas_model::failure::StartFailure;
+use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::plan::{PodTraits, WorkloadLifecycle};
+use slimfaas_model::resources::Resources;
+
+use self::record::{UNINSTALLING, WorkloadRecord};
+use self::rollout::{RolloutStatus, TemplateHash};
+use crate::failure::deployment_failure;
+use crate::kinds::{
+    KindInfo, {self},
+};
+use crate::object::{FIELD_MANAGER, NAME_MAX, PodOwner, Uid};
+use crate::pod_spec::{resource_requests, serving, traits};
+use crate::services::ServiceFacts;
+
+/// One workload at one moment.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Workload {
+    /// UID of the workload.
+    pub uid: Uid,
+    /// Namespace and name of the workload.
+    pub id: FunctionId,
+    /// Kind of the workload.
+    pub kind: WorkloadKind,
+    /// Creation time in Unix seconds. If two workloads share a name, the older one is the function.
+    pub created_unix_seconds: i64,
+    /// `metadata.generation`, which each change of the spec increments.
+    pub generation: Option<i64>,
+    /// The version of the object that was read, for conditional writes.
+    pub resource_version: Option<String>,
+    /// `spec.replicas`.
+    pub replicas_requested: u32,
+    /// The field manager that owns `spec.replicas`, unless a gateway does.
+    pub replicas_manager: Option<Arc<str>>,
+    /// The ready replicas, according to the status.
+    pub replicas_ready: u32,
+    /// Identifies the current pod template.
+    pub template: TemplateHash,
+    /// The progress of the latest rollout.
+    pub rollout: RolloutStatus,
+    /// The record that applies. The index may remember a newer one than is stored.
+    pub record: Option<WorkloadRecord>,
+    /// The record in the workload's annotations.
+    pub stored_record: Option<WorkloadRecord>,
+    /// The workload runs gateways that must put nothing to sleep.
+    pub is_uninstalling: bool,
+    /// The explanation in the workload's status that applies if pods are missing.
+    pub failure: Option<StartFailure>,
+    /// The owner accepts that a pod runs beside its replacement.
+    pub can_surge: bool,
+    /// The traits of the workload that decide whether it may be stopped.
+    pub lifecycle: WorkloadLifecycle,
+    /// Ordinal of a StatefulSet's first pod.
+    pub first_ordinal: u32,
+    /// Labels of the pod template, by which Services select the workload.
+    pub labels: BTreeMap<String, String>,
+    /// The `SlimFaas/…` annotations and the serving ports; `None` if the workload opts out. Any
+    /// other one may become a member by its namespace, so the index decides what is a function.
+    pub function: Option<FunctionParts>,
+}
+
+/// The parts of a pod template from which a function is derived.
+#[derive(Clone, Debug, PartialEq)]
+pub struct FunctionParts {
+    /// Those of the pod template and of the workload itself, without the namespace's.
+    pub annotations: BTreeMap<String, String>,
+    /// The traits of the template's pods.
+    pub pod: PodTraits,
+    /// Image of the serving container.
+    pub image: Option<Arc<str>>,
+    /// Requests of one pod.
+    pub requests: Resources,
+}
+
+impl Workload {
+    /// Converts a manifest of any kind, or returns `None` if it is no valid workload.
+    pub fn of_manifest(object: &Value) -> Option<Self> {
+        let kind = match kinds::custom_kind_of(object) {
+            Some(custom) => custom.leak(),
+            None => KindInfo::named(object["kind"].as_str()?)?.kind,
+        };
+
+        match kind {
+            WorkloadKind::Custom(_) => {
+                Self::of_custom(kind, DynamicObject::deserialize(object).ok()?)
+            }
+            WorkloadKind::Deployment => Self::of_deployment(Deployment::deserialize(object).ok()?),
+            WorkloadKind::StatefulSet => {
+                Self::of_stateful_set(StatefulSet::deserialize(object).ok()?)
+            }
+        }
+    }
+
+    /// Converts a Deployment, or returns `None` if it is being deleted or lacks a required field.
+    pub fn of_deployment(object: Deployment) -> Option<Self> {
+        let failure = deployment_failure(&object);
+        let rollout = RolloutStatus::of_deployment(&object);
+        let spec = object.spec?;
+        let ready = object.status.and_then(|status| status.ready_replicas);
+
+        let workload = Self::new(
+            object.metadata,
+            WorkloadKind::Deployment,
+            spec.replicas,
+            ready,
+            &spec.template,
+        )?;
+        Some(Self {
+            failure,
+            rollout,
+            can_surge: spec.strategy.is_none_or(can_surge),
+            ..workload
+        })
+    }
+
+    /// Reduces a StatefulSet, or returns `None` if it lacks a required field.
+    pub fn of_stateful_set(object: StatefulSet) -> Option<Self> {
+        let rollout = RolloutStatus::of_stateful_set(&object);
+        let spec = object.spec?;
+        let ready = object.status.and_then(|status| status.ready_replicas);
+        let first_ordinal = spec.ordinals.and_then(|ordinals| ordinals.start);
+        let has_claims = spec
+            .volume_claim_templates
+            .is_some_and(|claims| !claims.is_empty());
+        let when_scaled = spec
+            .persistent_volume_claim_retention_policy
+            .and_then(|policy| policy.when_scaled);
+
+        let workload = Self::new(
+            object.metadata,
+            WorkloadKind::StatefulSet,
+            spec.replicas,
+            ready,
+            &spec.template,
+        )?;
+        Some(Self {
+            rollout,
+            first_ordinal: first_ordinal.map_or(0, unsigned),
+            lifecycle: WorkloadLifecycle {
+                has_stable_pods: true,
+                deletes_claims: has_claims && when_scaled.as_deref() == Some("Delete"),
+                ..workload.lifecycle
+            },
+            ..workload
+        })
+    }
+
+    /// Converts a custom resource, or returns `None` if it has no valid pod template.
+    pub fn of_custom(kind: WorkloadKind, object: DynamicObject) -> Option<Self> {
+        let spec = &object.data["spec"];
+        let status = &object.data["status"];
+        let template = PodTemplateSpec::deserialize(&spec["template"]).ok()?;
+        // An Argo Rollout with a `workloadRef` has an empty template.
+        if template.spec.as_ref()?.containers.is_empty() {
+            return None;
+        }
+
+        let rollout = RolloutStatus::of_custom(object.metadata.generation, spec, status);
+        let replicas = i32::deserialize(&spec["replicas"]).ok();
+        let ready = i32::deserialize(&status["readyReplicas"]).ok();
+        let mut workload = Self::new(object.metadata, kind, replicas, ready, &template)?;
+        workload.rollout = rollout;
+
+        // Only a pod that comes back under its name finds its claims again.
+        let has_stable_pods = KindInfo::of(kind).has_stable_pods;
+        let has_claims = spec["volumeClaimTemplates"].get(0).is_some();
+        let when_scaled = &spec["persistentVolumeClaimRetentionPolicy"]["whenScaled"];
+        let keeps_claims = has_stable_pods && when_scaled != "Delete";
+        workload.lifecycle.has_stable_pods = has_stable_pods;
+        workload.lifecycle.deletes_claims = has_claims && !keeps_claims;
+        Some(workload)
+    }
+
+    /// Reads the parts that all kinds of workloads share; the caller sets those specific to its
+    /// kind. Returns `None` if the workload is being deleted, or lacks a name or UID.
+    fn new(
+        metadata: ObjectMeta,
+        kind: WorkloadKind,
+        spec_replicas: Option<i32>,
+        ready_replicas: Option<i32>,
+        template: &PodTemplateSpec,
+    ) -> Option<Self> {
+        if metadata.deletion_timestamp.is_some() {
+            return None;
+        }
+
+        let uid = metadata.uid?;
+        let namespace = metadata.namespace.as_deref()?;
+        let name = metadata.name.as_deref()?;
+
+        // Only a manifest that was never applied lacks a creation time.
+        let created_unix_seconds = metadata
+            .creation_timestamp
+            .map_or(0, |time| time.0.as_second());
+        let managed_fields = metadata.managed_fields.unwrap_or_default();
+        let own_annotations = metadata.annotations.as_ref();
+        let record = own_annotations.and_then(WorkloadRecord::of);
+        let pod_labels = template
+            .metadata
+            .as_ref()
+            .and_then(|metadata| metadata.labels.clone());
+
+        Some(Self {
+            uid: uid.into(),
+            id: FunctionId::new(namespace, name),
+            kind,
+            created_unix_seconds,
+            generation: metadata.generation,
+            resource_version: metadata.resource_version,
+            template: TemplateHash::of(template),
+            stored_record: record.clone(),
+            record,
+            is_uninstalling: own_annotations.is_some_and(|own| own.contains_key(UNINSTALLING)),
+            replicas_manager: replicas_manager(&managed_fields),
+            // The API server's default is one replica.
+            replicas_requested: spec_replicas.map_or(1, unsigned),
+            replicas_ready: ready_replicas.map_or(0, unsigned),
+            lifecycle: WorkloadLifecycle {
+                controller: controller(metadata.owner_references.as_deref().unwrap_or_default()),
+                ..WorkloadLifecycle::default()
+            },
+            labels: pod_labels.unwrap_or_default(),
+            function: function_parts(template, own_annotations),
+
+            // Defaults of the parts that are specific to a kind.
+            failure: None,
+            rollout: RolloutStatus::Unobserved,
+            can_surge: false,
+            first_ordinal: 0,
+        })
+    }
+
+    /// Returns whether both versions of a workload have the same spec, ports and Services.
+    pub fn is_same_function(&self, other: &Self) -> bool {
+        self.id == other.id && self.function == other.function && self.labels == other.labels
+    }
+
+    /// The names of the pods that a StatefulSet asks for.
+    pub fn pod_names(&self) -> impl Iterator<Item = Arc<str>> {
+        let ordinals =
+            self.first_ordinal..self.first_ordinal.saturating_add(self.replicas_requested);
+        ordinals.map(|ordinal| format!("{}-{ordinal}", self.id.name).into())
+    }
+
+    /// Returns whether `service` selects the pod template.
+    pub fn is_selected_by(&self, service: &ServiceFacts) -> bool {
+        service.selects(&self.id, self.kind, &self.labels)
+    }
+
+    /// The owner that its pods refer to.
+    pub fn as_owner(&self) -> PodOwner {
+        let FunctionId { namespace, name } = self.id.clone();
+        PodOwner {
+            namespace,
+            kind: self.kind.as_str().into(),
+            name,
+        }
+    }
+
+    /// Returns the sort key among workloads with the same name; the lowest one is the function.
+    pub fn precedence(&self) -> impl Ord {
+        (self.created_unix_seconds, self.kind, &self.uid)
+    }
+
+    /// Returns the object reference for Events about this workload.
+    pub fn reference(&self) -> ObjectReference {
+        ObjectReference {
+            api_version: Some(KindInfo::of(self.kind).api_resource().api_version),
+            kind: Some(self.kind.as_str().to_owned()),
+            namespace: Some(self.id.namespace.to_string()),
+            name: Some(self.id.name.to_string()),
+            uid: Some(self.uid.to_string()),
+            ..ObjectReference::default()
+        }
+    }
+}
+
+fn unsigned(count: i32) -> u32 {
+    u32::try_from(count).unwrap_or(0)
+}
+
+fn function_parts(
+    template: &PodTemplateSpec,
+    workload_annotations: Option<&BTreeMap<String, String>>,
+) -> Option<FunctionParts> {
+    let empty = BTreeMap::new();
+    let annotations = template
+        .metadata
+        .as_ref()
+        .and_then(|metadata| metadata.annotations.as_ref())
+        .unwrap_or(&empty);
+    if annotations::opts_out(annotations) {
+        return None;
+    }
+
+    let mut relevant = annotations::relevant(annotations);
+    relevant.extend(annotations::of_workload(
+        workload_annotations.unwrap_or(&empty),
+    ));
+
+    let spec = template.spec.as_ref();
+    let image = spec.and_then(|spec| serving::container(spec, annotations)?.image.as_deref());
+    let pod = spec.map(|spec| traits::read(spec, annotations));
+
+    Some(FunctionParts {
+        annotations: relevant,
+        pod: pod.unwrap_or_default(),
+        image: image.map(Arc::from),
+        requests: spec.map(resource_requests::of_template).unwrap_or_default(),
+    })
+}
+
+/// Returns the kind and name of the controlling owner. Any tenant can write them.
+fn controller(owners: &[OwnerReference]) -> Option<String> {
+    let owner = owners.iter().find(|owner| owner.controller == Some(true))?;
+    let text = format!("{} {}", owner.kind, owner.name).replace(char::is_control, "?");
+    Some(text.chars().take(NAME_MAX).collect())
+}
+
+fn can_surge(strategy: DeploymentStrategy) -> bool {
+    let is_zero = match strategy.rolling_update.and_then(|update| update.max_surge) {
+        Some(IntOrString::Int(pods)) => pods == 0,
+        Some(IntOrString::String(percent)) => percent == "0%",
+        None => false,
+    };
+    strategy.type_.as_deref() != Some("Recreate") && !is_zero
+}
+
+fn replicas_manager(entries: &[ManagedFieldsEntry]) -> Option<Arc<str>> {
+    let owners: Vec<&str> = entries
+        .iter()
+        .filter(|entry| owns_replicas(entry))
+        .filter_map(|entry| entry.manager.as_deref())
+        .collect();
+
+    // Clients that apply the current value share the ownership without having changed it.
+    if owners.contains(&FIELD_MANAGER) {
+        return None;
+    }
+    owners.first().copied().map(Arc::from)
+}
+
+fn owns_replicas(entry: &ManagedFieldsEntry) -> bool {
+    entry
+        .fields_v1
+        .as_ref()
+        .is_some_and(|fields| fields.0.pointer("/f:spec/f:replicas").is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn entry(manager: &str, part: &str) -> ManagedFieldsEntry {
+        let entry = json!({"manager": manager, "fieldsV1": {part: {"f:replicas": {}}}});
+        serde_json::from_value(entry).unwrap()
+    }
+
+    fn read(object: Value) -> Option<Workload> {
+        Workload::of_deployment(serde_json::from_value(object).expect("a deployment"))
+    }
+
+    #[test]
+    fn names_the_other_client_that_owns_the_replicas() {
+        let mut entries = vec![entry("kube-controller-manager", "f:status")];
+        assert_eq!(replicas_manager(&entries), None);
+
+        entries.push(entry("helm", "f:spec"));
+        assert_eq!(replicas_manager(&entries).as_deref(), Some("helm"));
+
+        entries.push(entry(FIELD_MANAGER, "f:spec"));
+        assert_eq!(replicas_manager(&entries), None);
+    }
+
+    #[test]
+    fn a_function_is_annotated_on_its_pod_template() {
+        let annotations =
+            json!({"SlimFaas/Function": "True", "SlimFaas/ReplicasMin": "1", "other": "x"});
+        let template = json!({
+            "metadata": {"annotations": annotations},
+            "spec": {"containers": [{"name": "main", "ports": [{"containerPort": 5000}]}]},
+        });
+        let mut object = json!({
+            "metadata": {
+                "uid": "u", "namespace": "demo", "name": "fib",
+                "creationTimestamp": "1970-01-01T00:00:09Z",
+            },
+            "spec": {"selector": {}, "template": template},
+            "status": {"readyReplicas": 3},
+        });
+
+        let workload = read(object.clone()).expect("a workload");
+        assert_eq!(workload.id, FunctionId::new("demo", "fib"));
+        assert_eq!(workload.created_unix_seconds, 9);
+        assert_eq!(workload.replicas_requested, 1);
+        assert_eq!(workload.replicas_ready, 3);
+
+        let function = workload.function.expect("a function");
+        assert_eq!(function.annotations["SlimFaas/ReplicasMin"], "1");
+        assert_eq!(function.pod.ports.declared(), [5000]);
+
+        // This annotation is ignored on the workload itself, as in SlimFaas (.NET).
+        object["metadata"]["annotations"] = json!({"SlimFaas/Function": "true"});
+        object["spec"]["template"]["metadata"] = json!({});
+        object["spec"]["replicas"] = json!(0);
+        let plain = read(object.clone()).expect("a workload");
+        assert!(plain.function.unwrap().annotations.is_empty());
+        assert_eq!(plain.replicas_requested, 0);
+
+        object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+        assert_eq!(read(object), None);
+    }
+}

@@ -1,0 +1,210 @@
+//! Predicts which pods a controller removes at a scale-down, and steers a ReplicaSet's choice.
+//!
+//! A ReplicaSet removes pods that are not ready first, and then those with the lowest deletion cost
+//! (KEP-2255).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{Api, Patch};
+use serde_json::json;
+use slimfaas_kube_objects::client;
+use slimfaas_kube_objects::client::NOT_FOUND;
+use slimfaas_kube_objects::pod::{DELETION_COST, PodFacts, Stage};
+use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_orchestrator::{RemovalOrder, ScaleError, Scaling};
+use slimfaas_registry::view::Function;
+
+use super::scale::is_for_sleep;
+use crate::sleep::writes;
+use crate::state::KubeOrchestrator;
+
+/// Time for the ReplicaSet controller's cache to show a new deletion cost. Nothing reports that.
+const COST_PROPAGATION: Duration = Duration::from_secs(1);
+
+impl KubeOrchestrator {
+    pub(crate) fn predict_removals(
+        &self,
+        function: &Function,
+        scaling: &Scaling,
+    ) -> Option<RemovalOrder> {
+        // Members get no calls from gateways, and the switch of a Service has its own handshake.
+        let is_switched = scaling.to == 0 && function.spec.wakes_on_service;
+        if !function.spec.has_routes || is_switched {
+            return None;
+        }
+
+        // Behind a Service URL, the gateways do not know which pod serves a call.
+        let mut urls = function.pods.iter().filter_map(|pod| pod.url.as_ref());
+        let is_behind_service = urls.any(|url| url.is_service);
+        // A sleep with a drain time deletes pods by name, whatever their cost.
+        let deletes_pods =
+            function.plan.sleep.drain_time.is_some() && is_for_sleep(function, scaling);
+        if scaling.to == 0 || is_behind_service || deletes_pods {
+            return Some(RemovalOrder::Unknown);
+        }
+
+        let index = self.index();
+        let owner = index.function_workload(&function.id)?.as_owner();
+        Some(removal_order(function.kind, index.owned_by(&owner)))
+    }
+
+    /// Ensures that `victims` have a lower deletion cost than any other pod.
+    pub(crate) async fn lower_deletion_cost(
+        &self,
+        function: &FunctionId,
+        victims: &BTreeSet<Arc<str>>,
+    ) -> Result<(), ScaleError> {
+        let changes = {
+            let index = self.index();
+            let workload = index
+                .function_workload(function)
+                .ok_or(ScaleError::FunctionRemoved)?;
+            if workload.kind != WorkloadKind::Deployment {
+                return Ok(());
+            }
+            let owner = workload.as_owner();
+            cost_changes(&deletion_costs(index.owned_by(&owner)), victims)
+        };
+
+        let requests = changes
+            .iter()
+            .map(|(pod, cost)| self.set_deletion_cost(&function.namespace, pod, *cost));
+        try_join_all(requests).await?;
+
+        tokio::time::sleep(COST_PROPAGATION).await;
+        Ok(())
+    }
+
+    async fn set_deletion_cost(
+        &self,
+        namespace: &str,
+        pod: &str,
+        cost: i32,
+    ) -> Result<(), ScaleError> {
+        let api = Api::<Pod>::namespaced(self.clients.background.clone(), namespace);
+        let params = writes::patch_params();
+        let annotations = json!({DELETION_COST: cost.to_string()});
+        let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
+
+        // The status subresource accepts annotations, but gives no access to a pod's images.
+        match client::with_timeout(api.patch_status(pod, &params, &patch)).await {
+            Ok(_) => Ok(()),
+            Err(error) if error.code() == Some(NOT_FOUND) => Ok(()),
+            Err(error) => Err(ScaleError::Refused(error.to_string())),
+        }
+    }
+}
+
+fn is_active(pod: &PodFacts) -> bool {
+    !matches!(pod.stage, Stage::Terminating | Stage::Ended)
+}
+
+fn deletion_costs<'a>(pods: impl Iterator<Item = &'a PodFacts>) -> BTreeMap<Arc<str>, i32> {
+    pods.filter(|pod| is_active(pod))
+        .map(|pod| (Arc::clone(&pod.name), pod.deletion_cost))
+        .collect()
+}
+
+/// Returns the new costs that put `victims` before all other pods. A cost that does so already is
+/// left alone, since it may be the owner's.
+fn cost_changes(
+    costs: &BTreeMap<Arc<str>, i32>,
+    victims: &BTreeSet<Arc<str>>,
+) -> Vec<(Arc<str>, i32)> {
+    let survivors = costs.iter().filter(|(pod, _)| !victims.contains(*pod));
+    let Some(lowest) = survivors.map(|(_, cost)| *cost).min() else {
+        return Vec::new();
+    };
+
+    costs
+        .iter()
+        .filter(|(pod, cost)| victims.contains(*pod) && **cost >= lowest)
+        .map(|(pod, _)| (Arc::clone(pod), lowest.saturating_sub(1)))
+        .collect()
+}
+
+fn removal_order<'a>(kind: WorkloadKind, pods: impl Iterator<Item = &'a PodFacts>) -> RemovalOrder {
+    match kind {
+        WorkloadKind::Deployment => {}
+        WorkloadKind::StatefulSet => return RemovalOrder::HighestOrdinal,
+        WorkloadKind::Custom(_) => return RemovalOrder::Unknown,
+    }
+
+    let active: Vec<_> = pods.filter(|pod| is_active(pod)).collect();
+
+    // During a rollout, the Deployment divides a scale-down among its ReplicaSets.
+    let replica_sets: BTreeSet<u64> = active.iter().map(|pod| pod.controller_hash).collect();
+    if replica_sets.len() > 1 {
+        return RemovalOrder::Unknown;
+    }
+
+    let unready = active.iter().filter(|pod| !pod.ready);
+    RemovalOrder::Marked {
+        first: unready.map(|pod| Arc::clone(&pod.name)).collect(),
+        costs: deletion_costs(active.iter().copied()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pod(name: &str, replica_set: &str, ready: &str) -> PodFacts {
+        let owner = json!({
+            "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": replica_set, "uid": replica_set,
+            "controller": true,
+        });
+        let object = json!({
+            "metadata": {"uid": name, "namespace": "shop", "name": name, "ownerReferences": [owner]},
+            "spec": {"nodeName": "n", "containers": [{"name": "main"}]},
+            "status": {"conditions": [{"type": "Ready", "status": ready}]},
+        });
+        PodFacts::of(&serde_json::from_value(object).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_replica_set_removes_unready_pods_first() {
+        let pods = [pod("a", "new", "True"), pod("b", "new", "False")];
+
+        let first = BTreeSet::from(["b".into()]);
+        let costs = BTreeMap::from([("a".into(), 0), ("b".into(), 0)]);
+        assert_eq!(
+            removal_order(WorkloadKind::Deployment, pods.iter()),
+            RemovalOrder::Marked { first, costs }
+        );
+    }
+
+    #[test]
+    fn a_rollout_may_remove_any_pod_until_the_old_ones_terminate() {
+        let mut pods = [pod("a", "new", "True"), pod("b", "old", "True")];
+        assert_eq!(
+            removal_order(WorkloadKind::Deployment, pods.iter()),
+            RemovalOrder::Unknown
+        );
+
+        pods[1].stage = Stage::Terminating;
+        let first = BTreeSet::new();
+        let costs = BTreeMap::from([("a".into(), 0)]);
+        assert_eq!(
+            removal_order(WorkloadKind::Deployment, pods.iter()),
+            RemovalOrder::Marked { first, costs }
+        );
+    }
+
+    #[test]
+    fn overwrites_only_the_costs_that_would_spare_a_victim() {
+        let costs = BTreeMap::from([("a".into(), -5), ("b".into(), 7), ("c".into(), 7)]);
+        let changes = |victims: &[&str]| {
+            let victims = victims.iter().map(|name| Arc::from(*name)).collect();
+            cost_changes(&costs, &victims)
+        };
+
+        assert_eq!(changes(&["a"]), []);
+        assert_eq!(changes(&["a", "b"]), [("b".into(), 6)]);
+        assert_eq!(changes(&["c"]), [("c".into(), -6)]);
+    }
+}

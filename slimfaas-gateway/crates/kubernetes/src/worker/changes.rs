@@ -1,0 +1,301 @@
+//! The watches that feed the index, as streams of changes.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{
+    BoxStream, StreamExt, {self},
+};
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::{Event as ClusterEvent, Namespace};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use kube::api::Api;
+use kube::runtime::watcher::{self};
+use kube::{Client, ResourceExt};
+use slimfaas_config::annotations::NamespaceAnnotations;
+use slimfaas_kube_objects::autoscalers::AutoscalerFacts;
+use slimfaas_kube_objects::budgets::BudgetFacts;
+use slimfaas_kube_objects::client::RequestError;
+use slimfaas_kube_objects::failure::StartEvent;
+use slimfaas_kube_objects::ingress::IngressFacts;
+use slimfaas_kube_objects::kinds::{
+    KindInfo, {self},
+};
+use slimfaas_kube_objects::namespaces::{NamespaceSelection, WatchScope};
+use slimfaas_kube_objects::network_policy::PolicyFacts;
+use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::pod::PodFacts;
+use slimfaas_kube_objects::services::ServiceFacts;
+use slimfaas_kube_objects::watches::backoff::{ListPermission, with_backoff};
+use slimfaas_kube_objects::watches::{
+    WatchNotice, Watchable, api, config, follow, into_changes, workload_api,
+};
+use slimfaas_kube_objects::workload::Workload;
+use slimfaas_model::function::{CustomKind, WorkloadKind};
+use slimfaas_model::problem::Problem;
+
+/// Minimum interval between reads of a Namespace.
+const NAMESPACE_PERIOD: Duration = Duration::from_secs(3);
+
+/// Minimum interval between reads of any Namespaces, on average.
+const NAMESPACE_READ_SPACING: Duration = Duration::from_millis(100);
+
+/// Delay between a denied watch and the next list. A starting API server denies requests briefly.
+const RELIST_DELAY: Duration = Duration::from_secs(5);
+
+/// A change of the objects in the index, or of one of their watches.
+pub(crate) enum Change {
+    Namespace(Box<NamespaceFacts>),
+    /// A Namespace that is polled could not be read.
+    NamespaceUnreadable(Arc<str>, Box<RequestError>),
+    Workload(Box<Workload>),
+    Pod(Box<PodFacts>),
+    Autoscaler(Box<AutoscalerFacts>),
+    Budget(Box<BudgetFacts>),
+    Service(Box<ServiceFacts>),
+    Ingress(Box<IngressFacts>),
+    Policy(Box<PolicyFacts>),
+    Notice(WatchedKind, WatchNotice),
+}
+
+/// A Namespace that the gateway's options select, by its name or its label.
+pub(crate) struct NamespaceFacts {
+    pub(crate) name: Arc<str>,
+    pub(crate) uid: Uid,
+    pub(crate) annotations: NamespaceAnnotations,
+    pub(crate) problems: Vec<Problem>,
+}
+
+impl NamespaceFacts {
+    fn of(name: Arc<str>, object: &Namespace) -> Box<Self> {
+        Box::new(Self {
+            name,
+            uid: object.uid().unwrap_or_default().into(),
+            annotations: NamespaceAnnotations::of(object.annotations()),
+            problems: NamespaceAnnotations::problems(object.annotations()),
+        })
+    }
+}
+
+/// A kind of the objects in the index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WatchedKind {
+    Namespace,
+    Workloads(WorkloadKind),
+    Pods,
+    Autoscalers,
+    Budgets,
+    Services,
+    Ingresses,
+    Policies,
+}
+
+impl WatchedKind {
+    /// Returns the kinds that every gateway watches.
+    pub(crate) fn all(custom: &[CustomKind]) -> impl Iterator<Item = Self> {
+        let workloads = kinds::all(custom).into_iter().map(Self::Workloads);
+        workloads.chain([Self::Pods, Self::Autoscalers, Self::Budgets, Self::Services])
+    }
+
+    /// Returns the name of the resource.
+    pub(crate) fn plural(self) -> &'static str {
+        match self {
+            Self::Namespace => "namespaces",
+            Self::Workloads(kind) => KindInfo::of(kind).plural,
+            Self::Pods => "pods",
+            Self::Autoscalers => "horizontalpodautoscalers",
+            Self::Budgets => "poddisruptionbudgets",
+            Self::Services => "services",
+            Self::Ingresses => "ingresses",
+            Self::Policies => "networkpolicies",
+        }
+    }
+
+    /// Returns an endless stream of the changes to this kind in a scope.
+    pub(crate) fn watch(
+        self,
+        client: &Client,
+        scope: &WatchScope,
+        selection: &NamespaceSelection,
+    ) -> BoxStream<'static, Change> {
+        match self {
+            Self::Namespace => match scope {
+                WatchScope::Cluster => watch_namespaces(client, selection.clone()),
+                WatchScope::Namespace(name) => poll_namespace(client, name, selection.names.len()),
+            },
+            Self::Workloads(kind @ WorkloadKind::Custom(_)) => follow(
+                workload_api(client, scope, kind),
+                config(),
+                move |object| {
+                    Workload::of_custom(kind, object)
+                        .map(Box::new)
+                        .map(Change::Workload)
+                },
+                move |notice| Change::Notice(self, notice),
+            ),
+            Self::Workloads(WorkloadKind::Deployment) => {
+                self.watch_as(client, scope, Workload::of_deployment, Change::Workload)
+            }
+            Self::Workloads(WorkloadKind::StatefulSet) => {
+                self.watch_as(client, scope, Workload::of_stateful_set, Change::Workload)
+            }
+            Self::Pods => self.watch_as(client, scope, |pod| PodFacts::of(&pod), Change::Pod),
+            Self::Autoscalers => {
+                self.watch_as(client, scope, AutoscalerFacts::of, Change::Autoscaler)
+            }
+            Self::Budgets => self.watch_as(client, scope, BudgetFacts::of, Change::Budget),
+            Self::Ingresses => self.watch_as(client, scope, IngressFacts::of, Change::Ingress),
+            Self::Policies => watch_policies(client, scope),
+            Self::Services => self.watch_as(client, scope, ServiceFacts::of, Change::Service),
+        }
+    }
+
+    fn watch_as<K, Facts: 'static>(
+        self,
+        client: &Client,
+        scope: &WatchScope,
+        read: fn(K) -> Option<Facts>,
+        change: fn(Box<Facts>) -> Change,
+    ) -> BoxStream<'static, Change>
+    where
+        K: Watchable<Scope = NamespaceResourceScope, DynamicType = ()>,
+    {
+        let permission = if self == Self::Ingresses {
+            ListPermission::Optional
+        } else {
+            ListPermission::Required
+        };
+
+        into_changes(
+            with_backoff(watcher::watcher(api(client, scope), config()), permission),
+            move |object| read(object).map(Box::new).map(change),
+            move |notice| Change::Notice(self, notice),
+        )
+    }
+}
+
+/// Watches NetworkPolicies, and lists them again after a denied watch. A watch that merely resumes
+/// reports nothing, so it would not show that the policies are current again.
+fn watch_policies(client: &Client, scope: &WatchScope) -> BoxStream<'static, Change> {
+    let events = stream::repeat(api::<NetworkPolicy>(client, scope))
+        .map(|api| with_backoff(watcher::watcher(api, config()), ListPermission::Required))
+        .flat_map(until_denied);
+
+    into_changes(
+        events,
+        |object| PolicyFacts::of(object).map(Box::new).map(Change::Policy),
+        |notice| Change::Notice(WatchedKind::Policies, notice),
+    )
+}
+
+/// Ends the events of a watcher [`RELIST_DELAY`] after a denied watch.
+fn until_denied<T: Send + 'static>(
+    events: BoxStream<'static, watcher::Result<T>>,
+) -> BoxStream<'static, watcher::Result<T>> {
+    stream::unfold(Some(events), |remaining| async move {
+        let Some(mut events) = remaining else {
+            tokio::time::sleep(RELIST_DELAY).await;
+            return None;
+        };
+
+        match events.next().await? {
+            Err(error) if is_denied_watch(&error) => Some((Err(error), None)),
+            event => Some((event, Some(events))),
+        }
+    })
+    .boxed()
+}
+
+fn is_denied_watch(error: &watcher::Error) -> bool {
+    match error {
+        watcher::Error::WatchStartFailed(kube::Error::Api(status))
+        | watcher::Error::WatchFailed(kube::Error::Api(status))
+        | watcher::Error::WatchError(status) => status.is_forbidden(),
+        _ => false,
+    }
+}
+
+/// Watches the selected Namespaces. One that loses its label is reported as gone.
+fn watch_namespaces(client: &Client, selection: NamespaceSelection) -> BoxStream<'static, Change> {
+    let read = move |object: Namespace| {
+        let name = object.name_any();
+        if !selection.includes(&name, object.labels()) {
+            return None;
+        }
+        Some(Change::Namespace(NamespaceFacts::of(name.into(), &object)))
+    };
+
+    follow(Api::all(client.clone()), config(), read, |notice| {
+        Change::Notice(WatchedKind::Namespace, notice)
+    })
+}
+
+/// Reads one of `count` Namespaces periodically. A Role can grant `get` on its own Namespace,
+/// whereas a watch would need a ClusterRole.
+fn poll_namespace(client: &Client, name: &Arc<str>, count: usize) -> BoxStream<'static, Change> {
+    let api = Api::<Namespace>::all(client.clone());
+    let name = Arc::clone(name);
+    let count = u32::try_from(count).unwrap_or(u32::MAX);
+    let period = NAMESPACE_PERIOD.max(NAMESPACE_READ_SPACING * count);
+
+    let pauses = stream::iter([Duration::ZERO]).chain(stream::repeat(period));
+    pauses
+        .then(tokio::time::sleep)
+        .then(move |()| read_namespace(api.clone(), Arc::clone(&name)))
+        .boxed()
+}
+
+async fn read_namespace(api: Api<Namespace>, name: Arc<str>) -> Change {
+    match Box::pin(api.get_opt(&name)).await {
+        Ok(object) => Change::Namespace(NamespaceFacts::of(name, &object.unwrap_or_default())),
+        Err(error) => Change::NamespaceUnreadable(name, Box::new(RequestError::Failed(error))),
+    }
+}
+
+/// A change of the Events that explain failed starts.
+pub(crate) enum StartEventChange {
+    Applied(StartEvent),
+    Notice(WatchNotice),
+}
+
+/// Watches the Events that explain failed starts, in the namespaces that `is_wanted`. `Pulling` is
+/// the first sign that a pod's volumes and sandbox work, and supersedes warnings about them.
+pub(crate) fn start_events(
+    client: &Client,
+    scope: &WatchScope,
+    is_wanted: impl Fn(&str) -> bool + Clone + Send + 'static,
+) -> BoxStream<'static, StartEventChange> {
+    let read = move |event: ClusterEvent| {
+        if !is_wanted(event.metadata.namespace.as_deref()?) {
+            return None;
+        }
+        StartEvent::of(event).map(StartEventChange::Applied)
+    };
+
+    let watches = ["type=Warning", "reason=Pulling"].map(|selector| {
+        follow(
+            api(client, scope),
+            config().fields(selector),
+            read.clone(),
+            StartEventChange::Notice,
+        )
+    });
+    stream::select_all(watches).boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_denied_watch_ends_its_watcher() {
+        for (code, reason, expected) in [(403, "Forbidden", 2), (500, "InternalError", 3)] {
+            let status = serde_json::json!({"code": code, "reason": reason});
+            let error = watcher::Error::WatchError(serde_json::from_value(status).unwrap());
+            let events = stream::iter([Ok(()), Err(error), Ok(())]).boxed();
+
+            assert_eq!(until_denied(events).count().await, expected);
+        }
+    }
+}

@@ -31,6 +31,7 @@ const VALUES: &[&str] = &[
     "slimfaas_kubernetes::readiness::ProbeResult",
     "slimfaas_kubernetes::readiness::ProbeState",
     "slimfaas_kubernetes::readiness::ProbeTarget",
+    "slimfaas_config::describe_json_error",
     "slimfaas_ebpf",
     "slimfaas_registry::view::stable_hash",
     "slimfaas_proxy::rejection::OptionDenied",

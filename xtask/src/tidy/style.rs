@@ -34,6 +34,14 @@ const UNSAFE_ALLOWED: &[(&str, &str)] = &[
 /// and other tools' formats.
 const WHITESPACE_EXEMPT: &[&str] = &[".md", ".snap", ".patch", "go.sum"];
 
+/// The crates and modules that work with Kubernetes objects.
+const KUBERNETES_PATHS: &[&str] = &[
+    "agent/",
+    "cli/src/manifests",
+    "kube-objects/",
+    "kubernetes/",
+];
+
 pub(crate) fn check(file: &str, text: &str, findings: &mut Vec<Finding>) {
     let keeps_whitespace = WHITESPACE_EXEMPT
         .iter()
@@ -46,6 +54,7 @@ pub(crate) fn check(file: &str, text: &str, findings: &mut Vec<Finding>) {
         rust_problems(file, text, findings);
         doc_comment_problems(file, text, findings);
         unsafe_problems(file, text, findings);
+        deserializer_problems(file, text, findings);
     }
 }
 
@@ -117,6 +126,24 @@ fn doc_comment_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
             findings.push(Finding::at(file, index + 1, message));
         }
         is_in_paragraph = first_word.is_some();
+    }
+}
+
+/// Reports a second deserializer in the files that work with Kubernetes objects. It would compile
+/// the code that decodes them once more.
+fn deserializer_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
+    let Some(path) = file.strip_prefix("slimfaas-gateway/crates/") else {
+        return;
+    };
+    if !KUBERNETES_PATHS.iter().any(|dir| path.starts_with(dir)) {
+        return;
+    }
+
+    for (index, line) in text.lines().enumerate() {
+        if line.contains("serde_json::from_value") {
+            let message = "compiles another deserializer: use `Decode` or `fixtures::decoded`";
+            findings.push(Finding::at(file, index + 1, message.to_owned()));
+        }
     }
 }
 

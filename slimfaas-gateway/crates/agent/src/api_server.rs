@@ -11,16 +11,16 @@ mod uninstall;
 
 use std::sync::{Arc, Once};
 
-use futures::stream::{
-    BoxStream, StreamExt, {self},
-};
+use futures::stream;
+use futures::stream::{BoxStream, StreamExt};
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::authorization::v1::ResourceAttributes;
 use k8s_openapi::api::core::v1::{Namespace, Pod, Secret, Service, ServiceAccount};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use kube::api::{Api, PostParams};
+use kube::api::PostParams;
 use kube::runtime::watcher;
 use kube::{Client, Resource, ResourceExt};
+use slimfaas_kube_objects::api::{Api, WatchEvents};
 use slimfaas_kube_objects::client::{
     BAD_REQUEST, CONFLICT, ConnectError, FORBIDDEN, RESPONSE_TIMEOUT, RequestError, UNPROCESSABLE,
     with_timeout,
@@ -70,7 +70,6 @@ impl NodeApiError {
 }
 
 type NodeChanges = BoxStream<'static, NodeChange>;
-type WatchEvents<K> = BoxStream<'static, watcher::Result<watcher::Event<K>>>;
 
 /// The agent's client of the API server.
 #[derive(Clone)]
@@ -134,9 +133,10 @@ impl NodeApi {
         let config = paged().fields(&format!("spec.nodeName={node}"));
 
         let events = relist_after_errors(move || {
-            let streamed = watcher(api.clone(), config.clone().streaming_lists())
+            let streamed = api
+                .watch(config.clone().streaming_lists())
                 .take_while(|event| std::future::ready(!rejects_streaming(event)));
-            streamed.chain(watcher(api.clone(), config.clone())).boxed()
+            streamed.chain(api.watch(config.clone())).boxed()
         });
 
         watches::into_changes(

@@ -9,9 +9,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_ebpf::contract::{
-    Connections, Identity, {self},
-};
+use slimfaas_ebpf::contract;
+use slimfaas_ebpf::contract::{Connections, Identity};
 use slimfaas_kube_objects::object::PodOwner;
 use slimfaas_model::agent::PodConnections;
 use slimfaas_model::duration::millis;
@@ -294,6 +293,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use serde_json::json;
+    use slimfaas_kube_objects::fixtures::decoded;
 
     use super::*;
 
@@ -332,7 +332,7 @@ mod tests {
             "metadata": {"uid": "u", "namespace": "shop", "name": "db"},
             "spec": {"nodeName": "n", "containers": [{"name": "c"}]},
         });
-        let mut pod = NodePod::of(&serde_json::from_value(object).unwrap(), "n").unwrap();
+        let mut pod = NodePod::of(&decoded(&object), "n").unwrap();
         pod.group = Some(member("shop", "db").group);
 
         callers.report(&pod, DATABASE, counts(99, 99), &BTreeMap::new(), RECENT)
@@ -371,7 +371,7 @@ mod tests {
             "metadata": {"uid": "u", "namespace": "shop", "name": "db", "annotations": annotations},
             "spec": {"nodeName": "n", "containers": [{"name": "c"}]},
         });
-        let pod = NodePod::of(&serde_json::from_value(object).unwrap(), "n").unwrap();
+        let pod = NodePod::of(&decoded(&object), "n").unwrap();
         let client = CallerKey::Address([192, 0, 2, 1].into());
         let all = [(client, counts(0, 10)), (ADDRESS, counts(1, 30))];
 

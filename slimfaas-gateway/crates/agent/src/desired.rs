@@ -210,9 +210,8 @@ fn updates<K: Ord + Copy, V: Copy + PartialEq>(
 mod tests {
     use proptest::prelude::*;
     use slimfaas_ebpf::contract::{GuardFlags, IdentityFlags};
-    use slimfaas_ebpf::policy::{
-        SynSender, {self},
-    };
+    use slimfaas_ebpf::policy;
+    use slimfaas_ebpf::policy::SynSender;
     use slimfaas_ebpf::tag::TagCheck;
 
     use super::*;

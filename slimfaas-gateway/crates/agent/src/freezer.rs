@@ -25,9 +25,8 @@ use std::time::{Duration, TryFromFloatSecsError};
 
 use rustix::event::{PollFd, PollFlags, Timespec};
 use slimfaas_model::freeze::PodReport;
-use slimfaas_platform::clock::{
-    Instant, {self},
-};
+use slimfaas_platform::clock;
+use slimfaas_platform::clock::Instant;
 use tokio::sync::{mpsc, watch};
 pub use watchdog::watch as run_watchdog;
 

@@ -21,16 +21,11 @@ use slimfaas_model::agent::{
     Denial, GuardReport, NodeReport, PodConnections, REPORT_PATH, ReportReply,
 };
 use slimfaas_model::spec::UpstreamProtocol;
-use slimfaas_platform::clock::{
-    Instant, {self},
-};
-use slimfaas_platform::net::client::{
-    ResponseBodyError, {self},
-};
-use slimfaas_platform::net::{
-    TcpStream, {self},
-};
+use slimfaas_platform::clock::Instant;
+use slimfaas_platform::net::client::ResponseBodyError;
+use slimfaas_platform::net::{TcpStream, client};
 use slimfaas_platform::workers::wait_or_pending;
+use slimfaas_platform::{clock, net};
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

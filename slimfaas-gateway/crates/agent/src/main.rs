@@ -185,7 +185,7 @@ fn run(RunArguments { options, log }: RunArguments) -> anyhow::Result<String> {
 
     runtime()?.block_on(async {
         let termination = Termination::listen().context("cannot listen for signals")?;
-        Box::pin(slimfaas_agent::run(options, termination)).await?;
+        slimfaas_agent::run(options, termination).await?;
         Ok(String::new())
     })
 }

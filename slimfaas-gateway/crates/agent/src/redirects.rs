@@ -566,6 +566,7 @@ fn remove<T>(all: &mut ByName<T>, uid: &str, ObjectName { namespace, name }: &Ob
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use slimfaas_kube_objects::fixtures::decoded;
     use slimfaas_kube_objects::services::slice::{SliceEndpoint, SlicePort};
     use slimfaas_platform::clock;
 
@@ -584,7 +585,7 @@ mod tests {
             "spec": {"nodeName": "n", "containers": [{"name": "c"}]},
             "status": {"podIP": ip},
         });
-        NodePod::of(&serde_json::from_value(object).unwrap(), "n").unwrap()
+        NodePod::of(&decoded(&object), "n").unwrap()
     }
 
     fn add(

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::LocalBoxFuture;
 use futures::stream::StreamExt;
 use parking_lot::Mutex;
 use slimfaas_ebpf::contract::{GuardFlags, Identity};
@@ -15,34 +16,26 @@ use slimfaas_kube_objects::client::ConnectError;
 use slimfaas_kube_objects::installation::AGENT_NAME;
 use slimfaas_model::agent::PodConnections;
 use slimfaas_model::visibility::CallerSelector;
-use slimfaas_platform::clock::{
-    Instant, {self},
-};
-use slimfaas_platform::net;
+use slimfaas_platform::clock::Instant;
 use slimfaas_platform::signal::Termination;
+use slimfaas_platform::{clock, net};
 use tokio::task::JoinSet;
 
-use super::connections::{
-    CallerCounts, CallerKey, PodCallers, {self},
-};
+use super::connections::{CallerCounts, CallerKey, PodCallers};
 use super::desired::MapUpdate;
 use super::freezer::{Candidates, FreezeCandidate, FreezeOptions, Freezer, FreezerChannels};
 use super::gateways::{GatewayLink, NodeTraffic};
 use super::kernel::{
-    AttachPoints, Handover, Kernel, KernelDenial, KernelError, KernelRedirect, LoadOptions, {self},
+    AttachPoints, Handover, Kernel, KernelDenial, KernelError, KernelRedirect, LoadOptions,
 };
 use super::limits::{ExceededLimits, LimitHistory};
 use super::observed::{CgroupId, ObservedState, PolicyImpact};
 use super::paths::{AgentPaths, AgentPathsError, read_object};
-use super::policy::{
-    NodePolicy, PolicySettings, {self},
-};
+use super::policy::{NodePolicy, PolicySettings};
 use super::redirects::{DestinationKind, RedirectPlan};
 use super::rotation::random_key;
-use super::status::{
-    AgentStatus, {self},
-};
-use super::{cgroups, denials, uninstall};
+use super::status::AgentStatus;
+use super::{cgroups, connections, denials, kernel, policy, status, uninstall};
 use crate::api_server::objects::{AgentSecret, AgentWatch, NodeChange, NodePod, RbacEvent};
 use crate::api_server::{NodeApi, NodeApiError};
 use crate::kernel::pins::{Pins, PinsError};
@@ -180,7 +173,15 @@ pub enum AgentError {
 /// # Errors
 /// Fails if a step of the startup fails, or the programs cannot be attached or detached. Other
 /// failures are logged and retried.
-pub async fn run(options: RunOptions, termination: Termination) -> Result<(), AgentError> {
+pub fn run(
+    options: RunOptions,
+    termination: Termination,
+) -> LocalBoxFuture<'static, Result<(), AgentError>> {
+    // Without the box, the binary's crate would compile the main loop.
+    Box::pin(run_agent(options, termination))
+}
+
+async fn run_agent(options: RunOptions, termination: Termination) -> Result<(), AgentError> {
     let api = NodeApi::connect(&options.namespace).await?;
     let mut agent = Agent::load(&options)?;
     agent.scan_cgroups().await?;

@@ -7,14 +7,14 @@ use std::{fs, io};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde_json::json;
-use slimfaas_cli::manifests::{
-    self, CheckReport, Examination, Finding, GroupPreview, Manifests, Origin, Permission,
-    ScalerRules, Severity, SleepObstacle, SleepingMember,
-};
 use slimfaas_config::plural::counted;
 use slimfaas_scaler::dependency_problems;
 use slimfaas_scaler::scraper::query_problems;
 
+use crate::manifests::{
+    self, CheckReport, Examination, Finding, GroupPreview, Manifests, Origin, Permission,
+    ScalerRules, Severity, SleepObstacle, SleepingMember,
+};
 use crate::connection::ClusterOptions;
 use crate::output::{EMPTY_CELL, OutputOptions, note, printable, table, wrap};
 
@@ -153,7 +153,7 @@ fn check_files(arguments: &CheckArguments) -> CheckReport {
     let Manifests { objects, unread } = manifests;
 
     let namespace = match &arguments.cluster.namespace {
-        None if arguments.as_group => check::only_namespace(&objects),
+        None if arguments.as_group => manifests::only_namespace(&objects),
         selected => selected.clone(),
     };
     let namespace = namespace.as_deref().unwrap_or("default");

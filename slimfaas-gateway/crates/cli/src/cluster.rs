@@ -7,10 +7,11 @@ use std::io;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::authorization::v1::ResourceAttributes;
 use k8s_openapi::api::core::v1::{Pod, Secret};
-use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams};
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::config::KubeConfigOptions;
 use kube::{Client, ResourceExt};
 use serde_json::{Value, json};
+use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, RequestError};
 use slimfaas_kube_objects::installation::INSTALLATION_LABEL;
 use slimfaas_kube_objects::kinds::{KINDS, KindInfo};
@@ -27,7 +28,7 @@ const AGENTS: &str = "app.kubernetes.io/name=slimfaas-agent";
 
 /// The reason why a cluster or its gateway cannot be reached.
 #[derive(Debug, thiserror::Error)]
-pub enum RemoteError {
+pub(crate) enum RemoteError {
     /// There is no usable kubeconfig.
     #[error("cannot read the kubeconfig: {0}")]
     Config(String),
@@ -58,25 +59,25 @@ impl From<kube::Error> for RemoteError {
 }
 
 /// A cluster of the kubeconfig.
-pub struct RemoteCluster {
+pub(crate) struct RemoteCluster {
     client: Client,
     /// The namespace that the user has selected.
     namespace: Option<String>,
 }
 
 /// A gateway's pod.
-pub struct RemoteGateway {
+pub(crate) struct RemoteGateway {
     client: Client,
     pod: Pod,
 }
 
 /// The objects of a cluster that [`manifests`] examines.
 #[derive(Default)]
-pub struct ClusterObjects {
+pub(crate) struct ClusterObjects {
     /// The objects that the user may list.
-    pub objects: Vec<Value>,
+    pub(crate) objects: Vec<Value>,
     /// The kinds that the user may not list everywhere.
-    pub forbidden: BTreeSet<String>,
+    pub(crate) forbidden: BTreeSet<String>,
     uids: BTreeSet<String>,
 }
 
@@ -106,7 +107,7 @@ impl RemoteCluster {
     ///
     /// # Errors
     /// Fails if there is no kubeconfig, or it lacks the context.
-    pub async fn connect(
+    pub(crate) async fn connect(
         context: Option<String>,
         namespace: Option<String>,
     ) -> Result<Self, RemoteError> {
@@ -135,7 +136,7 @@ impl RemoteCluster {
     ///
     /// # Errors
     /// Fails if there is none, or pods cannot be listed.
-    pub async fn gateway(&self) -> Result<RemoteGateway, RemoteError> {
+    pub(crate) async fn gateway(&self) -> Result<RemoteGateway, RemoteError> {
         let running = ListParams::default()
             .labels(GATEWAYS)
             .fields("status.phase=Running");
@@ -177,7 +178,7 @@ impl RemoteCluster {
     ///
     /// # Errors
     /// Fails if the API server does not respond, or the selected namespace does not exist.
-    pub async fn objects(&self) -> Result<ClusterObjects, RemoteError> {
+    pub(crate) async fn objects(&self) -> Result<ClusterObjects, RemoteError> {
         let mut found = ClusterObjects::default();
         let namespaces = resource("", "v1", "Namespace");
         found.add(&namespaces, self.selected_namespaces(&namespaces).await?);
@@ -250,7 +251,7 @@ impl RemoteCluster {
     ///
     /// # Errors
     /// Fails if the API server does not respond.
-    pub async fn is_granted(&self, permission: &Permission) -> Result<Option<bool>, RemoteError> {
+    pub(crate) async fn is_granted(&self, permission: &Permission) -> Result<Option<bool>, RemoteError> {
         let Permission {
             account, target, ..
         } = permission;
@@ -307,13 +308,13 @@ fn unless_forbidden<T>(result: kube::Result<T>) -> kube::Result<Option<T>> {
 
 impl RemoteGateway {
     /// Returns the pod's namespace.
-    pub fn namespace(&self) -> String {
+    pub(crate) fn namespace(&self) -> String {
         self.pod.namespace().unwrap_or_default()
     }
 
     /// Returns the administrator's token, or else the viewer's, if the user may read the pod's
     /// Secret with them.
-    pub async fn token(&self) -> Option<String> {
+    pub(crate) async fn token(&self) -> Option<String> {
         let mut volumes = self.pod.spec.as_ref()?.volumes.iter().flatten();
         let volume = volumes.find(|volume| volume.name == "admin-token")?;
         let secret_name = volume.secret.as_ref()?.secret_name.as_ref()?;
@@ -328,7 +329,7 @@ impl RemoteGateway {
 
     /// Forwards the connections of `listener` to the pod's port of this name, as
     /// `kubectl port-forward` does. Reports failures to `failed`.
-    pub async fn forward(
+    pub(crate) async fn forward(
         self,
         name: &str,
         listener: TcpListener,

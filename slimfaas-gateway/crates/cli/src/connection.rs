@@ -13,13 +13,13 @@ use http_body_util::Full;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use slimfaas_cli::cluster::{RemoteCluster, RemoteError};
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::net::client::{self, OpenResponse};
 use slimfaas_platform::net::{self, TcpListener};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::cluster::{RemoteCluster, RemoteError};
 use crate::output::{note, print, printable};
 use crate::project::{self, LocalEndpoint};
 use crate::received;

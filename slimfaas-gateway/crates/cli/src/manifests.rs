@@ -25,44 +25,44 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 use slimfaas_model::function::CustomKind;
 
-pub use self::finding::{Finding, Severity};
-pub use self::functions::ScalerRules;
+pub(crate) use self::finding::{Finding, Severity};
+pub(crate) use self::functions::ScalerRules;
 use self::gateway::Gateway;
-pub use self::groups::{GroupPreview, SleepObstacle, SleepingMember};
+pub(crate) use self::groups::{GroupPreview, SleepObstacle, SleepingMember};
 use self::inventory::Inventory;
-pub use self::inventory::Origin;
-pub use self::manifest::only_namespace;
-pub use self::permissions::Permission;
-pub use self::stream::Manifests;
+pub(crate) use self::inventory::Origin;
+pub(crate) use self::manifest::only_namespace;
+pub(crate) use self::permissions::Permission;
+pub(crate) use self::stream::Manifests;
 
 /// The objects under examination.
-pub struct Examination {
+pub(crate) struct Examination {
     inventory: Inventory,
     findings: Vec<Finding>,
     previews_groups: bool,
 }
 
 /// The result of an [`Examination`].
-pub struct CheckReport {
+pub(crate) struct CheckReport {
     /// The mistakes, errors first.
-    pub findings: Vec<Finding>,
+    pub(crate) findings: Vec<Finding>,
     /// Number of workloads that run gateways.
-    pub installations: usize,
+    pub(crate) installations: usize,
     /// Number of workloads with `SlimFaas/Function`.
-    pub functions: usize,
+    pub(crate) functions: usize,
     /// Number of members of groups, which may be functions too.
-    pub members: usize,
+    pub(crate) members: usize,
     /// Number of CronJobs that define a job.
-    pub jobs: usize,
+    pub(crate) jobs: usize,
     /// The effect of each group, after [`Examination::assume_groups`].
-    pub groups: Vec<GroupPreview>,
+    pub(crate) groups: Vec<GroupPreview>,
 }
 
 impl Examination {
     /// Prepares the objects of a cluster, or those of manifests, which are in `namespace` unless
     /// they name one. On a cluster, a `namespace` that is not empty excludes the gateways that do
     /// not serve it.
-    pub fn new(objects: Vec<Value>, origin: Origin, namespace: &str) -> Self {
+    pub(crate) fn new(objects: Vec<Value>, origin: Origin, namespace: &str) -> Self {
         let mut findings = Vec::new();
         let inventory = Inventory::new(objects, origin, namespace, &mut findings);
         Self {
@@ -74,18 +74,18 @@ impl Examination {
 
     /// Reads the objects as if each namespace had `SlimFaas/Group`, and describes all groups in
     /// the report.
-    pub fn assume_groups(&mut self) {
+    pub(crate) fn assume_groups(&mut self) {
         self.inventory.assume_groups();
         self.previews_groups = true;
     }
 
     /// Adds findings about input that is not among the objects.
-    pub fn report_unread(&mut self, unread: Vec<Finding>) {
+    pub(crate) fn report_unread(&mut self, unread: Vec<Finding>) {
         self.findings.extend(unread);
     }
 
     /// Returns the permissions that the gateways need.
-    pub fn permissions(&self) -> Vec<Permission> {
+    pub(crate) fn permissions(&self) -> Vec<Permission> {
         self.inventory
             .gateways
             .iter()
@@ -94,12 +94,12 @@ impl Examination {
     }
 
     /// Returns whether the Roles and bindings among the objects grant a permission.
-    pub fn grants(&self, permission: &Permission) -> bool {
+    pub(crate) fn grants(&self, permission: &Permission) -> bool {
         permission.is_granted_by(&self.inventory.objects)
     }
 
     /// Applies all rules, given the permissions that the gateways lack.
-    pub fn finish(self, denied: &[Permission], rules: ScalerRules) -> CheckReport {
+    pub(crate) fn finish(self, denied: &[Permission], rules: ScalerRules) -> CheckReport {
         let inventory = self.inventory;
         let mut findings = self.findings;
 

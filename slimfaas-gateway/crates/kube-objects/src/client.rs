@@ -8,9 +8,11 @@ mod transport;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use http::Request;
 use kube::client::retry::RetryPolicy;
 use kube::client::{Body, ConfigExt};
+use kube::config::InferConfigError;
 use kube::core::Status;
 use kube::{Client, Config};
 use tower::{BoxError, ServiceBuilder, ServiceExt};
@@ -65,7 +67,7 @@ impl ApiClients {
     /// # Errors
     /// Fails if neither provides a valid configuration.
     pub async fn connect() -> Result<Self, ConnectError> {
-        let config = Config::infer()
+        let config = infer_config()
             .await
             .map_err(|error| ConnectError(error.into()))?;
         Self::new(&config).map_err(ConnectError)
@@ -86,6 +88,11 @@ impl ApiClients {
             transport,
         })
     }
+}
+
+/// The future is boxed, so that other crates do not compile it.
+fn infer_config() -> BoxFuture<'static, Result<Config, InferConfigError>> {
+    Box::pin(Config::infer())
 }
 
 fn new_client(

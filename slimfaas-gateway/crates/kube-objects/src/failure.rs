@@ -370,6 +370,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::fixtures::decoded;
 
     fn exit(code: i32) -> Value {
         json!({"terminated": {"exitCode": code, "reason": "Error"}})
@@ -387,7 +388,7 @@ mod tests {
         });
         let pod = json!({"spec": {"containers": []}, "status": {list: [container]}});
 
-        let failure = pod_failure(&serde_json::from_value(pod.clone()).expect("a pod"));
+        let failure = pod_failure(&decoded(&pod));
         assert_eq!(failure.map(|failure| failure.severity), expected, "{pod}");
     }
 
@@ -412,7 +413,7 @@ mod tests {
     #[track_caller]
     fn check_slow(node: Option<&str>, status: Value, expected: &str) {
         let pod = json!({"spec": {"containers": [], "nodeName": node}, "status": status});
-        let pod: Pod = serde_json::from_value(pod).expect("a pod");
+        let pod: Pod = decoded(&pod);
 
         let step = PendingStep::of(
             pod.spec.as_ref().expect("a spec"),

@@ -5,3 +5,16 @@
 
 pub mod ports;
 pub mod requests;
+
+use serde_json::Value;
+
+use crate::decode::Decode;
+
+/// Decodes the manifest of a test.
+///
+/// # Panics
+/// Panics if the manifest is invalid.
+#[track_caller]
+pub fn decoded<T: Decode>(manifest: &Value) -> T {
+    T::from_value(manifest).expect("a valid manifest")
+}

@@ -141,13 +141,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::fixtures::decoded;
 
     fn service(service_type: &str, annotations: &Value) -> ServiceFacts {
         let object = json!({
             "metadata": {"uid": "s", "namespace": "shop", "name": "web", "annotations": annotations},
             "spec": {"type": service_type, "selector": {"app": "web"}},
         });
-        ServiceFacts::of(serde_json::from_value(object).unwrap()).unwrap()
+        ServiceFacts::of(decoded(&object)).unwrap()
     }
 
     fn targets_pods(annotations: &Value, backends: &[&str], service: &ServiceFacts) -> bool {
@@ -160,7 +161,7 @@ mod tests {
             "spec": {"rules": [{"http": {"paths": paths}}]},
         });
 
-        let ingress = IngressFacts::of(serde_json::from_value(object).unwrap());
+        let ingress = IngressFacts::of(decoded(&object));
         ingress.is_some_and(|ingress| ingress.targets_pods_of(service))
     }
 

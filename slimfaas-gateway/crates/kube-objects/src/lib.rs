@@ -3,7 +3,8 @@
 //! In the order of the data:
 //!
 //! 1. [`client`] connects to the API server, and [`rbac`] explains the requests that it denies.
-//! 2. [`watches`] follows the objects in the selected [`namespaces`].
+//! 2. [`api`] reads and writes objects, and [`watches`] follows those in the selected
+//!    [`namespaces`]. All objects go through the one deserializer in [`decode`].
 //! 3. Pure modules reduce each object to the facts that SlimFaas needs:
 //!    - [`workload`], for the table of [`kinds`], with [`autoscalers`] and disruption [`budgets`];
 //!    - [`pod`], with its [`pod_spec`], its [`mesh`], and the [`failure`] of its start;
@@ -13,9 +14,11 @@
 //! [`object`] identifies objects and their owners. [`fixtures`] has objects for tests.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
+pub mod api;
 pub mod autoscalers;
 pub mod budgets;
 pub mod client;
+pub mod decode;
 pub mod failure;
 pub mod fixtures;
 pub mod ingress;

@@ -94,6 +94,7 @@ mod tests {
     use slimfaas_model::plan::Mesh::{IstioAmbient, IstioSidecar, Linkerd};
 
     use super::*;
+    use crate::fixtures::decoded;
 
     fn labelled(key: &str, value: &str) -> Value {
         json!({"labels": {key: value}})
@@ -106,8 +107,8 @@ mod tests {
     #[track_caller]
     fn check(pod: &Value, namespace: &Value, expected: Option<Mesh>) {
         let template = json!({"metadata": pod, "spec": {"containers": [{"name": "main"}]}});
-        let template = serde_json::from_value(template).unwrap();
-        let namespace = serde_json::from_value(namespace.clone()).unwrap();
+        let template = decoded(&template);
+        let namespace = decoded(namespace);
         assert_eq!(of_template(&template, &namespace), expected);
     }
 
@@ -167,8 +168,8 @@ mod tests {
                 Some(IstioAmbient),
             ),
         ] {
-            let metadata = serde_json::from_value(metadata).unwrap();
-            let spec = serde_json::from_value(spec).unwrap();
+            let metadata = decoded(&metadata);
+            let spec = decoded(&spec);
             assert_eq!(of_pod(&metadata, &spec), expected);
         }
     }

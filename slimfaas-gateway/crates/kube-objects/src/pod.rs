@@ -353,6 +353,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::fixtures::decoded;
 
     fn controller(kind: &str, name: &str) -> Value {
         json!({"apiVersion": "apps/v1", "kind": kind, "name": name, "uid": "c", "controller": true})
@@ -384,7 +385,7 @@ mod tests {
         });
 
         json_patch::merge(&mut pod, &changes);
-        PodFacts::of(&serde_json::from_value(pod).expect("a pod")).expect("complete")
+        PodFacts::of(&decoded(&pod)).expect("complete")
     }
 
     #[test]

@@ -9,14 +9,14 @@ use k8s_openapi::api::authorization::v1::{
     ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec,
 };
 use kube::Client;
-use kube::api::{Api, PostParams};
+use kube::api::PostParams;
 use kube::core::Status;
 use kube::runtime::watcher;
 use parking_lot::Mutex;
-use slimfaas_platform::clock::{
-    Instant, {self},
-};
+use slimfaas_platform::clock;
+use slimfaas_platform::clock::Instant;
 
+use crate::api::Api;
 use crate::client::{FORBIDDEN, RequestError};
 
 /// Time without a denial after which a permission counts as granted, so that the next denial is
@@ -52,7 +52,10 @@ pub async fn review_access(
     };
 
     let api = Api::<SubjectAccessReview>::all(client);
-    let reviewed = api.create(&PostParams::default(), &review).await?;
+    let reviewed = api
+        .create(&PostParams::default(), &review)
+        .await?
+        .decode()?;
     Ok(reviewed.status.map(|status| status.allowed))
 }
 
@@ -165,6 +168,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::fixtures::decoded;
 
     const USER: &str = "User \"system:serviceaccount:demo:slimfaas\"";
 
@@ -173,7 +177,7 @@ mod tests {
             "status": "Failure", "reason": "Forbidden", "code": 403,
             "message": message, "details": {"name": name},
         });
-        serde_json::from_value(status).expect("a Status")
+        decoded(&status)
     }
 
     #[track_caller]

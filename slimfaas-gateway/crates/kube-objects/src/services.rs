@@ -253,6 +253,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::fixtures::decoded;
 
     const NLB_TARGET_TYPE: &str = "service.beta.kubernetes.io/aws-load-balancer-nlb-target-type";
     const NEG: &str = "cloud.google.com/neg";
@@ -269,7 +270,7 @@ mod tests {
             "metadata": {"uid": "u", "namespace": "shop", "name": "a", "annotations": annotations},
             "spec": {"type": service_type, "selector": {"app": "a"}, "loadBalancerClass": class},
         });
-        let facts = ServiceFacts::of(serde_json::from_value(object).unwrap()).unwrap();
+        let facts = ServiceFacts::of(decoded(&object)).unwrap();
         assert_eq!(
             facts.traits.has_pod_load_balancer, expected,
             "{annotations}"

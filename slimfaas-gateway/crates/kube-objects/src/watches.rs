@@ -4,21 +4,19 @@
 pub mod backoff;
 
 use std::collections::BTreeSet;
-use std::fmt::Debug;
 
-use futures::stream::{
-    BoxStream, Stream, StreamExt, {self},
-};
+use futures::stream;
+use futures::stream::{BoxStream, StreamExt};
 use k8s_openapi::NamespaceResourceScope;
-use kube::api::{Api, DynamicObject};
-use kube::runtime::watcher::{
-    Event, {self},
-};
+use kube::api::DynamicObject;
+use kube::runtime::watcher;
+use kube::runtime::watcher::Event;
 use kube::{Client, Resource, ResourceExt};
-use serde::de::DeserializeOwned;
 use slimfaas_model::function::WorkloadKind;
 
 use self::backoff::{ListPermission, with_backoff};
+use crate::api::{Api, WatchEvents};
+use crate::decode::Decode;
 use crate::kinds::KindInfo;
 use crate::namespaces::WatchScope;
 use crate::object::Uid;
@@ -28,9 +26,9 @@ use crate::object::Uid;
 pub const PAGE_SIZE: u32 = 32;
 
 /// A Kubernetes object that can be watched.
-pub trait Watchable: Resource + Clone + DeserializeOwned + Debug + Send + 'static {}
+pub trait Watchable: Resource + Clone + Decode + Send + 'static {}
 
-impl<K: Resource + Clone + DeserializeOwned + Debug + Send + 'static> Watchable for K {}
+impl<K: Resource + Clone + Decode + Send + 'static> Watchable for K {}
 
 /// A watch event that carries no object.
 pub enum WatchNotice {
@@ -75,13 +73,13 @@ pub fn follow<K: Watchable, C: Send + 'static>(
     read: impl Fn(K) -> Option<C> + Send + 'static,
     notify: impl Fn(WatchNotice) -> C + Send + 'static,
 ) -> BoxStream<'static, C> {
-    let events = with_backoff(watcher::watcher(api, config), ListPermission::Required);
+    let events = with_backoff(api.watch(config), ListPermission::Required);
     into_changes(events, read, notify)
 }
 
 /// Converts the events of a watcher to changes, as [`follow`] describes.
 pub fn into_changes<K: Watchable, C: Send + 'static>(
-    events: impl Stream<Item = watcher::Result<Event<K>>> + Send + 'static,
+    events: WatchEvents<K>,
     read: impl Fn(K) -> Option<C> + Send + 'static,
     notify: impl Fn(WatchNotice) -> C + Send + 'static,
 ) -> BoxStream<'static, C> {

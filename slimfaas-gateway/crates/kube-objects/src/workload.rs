@@ -25,10 +25,10 @@ use slimfaas_model::resources::Resources;
 
 use self::record::{UNINSTALLING, WorkloadRecord};
 use self::rollout::{RolloutStatus, TemplateHash};
+use crate::decode::Decode;
 use crate::failure::deployment_failure;
-use crate::kinds::{
-    KindInfo, {self},
-};
+use crate::kinds;
+use crate::kinds::KindInfo;
 use crate::object::{FIELD_MANAGER, NAME_MAX, PodOwner, Uid};
 use crate::pod_spec::{resource_requests, serving, traits};
 use crate::services::ServiceFacts;
@@ -102,11 +102,11 @@ impl Workload {
 
         match kind {
             WorkloadKind::Custom(_) => {
-                Self::of_custom(kind, DynamicObject::deserialize(object).ok()?)
+                Self::of_custom(kind, DynamicObject::from_value(object).ok()?)
             }
-            WorkloadKind::Deployment => Self::of_deployment(Deployment::deserialize(object).ok()?),
+            WorkloadKind::Deployment => Self::of_deployment(Deployment::from_value(object).ok()?),
             WorkloadKind::StatefulSet => {
-                Self::of_stateful_set(StatefulSet::deserialize(object).ok()?)
+                Self::of_stateful_set(StatefulSet::from_value(object).ok()?)
             }
         }
     }
@@ -133,7 +133,7 @@ impl Workload {
         })
     }
 
-    /// Reduces a StatefulSet, or returns `None` if it lacks a required field.
+    /// Converts a StatefulSet, or returns `None` if it is being deleted or lacks a required field.
     pub fn of_stateful_set(object: StatefulSet) -> Option<Self> {
         let rollout = RolloutStatus::of_stateful_set(&object);
         let spec = object.spec?;
@@ -169,7 +169,7 @@ impl Workload {
     pub fn of_custom(kind: WorkloadKind, object: DynamicObject) -> Option<Self> {
         let spec = &object.data["spec"];
         let status = &object.data["status"];
-        let template = PodTemplateSpec::deserialize(&spec["template"]).ok()?;
+        let template = PodTemplateSpec::from_value(&spec["template"]).ok()?;
         // An Argo Rollout with a `workloadRef` has an empty template.
         if template.spec.as_ref()?.containers.is_empty() {
             return None;
@@ -372,14 +372,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::fixtures::decoded;
 
     fn entry(manager: &str, part: &str) -> ManagedFieldsEntry {
         let entry = json!({"manager": manager, "fieldsV1": {part: {"f:replicas": {}}}});
-        serde_json::from_value(entry).unwrap()
+        decoded(&entry)
     }
 
     fn read(object: Value) -> Option<Workload> {
-        Workload::of_deployment(serde_json::from_value(object).expect("a deployment"))
+        Workload::of_deployment(decoded(&object))
     }
 
     #[test]

@@ -282,6 +282,7 @@ fn read_run(job: Job) -> Option<JobEvent> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use slimfaas_kube_objects::fixtures::decoded;
     use slimfaas_registry::listing::Listing;
 
     use super::*;
@@ -295,7 +296,7 @@ mod tests {
             },
             "spec": {"schedule": "0 0 * * *", "suspend": true, "jobTemplate": {"spec": {"template": pod}}},
         });
-        read_definition(serde_json::from_value(object).unwrap()).unwrap()
+        read_definition(decoded(&object)).unwrap()
     }
 
     fn serving(namespace: &str) -> ServedNamespaces {

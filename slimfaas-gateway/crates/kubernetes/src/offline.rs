@@ -8,6 +8,7 @@ use slimfaas_config::annotations::NamespaceAnnotations;
 use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_kube_objects::autoscalers::AutoscalerFacts;
 use slimfaas_kube_objects::budgets::BudgetFacts;
+use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::ingress::IngressFacts;
 use slimfaas_kube_objects::network_policy::PolicyFacts;
 use slimfaas_kube_objects::object::{PodOwner, Uid};
@@ -155,8 +156,8 @@ impl Orchestrator for OfflineIndex {
     }
 }
 
-fn typed<T: serde::de::DeserializeOwned>(object: &Value) -> Option<T> {
-    T::deserialize(object).ok()
+fn typed<T: Decode>(object: &Value) -> Option<T> {
+    T::from_value(object).ok()
 }
 
 #[cfg(test)]

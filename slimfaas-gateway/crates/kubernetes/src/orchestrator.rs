@@ -21,9 +21,8 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::logs::{LogError, LogStream, ReplicaLog};
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling};
-use slimfaas_platform::clock::{
-    Tick, {self},
-};
+use slimfaas_platform::clock;
+use slimfaas_platform::clock::Tick;
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_registry::view::Function;
 use slimfaas_registry::{CallerIndex, IdentityIndex, PolicyQuery, PolicyVerdict};

@@ -213,6 +213,7 @@ pub(crate) fn decide_restore(workload: &Workload, gateway: &str) -> Option<Recor
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use slimfaas_kube_objects::fixtures::decoded;
     use slimfaas_kube_objects::workload::record::RECORD;
 
     use super::*;
@@ -241,7 +242,7 @@ mod tests {
             },
             "status": {"observedGeneration": 5},
         });
-        Workload::of_deployment(serde_json::from_value(object).unwrap()).unwrap()
+        Workload::of_deployment(decoded(&object)).unwrap()
     }
 
     fn stop(workload: &Workload, to: u32) -> WorkloadRecord {

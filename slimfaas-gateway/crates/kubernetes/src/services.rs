@@ -17,15 +17,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use futures::stream::{
-    BoxStream, StreamExt, {self},
-};
+use futures::stream;
+use futures::stream::{BoxStream, StreamExt};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use kube::{Client, ResourceExt};
+use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{CONFLICT, NOT_FOUND};
+use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::namespaces::WatchScope;
 use slimfaas_kube_objects::object::{FIELD_MANAGER, Uid};
 use slimfaas_kube_objects::services::slice;
@@ -37,11 +38,9 @@ use slimfaas_model::plan::{AgentSupport, FunctionPlan, RoutePath, ScaleToZero};
 use slimfaas_model::service::{FunctionServices, StopBlocker};
 use slimfaas_model::switch::{ClosingOutcome, SliceMode, SwitchInput};
 use slimfaas_orchestrator::ScaleError;
-use slimfaas_platform::clock::{
-    Instant, Tick, {self},
-};
-use slimfaas_platform::drain;
+use slimfaas_platform::clock::{Instant, Tick};
 use slimfaas_platform::readiness::ReadinessBlocker;
+use slimfaas_platform::{clock, drain};
 use slimfaas_registry::decision::RequestHold;
 use slimfaas_registry::view::Function;
 
@@ -673,8 +672,8 @@ async fn send(
         )?;
     }
     for service in &write.create_services {
-        let object =
-            serde_json::from_value(service.manifest(&owner)).map_err(kube::Error::SerdeError)?;
+        let object = Service::from_json(&service.manifest(&owner).to_string())
+            .map_err(kube::Error::SerdeError)?;
         ignore_status(
             CONFLICT,
             services.create(&PostParams::default(), &object).await,

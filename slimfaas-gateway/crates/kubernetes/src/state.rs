@@ -28,9 +28,8 @@ use slimfaas_registry::listing::Listing;
 use tokio::sync::watch;
 
 use self::switch_inbox::SwitchInbox;
-use crate::events::{
-    EventQueue, EventSender, {self},
-};
+use crate::events;
+use crate::events::{EventQueue, EventSender};
 use crate::gateways::own_pod;
 use crate::gateways::own_pod::OwnPod;
 use crate::gateways::peer_key::SharedKey;

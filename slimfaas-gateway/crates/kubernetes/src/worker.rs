@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use futures::stream::{
-    Stream, StreamExt, {self},
-};
+use futures::future::BoxFuture;
+use futures::stream;
+use futures::stream::{Stream, StreamExt};
 use kube::runtime::watcher;
 use slimfaas_config::annotations::caller_name;
+use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, RequestError};
 use slimfaas_kube_objects::namespaces::WatchScope;
 use slimfaas_kube_objects::object::Uid;
@@ -20,11 +21,9 @@ use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::peer::RecordedStore;
 use slimfaas_model::plan::{Conflict, Mesh};
 use slimfaas_model::problem::Problem;
-use slimfaas_platform::clock::{
-    Instant, {self},
-};
+use slimfaas_platform::clock::Instant;
 use slimfaas_platform::readiness::ReadinessBlocker;
-use slimfaas_platform::{drain, workers};
+use slimfaas_platform::{clock, drain, workers};
 use slimfaas_registry::listing::Listing;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -102,7 +101,16 @@ impl Unpublished {
 impl KubeOrchestrator {
     /// Watches the cluster until `end`, and drops `readiness_blocker` once the first functions are
     /// published. Beside the sidecar of a service mesh, none ever is. Call it only once.
-    pub async fn run(self: Arc<Self>, readiness_blocker: ReadinessBlocker, end: drain::Watch) {
+    pub fn run(
+        self: Arc<Self>,
+        readiness_blocker: ReadinessBlocker,
+        end: drain::Watch,
+    ) -> BoxFuture<'static, ()> {
+        // Without the box, the caller's crate would compile the worker and all its tasks.
+        Box::pin(self.run_worker(readiness_blocker, end))
+    }
+
+    async fn run_worker(self: Arc<Self>, readiness_blocker: ReadinessBlocker, end: drain::Watch) {
         // The channel needs no bound: a pod sends two results, then at most one per health check.
         let (result_sender, mut probe_results) = mpsc::unbounded_channel();
         let probes = RunningProbes::new(result_sender);
@@ -287,7 +295,7 @@ impl KubeWorker {
 
         if let Some(shared_key) = kube.shared_key.lock().take() {
             let client = kube.clients.coordination.clone();
-            let secrets = kube::Api::namespaced(client, &kube.options.namespace);
+            let secrets = Api::namespaced(client, &kube.options.namespace);
             let task = shared_key.run(secrets, kube.permissions.clone(), self.end.clone());
             self.tasks.spawn(task);
         }
@@ -820,7 +828,7 @@ impl KubeWorker {
         kube.desired
             .send_modify(|desired| desired.store = RecordedStore::Unknown);
         let lease = StoreLease {
-            api: kube::Api::namespaced(kube.clients.coordination.clone(), &workload.namespace),
+            api: Api::namespaced(kube.clients.coordination.clone(), &workload.namespace),
             name: format!("{}-store", workload.name),
             led: kube.led_store.subscribe(),
             desired: kube.desired.clone(),

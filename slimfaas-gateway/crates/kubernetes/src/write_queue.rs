@@ -9,10 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use slimfaas_kube_objects::client::{RequestError, with_timeout};
-use slimfaas_platform::clock::{
-    Instant, {self},
-};
-use slimfaas_platform::workers;
+use slimfaas_platform::clock::Instant;
+use slimfaas_platform::{clock, workers};
 use tokio::task::JoinSet;
 
 /// The writes to objects with keys `K`. Writes with an equal `W` count as the same.

@@ -5,18 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures::stream::{
-    BoxStream, StreamExt, {self},
-};
+use futures::stream;
+use futures::stream::{BoxStream, StreamExt};
 use k8s_openapi::api::rbac::v1::{
     ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, Subject,
 };
-use kube::api::{Api, PartialObjectMeta};
 use kube::runtime::watcher;
 use kube::runtime::watcher::Event;
 use kube::{Resource, ResourceExt};
+use slimfaas_kube_objects::api::{Api, WatchEvents};
 use slimfaas_kube_objects::installation::Installation;
-use slimfaas_kube_objects::watches::Watchable;
 use slimfaas_kube_objects::watches::backoff::{ListPermission, with_backoff};
 
 use super::objects::{RbacEvent, RbacScope};
@@ -31,10 +29,14 @@ impl NodeApi {
         let mut cluster_roles = KnownScopes::default();
         let mut cluster_bindings = KnownScopes::default();
         let watches: [_; KINDS] = [
-            self.watch_rbac(namespace_changed::<PartialObjectMeta<Role>>),
-            self.watch_rbac(namespace_changed::<PartialObjectMeta<RoleBinding>>),
-            self.watch_rbac(move |event| cluster_roles.apply(event, scopes_of_role)),
-            self.watch_rbac(move |event| cluster_bindings.apply(event, scopes_of_binding)),
+            self.watch_rbac(Api::<Role>::watch_metadata, namespace_changed),
+            self.watch_rbac(Api::<RoleBinding>::watch_metadata, namespace_changed),
+            self.watch_rbac(Api::watch, move |event| {
+                cluster_roles.apply(event, scopes_of_role)
+            }),
+            self.watch_rbac(Api::watch, move |event| {
+                cluster_bindings.apply(event, scopes_of_binding)
+            }),
         ];
 
         let numbered = watches
@@ -47,13 +49,14 @@ impl NodeApi {
             .boxed()
     }
 
-    /// Watches one kind. `changes_of` returns the scopes that an event has changed.
-    fn watch_rbac<K: Watchable<DynamicType = ()>>(
+    /// Watches one kind with `watch`. `changes_of` returns the scopes that an event has changed.
+    fn watch_rbac<K: Resource<DynamicType = ()> + 'static, Object: Send + 'static>(
         &self,
-        mut changes_of: impl FnMut(Event<K>) -> BTreeSet<RbacScope> + Send + 'static,
+        watch: fn(&Api<K>, watcher::Config) -> WatchEvents<Object>,
+        mut changes_of: impl FnMut(Event<Object>) -> BTreeSet<RbacScope> + Send + 'static,
     ) -> BoxStream<'static, RbacEvent> {
         let api = Api::<K>::all(self.client.clone());
-        let events = relist_after_errors(move || watcher(api.clone(), paged()).boxed());
+        let events = relist_after_errors(move || watch(&api, paged()));
 
         let convert = move |event| match event {
             Ok(Event::InitDone) => vec![RbacEvent::Listed],
@@ -190,6 +193,7 @@ fn scope_of_subject(subject: &Subject) -> Option<RbacScope> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use slimfaas_kube_objects::fixtures::decoded;
 
     use super::*;
 
@@ -197,12 +201,12 @@ mod tests {
         let role =
             json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "r"});
         let object = json!({"metadata": {"name": "b"}, "roleRef": role, "subjects": subjects});
-        serde_json::from_value(object).unwrap()
+        decoded(&object)
     }
 
     fn role(resource: &str, verb: &str) -> ClusterRole {
         let rule = json!({"apiGroups": ["apps"], "resources": [resource], "verbs": [verb]});
-        serde_json::from_value(json!({"metadata": {"name": "r"}, "rules": [rule]})).unwrap()
+        decoded(&json!({"metadata": {"name": "r"}, "rules": [rule]}))
     }
 
     #[test]

@@ -7,9 +7,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Namespace, Service};
 use kube::ResourceExt;
-use slimfaas_config::annotations::{
-    NamespaceAnnotations, {self},
-};
+use slimfaas_config::annotations;
+use slimfaas_config::annotations::NamespaceAnnotations;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::services::ServiceFacts;
 
@@ -249,13 +248,14 @@ impl NodePlans {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use slimfaas_kube_objects::fixtures::decoded;
     use slimfaas_kube_objects::fixtures::ports::{HTTP, loki, port_choices, service};
 
     use super::*;
     use crate::api_server::pods::{NodePod, PodAccess};
 
     fn pod_event() -> PlanEvent {
-        let object = serde_json::from_value(loki()).unwrap();
+        let object = decoded(&loki());
         PlanEvent::Pod(WatchedPod::of(&object, "node").unwrap())
     }
 
@@ -289,7 +289,7 @@ mod tests {
             "uid": "namespace", "name": "demo",
             "annotations": {"SlimFaas/Group": "staging", "SlimFaas/FreezeSeconds": "60"},
         }});
-        PlanEvent::Namespace(serde_json::from_value(object).unwrap())
+        PlanEvent::Namespace(Box::new(decoded(&object)))
     }
 
     /// Returns a ready pod without ports, with further `metadata`.
@@ -306,7 +306,7 @@ mod tests {
             },
         });
         json_patch::merge(&mut object["metadata"], metadata);
-        PlanEvent::Pod(WatchedPod::of(&serde_json::from_value(object).unwrap(), "node").unwrap())
+        PlanEvent::Pod(WatchedPod::of(&decoded(&object), "node").unwrap())
     }
 
     #[test]
@@ -389,7 +389,7 @@ mod tests {
             json!([{"kind": "StatefulSet", "name": "loki", "controller": true}]);
         object["spec"]["containers"][0]["ports"] =
             json!([{"name": "http-metrics", "containerPort": HTTP}]);
-        let object = serde_json::from_value(object).unwrap();
+        let object = decoded(&object);
 
         for (service, expected) in [
             (service("other", "other", "10.96.0.1"), true),

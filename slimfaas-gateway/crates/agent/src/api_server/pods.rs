@@ -7,9 +7,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod as PodObject, PodSpec};
 use kube::ResourceExt;
-use slimfaas_config::annotations::{
-    NamespaceAnnotations, {self},
-};
+use slimfaas_config::annotations;
+use slimfaas_config::annotations::NamespaceAnnotations;
 use slimfaas_kube_objects::mesh;
 use slimfaas_kube_objects::object::{BARE_POD, JOB, NAME_MAX, PodOwner};
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
@@ -481,6 +480,7 @@ fn freezable(object: &PodObject) -> Option<Freezable> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use slimfaas_kube_objects::decode::Decode;
 
     use super::*;
 
@@ -502,7 +502,7 @@ mod tests {
 
         json_patch::merge(&mut object["spec"], spec);
         object["metadata"]["annotations"]["SlimFaas/Function"] = json!("true");
-        NodePod::of(&serde_json::from_value(object).ok()?, "n")
+        NodePod::of(&PodObject::from_value(&object).ok()?, "n")
     }
 
     fn freezable(annotations: &Value, ready: &str) -> Option<Freezable> {

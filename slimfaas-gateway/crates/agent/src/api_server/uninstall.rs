@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use kube::ResourceExt;
-use kube::api::{Api, ListParams, Patch, PatchParams};
+use kube::api::{ListParams, Patch, PatchParams};
 use serde_json::json;
+use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::with_timeout;
 use slimfaas_kube_objects::installation::AGENT_NAME;
 use slimfaas_kube_objects::pod::is_node_lost;
@@ -177,6 +178,8 @@ fn is_rolled_out(set: &DaemonSet) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_kube_objects::fixtures::decoded;
+
     use super::*;
 
     #[test]
@@ -187,7 +190,7 @@ mod tests {
                 "observedGeneration": observed_generation, "desiredNumberScheduled": 3,
                 "updatedNumberScheduled": updated, "numberReady": ready,
             }});
-            let set = serde_json::from_value(set).expect("a DaemonSet");
+            let set = decoded(&set);
             assert_eq!(is_rolled_out(&set), expected);
         }
 
@@ -206,7 +209,7 @@ mod tests {
             "observedGeneration": 2, "desiredNumberScheduled": 3, "updatedNumberScheduled": 3,
             "numberReady": 3, "numberMisscheduled": 1,
         }});
-        let set = serde_json::from_value(set).expect("a DaemonSet");
+        let set = decoded(&set);
         assert!(!is_rolled_out(&set));
     }
 
@@ -243,7 +246,7 @@ mod tests {
                     {"type": "ContainersReady", "status": containers_ready},
                 ]},
             });
-            nodes.add(&serde_json::from_value(pod).expect("a pod"));
+            nodes.add(&decoded(&pod));
         }
 
         assert_eq!(Vec::from_iter(nodes.not_ready), ["lost"]);

@@ -3,9 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::mountinfo::{
-    Mount, {self},
-};
+use super::mountinfo;
+use super::mountinfo::Mount;
 use crate::cgroups;
 
 /// Path of the kernel's BTF. Like the paths below, it is relative to the root.

@@ -10,15 +10,13 @@ use futures::FutureExt as _;
 use slimfaas_ebpf::contract::Connections;
 use slimfaas_model::freeze::{FreezeState, PodReport};
 use slimfaas_model::plan::FreezeConflict;
-use slimfaas_platform::clock::{
-    Instant, {self},
-};
+use slimfaas_platform::clock;
+use slimfaas_platform::clock::Instant;
 use tokio::task::JoinHandle;
 
 use super::clients::{ClientPresence, Clients, PooledConnections};
-use super::containers::{
-    Containers, {self},
-};
+use super::containers;
+use super::containers::Containers;
 use super::plan::{
     ActivitySample, FreezeAbort, FreezeBlocker, FreezePlan, FreezeStep, FreezeTimes, TrafficMeaning,
 };

@@ -4,12 +4,10 @@
 //! long as it lives, and the kernel releases it. The watchdog waits for the agent's lock; the agent
 //! checks whether the watchdog's is held.
 
-use std::fs::{
-    File, {self},
-};
-use std::io;
+use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 
 use rustix::fs::FlockOperation;
 

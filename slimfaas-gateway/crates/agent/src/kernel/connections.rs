@@ -11,9 +11,8 @@ use slimfaas_ebpf::contract::{
 
 use super::error::KernelError;
 use super::maps::{KernelMap, address, source_address};
-use crate::connections::{
-    CallerCounts, CallerKey, {self},
-};
+use crate::connections;
+use crate::connections::{CallerCounts, CallerKey};
 
 /// The open connections of pods, by the inode number of their cgroup. The main loop and the freezer
 /// share a clone.

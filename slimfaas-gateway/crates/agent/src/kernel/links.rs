@@ -1,12 +1,10 @@
 //! The links that keep programs attached: pinned in a bpffs, or open in this process.
 
 use std::collections::BTreeMap;
-use std::fs::{
-    File, {self},
-};
-use std::io;
+use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use super::bpf;
 use super::error::KernelError;

@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
+use slimfaas_kube_objects::fixtures::decoded;
 use slimfaas_kube_objects::installation::AGENT_NAME;
 use slimfaas_model::group::GroupId;
 use slimfaas_platform::clock;
@@ -64,8 +65,7 @@ fn pod(id: CgroupId, [node, namespace, name]: [&str; 3], annotations: Value) -> 
         },
     });
 
-    let pod = NodePod::of(&serde_json::from_value(object).expect("a Pod"), "n1")
-        .expect("it is scheduled");
+    let pod = NodePod::of(&decoded(&object), "n1").expect("it is scheduled");
     NodePod {
         is_ready: true,
         ..pod
@@ -149,7 +149,7 @@ fn a_proxy_for_the_pods_of_a_node_has_no_identity() {
             "metadata": {"uid": &*uid(10), "namespace": "mesh", "name": app, "labels": {"app": app}},
             "spec": {"nodeName": "n1", "containers": [{"name": "c"}]},
         });
-        let pod = NodePod::of(&serde_json::from_value(object).unwrap(), "n1").unwrap();
+        let pod = NodePod::of(&decoded(&object), "n1").unwrap();
         let mut observed = node();
         put(&mut observed, 10, pod);
 

@@ -9,7 +9,7 @@ use super::manifest::title;
 
 /// The seriousness of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub enum Severity {
+pub(crate) enum Severity {
     /// Something does not work as its configuration says.
     Error,
     /// A risk that may be intended, or a mistake that other manifests may correct.
@@ -19,13 +19,13 @@ pub enum Severity {
 /// A mistake in one object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Finding {
+pub(crate) struct Finding {
     /// Its seriousness.
-    pub severity: Severity,
+    pub(crate) severity: Severity,
     /// The object, as `Kind namespace/name`; for unreadable input, its file and position.
-    pub object: String,
+    pub(crate) object: String,
     /// The mistake, followed by its remedy.
-    pub message: String,
+    pub(crate) message: String,
 }
 
 impl Finding {

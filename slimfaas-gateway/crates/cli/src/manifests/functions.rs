@@ -32,11 +32,11 @@ use super::relays;
 
 /// The rules that belong to the scaler.
 #[derive(Clone, Copy)]
-pub struct ScalerRules {
+pub(crate) struct ScalerRules {
     /// Finds cycles and unknown names in `SlimFaas/DependsOn`.
-    pub dependencies: DependencyRule,
+    pub(crate) dependencies: DependencyRule,
     /// Parses the queries of a function's triggers.
-    pub triggers: fn(&Function) -> Vec<Problem>,
+    pub(crate) triggers: fn(&Function) -> Vec<Problem>,
 }
 
 type DependencyRule = fn(&[Arc<Function>], &dyn Orchestrator) -> Vec<(FunctionId, Problem)>;

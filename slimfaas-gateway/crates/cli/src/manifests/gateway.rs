@@ -5,10 +5,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 use serde_json::Value;
-use slimfaas_config::Config;
-use slimfaas_config::env::{
-    Invalid, Loaded, {self},
-};
+use slimfaas_config::env::{Invalid, Loaded};
+use slimfaas_config::{Config, env};
 use slimfaas_kube_objects::installation::Installation;
 use slimfaas_kube_objects::namespaces::NamespaceSelection;
 

@@ -44,41 +44,41 @@ const KINDS_WITHOUT_PODS: &[&str] = &[
 /// The effect of one group.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct GroupPreview {
+pub(crate) struct GroupPreview {
     /// The group, as `namespace/name`.
-    pub group: String,
+    pub(crate) group: String,
     /// The members that sleep, in the order of their roles.
-    pub sleeps: Vec<SleepingMember>,
+    pub(crate) sleeps: Vec<SleepingMember>,
     /// The ports that wake the group, by the name of their Service.
-    pub woken_by: BTreeMap<String, BTreeSet<u16>>,
+    pub(crate) woken_by: BTreeMap<String, BTreeSet<u16>>,
     /// Names of the CronJobs that are suspended during sleep.
-    pub suspends: Vec<String>,
+    pub(crate) suspends: Vec<String>,
     /// The objects whose pods keep running.
-    pub stays_up: Vec<SleepObstacle>,
+    pub(crate) stays_up: Vec<SleepObstacle>,
 }
 
 /// A workload that sleeps with its group.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct SleepingMember {
+pub(crate) struct SleepingMember {
     /// The workload, as `Kind namespace/name`.
-    pub object: String,
+    pub(crate) object: String,
     /// Its place in the order of the stop.
-    pub role: MemberRole,
+    pub(crate) role: MemberRole,
     /// The replicas with which it wakes.
-    pub replicas: u32,
+    pub(crate) replicas: u32,
     /// The time that its pods get to finish their work, unless it is that of their template.
-    pub drain_seconds: Option<u64>,
+    pub(crate) drain_seconds: Option<u64>,
 }
 
 /// An object whose pods keep running while its group sleeps.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct SleepObstacle {
+pub(crate) struct SleepObstacle {
     /// The object, as `Kind namespace/name`.
-    pub object: String,
+    pub(crate) object: String,
     /// The reason, followed by its remedy.
-    pub reason: String,
+    pub(crate) reason: String,
 }
 
 /// The reason why an object with pods is no member of its namespace's group.

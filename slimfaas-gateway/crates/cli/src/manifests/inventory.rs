@@ -7,9 +7,8 @@ use k8s_openapi::api::core::v1::{
     Container, EnvFromSource, EnvVar, EnvVarSource, SecretKeySelector,
 };
 use serde_json::{Value, json};
-use slimfaas_config::annotations::{
-    NamespaceAnnotations, {self},
-};
+use slimfaas_config::annotations;
+use slimfaas_config::annotations::NamespaceAnnotations;
 use slimfaas_kube_objects::installation::AGENT_NAME;
 use slimfaas_kube_objects::kinds::KindInfo;
 use slimfaas_kube_objects::services::ServiceFacts;
@@ -25,7 +24,7 @@ use super::manifest::{
 
 /// The source of the objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub(crate) enum Origin {
     /// An API server, so an object that is missing does not exist.
     Cluster,
     /// Files, which others may complete.

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::PodTemplateSpec;
-use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use slimfaas_config::annotations;
+use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::kinds;
 use slimfaas_kube_objects::kinds::KindInfo;
 
 /// Returns the namespace that the objects name, if they name exactly one. `helm template` leaves it
 /// out of some objects of a release.
-pub fn only_namespace(objects: &[Value]) -> Option<String> {
+pub(crate) fn only_namespace(objects: &[Value]) -> Option<String> {
     let mut named = objects
         .iter()
         .map(namespace)
@@ -127,8 +127,8 @@ pub(super) fn pod_labels(object: &Value) -> BTreeMap<String, String> {
     typed(&pod_template(object)["metadata"]["labels"]).unwrap_or_default()
 }
 
-pub(super) fn typed<T: DeserializeOwned>(object: &Value) -> Option<T> {
-    T::deserialize(object).ok()
+pub(super) fn typed<T: Decode>(object: &Value) -> Option<T> {
+    T::from_value(object).ok()
 }
 
 /// Returns whether the object is of a kind that can be a function.

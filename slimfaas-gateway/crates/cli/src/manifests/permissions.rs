@@ -28,7 +28,7 @@ const OPTIONAL_RESOURCES: [&str; 8] = [
 
 /// One verb on one resource, for a gateway's service account.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Permission {
+pub(crate) struct Permission {
     pub(crate) account: Installation,
     pub(crate) namespace: String,
     pub(crate) target: RuleTarget,

@@ -14,9 +14,8 @@ use super::inventory::Inventory;
 use super::manifest::{
     is_scalable, kind, name, namespace, pod_template, runs_pods, slimfaas_annotations, text,
 };
-use super::schema::{
-    SchemaError, {self},
-};
+use super::schema;
+use super::schema::SchemaError;
 
 /// The fields whose keys are labels.
 const LABEL_MAPS: [&str; 4] = ["labels", "matchLabels", "selector", "nodeSelector"];

@@ -7,9 +7,8 @@ use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{Namespace, PodTemplateSpec, Service, ServiceAccount};
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use serde::de::DeserializeOwned;
 use serde_json::Value;
-use slimfaas_config::describe_json_error;
+use slimfaas_kube_objects::decode::Decode;
 
 use super::manifest::{kind, runs_pods, text};
 
@@ -23,8 +22,9 @@ pub(super) enum SchemaError {
 
 /// Checks that an object of a kind that the rules read has the types of that kind.
 pub(super) fn validate(object: &Value) -> Result<(), SchemaError> {
-    if runs_pods(object) {
-        decode::<Option<PodTemplateSpec>>(&object["spec"]["template"], "spec.template.")?;
+    let template = &object["spec"]["template"];
+    if runs_pods(object) && !template.is_null() {
+        decode::<PodTemplateSpec>(template, "spec.template.")?;
     }
 
     validate_as::<CronJob>(object)?;
@@ -42,7 +42,7 @@ pub(super) fn validate(object: &Value) -> Result<(), SchemaError> {
 }
 
 /// Decodes an object as `T`, if it is of that kind.
-fn validate_as<T: Resource + DeserializeOwned>(object: &Value) -> Result<(), SchemaError> {
+fn validate_as<T: Resource + Decode>(object: &Value) -> Result<(), SchemaError> {
     let version = text(&object["apiVersion"]);
     let (group, _) = version.split_once('/').unwrap_or_default();
     // A custom resource may have the same kind. Its group is a domain name.
@@ -58,13 +58,13 @@ fn validate_as<T: Resource + DeserializeOwned>(object: &Value) -> Result<(), Sch
 }
 
 /// Decodes the `value` at the path `prefix` of its object.
-fn decode<T: DeserializeOwned>(value: &Value, prefix: &str) -> Result<(), SchemaError> {
-    let Err(error) = serde_path_to_error::deserialize::<_, T>(value) else {
+fn decode<T: Decode>(value: &Value, prefix: &str) -> Result<(), SchemaError> {
+    let Err(error) = T::from_value(value) else {
         return Ok(());
     };
 
     Err(SchemaError::Field {
-        path: format!("{prefix}{}", error.path()),
-        reason: describe_json_error(error.inner()),
+        path: format!("{prefix}{}", error.path),
+        reason: error.reason,
     })
 }

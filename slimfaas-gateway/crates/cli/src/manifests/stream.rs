@@ -19,11 +19,11 @@ const ALIASED_BYTES_MAX: usize = 64 << 20;
 
 /// The objects of some manifests, and findings about the input that is not among them.
 #[derive(Debug, Default)]
-pub struct Manifests {
+pub(crate) struct Manifests {
     /// The objects, each with a kind and a name.
-    pub objects: Vec<Value>,
+    pub(crate) objects: Vec<Value>,
     /// The input that cannot be examined.
-    pub unread: Vec<Finding>,
+    pub(crate) unread: Vec<Finding>,
 }
 
 /// The reason why a stream cannot be parsed.
@@ -54,7 +54,7 @@ enum DocumentError {
 
 impl Manifests {
     /// Adds the documents of a `stream`, and unpacks lists. Findings refer to it as `source`.
-    pub fn parse(&mut self, source: &str, stream: &str) {
+    pub(crate) fn parse(&mut self, source: &str, stream: &str) {
         let parsed = serde_saphyr::from_multiple_with_options(stream, options(stream.len()));
         let documents: Vec<Spanned<Value>> = match parsed {
             Ok(documents) => documents,
@@ -74,7 +74,7 @@ impl Manifests {
     }
 
     /// Reports input that is not examined.
-    pub fn skip(&mut self, source: String, reason: impl Display) {
+    pub(crate) fn skip(&mut self, source: String, reason: impl Display) {
         self.unread.push(Finding {
             severity: Severity::Error,
             object: source,

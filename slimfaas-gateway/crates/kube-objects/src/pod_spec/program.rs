@@ -510,10 +510,11 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::fixtures::decoded;
 
     #[track_caller]
     fn check(container: Value, expected: bool) {
-        let parsed = serde_json::from_value(container.clone()).unwrap();
+        let parsed = decoded(&container);
         assert_eq!(ignores_sigterm(&parsed), expected, "{container}");
     }
 
@@ -527,8 +528,7 @@ mod tests {
             (["redis_exporter", "redis"], Some(MemberRole::Store)),
             (["shop-api", "redis"], None),
         ] {
-            let containers: [Container; 2] =
-                images.map(|image| serde_json::from_value(json!({"image": image})).unwrap());
+            let containers: [Container; 2] = images.map(|image| decoded(&json!({"image": image})));
 
             assert_eq!(role(&containers.each_ref()), expected, "{images:?}");
         }

@@ -182,6 +182,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::fixtures::decoded;
 
     fn checks(
         startup: &Value,
@@ -192,7 +193,7 @@ mod tests {
             "name": "main", "ports": [{"name": "web", "containerPort": 5000}],
             "startupProbe": startup, "readinessProbe": readiness,
         }]});
-        let spec: PodSpec = serde_json::from_value(spec).expect("a pod spec");
+        let spec: PodSpec = decoded(&spec);
         Serving::of(&spec, &spec.containers[0]).checks
     }
 

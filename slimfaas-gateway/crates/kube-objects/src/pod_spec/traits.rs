@@ -153,6 +153,7 @@ mod tests {
 
     use self::Expected::{Ambiguous, Certain};
     use super::*;
+    use crate::fixtures::decoded;
     use crate::services::ServiceFacts;
 
     #[derive(Debug, PartialEq)]
@@ -178,13 +179,13 @@ mod tests {
             "metadata": {"uid": name, "namespace": "demo", "name": name},
             "spec": {"selector": {"a": "b"}, "ports": ports, "clusterIP": cluster_ip},
         });
-        let facts = ServiceFacts::of(serde_json::from_value(object).unwrap());
+        let facts = ServiceFacts::of(decoded(&object));
         facts.unwrap().traits
     }
 
     fn choose(containers: &[&Value], annotations: Value, services: &[(&str, Value)]) -> PortChoice {
-        let spec: PodSpec = serde_json::from_value(json!({"containers": containers})).unwrap();
-        let annotations: BTreeMap<String, String> = serde_json::from_value(annotations).unwrap();
+        let spec: PodSpec = decoded(&json!({"containers": containers}));
+        let annotations: BTreeMap<String, String> = decoded(&annotations);
         let services: Vec<_> = services.iter().map(service).collect();
 
         read_ports(&spec, &annotations).choose("shop", &services, None)

@@ -352,6 +352,7 @@ pub fn port_owners<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::decoded;
 
     fn slice(namespace: &str, mode: SliceMode) -> ServiceSlice {
         let function = FunctionId::new(namespace, "orders");
@@ -383,7 +384,7 @@ mod tests {
     }
 
     fn read(manifest: &Value) -> Option<ServiceSlice> {
-        ServiceSlice::of(&serde_json::from_value(manifest.clone()).unwrap())
+        ServiceSlice::of(&decoded(manifest))
     }
 
     #[test]

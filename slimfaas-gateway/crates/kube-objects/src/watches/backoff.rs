@@ -6,9 +6,8 @@
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
-use futures::stream::{
-    BoxStream, Stream, StreamExt, {self},
-};
+use futures::stream;
+use futures::stream::{BoxStream, Stream, StreamExt};
 use kube::runtime::watcher;
 use slimfaas_model::backoff::Backoff;
 use slimfaas_platform::clock;
@@ -99,10 +98,11 @@ fn with_jitter(delay: Duration) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::decoded;
 
     fn failed_list(code: u16, reason: &str) -> watcher::Result<()> {
         let status = serde_json::json!({"code": code, "reason": reason});
-        let error = kube::Error::Api(serde_json::from_value(status).unwrap());
+        let error = kube::Error::Api(Box::new(decoded(&status)));
         Err(watcher::Error::InitialListFailed(error))
     }
 

@@ -113,15 +113,17 @@ impl RolloutStatus {
 mod tests {
     use super::RolloutStatus::{Held, Overdue, Replacing, Unobserved, Updated};
     use super::*;
+    use crate::decode::Decode;
+    use crate::fixtures::decoded;
 
-    fn object<K: serde::de::DeserializeOwned>(spec: &Value, status: &Value) -> K {
+    fn object<K: Decode>(spec: &Value, status: &Value) -> K {
         let mut object = json!({
             "metadata": {"generation": 2},
             "spec": {"replicas": 3},
             "status": {"observedGeneration": 2, "replicas": 3, "updatedReplicas": 1},
         });
         json_patch::merge(&mut object, &json!({"spec": spec, "status": status}));
-        serde_json::from_value(object).unwrap()
+        decoded(&object)
     }
 
     #[test]

@@ -15,15 +15,15 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
-use kube::api::{Api, EvictParams, Patch, PatchParams};
+use kube::api::{EvictParams, Patch, PatchParams};
+use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::RequestError;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::pod_spec::resource_requests::ResizePatch;
 use slimfaas_model::function::FunctionId;
-use slimfaas_platform::clock::{
-    Tick, {self},
-};
+use slimfaas_platform::clock;
+use slimfaas_platform::clock::Tick;
 use slimfaas_registry::view::Function;
 
 use self::decide::{PodAction, ResizeInput, ResizedPod, WriteKind};

@@ -4,9 +4,8 @@
 use std::collections::BTreeSet;
 
 use slimfaas_model::function::FunctionId;
-use slimfaas_platform::clock::{
-    Tick, {self},
-};
+use slimfaas_platform::clock;
+use slimfaas_platform::clock::Tick;
 
 use crate::index::Index;
 use crate::state::KubeOrchestrator;

@@ -13,15 +13,14 @@ use futures::FutureExt;
 use k8s_openapi::api::coordination::v1::{Lease as LeaseObject, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{Api, PostParams};
+use kube::api::PostParams;
 use kube::{Client, Error};
+use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client;
 use slimfaas_kube_objects::client::{CONFLICT, RequestError};
 use slimfaas_kube_objects::rbac::MissingPermissions;
-use slimfaas_platform::clock::{
-    Instant, {self},
-};
-use slimfaas_platform::drain;
+use slimfaas_platform::clock::Instant;
+use slimfaas_platform::{clock, drain};
 use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout};
 
@@ -256,6 +255,7 @@ impl Election {
 
         match response {
             Ok(written) => {
+                let written = written.decode().map_err(RequestError::Failed)?;
                 self.note(Some(&written));
                 self.written = Some(written);
                 self.held_until.send_replace(Some(term_end));

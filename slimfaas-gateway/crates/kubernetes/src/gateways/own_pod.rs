@@ -7,7 +7,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, Volume, VolumeMount};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::Client;
-use kube::api::{Api, ListParams};
+use kube::api::ListParams;
+use slimfaas_kube_objects::api::Api;
 use slimfaas_model::quantity;
 use tokio::time::{sleep, timeout};
 
@@ -148,6 +149,7 @@ fn size(limit: &Quantity) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use slimfaas_kube_objects::fixtures::decoded;
 
     use super::*;
 
@@ -168,7 +170,7 @@ mod tests {
             "volumes": [{"name": "outer", "persistentVolumeClaim": {"claimName": "outer"}}, volume],
         });
 
-        OwnPod::of(&serde_json::from_value(spec).unwrap(), Path::new(dir)).unwrap()
+        OwnPod::of(&decoded(&spec), Path::new(dir)).unwrap()
     }
 
     const PERSISTENT: OwnPod = OwnPod {

@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use k8s_openapi::api::coordination::v1::Lease;
-use kube::api::{Api, PostParams};
+use kube::api::PostParams;
 use kube::{Error, ResourceExt};
+use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::rbac::MissingPermissions;
 use slimfaas_model::peer::{DesiredNodes, RecordedStore, StoreRecord};
 use slimfaas_platform::drain;

@@ -1,5 +1,6 @@
 use serde_json::{Value, json};
 use slimfaas_kube_objects::failure::{PendingStep, StartEvent};
+use slimfaas_kube_objects::fixtures::decoded;
 use slimfaas_kube_objects::pod_spec::traits;
 use slimfaas_model::autoscaler::Autoscaler;
 use slimfaas_model::caller::Caller;
@@ -9,9 +10,8 @@ use slimfaas_model::plan::{Mesh, PodPorts};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::{Pause, UpstreamProtocol};
 use slimfaas_model::visibility::Trust;
-use slimfaas_platform::clock::{
-    Tick, {self},
-};
+use slimfaas_platform::clock;
+use slimfaas_platform::clock::Tick;
 use slimfaas_registry::pod::{PodState, ThawStatus};
 use slimfaas_registry::view::{Address, BaseUrl};
 
@@ -108,7 +108,7 @@ fn ready_pod(uid: &str, controller: &str, ip: &str) -> PodFacts {
         },
     });
 
-    PodFacts::of(&serde_json::from_value(object).expect("a pod")).expect("complete")
+    PodFacts::of(&decoded(&object)).expect("complete")
 }
 
 /// Returns a running pod that has not passed the kubelet's probe.
@@ -307,7 +307,7 @@ fn own_probe_counts_only_while_the_container_runs() {
 
 fn ports(container: Value) -> PodPorts {
     traits::read_ports(
-        &serde_json::from_value(json!({"containers": [container]})).expect("a pod spec"),
+        &decoded(&json!({"containers": [container]})),
         &BTreeMap::new(),
     )
 }
@@ -319,7 +319,7 @@ fn service(namespace: &str, app: &str) -> Option<ServiceFacts> {
         "metadata": {"uid": "s", "namespace": namespace, "name": "front"},
         "spec": {"selector": {"app": app}, "ports": [port]},
     });
-    ServiceFacts::of(serde_json::from_value(object).expect("a Service"))
+    ServiceFacts::of(decoded(&object))
 }
 
 /// Checks how the gateway calls the pod of `fib`.
@@ -442,8 +442,7 @@ fn services_select_by_the_labels_that_controllers_add() {
             "metadata": {"uid": "s", "namespace": DEMO, "name": "front"},
             "spec": {"selector": selector, "ports": [{"port": 80}]},
         });
-        let service =
-            ServiceFacts::of(serde_json::from_value(object).expect("a Service")).expect("complete");
+        let service = ServiceFacts::of(decoded(&object)).expect("complete");
 
         assert_eq!(
             workloads.each_ref().map(|one| one.is_selected_by(&service)),
@@ -897,7 +896,7 @@ fn autoscaler(kind: &str, min_replicas: Option<u32>, owner: &str) -> AutoscalerF
         "metadata": {"name": "hpa", "namespace": "demo", "uid": "h", "ownerReferences": [owner]},
         "spec": {"maxReplicas": 9, "minReplicas": min_replicas, "scaleTargetRef": target},
     });
-    AutoscalerFacts::of(serde_json::from_value(object).expect("valid")).expect("complete")
+    AutoscalerFacts::of(decoded(&object)).expect("complete")
 }
 
 fn scaled_by(index: &Index) -> Option<Arc<Autoscaler>> {
@@ -944,10 +943,9 @@ fn past_failures_do_not_explain_later_starts() {
         let metadata = json!({"uid": reason, "creationTimestamp": "1970-01-01T00:00:00Z"});
         let event =
             json!({"metadata": metadata, "involvedObject": {"uid": about}, "reason": reason});
-        index.events.put(
-            StartEvent::of(serde_json::from_value(event).expect("an Event"))
-                .expect("about a start"),
-        );
+        index
+            .events
+            .put(StartEvent::of(decoded(&event)).expect("about a start"));
     }
     assert_eq!(reason(&index, 0).as_deref(), Some("FailedCreate"));
 
@@ -1094,7 +1092,7 @@ fn an_ingress_with_ip_targets_marks_its_service_for_as_long_as_it_exists() {
             "metadata": {"uid": namespace, "namespace": namespace, "annotations": annotations},
             "spec": {"defaultBackend": {"service": {"name": "front"}}},
         });
-        IngressFacts::of(serde_json::from_value(object).unwrap()).unwrap()
+        IngressFacts::of(decoded(&object)).unwrap()
     };
     let mut index = index();
     index.put_workload(function("w", "fib"));

@@ -13,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::Patch;
 use serde_json::json;
 use slimfaas_config::jobs;
+use slimfaas_kube_objects::decode::Decode;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::job::{
     EnvVar, FieldRef, JobSpec, KeyRef, ResourceFieldRef, Resources, RestartPolicy, last_option,
@@ -293,7 +294,7 @@ pub(crate) fn restricted_template(namespace: &ObjectMeta, user: u32) -> Option<K
     });
     let template =
         json!({"template": {"spec": {"containers": [{"name": "", "securityContext": context}]}}});
-    Some(serde_json::from_value(template).expect("a JobSpec"))
+    Some(KubeJobSpec::from_value(&template).expect("a JobSpec"))
 }
 
 /// The Job of a run: the definition's template, if any, with the options of this run.
@@ -347,7 +348,7 @@ pub(crate) fn unsuspend(uid: &str, suspend: bool) -> Patch<()> {
         {"op": "remove", "path": annotation},
         {"op": "replace", "path": "/spec/suspend", "value": suspend},
     ]);
-    Patch::Json(serde_json::from_value(patch).expect("a JSON patch"))
+    Patch::Json(Decode::from_value(&patch).expect("a JSON patch"))
 }
 
 fn apply_run_options(container: &mut Container, run: &RunToStart) {
@@ -386,6 +387,7 @@ fn labels(run: &RunToStart) -> BTreeMap<String, String> {
 mod tests {
     use json_patch::patch as json_patch;
     use serde_json::Value;
+    use slimfaas_kube_objects::fixtures::decoded;
     use slimfaas_model::id::RunId;
     use slimfaas_model::job::RunSpec;
     use slimfaas_orchestrator::jobs::RunName;
@@ -424,7 +426,7 @@ mod tests {
     }
 
     fn read(object: Value) -> Option<CronJobDefinition> {
-        definition(serde_json::from_value(object).expect("a CronJob"))
+        definition(decoded(&object))
     }
 
     #[test]
@@ -567,10 +569,7 @@ mod tests {
     }
 
     fn held(job: &Value) -> Option<Arc<str>> {
-        ObservedRun::of(&serde_json::from_value(job.clone()).unwrap())
-            .unwrap()
-            .seen
-            .held
+        ObservedRun::of(&decoded(job)).unwrap().seen.held
     }
 
     #[test]

@@ -143,8 +143,8 @@ fn with_pods<'a>(state: RunState, pods: impl Iterator<Item = &'a PodFacts>) -> R
 
 #[cfg(test)]
 mod tests {
-    use k8s_openapi::api::core::v1::Pod;
     use serde_json::{Value, json};
+    use slimfaas_kube_objects::fixtures::decoded;
 
     use super::*;
 
@@ -157,7 +157,7 @@ mod tests {
         let metadata = json!({"namespace": "demo", "name": "run", "labels": labels});
         let job = json!({"metadata": metadata, "status": status});
 
-        let run = ObservedRun::of(&serde_json::from_value(job).expect("a Job")).expect("a run");
+        let run = ObservedRun::of(&decoded(&job)).expect("a run");
         assert_eq!(run.seen.state, expected, "{status}");
     }
 
@@ -192,7 +192,7 @@ mod tests {
             "spec": {"nodeName": "n", "containers": [{"name": "report"}]},
             "status": {"phase": "Pending", "containerStatuses": [container]},
         });
-        PodFacts::of(&serde_json::from_value::<Pod>(pod).expect("a pod")).expect("complete")
+        PodFacts::of(&decoded(&pod)).expect("complete")
     }
 
     fn waiting(reason: &str) -> PodFacts {

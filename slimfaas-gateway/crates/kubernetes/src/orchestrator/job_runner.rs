@@ -5,7 +5,8 @@ use std::sync::Arc;
 use futures::stream::StreamExt;
 use k8s_openapi::api::batch::v1::{Job, JobSpec as KubeJobSpec};
 use k8s_openapi::api::core::v1::{Namespace, ObjectReference};
-use kube::api::{Api, DeleteParams, PatchParams, PostParams};
+use kube::api::{DeleteParams, PatchParams, PostParams};
+use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{
     BAD_REQUEST, CONFLICT, FORBIDDEN, NOT_FOUND, RequestError, UNPROCESSABLE,
 };
@@ -22,9 +23,8 @@ use slimfaas_orchestrator::seen_runs::SeenRuns;
 use slimfaas_platform::drain;
 use tokio::sync::watch;
 
-use crate::jobs::{
-    object, {self},
-};
+use crate::jobs;
+use crate::jobs::object;
 use crate::state::KubeOrchestrator;
 
 /// Maximum number of watch events that are applied together.

@@ -5,13 +5,13 @@ use futures::io::{AsyncRead, AsyncReadExt};
 use futures::stream;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use kube::api::{Api, ListParams, LogParams};
+use kube::api::{ListParams, LogParams};
+use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{BAD_REQUEST, NOT_FOUND};
 use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::jobs::{JobError, RunName};
-use slimfaas_orchestrator::logs::{
-    LogError, LogStream, ReplicaLog, {self},
-};
+use slimfaas_orchestrator::logs;
+use slimfaas_orchestrator::logs::{LogError, LogStream, ReplicaLog};
 
 use crate::jobs::object;
 use crate::state::KubeOrchestrator;

@@ -24,9 +24,8 @@ use slimfaas_registry::decision::Reason;
 use slimfaas_registry::start::StartPhase;
 use slimfaas_registry::view::Function;
 
-use crate::record_rules::{
-    RecordAction, {self},
-};
+use crate::record_rules;
+use crate::record_rules::RecordAction;
 use crate::sleep::grace_period::PodDeletion;
 use crate::sleep::writes::SleepWrite;
 use crate::sleep::{grace_period, writes};

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::Pod;
-use kube::api::{Api, Patch};
+use kube::api::Patch;
 use serde_json::json;
+use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client;
 use slimfaas_kube_objects::client::NOT_FOUND;
 use slimfaas_kube_objects::pod::{DELETION_COST, PodFacts, Stage};
@@ -151,6 +152,8 @@ fn removal_order<'a>(kind: WorkloadKind, pods: impl Iterator<Item = &'a PodFacts
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_kube_objects::fixtures::decoded;
+
     use super::*;
 
     fn pod(name: &str, replica_set: &str, ready: &str) -> PodFacts {
@@ -163,7 +166,7 @@ mod tests {
             "spec": {"nodeName": "n", "containers": [{"name": "main"}]},
             "status": {"conditions": [{"type": "Ready", "status": ready}]},
         });
-        PodFacts::of(&serde_json::from_value(object).unwrap()).unwrap()
+        PodFacts::of(&decoded(&object)).unwrap()
     }
 
     #[test]

@@ -7,9 +7,8 @@ use std::sync::Arc;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use kube::ResourceExt;
-use slimfaas_config::annotations::{
-    NamespaceAnnotations, {self},
-};
+use slimfaas_config::annotations;
+use slimfaas_config::annotations::NamespaceAnnotations;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::group::{GroupId, GroupPhase};
@@ -171,6 +170,7 @@ fn applies_suspend(cron_job: &CronJob) -> bool {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use slimfaas_kube_objects::fixtures::decoded;
 
     use super::CronJobAction::{Resume, Suspend, Unmark};
     use super::CronJobGroup::{InPhase, Unknown};
@@ -200,7 +200,7 @@ mod tests {
                 },
                 "spec": {"suspend": suspend, "jobTemplate": {"spec": {"template": {}}}},
             });
-            let cron_job = serde_json::from_value(object.clone()).unwrap();
+            let cron_job = decoded(&object);
 
             let facts = CronJobFacts::of(&cron_job, "own").unwrap();
             assert_eq!(facts.decide(group), expected, "{object} in {group:?}");
@@ -220,7 +220,7 @@ mod tests {
             "spec": {"jobTemplate": {"spec": {"template": {}}}},
         });
 
-        let facts = CronJobFacts::of(&serde_json::from_value(object).unwrap(), "own").unwrap();
+        let facts = CronJobFacts::of(&decoded(&object), "own").unwrap();
         assert_eq!(facts.decide(InPhase(Asleep)), None);
     }
 
@@ -243,7 +243,7 @@ mod tests {
                 "status": {"conditions": [{"type": condition, "status": "True"}]},
             });
 
-            let job = BatchObject::of_running_job(&serde_json::from_value(object).unwrap());
+            let job = BatchObject::of_running_job(&decoded(&object));
             let group = job.and_then(|job| job.group(&namespace));
             assert_eq!(group.is_some(), expected, "{spec} {condition}");
         }

@@ -98,6 +98,7 @@ fn has_just_stopped(workload: &Workload, now: i64) -> bool {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use slimfaas_kube_objects::fixtures::decoded;
 
     use super::*;
 
@@ -115,7 +116,7 @@ mod tests {
             },
             "status": {"containerStatuses": [{"name": "main", "state": {"running": {}}}]},
         });
-        PodFacts::of(&serde_json::from_value(object).unwrap()).unwrap()
+        PodFacts::of(&decoded(&object)).unwrap()
     }
 
     #[test]
@@ -169,7 +170,7 @@ mod tests {
             "spec": {"replicas": 0, "selector": {}, "template": {}},
             "status": {"observedGeneration": observed},
         });
-        Workload::of_deployment(serde_json::from_value(object).unwrap()).unwrap()
+        Workload::of_deployment(decoded(&object)).unwrap()
     }
 
     #[test]

@@ -30,9 +30,8 @@ use super::grace_period;
 use super::writes::{SleepWrite, is_superseded};
 use crate::index::Index;
 use crate::index::records::ReconcilerFindings;
-use crate::record_rules::{
-    RecordAction, TemplateVerdict, {self},
-};
+use crate::record_rules;
+use crate::record_rules::{RecordAction, TemplateVerdict};
 use crate::state::KubeOrchestrator;
 use crate::write_queue::{FinishedWrite, WriteQueue};
 

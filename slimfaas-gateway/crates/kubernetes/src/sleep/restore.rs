@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{
-    StreamExt, {self},
-};
+use futures::stream;
+use futures::stream::StreamExt;
 use k8s_openapi::api::core::v1::Namespace;
-use kube::api::{Api, DynamicObject, ListParams, Patch};
+use kube::api::{DynamicObject, ListParams, Patch};
 use kube::{Client, ResourceExt};
 use serde_json::json;
 use slimfaas_config::Config;
+use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{
     ConnectError, FORBIDDEN, NOT_FOUND, RequestError, with_timeout,
 };

@@ -3,10 +3,12 @@
 
 use k8s_openapi::api::batch::v1::CronJob;
 use k8s_openapi::api::core::v1::Pod;
-use kube::api::{Api, DeleteParams, DynamicObject, Patch, PatchParams, Preconditions};
+use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, Preconditions};
 use kube::{Client, ResourceExt};
 use serde_json::{Value, json};
+use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{CONFLICT, NOT_FOUND, RequestError};
+use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::kinds::KindInfo;
 use slimfaas_kube_objects::object::FIELD_MANAGER;
 use slimfaas_kube_objects::workload::Workload;
@@ -167,7 +169,7 @@ async fn patch_cron_job(
     let metadata =
         json!({"resourceVersion": version.resource_version, "annotations": {SUSPENDED_BY: mark}});
     let patch = Patch::Merge(json!({"metadata": metadata, "spec": spec}));
-    let patched = api.patch(name, &params, &patch).await?;
+    let patched = api.patch(name, &params, &patch).await?.decode()?;
 
     release_field_ownership(&api, &patched).await
 }
@@ -189,7 +191,7 @@ async fn release_field_ownership(api: &Api<CronJob>, cron_job: &CronJob) -> kube
 }
 
 pub(crate) fn json_patch(operations: Value) -> Patch<()> {
-    Patch::Json(serde_json::from_value(operations).expect("a JSON patch"))
+    Patch::Json(Decode::from_value(&operations).expect("a JSON patch"))
 }
 
 /// Deletes a pod as a scale-down does. An eviction would fail for the last pod under a
@@ -208,6 +210,6 @@ async fn delete_pod(client: Client, pod: &PodDeletion) -> kube::Result<()> {
     match api.delete(&pod.name, &params).await {
         // The pod is gone, and another one may have its name.
         Err(kube::Error::Api(status)) if matches!(status.code, NOT_FOUND | CONFLICT) => Ok(()),
-        result => result.map(drop),
+        result => result,
     }
 }

@@ -4,24 +4,22 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{
-    BoxStream, StreamExt, {self},
-};
+use futures::stream;
+use futures::stream::{BoxStream, StreamExt};
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{Event as ClusterEvent, Namespace};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use kube::api::Api;
-use kube::runtime::watcher::{self};
+use kube::runtime::watcher;
 use kube::{Client, ResourceExt};
 use slimfaas_config::annotations::NamespaceAnnotations;
+use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::autoscalers::AutoscalerFacts;
 use slimfaas_kube_objects::budgets::BudgetFacts;
 use slimfaas_kube_objects::client::RequestError;
 use slimfaas_kube_objects::failure::StartEvent;
 use slimfaas_kube_objects::ingress::IngressFacts;
-use slimfaas_kube_objects::kinds::{
-    KindInfo, {self},
-};
+use slimfaas_kube_objects::kinds;
+use slimfaas_kube_objects::kinds::KindInfo;
 use slimfaas_kube_objects::namespaces::{NamespaceSelection, WatchScope};
 use slimfaas_kube_objects::network_policy::PolicyFacts;
 use slimfaas_kube_objects::object::Uid;
@@ -168,7 +166,7 @@ impl WatchedKind {
         };
 
         into_changes(
-            with_backoff(watcher::watcher(api(client, scope), config()), permission),
+            with_backoff(api(client, scope).watch(config()), permission),
             move |object| read(object).map(Box::new).map(change),
             move |notice| Change::Notice(self, notice),
         )
@@ -179,8 +177,9 @@ impl WatchedKind {
 /// reports nothing, so it would not show that the policies are current again.
 fn watch_policies(client: &Client, scope: &WatchScope) -> BoxStream<'static, Change> {
     let events = stream::repeat(api::<NetworkPolicy>(client, scope))
-        .map(|api| with_backoff(watcher::watcher(api, config()), ListPermission::Required))
-        .flat_map(until_denied);
+        .map(|api| with_backoff(api.watch(config()), ListPermission::Required))
+        .flat_map(until_denied)
+        .boxed();
 
     into_changes(
         events,
@@ -286,13 +285,15 @@ pub(crate) fn start_events(
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_kube_objects::fixtures::decoded;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn only_a_denied_watch_ends_its_watcher() {
         for (code, reason, expected) in [(403, "Forbidden", 2), (500, "InternalError", 3)] {
             let status = serde_json::json!({"code": code, "reason": reason});
-            let error = watcher::Error::WatchError(serde_json::from_value(status).unwrap());
+            let error = watcher::Error::WatchError(Box::new(decoded(&status)));
             let events = stream::iter([Ok(()), Err(error), Ok(())]).boxed();
 
             assert_eq!(until_denied(events).count().await, expected);

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::*;
+use crate::fixtures::decoded;
 
 /// Builds a pod from `IMAGE WORD… [$ SCRIPT]`. A word is a variable (`NAME=VALUE`), a mount
 /// (`SOURCE:NAME:PATH[:SUBPATH]`) or a port.
@@ -36,7 +37,7 @@ fn pod(description: &str) -> Value {
 }
 
 fn evidence(pod: Value) -> Option<String> {
-    match read(&serde_json::from_value(pod).unwrap()) {
+    match read(&decoded(&pod)) {
         PodData::Lost(loss) => Some(loss.to_string()),
         PodData::Kept | PodData::KeptByPodName | PodData::Unknown => None,
     }
@@ -209,7 +210,7 @@ fn rabbitmq_needs_a_fixed_node_name() {
         let mut pod = pod(&format!("rabbitmq claim:a:/var/lib/rabbitmq {variable}"));
         pod["hostname"] = json!(hostname);
 
-        let found = read(&serde_json::from_value(pod).unwrap());
+        let found = read(&decoded(&pod));
         assert_eq!(found, expected, "{variable} {hostname:?}");
     }
 }

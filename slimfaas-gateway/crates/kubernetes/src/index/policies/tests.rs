@@ -1,8 +1,9 @@
 //! The policies of the member `shop/db`, whose port 5432 is named `sql`, and of its caller `web`.
 
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use slimfaas_ebpf::contract::IdentityEntry;
+use slimfaas_kube_objects::decode::Decode;
+use slimfaas_kube_objects::fixtures::decoded;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_model::plan::Conflict;
 
@@ -13,9 +14,9 @@ const WEB: &str = "10.0.0.1";
 const OTHER: &str = "10.0.0.2";
 const EXTERNAL: &str = "192.0.2.1";
 
-fn object<T: DeserializeOwned>(namespace: &str, name: &str, spec: &Value) -> T {
+fn object<T: Decode>(namespace: &str, name: &str, spec: &Value) -> T {
     let metadata = json!({"namespace": namespace, "name": name, "uid": name});
-    serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
+    decoded(&json!({"metadata": metadata, "spec": spec}))
 }
 
 fn pod(name: &str, ip: Option<&str>) -> PodFacts {
@@ -24,7 +25,7 @@ fn pod(name: &str, ip: Option<&str>) -> PodFacts {
         "spec": {"nodeName": "node", "containers": [{"name": "main"}]},
         "status": {"podIP": ip},
     });
-    PodFacts::of(&serde_json::from_value(object).unwrap()).unwrap()
+    PodFacts::of(&decoded(&object)).unwrap()
 }
 
 /// Returns an index with one policy for the pods `app`. Its `rules` are YAML.
@@ -129,7 +130,7 @@ fn a_policy_that_selects_a_label_added_at_run_time_is_a_conflict() {
         },
         "spec": {"nodeName": "node", "containers": [{"name": "db"}]},
     });
-    index.put_pod(PodFacts::of(&serde_json::from_value(relabeled).unwrap()).unwrap());
+    index.put_pod(PodFacts::of(&decoded(&relabeled)).unwrap());
 
     let expected = PolicyConflict::NotEvaluable("shop/policy".to_owned());
     assert_eq!(conflict(&mut index), Some(expected));
@@ -312,7 +313,7 @@ fn a_gateway_without_a_proxy_passes_the_rules_that_list_it() {
             "status": {"podIP": OWN},
         });
         let mut index = with_policy("db", "ingress: [{from: [{GATEWAY}]}]");
-        index.put_pod(PodFacts::of(&serde_json::from_value(object).unwrap()).unwrap());
+        index.put_pod(PodFacts::of(&decoded(&object)).unwrap());
 
         assert_eq!(verdict(&index, OWN, None).is_allowed, expected);
     }

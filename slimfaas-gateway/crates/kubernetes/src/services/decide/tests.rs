@@ -5,6 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde_json::{Value, json};
 use slimfaas_config::url_template::UrlTemplates;
+use slimfaas_kube_objects::fixtures::decoded;
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::services::slice::PodReference;
@@ -105,8 +106,7 @@ impl Fixture {
                 "containerStatuses": [{"name": "main", "ready": true, "state": {"running": {}}}],
             },
         });
-        self.index
-            .put_pod(PodFacts::of(&serde_json::from_value(object).unwrap()).unwrap());
+        self.index.put_pod(PodFacts::of(&decoded(&object)).unwrap());
     }
 
     fn add_service(&mut self, name: &str, changes: &Value) {
@@ -123,7 +123,7 @@ impl Fixture {
             spec["clusterIPs"] = json!([format!("10.96.0.{}", self.last_address)]);
         }
 
-        let facts = ServiceFacts::of(serde_json::from_value(service).unwrap()).unwrap();
+        let facts = ServiceFacts::of(decoded(&service)).unwrap();
         self.index.set_service(&Uid::clone(&facts.uid), Some(facts));
     }
 
@@ -181,8 +181,7 @@ impl Fixture {
 
     fn execute(&mut self, write: SliceWrite) {
         for slice in write.apply {
-            let object =
-                serde_json::from_value(slice.manifest(&OwnerReference::default())).unwrap();
+            let object = decoded(&slice.manifest(&OwnerReference::default()));
             self.state
                 .slices
                 .insert(slice.name.into(), ServiceSlice::of(&object).unwrap());

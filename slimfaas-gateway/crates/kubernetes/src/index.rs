@@ -1,130 +1,117 @@
-//! Joins workloads, pods, Services, Ingresses and autoscalers. Pure.
+//! Joins workloads, pods, Services and the other objects that watches report. Pure.
 //!
-//! This file applies the changes that watches report, to the entries in `tracked`. The other
-//! submodules answer questions:
+//! [`Index`] consists of parts, each of which owns one kind of facts:
 //!
-//! - `members`: which namespaces are served, and which workloads are functions or members;
+//! - `namespaces`: which namespaces are served, and their annotations;
+//! - `workloads`: the workloads, and which one is the function of a name;
+//! - `pods`: each `tracked_pod`, by owner, address and identity tag;
+//! - `services`: the Services and Ingresses;
+//! - `gateways`: which gateways exist, and what they can do;
+//! - `policies`: whether NetworkPolicies admit a connection;
+//! - `budgets`: whether frozen pods would block the drain of a node;
+//! - `exclusions`: which excluded callers do not exist;
+//! - `meshes`: which workloads are in a service mesh;
+//! - `failures`: why a start fails;
+//! - `records`: whether a workload sleeps or is being rolled out.
+//!
+//! The joins keep no state, and take only the parts that they need:
+//!
+//! - `parse`: which workloads are functions or members, and on which ports;
+//! - `replicas`: what the pods of one function do and request;
+//! - `routable`: on which replicas other workloads can rely;
+//! - `thaws`: which frozen pods do not come back;
 //! - `plans` and `reports`: what the registry should hold;
 //! - `remedies`: which change would let a Service wake a function;
-//! - `routable`: on which replicas other workloads can rely;
-//! - `records`: whether a workload sleeps or is being rolled out;
-//! - `failures`: why a start fails;
-//! - `thaws`: which frozen pods do not come back;
 //! - `addresses`: which addresses must wake a function;
-//! - `callers` and `policies`: which pod has an address, and whether NetworkPolicies admit it;
-//! - `exclusions`: which excluded callers do not exist;
-//! - `budgets`: whether frozen pods would block the drain of a node;
-//! - `gateways`: which gateways exist;
-//! - `meshes`: which pods are in a service mesh;
-//! - `resources`: which requests are released.
+//! - `callers`: which workload has an address or an identity tag.
+//!
+//! This file passes each change to the parts that it concerns, and passes the parts to the joins.
 
 pub(crate) mod addresses;
-pub(crate) mod budgets;
-pub(crate) mod callers;
+mod budgets;
+mod callers;
 mod exclusions;
 mod failures;
 pub(crate) mod gateways;
-pub(crate) mod members;
 mod meshes;
+mod multi_map;
+pub(crate) mod namespaces;
+mod parse;
 mod plans;
+mod pods;
 pub(crate) mod policies;
 pub(crate) mod records;
 pub(crate) mod remedies;
+mod replicas;
 mod reports;
-mod resources;
 mod routable;
+mod services;
 mod thaws;
-pub(crate) mod tracked;
+pub(crate) mod tracked_pod;
+mod workloads;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use slimfaas_config::annotations::NamespaceAnnotations;
 use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_ebpf::contract::NameDigest;
-use slimfaas_ebpf::identity::workload_digest;
 use slimfaas_kube_objects::autoscalers::{AutoscalerFacts, Autoscalers};
 use slimfaas_kube_objects::budgets::BudgetFacts;
-use slimfaas_kube_objects::failure::StartEvents;
 use slimfaas_kube_objects::ingress::IngressFacts;
 use slimfaas_kube_objects::object::{PodOwner, Uid};
-use slimfaas_kube_objects::pod::{PodFacts, Stage};
-use slimfaas_kube_objects::services::{BalancerTargets, ServiceFacts};
+use slimfaas_kube_objects::pod::PodFacts;
+use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::workload::Workload;
+use slimfaas_model::caller::Caller;
+use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::plan::{AgentSupport, Mesh, ServiceSupport};
-use slimfaas_platform::clock::Instant;
+use slimfaas_model::peer::DesiredNodes;
+use slimfaas_model::plan::{FunctionPlan, Mesh, ServiceRoute};
+use slimfaas_model::problem::Problem;
+use slimfaas_model::spec::Dependency;
+use slimfaas_platform::clock::{Instant, Tick};
+use slimfaas_registry::listing::Listing;
+use slimfaas_registry::pod::ThawStatus;
+use slimfaas_registry::{FunctionReport, PolicyQuery, PolicyVerdict};
 
+use self::addresses::{AddressSources, FunctionAddresses};
+use self::budgets::DisruptionBudgets;
+use self::callers::CallerSources;
 use self::exclusions::Exclusions;
-use self::members::ServedNamespaces;
+use self::failures::FailureHistory;
+use self::gateways::{GatewayFacts, PlanEnvironment, ThisGateway};
+use self::meshes::Meshes;
+use self::namespaces::NamespaceIndex;
+use self::plans::PlanSources;
+use self::pods::PodIndex;
 use self::policies::NetworkPolicies;
 use self::records::ReconcilerFindings;
-use self::tracked::{Eviction, MultiMap, ParsedFunction, PodByTrust, TrackedPod, TrackedWorkload};
+use self::remedies::WakeRemedy;
+use self::replicas::FunctionReplicas;
+use self::reports::ReportSources;
+use self::services::{ServiceIndex, ServiceVersions};
+use self::workloads::{TrackedWorkload, WorkloadChange, WorkloadIndex};
 use crate::readiness::ProbeResult;
-use crate::record_rules;
 
-/// The workloads, pods, Services and autoscalers that watches have reported, with the results of
-/// probes.
+/// The objects that watches have reported, with the results of probes.
+///
+/// Other modules read the parts directly. A change that concerns several parts is possible only
+/// through the methods of this type.
 pub(crate) struct Index {
-    templates: UrlTemplates,
-    pub(crate) environment: PlanEnvironment,
-    /// `None` for a Namespace that has never been readable.
-    namespaces: BTreeMap<Arc<str>, Option<NamespaceAnnotations>>,
-    served: ServedNamespaces,
-    /// The workload that runs the gateways, which nothing could wake.
-    gateway_workload: Option<PodOwner>,
-    /// The service mesh that some of its pods are in.
-    gateway_mesh: Option<Mesh>,
-    /// The service mesh by workload, which is kept while a workload has no pods.
-    meshes: BTreeMap<Uid, Mesh>,
-    /// Boxed like the pods, since the nodes of a B-tree are often half empty.
-    workloads: BTreeMap<Uid, Box<TrackedWorkload>>,
-    workloads_by_id: MultiMap<FunctionId, Uid>,
-    pods: BTreeMap<Uid, Box<TrackedPod>>,
-    /// The time of the latest changes; `None` during the first lists.
-    now: Option<Instant>,
-    /// The times at which pods reach their next [`ReadyAge`](tracked::ReadyAge).
-    pod_deadlines: BTreeSet<(Instant, Uid)>,
-    pods_by_owner: MultiMap<PodOwner, Uid>,
-    pods_by_ip: MultiMap<IpAddr, Uid>,
-    /// Pods that may run without a reported address, by namespace.
-    pods_without_ip: MultiMap<Arc<str>, Uid>,
+    pub(crate) namespaces: NamespaceIndex,
+    pub(crate) workloads: WorkloadIndex,
+    pub(crate) pods: PodIndex,
+    pub(crate) services: ServiceIndex,
+    pub(crate) gateways: GatewayFacts,
     pub(crate) policies: NetworkPolicies,
-    pods_by_digest: MultiMap<NameDigest, PodByTrust>,
-    pub(crate) exclusions: Exclusions,
     autoscalers: Autoscalers,
-    budgets: BTreeMap<Uid, BudgetFacts>,
-    services: BTreeMap<Uid, Arc<ServiceFacts>>,
-    services_by_namespace: MultiMap<Arc<str>, Uid>,
-    /// Wake Services and those without a selector, by the function that they name.
-    services_by_function: MultiMap<FunctionId, Uid>,
-    /// The Ingresses whose load balancers target pods.
-    ingresses: BTreeMap<Uid, IngressFacts>,
-    ingresses_by_namespace: MultiMap<Arc<str>, Uid>,
-    /// The workloads that a Service selects; cleared when they may have changed.
-    selected_workloads: BTreeMap<Uid, Vec<Uid>>,
-    /// Functions for whose Services the leader has no port left.
-    without_gateway_port: BTreeSet<FunctionId>,
-    pub(crate) events: StartEvents,
+    budgets: DisruptionBudgets,
+    pub(crate) exclusions: Exclusions,
+    meshes: Meshes,
+    pub(crate) failures: FailureHistory,
     pub(crate) findings: ReconcilerFindings,
-    /// The latest eviction by workload.
-    evictions: BTreeMap<Uid, Eviction>,
-}
-
-/// The inputs that the plans of all functions have in common.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PlanEnvironment {
-    /// The features that the node agents support.
-    pub agents: AgentSupport,
-    /// Whether Services may lead to the gateways.
-    pub services: ServiceSupport,
-    /// The primary addresses of the gateways are IPv6.
-    pub is_ipv6: bool,
-    /// The gateways have addresses of both families.
-    pub is_dual_stack: bool,
-    /// Percentage of their requests that frozen pods may release.
-    pub release_percent: u8,
 }
 
 /// The parts of the registry that a change may affect.
@@ -149,95 +136,141 @@ impl Affected {
             dependency: true,
         }
     }
+
+    /// A change to a pod of `owner` affects its workload, if that is known.
+    fn pod_of(workloads: &WorkloadIndex, owner: &PodOwner) -> Self {
+        let tracked = workloads.of_owner(owner);
+        Self::function(tracked.map(|tracked| tracked.workload.id.clone()))
+    }
 }
 
+/// Changes.
 impl Index {
     pub(crate) fn new(templates: UrlTemplates, environment: PlanEnvironment) -> Self {
         Self {
-            templates,
-            environment,
-            namespaces: BTreeMap::new(),
-            served: ServedNamespaces::ALL,
-            gateway_workload: None,
-            gateway_mesh: None,
-            meshes: BTreeMap::new(),
-            workloads: BTreeMap::new(),
-            workloads_by_id: MultiMap::new(),
-            pods: BTreeMap::new(),
-            now: None,
-            pod_deadlines: BTreeSet::new(),
-            pods_by_owner: MultiMap::new(),
-            pods_by_ip: MultiMap::new(),
-            pods_without_ip: MultiMap::new(),
+            namespaces: NamespaceIndex::new(),
+            workloads: WorkloadIndex::default(),
+            pods: PodIndex::default(),
+            services: ServiceIndex::default(),
+            gateways: GatewayFacts::new(templates, environment),
             policies: NetworkPolicies::default(),
-            pods_by_digest: MultiMap::new(),
-            exclusions: Exclusions::new(),
             autoscalers: Autoscalers::default(),
-            budgets: BTreeMap::new(),
-            services: BTreeMap::new(),
-            services_by_namespace: MultiMap::new(),
-            services_by_function: MultiMap::new(),
-            ingresses: BTreeMap::new(),
-            ingresses_by_namespace: MultiMap::new(),
-            without_gateway_port: BTreeSet::new(),
-            selected_workloads: BTreeMap::new(),
-            events: StartEvents::default(),
+            budgets: DisruptionBudgets::default(),
+            exclusions: Exclusions::default(),
+            meshes: Meshes::default(),
+            failures: FailureHistory::default(),
             findings: ReconcilerFindings::default(),
-            evictions: BTreeMap::new(),
         }
+    }
+
+    /// Serves those of the `selected` namespaces that the `listing` covers. Returns the workloads of
+    /// the namespaces that have joined or left.
+    pub(crate) fn set_served(
+        &mut self,
+        selected: BTreeSet<Arc<str>>,
+        listing: Listing,
+    ) -> Vec<FunctionId> {
+        let former = self.namespaces.set_served(selected, listing);
+        let current = self.namespaces.served().clone();
+        self.parse_namespaces(|name| former.includes(name) != current.includes(name))
+    }
+
+    /// Stores the annotations of a namespace, and returns the workloads that they may affect.
+    pub(crate) fn set_namespace(
+        &mut self,
+        name: &str,
+        annotations: NamespaceAnnotations,
+    ) -> Vec<FunctionId> {
+        let has_changed = self.namespaces.put(name, annotations);
+        if !has_changed {
+            return Vec::new();
+        }
+        self.parse_namespaces(|namespace| namespace == name)
+    }
+
+    /// Forgets the annotations of a namespace, and returns the workloads that they affected.
+    pub(crate) fn remove_namespace(&mut self, name: &str) -> Vec<FunctionId> {
+        let has_changed = self.namespaces.remove(name);
+        if !has_changed {
+            return Vec::new();
+        }
+        self.parse_namespaces(|namespace| namespace == name)
+    }
+
+    /// Parses the workloads of the namespaces that `has_changed` again, and returns them.
+    fn parse_namespaces(&mut self, has_changed: impl Fn(&str) -> bool) -> Vec<FunctionId> {
+        let uids: Vec<_> = self
+            .workloads
+            .iter()
+            .filter(|tracked| has_changed(&tracked.workload.id.namespace))
+            .map(|tracked| Uid::clone(&tracked.workload.uid))
+            .collect();
+
+        let mut affected = Vec::new();
+        for uid in uids {
+            if let Some(tracked) = self.workloads.get(&uid) {
+                affected.push(tracked.workload.id.clone());
+                self.parse_and_store(tracked.workload.clone());
+            }
+        }
+        affected
+    }
+
+    /// Keeps the workload that runs the gateways out of the registry, whatever its labels.
+    pub(crate) fn set_gateway_workload(&mut self, owner: PodOwner) -> Affected {
+        let workload = self
+            .workloads
+            .of_owner(&owner)
+            .map(|tracked| tracked.workload.clone());
+        let affected = Affected::function(Some(owner.id()));
+
+        self.gateways.set_workload(owner);
+        if let Some(workload) = workload {
+            self.parse_and_store(workload);
+        }
+        affected
     }
 
     /// Stores a new or updated workload, and returns what must be published again.
     pub(crate) fn put_workload(&mut self, mut workload: Workload) -> Affected {
-        let affected = Affected::workload(workload.id.clone());
+        let id = workload.id.clone();
 
-        if let Some(tracked) = self.workloads.get_mut(&workload.uid) {
-            let stored = &tracked.workload;
-            workload.record = record_rules::record_after_update(stored, &workload);
-
-            // The spec in a status-only update may predate a scale request that is already stored
-            // here, so the stored replicas are kept.
-            let is_status_update =
-                stored.generation.is_some() && stored.generation == workload.generation;
-            if is_status_update {
-                workload.replicas_requested = stored.replicas_requested;
-                workload.replicas_manager = stored.replicas_manager.clone();
+        match self.workloads.merge_own_writes(&mut workload) {
+            WorkloadChange::None => return Affected::default(),
+            WorkloadChange::State => {
+                if let Some(tracked) = self.workloads.update_state(workload) {
+                    self.exclusions.update_workload(tracked);
+                }
             }
-
-            if *stored == workload {
-                return Affected::default();
-            }
-            // Most updates only change the replicas, which needs no parsing.
-            if stored.is_same_function(&workload) {
-                tracked.workload = workload;
-                self.exclusions.update_workload(tracked);
-                return affected;
+            WorkloadChange::Definition => {
+                // Services and policies select by the pod labels, which may have changed.
+                self.services.forget_selected_workloads(&id.namespace);
+                self.policies.note_workload(&id.namespace);
+                self.parse_and_store(workload);
             }
         }
-
-        // The pod labels may have changed, and with them the workloads that each Service selects.
-        self.forget_selected_workloads(&workload.id.namespace);
-        self.workloads_by_id
-            .insert(workload.id.clone(), Uid::clone(&workload.uid));
-        self.policies.note_workload(&workload.id.namespace);
-        self.parse_and_store(workload);
-        affected
+        Affected::workload(id)
     }
 
     /// Stores a workload whose annotations or Services may have changed.
     fn parse_and_store(&mut self, workload: Workload) {
-        let former = self.workloads.remove(&workload.uid);
-        if let Some(former) = &former {
+        let former = self.workloads.get(&workload.uid);
+        if let Some(former) = former {
             self.exclusions.remove_workload(former);
         }
-        let last_good = former.and_then(|former| Some(former.parsed?.spec));
-        let parsed = self.parse(&workload, last_good.as_deref());
+        let last_good = former.and_then(|former| Some(&*former.parsed.as_ref()?.spec));
+        let parsed = parse::function(
+            &self.namespaces,
+            &self.services,
+            &self.gateways,
+            &workload,
+            last_good,
+        );
 
-        let pods: Vec<PodFacts> = self.owned_by(&workload.as_owner()).cloned().collect();
-        let uid = Uid::clone(&workload.uid);
+        let pods: Vec<PodFacts> = self.pods.owned_by(&workload.as_owner()).cloned().collect();
         let tracked = TrackedWorkload { workload, parsed };
         self.exclusions.add_workload(&tracked);
-        self.workloads.insert(uid, Box::new(tracked));
+        self.workloads.put(tracked);
 
         // The ports of the pods depend on the workload's Services.
         for pod in pods {
@@ -253,17 +286,11 @@ impl Index {
         let workload = removed.workload;
 
         self.policies.note_workload(&workload.id.namespace);
-        self.workloads_by_id.remove(&workload.id, uid);
-        self.evictions.remove(uid);
-        self.meshes.remove(uid);
-        self.forget_selected_workloads(&workload.id.namespace);
+        self.failures.remove_workload(uid);
+        self.meshes.remove_workload(uid);
+        self.services
+            .forget_selected_workloads(&workload.id.namespace);
         Affected::workload(workload.id)
-    }
-
-    fn forget_selected_workloads(&mut self, namespace: &Arc<str>) {
-        for service in self.services_by_namespace.get(namespace) {
-            self.selected_workloads.remove(service);
-        }
     }
 
     /// Stores a Service, or removes it if `service` is `None`. Returns the functions to which it
@@ -271,187 +298,114 @@ impl Index {
     pub(crate) fn set_service(
         &mut self,
         uid: &Uid,
-        mut service: Option<ServiceFacts>,
+        service: Option<ServiceFacts>,
     ) -> Vec<FunctionId> {
-        if let Some(service) = &mut service {
-            service.traits.has_pod_load_balancer = self.has_pod_load_balancer(service);
-        }
-
-        let new = service.map(Arc::new);
-        let old = match &new {
-            Some(new) => self.services.insert(Uid::clone(uid), Arc::clone(new)),
-            None => self.services.remove(uid),
-        };
-        if old == new {
-            return Vec::new();
-        }
-        self.selected_workloads.remove(uid);
-
-        if let Some(old) = &old {
-            let namespace = old.namespace.as_str().into();
-            self.services_by_namespace.remove(&namespace, uid);
-        }
-        if let Some(new) = &new {
-            let namespace = new.namespace.as_str().into();
-            self.services_by_namespace
-                .insert(namespace, Uid::clone(uid));
-        }
-
-        // A Service may name its function by annotation.
-        let mut affected = Vec::new();
-        if let Some(id) = old.as_ref().and_then(|old| old.function.clone()) {
-            self.services_by_function.remove(&id, uid);
-            affected.push(id);
-        }
-        if let Some(id) = new.as_ref().and_then(|new| new.function.clone()) {
-            self.services_by_function
-                .insert(id.clone(), Uid::clone(uid));
-            affected.push(id);
-        }
-
-        // A function's port depends on the Services that select it, so it is parsed again.
-        let old_and_new: Vec<_> = old.into_iter().chain(new).collect();
-        for workload in self.functions_selected_by(&old_and_new) {
-            affected.push(workload.id.clone());
-            self.parse_and_store(workload);
-        }
-        affected
+        let versions = self.services.set(uid, service);
+        self.services_changed(&[versions])
     }
 
     /// Stores an Ingress, and returns the functions whose Services it changes.
     pub(crate) fn put_ingress(&mut self, ingress: IngressFacts) -> Vec<FunctionId> {
-        if self.ingresses.get(&ingress.uid) == Some(&ingress) {
-            return Vec::new();
-        }
-
-        let namespace = Arc::clone(&ingress.namespace);
-        let uid = Uid::clone(&ingress.uid);
-        if self.ingresses.insert(Uid::clone(&uid), ingress).is_none() {
-            self.ingresses_by_namespace
-                .insert(Arc::clone(&namespace), uid);
-        }
-        self.update_load_balancers(&namespace)
+        let changed = self.services.put_ingress(ingress);
+        self.services_changed(&changed)
     }
 
     pub(crate) fn remove_ingress(&mut self, uid: &Uid) -> Vec<FunctionId> {
-        let Some(removed) = self.ingresses.remove(uid) else {
-            return Vec::new();
-        };
-
-        self.ingresses_by_namespace.remove(&removed.namespace, uid);
-        self.update_load_balancers(&removed.namespace)
+        let changed = self.services.remove_ingress(uid);
+        self.services_changed(&changed)
     }
 
-    /// Stores those Services of a namespace again whose pods have become, or are no longer, the
-    /// targets of a load balancer.
-    fn update_load_balancers(&mut self, namespace: &Arc<str>) -> Vec<FunctionId> {
-        let outdated: Vec<_> = self
-            .services_in(namespace)
-            .filter(|service| {
-                service.traits.has_pod_load_balancer != self.has_pod_load_balancer(service)
-            })
-            .map(|service| ServiceFacts::clone(service))
-            .collect();
-
+    /// Updates and returns the functions that the `changed` Services name or select, or did before.
+    fn services_changed(&mut self, changed: &[ServiceVersions]) -> Vec<FunctionId> {
         let mut affected = Vec::new();
-        for service in outdated {
-            affected.extend(self.set_service(&Uid::clone(&service.uid), Some(service)));
+        for versions in changed {
+            affected.extend(versions.iter().filter_map(|facts| facts.function.clone()));
+
+            // A function's port depends on the Services that select it, so it is parsed again.
+            for workload in self.workloads.functions_selected_by(versions) {
+                affected.push(workload.id.clone());
+                self.parse_and_store(workload);
+            }
         }
         affected
     }
 
-    fn has_pod_load_balancer(&self, service: &ServiceFacts) -> bool {
-        let uids = self
-            .ingresses_by_namespace
-            .get(&service.namespace.as_str().into());
-        let mut ingresses = uids.filter_map(|uid| self.ingresses.get(uid));
-
-        service.balancer_targets == BalancerTargets::Pods
-            || ingresses.any(|ingress| ingress.targets_pods_of(service))
-    }
-
-    /// Scans the workloads of the Services' namespace, so that the frequent changes of pods and
-    /// replicas need no scan.
-    fn functions_selected_by(&self, services: &[Arc<ServiceFacts>]) -> Vec<Workload> {
-        let Some(service) = services.first() else {
-            return Vec::new();
-        };
-
-        let mut selected = Vec::new();
-        for TrackedWorkload { workload, parsed } in self.workloads_in(&service.namespace) {
-            if parsed.is_some() && services.iter().any(|facts| workload.is_selected_by(facts)) {
-                selected.push(workload.clone());
-            }
-        }
-        selected
-    }
-
     pub(crate) fn put_pod(&mut self, facts: PodFacts) -> Affected {
-        let uid = Uid::clone(&facts.uid);
-        self.note_eviction(&facts);
-        let former = self.take_pod(&uid);
-        let affected = match &former {
-            Some(former) if former.facts == facts => Affected::default(),
-            _ => self.affected_by(&facts),
+        let owner = facts.owner.clone();
+        let mesh = facts.mesh;
+        let former = self.pods.get(&facts.uid);
+        let affected = if former == Some(&facts) {
+            Affected::default()
+        } else {
+            Affected::pod_of(&self.workloads, &owner)
         };
 
-        self.pods_by_owner
-            .insert(facts.owner.clone(), Uid::clone(&uid));
-        self.exclusions.add_caller(facts.owner.caller_id(), &uid);
-        for ip in facts.caller_addresses() {
-            self.pods_by_ip.insert(ip, Uid::clone(&uid));
+        self.failures
+            .note_eviction(&self.workloads, &self.pods, &facts);
+        if let Some(former) = former {
+            self.exclusions
+                .remove_caller(&former.owner.caller_id(), &former.uid);
         }
-        if facts.awaits_address() {
-            self.pods_without_ip
-                .insert(Arc::clone(&facts.namespace), Uid::clone(&uid));
-        }
-        if facts.stage != Stage::Ended {
-            self.pods_by_digest
-                .insert(digest(&facts.owner), PodByTrust::of(&facts));
-        }
+        self.exclusions.add_caller(owner.caller_id(), &facts.uid);
 
-        let port = self.port_of(&facts);
-        let port_use = self.port_use(&facts);
-        let was_routable = former.as_ref().is_some_and(|pod| pod.facts.is_routable());
-        let mut pod = TrackedPod::new(facts, port, port_use, former);
-        if pod.facts.is_routable() && !was_routable {
-            self.note_ready(&mut pod);
-        }
-
-        let owner = pod.facts.owner.clone();
-        let mesh = pod.facts.mesh;
-        self.pods.insert(uid, Box::new(pod));
-        self.update_workload_mesh(&owner, mesh);
+        let port = parse::port_of(&self.workloads, &self.gateways, &facts);
+        let port_use = parse::port_use(&self.workloads, &facts);
+        self.pods.put(facts, port, port_use);
+        self.meshes
+            .update_workload(&self.workloads, &self.pods, &owner, mesh);
         affected
     }
 
     pub(crate) fn remove_pod(&mut self, uid: &Uid) -> Affected {
-        let Some(pod) = self.take_pod(uid) else {
+        let Some(pod) = self.pods.remove(uid) else {
             return Affected::default();
         };
+        let owner = &pod.facts.owner;
 
-        self.update_workload_mesh(&pod.facts.owner, pod.facts.mesh);
-        self.affected_by(&pod.facts)
+        self.exclusions.remove_caller(&owner.caller_id(), uid);
+        self.meshes
+            .update_workload(&self.workloads, &self.pods, owner, pod.facts.mesh);
+        Affected::pod_of(&self.workloads, owner)
     }
 
-    fn take_pod(&mut self, uid: &Uid) -> Option<TrackedPod> {
-        let pod = *self.pods.remove(uid)?;
-        let facts = &pod.facts;
-
-        self.pods_without_ip.remove(&facts.namespace, uid);
-        self.pods_by_owner.remove(&facts.owner, uid);
-        self.exclusions.remove_caller(&facts.owner.caller_id(), uid);
-        self.pods_by_digest
-            .remove(&digest(&facts.owner), &PodByTrust::of(facts));
-        for ip in facts.caller_addresses() {
-            self.pods_by_ip.remove(&ip, uid);
+    /// Records the result of a probe, unless it is outdated.
+    pub(crate) fn put_probe_result(&mut self, uid: &Uid, probe: ProbeResult) -> Affected {
+        match self.pods.record_probe(uid, probe) {
+            Some(pod) => Affected::pod_of(&self.workloads, &pod.owner),
+            None => Affected::default(),
         }
-        Some(pod)
     }
 
-    fn affected_by(&self, pod: &PodFacts) -> Affected {
-        let owner = self.workload_of(&pod.owner);
-        Affected::function(owner.map(|tracked| tracked.workload.id.clone()))
+    /// Sets the time, and returns the workloads whose pods have reached a deadline.
+    pub(crate) fn advance(&mut self, now: Instant) -> Vec<Affected> {
+        let owners = self.pods.advance(now);
+        owners
+            .iter()
+            .filter_map(|owner| self.workloads.of_owner(owner))
+            .map(|tracked| Affected::workload(tracked.workload.id.clone()))
+            .collect()
+    }
+
+    /// Advances the checks of a function's pods, and returns whether one has changed.
+    /// `thaw_status` looks up a pod by its name.
+    pub(crate) fn check_thaws(
+        &mut self,
+        id: &FunctionId,
+        thaw_status: impl Fn(&str) -> ThawStatus,
+        now: Tick,
+    ) -> bool {
+        thaws::check_thaws(&self.workloads, &mut self.pods, id, thaw_status, now)
+    }
+
+    /// Looks for a gateway in a mesh after pods have changed. Returns the workloads whose plans may
+    /// change.
+    pub(crate) fn update_gateway_mesh(&mut self) -> Vec<FunctionId> {
+        let owner = self.gateways.workload();
+        let has_changed = self.meshes.update_gateways(&self.pods, owner);
+        if !has_changed {
+            return Vec::new();
+        }
+        self.workloads.ids()
     }
 
     /// Stores an autoscaler and returns the affected functions.
@@ -464,106 +418,185 @@ impl Index {
         Affected::function(self.autoscalers.remove(uid).map(|target| target.id()))
     }
 
-    /// Records the result of a probe, unless a container was restarted or the port has changed
-    /// meanwhile.
-    pub(crate) fn put_probe_result(&mut self, uid: &Uid, probe: ProbeResult) -> Affected {
-        match self.pods.get_mut(uid) {
-            Some(pod) if pod.is_subject_of(probe) => pod.record_probe(probe),
-            _ => return Affected::default(),
-        }
-        self.affected_by(&self.pods[uid].facts)
+    /// Stores a budget and returns the affected functions.
+    pub(crate) fn put_budget(&mut self, budget: BudgetFacts) -> Vec<FunctionId> {
+        self.budgets.put(&self.workloads, budget)
     }
 
-    /// Records a replica count that the API server has accepted, unless the watch is already past
-    /// `generation`.
-    pub(crate) fn set_requested(&mut self, uid: &Uid, generation: Option<i64>, replicas: u32) {
-        if let Some(tracked) = self.workloads.get_mut(uid)
-            && tracked.workload.generation == generation
-        {
-            tracked.workload.replicas_manager = None;
-            tracked.workload.replicas_requested = replicas;
-        }
+    /// Removes a budget and returns the affected functions.
+    pub(crate) fn remove_budget(&mut self, uid: &Uid) -> Vec<FunctionId> {
+        self.budgets.remove(&self.workloads, uid)
     }
 
-    /// Returns the IDs of all workloads.
-    pub(crate) fn ids(&self) -> Vec<FunctionId> {
-        self.workloads_by_id.keys().cloned().collect()
+    /// Returns the functions whose plans may have changed through policies since the last call.
+    pub(crate) fn take_policy_changes(&mut self) -> Vec<FunctionId> {
+        self.policies.take_changes(&self.workloads)
     }
 
-    /// Returns the workload that is the function of this name.
-    pub(crate) fn function_workload(&self, id: &FunctionId) -> Option<&Workload> {
-        self.function(id).map(|tracked| &tracked.workload)
-    }
-
-    /// A member without routes never takes the name from a function, even if it is older.
-    fn function(&self, id: &FunctionId) -> Option<&TrackedWorkload> {
-        self.workloads_named(id)
-            .filter(|tracked| tracked.parsed.is_some())
-            .min_by_key(|tracked| (!tracked.has_routes(), tracked.workload.precedence()))
-    }
-
-    fn workloads_in<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = &'a TrackedWorkload> {
-        self.workloads_by_id
-            .starting_at(FunctionId::new(namespace, ""))
-            .take_while(move |(id, _)| *id.namespace == *namespace)
-            .filter_map(|(_, uid)| self.workloads.get(uid))
-            .map(Box::as_ref)
-    }
-
-    fn services_in<'a>(
-        &'a self,
-        namespace: &Arc<str>,
-    ) -> impl Iterator<Item = &'a Arc<ServiceFacts>> + use<'a> {
-        self.services_by_namespace
-            .get(namespace)
-            .filter_map(|uid| self.services.get(uid))
-    }
-
-    /// Returns the workloads of all kinds that have this name.
-    fn workloads_named<'a>(
-        &'a self,
-        id: &FunctionId,
-    ) -> impl Iterator<Item = &'a TrackedWorkload> + use<'a> {
-        self.workloads_by_id
-            .get(id)
-            .filter_map(|uid| self.workloads.get(uid))
-            .map(Box::as_ref)
-    }
-
-    fn workload_of(&self, owner: &PodOwner) -> Option<&TrackedWorkload> {
-        self.workloads_named(&owner.id())
-            .find(|tracked| tracked.workload.kind.as_str() == &*owner.kind)
-    }
-
-    fn function_of(&self, pod: &PodFacts) -> Option<&ParsedFunction> {
-        self.workload_of(&pod.owner)?.parsed.as_ref()
-    }
-
-    /// Returns the pods of a workload that have not ended.
-    fn pods_of(&self, workload: &Workload) -> impl Iterator<Item = &TrackedPod> {
-        let uids = self.pods_by_owner.get(&workload.as_owner());
-        uids.filter_map(|uid| self.pods.get(uid))
-            .map(Box::as_ref)
-            .filter(|pod| pod.facts.stage != Stage::Ended)
-    }
-
-    fn pods_of_function(&self, id: &FunctionId) -> impl Iterator<Item = &TrackedPod> {
-        let workload = self.function_workload(id);
-        workload
-            .into_iter()
-            .flat_map(|workload| self.pods_of(workload))
-    }
-
-    /// Returns all pods of an owner, including those that have ended.
-    pub(crate) fn owned_by(&self, owner: &PodOwner) -> impl Iterator<Item = &PodFacts> {
-        let uids = self.pods_by_owner.get(owner);
-        uids.filter_map(|uid| self.pods.get(uid))
-            .map(|pod| &pod.facts)
+    /// Returns the functions whose unmatched exclusions may have changed since the last call.
+    pub(crate) fn take_exclusion_changes(&mut self) -> Vec<FunctionId> {
+        self.exclusions.take_changes(&self.workloads)
     }
 }
 
-fn digest(owner: &PodOwner) -> NameDigest {
-    workload_digest(&owner.namespace, &owner.kind, &owner.name)
+/// Joins.
+impl Index {
+    /// Returns the registry entry for a function, or `None` if there is no such function.
+    pub(crate) fn report(&self, id: &FunctionId) -> Option<FunctionReport> {
+        let sources = ReportSources {
+            workloads: &self.workloads,
+            pods: &self.pods,
+            autoscalers: &self.autoscalers,
+            exclusions: &self.exclusions,
+            findings: &self.findings,
+            gateways: &self.gateways,
+        };
+        sources.report(id)
+    }
+
+    /// Resolves the plan of a function, or returns `None` if there is no such function.
+    pub(crate) fn plan(&self, id: &FunctionId) -> Option<FunctionPlan> {
+        self.plan_sources().plan(id)
+    }
+
+    /// Returns the smallest change that lets `service` wake a function whose pods join `mesh`, or
+    /// `None` if each would cause a conflict. Assumes that the gateways serve Services.
+    pub(crate) fn wake_remedy(
+        &self,
+        id: &FunctionId,
+        service: &str,
+        mesh: Option<Mesh>,
+    ) -> Option<WakeRemedy> {
+        remedies::wake_remedy(&self.plan_sources(), id, service, mesh)
+    }
+
+    fn plan_sources(&self) -> PlanSources<'_> {
+        PlanSources {
+            workloads: &self.workloads,
+            pods: &self.pods,
+            services: &self.services,
+            autoscalers: &self.autoscalers,
+            budgets: &self.budgets,
+            policies: &self.policies,
+            meshes: &self.meshes,
+            gateways: &self.gateways,
+        }
+    }
+
+    /// Returns the name of a Service with a cluster IP that leads to a function's pods, unless only
+    /// scrapers or the gateway have a reason to use it.
+    pub(crate) fn service_for_clients(&self, id: &FunctionId) -> Option<&str> {
+        remedies::service_for_clients(&self.workloads, id)
+    }
+
+    pub(crate) fn replicas(&self, id: &FunctionId) -> FunctionReplicas<'_> {
+        FunctionReplicas::of(&self.workloads, &self.pods, id)
+    }
+
+    /// Returns the addresses of the eligible `routes`, for a function that has this number of
+    /// `replicas` while it is awake.
+    pub(crate) fn addresses(
+        &mut self,
+        id: &FunctionId,
+        routes: &[ServiceRoute],
+        replicas: u32,
+    ) -> FunctionAddresses {
+        let mut sources = AddressSources {
+            workloads: &self.workloads,
+            pods: &self.pods,
+            services: &mut self.services,
+        };
+        sources.addresses(id, routes, replicas)
+    }
+
+    /// Returns whether a dependency of a function is ready, or `None` if it does not exist.
+    pub(crate) fn dependency_ready(
+        &self,
+        function: &FunctionId,
+        dependency: &Dependency,
+    ) -> Option<bool> {
+        match dependency {
+            Dependency::Workload(name) => {
+                self.workload_ready(&FunctionId::new(&function.namespace, name))
+            }
+            Dependency::Process(_) => None,
+        }
+    }
+
+    /// Returns whether a workload has a ready replica to which its Services route, or `None` if
+    /// there is no workload of this name.
+    fn workload_ready(&self, id: &FunctionId) -> Option<bool> {
+        routable::workload_ready(&self.workloads, &self.pods, &self.services, id)
+    }
+
+    /// Returns why a workload lacks ready replicas at `now`, in Unix seconds.
+    pub(crate) fn start_failure(&self, id: &FunctionId, now: i64) -> Option<StartFailure> {
+        self.failures
+            .start_failure(&self.workloads, &self.pods, id, now)
+    }
+
+    /// Returns the caller with this IP, or `None` if no pod has it or several pods share it.
+    pub(crate) fn caller(&self, ip: IpAddr, gateway: ThisGateway<'_>) -> Option<Caller> {
+        self.caller_sources().caller(ip, gateway)
+    }
+
+    /// Returns the caller with this workload digest.
+    pub(crate) fn identified(
+        &self,
+        workload: NameDigest,
+        gateway: ThisGateway<'_>,
+    ) -> Option<Caller> {
+        self.caller_sources().identified(workload, gateway)
+    }
+
+    fn caller_sources(&self) -> CallerSources<'_> {
+        CallerSources {
+            namespaces: &self.namespaces,
+            workloads: &self.workloads,
+            pods: &self.pods,
+        }
+    }
+
+    /// Returns whether a pod or a Service of a restricted function or of a member has this address.
+    pub(crate) fn leads_to_private_function(&self, ip: IpAddr) -> bool {
+        callers::leads_to_private_function(&self.workloads, &self.pods, &self.services, ip)
+    }
+
+    /// Decides whether a client of the gateway could connect to the function's pods directly.
+    pub(crate) fn check_policies(
+        &self,
+        query: PolicyQuery<'_>,
+        gateway: ThisGateway<'_>,
+    ) -> PolicyVerdict {
+        self.policies.verdict(
+            &self.namespaces,
+            &self.workloads,
+            &self.pods,
+            query,
+            gateway,
+        )
+    }
+
+    /// Returns a problem for each name that a function excludes and no caller has. `known` describes
+    /// the callers in the index.
+    pub(crate) fn unmatched_exclusions(&self, id: &FunctionId, known: &str) -> Vec<Problem> {
+        self.exclusions.unmatched(&self.workloads, id, known)
+    }
+
+    /// Returns the [`Self::unmatched_exclusions`] of a gateway, which watches pods and workloads.
+    pub(crate) fn exclusion_problems(&self, id: &FunctionId) -> Vec<Problem> {
+        self.exclusions.problems(&self.workloads, id)
+    }
+
+    /// Returns the names of the pods that the gateways' workload requests.
+    pub(crate) fn desired_pods(&self, owner: &PodOwner) -> DesiredNodes {
+        gateways::desired_pods(&self.workloads, &self.pods, owner)
+    }
+
+    /// Returns whether the gateways' workload is marked for removal, or is gone already.
+    pub(crate) fn is_uninstalling(&self) -> bool {
+        self.gateways.is_uninstalling(&self.workloads)
+    }
 }
 
 #[cfg(test)]

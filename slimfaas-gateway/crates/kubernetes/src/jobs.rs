@@ -28,7 +28,7 @@ use self::seen::ObservedRun;
 use crate::channel::send_if_changed;
 use crate::first_lists::FirstLists;
 use crate::index::Index;
-use crate::index::members::ServedNamespaces;
+use crate::index::namespaces::ServedNamespaces;
 
 /// The jobs and runs that the watches have reported.
 pub(crate) struct KubeJobs {
@@ -144,7 +144,7 @@ impl KubeJobs {
     /// Publishes the runs of the served namespaces, with what the `index` knows of their pods.
     pub(crate) fn publish_runs(&self, index: &Index, own_namespace: &Arc<str>) {
         let state = self.state.lock();
-        if !state.run_lists.covers(own_namespace) || !index.serves(own_namespace) {
+        if !state.run_lists.covers(own_namespace) || !index.namespaces.serves(own_namespace) {
             return;
         }
 
@@ -152,7 +152,7 @@ impl KubeJobs {
             .runs
             .iter()
             .map(|(uid, run)| (run.id, run.refined(uid, index)))
-            .filter(|(_, run)| index.serves(&run.job.namespace))
+            .filter(|(_, run)| index.namespaces.serves(&run.job.namespace))
             .collect();
         send_if_changed(&self.runs, Some(Arc::new(runs)));
     }

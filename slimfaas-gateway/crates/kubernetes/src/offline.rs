@@ -22,7 +22,7 @@ use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scalin
 use slimfaas_registry::Registry;
 
 use crate::index::Index;
-pub use crate::index::PlanEnvironment;
+pub use crate::index::gateways::PlanEnvironment;
 pub use crate::index::policies::PolicyGateway;
 pub use crate::index::remedies::WakeRemedy;
 use crate::jobs::object::definition;
@@ -106,7 +106,7 @@ impl OfflineIndex {
 
     /// Writes all functions and their plans to the registry, as the gateway's worker does.
     pub fn publish(&self, registry: &Registry) {
-        let ids = self.index.ids();
+        let ids = self.index.workloads.ids();
         let reports = ids.iter().filter_map(|id| self.index.report(id)).collect();
         registry.update(reports, &[]);
 
@@ -120,7 +120,7 @@ impl OfflineIndex {
     /// Returns the configuration problems of each function workload with this name, without the
     /// conflicts of its plan.
     pub fn problems(&self, id: &FunctionId) -> Vec<(&Workload, Vec<Problem>)> {
-        self.index.problems(id)
+        self.index.workloads.problems(id)
     }
 
     /// Returns a problem for each name that a function excludes and no caller has. `known`

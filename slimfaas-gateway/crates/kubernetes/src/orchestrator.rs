@@ -27,7 +27,7 @@ use slimfaas_platform::metrics::Instruments;
 use slimfaas_registry::view::Function;
 use slimfaas_registry::{CallerIndex, IdentityIndex, PolicyQuery, PolicyVerdict};
 
-use crate::index::callers::ThisGateway;
+use crate::index::gateways::ThisGateway;
 use crate::state::KubeOrchestrator;
 
 impl Orchestrator for KubeOrchestrator {
@@ -60,7 +60,7 @@ impl Orchestrator for KubeOrchestrator {
 
         let index = self.index();
         match index.start_failure(workload, clock::utc().timestamp()) {
-            None if was_called => index.undeclared_port_failure(workload),
+            None if was_called => index.replicas(workload).undeclared_port_failure(),
             failure => failure,
         }
     }
@@ -75,7 +75,7 @@ impl Orchestrator for KubeOrchestrator {
 
     fn replicas_manager(&self, function: &FunctionId, replicas: u32) -> Option<Arc<str>> {
         let index = self.index();
-        let workload = index.function_workload(function)?;
+        let workload = index.workloads.function_workload(function)?;
         if workload.replicas_requested != replicas {
             return None;
         }
@@ -170,11 +170,11 @@ impl CallerIndex for KubeOrchestrator {
     }
 
     fn identifies_replicas(&self, function: &FunctionId) -> bool {
-        !self.index().has_host_network_pods(function)
+        !self.index().replicas(function).has_host_network_pods()
     }
 
     fn awaits_addresses(&self, namespace: &Arc<str>) -> bool {
-        self.index().awaits_addresses(namespace)
+        self.index().pods.awaits_addresses(namespace)
     }
 
     fn check_policies(&self, query: PolicyQuery<'_>) -> PolicyVerdict {
@@ -191,6 +191,6 @@ impl IdentityIndex for KubeOrchestrator {
     }
 
     fn node_of(&self, address: IpAddr) -> Option<Arc<str>> {
-        self.index().pod_at(address)?.node.clone()
+        self.index().pods.at(address)?.node.clone()
     }
 }

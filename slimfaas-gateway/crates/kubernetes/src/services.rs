@@ -50,7 +50,7 @@ use self::owner::SliceOwner;
 use self::ports::PortPool;
 use crate::first_lists::FirstLists;
 use crate::index::addresses::FunctionAddresses;
-use crate::index::gateways::ReadyGateways;
+use crate::index::gateways::{ReadyGateways, ready_gateways};
 use crate::state::KubeOrchestrator;
 use crate::write_queue::{FinishedWrite, WriteQueue};
 
@@ -247,7 +247,7 @@ impl SwitchWorker {
         let slices = self
             .functions
             .iter()
-            .filter(|(id, _)| !index.is_foreign(&id.namespace))
+            .filter(|(id, _)| !index.namespaces.is_foreign(&id.namespace))
             .flat_map(|(_, state)| state.slices.values());
 
         let registry = &self.kube.registry;
@@ -299,7 +299,7 @@ impl SwitchWorker {
 
     /// Returns whether a function and its slices are listed, or are known not to exist.
     fn is_known(&self, id: &FunctionId) -> bool {
-        let is_listed = self.kube.index().listing().covers(&id.namespace);
+        let is_listed = self.kube.index().namespaces.listing().covers(&id.namespace);
         if !is_listed || !self.lists.covers(&id.namespace) {
             return false;
         }
@@ -320,12 +320,12 @@ impl SwitchWorker {
 
         let mut index = self.kube.index();
         let gateways = match self.kube.gateway_workload.get() {
-            Some(workload) => index.ready_gateways(workload),
+            Some(workload) => ready_gateways(&index.pods, workload),
             None => ReadyGateways::default(),
         };
-        index.environment.agents = agents;
-        index.environment.is_ipv6 = gateways.is_ipv6;
-        index.environment.is_dual_stack = gateways.is_dual_stack;
+        index.gateways.environment.agents = agents;
+        index.gateways.environment.is_ipv6 = gateways.is_ipv6;
+        index.gateways.environment.is_dual_stack = gateways.is_dual_stack;
 
         if gateways != self.gateways {
             self.gateways = gateways;
@@ -339,8 +339,8 @@ impl SwitchWorker {
         let wakes_on_service = function
             .as_ref()
             .is_some_and(|function| function.spec.wakes_on_service);
-        let is_served = self.kube.index().serves(&id.namespace);
-        let is_named_by_service = is_served && self.kube.index().is_named_by_service(id);
+        let is_served = self.kube.index().namespaces.serves(&id.namespace);
+        let is_named_by_service = is_served && self.kube.index().services.names_function(id);
         let uses_services = wakes_on_service || is_named_by_service;
         if !uses_services && !self.functions.contains_key(id) {
             self.kube.switches.reply_to_stop(id, Ok(()));
@@ -349,7 +349,7 @@ impl SwitchWorker {
 
         let mut state = self.functions.remove(id).unwrap_or_default();
         // Each pass finds out anew whether ports are missing.
-        self.kube.index().clear_port_shortage(id);
+        self.kube.index().gateways.clear_port_shortage(id);
         let plan = self.kube.index().plan(id);
         match (function, plan) {
             (Some(function), Some(plan)) => self.reconcile_existing(&function, plan, &mut state),
@@ -469,7 +469,7 @@ impl SwitchWorker {
         }
 
         let mut index = self.kube.index();
-        index.note_port_shortage(id);
+        index.gateways.note_port_shortage(id);
         index.plan(id)
     }
 
@@ -501,7 +501,11 @@ impl SwitchWorker {
         let input = SwitchInput {
             now: since_start(now),
             has_replicas: function.replicas_requested > 0,
-            has_ready_pod: self.kube.index().has_service_endpoint(&function.id),
+            has_ready_pod: self
+                .kube
+                .index()
+                .replicas(&function.id)
+                .has_service_endpoint(),
             holds_callers: function.hold == RequestHold::NonMembers,
             stop: stop_id,
             used_at: since_start(last_use(function, now)),
@@ -562,7 +566,11 @@ impl SwitchWorker {
 
     fn own_nodes<'a>(&'a self, function: &'a Function) -> OwnNodes<'a> {
         OwnNodes {
-            names: self.kube.index().nodes_of_ready_pods(&function.id),
+            names: self
+                .kube
+                .index()
+                .replicas(&function.id)
+                .nodes_of_ready_pods(),
             pods: &function.pods,
             traffic: &function.live.direct,
             agents: &self.kube.registry.agents,

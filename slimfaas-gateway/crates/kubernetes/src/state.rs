@@ -33,7 +33,8 @@ use crate::events::{EventQueue, EventSender};
 use crate::gateways::own_pod;
 use crate::gateways::own_pod::OwnPod;
 use crate::gateways::peer_key::SharedKey;
-use crate::index::{Index, PlanEnvironment};
+use crate::index::Index;
+use crate::index::gateways::PlanEnvironment;
 use crate::jobs::KubeJobs;
 
 /// The Lease's name where the gateway is not run by a workload.
@@ -254,6 +255,7 @@ impl KubeOrchestrator {
     /// Returns the subject of Events about a function.
     pub(crate) fn reference_to(&self, function: &FunctionId) -> Option<ObjectReference> {
         self.index()
+            .workloads
             .function_workload(function)
             .map(Workload::reference)
     }

@@ -38,8 +38,8 @@ use crate::freezing::thaw_monitor::ThawMonitor;
 use crate::gateways::lease;
 use crate::gateways::lease::LeaseCandidate;
 use crate::gateways::store_record::StoreLease;
-use crate::index::Affected;
 use crate::index::policies::PolicyGateway;
+use crate::index::{Affected, gateways};
 use crate::readiness::{ProbeResult, RunningProbes};
 use crate::state::{KubeOptions, KubeOrchestrator};
 use crate::{services, sleep};
@@ -187,7 +187,7 @@ impl KubeOrchestrator {
     /// permission to list them.
     async fn watch_start_events(self: Arc<Self>, mut end: drain::Watch) {
         let kube = Arc::clone(&self);
-        let is_wanted = move |namespace: &str| !kube.index().is_foreign(namespace);
+        let is_wanted = move |namespace: &str| !kube.index().namespaces.is_foreign(namespace);
         let scopes = self.namespaces.scopes();
         let watches = scopes
             .iter()
@@ -206,10 +206,12 @@ impl KubeOrchestrator {
     fn apply_start_event(&self, change: StartEventChange) {
         match change {
             StartEventChange::Applied(event) => {
-                self.index().events.put(event);
+                self.index().failures.events.put(event);
                 self.jobs.pod_changed();
             }
-            StartEventChange::Notice(WatchNotice::Gone(uid)) => self.index().events.remove(&uid),
+            StartEventChange::Notice(WatchNotice::Gone(uid)) => {
+                self.index().failures.events.remove(&uid)
+            }
             StartEventChange::Notice(WatchNotice::Failed(error)) => {
                 self.report_watch_failure("events", &error);
             }
@@ -281,7 +283,7 @@ impl KubeWorker {
     /// Returns the time at which there is something to publish, even without a change.
     fn next_deadline(&self) -> Option<Instant> {
         if self.is_publishing() {
-            self.kube.index().next_deadline()
+            self.kube.index().pods.next_deadline()
         } else {
             self.start_time()
         }
@@ -322,7 +324,7 @@ impl KubeWorker {
 
         // A pod's containers never change. Without functions and peers, the gateway forwards nothing.
         if !self.is_publishing() {
-            self.own_sidecar = self.kube.index().own_sidecar(self.kube.this_gateway());
+            self.own_sidecar = self.kube.this_gateway().sidecar(&self.kube.index().pods);
             if self.own_sidecar.is_some() {
                 return;
             }
@@ -388,14 +390,14 @@ impl KubeWorker {
 
         let mut index = self.kube.index();
         let listing = self.lists.listing();
-        log_unlisted_namespaces(index.listing(), &listing);
+        log_unlisted_namespaces(index.namespaces.listing(), &listing);
         let affected = index.set_served(selected.clone(), listing);
         self.unpublished.functions.extend(affected);
 
         if let Some(ports) = options.service_ports.clone() {
             let gateway = PolicyGateway {
                 namespace: options.namespace.clone(),
-                labels: index.labels_of_pod(&options.namespace, &options.pod_name),
+                labels: index.pods.labels_of(&options.namespace, &options.pod_name),
                 ports,
                 served: selected.iter().map(ToString::to_string).collect(),
             };
@@ -468,7 +470,7 @@ impl KubeWorker {
         }
 
         if error.code() == Some(FORBIDDEN) {
-            self.kube.index().note_unreadable_namespace(&namespace);
+            self.kube.index().namespaces.note_unreadable(&namespace);
             self.stop_awaiting(&WatchScope::Namespace(namespace), WatchedKind::Namespace);
         }
     }
@@ -680,7 +682,7 @@ impl KubeWorker {
                 Some(report) => reports.push(report),
                 None => removed.push(id.clone()),
             }
-            if let Some(phase) = index.phase_reached(id) {
+            if let Some(phase) = index.replicas(id).phase_reached() {
                 reached.push((id, phase));
             }
         }
@@ -699,8 +701,8 @@ impl KubeWorker {
         self.resizer.track_pods(&index, id);
         self.thaws.track(&index, id);
         let plan = index.plan(id);
-        let resources = index.resources(id);
-        let probe_targets = index.probe_targets(id);
+        let resources = index.replicas(id).resources();
+        let probe_targets = index.replicas(id).probe_targets();
         drop(index);
 
         if let Some(plan) = plan {
@@ -711,7 +713,7 @@ impl KubeWorker {
     }
 
     fn leadership_changed(&mut self) {
-        let ids = self.kube.index().ids();
+        let ids = self.kube.index().workloads.ids();
         self.kube.switches.changed(ids.iter().cloned());
 
         if self.kube.is_leader() {
@@ -732,8 +734,11 @@ impl KubeWorker {
 
         let index = self.kube.index();
         function_problems.extend(index.exclusion_problems(id));
-        let function_uid = index.function_workload(id).map(|workload| &workload.uid);
-        for (workload, mut problems) in index.problems(id) {
+        let function_uid = index
+            .workloads
+            .function_workload(id)
+            .map(|workload| &workload.uid);
+        for (workload, mut problems) in index.workloads.problems(id) {
             if Some(&workload.uid) == function_uid {
                 problems.extend_from_slice(&function_problems);
             }
@@ -771,7 +776,9 @@ impl KubeWorker {
         }
 
         let mut index = kube.index();
-        let owner = index.owner_of_pod(&kube.options.namespace, &kube.options.pod_name);
+        let owner = index
+            .pods
+            .controller_of(&kube.options.namespace, &kube.options.pod_name);
         if let Some(owner) = owner.cloned() {
             kube.gateway_workload.get_or_init(|| owner.clone());
             self.unpublished.add(index.set_gateway_workload(owner));
@@ -795,7 +802,7 @@ impl KubeWorker {
             return;
         };
 
-        let peers = index.peers(workload, &options.pod_name, options.peer_port);
+        let peers = gateways::peers(&index.pods, workload, &options.pod_name, options.peer_port);
         send_if_changed(&kube.is_only_gateway, peers.is_empty());
         send_if_changed(&kube.peers, peers.into());
     }

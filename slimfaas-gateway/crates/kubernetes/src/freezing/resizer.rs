@@ -28,7 +28,7 @@ use slimfaas_registry::view::Function;
 
 use self::decide::{PodAction, ResizeInput, ResizedPod, WriteKind};
 use crate::index::Index;
-use crate::index::tracked::{Replacement, ResizeState};
+use crate::index::tracked_pod::{Replacement, ResizeState};
 use crate::state::KubeOrchestrator;
 use crate::write_queue::{FinishedWrite, WriteQueue};
 
@@ -71,7 +71,7 @@ impl Resizer {
     pub(crate) fn track_pods(&mut self, index: &Index, id: &FunctionId) {
         let mut former = self.functions.remove(id).unwrap_or_default();
 
-        for (pod, _) in index.resizable(id) {
+        for (pod, _) in index.replicas(id).resizable() {
             let state = former.remove(&pod.uid).unwrap_or_default();
             let pods = self.functions.entry(id.clone()).or_default();
             pods.insert(Uid::clone(&pod.uid), state);
@@ -93,7 +93,7 @@ impl Resizer {
         for function in functions {
             let mut index = kube.index();
             for (uid, state) in self.reconcile(&index, function, now) {
-                let has_changed = index.set_resize_state(&uid, state);
+                let has_changed = index.pods.set_resize_state(&uid, state);
                 if has_changed {
                     changed.insert(function.id.clone());
                 }
@@ -114,7 +114,7 @@ impl Resizer {
         // One pod drains at a time, since there is one extra replica.
         let mut has_draining_pod = false;
 
-        for (pod, requests) in index.resizable(&function.id) {
+        for (pod, requests) in index.replicas(&function.id).resizable() {
             let input = ResizeInput {
                 requests,
                 freezer_report: live.freezing.of_pod(&pod.name, now),

@@ -23,7 +23,7 @@ impl ThawMonitor {
 
     /// Starts or ends the monitoring of a function that has changed.
     pub(crate) fn track(&mut self, index: &Index, id: &FunctionId) {
-        if index.has_freezable_pods(id) {
+        if index.replicas(id).has_freezable_pods() {
             self.functions.insert(id.clone());
         } else {
             self.functions.remove(id);

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use slimfaas_kube_objects::kinds::KindInfo;
-use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::services::wake_service::{POD_NAME_LABEL, WakeService};
@@ -15,8 +14,10 @@ use slimfaas_model::plan::{POD_NAMES_MAX, RoutePath, ServiceRoute, TargetPort, W
 use slimfaas_model::service::ServiceTarget;
 use slimfaas_model::spec::Pause;
 
-use super::Index;
-use super::tracked::TrackedPod;
+use super::pods::PodIndex;
+use super::services::ServiceIndex;
+use super::tracked_pod::TrackedPod;
+use super::workloads::WorkloadIndex;
 
 /// The addresses of one function.
 #[derive(Debug, Default)]
@@ -57,10 +58,18 @@ impl Frontend {
     }
 }
 
-impl Index {
+/// The parts of the index on which addresses depend.
+pub(super) struct AddressSources<'a> {
+    pub(super) workloads: &'a WorkloadIndex,
+    pub(super) pods: &'a PodIndex,
+    /// Mutable for its cache of selected workloads.
+    pub(super) services: &'a mut ServiceIndex,
+}
+
+impl AddressSources<'_> {
     /// Returns the addresses of the eligible `routes`, for a function that has this number of
     /// `replicas` while it is awake.
-    pub(crate) fn addresses(
+    pub(super) fn addresses(
         &mut self,
         id: &FunctionId,
         routes: &[ServiceRoute],
@@ -74,8 +83,9 @@ impl Index {
             else {
                 continue;
             };
-            self.find_selected_workloads(service);
-            let Some(workload) = self.function_workload(id) else {
+            self.services
+                .find_selected_workloads(self.workloads, service);
+            let Some(workload) = self.workloads.function_workload(id) else {
                 continue;
             };
 
@@ -104,41 +114,16 @@ impl Index {
         addresses
     }
 
-    /// Returns whether a Service names a function, which may no longer exist.
-    pub(crate) fn is_named_by_service(&self, id: &FunctionId) -> bool {
-        self.services_by_function.get(id).next().is_some()
-    }
-
     /// Returns the Services that select or name a function.
     fn services_by_name(&self, id: &FunctionId) -> BTreeMap<String, Arc<ServiceFacts>> {
-        let parsed = self
-            .function(id)
-            .and_then(|tracked| tracked.parsed.as_ref());
+        let parsed = self.workloads.parsed_function(id);
         let selecting = parsed.into_iter().flat_map(|parsed| &parsed.services);
-        let naming = self
-            .services_by_function
-            .get(id)
-            .filter_map(|uid| self.services.get(uid));
+        let naming = self.services.naming(id);
 
         selecting
             .chain(naming)
             .map(|service| (service.traits.name.clone(), Arc::clone(service)))
             .collect()
-    }
-
-    /// Fills `selected_workloads` for a Service. A new entry costs a scan of its namespace.
-    fn find_selected_workloads(&mut self, service: &ServiceFacts) {
-        if self.selected_workloads.contains_key(&service.uid) {
-            return;
-        }
-
-        let selected = self
-            .workloads_in(&service.namespace)
-            .filter(|tracked| tracked.workload.is_selected_by(service))
-            .map(|tracked| Uid::clone(&tracked.workload.uid))
-            .collect();
-        self.selected_workloads
-            .insert(Uid::clone(&service.uid), selected);
     }
 
     fn frontend(
@@ -195,19 +180,13 @@ impl Index {
     }
 
     fn has_other_backend(&self, own: &Workload, service: &ServiceFacts) -> bool {
-        let selected = self
-            .selected_workloads
-            .get(&service.uid)
-            .into_iter()
-            .flatten();
+        let selected = self.services.selected_workloads(&service.uid);
         let mut others = selected
             .filter(|uid| **uid != own.uid)
             .filter_map(|uid| self.workloads.get(uid));
 
         // No connection wakes a paused function, so any other workload counts, even a sleeping one.
-        let parsed = self
-            .function(&own.id)
-            .and_then(|tracked| tracked.parsed.as_ref());
+        let parsed = self.workloads.parsed_function(&own.id);
         if parsed.is_some_and(|parsed| parsed.spec.pause == Some(Pause::Stopped)) {
             return others.next().is_some();
         }
@@ -219,7 +198,8 @@ impl Index {
     /// Returns the pods that have an address, and are not about to terminate.
     fn active_pods(&self, workload: &Workload) -> impl Iterator<Item = &TrackedPod> {
         let has_replicas = workload.replicas_requested > 0;
-        self.pods_of(workload)
+        self.pods
+            .of_workload(workload)
             .filter(move |pod| has_replicas && pod.facts.can_serve())
     }
 }

@@ -8,13 +8,14 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::visibility::ALL_WORKLOADS;
 
-use super::Index;
-use super::tracked::{MultiMap, TrackedWorkload};
+use super::multi_map::MultiMap;
+use super::workloads::{TrackedWorkload, WorkloadIndex};
 
 /// Maximum number of names that are reported for one function.
 const UNMATCHED_MAX: usize = 8;
 
 /// The names of callers, and the functions that exclude them.
+#[derive(Default)]
 pub(crate) struct Exclusions {
     /// The workloads and pods that call under each name.
     callers: MultiMap<FunctionId, Uid>,
@@ -27,15 +28,6 @@ pub(crate) struct Exclusions {
 }
 
 impl Exclusions {
-    pub(super) fn new() -> Self {
-        Self {
-            callers: MultiMap::new(),
-            jobs: BTreeSet::new(),
-            excluders: MultiMap::new(),
-            outdated: BTreeSet::new(),
-        }
-    }
-
     /// Records that the object `uid` calls under `name`.
     pub(crate) fn add_caller(&mut self, name: FunctionId, uid: &Uid) {
         self.note_if_unknown(&name);
@@ -82,6 +74,40 @@ impl Exclusions {
         self.remove_caller(&tracked.workload.id, uid);
     }
 
+    /// Returns a problem for each name that a function excludes and no caller has. `known` describes
+    /// the callers in the index.
+    pub(super) fn unmatched(
+        &self,
+        workloads: &WorkloadIndex,
+        id: &FunctionId,
+        known: &str,
+    ) -> Vec<Problem> {
+        workloads
+            .function(id)
+            .into_iter()
+            .flat_map(excluded_by)
+            .filter(|excluded| !self.is_known(excluded))
+            .take(UNMATCHED_MAX)
+            .map(|excluded| annotations::unmatched_exclusion(&excluded.name, known))
+            .collect()
+    }
+
+    /// Returns the [`Self::unmatched`] exclusions of a gateway, which watches pods and workloads.
+    pub(super) fn problems(&self, workloads: &WorkloadIndex, id: &FunctionId) -> Vec<Problem> {
+        let known = "a function, a SlimFaas job, or a workload that has pods in this namespace now";
+        self.unmatched(workloads, id, known)
+    }
+
+    /// Returns the functions whose unmatched exclusions may have changed since the last call.
+    pub(super) fn take_changes(&mut self, workloads: &WorkloadIndex) -> Vec<FunctionId> {
+        let outdated = std::mem::take(&mut self.outdated);
+        outdated
+            .iter()
+            .filter_map(|uid| workloads.get(uid))
+            .map(|tracked| tracked.workload.id.clone())
+            .collect()
+    }
+
     fn is_known(&self, name: &FunctionId) -> bool {
         self.callers.get(name).next().is_some() || self.jobs.contains(name)
     }
@@ -99,34 +125,4 @@ fn excluded_by(tracked: &TrackedWorkload) -> impl Iterator<Item = FunctionId> {
         .flat_map(|parsed| &parsed.spec.excluded_callers)
         .filter(|name| *name != ALL_WORKLOADS)
         .map(|name| FunctionId::new(&tracked.workload.id.namespace, name))
-}
-
-impl Index {
-    /// Returns a problem for each name that a function excludes and no caller has. `known` describes
-    /// the callers in the index.
-    pub(crate) fn unmatched_exclusions(&self, id: &FunctionId, known: &str) -> Vec<Problem> {
-        self.function(id)
-            .into_iter()
-            .flat_map(excluded_by)
-            .filter(|excluded| !self.exclusions.is_known(excluded))
-            .take(UNMATCHED_MAX)
-            .map(|excluded| annotations::unmatched_exclusion(&excluded.name, known))
-            .collect()
-    }
-
-    /// Returns the [`Self::unmatched_exclusions`] of a gateway, which watches pods and workloads.
-    pub(crate) fn exclusion_problems(&self, id: &FunctionId) -> Vec<Problem> {
-        let known = "a function, a SlimFaas job, or a workload that has pods in this namespace now";
-        self.unmatched_exclusions(id, known)
-    }
-
-    /// Returns the functions whose unmatched exclusions may have changed since the last call.
-    pub(crate) fn take_exclusion_changes(&mut self) -> Vec<FunctionId> {
-        let outdated = std::mem::take(&mut self.exclusions.outdated);
-        outdated
-            .iter()
-            .filter_map(|uid| self.workloads.get(uid))
-            .map(|tracked| tracked.workload.id.clone())
-            .collect()
-    }
 }

@@ -1,13 +1,17 @@
 //! Combines the failures of a workload, its pods and their Events into one explanation.
 
+use std::collections::BTreeMap;
+
+use slimfaas_kube_objects::failure::StartEvents;
 use slimfaas_kube_objects::object::{PodOwner, Uid};
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::FunctionId;
 
-use super::Index;
-use super::tracked::{Eviction, PortUse, TrackedPod, TrackedWorkload};
+use super::pods::PodIndex;
+use super::tracked_pod::{PortUse, TrackedPod};
+use super::workloads::{TrackedWorkload, WorkloadIndex};
 
 /// Time for which an eviction explains a missing replica, in seconds. Evicted pods may remain for
 /// days.
@@ -16,18 +20,41 @@ const EVICTION_SECONDS: i64 = 60;
 /// Number of pods rejected in a row from which their replacements are expected to be rejected too.
 const REJECTIONS_BROKEN: u32 = 3;
 
-impl Index {
+/// The latest pod of a workload that a kubelet evicted or rejected. StatefulSets delete such pods
+/// at once.
+struct Eviction {
+    failure: StartFailure,
+    /// Time of the eviction, in Unix seconds.
+    at: i64,
+    /// Number of evictions in close succession.
+    count: u32,
+}
+
+/// The evidence of failed starts that the status of workloads and pods does not keep.
+#[derive(Default)]
+pub(crate) struct FailureHistory {
+    pub(crate) events: StartEvents,
+    /// The latest eviction by workload.
+    evictions: BTreeMap<Uid, Eviction>,
+}
+
+impl FailureHistory {
     /// Remembers the eviction of a pod, if this update is the first to show it.
-    pub(super) fn note_eviction(&mut self, pod: &PodFacts) {
+    pub(super) fn note_eviction(
+        &mut self,
+        workloads: &WorkloadIndex,
+        pods: &PodIndex,
+        pod: &PodFacts,
+    ) {
         let (Some(evicted_at), Some(failure)) = (pod.evicted_at, &pod.failure) else {
             return;
         };
-        let stored_pod = self.pods.get(&pod.uid);
-        let is_already_noted = stored_pod.is_some_and(|stored| stored.facts.evicted_at.is_some());
+        let stored_pod = pods.get(&pod.uid);
+        let is_already_noted = stored_pod.is_some_and(|stored| stored.evicted_at.is_some());
         if is_already_noted {
             return;
         }
-        let Some(TrackedWorkload { workload, .. }) = self.workload_of(&pod.owner) else {
+        let Some(TrackedWorkload { workload, .. }) = workloads.of_owner(&pod.owner) else {
             return;
         };
 
@@ -46,29 +73,32 @@ impl Index {
         self.evictions.insert(Uid::clone(&workload.uid), eviction);
     }
 
+    pub(super) fn remove_workload(&mut self, uid: &Uid) {
+        self.evictions.remove(uid);
+    }
+
     fn recent_eviction(&self, workload: &Workload, now: i64) -> Option<&Eviction> {
         self.evictions
             .get(&workload.uid)
             .filter(|last| last.at > now - EVICTION_SECONDS)
     }
 
-    /// Returns why calls cannot reach a function that declares no port. Until one is called, it
-    /// passes for a worker, and [`Self::start_failure`] finds no fault.
-    pub(crate) fn undeclared_port_failure(&self, id: &FunctionId) -> Option<StartFailure> {
-        self.pods_of_function(id)
-            .find(|pod| pod.port_use == PortUse::Optional && pod.has_started() && !pod.is_ready())
-            .map(closed_port)
-    }
-
     /// Returns why a workload lacks ready replicas at `now`, in Unix seconds.
-    pub(crate) fn start_failure(&self, id: &FunctionId, now: i64) -> Option<StartFailure> {
-        let tracked = self
+    pub(super) fn start_failure(
+        &self,
+        workloads: &WorkloadIndex,
+        pods: &PodIndex,
+        id: &FunctionId,
+        now: i64,
+    ) -> Option<StartFailure> {
+        let tracked = workloads
             .function(id)
-            .or_else(|| self.workloads_named(id).next())?;
+            .or_else(|| workloads.named(id).next())?;
         let workload = &tracked.workload;
 
-        let (ready, unready): (Vec<_>, Vec<_>) =
-            self.pods_of(workload).partition(|pod| serves(tracked, pod));
+        let (ready, unready): (Vec<_>, Vec<_>) = pods
+            .of_workload(workload)
+            .partition(|pod| serves(tracked, pod));
         let pod_failure = self.worst_failure(&unready);
         if ready.len() >= workload.replicas_requested as usize {
             return pod_failure;
@@ -123,8 +153,13 @@ impl Index {
 
     /// Returns why the Job with this UID has no running pod: the failure of its current attempt,
     /// else of an ended one.
-    pub(crate) fn job_failure(&self, uid: &str, job: &PodOwner) -> Option<StartFailure> {
-        let (ended, current): (Vec<_>, Vec<_>) = self
+    pub(crate) fn job_failure(
+        &self,
+        pods: &PodIndex,
+        uid: &str,
+        job: &PodOwner,
+    ) -> Option<StartFailure> {
+        let (ended, current): (Vec<_>, Vec<_>) = pods
             .owned_by(job)
             .partition(|pod| pod.stage == Stage::Ended);
 
@@ -140,7 +175,7 @@ impl Index {
     }
 
     /// Returns why a pod is not ready, or `None` if neither its status nor its latest Event says.
-    pub(crate) fn pod_failure(&self, pod: &PodFacts) -> Option<StartFailure> {
+    fn pod_failure(&self, pod: &PodFacts) -> Option<StartFailure> {
         let Some(event) = self.events.about(&pod.uid) else {
             return pod.failure.clone();
         };
@@ -195,7 +230,7 @@ fn explain_eviction(eviction: &Eviction, unready: &[&TrackedPod]) -> StartFailur
 
 /// Explains a pod that is ready for Kubernetes but not for the gateway, as is any slow pod without
 /// a readiness probe.
-fn closed_port(pod: &TrackedPod) -> StartFailure {
+pub(super) fn closed_port(pod: &TrackedPod) -> StartFailure {
     let port = pod.port;
     let message =
         format!("the pod is Ready, but port {port} accepts no connections; check SlimFaas/Port");

@@ -1,14 +1,162 @@
-//! Finds the pods of the workload that runs the gateways.
+//! Holds what the gateways can do for functions, and finds the pods that run them.
 
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use slimfaas_kube_objects::object::{BARE_POD, PodOwner};
-use slimfaas_kube_objects::pod::Stage;
+use slimfaas_config::url_template::{PodUrls, UrlError, UrlTemplates, UrlValues};
+use slimfaas_kube_objects::object::PodOwner;
+use slimfaas_kube_objects::pod::{PodFacts, Stage};
+use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::services::slice::{PodReference, SliceEndpoint};
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::peer::{DesiredNodes, NOWHERE, Peer};
+use slimfaas_model::plan::{
+    AgentSupport, GatewayTraits, Mesh, PodPorts, PortChoice, ServiceSupport,
+};
 
-use super::Index;
+use super::pods::PodIndex;
+use super::workloads::{ParsedFunction, WorkloadIndex};
+
+/// The inputs that the plans of all functions have in common.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PlanEnvironment {
+    /// The features that the node agents support.
+    pub agents: AgentSupport,
+    /// Whether Services may lead to the gateways.
+    pub services: ServiceSupport,
+    /// The primary addresses of the gateways are IPv6.
+    pub is_ipv6: bool,
+    /// The gateways have addresses of both families.
+    pub is_dual_stack: bool,
+    /// Percentage of their requests that frozen pods may release.
+    pub release_percent: u8,
+}
+
+/// The options and the state of the gateways, as far as functions depend on them.
+pub(crate) struct GatewayFacts {
+    templates: UrlTemplates,
+    pub(crate) environment: PlanEnvironment,
+    /// The workload that runs the gateways, which nothing could wake.
+    workload: Option<PodOwner>,
+    /// Functions for whose Services the leader has no port left.
+    without_gateway_port: BTreeSet<FunctionId>,
+}
+
+impl GatewayFacts {
+    pub(super) fn new(templates: UrlTemplates, environment: PlanEnvironment) -> Self {
+        Self {
+            templates,
+            environment,
+            workload: None,
+            without_gateway_port: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn set_workload(&mut self, owner: PodOwner) {
+        self.workload = Some(owner);
+    }
+
+    pub(super) fn workload(&self) -> Option<&PodOwner> {
+        self.workload.as_ref()
+    }
+
+    /// Records that the leader has no port for a function's Services.
+    pub(crate) fn note_port_shortage(&mut self, id: &FunctionId) {
+        self.without_gateway_port.insert(id.clone());
+    }
+
+    /// Ends a function's port shortage.
+    pub(crate) fn clear_port_shortage(&mut self, id: &FunctionId) {
+        self.without_gateway_port.remove(id);
+    }
+
+    pub(super) fn traits_for(&self, id: &FunctionId, parsed: &ParsedFunction) -> GatewayTraits {
+        let services = if self.without_gateway_port.contains(id) {
+            ServiceSupport::NoFreePort
+        } else {
+            self.environment.services
+        };
+
+        GatewayTraits {
+            fixed_pod_port: self.templates.fixed_pod_port(),
+            calls_through_service: parsed.is_called_through_service,
+            services,
+            is_ipv6: self.environment.is_ipv6,
+            is_dual_stack: self.environment.is_dual_stack,
+            release_percent: self.environment.release_percent,
+        }
+    }
+
+    pub(super) fn choose_port(
+        &self,
+        function: &str,
+        ports: &PodPorts,
+        services: &[Arc<ServiceFacts>],
+    ) -> PortChoice {
+        let services = services.iter().map(|facts| &facts.traits);
+        ports.choose(function, services, self.templates.fixed_pod_port())
+    }
+
+    pub(super) fn pod_urls(
+        &self,
+        id: &FunctionId,
+        pod: &str,
+        ip: IpAddr,
+        port: u16,
+        ports: &PodPorts,
+    ) -> Result<PodUrls, UrlError> {
+        self.templates.pod_urls(&UrlValues {
+            function_name: &id.name,
+            namespace: &id.namespace,
+            // SlimFaas (.NET) documents a Service with the function's name.
+            service_name: Some(&id.name),
+            pod_name: Some(pod),
+            pod_ip: Some(ip),
+            pod_port: Some(port),
+            pod_ports: &ports.declared(),
+        })
+    }
+
+    /// Returns whether the gateways' workload is marked for removal, or is gone already.
+    pub(super) fn is_uninstalling(&self, workloads: &WorkloadIndex) -> bool {
+        let Some(owner) = &self.workload else {
+            return false;
+        };
+        match workloads.of_owner(owner) {
+            Some(tracked) => tracked.workload.is_uninstalling,
+            None => owner.workload_kind().is_some(),
+        }
+    }
+}
+
+/// The pod of this gateway, and the workload that runs it with its peers.
+#[derive(Clone, Copy)]
+pub(crate) struct ThisGateway<'a> {
+    pub(crate) namespace: &'a str,
+    pub(crate) pod_name: &'a str,
+    /// `None` if the pod has no controller.
+    pub(crate) workload: Option<&'a PodOwner>,
+}
+
+impl ThisGateway<'_> {
+    /// Returns whether this gateway or one of its peers runs in `pod`.
+    pub(super) fn runs_in(self, pod: &PodFacts) -> bool {
+        self.is_own_pod(pod) || self.workload == Some(&pod.owner)
+    }
+
+    /// Returns the mesh whose sidecar runs in the pod of this gateway itself. Scans all pods.
+    pub(crate) fn sidecar(self, pods: &PodIndex) -> Option<Mesh> {
+        pods.iter()
+            .filter(|pod| self.is_own_pod(pod))
+            .filter_map(|pod| pod.mesh)
+            .find(|mesh| mesh.is_sidecar())
+    }
+
+    fn is_own_pod(self, pod: &PodFacts) -> bool {
+        &*pod.namespace == self.namespace && &*pod.name == self.pod_name
+    }
+}
 
 /// The gateways to which Services can send connections.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -20,78 +168,78 @@ pub(crate) struct ReadyGateways {
     pub(crate) is_dual_stack: bool,
 }
 
-impl Index {
-    /// Returns the controller of a pod, or `None` if the pod does not exist or has no controller.
-    pub(crate) fn owner_of_pod(&self, namespace: &str, name: &str) -> Option<&PodOwner> {
-        let mut pods = self.pods.values().map(|pod| &pod.facts);
-        let pod = pods.find(|pod| &*pod.namespace == namespace && &*pod.name == name)?;
-        Some(&pod.owner).filter(|owner| &*owner.kind != BARE_POD)
-    }
-
-    pub(crate) fn ready_gateways(&self, workload: &PodOwner) -> ReadyGateways {
-        let ready = self.owned_by(workload).filter(|pod| pod.is_routable());
-        let mut endpoints = Vec::new();
-        for pod in ready {
-            endpoints.extend(pod.addresses().map(|address| SliceEndpoint {
-                address,
-                node: pod.node.clone(),
-                hostname: None,
-                target: Some(PodReference {
-                    namespace: Arc::clone(&pod.namespace),
-                    name: Arc::clone(&pod.name),
-                }),
-            }));
-        }
-        endpoints.sort();
-
-        let mut addresses = self.owned_by(workload).filter_map(|pod| pod.ip);
-        let is_ipv6 = addresses.any(|ip| ip.is_ipv6());
-        let is_dual_stack = self
-            .owned_by(workload)
-            .any(|pod| pod.secondary_ip.is_some());
-        ReadyGateways {
-            endpoints,
-            is_ipv6,
-            is_dual_stack,
-        }
-    }
-
-    /// Returns the gateways other than `this_pod`, ordered by name. Terminating ones are included,
-    /// since they still work on requests.
-    pub(crate) fn peers(&self, workload: &PodOwner, this_pod: &str, peer_port: u16) -> Vec<Peer> {
-        let mut peers = Vec::new();
-        for pod in self.owned_by(workload) {
-            if *pod.name == *this_pod || pod.stage == Stage::Ended {
-                continue;
-            }
-
-            let address = match (pod.ip, &pod.stage) {
-                (Some(ip), Stage::Running | Stage::Terminating) => SocketAddr::new(ip, peer_port),
-                _ => NOWHERE,
-            };
-            peers.push(Peer {
+pub(crate) fn ready_gateways(pods: &PodIndex, workload: &PodOwner) -> ReadyGateways {
+    let ready = pods.owned_by(workload).filter(|pod| pod.is_routable());
+    let mut endpoints = Vec::new();
+    for pod in ready {
+        endpoints.extend(pod.addresses().map(|address| SliceEndpoint {
+            address,
+            node: pod.node.clone(),
+            hostname: None,
+            target: Some(PodReference {
+                namespace: Arc::clone(&pod.namespace),
                 name: Arc::clone(&pod.name),
-                address,
-                ready: pod.is_routable(),
-            });
+            }),
+        }));
+    }
+    endpoints.sort();
+
+    let mut addresses = pods.owned_by(workload).filter_map(|pod| pod.ip);
+    let is_ipv6 = addresses.any(|ip| ip.is_ipv6());
+    let is_dual_stack = pods
+        .owned_by(workload)
+        .any(|pod| pod.secondary_ip.is_some());
+    ReadyGateways {
+        endpoints,
+        is_ipv6,
+        is_dual_stack,
+    }
+}
+
+/// Returns the gateways other than `this_pod`, ordered by name. Terminating ones are included,
+/// since they still work on requests.
+pub(crate) fn peers(
+    pods: &PodIndex,
+    workload: &PodOwner,
+    this_pod: &str,
+    peer_port: u16,
+) -> Vec<Peer> {
+    let mut peers = Vec::new();
+    for pod in pods.owned_by(workload) {
+        if *pod.name == *this_pod || pod.stage == Stage::Ended {
+            continue;
         }
 
-        peers.sort_by(|a, b| a.name.cmp(&b.name));
-        peers
+        let address = match (pod.ip, &pod.stage) {
+            (Some(ip), Stage::Running | Stage::Terminating) => SocketAddr::new(ip, peer_port),
+            _ => NOWHERE,
+        };
+        peers.push(Peer {
+            name: Arc::clone(&pod.name),
+            address,
+            ready: pod.is_routable(),
+        });
     }
 
-    /// Returns the names of the pods that `owner` requests. They are unknown while it is scaled to
-    /// zero or being deleted, since all pods may come back.
-    pub(crate) fn desired_pods(&self, owner: &PodOwner) -> DesiredNodes {
-        if owner.has_stable_pods() {
-            let tracked = self.workload_of(owner).into_iter();
-            return DesiredNodes::named(tracked.flat_map(|tracked| tracked.workload.pod_names()));
-        }
+    peers.sort_by(|a, b| a.name.cmp(&b.name));
+    peers
+}
 
-        // Pods of other controllers never come back under their names.
-        let staying = self
-            .owned_by(owner)
-            .filter(|pod| !matches!(pod.stage, Stage::Terminating | Stage::Ended));
-        DesiredNodes::named(staying.map(|pod| Arc::clone(&pod.name)))
+/// Returns the names of the pods that `owner` requests. They are unknown while it is scaled to
+/// zero or being deleted, since all pods may come back.
+pub(super) fn desired_pods(
+    workloads: &WorkloadIndex,
+    pods: &PodIndex,
+    owner: &PodOwner,
+) -> DesiredNodes {
+    if owner.has_stable_pods() {
+        let tracked = workloads.of_owner(owner).into_iter();
+        return DesiredNodes::named(tracked.flat_map(|tracked| tracked.workload.pod_names()));
     }
+
+    // Pods of other controllers never come back under their names.
+    let staying = pods
+        .owned_by(owner)
+        .filter(|pod| !matches!(pod.stage, Stage::Terminating | Stage::Ended));
+    DesiredNodes::named(staying.map(|pod| Arc::clone(&pod.name)))
 }

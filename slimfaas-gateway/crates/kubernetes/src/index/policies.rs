@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 
 use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_ebpf::identity::namespace_digest;
@@ -23,9 +22,10 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::PolicyConflict;
 use slimfaas_registry::{PolicyQuery, PolicyVerdict};
 
-use super::callers::ThisGateway;
-use super::tracked::ParsedFunction;
-use super::{Index, digest};
+use super::gateways::ThisGateway;
+use super::namespaces::NamespaceIndex;
+use super::pods::{PodIndex, digest};
+use super::workloads::{ParsedFunction, WorkloadIndex};
 
 /// Maximum number of policies of one namespace that are evaluated. More count as unreadable.
 const POLICIES_MAX: usize = 256;
@@ -277,22 +277,17 @@ impl NetworkPolicies {
         }
         Ok(())
     }
-}
 
-impl Index {
     /// Returns the functions whose plans may have changed through policies since the last call.
-    pub(crate) fn take_policy_changes(&mut self) -> Vec<FunctionId> {
-        let changed = std::mem::take(&mut self.policies.changed);
+    pub(super) fn take_changes(&mut self, workloads: &WorkloadIndex) -> Vec<FunctionId> {
+        let changed = std::mem::take(&mut self.changed);
         if changed.is_empty() {
             return Vec::new();
         }
 
-        let gateway = self.policies.gateway.as_ref();
+        let gateway = self.gateway.as_ref();
         let concerns_all = gateway.is_some_and(|gateway| changed.contains(&gateway.namespace));
-        let functions = self
-            .workloads
-            .values()
-            .filter(|tracked| tracked.parsed.is_some());
+        let functions = workloads.iter().filter(|tracked| tracked.parsed.is_some());
         functions
             .map(|tracked| &tracked.workload.id)
             .filter(|id| concerns_all || changed.contains(&*id.namespace))
@@ -300,27 +295,15 @@ impl Index {
             .collect()
     }
 
-    /// Returns the labels of a pod, by a scan of all pods.
-    pub(crate) fn labels_of_pod(&self, namespace: &str, name: &str) -> PodLabels {
-        let mut pods = self.pods.values().map(|pod| &pod.facts);
-        match pods.find(|pod| &*pod.namespace == namespace && &*pod.name == name) {
-            Some(pod) => pod.labels.clone(),
-            None => PodLabels::default(),
-        }
-    }
-
-    /// Returns whether a pod of the namespace may run without its address being known yet.
-    pub(crate) fn awaits_addresses(&self, namespace: &Arc<str>) -> bool {
-        self.pods_without_ip.get(namespace).next().is_some()
-    }
-
     /// Returns the ports of a function's Services for which the gateways cannot stand in.
-    pub(super) fn policy_conflicts(
+    pub(super) fn conflicts(
         &self,
+        workloads: &WorkloadIndex,
+        pods: &PodIndex,
         workload: &Workload,
         parsed: &ParsedFunction,
     ) -> Vec<(u16, PolicyConflict)> {
-        let (Some(gateway), Some(parts)) = (&self.policies.gateway, &workload.function) else {
+        let (Some(gateway), Some(parts)) = (&self.gateway, &workload.function) else {
             return Vec::new();
         };
         if !parsed.spec.wakes_on_service {
@@ -341,7 +324,8 @@ impl Index {
         let mut conflicts = Vec::new();
         for port in numbers.into_iter().take(PORTS_MAX) {
             let ports = DestinationPorts::One(port, pod_ports);
-            if let Err(conflict) = self.check_port(gateway, workload, port, ports) {
+            if let Err(conflict) = self.check_port(workloads, pods, gateway, workload, port, ports)
+            {
                 conflicts.push((port, conflict));
             }
         }
@@ -350,42 +334,46 @@ impl Index {
 
     fn check_port(
         &self,
+        workloads: &WorkloadIndex,
+        pods: &PodIndex,
         gateway: &PolicyGateway,
         workload: &Workload,
         port: u16,
         ports: DestinationPorts<'_>,
     ) -> Result<(), PolicyConflict> {
-        let policies = &self.policies;
         let namespace = &*workload.id.namespace;
         for name in [namespace, gateway.namespace.as_str()] {
-            if policies.is_unreadable(namespace_digest(name)) {
+            if self.is_unreadable(namespace_digest(name)) {
                 return Err(PolicyConflict::Unreadable(name.to_owned()));
             }
         }
 
         let target = template_party(workload);
-        for pod in self.owned_by(&workload.as_owner()) {
-            policies.check_added_labels(pod_party(pod), target)?;
+        for pod in pods.owned_by(&workload.as_owner()) {
+            self.check_added_labels(pod_party(pod), target)?;
         }
-        policies.check_path_through_gateway(gateway, target, port, ports)?;
+        self.check_path_through_gateway(gateway, target, port, ports)?;
 
         // Only the function's own namespace is examined, or another tenant could keep it up.
-        if policies.restricts_egress(namespace) {
-            for tracked in self.workloads_in(namespace) {
+        if self.restricts_egress(namespace) {
+            for tracked in workloads.in_namespace(namespace) {
                 let caller = template_party(&tracked.workload);
-                policies.check_egress(gateway, caller, target, ports)?;
+                self.check_egress(gateway, caller, target, ports)?;
             }
         }
         Ok(())
     }
 
     /// Decides whether a client of the gateway could connect to the function's pods directly.
-    pub(crate) fn check_policies(
+    pub(super) fn verdict(
         &self,
+        namespaces: &NamespaceIndex,
+        workloads: &WorkloadIndex,
+        pods: &PodIndex,
         query: PolicyQuery<'_>,
         gateway: ThisGateway<'_>,
     ) -> PolicyVerdict {
-        let Some(workload) = self.function_workload(query.function) else {
+        let Some(workload) = workloads.function_workload(query.function) else {
             return PolicyVerdict::DENY;
         };
         let Some(parts) = &workload.function else {
@@ -398,17 +386,17 @@ impl Index {
                 address: Some(query.address),
                 ..caller
             };
-            self.policies.connect(caller, target, ports) == Yes
+            self.connect(caller, target, ports) == Yes
         };
 
         // A proxy in a gateway's pod connects for others, so neither the pod's labels nor its
         // address apply. Without one, the client is the gateway itself, with a result callback.
-        let calling_pod = self.calling_pod(query);
+        let calling_pod = calling_pod(pods, query);
         let is_relayed = query.address.is_loopback()
             || calling_pod.is_some_and(|pod| gateway.runs_in(pod) && may_have_proxy(pod));
         if is_relayed {
             return PolicyVerdict {
-                is_allowed: self.policies.connect(PolicyParty::default(), target, ports) == Yes,
+                is_allowed: self.connect(PolicyParty::default(), target, ports) == Yes,
                 is_provisional: false,
             };
         }
@@ -426,13 +414,15 @@ impl Index {
         });
 
         // Pods beyond the limit are not evaluated, so an egress policy may reject any of them.
-        let mut new_pods = self.new_pods().enumerate();
+        let mut new_pods = pods
+            .awaiting_address(|namespace| namespaces.serves(namespace))
+            .enumerate();
         let is_provisional = query.identity.is_none()
             && new_pods.any(|(number, pod)| {
                 if number < NEW_PODS_MAX {
                     allows(pod_party(pod)) != is_allowed
                 } else {
-                    self.policies.restricts_egress(&pod.namespace)
+                    self.restricts_egress(&pod.namespace)
                 }
             });
         PolicyVerdict {
@@ -440,34 +430,22 @@ impl Index {
             is_provisional,
         }
     }
+}
 
-    /// Returns the pod with the client's address. An identity takes precedence, since addresses are
-    /// reused, and reported late.
-    fn calling_pod(&self, query: PolicyQuery<'_>) -> Option<&PodFacts> {
-        let by_address = self.pod_at(query.address);
-        let Some(identity) = query.identity else {
-            return by_address;
-        };
-        if by_address.is_some_and(|pod| digest(&pod.owner) == identity.workload) {
-            return by_address;
-        }
-
-        // During a rollout the pods of a workload differ, and the caller is likely a new one.
-        self.pods_by_digest
-            .get(&identity.workload)
-            .filter_map(|pod| self.pods.get(&pod.uid))
-            .map(|pod| &pod.facts)
-            .max_by_key(|pod| pod.awaits_address())
+/// Returns the pod with the client's address. An identity takes precedence, since addresses are
+/// reused, and reported late.
+fn calling_pod<'a>(pods: &'a PodIndex, query: PolicyQuery<'_>) -> Option<&'a PodFacts> {
+    let by_address = pods.at(query.address);
+    let Some(identity) = query.identity else {
+        return by_address;
+    };
+    if by_address.is_some_and(|pod| digest(&pod.owner) == identity.workload) {
+        return by_address;
     }
 
-    fn new_pods(&self) -> impl Iterator<Item = &PodFacts> {
-        self.pods_without_ip
-            .keys()
-            .filter(|namespace| self.serves(namespace))
-            .flat_map(|namespace| self.pods_without_ip.get(namespace))
-            .filter_map(|uid| self.pods.get(uid))
-            .map(|pod| &pod.facts)
-    }
+    // During a rollout the pods of a workload differ, and the caller is likely a new one.
+    pods.with_digest(identity.workload)
+        .max_by_key(|pod| pod.awaits_address())
 }
 
 fn may_have_proxy(pod: &PodFacts) -> bool {

@@ -7,8 +7,9 @@ use slimfaas_config::annotations;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::{Conflict, FunctionPlan, Mesh, ServiceSupport};
 
-use super::Index;
-use super::tracked::ParsedFunction;
+use super::gateways::GatewayFacts;
+use super::plans::PlanSources;
+use super::workloads::{ParsedFunction, TrackedWorkload, WorkloadIndex};
 
 /// A change after which the clients of a Service wake its function.
 pub enum WakeRemedy {
@@ -21,72 +22,90 @@ pub enum WakeRemedy {
     },
 }
 
-impl Index {
-    /// Returns the smallest change that lets `service` wake a function whose pods join `mesh`, or
-    /// `None` if each would cause a conflict. Assumes that the gateways serve Services.
-    pub(crate) fn wake_remedy(
-        &self,
-        id: &FunctionId,
-        service: &str,
-        mesh: Option<Mesh>,
-    ) -> Option<WakeRemedy> {
-        let parsed = self.function(id)?.parsed.as_ref()?;
-        let present = self.plan_with_services(id, parsed, mesh)?;
-
-        let mut opted_in = parsed.clone();
-        Arc::make_mut(&mut opted_in.spec).wakes_on_service = true;
-        let switched = self.plan_with_services(id, &opted_in, mesh)?;
-        if wakes_without_conflict(&switched, service, &present) {
-            return Some(WakeRemedy::WakeOnService);
-        }
-
-        let without_selector = without_selector(parsed, id, service)?;
-        let proxied = self.plan_with_services(id, &without_selector, mesh)?;
-        if !wakes_without_conflict(&proxied, service, &present) {
-            return None;
-        }
-        let pod_annotations = self.implied_annotations(id, service)?;
-        Some(WakeRemedy::RemoveSelector { pod_annotations })
+/// Returns the name of a Service with a cluster IP that leads to a function's pods, unless only
+/// scrapers or the gateway have a reason to use it.
+pub(super) fn service_for_clients<'a>(
+    workloads: &'a WorkloadIndex,
+    id: &FunctionId,
+) -> Option<&'a str> {
+    let TrackedWorkload { workload, parsed } = workloads.function(id)?;
+    let parsed = parsed.as_ref()?;
+    if parsed.is_called_through_service {
+        return None;
     }
 
-    fn plan_with_services(
-        &self,
-        id: &FunctionId,
-        parsed: &ParsedFunction,
-        mesh: Option<Mesh>,
-    ) -> Option<FunctionPlan> {
-        self.plan_assuming(id, parsed, |input| {
-            input.gateway.services = ServiceSupport::Available;
-            input.replica_mesh = mesh;
-        })
+    let ports = &workload.function.as_ref()?.pod.ports;
+    let mut services = parsed.services.iter().map(|facts| &facts.traits);
+    services
+        .find(|service| !service.is_headless && ports.is_called_by(&id.name, service))
+        .map(|service| service.name.as_str())
+}
+
+/// Returns the smallest change that lets `service` wake a function whose pods join `mesh`, or
+/// `None` if each would cause a conflict. Assumes that the gateways serve Services.
+pub(super) fn wake_remedy(
+    sources: &PlanSources<'_>,
+    id: &FunctionId,
+    service: &str,
+    mesh: Option<Mesh>,
+) -> Option<WakeRemedy> {
+    let parsed = sources.workloads.parsed_function(id)?;
+    let present = plan_with_services(sources, id, parsed, mesh)?;
+
+    let mut opted_in = parsed.clone();
+    Arc::make_mut(&mut opted_in.spec).wakes_on_service = true;
+    let switched = plan_with_services(sources, id, &opted_in, mesh)?;
+    if wakes_without_conflict(&switched, service, &present) {
+        return Some(WakeRemedy::WakeOnService);
     }
 
-    /// Returns the port and the protocol of a function, as far as only `service` declares them.
-    fn implied_annotations(
-        &self,
-        id: &FunctionId,
-        service: &str,
-    ) -> Option<Vec<(&'static str, String)>> {
-        let tracked = self.function(id)?;
-        let function = tracked.workload.function.as_ref()?;
-        let mut services = tracked.parsed.as_ref()?.services.clone();
-
-        let before = self.choose_port(&id.name, &function.pod.ports, &services);
-        services.retain(|facts| facts.traits.name != service);
-        let after = self.choose_port(&id.name, &function.pod.ports, &services);
-
-        let mut implied = Vec::new();
-        let becomes_ambiguous = before.ambiguity.is_none() && after.ambiguity.is_some();
-        if after.number != before.number || becomes_ambiguous {
-            implied.push((annotations::PORT, before.number.to_string()));
-        }
-
-        let sets_protocol = function.annotations.contains_key(annotations::APP_PROTOCOL);
-        if before.is_h2c && !after.is_h2c && !sets_protocol {
-            implied.push((annotations::APP_PROTOCOL, "h2c".to_owned()));
-        }
-        Some(implied)
+    let without_selector = without_selector(parsed, id, service)?;
+    let proxied = plan_with_services(sources, id, &without_selector, mesh)?;
+    if !wakes_without_conflict(&proxied, service, &present) {
+        return None;
     }
+    let pod_annotations = implied_annotations(sources.workloads, sources.gateways, id, service)?;
+    Some(WakeRemedy::RemoveSelector { pod_annotations })
+}
+
+fn plan_with_services(
+    sources: &PlanSources<'_>,
+    id: &FunctionId,
+    parsed: &ParsedFunction,
+    mesh: Option<Mesh>,
+) -> Option<FunctionPlan> {
+    sources.plan_assuming(id, parsed, |input| {
+        input.gateway.services = ServiceSupport::Available;
+        input.replica_mesh = mesh;
+    })
+}
+
+/// Returns the port and the protocol of a function, as far as only `service` declares them.
+fn implied_annotations(
+    workloads: &WorkloadIndex,
+    gateways: &GatewayFacts,
+    id: &FunctionId,
+    service: &str,
+) -> Option<Vec<(&'static str, String)>> {
+    let tracked = workloads.function(id)?;
+    let function = tracked.workload.function.as_ref()?;
+    let mut services = tracked.parsed.as_ref()?.services.clone();
+
+    let before = gateways.choose_port(&id.name, &function.pod.ports, &services);
+    services.retain(|facts| facts.traits.name != service);
+    let after = gateways.choose_port(&id.name, &function.pod.ports, &services);
+
+    let mut implied = Vec::new();
+    let becomes_ambiguous = before.ambiguity.is_none() && after.ambiguity.is_some();
+    if after.number != before.number || becomes_ambiguous {
+        implied.push((annotations::PORT, before.number.to_string()));
+    }
+
+    let sets_protocol = function.annotations.contains_key(annotations::APP_PROTOCOL);
+    if before.is_h2c && !after.is_h2c && !sets_protocol {
+        implied.push((annotations::APP_PROTOCOL, "h2c".to_owned()));
+    }
+    Some(implied)
 }
 
 /// Returns `parsed` as if `service` named the function instead of selecting its pods, or `None` if

@@ -15,10 +15,12 @@ use slimfaas_platform::clock::Tick;
 use slimfaas_registry::pod::{PodState, ThawStatus};
 use slimfaas_registry::view::{Address, BaseUrl};
 
-use super::callers::ThisGateway;
-use super::routable::{PORT_WAIT_MAX, ROUTING_DELAY};
+use super::pods::{PORT_WAIT_MAX, ROUTING_DELAY, digest};
 use super::*;
 use crate::readiness::ProbeState;
+use slimfaas_ebpf::identity::workload_digest;
+use slimfaas_kube_objects::pod::Stage;
+use std::collections::BTreeMap;
 
 const DEMO: &str = "demo";
 
@@ -200,7 +202,7 @@ fn own_probe_counts_only_until_kubernetes_reports_readiness() {
 
     index.put_probe_result(&uid("a"), LISTENS);
     assert_eq!(states(&index, "fib"), [PodState::Starting]);
-    assert_eq!(index.probe_targets(&id("fib")).len(), 1);
+    assert_eq!(index.replicas(&id("fib")).probe_targets().len(), 1);
 
     index.put_probe_result(&uid("a"), PASSED);
     assert_eq!(states(&index, "fib"), [PodState::Ready]);
@@ -208,7 +210,7 @@ fn own_probe_counts_only_until_kubernetes_reports_readiness() {
 
     index.put_pod(ready_pod("a", "StatefulSet/fib", "10.0.0.1"));
     assert_eq!(states(&index, "fib"), [PodState::Ready]);
-    assert!(index.probe_targets(&id("fib")).is_empty());
+    assert!(index.replicas(&id("fib")).probe_targets().is_empty());
 
     // From now on only the readiness that Kubernetes reports counts.
     index.put_pod(unready_pod("a", "StatefulSet/fib", "10.0.0.1"));
@@ -263,7 +265,7 @@ fn a_pod_that_answers_the_kubelet_is_not_probed() {
     index.put_workload(function("d", "fib"));
     index.put_pod(ready_pod("a", "ReplicaSet/fib-1", "10.0.0.1"));
     assert_eq!(states(&index, "fib"), [PodState::Ready]);
-    assert!(index.probe_targets(&id("fib")).is_empty());
+    assert!(index.replicas(&id("fib")).probe_targets().is_empty());
 }
 
 #[test]
@@ -299,7 +301,7 @@ fn own_probe_counts_only_while_the_container_runs() {
     };
 
     index.put_pod(waiting);
-    assert!(index.probe_targets(&id("fib")).is_empty());
+    assert!(index.replicas(&id("fib")).probe_targets().is_empty());
 
     index.put_probe_result(&uid("a"), PASSED);
     assert_eq!(states(&index, "fib"), [PodState::Starting]);
@@ -495,7 +497,7 @@ fn older_workload_wins_a_name_conflict() {
                    used: rename it";
     let problem = Problem::new("metadata.name", message);
     assert_eq!(
-        index.problems(&id("fib")),
+        index.workloads.problems(&id("fib")),
         [(&old, vec![]), (&young, vec![problem])]
     );
 
@@ -530,13 +532,13 @@ fn set_group(index: &mut Index) -> Vec<FunctionId> {
 fn workloads_join_and_leave_with_their_namespace() {
     let mut index = index();
     index.put_workload(stateful_set("s", "db"));
-    index.note_unreadable_namespace(DEMO);
-    assert!(!index.knows_namespace(DEMO));
+    index.namespaces.note_unreadable(DEMO);
+    assert!(!index.namespaces.knows(DEMO));
 
     assert_eq!(set_group(&mut index), [id("db")]);
     assert_eq!(set_group(&mut index), []);
 
-    index.note_unreadable_namespace(DEMO);
+    index.namespaces.note_unreadable(DEMO);
     assert!(!index.report(&id("db")).expect("a member").spec.has_routes);
 
     index.set_namespace(DEMO, NamespaceAnnotations::NONE);
@@ -562,7 +564,7 @@ fn a_function_keeps_its_name_against_an_older_member() {
     index.put_workload(stateful_set("old", "fib"));
 
     set_group(&mut index);
-    assert_eq!(index.function_workload(&id("fib")), Some(&young));
+    assert_eq!(index.workloads.function_workload(&id("fib")), Some(&young));
 }
 
 #[test]
@@ -646,12 +648,12 @@ fn a_closed_port_is_awaited_for_a_limited_time() {
         index.put_pod(unprobed_pod());
         index.advance(start + ROUTING_DELAY);
         assert!(!is_routable(&index));
-        assert_eq!(index.probe_targets(&id("fib")).len(), 1);
+        assert_eq!(index.replicas(&id("fib")).probe_targets().len(), 1);
 
         index.advance(start + PORT_WAIT_MAX);
         assert!(is_routable(&index));
         assert_eq!(states(&index, "fib"), [state]);
-        assert_eq!(index.next_deadline(), None);
+        assert_eq!(index.pods.next_deadline(), None);
     }
 }
 
@@ -673,10 +675,10 @@ fn a_workload_without_a_port_is_ready_when_kubernetes_says_so() {
 
         assert!(is_routable(&index));
         assert_eq!(index.start_failure(&id("fib"), 0), None);
-        let for_callers = index.undeclared_port_failure(&id("fib"));
+        let for_callers = index.replicas(&id("fib")).undeclared_port_failure();
         assert_eq!(for_callers.is_some(), state == PodState::Starting);
         assert_eq!(states(&index, "fib"), [state]);
-        assert_eq!(index.probe_targets(&id("fib")).len(), probes);
+        assert_eq!(index.replicas(&id("fib")).probe_targets().len(), probes);
     }
 }
 
@@ -726,7 +728,7 @@ fn only_a_sidecar_in_its_own_pod_stops_a_gateway() {
         };
 
         assert_eq!(
-            index.own_sidecar(gateway).is_some(),
+            gateway.sidecar(&index.pods).is_some(),
             is_stopped,
             "{pod} {mesh:?}"
         );
@@ -875,7 +877,8 @@ fn a_gateway_of_a_replica_set_that_ends_is_excluded() {
     index.put_pod(ready_pod("a", "ReplicaSet/slimfaas", "10.0.0.1"));
     index.put_pod(ending.clone());
     let owner = index
-        .owner_of_pod(DEMO, "pod-a")
+        .pods
+        .controller_of(DEMO, "pod-a")
         .expect("it has one")
         .clone();
     assert!(!index.desired_pods(&owner).exclude("pod-b"));
@@ -944,6 +947,7 @@ fn past_failures_do_not_explain_later_starts() {
         let event =
             json!({"metadata": metadata, "involvedObject": {"uid": about}, "reason": reason});
         index
+            .failures
             .events
             .put(StartEvent::of(decoded(&event)).expect("about a start"));
     }
@@ -1048,7 +1052,11 @@ fn a_pod_whose_thaw_is_unconfirmed_is_lost_while_its_probe_fails() {
         (Tick(9000), 1, PodState::Starting, 1),
     ] {
         index.check_thaws(&id("fib"), unconfirmed, now);
-        assert_eq!(index.probe_targets(&id("fib")).len(), probes, "{now:?}");
+        assert_eq!(
+            index.replicas(&id("fib")).probe_targets().len(),
+            probes,
+            "{now:?}"
+        );
         assert_eq!(states(&index, "fib"), [state], "{now:?}");
         assert_eq!(lost_pods(&index), lost, "{now:?}");
     }
@@ -1062,7 +1070,7 @@ fn a_pod_whose_thaw_is_unconfirmed_is_lost_while_its_probe_fails() {
     index.put_probe_result(&uid("a"), PASSED);
     assert!(!index.check_thaws(&id("fib"), unconfirmed, Tick(80_000)));
     assert_eq!(states(&index, "fib"), [PodState::Ready]);
-    assert_eq!(index.probe_targets(&id("fib")), []);
+    assert_eq!(index.replicas(&id("fib")).probe_targets(), []);
 }
 
 #[test]
@@ -1077,13 +1085,19 @@ fn a_late_confirmation_recovers_a_pod_that_never_passes_the_probe() {
 
     assert_eq!(lost_pods(&index), 0);
     assert_eq!(states(&index, "fib"), [PodState::Ready]);
-    assert_eq!(index.probe_targets(&id("fib")), []);
+    assert_eq!(index.replicas(&id("fib")).probe_targets(), []);
 }
 
 #[test]
 fn an_ingress_with_ip_targets_marks_its_service_for_as_long_as_it_exists() {
     let is_targeted = |index: &Index| {
-        let parsed = index.function(&id("fib")).unwrap().parsed.as_ref().unwrap();
+        let parsed = index
+            .workloads
+            .function(&id("fib"))
+            .unwrap()
+            .parsed
+            .as_ref()
+            .unwrap();
         parsed.services[0].traits.has_pod_load_balancer
     };
     let ingress = |namespace: &str| {

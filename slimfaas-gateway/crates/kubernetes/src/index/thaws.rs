@@ -13,58 +13,49 @@ use slimfaas_model::spec::FunctionSpec;
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::pod::ThawStatus;
 
-use super::Index;
-use super::tracked::ThawCheck;
+use super::pods::PodIndex;
+use super::replicas::FunctionReplicas;
+use super::tracked_pod::ThawCheck;
+use super::workloads::WorkloadIndex;
 
 /// Time within which a response or an agent's report usually confirms a thaw.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for which the probe may fail. It allows for memory that is read from swap space.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Index {
-    /// Returns whether a function asks for freezing, and has pods.
-    pub(crate) fn has_freezable_pods(&self, id: &FunctionId) -> bool {
-        let parsed = self
-            .function(id)
-            .and_then(|tracked| tracked.parsed.as_ref());
-        let is_freezable = parsed.is_some_and(|parsed| parsed.spec.freeze_for.is_some());
-        is_freezable && self.pods_of_function(id).next().is_some()
+/// Advances the checks of a function's pods, and returns whether one has changed.
+/// `thaw_status` looks up a pod by its name.
+pub(super) fn check_thaws(
+    workloads: &WorkloadIndex,
+    pods: &mut PodIndex,
+    id: &FunctionId,
+    thaw_status: impl Fn(&str) -> ThawStatus,
+    now: Tick,
+) -> bool {
+    let replicas = FunctionReplicas::of(workloads, pods, id);
+    let mut changes = Vec::new();
+    // A pod whose port has never been open cannot be probed.
+    for pod in replicas.iter().filter(|pod| pod.probe.is_some()) {
+        let check = next_check(pod.thaw, thaw_status(&pod.facts.name), now);
+        if check != pod.thaw {
+            changes.push((Uid::clone(&pod.facts.uid), check));
+        }
     }
 
-    /// Advances the checks of a function's pods, and returns whether one has changed.
-    /// `thaw_status` looks up a pod by its name.
-    pub(crate) fn check_thaws(
-        &mut self,
-        id: &FunctionId,
-        thaw_status: impl Fn(&str) -> ThawStatus,
-        now: Tick,
-    ) -> bool {
-        let mut changes = Vec::new();
-        // A pod whose port has never been open cannot be probed.
-        for pod in self.pods_of_function(id).filter(|pod| pod.probe.is_some()) {
-            let check = next_check(pod.thaw, thaw_status(&pod.facts.name), now);
-            if check != pod.thaw {
-                changes.push((Uid::clone(&pod.facts.uid), check));
-            }
-        }
+    for (uid, check) in &changes {
+        pods.set_thaw_check(uid, *check);
+    }
+    !changes.is_empty()
+}
 
-        for (uid, check) in &changes {
-            if let Some(pod) = self.pods.get_mut(uid) {
-                pod.thaw = *check;
-            }
-        }
-        !changes.is_empty()
+/// Counts the pods that need a replacement. Without freezing, that is left to Kubernetes.
+pub(super) fn lost_pods(pods: &PodIndex, workload: &Workload, spec: &FunctionSpec) -> u32 {
+    if spec.freeze_for.is_none() {
+        return 0;
     }
 
-    /// Counts the pods that need a replacement. Without freezing, that is left to Kubernetes.
-    pub(super) fn lost_pods(&self, workload: &Workload, spec: &FunctionSpec) -> u32 {
-        if spec.freeze_for.is_none() {
-            return 0;
-        }
-
-        let lost = self.pods_of(workload).filter(|pod| pod.is_lost());
-        u32::try_from(lost.count()).unwrap_or(u32::MAX)
-    }
+    let lost = pods.of_workload(workload).filter(|pod| pod.is_lost());
+    u32::try_from(lost.count()).unwrap_or(u32::MAX)
 }
 
 fn next_check(check: ThawCheck, status: ThawStatus, now: Tick) -> ThawCheck {

@@ -61,11 +61,11 @@ impl ObservedRun {
     /// Returns the run of the Job with this UID, with what its pods and Events add.
     pub(super) fn refined(&self, uid: &str, index: &Index) -> SeenRun {
         let mut seen = self.seen.clone();
-        seen.failure = index.job_failure(uid, &self.owner);
+        seen.failure = index.failures.job_failure(&index.pods, uid, &self.owner);
 
         // Only the pods show what a run waits for.
         if seen.state == RunState::Pending || seen.state == RunState::Running {
-            seen.state = with_pods(seen.state, index.owned_by(&self.owner));
+            seen.state = with_pods(seen.state, index.pods.owned_by(&self.owner));
         }
         seen
     }

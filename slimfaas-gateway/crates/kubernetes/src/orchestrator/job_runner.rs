@@ -46,7 +46,7 @@ impl KubeOrchestrator {
                     self.jobs.apply(changes, &self.permissions);
                 }
                 () = self.jobs.notified() => {
-                    let served = self.index().served().clone();
+                    let served = self.index().namespaces.served().clone();
                     self.jobs.set_served(served);
                 }
                 Ok(()) = pods.changed() => {}
@@ -94,7 +94,7 @@ impl KubeOrchestrator {
 
     async fn create_run(&self, run: &RunToStart) -> Result<(), JobError> {
         let definition = &run.name.job;
-        if self.index().is_foreign(&definition.namespace) {
+        if self.index().namespaces.is_foreign(&definition.namespace) {
             let reason = format!("the namespace {} is no longer served", definition.namespace);
             return Err(JobError::Refused(reason));
         }
@@ -163,7 +163,7 @@ impl KubeOrchestrator {
 
     async fn run_exists(&self, run: &RunName) -> Result<bool, JobError> {
         // The watches report no run of a namespace that has left, so its runs must end.
-        if self.index().is_foreign(&run.job.namespace) {
+        if self.index().namespaces.is_foreign(&run.job.namespace) {
             return Ok(false);
         }
 
@@ -227,6 +227,7 @@ impl JobRunner for KubeOrchestrator {
 
     fn creation_failure(&self, run: RunId) -> Option<String> {
         self.index()
+            .failures
             .events
             .about(&run.to_string())
             .map(ToString::to_string)

@@ -87,6 +87,7 @@ impl KubeOrchestrator {
     fn is_drain_settling(&self, function: &FunctionId) -> bool {
         let now = clock::utc().timestamp();
         self.index()
+            .workloads
             .function_workload(function)
             .is_some_and(|workload| grace_period::is_settling(workload, now))
     }
@@ -128,6 +129,7 @@ impl KubeOrchestrator {
         }
 
         let workload = index
+            .workloads
             .function_workload(&scaling.function)
             .ok_or(ScaleError::FunctionRemoved)?;
         if workload.replicas_requested != scaling.from {
@@ -156,6 +158,7 @@ impl KubeOrchestrator {
             // stopped the workload.
             let version = workload.resource_version.as_deref();
             self.index()
+                .workloads
                 .set_record(&workload.uid, version, Some(record));
             return Ok(());
         };
@@ -212,6 +215,7 @@ impl KubeOrchestrator {
         let index = self.index();
         let owner = workload.as_owner();
         let pods = index
+            .pods
             .owned_by(&owner)
             .filter(|pod| !deleted.contains(&pod.uid));
         grace_period::plan_drain(pods, kept, drain_time)
@@ -249,7 +253,7 @@ impl KubeOrchestrator {
 
     fn scale_target(&self, function: &FunctionId) -> Option<ScaleTarget> {
         let index = self.index();
-        let workload = index.function_workload(function)?;
+        let workload = index.workloads.function_workload(function)?;
 
         Some(ScaleTarget {
             uid: Uid::clone(&workload.uid),
@@ -301,7 +305,9 @@ impl KubeOrchestrator {
     fn publish_replicas(&self, target: &ScaleTarget, scaling: &Scaling) {
         let report = {
             let mut index = self.index();
-            index.set_requested(&target.uid, target.generation, scaling.to);
+            index
+                .workloads
+                .set_requested(&target.uid, target.generation, scaling.to);
             index.report(&scaling.function)
         };
         if let Some(report) = report {

@@ -49,8 +49,8 @@ impl KubeOrchestrator {
         }
 
         let index = self.index();
-        let owner = index.function_workload(&function.id)?.as_owner();
-        Some(removal_order(function.kind, index.owned_by(&owner)))
+        let owner = index.workloads.function_workload(&function.id)?.as_owner();
+        Some(removal_order(function.kind, index.pods.owned_by(&owner)))
     }
 
     /// Ensures that `victims` have a lower deletion cost than any other pod.
@@ -62,13 +62,14 @@ impl KubeOrchestrator {
         let changes = {
             let index = self.index();
             let workload = index
+                .workloads
                 .function_workload(function)
                 .ok_or(ScaleError::FunctionRemoved)?;
             if workload.kind != WorkloadKind::Deployment {
                 return Ok(());
             }
             let owner = workload.as_owner();
-            cost_changes(&deletion_costs(index.owned_by(&owner)), victims)
+            cost_changes(&deletion_costs(index.pods.owned_by(&owner)), victims)
         };
 
         let requests = changes

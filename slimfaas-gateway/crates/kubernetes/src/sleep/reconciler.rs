@@ -181,7 +181,7 @@ impl SleepReconciler {
     fn follow_rollouts(&mut self, index: &Index, now: i64) {
         let mut former = std::mem::take(&mut self.rollouts);
 
-        for (workload, spec) in index.workloads() {
+        for (workload, spec) in index.workloads.with_specs() {
             let Some(spec) = spec else {
                 continue;
             };
@@ -221,7 +221,7 @@ impl SleepReconciler {
                 .insert(Uid::clone(uid), tracker.template);
         }
         for job in self.running_jobs.values() {
-            if let Some(group) = job.group(index.namespace(&job.id.namespace)) {
+            if let Some(group) = job.group(index.namespaces.annotations(&job.id.namespace)) {
                 findings
                     .running_jobs
                     .insert(group, Arc::clone(&job.id.name));
@@ -268,12 +268,12 @@ impl SleepReconciler {
 
         let kube = Arc::clone(&self.kube);
         let index = kube.index();
-        let Some(workload) = index.function_workload(&function.id) else {
+        let Some(workload) = index.workloads.function_workload(&function.id) else {
             return;
         };
 
         let now = clock::utc().timestamp();
-        for pod in index.owned_by(&workload.as_owner()) {
+        for pod in index.pods.owned_by(&workload.as_owner()) {
             if let Some(deletion) = grace_period::plan_abort(pod, workload, now) {
                 self.offer(Uid::clone(&pod.uid), SleepWrite::Pod(deletion));
             }
@@ -286,10 +286,12 @@ impl SleepReconciler {
         let mut writes = Vec::new();
         for (uid, cron_job) in &self.cron_jobs {
             let namespace = &cron_job.object.id.namespace;
-            let group = cron_job.object.group(index.namespace(namespace));
+            let group = cron_job
+                .object
+                .group(index.namespaces.annotations(namespace));
             let state = match group.and_then(|group| states.get(&group)) {
                 Some(state) => *state,
-                None if index.knows_namespace(namespace) => CronJobGroup::None,
+                None if index.namespaces.knows(namespace) => CronJobGroup::None,
                 None => CronJobGroup::Unknown,
             };
 
@@ -320,7 +322,7 @@ impl SleepReconciler {
         let stopping = self.kube.stopping.lock();
 
         let mut writes = Vec::new();
-        for (workload, spec) in index.workloads() {
+        for (workload, spec) in index.workloads.with_specs() {
             if stopping.contains(&workload.uid) || record_rules::is_stop_pending(workload, now) {
                 continue;
             }
@@ -329,7 +331,7 @@ impl SleepReconciler {
             let verdict = tracker.map_or(TemplateVerdict::Pending, |tracker| tracker.verdict(now));
             let action = match spec {
                 Some(spec) => record_rules::decide_update(workload, spec, gateway, verdict),
-                None if index.knows_namespace(&workload.id.namespace) => {
+                None if index.namespaces.knows(&workload.id.namespace) => {
                     record_rules::decide_restore(workload, gateway)
                 }
                 None => None,
@@ -356,6 +358,7 @@ impl SleepReconciler {
             let version = version.resource_version.as_deref();
             self.kube
                 .index()
+                .workloads
                 .set_record(&key, version, action.record().cloned());
         } else {
             tracing::info!(action = write.describe(), "reconciled");

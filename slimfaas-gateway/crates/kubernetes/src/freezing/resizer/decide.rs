@@ -6,7 +6,7 @@ use slimfaas_kube_objects::pod_spec::resource_requests::{PodRequests, Release, R
 use slimfaas_model::freeze::{FreezeState, REPORT_GRACE};
 use slimfaas_platform::clock::Tick;
 
-use crate::index::tracked::{Replacement, ResizeState};
+use crate::index::tracked_pod::{Replacement, ResizeState};
 
 /// Time for which a thawed pod may lack its requests before it is replaced. A kubelet with room
 /// needs about a second.

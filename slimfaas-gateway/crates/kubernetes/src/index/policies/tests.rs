@@ -8,6 +8,7 @@ use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_model::plan::Conflict;
 
 use super::*;
+use crate::index::Index;
 use crate::index::tests::index as empty_index;
 
 const WEB: &str = "10.0.0.1";

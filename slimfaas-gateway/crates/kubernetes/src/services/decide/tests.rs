@@ -17,7 +17,8 @@ use slimfaas_model::switch::SliceMode::{Active, Closing, Standby};
 use slimfaas_platform::clock;
 
 use super::*;
-use crate::index::{Index, PlanEnvironment};
+use crate::index::Index;
+use crate::index::gateways::PlanEnvironment;
 
 /// The StatefulSet `db`, which has two replicas while it is awake, and its leader.
 struct Fixture {
@@ -144,7 +145,7 @@ impl Fixture {
             pods: PodSummary {
                 replicas_requested: report.replicas_requested,
                 existing: report.pods.len(),
-                has_ready: self.index.has_service_endpoint(&id()),
+                has_ready: self.index.replicas(&id()).has_service_endpoint(),
                 uncounted: None,
             },
         };
@@ -218,7 +219,7 @@ fn each_port_but_that_of_metrics_wakes_in_each_family() {
             {"name": "metrics", "port": 9090},
         ],
     }));
-    fixture.index.environment.is_dual_stack = true;
+    fixture.index.gateways.environment.is_dual_stack = true;
     fixture.add_service("db-metrics", &json!({}));
 
     let slices = fixture.settle(Active);
@@ -311,11 +312,11 @@ fn a_member_without_a_service_stops_only_if_its_group_can_wake() {
     assert_eq!(fixture.plan().conflicts, []);
     assert_eq!(fixture.services(), FunctionServices::default());
 
-    fixture.index.environment.agents = AgentSupport::NotReporting;
+    fixture.index.gateways.environment.agents = AgentSupport::NotReporting;
     let blocker = fixture.services().stop_blocker;
     assert_eq!(blocker, Some(StopBlocker::NoAgents));
 
-    fixture.index.environment.services = ServiceSupport::Disabled;
+    fixture.index.gateways.environment.services = ServiceSupport::Disabled;
     assert_eq!(fixture.plan().conflicts, [Conflict::GroupNeedsServices]);
 }
 
@@ -448,5 +449,5 @@ fn a_pod_name_resolves_from_the_closing_until_the_pod_has_a_record() {
     fixture.index.set_service(&"db".into(), None);
     fixture.settle(Standby);
     assert!(fixture.state.slices.is_empty());
-    assert!(!fixture.index.is_named_by_service(&id()));
+    assert!(!fixture.index.services.names_function(&id()));
 }

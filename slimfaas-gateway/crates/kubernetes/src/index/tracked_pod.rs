@@ -1,48 +1,14 @@
-//! The entries of the index: objects of the API server, with what the gateway has derived from
-//! them.
+//! One pod, with what the gateway knows beyond its status: whether it is ready, and what to probe.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
-use slimfaas_kube_objects::services::ServiceFacts;
-use slimfaas_kube_objects::workload::Workload;
-use slimfaas_model::failure::StartFailure;
-use slimfaas_model::problem::Problem;
-use slimfaas_model::spec::FunctionSpec;
-use slimfaas_model::visibility::Trust;
 use slimfaas_platform::clock::{Instant, Tick};
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::start::StartPhase;
 
 use crate::readiness::{ProbeResult, ProbeState, ProbeTarget};
-
-pub(super) struct TrackedWorkload {
-    pub(super) workload: Workload,
-    /// `None` if the workload is neither a function nor a member.
-    pub(super) parsed: Option<ParsedFunction>,
-}
-
-impl TrackedWorkload {
-    pub(super) fn has_routes(&self) -> bool {
-        self.parsed
-            .as_ref()
-            .is_some_and(|parsed| parsed.spec.has_routes)
-    }
-}
-
-/// The facts about a function that change only with its annotations, ports and Services.
-#[derive(Clone)]
-pub(super) struct ParsedFunction {
-    pub(super) spec: Arc<FunctionSpec>,
-    pub(super) problems: Vec<Problem>,
-    /// The Services that select the pod template.
-    pub(super) services: Vec<Arc<ServiceFacts>>,
-    /// The gateway's URL template names a Service instead of a pod.
-    pub(super) is_called_through_service: bool,
-}
 
 /// The part that a pod's port plays in its readiness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -299,78 +265,5 @@ impl Replacement {
                 "replaced, since it did not get its requests back; waits for its connections to end"
             }
         }
-    }
-}
-
-/// The latest pod of a workload that a kubelet evicted or rejected. StatefulSets delete such pods
-/// at once.
-pub(super) struct Eviction {
-    pub(super) failure: StartFailure,
-    /// Time of the eviction, in Unix seconds.
-    pub(super) at: i64,
-    /// Number of evictions in close succession.
-    pub(super) count: u32,
-}
-
-/// A reference to a pod, by which untrusted pods sort first.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct PodByTrust {
-    is_trusted: bool,
-    pub(super) uid: Uid,
-}
-
-impl PodByTrust {
-    pub(super) fn of(pod: &PodFacts) -> Self {
-        Self {
-            is_trusted: pod.trust == Trust::Trusted,
-            uid: Uid::clone(&pod.uid),
-        }
-    }
-}
-
-/// An ordered map with one or more values for each key.
-///
-/// The values of a key are a sorted vector. Most keys have one, for which a B-tree would allocate
-/// room for eleven.
-pub(super) struct MultiMap<K, V>(BTreeMap<K, Vec<V>>);
-
-impl<K: Ord, V: Ord> MultiMap<K, V> {
-    pub(super) fn new() -> Self {
-        Self(BTreeMap::new())
-    }
-
-    pub(super) fn insert(&mut self, key: K, value: V) {
-        let values = self.0.entry(key).or_insert_with(|| Vec::with_capacity(1));
-        if let Err(position) = values.binary_search(&value) {
-            values.insert(position, value);
-        }
-    }
-
-    pub(super) fn remove(&mut self, key: &K, value: &V) {
-        let Some(values) = self.0.get_mut(key) else {
-            return;
-        };
-
-        if let Ok(position) = values.binary_search(value) {
-            values.remove(position);
-        }
-        if values.is_empty() {
-            self.0.remove(key);
-        }
-    }
-
-    pub(super) fn get<'a>(&'a self, key: &K) -> impl Iterator<Item = &'a V> + use<'a, K, V> {
-        self.0.get(key).into_iter().flatten()
-    }
-
-    /// Returns the entries in order, from the first whose key is not less than `key`.
-    pub(super) fn starting_at(&self, key: K) -> impl Iterator<Item = (&K, &V)> {
-        self.0
-            .range(key..)
-            .flat_map(|(key, values)| values.iter().map(move |value| (key, value)))
-    }
-
-    pub(super) fn keys(&self) -> impl Iterator<Item = &K> {
-        self.0.keys()
     }
 }

@@ -232,8 +232,7 @@ impl<K> Api<K> {
         params: &PatchParams,
         patch: &Patch<P>,
     ) -> kube::Result<Undecoded<K>> {
-        let request = self.collection.requests().patch(name, params, patch);
-        self.collection.send(request).await.map(Undecoded::new)
+        self.patch_at(None, name, params, patch).await
     }
 
     /// Patches a subresource of an object, such as `scale` or `status`.
@@ -247,24 +246,28 @@ impl<K> Api<K> {
         params: &PatchParams,
         patch: &Patch<P>,
     ) -> kube::Result<()> {
-        let request =
-            self.collection
-                .requests()
-                .patch_subresource(subresource, name, params, patch);
-        self.collection.send(request).await.map(drop)
+        self.patch_at(Some(subresource), name, params, patch)
+            .await
+            .map(drop)
     }
 
-    /// Patches the subresource `scale`.
+    /// Patches a subresource of an object, or the object itself if `subresource` is `None`.
     ///
     /// # Errors
     /// Fails if the request fails or is rejected.
-    pub async fn patch_scale<P: Serialize>(
+    pub async fn patch_at<P: Serialize>(
         &self,
+        subresource: Option<&str>,
         name: &str,
         params: &PatchParams,
         patch: &Patch<P>,
-    ) -> kube::Result<()> {
-        self.patch_subresource("scale", name, params, patch).await
+    ) -> kube::Result<Undecoded<K>> {
+        let requests = self.collection.requests();
+        let request = match subresource {
+            Some(subresource) => requests.patch_subresource(subresource, name, params, patch),
+            None => requests.patch(name, params, patch),
+        };
+        self.collection.send(request).await.map(Undecoded::new)
     }
 
     /// Patches the subresource `status`.

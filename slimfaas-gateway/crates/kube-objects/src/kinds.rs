@@ -1,10 +1,14 @@
-//! The table of the workload kinds that can be functions. Pure.
+//! The tables that say how each kind is read, stopped and started. Pure.
 //!
 //! Watches, scale requests, Events and the permissions that `slimfaas check` expects follow from
-//! it, and from the custom kinds in `SlimFaas__WorkloadKinds`.
+//! them, and from the custom kinds in `SlimFaas__WorkloadKinds`.
+//!
+//! A kind that works differently needs a [`StopMethod`] and a `StateReader`, which
+//! [`KindInfo::of`] selects. Its pods are those that it controls, directly or through ReplicaSets.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
 use kube::api::{ApiResource, GroupVersionKind};
-use serde_json::Value;
+use serde_json::{Value, json};
 use slimfaas_model::function::{CustomKind, WorkloadKind};
 
 /// The kinds that run their pods through ReplicaSets, each with the label that it sets on them. A
@@ -14,7 +18,88 @@ pub(crate) const REPLICA_SET_OWNERS: [(&str, &str); 2] = [
     ("Rollout", "rollouts-pod-template-hash"),
 ];
 
-/// The properties of one kind of workload, which has a `scale` subresource.
+/// A reversible patch of one field, which stops an object at zero replicas and otherwise starts it.
+pub struct StopMethod {
+    /// The subresource that receives the patch; `None` for the object itself.
+    pub subresource: Option<&'static str>,
+    /// The keys that lead to the field.
+    field: &'static [&'static str],
+    /// Returns the field's value for a number of replicas.
+    value_for: fn(u32) -> Value,
+    /// The number of replicas at which the API server omits the field.
+    omitted_at: Option<u32>,
+}
+
+/// Stops and starts a workload through its `scale` subresource.
+const SCALE: StopMethod = StopMethod {
+    subresource: Some("scale"),
+    field: &["spec", "replicas"],
+    value_for: |replicas| json!(replicas),
+    omitted_at: Some(0),
+};
+
+/// Suspends and resumes a CronJob, which counts as one replica while it may run.
+pub const SUSPEND: StopMethod = StopMethod {
+    subresource: None,
+    field: &["spec", "suspend"],
+    value_for: |replicas| json!(replicas == 0),
+    omitted_at: None,
+};
+
+impl StopMethod {
+    /// Adds the change to `replicas` to a merge patch.
+    pub fn set(&self, patch: &mut Value, replicas: u32) {
+        let field = self
+            .field
+            .iter()
+            .fold(patch, |parent, key| &mut parent[*key]);
+        *field = (self.value_for)(replicas);
+    }
+
+    /// Returns a JSON patch that sets the replicas to `to`, and fails unless they are `from`.
+    pub fn compare_and_set(&self, from: u32, to: u32) -> Value {
+        // The patch's test sees an omitted field as null.
+        let expected = if self.omitted_at == Some(from) {
+            Value::Null
+        } else {
+            (self.value_for)(from)
+        };
+        let path = self.pointer("");
+        let value = (self.value_for)(to);
+
+        json!([
+            {"op": "test", "path": path, "value": expected},
+            {"op": "add", "path": path, "value": value},
+        ])
+    }
+
+    /// Returns whether the manager of a `managedFields` entry owns the field.
+    pub fn is_managed_by(&self, entry: &ManagedFieldsEntry) -> bool {
+        let fields = entry.fields_v1.as_ref();
+        fields.is_some_and(|fields| fields.0.pointer(&self.pointer("f:")).is_some())
+    }
+
+    /// Returns the field's JSON pointer (RFC 6901), with `prefix` before each key.
+    fn pointer(&self, prefix: &str) -> String {
+        let mut pointer = String::new();
+        for key in self.field {
+            let escaped = key.replace('~', "~0").replace('/', "~1");
+            pointer.extend(["/", prefix, &escaped]);
+        }
+        pointer
+    }
+}
+
+/// Selects the function in `workload::readers` that reads a kind's replicas, readiness and pods.
+#[derive(Clone, Copy)]
+pub(crate) enum StateReader {
+    Deployment,
+    StatefulSet,
+    /// A custom resource that copies `spec.replicas`, `spec.template` and its status from these.
+    DeploymentLike,
+}
+
+/// The properties of one kind of workload.
 #[derive(Clone, Copy)]
 pub struct KindInfo {
     /// The kind that is described.
@@ -27,6 +112,13 @@ pub struct KindInfo {
     pub plural: &'static str,
     /// The pods have ordinals, and come back under their names.
     pub has_stable_pods: bool,
+    pub(crate) reader: StateReader,
+    /// The patch that changes the replicas.
+    pub stop_method: &'static StopMethod,
+    /// The subresource through which the record is written; `None` for the object itself. The
+    /// `status` of built-in kinds accepts annotations, but gives no access to the spec, and keeps
+    /// the generation. That of custom kinds ignores them.
+    pub record_subresource: Option<&'static str>,
 }
 
 /// The built-in kinds.
@@ -37,6 +129,9 @@ pub const KINDS: &[KindInfo] = &[
         version: "v1",
         plural: "deployments",
         has_stable_pods: false,
+        reader: StateReader::Deployment,
+        stop_method: &SCALE,
+        record_subresource: Some("status"),
     },
     KindInfo {
         kind: WorkloadKind::StatefulSet,
@@ -44,6 +139,9 @@ pub const KINDS: &[KindInfo] = &[
         version: "v1",
         plural: "statefulsets",
         has_stable_pods: true,
+        reader: StateReader::StatefulSet,
+        stop_method: &SCALE,
+        record_subresource: Some("status"),
     },
 ];
 
@@ -62,6 +160,9 @@ impl KindInfo {
             plural: &custom.plural,
             // OpenKruise extends the StatefulSet under the same name.
             has_stable_pods: built_in.is_some_and(|info| info.has_stable_pods),
+            reader: StateReader::DeploymentLike,
+            stop_method: &SCALE,
+            record_subresource: None,
         }
     }
 
@@ -78,16 +179,19 @@ impl KindInfo {
 
     /// Returns the resource in Roles through which the gateway writes a workload's record.
     pub fn record_resource(&self) -> String {
-        if matches!(self.kind, WorkloadKind::Custom(_)) {
-            self.plural.to_owned()
-        } else {
-            format!("{}/status", self.plural)
-        }
+        self.role_resource(self.record_subresource)
     }
 
-    /// Returns the name of the `scale` subresource in Roles.
+    /// Returns the resource in Roles through which the gateway changes a workload's replicas.
     pub fn scale_resource(&self) -> String {
-        format!("{}/scale", self.plural)
+        self.role_resource(self.stop_method.subresource)
+    }
+
+    fn role_resource(&self, subresource: Option<&str>) -> String {
+        match subresource {
+            Some(subresource) => format!("{}/{subresource}", self.plural),
+            None => self.plural.to_owned(),
+        }
     }
 }
 
@@ -128,6 +232,30 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+
+    #[test]
+    fn a_stop_method_sets_only_its_field() {
+        for (method, replicas, spec) in [
+            (SCALE, 3, json!({"replicas": 3})),
+            (SUSPEND, 0, json!({"suspend": true})),
+            (SUSPEND, 1, json!({"suspend": false})),
+        ] {
+            let mut patch = json!({"metadata": {}});
+            method.set(&mut patch, replicas);
+            assert_eq!(patch, json!({"metadata": {}, "spec": spec}));
+        }
+    }
+
+    #[test]
+    fn a_scale_from_zero_expects_an_omitted_field() {
+        for (from, to, tested) in [(0, 2, Value::Null), (2, 0, json!(2))] {
+            let expected = json!([
+                {"op": "test", "path": "/spec/replicas", "value": tested},
+                {"op": "add", "path": "/spec/replicas", "value": to},
+            ]);
+            assert_eq!(SCALE.compare_and_set(from, to), expected);
+        }
+    }
 
     #[test]
     fn all_roles_grant_exactly_these_kinds() {

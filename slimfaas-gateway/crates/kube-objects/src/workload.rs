@@ -1,22 +1,19 @@
 //! A workload of any kind, reduced to what the gateway needs. Pure.
 //!
-//! [`rollout`] reads its status, and [`record`] the annotation that gateways keep on it.
+//! `readers` converts the objects of each kind. [`rollout`] reads their status, and [`record`] the
+//! annotation that gateways keep on them.
 
+mod readers;
 pub mod record;
 pub mod rollout;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::apps::v1::{Deployment, DeploymentStrategy, StatefulSet};
-use k8s_openapi::api::core::v1::{ObjectReference, PodTemplateSpec};
+use k8s_openapi::api::core::v1::{ObjectReference, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
     ManagedFieldsEntry, ObjectMeta, OwnerReference,
 };
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use kube::api::DynamicObject;
-use serde::Deserialize;
-use serde_json::Value;
 use slimfaas_config::annotations;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
@@ -25,9 +22,6 @@ use slimfaas_model::resources::Resources;
 
 use self::record::{UNINSTALLING, WorkloadRecord};
 use self::rollout::{RolloutStatus, TemplateHash};
-use crate::decode::Decode;
-use crate::failure::deployment_failure;
-use crate::kinds;
 use crate::kinds::KindInfo;
 use crate::object::{FIELD_MANAGER, NAME_MAX, PodOwner, Uid};
 use crate::pod_spec::{resource_requests, serving, traits};
@@ -92,105 +86,16 @@ pub struct FunctionParts {
     pub requests: Resources,
 }
 
+/// The facts that a workload declares about its pods, in a pod template or in any other way.
+struct DeclaredPods<'a> {
+    /// Changes whenever the pods must be replaced.
+    revision: TemplateHash,
+    labels: Option<&'a BTreeMap<String, String>>,
+    annotations: Option<&'a BTreeMap<String, String>>,
+    spec: Option<&'a PodSpec>,
+}
+
 impl Workload {
-    /// Converts a manifest of any kind, or returns `None` if it is no valid workload.
-    pub fn of_manifest(object: &Value) -> Option<Self> {
-        let kind = match kinds::custom_kind_of(object) {
-            Some(custom) => custom.leak(),
-            None => KindInfo::named(object["kind"].as_str()?)?.kind,
-        };
-
-        match kind {
-            WorkloadKind::Custom(_) => {
-                Self::of_custom(kind, DynamicObject::from_value(object).ok()?)
-            }
-            WorkloadKind::Deployment => Self::of_deployment(Deployment::from_value(object).ok()?),
-            WorkloadKind::StatefulSet => {
-                Self::of_stateful_set(StatefulSet::from_value(object).ok()?)
-            }
-        }
-    }
-
-    /// Converts a Deployment, or returns `None` if it is being deleted or lacks a required field.
-    pub fn of_deployment(object: Deployment) -> Option<Self> {
-        let failure = deployment_failure(&object);
-        let rollout = RolloutStatus::of_deployment(&object);
-        let spec = object.spec?;
-        let ready = object.status.and_then(|status| status.ready_replicas);
-
-        let workload = Self::new(
-            object.metadata,
-            WorkloadKind::Deployment,
-            spec.replicas,
-            ready,
-            &spec.template,
-        )?;
-        Some(Self {
-            failure,
-            rollout,
-            can_surge: spec.strategy.is_none_or(can_surge),
-            ..workload
-        })
-    }
-
-    /// Converts a StatefulSet, or returns `None` if it is being deleted or lacks a required field.
-    pub fn of_stateful_set(object: StatefulSet) -> Option<Self> {
-        let rollout = RolloutStatus::of_stateful_set(&object);
-        let spec = object.spec?;
-        let ready = object.status.and_then(|status| status.ready_replicas);
-        let first_ordinal = spec.ordinals.and_then(|ordinals| ordinals.start);
-        let has_claims = spec
-            .volume_claim_templates
-            .is_some_and(|claims| !claims.is_empty());
-        let when_scaled = spec
-            .persistent_volume_claim_retention_policy
-            .and_then(|policy| policy.when_scaled);
-
-        let workload = Self::new(
-            object.metadata,
-            WorkloadKind::StatefulSet,
-            spec.replicas,
-            ready,
-            &spec.template,
-        )?;
-        Some(Self {
-            rollout,
-            first_ordinal: first_ordinal.map_or(0, unsigned),
-            lifecycle: WorkloadLifecycle {
-                has_stable_pods: true,
-                deletes_claims: has_claims && when_scaled.as_deref() == Some("Delete"),
-                ..workload.lifecycle
-            },
-            ..workload
-        })
-    }
-
-    /// Converts a custom resource, or returns `None` if it has no valid pod template.
-    pub fn of_custom(kind: WorkloadKind, object: DynamicObject) -> Option<Self> {
-        let spec = &object.data["spec"];
-        let status = &object.data["status"];
-        let template = PodTemplateSpec::from_value(&spec["template"]).ok()?;
-        // An Argo Rollout with a `workloadRef` has an empty template.
-        if template.spec.as_ref()?.containers.is_empty() {
-            return None;
-        }
-
-        let rollout = RolloutStatus::of_custom(object.metadata.generation, spec, status);
-        let replicas = i32::deserialize(&spec["replicas"]).ok();
-        let ready = i32::deserialize(&status["readyReplicas"]).ok();
-        let mut workload = Self::new(object.metadata, kind, replicas, ready, &template)?;
-        workload.rollout = rollout;
-
-        // Only a pod that comes back under its name finds its claims again.
-        let has_stable_pods = KindInfo::of(kind).has_stable_pods;
-        let has_claims = spec["volumeClaimTemplates"].get(0).is_some();
-        let when_scaled = &spec["persistentVolumeClaimRetentionPolicy"]["whenScaled"];
-        let keeps_claims = has_stable_pods && when_scaled != "Delete";
-        workload.lifecycle.has_stable_pods = has_stable_pods;
-        workload.lifecycle.deletes_claims = has_claims && !keeps_claims;
-        Some(workload)
-    }
-
     /// Reads the parts that all kinds of workloads share; the caller sets those specific to its
     /// kind. Returns `None` if the workload is being deleted, or lacks a name or UID.
     fn new(
@@ -198,7 +103,7 @@ impl Workload {
         kind: WorkloadKind,
         spec_replicas: Option<i32>,
         ready_replicas: Option<i32>,
-        template: &PodTemplateSpec,
+        pods: DeclaredPods<'_>,
     ) -> Option<Self> {
         if metadata.deletion_timestamp.is_some() {
             return None;
@@ -215,10 +120,6 @@ impl Workload {
         let managed_fields = metadata.managed_fields.unwrap_or_default();
         let own_annotations = metadata.annotations.as_ref();
         let record = own_annotations.and_then(WorkloadRecord::of);
-        let pod_labels = template
-            .metadata
-            .as_ref()
-            .and_then(|metadata| metadata.labels.clone());
 
         Some(Self {
             uid: uid.into(),
@@ -227,11 +128,11 @@ impl Workload {
             created_unix_seconds,
             generation: metadata.generation,
             resource_version: metadata.resource_version,
-            template: TemplateHash::of(template),
+            template: pods.revision,
             stored_record: record.clone(),
             record,
             is_uninstalling: own_annotations.is_some_and(|own| own.contains_key(UNINSTALLING)),
-            replicas_manager: replicas_manager(&managed_fields),
+            replicas_manager: replicas_manager(kind, &managed_fields),
             // The API server's default is one replica.
             replicas_requested: spec_replicas.map_or(1, unsigned),
             replicas_ready: ready_replicas.map_or(0, unsigned),
@@ -239,8 +140,8 @@ impl Workload {
                 controller: controller(metadata.owner_references.as_deref().unwrap_or_default()),
                 ..WorkloadLifecycle::default()
             },
-            labels: pod_labels.unwrap_or_default(),
-            function: function_parts(template, own_annotations),
+            labels: pods.labels.cloned().unwrap_or_default(),
+            function: function_parts(pods, own_annotations),
 
             // Defaults of the parts that are specific to a kind.
             failure: None,
@@ -300,15 +201,11 @@ fn unsigned(count: i32) -> u32 {
 }
 
 fn function_parts(
-    template: &PodTemplateSpec,
+    pods: DeclaredPods<'_>,
     workload_annotations: Option<&BTreeMap<String, String>>,
 ) -> Option<FunctionParts> {
     let empty = BTreeMap::new();
-    let annotations = template
-        .metadata
-        .as_ref()
-        .and_then(|metadata| metadata.annotations.as_ref())
-        .unwrap_or(&empty);
+    let annotations = pods.annotations.unwrap_or(&empty);
     if annotations::opts_out(annotations) {
         return None;
     }
@@ -318,7 +215,7 @@ fn function_parts(
         workload_annotations.unwrap_or(&empty),
     ));
 
-    let spec = template.spec.as_ref();
+    let spec = pods.spec;
     let image = spec.and_then(|spec| serving::container(spec, annotations)?.image.as_deref());
     let pod = spec.map(|spec| traits::read(spec, annotations));
 
@@ -337,19 +234,11 @@ fn controller(owners: &[OwnerReference]) -> Option<String> {
     Some(text.chars().take(NAME_MAX).collect())
 }
 
-fn can_surge(strategy: DeploymentStrategy) -> bool {
-    let is_zero = match strategy.rolling_update.and_then(|update| update.max_surge) {
-        Some(IntOrString::Int(pods)) => pods == 0,
-        Some(IntOrString::String(percent)) => percent == "0%",
-        None => false,
-    };
-    strategy.type_.as_deref() != Some("Recreate") && !is_zero
-}
-
-fn replicas_manager(entries: &[ManagedFieldsEntry]) -> Option<Arc<str>> {
+fn replicas_manager(kind: WorkloadKind, entries: &[ManagedFieldsEntry]) -> Option<Arc<str>> {
+    let method = KindInfo::of(kind).stop_method;
     let owners: Vec<&str> = entries
         .iter()
-        .filter(|entry| owns_replicas(entry))
+        .filter(|entry| method.is_managed_by(entry))
         .filter_map(|entry| entry.manager.as_deref())
         .collect();
 
@@ -360,16 +249,9 @@ fn replicas_manager(entries: &[ManagedFieldsEntry]) -> Option<Arc<str>> {
     owners.first().copied().map(Arc::from)
 }
 
-fn owns_replicas(entry: &ManagedFieldsEntry) -> bool {
-    entry
-        .fields_v1
-        .as_ref()
-        .is_some_and(|fields| fields.0.pointer("/f:spec/f:replicas").is_some())
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::fixtures::decoded;
@@ -385,14 +267,15 @@ mod tests {
 
     #[test]
     fn names_the_other_client_that_owns_the_replicas() {
+        let kind = WorkloadKind::Deployment;
         let mut entries = vec![entry("kube-controller-manager", "f:status")];
-        assert_eq!(replicas_manager(&entries), None);
+        assert_eq!(replicas_manager(kind, &entries), None);
 
         entries.push(entry("helm", "f:spec"));
-        assert_eq!(replicas_manager(&entries).as_deref(), Some("helm"));
+        assert_eq!(replicas_manager(kind, &entries).as_deref(), Some("helm"));
 
         entries.push(entry(FIELD_MANAGER, "f:spec"));
-        assert_eq!(replicas_manager(&entries), None);
+        assert_eq!(replicas_manager(kind, &entries), None);
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! Reads the progress of a rollout from a workload's status. Pure.
 
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
-use k8s_openapi::api::core::v1::PodTemplateSpec;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -12,7 +11,7 @@ pub struct TemplateHash(u32);
 
 impl TemplateHash {
     /// Hashes a template, independently of the order of its keys.
-    pub fn of(template: &PodTemplateSpec) -> Self {
+    pub fn of(template: &impl Serialize) -> Self {
         let mut template = json!(template);
         template.sort_all_objects();
         Self(crc32fast::hash(template.to_string().as_bytes()))

@@ -1,4 +1,4 @@
-//! Changes replicas by the scale subresource, which is the same for all kinds of workloads.
+//! Changes replicas as the scaler has decided, in the same steps for all kinds of workloads.
 //!
 //! A scale-down for sleep has further steps: the Services are switched, the replicas are recorded,
 //! and the pods get their drain time. A gateway may die after any of them: the workload then keeps
@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::ObjectReference;
-use kube::api::{Patch, PatchParams};
+use kube::api::PatchParams;
 use parking_lot::Mutex;
-use serde_json::json;
 use slimfaas_kube_objects::client::{CONFLICT, FORBIDDEN, NOT_FOUND, RequestError, UNPROCESSABLE};
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::workload::Workload;
@@ -27,7 +26,7 @@ use slimfaas_registry::view::Function;
 use crate::record_rules;
 use crate::record_rules::RecordAction;
 use crate::sleep::grace_period::PodDeletion;
-use crate::sleep::writes::SleepWrite;
+use crate::sleep::writes::{ScalePrecondition, SleepWrite};
 use crate::sleep::{grace_period, writes};
 use crate::state::KubeOrchestrator;
 
@@ -269,18 +268,27 @@ impl KubeOrchestrator {
         scaling: &Scaling,
         params: &PatchParams,
     ) -> Result<(), RequestError> {
-        let FunctionId { namespace, name } = &scaling.function;
-        let patch = compare_and_set(scaling.from, scaling.to);
+        let is_scale_down = scaling.to < scaling.from;
+        let client = if is_scale_down {
+            &self.clients.background
+        } else {
+            &self.clients.scale_up
+        };
+        let request = Box::pin(writes::set_replicas(
+            client.clone(),
+            kind,
+            &scaling.function,
+            ScalePrecondition::Replicas(scaling.from),
+            scaling.to,
+            params,
+        ));
 
         // A scale-down becomes wrong when the function is called again, so its wait is limited.
-        if scaling.to < scaling.from {
-            let api = writes::workloads(self.clients.background.clone(), kind, namespace);
-            self.request(api.patch_scale(name, params, &patch)).await?;
-            return Ok(());
+        if is_scale_down {
+            return self.request(request).await;
         }
 
-        let api = writes::workloads(self.clients.scale_up.clone(), kind, namespace);
-        if let Err(error) = Box::pin(api.patch_scale(name, params, &patch)).await {
+        if let Err(error) = request.await {
             self.permissions.report_if_denied(&error);
             return Err(RequestError::Failed(error));
         }
@@ -326,16 +334,6 @@ pub(crate) fn is_for_sleep(function: &Function, scaling: &Scaling) -> bool {
     let has_fixed_replicas = function.spec.restores_replicas() && function.autoscaler.is_none();
     let ends_surge = function.live.decision().reason == Reason::Replacement;
     scaling.to < scaling.from && has_fixed_replicas && !ends_surge
-}
-
-fn compare_and_set(from: u32, to: u32) -> Patch<()> {
-    // A Scale object omits zero, which the patch's test sees as null.
-    let expected = if from == 0 { json!(null) } else { json!(from) };
-    let operations = json!([
-        {"op": "test", "path": "/spec/replicas", "value": expected},
-        {"op": "add", "path": "/spec/replicas", "value": to},
-    ]);
-    writes::json_patch(operations)
 }
 
 fn classify(error: &RequestError, function: &FunctionId) -> ScaleError {

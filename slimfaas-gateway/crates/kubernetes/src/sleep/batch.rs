@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use kube::ResourceExt;
 use slimfaas_config::annotations;
 use slimfaas_config::annotations::NamespaceAnnotations;
+use slimfaas_kube_objects::kinds::SUSPEND;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::group::{GroupId, GroupPhase};
@@ -163,8 +164,7 @@ fn applies_suspend(cron_job: &CronJob) -> bool {
         .managed_fields()
         .iter()
         .filter(|entry| entry.operation.as_deref() == Some("Apply"))
-        .filter_map(|entry| entry.fields_v1.as_ref())
-        .any(|fields| fields.0.pointer("/f:spec/f:suspend").is_some())
+        .any(|entry| SUSPEND.is_managed_by(entry))
 }
 
 #[cfg(test)]

@@ -212,8 +212,7 @@ impl<'a> RestorePass<'a> {
     }
 
     fn plan_workload(&mut self, kind: WorkloadKind, object: DynamicObject) {
-        // Only the fields that all kinds share matter here.
-        let Some(workload) = Workload::of_custom(kind, object) else {
+        let Some(workload) = Workload::of_object(kind, object) else {
             return;
         };
         if !self.namespaces.contains(&workload.id.namespace) {

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{CONFLICT, NOT_FOUND, RequestError};
 use slimfaas_kube_objects::decode::Decode;
-use slimfaas_kube_objects::kinds::KindInfo;
+use slimfaas_kube_objects::kinds::{KindInfo, SUSPEND};
 use slimfaas_kube_objects::object::FIELD_MANAGER;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::record::RECORD;
@@ -38,6 +38,12 @@ pub(crate) enum SleepWrite {
 pub(crate) struct ObjectVersion {
     pub(crate) id: FunctionId,
     pub(crate) resource_version: Option<String>,
+}
+
+/// The state that a workload must still have for its replicas to change.
+pub(crate) enum ScalePrecondition<'a> {
+    Replicas(u32),
+    ResourceVersion(Option<&'a str>),
 }
 
 impl SleepWrite {
@@ -117,35 +123,55 @@ pub(crate) fn workloads(client: Client, kind: WorkloadKind, namespace: &str) -> 
     Api::namespaced_with(client, namespace, &KindInfo::of(kind).api_resource())
 }
 
+/// Stops, starts or scales a workload, by the stop method of its kind.
+pub(crate) async fn set_replicas(
+    client: Client,
+    kind: WorkloadKind,
+    id: &FunctionId,
+    precondition: ScalePrecondition<'_>,
+    replicas: u32,
+    params: &PatchParams,
+) -> kube::Result<()> {
+    let method = KindInfo::of(kind).stop_method;
+    let patch = match precondition {
+        ScalePrecondition::Replicas(from) => json_patch(method.compare_and_set(from, replicas)),
+        ScalePrecondition::ResourceVersion(version) => {
+            let mut patch = json!({"metadata": {"resourceVersion": version}});
+            method.set(&mut patch, replicas);
+            Patch::Merge(patch)
+        }
+    };
+
+    let api = workloads(client, kind, &id.namespace);
+    api.patch_at(method.subresource, &id.name, params, &patch)
+        .await?;
+    Ok(())
+}
+
 async fn patch_workload(
     client: Client,
     kind: WorkloadKind,
     version: &ObjectVersion,
     action: RecordAction,
 ) -> kube::Result<()> {
-    let FunctionId { namespace, name } = &version.id;
-    let api = workloads(client, kind, namespace);
+    let id = &version.id;
+    let version = version.resource_version.as_deref();
     let params = patch_params();
-    let mut patch = json!({"metadata": {"resourceVersion": version.resource_version}});
 
     match action {
         RecordAction::Restore(replicas) => {
-            patch["spec"] = json!({"replicas": replicas});
-            api.patch_scale(name, &params, &Patch::Merge(patch)).await?;
+            let precondition = ScalePrecondition::ResourceVersion(version);
+            set_replicas(client, kind, id, precondition, replicas, &params).await?;
         }
         RecordAction::Write(_) | RecordAction::Remove => {
             // A merge patch removes the annotation by null.
             let text = action.record().map(|record| json!(record).to_string());
-            patch["metadata"]["annotations"] = json!({RECORD: text});
+            let metadata = json!({"resourceVersion": version, "annotations": {RECORD: text}});
+            let patch = Patch::Merge(json!({"metadata": metadata}));
 
-            // The status subresource of built-in kinds accepts annotations, but gives no access to
-            // the spec, and keeps the generation. That of custom kinds ignores them.
-            if matches!(kind, WorkloadKind::Custom(_)) {
-                api.patch(name, &params, &Patch::Merge(patch)).await?;
-            } else {
-                api.patch_status(name, &params, &Patch::Merge(patch))
-                    .await?;
-            }
+            let subresource = KindInfo::of(kind).record_subresource;
+            let api = workloads(client, kind, &id.namespace);
+            api.patch_at(subresource, &id.name, &params, &patch).await?;
         }
     }
     Ok(())
@@ -161,17 +187,22 @@ async fn patch_cron_job(
     let api = Api::<CronJob>::namespaced(client, namespace);
     let params = patch_params();
 
-    let (mark, spec) = match action {
-        CronJobAction::Suspend => (json!(gateway), json!({"suspend": true})),
-        CronJobAction::Resume => (Value::Null, json!({"suspend": false})),
-        CronJobAction::Unmark => (Value::Null, json!({})),
+    let (mark, replicas) = match action {
+        CronJobAction::Suspend => (json!(gateway), Some(0)),
+        CronJobAction::Resume => (Value::Null, Some(1)),
+        CronJobAction::Unmark => (Value::Null, None),
     };
     let metadata =
         json!({"resourceVersion": version.resource_version, "annotations": {SUSPENDED_BY: mark}});
-    let patch = Patch::Merge(json!({"metadata": metadata, "spec": spec}));
-    let patched = api.patch(name, &params, &patch).await?.decode()?;
+    let mut patch = json!({"metadata": metadata, "spec": {}});
+    if let Some(replicas) = replicas {
+        SUSPEND.set(&mut patch, replicas);
+    }
 
-    release_field_ownership(&api, &patched).await
+    let patched = api
+        .patch_at(SUSPEND.subresource, name, &params, &Patch::Merge(patch))
+        .await?;
+    release_field_ownership(&api, &patched.decode()?).await
 }
 
 /// Removes the gateway from `managedFields`, or a server-side apply that sets `spec.suspend` would
@@ -190,7 +221,7 @@ async fn release_field_ownership(api: &Api<CronJob>, cron_job: &CronJob) -> kube
     Ok(())
 }
 
-pub(crate) fn json_patch(operations: Value) -> Patch<()> {
+fn json_patch(operations: Value) -> Patch<Value> {
     Patch::Json(Decode::from_value(&operations).expect("a JSON patch"))
 }
 

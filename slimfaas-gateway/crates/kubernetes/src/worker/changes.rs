@@ -126,12 +126,13 @@ impl WatchedKind {
                 workload_api(client, scope, kind),
                 config(),
                 move |object| {
-                    Workload::of_custom(kind, object)
+                    Workload::of_object(kind, object)
                         .map(Box::new)
                         .map(Change::Workload)
                 },
                 move |notice| Change::Notice(self, notice),
             ),
+            // Built-in kinds reach their readers without the cost of a `DynamicObject`.
             Self::Workloads(WorkloadKind::Deployment) => {
                 self.watch_as(client, scope, Workload::of_deployment, Change::Workload)
             }

@@ -9,7 +9,7 @@ use slimfaas_model::id::RequestId;
 use slimfaas_proxy::queued::Delivered;
 use slimfaas_store::CallRecord;
 use slimfaas_store::state::queue::call::{
-    CallOptions, CallOutcome, CallResult, IdempotencyKey, ResultRetention, Start,
+    CallOptions, CallOutcome, CallResult, EvictableEntry, IdempotencyKey, ResultRetention, Start,
 };
 use slimfaas_store::state::queue::command::{Command, Reply};
 use slimfaas_tests::ledger::Ledger;
@@ -99,7 +99,7 @@ fn call_options(key: u64, not_before_ms: u64, ordering_key: Option<u64>) -> Call
 fn describe(result: &CallResult) -> String {
     let constant = CallResult {
         expires_ms: 0,
-        evictable: None,
+        evictable: EvictableEntry::default(),
         ..result.clone()
     };
     format!("{constant:?}")

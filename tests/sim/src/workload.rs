@@ -14,7 +14,7 @@ use slimfaas_model::request::{PayloadHead, QueuedBody};
 use slimfaas_model::spec::{ConcurrencyLimits, FunctionSpec};
 use slimfaas_registry::FunctionReport;
 use slimfaas_registry::pod::{Pod, PodState};
-use slimfaas_store::state::jobs::command::{JobCommand, NewRun};
+use slimfaas_store::state::jobs::command::{JobCommand, JobShare, NewRun};
 use slimfaas_store::state::queue::command::{Command, Enqueue, QueueQuota};
 use slimfaas_store::state::queue::request::{LogPosition, Policy};
 
@@ -269,6 +269,11 @@ impl Workload {
             ttl_ms: 2000,
             job_max: 20,
             total_max: 1000,
+            share: JobShare {
+                client: ClientId::Gateway,
+                total_bytes: 1 << 20,
+                turns_of: ClientId::Gateway,
+            },
         };
         self.new_operation(
             NO_REQUEST,

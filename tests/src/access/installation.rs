@@ -249,7 +249,7 @@ impl Installation {
             // An anonymous viewer waits up to this interval for its first state.
             .set("SlimFaas__StatusStream__StateIntervalMilliseconds", 100)
             .start_ready()?;
-        gateway.wait_for_metric("slimfaas_store_version", &[], 3)?;
+        gateway.wait_for_metric("slimfaas_store_leads", &[], 1)?;
 
         // The setting may hide that metric, so it comes afterwards.
         if let Some((name, value)) = setting.variable() {

@@ -363,7 +363,7 @@ fn small_queue(status: u16, dir: &Scratch) -> Result<(Backend, Gateway)> {
 fn a_function_that_fails_leaves_room_for_others() -> Result<()> {
     let dir = Scratch::new("store")?;
     let (_backend, gateway) = small_queue(500, &dir)?;
-    gateway.wait_for_metric("slimfaas_store_version", &[], 3)?;
+    gateway.wait_for_metric("slimfaas_store_leads", &[], 1)?;
     let fail = || post(ATTACKER, &gateway, "/async-function/f/fails", 100_000);
 
     // The client's share holds nine of its dead letters, which are not evicted.

@@ -774,7 +774,7 @@ fn check_neighbours(mode: Mode) -> Result<()> {
     })?;
     let scratch = Scratch::new("neighbours")?;
     let mut gateway = start_gateway(mode, &backend, &scratch, &scale)?;
-    gateway.wait_for_metric("slimfaas_store_version", &[], 3)?;
+    gateway.wait_for_metric("slimfaas_store_leads", &[], 1)?;
 
     let client = |address| ProxiedClient::new(gateway.address, address);
     let mut neighbours = [

@@ -69,7 +69,7 @@ impl Shop {
             .function("f", &url, &annotations)
             .function("g", &url, &annotations)
             .start_ready()?;
-        gateway.wait_for_metric("slimfaas_store_version", &[], 3)?;
+        gateway.wait_for_metric("slimfaas_store_leads", &[], 1)?;
 
         Ok(Self {
             attacker: ProxiedClient::new(gateway.address, ATTACKER),
@@ -304,7 +304,6 @@ fn stalled_uploads_to_other_gateways_leave_room_for_bodies() -> Result<()> {
     }
     for gateway in &gateways {
         gateway.wait_for_metric("slimfaas_store_voters", &[], 3)?;
-        gateway.wait_for_metric("slimfaas_store_version", &[], 3)?;
     }
 
     // Together these are more than the 48 MiB that uploads may write on each gateway.

@@ -188,8 +188,15 @@ fn a_gateway_without_a_store_is_ready_only_while_no_peer_can_store() -> Result<(
         .try_for_each(|gateway| gateway.wait_for_metric("slimfaas_store_voters", &[], 3))?;
     all.iter().try_for_each(Gateway::wait_until_ready)?;
     drop(all);
-    // This file marks a store of format 2, which stays closed.
-    std::fs::write(scratch.path().join("2/store.log"), "")?;
+    // A store of an unsupported format stays closed.
+    let fixture =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/store-unsupported/store.tar.gz");
+    let unpacked = Command::new("tar")
+        .args(["--extract", "--gzip", "--strip-components=1", "--file"])
+        .arg(fixture)
+        .current_dir(scratch.path().join("2"))
+        .status()?;
+    ensure!(unpacked.success(), "failed to unpack the fixture");
     let impaired = start(2)?;
     impaired.wait_for_store_problem("other_version", 200)?;
     let healthy = [start(0)?, start(1)?];
@@ -257,7 +264,7 @@ fn open_to_others(dir: &Path, found: &mut Vec<String>) -> Result<()> {
     Ok(())
 }
 
-/// Makes the files world-readable, as an earlier release left them.
+/// Makes the files world-readable, as a copy of the volume may leave them.
 fn open_up(path: &Path) -> Result<()> {
     std::fs::set_permissions(
         path,

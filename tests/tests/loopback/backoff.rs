@@ -39,8 +39,6 @@ fn status(code: u16) -> Reply {
 
 /// Connects from the loopback address with this last byte.
 fn connect(gateway: &Gateway, client: u8) -> Result<Connection> {
-    // A new store records the clients of calls from this cluster version on.
-    gateway.wait_for_metric("slimfaas_store_version", &[], 3)?;
     Connection::open_from(Ipv4Addr::new(127, 0, 0, client).into(), gateway.address)
 }
 

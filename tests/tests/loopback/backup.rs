@@ -302,23 +302,6 @@ fn backs_up_and_restores_the_files_of_a_stopped_gateway() -> Result<()> {
     site.check_delivers(&empty, &store_requests(&empty, 1)?)
 }
 
-/// The former release rejects a header with an inventory, and must read this backup after a rollback.
-#[test]
-fn a_backup_has_no_inventory_before_cluster_version_3() -> Result<()> {
-    let site = Installation::new()?;
-    let gateway = Fixed::at(site.backend.address)
-        .set("SlimFaas__Store__Directory", site.path("0").display())
-        .set("SlimFaas__Store__MaxClusterVersion", 2)
-        .set("SlimFaas__AdminTokenFile", site.path("token").display())
-        .start_ready()?;
-    store_requests(&gateway, 2)?;
-
-    let summary = String::from_utf8(site.store("0", "backup backup")?)?;
-
-    ensure!(!summary.contains("paused calls"), "{summary}");
-    Ok(())
-}
-
 #[test]
 fn a_backup_overwrites_neither_a_better_one_nor_another_file() -> Result<()> {
     let site = Installation::new()?;

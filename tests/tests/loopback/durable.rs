@@ -481,26 +481,6 @@ fn any_gateway_knows_a_call_right_after_its_202() -> Result<()> {
 }
 
 #[test]
-fn held_cluster_version_rejects_what_it_cannot_honor() -> Result<()> {
-    let (backend, dir) = (Backend::start(sized)?, Scratch::new("store")?);
-    let gateway = configured(
-        &backend,
-        &dir,
-        json!({"SlimFaas/ResultTtlSeconds": "0", "SlimFaas/ExternalOptions": "Delay:5"}),
-    )?;
-    let gateway = gateway
-        .set("SlimFaas__Store__MaxClusterVersion", 1)
-        .start_ready()?;
-    assert_eq!(post(&gateway, "/", "Idempotency-Key: a\r\n")?.status, 202);
-    let delayed = post(&gateway, "/", "SlimFaas-Delay: 5\r\n")?;
-    assert_eq!(
-        (delayed.status, &json(&delayed)?["type"]),
-        (503, &json!("urn:slimfaas:problem:upgrade-pending"))
-    );
-    Ok(())
-}
-
-#[test]
 fn function_sleeps_during_a_delay_and_jobs_take_keys() -> Result<()> {
     let gateway = Gateway::local_manifest(guide::MANIFEST, &[])?;
     let stored = |delay: &str| {

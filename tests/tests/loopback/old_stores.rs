@@ -36,9 +36,9 @@ fn ask(gateway: &Gateway, method: &str, path: &str) -> Result<Value> {
     }
 }
 
-/// Unpacks the fixture of a format into `store` in a new directory. Returns `None` if the test is
+/// Unpacks a fixture into `store` in a new directory. Returns `None` if the test is
 /// skipped.
-fn unpack(format: u8, test: &str) -> Result<Option<Scratch>> {
+fn unpack(name: &str, test: &str) -> Result<Option<Scratch>> {
     if let Some(tool) = ["tar", "gzip"]
         .into_iter()
         .find(|tool| Command::new(tool).arg("--help").output().is_err())
@@ -46,8 +46,8 @@ fn unpack(format: u8, test: &str) -> Result<Option<Scratch>> {
         skip_or_fail("loopback", test, format!("{tool} is not installed"));
         return Ok(None);
     }
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join(format!("fixtures/store-format-{format}/store.tar.gz"));
+    let fixture =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/{name}/store.tar.gz"));
     let (scratch, mut tar) = (Scratch::new("old-store")?, Command::new("tar"));
     tar.args(["--extract", "--gzip", "--file"])
         .arg(fixture)
@@ -58,16 +58,17 @@ fn unpack(format: u8, test: &str) -> Result<Option<Scratch>> {
     Ok(Some(scratch))
 }
 
-/// The files of a store of format 2 with queued requests, dead letters and jobs.
-const FILES: [&str; 3] = [
-    "store.redb",
-    "store.log",
-    "bodies/01a28331-3f45-75fc-af5d-8e80454b4239",
-];
+/// Files of the unsupported store. `store.redb` is not among them: it is opened to read its format,
+/// and redb then rewrites its header.
+const FILES: [&str; 2] = ["log.redb", "bodies/01a2ab6c-9c4d-71a9-ac5c-c8c40d7f0834"];
 
 #[test]
-fn refuses_format_2_and_keeps_its_files() -> Result<()> {
-    let Some(scratch) = unpack(2, "refuses_format_2_and_keeps_its_files")? else {
+fn refuses_another_format_and_keeps_its_files() -> Result<()> {
+    let Some(scratch) = unpack(
+        "store-unsupported",
+        "refuses_another_format_and_keeps_its_files",
+    )?
+    else {
         return Ok(());
     };
     let backend = Backend::start(|_| ok("served"))?;
@@ -84,7 +85,7 @@ fn refuses_format_2_and_keeps_its_files() -> Result<()> {
         .set("SlimFaas__Store__Directory", dir.display())
         .start()?;
     gateway.wait_for_store_problem("other_version", 200)?;
-    gateway.wait_for_log("has a store of format 2")?;
+    gateway.wait_for_log("have a format that this release cannot read")?;
     gateway.wait_for_log("slimfaas store reset")?;
     assert_eq!(gateway.get("/function/f/hello")?.text(), "served");
     assert_eq!(
@@ -94,21 +95,21 @@ fn refuses_format_2_and_keeps_its_files() -> Result<()> {
     assert!(gateway.terminate()?.success(), "{}", gateway.log());
     assert!(contents()? == before, "a file was changed");
     assert!(
-        !dir.join("log.redb").try_exists()?,
-        "a new store was created"
+        dir.join("store.redb").try_exists()?,
+        "the state was removed"
     );
     Ok(())
 }
 
 /// The script `make.sh` in the fixture's directory documents the store's contents.
 #[test]
-fn reads_everything_that_format_3_holds() -> Result<()> {
-    let Some(dir) = unpack(3, "reads_everything_that_format_3_holds")? else {
+fn reads_everything_that_format_4_holds() -> Result<()> {
+    let Some(dir) = unpack("store-format-4", "reads_everything_that_format_4_holds")? else {
         return Ok(());
     };
     let token = dir.path().join("token");
     std::fs::write(&token, TOKEN)?;
-    let manifest = include_str!("../../fixtures/store-format-3/slimfaas.local.yaml");
+    let manifest = include_str!("../../fixtures/store-format-4/slimfaas.local.yaml");
     let store = dir.path().join("store").display().to_string();
     let environment = [
         ("SlimFaas__Store__Directory", store.as_str()),

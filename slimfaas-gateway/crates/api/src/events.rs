@@ -69,8 +69,6 @@ pub enum DeliveryOutcome {
     Asleep,
     /// The function was woken but did not become ready in time.
     NotWoken,
-    /// A gateway of an earlier release had no room for the delivery. Later ones answer 429.
-    Overloaded,
     /// The function or the replica was removed meanwhile.
     Gone,
     /// The subscription or the path has become private before the event was delivered.

@@ -151,12 +151,6 @@ impl GatewayResult {
     fn is_key_taken(&self) -> bool {
         self.status == Some(StatusCode::UNPROCESSABLE_ENTITY)
     }
-
-    /// Returns whether a gateway of cluster version 2 cannot store the key. Later ones make room.
-    fn has_no_room_for_keys(&self) -> bool {
-        self.status == Some(StatusCode::TOO_MANY_REQUESTS)
-            && self.detail.contains("function_retained_bytes")
-    }
 }
 
 /// Reads a body to its end, since closing the connection would cancel the function's handler.
@@ -295,9 +289,6 @@ impl GatewayClient {
             result = self
                 .send_once(kind, with_key(&headers, &unique), &body)
                 .await;
-        }
-        if result.has_no_room_for_keys() {
-            result = self.send_once(kind, headers, &body).await;
         }
         result
     }

@@ -1,4 +1,5 @@
-//! The unit of fair shares: the sender of a request, as far as its address tells.
+//! Fair shares: the client, which is the sender of a request as far as its address tells, and the
+//! rule for how much of a resource one client may hold.
 
 use std::fmt;
 use std::net::{AddrParseError, IpAddr, Ipv6Addr};
@@ -9,11 +10,21 @@ use crate::codec::{Codec, DecodeError, Reader, Result, Writer};
 /// Number of bits that identify an IPv6 client. A host can choose the others freely (RFC 8981).
 const IPV6_PREFIX_BITS: u32 = 64;
 
+/// A client may hold at most this many times what it leaves free. A single client can therefore use
+/// most of a resource, but never all of it. This is the dynamic threshold of shared switch buffers
+/// (Choudhury and Hahne, 1998).
+pub const HELD_PER_FREE: u64 = 8;
+
+/// Returns how much of a resource one client may hold while `free` of it is unused.
+#[inline]
+pub fn fair_share(free: u64) -> u64 {
+    free.saturating_mul(HELD_PER_FREE)
+}
+
 /// The client to which stored work is accounted. It grants no permission.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum ClientId {
-    /// The gateway created the work, as for a schedule or a callback, or stored it before clients
-    /// were recorded.
+    /// The gateway created the work, as for a schedule.
     #[default]
     Gateway,
     /// An IPv4 address, or the first address of an IPv6 /64 network.

@@ -219,8 +219,8 @@ pub mod fixed {
     }
 }
 
-/// An encoding for the fields that were added to the end of a row. Default values at the end take
-/// no bytes, so rows that do not use the fields keep their former format.
+/// An encoding for the last fields of a row. Default values at the end take no bytes, so rarely
+/// used fields cost no space, and a later release can append fields.
 pub mod trailing {
     use super::{Codec, Reader, Result, Writer};
 

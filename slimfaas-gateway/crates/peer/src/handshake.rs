@@ -39,10 +39,10 @@ pub(crate) struct Versions {
     pub(crate) oldest: u16,
 }
 
-/// Version 1 had a multiplexing protocol of its own instead of HTTP/2.
+/// The versions of this release.
 pub(crate) const VERSIONS: Versions = Versions {
-    newest: 2,
-    oldest: 2,
+    newest: 3,
+    oldest: 3,
 };
 
 impl Versions {

@@ -75,12 +75,6 @@ pub enum Rejection {
     /// The call has ended without a response that could be kept, for this reason.
     #[error("{0}")]
     NoResult(&'static str),
-    /// The request needs a cluster version that not all gateways support yet.
-    #[error(
-        "this request needs a later cluster version: finish the upgrade, and remove \
-         SlimFaas__Store__MaxClusterVersion"
-    )]
-    UpgradePending,
     /// The request target is too long once the function's base path is prepended.
     #[error("the path and query are too long for this function")]
     TargetTooLong,
@@ -272,7 +266,6 @@ impl Rejection {
             Self::OptionDenied(_) => "option-denied",
             Self::KeyReused => "idempotency-key-reused",
             Self::NoResult(_) => "no-result",
-            Self::UpgradePending => "upgrade-pending",
             Self::TargetTooLong => "target-too-long",
             Self::BodyTooLarge { .. } => "body-too-large",
             Self::BodyTooSlow => "body-too-slow",
@@ -316,8 +309,7 @@ impl Rejection {
             Self::NoResult(_) => StatusCode::GONE,
             // SlimFaas (.NET) answers 503 whenever a request cannot reach its function, and clients
             // rely on it.
-            Self::UpgradePending
-            | Self::TooManyConnections
+            Self::TooManyConnections
             | Self::TooManyWaiting { .. }
             | Self::WakeTimeout { .. }
             | Self::StartFailed
@@ -368,8 +360,7 @@ impl Rejection {
             | Self::UnsupportedEventFormat(_)
             | Self::Paused
             | Self::TooManyViewers { .. } => Side::Client,
-            Self::UpgradePending
-            | Self::TooManyWaiting { .. }
+            Self::TooManyWaiting { .. }
             | Self::WakeTimeout { .. }
             | Self::SlotTimeout { .. }
             | Self::QueueFull { .. }
@@ -406,8 +397,7 @@ impl Rejection {
             | Self::BodyTooSlow
             | Self::InvalidEvent(_)
             | Self::UnsupportedEventFormat(_) => None,
-            Self::UpgradePending
-            | Self::TooManyWaiting { .. }
+            Self::TooManyWaiting { .. }
             | Self::WakeTimeout { .. }
             | Self::SlotTimeout { .. }
             | Self::QueueFull { .. }

@@ -395,9 +395,10 @@ async fn drain(out: &mut impl Write, store: &Store, effects: &mut Effects) -> Re
     const CONCURRENT_DELIVERIES: u32 = 256;
 
     let began = clock::now();
-    let budget = Command::Budget {
+    let budget = Command::Capacity {
         function: FunctionId::new("default", "fibonacci"),
         slots: CONCURRENT_DELIVERIES,
+        interval_us: 0,
     };
     store.propose(budget, TIMEOUT).await?;
 

@@ -5,14 +5,14 @@ use std::io::{self, Read, Write};
 
 use bytes::Bytes;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
-use slimfaas_model::codec::{Codec, fixed, record, tagged, trailing};
+use slimfaas_model::codec::{Codec, fixed, record, tagged};
 use slimfaas_model::id::RequestId;
 
 use crate::state::inventory::Inventory;
 
 const MAGIC: &[u8; 16] = b"SlimFaas backup\n";
 
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 
 /// Maximum size of a record, several times that of the largest log entry. It bounds the memory for
 /// a corrupt length.
@@ -40,8 +40,8 @@ record! {
         pub requests: u64,
         /// Bytes of those requests with their bodies, which is about the size of the backup.
         pub request_bytes: u64,
-        /// Everything that the backup holds; empty before cluster version 3.
-        pub inventory: Inventory as trailing,
+        /// Everything that the backup holds.
+        pub inventory: Inventory,
     }
 }
 
@@ -316,10 +316,10 @@ mod tests {
             entries: 1,
             bodies: 1,
             missing_bodies: 1,
-            bytes: 168,
+            bytes: 185,
         };
         assert_eq!(check(&sample()).unwrap(), expected);
-        assert!(sample().ends_with(&0x6bf7_2d77_55b2_1d74_u64.to_be_bytes()));
+        assert!(sample().ends_with(&0xb160_b999_6fec_16ea_u64.to_be_bytes()));
     }
 
     #[test]
@@ -351,7 +351,7 @@ mod tests {
         for (bytes, expected) in [
             (b"Error from server (NotFound)".to_vec(), "not a backup"),
             (b"short".to_vec(), "not a backup"),
-            ([&MAGIC[..], &[FORMAT + 1]].concat(), "has format 2"),
+            ([&MAGIC[..], &[FORMAT + 1]].concat(), "has format 3"),
             (without_records.concat(), "is corrupt"),
             (whole.repeat(2), "is corrupt"),
             (

@@ -265,11 +265,10 @@ impl ReplicatedState {
         tables: &mut impl Tables,
         effects: &mut Vec<StateEffect>,
     ) -> Result<Reply> {
-        let Some((id, job)) = command.requested() else {
+        let Some((id, job, client)) = command.requested() else {
             return Ok(Reply::Stale);
         };
         let job = job.clone();
-        let client = command.share().map(|share| share.client);
 
         if let Some(reply) = self.queue.check_job_key(tables, &key, &job)? {
             return Ok(reply);
@@ -278,7 +277,7 @@ impl ReplicatedState {
         let reply = self.jobs.apply(command, self.queue.clock_ms(), tables)?;
         if reply == Reply::Done {
             self.queue
-                .put_job_key(tables, effects, key, &job, id, client.unwrap_or_default())?;
+                .put_job_key(tables, effects, key, &job, id, client)?;
         }
         Ok(reply)
     }
@@ -307,9 +306,6 @@ impl ReplicatedState {
 
         let (work_id, command) = match tick.work {
             ScheduledWork::Run(run) => (run.id.0, Command::Job(JobCommand::Run(run))),
-            ScheduledWork::RunWithin { run, share } => {
-                (run.id.0, Command::Job(JobCommand::RunWithin { run, share }))
-            }
             ScheduledWork::Call(call) => (call.id.0, Command::Enqueue(call)),
         };
         let reply = self.apply_command(command, now_ms, tables, effects)?;
@@ -330,9 +326,7 @@ impl ReplicatedState {
         tables: &impl TableReader,
     ) -> Result<bool> {
         match work {
-            ScheduledWork::Run(_) | ScheduledWork::RunWithin { .. } => {
-                Ok(self.jobs.is_unfinished(RunId(id)))
-            }
+            ScheduledWork::Run(_) => Ok(self.jobs.is_unfinished(RunId(id))),
             ScheduledWork::Call(_) => {
                 let queued = queued_request(tables, RequestId(id))?;
                 Ok(queued.is_some_and(|queued| !queued.is_dead()))
@@ -453,6 +447,7 @@ mod tests {
     use crate::state::queue::plan;
     use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy};
     use crate::state::tables::tests::MemoryTables;
+    use crate::test_util::cluster::budget;
 
     const ME: PeerRun = PeerRun {
         node: 5,
@@ -526,13 +521,7 @@ mod tests {
     fn applies_a_repeated_batch_once() {
         cov_mark::check!(batch_is_not_applied_twice);
         let mut machine = Machine::default();
-        let function = FunctionId::new("demo", "a");
-        machine.apply(
-            ME,
-            0,
-            0,
-            vec![Command::PeerUp(ME), Command::Budget { function, slots: 1 }],
-        );
+        machine.apply(ME, 0, 0, vec![Command::PeerUp(ME), budget("a", 1)]);
         assert_eq!(machine.apply(ME, 1, 1, vec![enqueue(1)]), done());
 
         let end = AttemptEnd::Status(200);

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slimfaas_model::codec::{fixed, record, tagged, trailing};
+use slimfaas_model::codec::{fixed, record, tagged};
 
 use crate::state::queue::command::QueueQuota;
 use crate::state::tables::TableError;
@@ -121,7 +121,7 @@ impl From<&TableError> for StoreProblem {
         let kind = match error {
             TableError::Full => ProblemKind::DiskFull,
             TableError::Database(_) => ProblemKind::Failed,
-            TableError::OtherVersion { .. } | TableError::OldFormat(_) => ProblemKind::OtherVersion,
+            TableError::OtherVersion { .. } | TableError::OtherFormat => ProblemKind::OtherVersion,
             TableError::Corrupt { .. }
             | TableError::CorruptLog { .. }
             | TableError::CorruptFile(_) => ProblemKind::Corrupt,
@@ -207,9 +207,9 @@ record! {
         /// True if the member is shutting down, and its volume will be deleted.
         pub loses_volume: bool,
         /// The log with which this member has created its cluster, by a restore or a recovery.
-        pub inherited: Option<InheritedLog> as trailing,
+        pub inherited: Option<InheritedLog>,
         /// The cluster whose content an operator has given up, by forcing a restore on this member.
-        pub discards: Option<u64> as trailing,
+        pub discards: Option<u64>,
     }
 }
 

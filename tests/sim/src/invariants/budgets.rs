@@ -100,8 +100,7 @@ impl BudgetHistory {
             return;
         };
         for command in batches.into_iter().flat_map(|batch| batch.commands) {
-            if let Command::Budget { function, slots }
-            | Command::Capacity {
+            if let Command::Capacity {
                 function, slots, ..
             } = command
             {

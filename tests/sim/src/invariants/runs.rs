@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_store::state::entry::decode_entry;
-use slimfaas_store::state::jobs::command::JobCommand;
 use slimfaas_store::state::jobs::plan::{JobsView, RunPhase};
 use slimfaas_store::state::queue::command::{Command, ScheduledWork};
 
@@ -92,15 +91,10 @@ impl Runs {
                 continue;
             };
             for command in batches.into_iter().flat_map(|batch| batch.commands) {
-                if let Command::Job(JobCommand::Fire {
+                if let Command::Tick {
                     schedule,
                     planned_ms,
-                    run: Some(run),
-                })
-                | Command::Tick {
-                    schedule,
-                    planned_ms,
-                    work: ScheduledWork::Run(run) | ScheduledWork::RunWithin { run, .. },
+                    work: ScheduledWork::Run(run),
                     ..
                 } = command
                 {

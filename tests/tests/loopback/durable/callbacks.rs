@@ -316,7 +316,6 @@ fn callback_has_the_whole_trace_context() -> Result<()> {
     let gateway = configured(&backend, &dir, json!({"SlimFaas/CallbackUrls": url}))?
         .set("SlimFaas__Queue__CallbackNetworks", "127.0.0.1")
         .start_ready()?;
-    gateway.wait_for_metric("slimfaas_store_version", &[], 3)?;
     let context = [
         (
             "traceparent",

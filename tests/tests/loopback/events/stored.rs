@@ -278,29 +278,23 @@ fn a_retry_with_a_key_is_broadcast_again_but_stored_once() -> Result<()> {
 }
 
 #[test]
-fn rejects_stored_events_without_a_store_and_during_an_upgrade() -> Result<()> {
-    let dir = Scratch::new("store")?;
+fn rejects_stored_events_without_a_store() -> Result<()> {
     let backend = Backend::start(|_| ok("done"))?;
     let url = format!("http://{}", backend.address);
     let subscriber = json!({"SlimFaas/SubscribeEvents": "Stored:reload,Private:Stored:secret"});
-    let upgrading = storing(&dir, &[]).set("SlimFaas__Store__MaxClusterVersion", 2);
+    let gateway = Fixed::new().function("f", url, &subscriber).start_ready()?;
 
-    for (fixed, problem) in [
-        (Fixed::new(), "queue-unavailable"),
-        (upgrading, "upgrade-pending"),
-    ] {
-        let gateway = fixed
-            .function("f", url.clone(), &subscriber)
-            .start_ready()?;
-
-        let answer = publish(&gateway, TARGET, "", b"x")?;
-        assert_eq!(answer.status, 503);
-        assert!(answer.text().contains(problem), "{}", answer.text());
-        assert_eq!(
-            publish(&gateway, "/publish-event/secret", "", b"x")?.status,
-            404
-        );
-    }
+    let answer = publish(&gateway, TARGET, "", b"x")?;
+    assert_eq!(answer.status, 503);
+    assert!(
+        answer.text().contains("queue-unavailable"),
+        "{}",
+        answer.text()
+    );
+    assert_eq!(
+        publish(&gateway, "/publish-event/secret", "", b"x")?.status,
+        404
+    );
     Ok(())
 }
 

@@ -183,10 +183,7 @@ fn events_to_a_sleeping_function_wait_for_it() -> Result<()> {
     // Each to one replica at least, and to both if both ran by then; `dormant` got none.
     let delivered = ended("delivered")?;
     assert!((EVENTS..=2 * EVENTS).contains(&delivered), "{delivered}");
-    assert_eq!(
-        (ended("asleep")?, ended("not-woken")?, ended("overloaded")?),
-        (EVENTS, 0, 0)
-    );
+    assert_eq!((ended("asleep")?, ended("not-woken")?), (EVENTS, 0));
     Ok(())
 }
 

@@ -224,8 +224,7 @@ async fn visibility_of(
         }
     }
 
-    // The path is unknown: the call has ended without a response, or an earlier release has stored
-    // the response.
+    // The path is unknown: the call has ended without a response.
     if spec.has_paths(Visibility::Public) {
         Ok(Visibility::Public)
     } else {

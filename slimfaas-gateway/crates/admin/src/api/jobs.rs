@@ -303,7 +303,6 @@ impl<'a> JobHandler<'a> {
         self.requester() == Requester::Inside
             || owner == ClientId::of(self.client)
             || !self.is_client_known
-            || !self.jobs.records_clients()
     }
 
     /// Returns the detail for a caller that may use the job.

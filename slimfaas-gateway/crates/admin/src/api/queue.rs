@@ -18,7 +18,6 @@ use slimfaas_proxy::router::allow;
 use slimfaas_proxy::{ApiRequest, visibility};
 use slimfaas_store::Store;
 use slimfaas_store::state::queue::command::{Command, Reply};
-use slimfaas_store::state::version::{VERSION_BACKOFF, VERSION_DURABLE_CALLS};
 
 use super::blocking::BlockingWork;
 use super::message::{json, no_content, parameter};
@@ -308,8 +307,8 @@ impl QueueHandler<'_> {
     async fn cancel(&self, id: &str) -> Result<Response<Body>, Rejection> {
         let record = self.read_request(id, read::find).await?;
 
-        // A dead letter has already ended, and older cluster versions have no `Cancel`.
-        let command = if record.is_dead() || self.store.version() < VERSION_DURABLE_CALLS {
+        // A dead letter has already ended.
+        let command = if record.is_dead() {
             Command::Delete(record.id)
         } else {
             Command::Cancel(record.id)
@@ -327,10 +326,6 @@ impl QueueHandler<'_> {
 
     /// Deletes the requests, results and idempotency keys of one client, or of all.
     async fn purge_holdings(&self, client: Option<ClientId>) -> Result<Response<Body>, Rejection> {
-        if self.store.version() < VERSION_BACKOFF {
-            return Err(Rejection::UpgradePending);
-        }
-
         let forget = Command::Forget {
             function: self.function.clone(),
             client,

@@ -192,7 +192,7 @@ mod tests {
     fn a_directory_belongs_to_one_node_until_it_is_detached() {
         let bpffs = tempfile::tempdir().expect("a directory");
         let pins = Pins::new(&bpffs.path().join("slimfaas"));
-        // Earlier versions have recorded no owner.
+        // The directory exists, and has no owner yet.
         pins.maps().unwrap();
 
         assert!(pins.reserve(1).unwrap());

@@ -214,7 +214,6 @@ pub(super) fn describe(summary: &BackupSummary, mut out: impl Write) -> Result<(
         header.name, header.cluster, header.version, header.index
     )?;
 
-    // The header of an older release has no inventory.
     if !header.inventory.is_empty() {
         writeln!(out, "It holds {}.", header.inventory)?;
     }

@@ -8,9 +8,6 @@
 //! other numbers: LEB128
 //! ```
 //!
-//! Version 1 has neither `ended` nor `busy`. Gateways that only know it reject this one, and scale
-//! nothing down until they are updated.
-//!
 //! Times are ticks of the sender's clock, and `now` is its current tick: the receiver learns ages,
 //! and clocks are never compared.
 
@@ -23,8 +20,6 @@ use slimfaas_model::stats::Work;
 use slimfaas_platform::clock::Tick;
 
 const VERSION: u8 = 2;
-/// The previous format version, which is still decoded.
-const VERSION_WITHOUT_WORK: u8 = 1;
 
 /// Typical sizes in bytes, for the capacity of a buffer.
 const HEADER_BYTES: usize = 32;
@@ -87,11 +82,10 @@ impl Digest {
         out.0
     }
 
-    /// Decodes a digest of the current or the previous format version.
+    /// Decodes a digest of this format version.
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
-        let version = reader.byte()?;
-        if ![VERSION, VERSION_WITHOUT_WORK].contains(&version) {
+        if reader.byte()? != VERSION {
             return Err(DecodeError(
                 "has an unknown version; update the older gateway",
             ));
@@ -108,7 +102,7 @@ impl Digest {
         }
         let mut functions: Vec<FunctionActivity> = Vec::with_capacity(function_count);
         for _ in 0..function_count {
-            let function = FunctionActivity::decode(&mut reader, version, functions.last())?;
+            let function = FunctionActivity::decode(&mut reader, functions.last())?;
             functions.push(function);
         }
 
@@ -169,11 +163,7 @@ impl FunctionActivity {
     }
 
     /// Decodes one function. An empty namespace on the wire repeats that of the `previous` one.
-    fn decode(
-        reader: &mut Reader,
-        version: u8,
-        previous: Option<&Self>,
-    ) -> Result<Self, DecodeError> {
+    fn decode(reader: &mut Reader, previous: Option<&Self>) -> Result<Self, DecodeError> {
         let previous_namespace = previous.map(|previous| &previous.id.namespace);
         let namespace = read_text(reader)?.or_else(|| previous_namespace.cloned());
         let name = read_text(reader)?;
@@ -184,13 +174,9 @@ impl FunctionActivity {
         let called = Tick(reader.number()?);
         let in_flight: u32 = reader.narrow()?;
         let waiting: u32 = reader.narrow()?;
-        let work = if version == VERSION_WITHOUT_WORK {
-            Work::default()
-        } else {
-            let ended = reader.number()?;
-            let busy_millis = reader.number()?;
-            Work { ended, busy_millis }
-        };
+        let ended = reader.number()?;
+        let busy_millis = reader.number()?;
+        let work = Work { ended, busy_millis };
 
         Ok(Self {
             id: FunctionId { namespace, name },
@@ -298,14 +284,6 @@ mod tests {
         assert_eq!(both.encode(), bytes);
         assert_eq!(decode(&bytes), Ok(both));
 
-        let version_1 = [
-            &[1, 0, 0, 0, 0, 0, 0, 0, 7, 1, 0xad, 2, 3, 1][..],
-            &[1, b'a', 1, b'g', 0, 0, 2],
-        ]
-        .concat();
-        let expected = first_part(vec![function("a", "g", 0, 0, 2)]);
-        assert_eq!(decode(&version_1), Ok(expected));
-
         let long = "n".repeat(200);
         let digest = changes(vec![function("a", &long, 0, 0, 0)]);
         let bytes = [
@@ -412,7 +390,7 @@ mod tests {
             mut bytes in proptest::collection::vec(any::<u8>(), 0..100),
         ) {
             if let Some(first) = bytes.first_mut() {
-                *first = 1 + *first % 2;
+                *first = VERSION;
             }
             if let Ok(digest) = decode(&bytes) {
                 prop_assert_eq!(decode(&digest.encode()), Ok(digest));

@@ -81,9 +81,8 @@ pub(super) async fn propose(jobs: &Jobs, command: Command) -> Result<(), RetryLa
 /// Returns the run that `command` queues for a schedule.
 fn scheduled_run(command: &Command) -> Option<&NewRun> {
     match command {
-        Command::Job(JobCommand::Fire { run, .. }) => run.as_ref(),
         Command::Tick {
-            work: ScheduledWork::Run(run) | ScheduledWork::RunWithin { run, .. },
+            work: ScheduledWork::Run(run),
             ..
         } => Some(run),
         _ => None,
@@ -112,7 +111,7 @@ fn record_applied(jobs: &Jobs, command: &Command) {
                 "deleted a queued run: its job or a dependency has not existed for a day"
             );
         }
-        Command::Job(JobCommand::Fire { run: None, .. }) => jobs.stats.skipped_instants.add(1, &[]),
+        Command::Job(JobCommand::Skip { .. }) => jobs.stats.skipped_instants.add(1, &[]),
         _ => {}
     }
 }
@@ -241,7 +240,7 @@ async fn refusal_of(jobs: &Jobs, run: &RunToStart) -> Result<Option<RunRefusal>,
         .read_async(move |store| store.job_spec(id))
         .await?;
     // Without a spec, the run was deleted meanwhile.
-    let origin = RunOrigin::read(&stored.ok_or(RetryLater)?).unwrap_or_default();
+    let origin = RunOrigin::read(&stored.ok_or(RetryLater)?);
     if origin.is_default() {
         return Ok(None);
     }

@@ -14,10 +14,8 @@ use slimfaas_orchestrator::jobs::JobRunner;
 use slimfaas_platform::clock;
 use slimfaas_registry::Registry;
 use slimfaas_store::state::jobs::command::{JobCommand, JobShare, NewRun, NewSchedule};
-use slimfaas_store::state::jobs::share::ROW_BYTES;
 use slimfaas_store::state::queue::call::IdempotencyKey;
 use slimfaas_store::state::queue::command::{Command, Limit, Reply};
-use slimfaas_store::state::version::{VERSION_BACKOFF, VERSION_DURABLE_CALLS};
 use slimfaas_store::{Store, StoreError};
 use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::Tracer;
@@ -87,19 +85,20 @@ impl Submitter {
         requester: Requester::Inside,
         client: ClientId::Gateway,
     };
-}
 
-/// A run that is ready to be proposed.
-pub(super) struct PreparedRun {
-    pub(super) run: NewRun,
-    /// `None` during an upgrade, while older gateways cannot apply shares.
-    pub(super) share: Option<JobShare>,
-}
-
-/// The limits of all jobs, in the form that the cluster version takes.
-struct TotalLimits {
-    count: u32,
-    share: Option<JobShare>,
+    /// Returns the accounting of a run or a schedule, if those of all jobs may take `total_bytes`.
+    fn share_of(self, total_bytes: u64) -> JobShare {
+        let total_bytes = u32::try_from(total_bytes).unwrap_or(u32::MAX);
+        let turns_of = match self.requester {
+            Requester::Inside => ClientId::Gateway,
+            Requester::Outside => self.client,
+        };
+        JobShare {
+            client: self.client,
+            total_bytes: u64::from(self.requester.share(total_bytes)),
+            turns_of,
+        }
+    }
 }
 
 /// A run or a schedule that a majority has on its disks.
@@ -135,15 +134,9 @@ impl Jobs {
         sender: Option<TraceContext>,
         key: Option<IdempotencyKey>,
     ) -> Result<Stored<RunId>, JobsError> {
-        self.wait_for_version().await?;
-        let PreparedRun { run, share } =
-            self.new_run(job, spec, submitter.requester, submitter, |_id| sender)?;
+        let run = self.new_run(job, spec, submitter.requester, submitter, |_id| sender)?;
         let id = run.id;
-        let command = match share {
-            Some(share) => JobCommand::RunWithin { run, share },
-            None => JobCommand::Run(run),
-        };
-        let stored = self.store_once(command, key).await;
+        let stored = self.store_once(JobCommand::Run(run), key).await;
 
         let counter = if stored.is_ok() {
             &self.stats.enqueued_runs
@@ -177,26 +170,21 @@ impl Jobs {
         submitter: Submitter,
         key: Option<IdempotencyKey>,
     ) -> Result<Stored<ScheduleId>, JobsError> {
-        self.wait_for_version().await?;
         let id = ScheduleId::new(clock::unix_millis(), random());
         let spec = self.encoded(&WithOrigin {
             spec: request,
             origin: RunOrigin::of_schedule(submitter.requester),
         })?;
-        let total = self.total_limits(submitter, &spec, self.limits.schedules, self.spec_bytes / 4);
 
         let schedule = NewSchedule {
             id,
             job: job.clone(),
             spec,
             job_max: submitter.requester.share(self.limits.schedules_per_job),
-            total_max: total.count,
+            total_max: submitter.requester.share(self.limits.schedules),
+            share: submitter.share_of(self.spec_bytes / 4),
         };
-        let command = match total.share {
-            Some(share) => JobCommand::ScheduleWithin { schedule, share },
-            None => JobCommand::Schedule(schedule),
-        };
-        let earlier = self.store_once(command, key).await?;
+        let earlier = self.store_once(JobCommand::Schedule(schedule), key).await?;
         Ok(Stored::of(id, earlier.map(ScheduleId)))
     }
 
@@ -219,7 +207,7 @@ impl Jobs {
         requester: Requester,
         submitter: Submitter,
         sender: impl FnOnce(RunId) -> Option<TraceContext>,
-    ) -> Result<PreparedRun, JobsError> {
+    ) -> Result<NewRun, JobsError> {
         let origin = match self.definitions.find(job) {
             Some(definition) => RunOrigin::of_run(&definition.spec, &spec, requester),
             // The job was removed a moment ago, so any part of the spec may be the requester's.
@@ -235,63 +223,15 @@ impl Jobs {
             spec: &spec,
             origin,
         })?;
-        let total = self.total_limits(submitter, &encoded, self.limits.waiting, self.spec_bytes);
-        let run = NewRun {
+        Ok(NewRun {
             id,
             job: job.clone(),
             ttl_ms: u64::from(spec.ttl_seconds) * 1000,
             job_max: submitter.requester.share(self.limits.waiting_per_job),
-            total_max: total.count,
+            total_max: submitter.requester.share(self.limits.waiting),
+            share: submitter.share_of(self.spec_bytes),
             spec: encoded,
-        };
-        Ok(PreparedRun {
-            run,
-            share: total.share,
         })
-    }
-
-    /// Returns the limits for `spec`, if all jobs together may have `count` specs of `bytes`.
-    fn total_limits(
-        &self,
-        submitter: Submitter,
-        spec: &[u8],
-        count: u32,
-        bytes: u64,
-    ) -> TotalLimits {
-        let requester = submitter.requester;
-        if !self.records_clients() {
-            return TotalLimits {
-                count: requester.share(count.min(fitting(spec, bytes))),
-                share: None,
-            };
-        }
-
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let turns_of = match requester {
-            Requester::Inside => ClientId::Gateway,
-            Requester::Outside => submitter.client,
-        };
-        TotalLimits {
-            count: requester.share(count),
-            share: Some(JobShare {
-                client: submitter.client,
-                total_bytes: u64::from(requester.share(bytes)),
-                turns_of,
-            }),
-        }
-    }
-
-    /// Returns whether runs and schedules are stored with their client, which needs cluster
-    /// version 3.
-    pub fn records_clients(&self) -> bool {
-        self.store.version() >= VERSION_BACKOFF
-    }
-
-    /// Waits for the cluster version that follows a start, so that the first runs and schedules have
-    /// their clients too. It does not wait for the upgrade of a peer.
-    async fn wait_for_version(&self) -> Result<(), StoreError> {
-        self.store.reaches_version(VERSION_BACKOFF, TIMEOUT).await?;
-        Ok(())
     }
 
     fn encoded(&self, value: &impl serde::Serialize) -> Result<Bytes, JobsError> {
@@ -306,28 +246,21 @@ impl Jobs {
         }
     }
 
-    /// Stores a run or a schedule. Returns the id of an earlier one with this key, which is ignored
-    /// during an upgrade.
+    /// Stores a run or a schedule. Returns the id of an earlier one with this key.
     async fn store_once(
         &self,
         command: JobCommand,
         key: Option<IdempotencyKey>,
     ) -> Result<Option<[u8; 16]>, JobsError> {
         let command = match key {
-            Some(key) if self.supports_keys().await? => Command::KeyedJob { key, command },
-            _ => Command::Job(command),
+            Some(key) => Command::KeyedJob { key, command },
+            None => Command::Job(command),
         };
 
         match self.propose(command).await? {
             Reply::Duplicate { id, .. } => Ok(Some(id)),
             _ => Ok(None),
         }
-    }
-
-    async fn supports_keys(&self) -> Result<bool, StoreError> {
-        self.store
-            .reaches_version(VERSION_DURABLE_CALLS, TIMEOUT)
-            .await
     }
 
     async fn propose(&self, command: Command) -> Result<Reply, JobsError> {
@@ -350,25 +283,9 @@ impl Requester {
     }
 }
 
-/// Returns how many specs of this size fit `bytes`, and at least one. Before cluster version 3,
-/// this is the limit in a command. It lets the n-th spec take `bytes / n` at most, which bounds the total on all nodes alike.
-fn fitting(spec: &[u8], bytes: u64) -> u32 {
-    u32::try_from(bytes / (spec.len() as u64 + ROW_BYTES))
-        .unwrap_or(u32::MAX)
-        .max(1)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn fewer_large_specs_fit_than_small_ones() {
-        assert_eq!(
-            [256, 4864, 30_000].map(|bytes| fitting(&vec![0; bytes], 20 << 10)),
-            [40, 4, 1]
-        );
-    }
 
     #[test]
     fn reserves_a_quarter_for_callers_from_inside() {

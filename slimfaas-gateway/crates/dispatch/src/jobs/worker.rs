@@ -22,7 +22,6 @@ use slimfaas_registry::wake::Wake;
 use slimfaas_store::state::jobs::command::{JobCommand, NewRun};
 use slimfaas_store::state::jobs::plan::{JobsView, RunPhase, limit_reached};
 use slimfaas_store::state::queue::command::{Command, ScheduledWork};
-use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
 use slimfaas_store::{Role, Store, StoreError};
 use tokio::sync::watch;
 use tokio::task::{self, JoinError, JoinSet};
@@ -31,10 +30,10 @@ use super::actions::{self, DueSchedule, RunAction, RunActions, RunsInput};
 use super::executor::{
     self, DecidedAction, RetryLater, current_view, is_unfinished, propose, spec_of,
 };
-use super::handle::{Jobs, JobsError, PreparedRun, Submitter};
+use super::handle::{Jobs, JobsError, Submitter};
 use super::origin::RunOrigin;
 use super::reasons::{ReportedCauses, RunDependency};
-use super::resolve::{Requester, RunRefusal, resolve, resolve_configured};
+use super::resolve::{Requester, RunRefusal, resolve_configured};
 use super::trace::span_of;
 use crate::grace_period::GracePeriods;
 
@@ -260,9 +259,9 @@ impl JobsWorker {
 
             let limit = match &command {
                 Command::Tick {
-                    work: ScheduledWork::RunWithin { run, share },
+                    work: ScheduledWork::Run(run),
                     ..
-                } => limit_reached(&view.runs, run, *share),
+                } => limit_reached(&view.runs, run),
                 _ => None,
             };
             let Some(limit) = limit else {
@@ -463,8 +462,8 @@ impl JobsWorker {
         };
 
         let origin = RunOrigin::read(&view.schedules.get(&due.schedule)?.spec);
-        let PreparedRun { run, share } = match self.scheduled_run(due, origin, &definition.spec) {
-            Ok(prepared) => prepared,
+        let run = match self.scheduled_run(due, &origin, &definition.spec) {
+            Ok(run) => run,
             Err(_) if !is_listed => return None,
             Err(error) => {
                 tracing::warn!(
@@ -476,30 +475,21 @@ impl JobsWorker {
             }
         };
 
-        // `Tick` can skip the instant while the last run is unfinished. During an upgrade, older
-        // gateways cannot apply that command, so runs may overlap until all are upgraded.
         let forbids_overlap = due.request.concurrency_policy == Some(ConcurrencyPolicy::Forbid);
-        let work = match share {
-            Some(share) => ScheduledWork::RunWithin { run, share },
-            None if forbids_overlap && self.jobs.store.version() >= VERSION_DURABLE_CALLS => {
-                ScheduledWork::Run(run)
-            }
-            None => return Some(fire_command(due, run)),
-        };
         Some(Command::Tick {
             schedule: due.schedule,
             planned_ms: due.planned_ms,
             is_exclusive: forbids_overlap,
-            work,
+            work: ScheduledWork::Run(run),
         })
     }
 
     fn scheduled_run(
         &self,
         due: &DueSchedule,
-        origin: Option<RunOrigin>,
+        origin: &RunOrigin,
         job: &JobSpec,
-    ) -> Result<PreparedRun, ScheduledRunError> {
+    ) -> Result<NewRun, ScheduledRunError> {
         let request = &due.request.run;
         let client = due.client;
         let (spec, requester, submitter) = if due.is_configured {
@@ -508,21 +498,9 @@ impl JobsWorker {
                 Requester::Inside,
                 Submitter::OWNER,
             )
-        } else if let Some(origin) = origin {
+        } else {
             let (spec, requester) = origin.resolve(job, request)?;
             (spec, requester, Submitter { requester, client })
-        } else {
-            // An earlier release has authorized the request, and has not stored its requester. The
-            // runs get the smaller share of the limits.
-            let submitter = Submitter {
-                requester: Requester::Outside,
-                client,
-            };
-            (
-                resolve(job, request, Requester::Inside)?,
-                Requester::Inside,
-                submitter,
-            )
         };
 
         // A scheduled run begins a trace.
@@ -611,21 +589,11 @@ impl JobsWorker {
     }
 }
 
-/// Returns the command that marks an instant as fired, and queues its run.
-fn fire_command(due: &DueSchedule, run: NewRun) -> Command {
-    Command::Job(JobCommand::Fire {
-        schedule: due.schedule,
-        planned_ms: due.planned_ms,
-        run: Some(run),
-    })
-}
-
 /// Returns the command that marks an instant as fired without a run.
 fn skip_command(due: &DueSchedule) -> Command {
-    Command::Job(JobCommand::Fire {
+    Command::Job(JobCommand::Skip {
         schedule: due.schedule,
         planned_ms: due.planned_ms,
-        run: None,
     })
 }
 

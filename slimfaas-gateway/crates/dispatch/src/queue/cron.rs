@@ -22,7 +22,6 @@ use slimfaas_store::state::jobs::command::JobCommand;
 use slimfaas_store::state::jobs::plan::JobSchedule;
 use slimfaas_store::state::queue::command::{Command, Enqueue, Reply, ScheduledWork};
 use slimfaas_store::state::queue::request::LogPosition;
-use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
 use slimfaas_store::{Store, StoreError};
 
 use super::options::{new_id, policy};
@@ -68,8 +67,8 @@ async fn reconcile(
     registry: &Registry,
     stats: &AsyncStats,
 ) -> Result<Duration, StoreError> {
-    // Older gateways cannot apply scheduled calls, and after a start the log time may still jump.
-    if store.version() < VERSION_DURABLE_CALLS || !store.is_time_settled() {
+    // After a start, the log time may still jump.
+    if !store.is_time_settled() {
         return Ok(PASS_SPACING);
     }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use slimfaas_model::client::ClientId;
+use slimfaas_model::client::{ClientId, fair_share};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::{BodyFile, PayloadHead, QueuedBody};
@@ -33,8 +33,7 @@ use slimfaas_store::state::queue::admission::{self, FirstPhase, NewWork, StoredW
 use slimfaas_store::state::queue::call::{CallOptions, IdempotencyKey, ResultRetention, Start};
 use slimfaas_store::state::queue::command::{Command, Enqueue, Limit, NewCall, QueueQuota, Reply};
 use slimfaas_store::state::queue::request::LogPosition;
-use slimfaas_store::state::queue::share::{self, HELD_PER_FREE};
-use slimfaas_store::state::version::{VERSION_BACKOFF, VERSION_DURABLE_CALLS};
+use slimfaas_store::state::queue::share;
 use slimfaas_store::{REQUEST_OVERHEAD_BYTES, Store, StoreError};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -262,7 +261,7 @@ impl IntakeShared {
         // Proposals wait in memory, so a slow store must push back before they exhaust it.
         let by_client = proposing.by_client.get(&work.client).copied().unwrap_or(0);
         let free_memory_bytes = self.memory_bytes.saturating_sub(proposing.total);
-        if free_memory_bytes == 0 || by_client / HELD_PER_FREE > free_memory_bytes {
+        if free_memory_bytes == 0 || by_client > fair_share(free_memory_bytes) {
             return Err(store_rejection(StoreError::Busy));
         }
 
@@ -387,51 +386,6 @@ impl IntakeShared {
         }
     }
 
-    /// Returns the options with which a call can be stored, or `None` to store it as a plain
-    /// request. During an upgrade, older gateways cannot apply any options.
-    async fn restrict_to_cluster_version(
-        &self,
-        options: Box<CallOptions>,
-    ) -> Result<Option<Box<CallOptions>>, Rejection> {
-        if self.store.version() >= VERSION_DURABLE_CALLS {
-            return Ok(Some(options));
-        }
-
-        // This node's version may only lag, as after a start. An unavailable store is rejected
-        // first, so that the caller does not wait for it.
-        self.store.check_accepting().map_err(store_rejection)?;
-        let is_upgraded = self
-            .store
-            .reaches_version(VERSION_DURABLE_CALLS, STORE_TIMEOUT)
-            .await
-            .map_err(store_rejection)?;
-        if is_upgraded {
-            return Ok(Some(options));
-        }
-
-        // An idempotency key may be ignored: its header still reaches the function, as it does
-        // through older gateways. Ignoring any other option would change the call.
-        let without_key = CallOptions {
-            key: None,
-            ..*options
-        };
-        if without_key == CallOptions::default() {
-            Ok(None)
-        } else {
-            Err(Rejection::UpgradePending)
-        }
-    }
-
-    /// Returns the client that is stored with a request. During an upgrade, older gateways cannot
-    /// read one.
-    fn recordable(&self, client: ClientId) -> ClientId {
-        if self.store.version() >= VERSION_BACKOFF {
-            client
-        } else {
-            ClientId::Gateway
-        }
-    }
-
     /// Admits and stores a request, unless one with its idempotency key was stored before. `file`
     /// is its body if that was too large to be stored inline.
     async fn propose(
@@ -457,9 +411,9 @@ impl IntakeShared {
         retention: Option<ResultRetention>,
     ) -> Result<Admission, Rejection> {
         let function = request.function;
-        let client = self.recordable(request.client);
+        let client = request.client;
         let body = file.map_or(QueuedBody::Inline(request.body), QueuedBody::File);
-        let resolved = options::resolve_call_options(
+        let options = options::resolve_call_options(
             &self.store,
             &function,
             request.options,
@@ -467,10 +421,6 @@ impl IntakeShared {
             &body,
         )
         .await;
-        let options = match resolved {
-            Some(options) => self.restrict_to_cluster_version(options).await?,
-            None => None,
-        };
 
         // Only the state machine knows whether an ordering key will block the call.
         let phase = match &options {
@@ -595,10 +545,6 @@ impl IntakeShared {
 impl Intake for QueueIntake {
     fn body_bytes_max(&self) -> u64 {
         self.0.body_bytes_max(0)
-    }
-
-    fn stores_provenance(&self) -> bool {
-        self.0.store.version() >= VERSION_BACKOFF
     }
 
     fn ensure_room(

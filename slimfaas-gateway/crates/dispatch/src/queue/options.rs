@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use slimfaas_model::call::CallSecret;
 use slimfaas_model::duration::millis;
 use slimfaas_model::function::{FunctionId, StoredPart};
@@ -17,7 +16,6 @@ use slimfaas_store::state::queue::call::{
     CallOptions, CallbackTarget, IdempotencyKey, ResultRetention, Start,
 };
 use slimfaas_store::state::queue::request::{Policy, RETRIES_MAX};
-use slimfaas_store::state::version::VERSION_BACKOFF;
 
 use crate::random::random;
 
@@ -89,7 +87,7 @@ pub(super) async fn resolve_call_options(
 
     let requested = *requested.unwrap_or_default();
     let callback = requested.callback.map(|receiver| CallbackTarget {
-        context: callback_context(&requested.context, store.version()),
+        context: requested.context,
         ..callback_target(&function.id, receiver)
     });
 
@@ -100,16 +98,6 @@ pub(super) async fn resolve_call_options(
         result: retention,
         callback,
     }))
-}
-
-/// Returns the trace context of a callback in the form that the cluster version has.
-fn callback_context(headers: &[(String, Bytes)], version: u32) -> Option<Bytes> {
-    if version >= VERSION_BACKOFF {
-        return CallbackTarget::encode_context(headers);
-    }
-
-    let (_, traceparent) = headers.iter().find(|(name, _)| name == "traceparent")?;
-    Some(traceparent.clone())
 }
 
 pub(super) fn result_retention(function: &Function) -> Option<ResultRetention> {
@@ -182,7 +170,7 @@ fn callback_target(caller: &FunctionId, receiver: CallbackReceiver) -> CallbackT
             target,
             policy: policy(&function.spec.async_calls),
             is_internal,
-            context: None,
+            context: Vec::new(),
         },
         CallbackReceiver::Server(url) => CallbackTarget {
             id: new_id(),
@@ -190,7 +178,7 @@ fn callback_target(caller: &FunctionId, receiver: CallbackReceiver) -> CallbackT
             target: url,
             policy: server_callback_policy(),
             is_internal: false,
-            context: None,
+            context: Vec::new(),
         },
     }
 }

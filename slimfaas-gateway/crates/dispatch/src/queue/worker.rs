@@ -27,7 +27,6 @@ use slimfaas_store::state::queue::call::{CallResponse, ResponseContent};
 use slimfaas_store::state::queue::command::{Assignment, Command};
 use slimfaas_store::state::queue::function::FunctionQueue;
 use slimfaas_store::state::queue::request::AttemptEnd;
-use slimfaas_store::state::version::VERSION_BACKOFF;
 use slimfaas_store::status::MemberStatus;
 use slimfaas_store::{AssignedRequest, Effect, Effects, Role, Store, StoreError};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -59,9 +58,6 @@ const PREPARE_FREE: Duration = Duration::from_secs(10);
 /// Delay before a request is returned to the queue because its body is unavailable, or does not fit
 /// the memory.
 const WITHOUT_BODY_PAUSE: Duration = Duration::from_secs(1);
-
-/// Delay before a request whose rules are unknown is returned to the queue during an upgrade.
-const WITHOUT_RULES_PAUSE: Duration = Duration::from_secs(1);
 
 /// Minimum time between two updates of the functions' demand; a busy log changes thousands of times
 /// a second.
@@ -221,9 +217,7 @@ struct PendingOutcome {
 impl PendingOutcome {
     /// Waits for the outcome of the attempt, and proposes it to the log.
     async fn propose(self) {
-        let version = self.recorder.store.version();
-        let pending_outcome =
-            wait_for_outcome(&self.stats, self.report, self.accepted_end, version);
+        let pending_outcome = wait_for_outcome(&self.stats, self.report, self.accepted_end);
 
         if let Some(parts) = self.response {
             let proposal = propose_outcome_with_response(
@@ -237,7 +231,7 @@ impl PendingOutcome {
         } else {
             let store = &self.recorder.store;
             let outcome = pending_outcome.await;
-            let command = outcome.into_command(AttemptKey::of(&self.assignment), store.version());
+            let command = outcome.into_command(AttemptKey::of(&self.assignment));
             propose(store, command).await;
         }
     }
@@ -252,13 +246,12 @@ struct EndedAttempt {
 impl EndedAttempt {
     /// Returns the command that ends the attempt of a call without a result or a callback. The
     /// store keeps the body if the call becomes a dead letter.
-    fn into_command(self, key: AttemptKey, cluster_version: u32) -> Command {
+    fn into_command(self, key: AttemptKey) -> Command {
         let AttemptKey { id, attempt } = key;
         let Self { end, body_start } = self;
 
-        let has_body = !body_start.is_empty() && cluster_version >= VERSION_BACKOFF;
         match end.status() {
-            Some(status) if has_body => {
+            Some(status) if !body_start.is_empty() => {
                 let response = CallResponse {
                     status,
                     headers: Vec::new(),
@@ -607,12 +600,7 @@ impl QueueWorker {
             return None;
         }
 
-        if self.store.version() >= VERSION_BACKOFF {
-            Some(AttemptEnd::AcceptedAsSuccess)
-        } else {
-            // During an upgrade, the history of attempts and a kept result show 200 instead.
-            Some(AttemptEnd::Status(StatusCode::OK.as_u16()))
-        }
+        Some(AttemptEnd::AcceptedAsSuccess)
     }
 
     /// Proposes that no more requests are assigned to this process.
@@ -668,18 +656,12 @@ impl QueueWorker {
         queue: Option<&FunctionQueue>,
     ) {
         // Requests stay queued until the function exists and serves.
-        let mut desired = match function {
+        let desired = match function {
             Some(function) if function.is_awake() && function.spec.has_routes => {
                 QueueCapacity::of_function(function)
             }
             _ => QueueCapacity::default(),
         };
-
-        // During an upgrade, older gateways cannot apply a rate limit. It is set afterwards.
-        if desired.interval_us > 0 && self.store.version() < VERSION_BACKOFF {
-            desired.interval_us = 0;
-            self.stale_functions.insert(id.clone());
-        }
 
         let current = queue.map(QueueCapacity::of_queue).unwrap_or_default();
         if desired != current {
@@ -744,14 +726,10 @@ impl QueueWorker {
 
         let function = id.clone();
         let QueueCapacity { slots, interval_us } = capacity;
-        let command = if self.store.version() >= VERSION_BACKOFF {
-            Command::Capacity {
-                function,
-                slots,
-                interval_us,
-            }
-        } else {
-            Command::Budget { function, slots }
+        let command = Command::Capacity {
+            function,
+            slots,
+            interval_us,
         };
 
         let store = self.store.clone();
@@ -842,7 +820,6 @@ async fn wait_for_outcome(
     stats: &AsyncStats,
     receiver: oneshot::Receiver<Delivered>,
     accepted_end: Option<AttemptEnd>,
-    cluster_version: u32,
 ) -> EndedAttempt {
     let began = clock::now();
     let report = receiver.await;
@@ -860,28 +837,14 @@ async fn wait_for_outcome(
         }
         Ok(Delivered::TimedOut) => AttemptEnd::TimedOut,
         Ok(Delivered::Failed(error)) => AttemptEnd::Failed(error),
-        Ok(Delivered::Denied(DeliveryDenied::RulesUnknown)) => hold(cluster_version).await,
-        Ok(Delivered::Denied(reason)) if cluster_version >= VERSION_BACKOFF => {
-            AttemptEnd::Denied(reason.to_string())
-        }
-        // During an upgrade, the request is denied again on each retry.
-        Ok(Delivered::Denied(reason)) => AttemptEnd::Failed(reason.to_string()),
+        Ok(Delivered::Denied(DeliveryDenied::RulesUnknown)) => AttemptEnd::Undecided,
+        Ok(Delivered::Denied(reason)) => AttemptEnd::Denied(reason.to_string()),
         Ok(Delivered::Unsent) | Err(_) => {
             tokio::time::sleep(RETURN_AFTER).await;
             AttemptEnd::Returned
         }
     };
     EndedAttempt { end, body_start }
-}
-
-/// Returns the outcome that keeps a request queued, because its function's rules are unknown.
-async fn hold(cluster_version: u32) -> AttemptEnd {
-    if cluster_version >= VERSION_BACKOFF {
-        return AttemptEnd::Undecided;
-    }
-
-    tokio::time::sleep(WITHOUT_RULES_PAUSE).await;
-    AttemptEnd::Returned
 }
 
 async fn propose_outcome(store: &Store, key: AttemptKey, end: AttemptEnd) {

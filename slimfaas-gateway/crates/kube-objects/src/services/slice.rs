@@ -265,10 +265,7 @@ fn read_list<T: FromStr>(object: &EndpointSlice, key: &str, limit: usize) -> Vec
 }
 
 fn read_ports(object: &EndpointSlice) -> Option<Vec<SlicePort>> {
-    // Earlier releases wrote one number for all ports.
-    let mut pod_ports = read_list(object, POD_PORTS, WAKE_PORTS_MAX)
-        .into_iter()
-        .cycle();
+    let mut pod_ports = read_list(object, POD_PORTS, WAKE_PORTS_MAX).into_iter();
 
     let mut ports = Vec::new();
     for port in object.ports.iter().flatten().take(WAKE_PORTS_MAX) {

@@ -15,6 +15,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use slimfaas_model::client::fair_share;
 use slimfaas_model::function::FunctionId;
 
 /// Number of concurrent requests that a client or a destination may have as long as any connection
@@ -30,9 +31,6 @@ const DESTINATION_HEADROOM_DIVISOR: u64 = 8;
 /// Requests are counted once one part in this many of the budget is in use. Below that, they take
 /// no lock.
 const COUNTED_DIVISOR: u64 = 8;
-
-/// Ratio of what a client may hold of a queue to what it must leave free, as in the store's queues.
-pub(crate) const HELD_PER_FREE: u64 = 8;
 
 /// The part of the gateway for which a request holds its connection. Each has a share of its own,
 /// as have the synchronous calls of each function, which the function counts.
@@ -96,7 +94,7 @@ pub(crate) fn are_few_waiting(waiting: u32, waiting_max: u32) -> bool {
 /// `waiting_max` requests wait. All of its requests are taken to be among those.
 pub(crate) fn admits_waiting(held: u64, waiting: u32, waiting_max: u32) -> bool {
     let free = u64::from(waiting_max.saturating_sub(waiting));
-    held.min(u64::from(waiting)) <= free * HELD_PER_FREE
+    held.min(u64::from(waiting)) <= fair_share(free)
 }
 
 /// The requests in progress, by client and by destination. Clones share the counts.

@@ -19,7 +19,7 @@ use slimfaas_registry::start::ColdStart;
 use slimfaas_registry::view::Function;
 
 /// Values of `Rejection::name`.
-const REASONS: [&str; 38] = [
+const REASONS: [&str; 37] = [
     "not-found",
     "method-not-allowed",
     "bad-request",
@@ -28,7 +28,6 @@ const REASONS: [&str; 38] = [
     "option-denied",
     "idempotency-key-reused",
     "no-result",
-    "upgrade-pending",
     "untrusted-origin",
     "unknown-host",
     "not-the-dashboard",

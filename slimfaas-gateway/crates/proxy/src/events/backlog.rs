@@ -9,12 +9,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use slimfaas_model::client::ClientId;
+use slimfaas_model::client::{ClientId, fair_share};
 use slimfaas_model::function::FunctionId;
 use slimfaas_registry::deliveries::{BACKLOG_MAX, CONCURRENCY_MAX};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::client::shares::HELD_PER_FREE;
 use crate::context::warnings::SubjectWarnings;
 
 /// Maximum concurrent deliveries of one publisher to one replica.
@@ -43,9 +42,9 @@ impl EventUsage {
     /// Returns whether a publisher that has this much in delivery, to all subscribers together, may
     /// add an event of `kib`. `free` includes the memory of that event, but not its permit.
     fn is_publisher_within_share(self, kib: usize, free: Self) -> bool {
-        let leaves_events = (self.events as u64) < (free.events as u64 + 1) * HELD_PER_FREE;
+        let leaves_events = (self.events as u64) < fair_share(free.events as u64 + 1);
         let leaves_memory =
-            (self.kib + kib) as u64 <= free.kib.saturating_sub(kib) as u64 * HELD_PER_FREE;
+            (self.kib + kib) as u64 <= fair_share(free.kib.saturating_sub(kib) as u64);
         self.events == 0 || (leaves_events && leaves_memory)
     }
 }
@@ -80,7 +79,7 @@ impl Backlog {
             .copied()
             .unwrap_or_default();
         let room = BACKLOG_MAX.saturating_sub(self.usage.events);
-        if own.events as u64 >= room as u64 * HELD_PER_FREE {
+        if own.events as u64 >= fair_share(room as u64) {
             return false;
         }
         if self.usage.has_room(free) {

@@ -96,7 +96,6 @@ pub(super) async fn store(
         let ordering_scope = decision?;
         let request = enqueue::accept(
             connection.gateway(),
-            intake,
             Arc::clone(function),
             settings.key_scope,
             &call,

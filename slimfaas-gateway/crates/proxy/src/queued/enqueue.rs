@@ -138,9 +138,6 @@ pub trait Intake: Send + Sync + 'static {
     /// The largest body that can be stored.
     fn body_bytes_max(&self) -> u64;
 
-    /// Returns whether all gateways can deliver a request that has a [`PROVENANCE`].
-    fn stores_provenance(&self) -> bool;
-
     /// Checks that a request with a body of `bytes` would be accepted, before the body is read.
     ///
     /// # Errors
@@ -314,7 +311,6 @@ pub(crate) fn prepare<'a>(
     let gateway = outcome.connection.gateway();
     let request = accept(
         gateway,
-        intake,
         function,
         key_scope,
         call,
@@ -357,7 +353,6 @@ pub(crate) fn authorize_deferral(
 /// [`KeyScope::extent`], and `ordering_scope` is the result of [`authorize_deferral`].
 pub(crate) fn accept(
     gateway: &Gateway,
-    intake: &dyn Intake,
     function: Arc<Function>,
     key_scope: IdempotencyScope,
     call: &CallHead<'_>,
@@ -378,7 +373,7 @@ pub(crate) fn accept(
         )?)
     };
 
-    let head = stored_head(intake, &function, call);
+    let head = stored_head(&function, call);
     Ok(Accepted {
         function,
         client: ClientId::of(call.client),
@@ -389,18 +384,17 @@ pub(crate) fn accept(
 }
 
 /// Encodes the head of a request, with the facts by which its delivery is authorized.
-fn stored_head(intake: &dyn Intake, function: &Function, call: &CallHead<'_>) -> PayloadHead {
+fn stored_head(function: &Function, call: &CallHead<'_>) -> PayloadHead {
     let provenance = Provenance {
         event: call.event.map(str::to_owned),
         ..Provenance::of(call.sender)
     };
-    // The intake stores an event only once all gateways can deliver it.
     let head = match provenance.encode() {
-        Some(value) if call.event.is_some() || intake.stores_provenance() => {
+        Some(value) => {
             let headers = [call.headers, &[(PROVENANCE, value.as_bytes())]].concat();
             PayloadHead::new(call.method, call.target, &headers)
         }
-        _ => PayloadHead::new(call.method, call.target, call.headers),
+        None => PayloadHead::new(call.method, call.target, call.headers),
     };
 
     head.internal(visibility::is_internal(

@@ -26,7 +26,7 @@ pub(crate) const DURABLE: HeaderName = HeaderName::from_static("slimfaas-durable
 pub(crate) const CALLBACK: HeaderName = HeaderName::from_static("slimfaas-callback");
 
 /// The entry among a stored request's headers that records its sender. It is not a valid header name,
-/// so no release can have stored one from a client. It needs cluster version 3.
+/// so no client can send it.
 pub const PROVENANCE: &str = "@provenance";
 
 /// Header of a response that repeats the one to an earlier request with the same idempotency key.

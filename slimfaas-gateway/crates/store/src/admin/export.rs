@@ -19,12 +19,11 @@ use crate::raft::files::StoreFiles;
 use crate::raft::{SnapshotSource, Spool, StateImage};
 use crate::state::ReplicatedState;
 use crate::state::entry::{Batch, decode_entry, encode_entry};
-use crate::state::inventory::{Inventory, StoreInventory};
+use crate::state::inventory::StoreInventory;
 use crate::state::queue::command::Command;
 use crate::state::queue::plan;
 use crate::state::queue::request::{AttemptEnd, PeerRun};
 use crate::state::tables::{self, TableError};
-use crate::state::version::VERSION_BACKOFF;
 use crate::status::UNSET;
 
 const BODY_PART_BYTES: usize = 256 << 10;
@@ -152,8 +151,6 @@ impl StoreAdmin {
         let (requests, request_bytes) = state.queue.totals();
 
         let inventory = match consistency {
-            // After a rollback, the former release would reject a header with an inventory.
-            _ if state.version() < VERSION_BACKOFF => Inventory::default(),
             Consistency::Linearizable => StoreInventory::take(image)?.total,
             Consistency::Local => files.inventory()?,
         };

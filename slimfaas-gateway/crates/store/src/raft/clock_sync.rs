@@ -15,7 +15,6 @@ use super::proposer::StoreContext;
 use super::time::STEP_MAX_MS;
 use crate::state::jobs::plan::AHEAD_MAX_MS;
 use crate::state::queue::command::Command;
-use crate::state::version::VERSION_BACKOFF;
 
 /// A gateway without peers has only its own clock as evidence. It accepts a larger difference than
 /// [`RESTART_MS`] after this time: most wrong clocks are corrected within a minute of a start.
@@ -153,7 +152,7 @@ impl ClockSync {
         let is_due = self
             .compared_at
             .is_none_or(|last| clock::now() >= last + COMPARE_INTERVAL);
-        if !self.context.is_leader() || !self.has_clock_commands() || !(has_changed || is_due) {
+        if !self.context.is_leader() || !(has_changed || is_due) {
             return;
         }
         self.compared_at = Some(clock::now());
@@ -166,10 +165,6 @@ impl ClockSync {
             let command = Command::ClockAhead(ahead_ms);
             let _ = self.context.command(command, PROPOSE_TIMEOUT).await;
         }
-    }
-
-    fn has_clock_commands(&self) -> bool {
-        self.context.shared.applied.lock().version >= VERSION_BACKOFF
     }
 
     /// Returns whether the monotonic clock has measured all time since the wall clock agreed with
@@ -225,7 +220,7 @@ impl ClockSync {
     async fn correct(&mut self, now_ms: u64, log_ms: u64, off_secs: i64) {
         // A backward correction repeats while the difference lasts, so only the first is logged.
         let is_backwards = now_ms < log_ms;
-        let is_step = !is_backwards && self.has_missed_no_time() && self.has_clock_commands();
+        let is_step = !is_backwards && self.has_missed_no_time();
         if is_step {
             tracing::warn!(
                 off_secs,

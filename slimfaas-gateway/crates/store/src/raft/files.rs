@@ -26,7 +26,7 @@ use crate::state::version::VERSION_MAX;
 use crate::status::{MemberStatus, ProblemKind, StoreProblem};
 
 /// Version of the format in `docs/internals/storage-format.md`.
-const FORMAT_VERSION: u8 = 3;
+const FORMAT_VERSION: u8 = 4;
 
 const FORMAT: &str = "format";
 
@@ -35,10 +35,6 @@ const PAIR: &str = "pair";
 
 pub(crate) const STATE_FILE: &str = "store.redb";
 pub(crate) const LOG_FILE: &str = "log.redb";
-
-/// The log of format 2. Its presence identifies that format without opening, and so changing, a
-/// database.
-const FORMAT_2_LOG_FILE: &str = "store.log";
 
 /// The directory in which a restore builds its files, and its name once they must replace the
 /// present ones.
@@ -71,10 +67,6 @@ pub(crate) struct StoreFiles {
 impl StoreFiles {
     /// Opens the files in a directory, or creates them for a new node of this name.
     pub(crate) fn open(dir: &Path, name: &str, budget: &StoreBudget) -> Result<Self> {
-        if dir.join(FORMAT_2_LOG_FILE).try_exists()? {
-            return Err(TableError::OldFormat(dir.display().to_string()));
-        }
-
         let state_file = dir.join(STATE_FILE);
         let log_file = dir.join(LOG_FILE);
         let has_log = log_file.try_exists()?;
@@ -205,10 +197,7 @@ fn is_initialized(state: &Database) -> Result<bool> {
     match database::property(&transaction, FORMAT, Reader::byte)? {
         Some(FORMAT_VERSION) => Ok(true),
         None if transaction.list_tables()?.next().is_none() => Ok(false),
-        _ => Err(TableError::OtherVersion {
-            location: STATE_FILE.to_owned(),
-            problem: "has an unknown format",
-        }),
+        _ => Err(TableError::OtherFormat),
     }
 }
 
@@ -262,7 +251,7 @@ pub(super) fn delete_aside(dir: &Path) -> io::Result<()> {
 /// Deletes the closed store, so that the node starts as a new one. Body files are left to their
 /// sweep.
 pub(crate) fn reset(dir: &Path) -> io::Result<()> {
-    remove(dir, [LOG_FILE, STATE_FILE, FORMAT_2_LOG_FILE])?;
+    remove(dir, [LOG_FILE, STATE_FILE])?;
     delete_aside(dir)?;
     unmark(dir)?;
     filesystem::sync_dir(dir)
@@ -286,7 +275,6 @@ pub(crate) fn finish_restore(dir: &Path) -> io::Result<()> {
     for file in [LOG_FILE, STATE_FILE] {
         filesystem::if_exists(std::fs::rename(restored.join(file), dir.join(file)))?;
     }
-    remove(dir, [FORMAT_2_LOG_FILE])?;
     unmark(dir)?;
     filesystem::sync_dir(dir)?;
 

@@ -19,7 +19,6 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::handle::{NodeState, StoreInner};
 use super::links::{CallHeader, CallRefusal, PeerLinks, kind, refused, served};
-use super::maintenance;
 use super::node::StoreNode;
 use super::options::StoreOptions;
 use super::proposer::{Proposal, ProposalState};
@@ -303,44 +302,6 @@ impl Store {
     /// Returns the cluster version, as this node has applied the log.
     pub fn version(&self) -> u32 {
         self.shared().applied.lock().version
-    }
-
-    /// Waits until the cluster has at least this version, which takes a new cluster a moment.
-    /// Returns false at once if a member is known not to support it.
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError::NotAccepted`] if neither is known within `timeout`.
-    pub async fn reaches_version(
-        &self,
-        version: u32,
-        timeout: Duration,
-    ) -> Result<bool, StoreError> {
-        if self.version() >= version {
-            return Ok(true);
-        }
-
-        let deadline = clock::now() + timeout;
-        let mut applied = self.applied();
-        while self.version() < version {
-            if self.lowest_version_max() < version {
-                return Ok(false);
-            }
-            if clock::now() >= deadline {
-                return Err(StoreError::NotAccepted);
-            }
-            // The peers' reports change without an entry, so they are polled.
-            let _ = tokio::time::timeout(maintenance::POLL_INTERVAL, applied.changed()).await;
-        }
-        Ok(true)
-    }
-
-    /// Returns the latest cluster version to which this node and all peers that answer agree.
-    fn lowest_version_max(&self) -> u32 {
-        self.peer_statuses()
-            .iter()
-            .map(|peer| peer.version_max)
-            .fold(self.inner.options.version_max, u32::min)
     }
 
     /// Starts to watch for the result of a call. Read the call afterwards, so that its end cannot

@@ -14,9 +14,10 @@ use super::ReplicatedState;
 use crate::state::documents::command::{DocumentCommand, DocumentPart};
 use crate::state::entry::{Batch, BatchReply, decode_entry, encode_entry};
 use crate::state::jobs::command::{self as job, JobCommand, NewRun, NewSchedule};
-use crate::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply};
+use crate::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply, ScheduledWork};
 use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy};
 use crate::state::tables::tests::MemoryTables;
+use crate::test_util::cluster::job_share;
 
 const ME: PeerRun = PeerRun {
     node: 0x0102_0304_0506_0708,
@@ -76,6 +77,7 @@ fn new_run(number: u8) -> NewRun {
         ttl_ms: 60_000,
         job_max: 4,
         total_max: u32::MAX,
+        share: job_share(),
     }
 }
 
@@ -116,9 +118,10 @@ fn delivery_entries() -> Vec<Entry> {
         digest: [3; 32],
         bytes: 1 << 30,
     };
-    let budget = Command::Budget {
+    let budget = Command::Capacity {
         function: function(),
         slots: 2,
+        interval_us: 0,
     };
     let limits = Command::Limits(QueueQuota::default());
 
@@ -216,11 +219,19 @@ fn run_commands() -> Vec<JobCommand> {
     queue.into_iter().chain(start).chain(advance).collect()
 }
 
-fn fire(number: u8, planned_ms: u64, run: Option<NewRun>) -> JobCommand {
-    JobCommand::Fire {
-        schedule: schedule_id(number),
-        planned_ms,
-        run,
+fn fire(number: u8, planned_ms: u64, run: Option<NewRun>) -> Command {
+    let schedule = schedule_id(number);
+    match run {
+        Some(run) => Command::Tick {
+            schedule,
+            planned_ms,
+            is_exclusive: false,
+            work: ScheduledWork::Run(run),
+        },
+        None => Command::Job(JobCommand::Skip {
+            schedule,
+            planned_ms,
+        }),
     }
 }
 
@@ -231,6 +242,7 @@ fn job_entries() -> Vec<Entry> {
         spec: "{}".into(),
         job_max: 1,
         total_max: 1000,
+        share: job_share(),
     });
 
     let mut first = run_commands();
@@ -244,14 +256,13 @@ fn job_entries() -> Vec<Entry> {
     first.push(JobCommand::Unschedule {
         id: schedule_id(43),
     });
+
+    let mut first: Vec<_> = first.into_iter().map(Command::Job).collect();
     first.push(fire(41, 6000, Some(new_run(36))));
     first.push(fire(42, 6000, None));
 
-    let second = [schedule, fire(41, 6500, None)];
-    vec![
-        (5000, first.into_iter().map(Command::Job).collect()),
-        (7000, second.into_iter().map(Command::Job).collect()),
-    ]
+    let second = vec![Command::Job(schedule), fire(41, 6500, None)];
+    vec![(5000, first), (7000, second)]
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -59,7 +59,7 @@ tagged! {
         /// Requests of one function that wait for their start time or their ordering key.
         #[strum(serialize = "function_deferred_elements")]
         FunctionDeferred = 7,
-        /// Bytes of those requests. In cluster version 2, they include keys and results.
+        /// Bytes of those requests.
         #[strum(serialize = "function_retained_bytes")]
         FunctionRetained = 8,
         /// One client's share of a function's queue, or of all queues.

@@ -1,10 +1,7 @@
-//! The rule of fair shares for what cannot be evicted, which the queue and the jobs have in common:
-//! a holder may have at most [`HELD_PER_FREE`] times what it leaves free.
+//! Applies [`fair_share`] to the number and the size of stored items, for the queue and the jobs.
 
+use slimfaas_model::client::fair_share;
 use slimfaas_model::codec::record;
-
-/// Ratio of what a client may hold to what it must leave free.
-pub const HELD_PER_FREE: u64 = 8;
 
 record! {
     /// A number of stored items, and their size.
@@ -34,6 +31,5 @@ pub(super) fn admits(held: Amount, free: Amount, bytes: u64) -> bool {
     let held_bytes_after = held.bytes.saturating_add(bytes);
     let free_bytes_after = free.bytes.saturating_sub(bytes);
 
-    held.count < free.count.saturating_mul(HELD_PER_FREE)
-        && held_bytes_after <= free_bytes_after.saturating_mul(HELD_PER_FREE)
+    held.count < fair_share(free.count) && held_bytes_after <= fair_share(free_bytes_after)
 }

@@ -105,13 +105,13 @@ pub enum TableError {
     /// A file is missing or fails redb's checks, as the text describes.
     #[error("{0}")]
     CorruptFile(String),
-    /// The directory with this path has files of format 2.
+    /// The files are not marked with the storage format of this release.
     #[error(
-        "{0} has a store of format 2, which this release cannot read. The files are unchanged: \
-         let the former build deliver its queue, then delete them with \
+        "the store's files have a format that this release cannot read. Their content is \
+         unchanged: start the build that wrote them, or delete them with \
          `slimfaas store reset --force`"
     )]
-    OldFormat(String),
+    OtherFormat,
     /// A row fails its checksum, or contradicts another row.
     #[error("table {} is corrupt at key {}: {problem}", table.as_str(), hex(key))]
     Corrupt {

@@ -11,16 +11,14 @@ use crate::state::tables::{Result, TableError};
 /// Version of a new cluster before its first `Command::Version`.
 pub const VERSION_FIRST: u32 = 1;
 
-/// Version that adds durable calls: results, idempotency keys, delays, ordering keys, callbacks and
-/// cron for functions.
-pub const VERSION_DURABLE_CALLS: u32 = 2;
-
-/// Version that adds the backoff of whole queues, rate limits, the shares of clients, stored events,
-/// 202 as a success, the response in a dead letter, and the commands `ClockStep` and `ClockAhead`.
-pub const VERSION_BACKOFF: u32 = 3;
-
 /// Latest version whose rules this release has.
-pub const VERSION_MAX: u32 = VERSION_BACKOFF;
+pub const VERSION_MAX: u32 = VERSION_FIRST;
+
+/// The version of an imaginary next release, with which this crate tests upgrades. It changes a
+/// rule: `Command::Capacity` sets twice its slots. It also adds a command: `Command::Pause` for a
+/// function without a name.
+#[cfg(test)]
+pub(crate) const VERSION_TEST: u32 = VERSION_MAX + 1;
 
 /// Fails if a node that supports versions up to `supported` must not apply entries to a state of
 /// this `version`.

@@ -285,9 +285,10 @@ pub fn enqueue(id: RequestId, file: BodyFile) -> Command {
 }
 
 pub fn budget(slots: u32) -> Command {
-    Command::Budget {
+    Command::Capacity {
         function: FunctionId::new("demo", "f"),
         slots,
+        interval_us: 0,
     }
 }
 

@@ -15,6 +15,7 @@ use slimfaas_model::peer::{DesiredNodes, Peer};
 use tokio::sync::{RwLock, RwLockWriteGuard, oneshot, watch};
 use tokio::task::JoinSet;
 
+use crate::state::jobs::command::JobShare;
 use crate::state::queue::command::{Command, Enqueue, Reply};
 use crate::state::queue::request::{AttemptEnd, LogPosition, Policy};
 use crate::status::ProblemKind;
@@ -335,10 +336,20 @@ pub fn enqueue(number: u64, name: &str) -> Command {
     })
 }
 
+/// Returns the share of the gateway's own runs and schedules.
+pub fn job_share() -> JobShare {
+    JobShare {
+        client: ClientId::Gateway,
+        total_bytes: 1 << 20,
+        turns_of: ClientId::Gateway,
+    }
+}
+
 pub fn budget(name: &str, slots: u32) -> Command {
-    Command::Budget {
+    Command::Capacity {
         function: function(name),
         slots,
+        interval_us: 0,
     }
 }
 

@@ -1,15 +1,12 @@
 //! The values that all members must share: the cluster version, the quota and the state's digest.
 
 use super::until_equal;
-use crate::Store;
-use crate::state::queue::command::QueueQuota;
-use crate::state::version::VERSION_MAX;
+use crate::state::queue::command::{Command, QueueQuota, Reply};
+use crate::state::version::{VERSION_MAX, VERSION_TEST};
 use crate::status::ProblemKind;
 use crate::test_util::bodies::until;
-use crate::test_util::cluster::{StoreCluster, budget, enqueue, until_problem};
-
-/// The cluster version of a later release.
-const LATER: u32 = VERSION_MAX + 1;
+use crate::test_util::cluster::{StoreCluster, WAIT, budget, enqueue, function, until_problem};
+use crate::{Store, StoreError};
 
 fn quota(mebibytes: u64) -> QueueQuota {
     QueueQuota {
@@ -47,13 +44,31 @@ async fn until_all(cluster: &StoreCluster, what: &str, is_done: impl Fn(&Store) 
     .await;
 }
 
+/// Checks that all members have the same state, in which a function has these slots.
+async fn check_slots(cluster: &StoreCluster, name: &str, expected: u32) {
+    until_equal(cluster).await;
+    for (member, node) in &cluster.nodes {
+        let queue = node.store.queue(&function(name)).unwrap();
+        assert_eq!(queue.slots, expected, "{name} on {member}");
+    }
+}
+
+/// Proposes the command that only [`VERSION_TEST`] has.
+async fn propose_new_command(store: &Store) -> Result<Reply, StoreError> {
+    let command = Command::Pause {
+        function: function(""),
+        paused: true,
+    };
+    store.propose(command, WAIT).await
+}
+
 #[tokio::test]
 async fn raises_the_version_after_the_last_upgrade_and_then_refuses_older_releases() {
     let mut cluster = with_quotas([9; 3]).await;
-    deploy(&mut cluster, "a", LATER, quota(9)).await;
+    deploy(&mut cluster, "a", VERSION_TEST, quota(9)).await;
     // The leader decides on quota and version together, so the new quota shows that it has
     // considered the upgrade.
-    deploy(&mut cluster, "b", LATER, quota(8)).await;
+    deploy(&mut cluster, "b", VERSION_TEST, quota(8)).await;
     until_all(&cluster, "the leader has the reports", |store| {
         store.quota() == quota(8)
     })
@@ -62,23 +77,41 @@ async fn raises_the_version_after_the_last_upgrade_and_then_refuses_older_releas
     until_equal(&cluster).await;
     assert_eq!(cluster.store("a").status().version, VERSION_MAX);
 
-    deploy(&mut cluster, "c", LATER, quota(9)).await;
+    // The upgraded majority still follows the former rules.
+    cluster.nodes["a"].propose(budget("before", 3)).await;
+    check_slots(&cluster, "before", 3).await;
+    assert_eq!(
+        propose_new_command(&cluster.store("a")).await,
+        Err(StoreError::Unavailable(ProblemKind::OtherVersion))
+    );
+
+    deploy(&mut cluster, "c", VERSION_TEST, quota(9)).await;
     until_all(&cluster, "the version is raised", |store| {
-        store.status().version == LATER
+        store.status().version == VERSION_TEST
     })
     .await;
+
+    cluster.nodes["a"].propose(budget("after", 3)).await;
+    check_slots(&cluster, "after", 6).await;
+    assert_eq!(
+        propose_new_command(&cluster.store("a")).await,
+        Ok(Reply::Done)
+    );
 
     // An older release finds the version in its state or, as a new member, in the log.
     for name in ["c", "d"] {
         deploy(&mut cluster, name, VERSION_MAX, quota(9)).await;
         let message = until_problem(&cluster.store(name), ProblemKind::OtherVersion).await;
         assert!(
-            message.contains(&format!("cluster version {LATER}")),
+            message.contains(&format!("cluster version {VERSION_TEST}")),
             "{message}"
         );
 
-        deploy(&mut cluster, name, LATER, quota(9)).await;
-        until_equal(&cluster).await;
+        // Each entry is applied by the rules of its time, and no call is lost.
+        deploy(&mut cluster, name, VERSION_TEST, quota(9)).await;
+        check_slots(&cluster, "before", 3).await;
+        check_slots(&cluster, "after", 6).await;
+        assert_eq!(cluster.store(name).status().requests, 1);
     }
 }
 

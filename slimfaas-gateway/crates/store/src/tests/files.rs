@@ -1,5 +1,7 @@
 //! Files that cannot be used, and volumes without space.
 
+use redb::ReadableDatabase as _;
+
 use super::disk::SurvivingWrites;
 use super::{SingleNode, large};
 use crate::state::queue::command::{Command, Reply};
@@ -33,26 +35,33 @@ async fn refuses_a_corrupt_log() {
 }
 
 #[tokio::test]
-async fn refuses_format_2_and_leaves_it_unchanged() {
+async fn refuses_another_format_and_leaves_it_unchanged() {
     let mut cluster = StoreCluster::of(&["a"]).await;
     let dir = cluster.dir.path().join("b");
-    let names = ["store.redb", "store.log"];
     std::fs::create_dir(&dir).unwrap();
-    for name in names {
-        std::fs::write(dir.join(name), name).unwrap();
+    let file = dir.join("store.redb");
+    let table = redb::TableDefinition::<u8, u8>::new("unknown");
+    {
+        let database = redb::Database::create(&file).unwrap();
+        let transaction = database.begin_write().unwrap();
+        transaction.open_table(table).unwrap().insert(1, 2).unwrap();
+        transaction.commit().unwrap();
     }
 
     // With a peer, corrupt files would be set aside.
     cluster.start("b").await;
     let message = until_problem(&cluster.store("b"), ProblemKind::OtherVersion).await;
 
-    assert!(message.contains("format 2"), "{message}");
+    assert!(message.contains("have a format"), "{message}");
     assert!(message.contains("slimfaas store reset"), "{message}");
-    assert_eq!(
-        names.map(|name| std::fs::read_to_string(dir.join(name)).unwrap()),
-        names
-    );
-    assert_eq!(std::fs::read_dir(&dir).unwrap().count(), names.len());
+    assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 1);
+
+    cluster.stop("b").await;
+    let database = redb::Database::open(&file).unwrap();
+    let transaction = database.begin_read().unwrap();
+    assert_eq!(transaction.list_tables().unwrap().count(), 1);
+    let row = transaction.open_table(table).unwrap().get(1).unwrap();
+    assert_eq!(row.unwrap().value(), 2);
 }
 
 #[tokio::test]

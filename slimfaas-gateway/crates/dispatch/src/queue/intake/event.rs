@@ -16,7 +16,6 @@ use slimfaas_proxy::queued::{
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_store::bodies::{StoredBody, UploadError};
 use slimfaas_store::state::queue::command::{Command, NewCall, Reply};
-use slimfaas_store::state::version::VERSION_BACKOFF;
 
 use super::{
     Admission, IntakeShared, NotStored, STORE_TIMEOUT, UPLOAD_STEP_BYTES, budget_rejection,
@@ -111,7 +110,7 @@ impl IntakeShared {
         buffer.arrival().hand_on();
         let body = EventBody::from(body);
 
-        self.require_stored_events().await?;
+        self.store.check_accepting().map_err(store_rejection)?;
         let limit = self.copied_body_bytes_max(0, requests.len() as u64);
         if body.bytes() > limit {
             return Err(Rejection::BodyTooLarge { limit });
@@ -157,22 +156,6 @@ impl IntakeShared {
             stored.map_err(|failure| failure.rejection)
         })
         .await
-    }
-
-    /// Fails during an upgrade, while older gateways cannot apply [`Command::Publish`].
-    async fn require_stored_events(&self) -> Result<(), Rejection> {
-        self.store.check_accepting().map_err(store_rejection)?;
-        if self.store.version() >= VERSION_BACKOFF {
-            return Ok(());
-        }
-
-        // This node's version may only lag, as after a start.
-        let reaching = self.store.reaches_version(VERSION_BACKOFF, STORE_TIMEOUT);
-        if reaching.await.map_err(store_rejection)? {
-            Ok(())
-        } else {
-            Err(Rejection::UpgradePending)
-        }
     }
 
     /// Writes the body to a file for each of `ids`, one after another, and appends these to `files`.

@@ -25,7 +25,7 @@ use crate::state::queue::plan::{DUE_MAX, REQUEST_OVERHEAD_BYTES};
 use crate::state::queue::request::{ATTEMPTS_KEPT, AttemptEnd, LogPosition, PeerRun, Policy};
 use crate::state::queue::retry::LOSSES_FREE;
 use crate::state::version::VERSION_MAX;
-use crate::test_util::cluster::{budget, function, id};
+use crate::test_util::cluster::{budget, function, id, job_share};
 
 const A: PeerRun = PeerRun {
     node: 1,
@@ -500,6 +500,7 @@ fn new_run(id: RunId, name: &str, job_max: u32, total_max: u32) -> NewRun {
         ttl_ms: 60_000,
         job_max,
         total_max,
+        share: job_share(),
     }
 }
 
@@ -570,6 +571,22 @@ fn schedule_id(number: u8) -> ScheduleId {
     ScheduleId([number; 16])
 }
 
+fn fire(number: u8, planned_ms: u64, run: Option<NewRun>) -> Command {
+    let schedule = schedule_id(number);
+    match run {
+        Some(run) => Command::Tick {
+            schedule,
+            planned_ms,
+            is_exclusive: false,
+            work: ScheduledWork::Run(run),
+        },
+        None => Command::Job(JobCommand::Skip {
+            schedule,
+            planned_ms,
+        }),
+    }
+}
+
 fn schedules(log: &mut ScenarioLog) {
     let created_ms = log.now_ms;
     let register = Command::Job(JobCommand::RegisterSchedule {
@@ -585,6 +602,7 @@ fn schedules(log: &mut ScenarioLog) {
             spec: "{}".into(),
             job_max: 1,
             total_max: 2,
+            share: job_share(),
         }))]);
     }
 
@@ -599,11 +617,7 @@ fn schedules(log: &mut ScenarioLog) {
     ];
     for (number, after_ms, job_max) in firings {
         let run = job_max.map(|job_max| new_run(RunId(log.id().0), "a", job_max, 99));
-        log.entry([Command::Job(JobCommand::Fire {
-            schedule: schedule_id(number),
-            planned_ms: created_ms + after_ms,
-            run,
-        })]);
+        log.entry([fire(number, created_ms + after_ms, run)]);
     }
 
     let clocks = [
@@ -668,7 +682,7 @@ fn submit(log: &mut ScenarioLog, start: Start) -> RequestId {
         target: "http://a/".to_owned(),
         policy: request(id, "", &[]).policy,
         is_internal: false,
-        context: Some("t".into()),
+        context: vec![("traceparent".to_owned(), "t".into())],
     });
 
     let mut reused_key = duplicate.clone();
@@ -996,26 +1010,33 @@ fn job_shares(log: &mut ScenarioLog) {
             turns_of: client,
         };
 
-        let run = new_run(RunId(log.id().0), "shared", 18, 999);
+        let run = NewRun {
+            share,
+            ..new_run(RunId(log.id().0), "shared", 18, 999)
+        };
         let schedule = NewSchedule {
             id: schedule_id(100 + number),
             job: function("shared"),
             spec: "{}".into(),
             job_max: 18,
             total_max: 999,
+            share,
         };
         log.each([
-            Command::Job(JobCommand::RunWithin { run, share }),
-            Command::Job(JobCommand::ScheduleWithin { schedule, share }),
+            Command::Job(JobCommand::Run(run)),
+            Command::Job(JobCommand::Schedule(schedule)),
         ]);
 
         log.now_ms += TIMEOUT_MS;
-        let run = new_run(RunId(log.id().0), "shared", 18, 999);
+        let run = NewRun {
+            share,
+            ..new_run(RunId(log.id().0), "shared", 18, 999)
+        };
         log.entry([Command::Tick {
             schedule: schedule_id(100 + number),
             planned_ms: log.now_ms,
             is_exclusive: false,
-            work: ScheduledWork::RunWithin { run, share },
+            work: ScheduledWork::Run(run),
         }]);
     }
 }

@@ -71,49 +71,22 @@ tagged! {
             /// Id of the schedule.
             id: ScheduleId,
         } = 10,
-        /// Queues the run of a schedule, unless the schedule has fired for this instant or a later
-        /// one.
-        Fire {
+        /// Lets an instant of a schedule pass without a run.
+        Skip {
             /// Id of the schedule.
             schedule: ScheduleId,
-            /// Instant for which the schedule fires, in Unix milliseconds.
+            /// The instant, in Unix milliseconds.
             planned_ms: u64,
-            /// Run to queue; `None` skips the instant.
-            run: Option<NewRun>,
         } = 11,
-        /// Like [`Self::Run`], within the shares of the job and the client. Cluster version 3.
-        RunWithin {
-            /// Run to queue.
-            run: NewRun,
-            /// The share to which it is accounted.
-            share: JobShare,
-        } = 12,
-        /// Like [`Self::Schedule`], within the shares of the job and the client. Cluster version 3.
-        ScheduleWithin {
-            /// Schedule to store.
-            schedule: NewSchedule,
-            /// The share to which it is accounted.
-            share: JobShare,
-        } = 13,
     }
 }
 
 impl JobCommand {
-    /// Returns the id and the job of the run or schedule that a caller has asked for, if any.
-    pub(crate) fn requested(&self) -> Option<([u8; 16], &FunctionId)> {
+    /// Returns the id, job and client of the run or schedule that a caller has asked for, if any.
+    pub(crate) fn requested(&self) -> Option<([u8; 16], &FunctionId, ClientId)> {
         match self {
-            Self::Run(run) | Self::RunWithin { run, .. } => Some((run.id.0, &run.job)),
-            Self::Schedule(schedule) | Self::ScheduleWithin { schedule, .. } => {
-                Some((schedule.id.0, &schedule.job))
-            }
-            _ => None,
-        }
-    }
-
-    /// Returns the share to which the command is accounted, if any.
-    pub(crate) fn share(&self) -> Option<JobShare> {
-        match self {
-            Self::RunWithin { share, .. } | Self::ScheduleWithin { share, .. } => Some(*share),
+            Self::Run(run) => Some((run.id.0, &run.job, run.share.client)),
+            Self::Schedule(schedule) => Some((schedule.id.0, &schedule.job, schedule.share.client)),
             _ => None,
         }
     }
@@ -121,12 +94,9 @@ impl JobCommand {
     /// Returns whether the command can queue a run, or store a requested schedule.
     pub(crate) fn adds_work(&self) -> bool {
         match self {
-            Self::Run(_)
-            | Self::RunWithin { .. }
-            | Self::Schedule(_)
-            | Self::ScheduleWithin { .. } => true,
-            Self::Fire { run, .. } => run.is_some(),
-            Self::Start { .. }
+            Self::Run(_) | Self::Schedule(_) => true,
+            Self::Skip { .. }
+            | Self::Start { .. }
             | Self::Created { .. }
             | Self::Finish { .. }
             | Self::Delete { .. }
@@ -154,6 +124,8 @@ record! {
         pub job_max: u32,
         /// Limit of queued runs of all jobs.
         pub total_max: u32,
+        /// The share to which it is accounted.
+        pub share: JobShare,
     }
 }
 
@@ -171,6 +143,8 @@ record! {
         pub job_max: u32,
         /// Maximum number of requested schedules of all jobs.
         pub total_max: u32,
+        /// The share to which it is accounted.
+        pub share: JobShare,
     }
 }
 
@@ -210,12 +184,8 @@ impl JobCommand {
     /// The approximate size of its encoded form.
     pub(crate) fn size_hint(&self) -> usize {
         match self {
-            Self::Run(run) | Self::RunWithin { run, .. } | Self::Fire { run: Some(run), .. } => {
-                run.spec.len() + 256
-            }
-            Self::Schedule(schedule) | Self::ScheduleWithin { schedule, .. } => {
-                schedule.spec.len() + 256
-            }
+            Self::Run(run) => run.spec.len() + 256,
+            Self::Schedule(schedule) => schedule.spec.len() + 256,
             Self::Finish { .. } => error_text::BYTES_MAX + 64,
             _ => 192,
         }

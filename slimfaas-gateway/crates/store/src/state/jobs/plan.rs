@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use slimfaas_model::client::ClientId;
-use slimfaas_model::codec::{Codec, record, tagged, trailing};
+use slimfaas_model::codec::{Codec, record, tagged};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 
@@ -41,14 +41,14 @@ record! {
         /// Current phase of the run.
         pub phase: RunPhase,
         /// The client that has asked for the run, or for its schedule.
-        pub client: ClientId as trailing,
-        /// Size of the spec in bytes; zero before cluster version 3.
-        pub spec_bytes: u64 as trailing,
+        pub client: ClientId,
+        /// Size of the spec in bytes; zero for an adopted run.
+        pub spec_bytes: u64,
         /// Runs of a job start by round, and then by `order`. A client has one run in each round, so
         /// that clients take turns.
-        pub round: u64 as trailing,
+        pub round: u64,
         /// The client whose turns the run takes; see [`JobShare::turns_of`].
-        pub turns_of: ClientId as trailing,
+        pub turns_of: ClientId,
     }
 }
 
@@ -130,9 +130,9 @@ record! {
         /// definition.
         pub spec: Bytes,
         /// Id of the last run or call that [`crate::state::queue::command::Command::Tick`] queued.
-        pub last_work: Option<[u8; 16]> as trailing,
+        pub last_work: Option<[u8; 16]>,
         /// The client that has requested the schedule. Its runs are accounted to that client too.
-        pub client: ClientId as trailing,
+        pub client: ClientId,
     }
 }
 
@@ -169,15 +169,8 @@ pub(crate) struct JobRegistry {
     next_order: u64,
     runs: BTreeMap<RunId, JobRun>,
     schedules: BTreeMap<ScheduleId, JobSchedule>,
-    /// Runs by job.
-    counts: BTreeMap<FunctionId, RunCounts>,
-    queued: u32,
-}
-
-#[derive(Debug, Default, PartialEq, Eq)]
-struct RunCounts {
-    queued: u32,
-    holding: u32,
+    /// Number of runs that hold a slot, by job.
+    used_slots: BTreeMap<FunctionId, u32>,
 }
 
 /// All runs and schedules at one moment, without the specs of runs.
@@ -218,9 +211,6 @@ impl JobRegistry {
 
         let reply = match command {
             JobCommand::Run(run) => self.queue_run(run, now_ms, tables)?,
-            JobCommand::RunWithin { run, share } => {
-                self.queue_run_within(run, share, now_ms, tables)?
-            }
             JobCommand::Start { id, concurrency } => self.start(id, concurrency, now_ms, tables)?,
             JobCommand::Created { id } => self.mark_created(id, tables)?,
             JobCommand::Finish { id, end } => self.finish(id, end, now_ms, tables)?,
@@ -254,9 +244,6 @@ impl JobRegistry {
             }
 
             JobCommand::Schedule(schedule) => self.schedule(schedule, now_ms, tables)?,
-            JobCommand::ScheduleWithin { schedule, share } => {
-                self.schedule_within(schedule, share, now_ms, tables)?
-            }
             // Only requested schedules store a spec.
             JobCommand::RegisterSchedule { id, .. } if self.schedules.contains_key(&id) => {
                 Reply::Stale
@@ -267,11 +254,10 @@ impl JobRegistry {
                 self.put_schedule(id, schedule, tables)?
             }
             JobCommand::Unschedule { id } => self.unschedule(id, tables)?,
-            JobCommand::Fire {
+            JobCommand::Skip {
                 schedule,
                 planned_ms,
-                run,
-            } => self.fire(schedule, planned_ms, run, now_ms, tables)?,
+            } => self.skip(schedule, planned_ms, now_ms, tables)?,
         };
 
         // Every change raises the generation, so a command without effect writes nothing.
@@ -319,53 +305,19 @@ impl JobRegistry {
         if self.runs.contains_key(&run.id) {
             return Ok(Reply::Done);
         }
-
-        let queued_of_job = self.counts.get(&run.job).map_or(0, |counts| counts.queued);
-        if queued_of_job >= run.job_max {
-            return Ok(Reply::Refused(Limit::JobRuns));
-        }
-        if self.queued >= run.total_max {
-            return Ok(Reply::Refused(Limit::AllJobRuns));
-        }
-
-        tables.put(StateTable::JobSpecs, &run.id.0, &run.spec)?;
-        let queued = JobRun {
-            job: run.job,
-            order: self.next_order,
-            queued_ms: now_ms,
-            ttl_ms: run.ttl_ms,
-            phase: RunPhase::Queued,
-            client: ClientId::Gateway,
-            spec_bytes: 0,
-            round: 0,
-            turns_of: ClientId::Gateway,
-        };
-        self.put(run.id, queued, tables)
-    }
-
-    fn queue_run_within(
-        &mut self,
-        run: NewRun,
-        share: JobShare,
-        now_ms: u64,
-        tables: &mut impl Tables,
-    ) -> Result<Reply> {
-        if self.runs.contains_key(&run.id) {
-            return Ok(Reply::Done);
-        }
-        if let Some(limit) = limit_reached(&self.runs, &run, share) {
+        if let Some(limit) = limit_reached(&self.runs, &run) {
             return Ok(Reply::Refused(limit));
         }
 
         let queued = JobRun {
-            round: self.next_round(&run.job, share.turns_of),
-            turns_of: share.turns_of,
+            round: self.next_round(&run.job, run.share.turns_of),
+            turns_of: run.share.turns_of,
             job: run.job,
             order: self.next_order,
             queued_ms: now_ms,
             ttl_ms: run.ttl_ms,
             phase: RunPhase::Queued,
-            client: share.client,
+            client: run.share.client,
             spec_bytes: run.spec.len() as u64,
         };
         tables.put(StateTable::JobSpecs, &run.id.0, &run.spec)?;
@@ -403,7 +355,7 @@ impl JobRegistry {
         let Some(mut run) = self.runs.get(&id).cloned() else {
             return Ok(Reply::Stale);
         };
-        let used_slots = self.counts.get(&run.job).map_or(0, |counts| counts.holding);
+        let used_slots = self.used_slots.get(&run.job).copied().unwrap_or(0);
         if run.phase != RunPhase::Queued || used_slots >= concurrency {
             return Ok(Reply::Stale);
         }
@@ -485,32 +437,11 @@ impl JobRegistry {
             return Ok(Reply::Done);
         }
 
-        let requested = self.schedules.values().filter(|other| other.is_requested());
-        let total = requested.clone().count();
-        let of_job = requested.filter(|other| other.job == new.job).count();
-        if of_job >= new.job_max as usize || total >= new.total_max as usize {
-            return Ok(Reply::Refused(Limit::JobSchedules));
-        }
-
-        self.put_schedule(new.id, JobSchedule::new(new.job, new.spec, now_ms), tables)
-    }
-
-    fn schedule_within(
-        &mut self,
-        new: NewSchedule,
-        share: JobShare,
-        now_ms: u64,
-        tables: &mut impl Tables,
-    ) -> Result<Reply> {
-        if self.schedules.contains_key(&new.id) {
-            return Ok(Reply::Done);
-        }
-
         let schedule = JobSchedule {
-            client: share.client,
+            client: new.share.client,
             ..JobSchedule::new(new.job, new.spec, now_ms)
         };
-        let limits = item_limits(new.job_max, new.total_max, share);
+        let limits = item_limits(new.job_max, new.total_max, new.share);
         let requested = self.schedules.values().filter(|other| other.is_requested());
         if let Err(exceeded) = check_room(schedule.item(), requested.map(JobSchedule::item), limits)
         {
@@ -563,24 +494,16 @@ impl JobRegistry {
         self.save(tables)
     }
 
-    fn fire(
+    fn skip(
         &mut self,
         id: ScheduleId,
         planned_ms: u64,
-        run: Option<NewRun>,
         now_ms: u64,
         tables: &mut impl Tables,
     ) -> Result<Reply> {
         let Some(mut schedule) = self.due(id, planned_ms, now_ms).cloned() else {
             return Ok(Reply::Stale);
         };
-
-        if let Some(run) = run {
-            let reply = self.queue_run(run, now_ms, tables)?;
-            if reply != Reply::Done {
-                return Ok(reply);
-            }
-        }
 
         schedule.last_ms = planned_ms;
         self.put_schedule(id, schedule, tables)
@@ -623,42 +546,33 @@ impl JobRegistry {
     }
 
     fn count(&mut self, run: &JobRun) {
-        if run.phase == RunPhase::Queued {
-            self.counts.entry(run.job.clone()).or_default().queued += 1;
-            self.queued += 1;
-        } else if run.holds_slot() {
-            self.counts.entry(run.job.clone()).or_default().holding += 1;
+        if run.holds_slot() {
+            *self.used_slots.entry(run.job.clone()).or_default() += 1;
         }
     }
 
     fn discount(&mut self, run: &JobRun) {
-        let counts = self.counts.entry(run.job.clone()).or_default();
-        if run.phase == RunPhase::Queued {
-            counts.queued -= 1;
-            self.queued -= 1;
-        } else if run.holds_slot() {
-            counts.holding -= 1;
+        if !run.holds_slot() {
+            return;
         }
 
-        if *counts == RunCounts::default() {
-            self.counts.remove(&run.job);
+        let used_slots = self.used_slots.entry(run.job.clone()).or_default();
+        *used_slots -= 1;
+        if *used_slots == 0 {
+            self.used_slots.remove(&run.job);
         }
     }
 }
 
 /// Returns the limit or share that `run` would exceed, or `None` if it can be added to `runs`.
-pub fn limit_reached(
-    runs: &BTreeMap<RunId, JobRun>,
-    run: &NewRun,
-    share: JobShare,
-) -> Option<Limit> {
+pub fn limit_reached(runs: &BTreeMap<RunId, JobRun>, run: &NewRun) -> Option<Limit> {
     let new = JobItem {
         job: &run.job,
-        client: share.client,
+        client: run.share.client,
         spec_bytes: run.spec.len() as u64,
     };
     let queued = runs.values().filter(|run| run.phase == RunPhase::Queued);
-    let limits = item_limits(run.job_max, run.total_max, share);
+    let limits = item_limits(run.job_max, run.total_max, run.share);
 
     let exceeded = check_room(new, queued.map(JobRun::item), limits).err()?;
     Some(exceeded.limit_of_runs())

@@ -2,17 +2,15 @@
 //!
 //! A job may hold only a part of the limit of all jobs, and a client only a part of what its job
 //! may hold. So the largest holder is rejected first.
-//!
-//! All of this is cluster version 3.
 
-use slimfaas_model::client::ClientId;
+use slimfaas_model::client::{ClientId, HELD_PER_FREE, fair_share};
 use slimfaas_model::function::FunctionId;
 
 use crate::state::reply::Limit;
-use crate::state::share::{Amount, HELD_PER_FREE, admits};
+use crate::state::share::{Amount, admits};
 
 /// Approximate size in bytes of a run's or schedule's rows, without its spec.
-pub const ROW_BYTES: u64 = 256;
+const ROW_BYTES: u64 = 256;
 
 /// One item counts as at most one part in this many of the limit on bytes. On a small volume, a
 /// large item is therefore neither rejected forever, nor keeps out all others.
@@ -133,7 +131,7 @@ pub(super) fn check_room<'a>(
         count: 2 * held.of_client.count,
         bytes: 2 * held.of_client.bytes,
     };
-    let leaves_room_in_job = held.of_client_in_job.count < free_in_job * HELD_PER_FREE;
+    let leaves_room_in_job = held.of_client_in_job.count < fair_share(free_in_job);
     if leaves_room_in_job && admits(of_client, room_of_job, bytes) {
         Ok(())
     } else {
@@ -145,7 +143,7 @@ pub(super) fn check_room<'a>(
 /// [`HELD_PER_FREE`] times what is free.
 fn room(held: u64, used: u64, limit: u64) -> u64 {
     let free = limit.saturating_sub(used);
-    free.saturating_mul(HELD_PER_FREE)
+    fair_share(free)
         .saturating_sub(held)
         .div_ceil(HELD_PER_FREE + 1)
 }

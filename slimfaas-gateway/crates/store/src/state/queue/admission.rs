@@ -1,13 +1,13 @@
 //! Decides whether a queue has room for a client's new call; see [`share`].
 //!
 //! Pure. A gateway applies this rule before it proposes a call, and the state machine applies it
-//! again from cluster version 3 on. Only work counts here, since evictable data makes room.
+//! again. Only work counts here, since evictable data makes room.
 
-use slimfaas_model::client::ClientId;
+use slimfaas_model::client::{ClientId, HELD_PER_FREE};
 
 use crate::state::queue::command::{Limit, QueueQuota};
 use crate::state::queue::function::FunctionQueue;
-use crate::state::queue::share::{self, Amount, ClientHolding, HELD_PER_FREE};
+use crate::state::queue::share::{self, Amount, ClientHolding};
 
 /// A client that has used its share of the store may use one in this many bytes of the store in
 /// addition, and one in this many of those that remain for each queue.

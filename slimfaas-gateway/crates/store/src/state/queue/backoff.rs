@@ -12,8 +12,6 @@
 //!
 //! Both rules apply to a *lane*: the calls of one client. A client whose calls are bad therefore
 //! holds back only its own calls. A few clients get a lane each, and all others share one.
-//!
-//! All of this is cluster version 3.
 
 use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::{Codec, record};

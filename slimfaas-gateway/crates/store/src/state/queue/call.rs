@@ -1,10 +1,9 @@
-//! Durable calls: the options of a queued request, and the rows that outlive it. All of this is
-//! cluster version 2.
+//! Durable calls: the options of a queued request, and the rows that outlive it.
 
 use bytes::Bytes;
 use slimfaas_model::call::CallSecret;
 use slimfaas_model::client::ClientId;
-use slimfaas_model::codec::{fixed, record, tagged, trailing};
+use slimfaas_model::codec::{fixed, record, tagged};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
@@ -44,32 +43,6 @@ impl CallOptions {
     pub fn receivers(&self) -> usize {
         usize::from(self.result.is_some()) + usize::from(self.callback.is_some())
     }
-
-    /// Returns the kind of retained data that limits this call, if it has any. `is_deferred`: it
-    /// must wait.
-    pub(super) fn retention(&self, is_deferred: bool) -> Option<Retention> {
-        if is_deferred {
-            Some(Retention::Bulk)
-        } else if self.key.is_some() {
-            Some(Retention::Key)
-        } else if self.result.is_some() {
-            Some(Retention::Status)
-        } else {
-            None
-        }
-    }
-}
-
-/// A kind of [`Retained`] data. Its value is the number of eighths of the function's share up to
-/// which cluster version 2 admits it, so that no kind can exclude the later ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Retention {
-    /// Delayed and blocked requests, and response bodies.
-    Bulk = 6,
-    /// Idempotency keys.
-    Key = 7,
-    /// Results without their body, which every call of some functions needs.
-    Status = 8,
 }
 
 record! {
@@ -124,44 +97,8 @@ record! {
         pub policy: Policy,
         /// The original caller is internal to the receiving function.
         pub is_internal: bool,
-        /// Trace context of the original call, from [`CallbackTarget::encode_context`]. Before
-        /// cluster version 3, it is only the value of `traceparent`.
-        pub context: Option<Bytes>,
-    }
-}
-
-impl CallbackTarget {
-    /// Encodes the headers of a trace context as lines `name:value\n`.
-    pub fn encode_context(headers: &[(String, Bytes)]) -> Option<Bytes> {
-        if headers.is_empty() {
-            return None;
-        }
-
-        let mut lines = Vec::new();
-        for (name, value) in headers {
-            lines.extend([name.as_bytes(), b":", value, b"\n"].concat());
-        }
-        Some(lines.into())
-    }
-
-    /// Returns the headers of the trace context.
-    pub(crate) fn context_headers(&self) -> Vec<(String, Bytes)> {
-        let Some(context) = &self.context else {
-            return Vec::new();
-        };
-        // The value of a header has no line feed.
-        let Some(lines) = context.strip_suffix(b"\n") else {
-            return vec![("traceparent".to_owned(), context.clone())];
-        };
-
-        lines
-            .split(|byte| *byte == b'\n')
-            .filter_map(|line| {
-                let colon = line.iter().position(|byte| *byte == b':')?;
-                let name = std::str::from_utf8(&line[..colon]).ok()?;
-                Some((name.to_owned(), context.slice_ref(&line[colon + 1..])))
-            })
-            .collect()
+        /// Headers with the trace context and the provenance of the original call.
+        pub context: Vec<(String, Bytes)>,
     }
 }
 
@@ -296,15 +233,15 @@ record! {
         pub last_attempt: Option<AttemptEnd>,
         /// The response that ended the call.
         pub response: Option<CallResponse>,
-        /// Set for results that were stored since cluster version 3.
-        pub evictable: Option<EvictableEntry> as trailing,
+        /// Its client, and the rows that refer to it.
+        pub evictable: EvictableEntry,
     }
 }
 
 record! {
     /// The keys of the rows that refer to an evictable result or idempotency key: its timer, and
     /// its rows in the eviction index.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct EvictableEntry {
         /// The client to which it is accounted.
         pub client: ClientId,
@@ -325,8 +262,8 @@ record! {
         /// Id of the call, run or schedule.
         pub id: [u8; 16],
         pub secret: Option<CallSecret>,
-        /// Set from cluster version 3 on, once the key's retention has started.
-        pub evictable: Option<EvictableEntry> as trailing,
+        /// Set once the key's retention has started.
+        pub evictable: Option<EvictableEntry>,
     }
 }
 
@@ -363,7 +300,7 @@ record! {
         pub keys: u64,
         /// Results of calls.
         pub results: u64,
-        /// Bytes of all of these, except the keys and results that are evictable.
+        /// Bytes of the delayed and blocked requests, and of the keys of unfinished calls.
         pub bytes: u64,
         /// Cumulative number of requests that were answered from an idempotency key.
         pub duplicates: u64,

@@ -2,17 +2,17 @@
 
 use bytes::Bytes;
 use slimfaas_model::client::ClientId;
-use slimfaas_model::codec::{Codec, DecodeError, Reader, Result, Writer, record, tagged};
+use slimfaas_model::codec::{Codec, Reader, Result, Writer, record, tagged};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RequestId, ScheduleId};
 use slimfaas_model::request::BodyFile;
 
 use crate::state::documents::command::{DocumentCommand, PART_BYTES};
-use crate::state::jobs::command::{JobCommand, JobShare, NewRun};
+use crate::state::jobs::command::{JobCommand, NewRun};
 use crate::state::queue::call::{CallOptions, CallResponse, IdempotencyKey, ResponseContent};
 use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy, QueuedRequest};
 pub use crate::state::reply::{Limit, Reply};
-use crate::state::version::{VERSION_BACKOFF, VERSION_DURABLE_CALLS, VERSION_FIRST};
+use crate::state::version::VERSION_FIRST;
 
 tagged! {
     /// One change of the state.
@@ -45,12 +45,14 @@ tagged! {
         PeerDraining(PeerRun) = 6,
         /// Removes a gateway process, and releases what it held.
         PeerDown(PeerRun) = 7,
-        /// Sets how many requests of a function may run at once.
-        Budget {
+        /// Sets how many requests of a function may run at once, and its rate limit.
+        Capacity {
             /// Function whose queue changes.
             function: FunctionId,
             /// New concurrency limit.
             slots: u32,
+            /// Minimum time between the starts of two attempts, in microseconds; zero for no limit.
+            interval_us: u64,
         } = 8,
         /// Pauses or resumes the deliveries of a function.
         Pause {
@@ -146,7 +148,7 @@ tagged! {
             /// [`JobCommand::Run`] or [`JobCommand::Schedule`].
             command: JobCommand,
         } = 24,
-        /// Like [`JobCommand::Fire`], for calls too, and with a concurrency policy.
+        /// Queues the work of a schedule, unless it has fired for this instant or a later one.
         Tick {
             /// Id of the schedule.
             schedule: ScheduleId,
@@ -161,15 +163,6 @@ tagged! {
         /// whose idempotency key is known are left out. The reply is [`Reply::Changed`] with the
         /// number of stored calls.
         Publish(Vec<NewCall> as shared_requests) = 26,
-        /// Like [`Command::Budget`], and also sets the function's rate limit.
-        Capacity {
-            /// Function whose queue changes.
-            function: FunctionId,
-            /// New concurrency limit.
-            slots: u32,
-            /// Minimum time between the starts of two attempts, in microseconds; zero for no limit.
-            interval_us: u64,
-        } = 27,
         /// Deletes these requests, in any phase, and sends no callbacks for them. No request starts
         /// before all are deleted.
         DeleteMany(Vec<RequestId>) = 28,
@@ -249,13 +242,6 @@ tagged! {
         Run(NewRun) = 0,
         /// An asynchronous call of a function.
         Call(Enqueue) = 1,
-        /// A run of a job, as in [`JobCommand::RunWithin`].
-        RunWithin {
-            /// Run to queue.
-            run: NewRun,
-            /// The share to which it is accounted.
-            share: JobShare,
-        } = 2,
     }
 }
 
@@ -275,13 +261,9 @@ pub struct Enqueue {
     pub position: LogPosition,
     /// The file that the request names as its body.
     pub body_file: Option<BodyFile>,
-    /// The client that has sent the request. Before cluster version 3, always the gateway.
+    /// The client that has sent the request.
     pub client: ClientId,
 }
-
-/// The bits of the byte that announces the optional fields of an [`Enqueue`].
-const HAS_BODY_FILE: u8 = 1;
-const HAS_CLIENT: u8 = 2;
 
 impl Codec for Enqueue {
     fn write(&self, writer: &mut Writer) {
@@ -289,22 +271,8 @@ impl Codec for Enqueue {
         self.function.write(writer);
         self.policy.write(writer);
         self.request.write(writer);
-
-        let has_client = self.client != ClientId::Gateway;
-        let body_file_bit = if self.body_file.is_some() {
-            HAS_BODY_FILE
-        } else {
-            0
-        };
-        let client_bit = if has_client { HAS_CLIENT } else { 0 };
-        writer.byte(body_file_bit | client_bit);
-
-        if let Some(file) = &self.body_file {
-            file.write(writer);
-        }
-        if has_client {
-            self.client.write(writer);
-        }
+        self.body_file.write(writer);
+        self.client.write(writer);
     }
 
     fn read(reader: &mut Reader) -> Result<Self> {
@@ -321,18 +289,8 @@ impl Codec for Enqueue {
             bytes,
         };
 
-        let fields = reader.byte()?;
-        if fields & !(HAS_BODY_FILE | HAS_CLIENT) != 0 {
-            return Err(DecodeError("has an unknown field of Enqueue"));
-        }
-        let body_file = match fields & HAS_BODY_FILE {
-            0 => None,
-            _ => Some(BodyFile::read(reader)?),
-        };
-        let client = match fields & HAS_CLIENT {
-            0 => ClientId::Gateway,
-            _ => ClientId::read(reader)?,
-        };
+        let body_file = Codec::read(reader)?;
+        let client = Codec::read(reader)?;
 
         Ok(Self {
             id,
@@ -362,8 +320,8 @@ record! {
         /// Maximum number of dead letters of one function. Above it some are evicted, unless
         /// they are protected; then their clients are rejected.
         pub dead_letters: u64,
-        /// Maximum bytes of one function's evictable data: unprotected dead letters and, from
-        /// cluster version 3 on, results and idempotency keys.
+        /// Maximum bytes of one function's evictable data: unprotected dead letters, results and
+        /// idempotency keys.
         pub dead_bytes: u64,
         /// Age in milliseconds at which a dead letter is deleted; zero means never.
         pub dead_age_ms: u64,
@@ -450,27 +408,10 @@ impl Command {
     /// Returns the first cluster version in which the command may be proposed.
     pub(crate) fn since_version(&self) -> u32 {
         match self {
-            Self::Enqueue(enqueue) | Self::Submit { enqueue, .. }
-                if enqueue.client != ClientId::Gateway =>
-            {
-                VERSION_BACKOFF
+            #[cfg(test)]
+            Self::Pause { function, .. } if function.name.is_empty() => {
+                crate::state::version::VERSION_TEST
             }
-            Self::Job(command) | Self::KeyedJob { command, .. } if command.share().is_some() => {
-                VERSION_BACKOFF
-            }
-            Self::Publish(_)
-            | Self::Tick {
-                work: ScheduledWork::RunWithin { .. },
-                ..
-            }
-            | Self::Complete {
-                end: AttemptEnd::AcceptedAsSuccess | AttemptEnd::Denied(_) | AttemptEnd::Undecided,
-                ..
-            }
-            | Self::Finish {
-                end: AttemptEnd::AcceptedAsSuccess | AttemptEnd::Denied(_) | AttemptEnd::Undecided,
-                ..
-            } => VERSION_BACKOFF,
             Self::Enqueue(_)
             | Self::Complete { .. }
             | Self::CompletionReport { .. }
@@ -478,7 +419,6 @@ impl Command {
             | Self::PeerUp(_)
             | Self::PeerDraining(_)
             | Self::PeerDown(_)
-            | Self::Budget { .. }
             | Self::Pause { .. }
             | Self::Replay(_)
             | Self::ReplayAll { .. }
@@ -490,14 +430,18 @@ impl Command {
             | Self::Clock { .. }
             | Self::Document(_)
             | Self::Expire { .. }
-            | Self::Version(_) => VERSION_FIRST,
-            Self::ClockStep { .. } | Self::ClockAhead(_) => VERSION_BACKOFF,
-            Self::Submit { .. }
+            | Self::Version(_)
+            | Self::ClockStep { .. }
+            | Self::ClockAhead(_)
+            | Self::Submit { .. }
             | Self::Finish { .. }
             | Self::Cancel(_)
             | Self::KeyedJob { .. }
-            | Self::Tick { .. } => VERSION_DURABLE_CALLS,
-            Self::Capacity { .. } | Self::DeleteMany(_) | Self::Forget { .. } => VERSION_BACKOFF,
+            | Self::Tick { .. }
+            | Self::Publish(_)
+            | Self::Capacity { .. }
+            | Self::DeleteMany(_)
+            | Self::Forget { .. } => VERSION_FIRST,
         }
     }
 
@@ -531,7 +475,6 @@ impl Command {
             | Self::PeerUp(_)
             | Self::PeerDraining(_)
             | Self::PeerDown(_)
-            | Self::Budget { .. }
             | Self::Capacity { .. }
             | Self::Pause { .. }
             | Self::Cancel(_)
@@ -590,9 +533,7 @@ impl Command {
             },
             Self::Tick { work, .. } => match work {
                 ScheduledWork::Call(enqueue) => enqueue.request.len() + HEADER_BYTES,
-                ScheduledWork::Run(run) | ScheduledWork::RunWithin { run, .. } => {
-                    run.spec.len() + LONG_HEADER_BYTES
-                }
+                ScheduledWork::Run(run) => run.spec.len() + LONG_HEADER_BYTES,
             },
             Self::Job(command) | Self::KeyedJob { command, .. } => command.size_hint() + TAG_BYTES,
             Self::Document(DocumentCommand::Put(_)) => PART_BYTES + HEADER_BYTES,

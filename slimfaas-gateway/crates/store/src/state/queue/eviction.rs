@@ -7,11 +7,11 @@
 
 use std::collections::BTreeMap;
 
-use slimfaas_model::client::ClientId;
+use slimfaas_model::client::{ClientId, HELD_PER_FREE};
 
 use crate::state::queue::command::QueueQuota;
 use crate::state::queue::function::FunctionQueue;
-use crate::state::queue::share::{ClientHolding, EvictableKind, HELD_PER_FREE, Measure};
+use crate::state::queue::share::{ClientHolding, EvictableKind, Measure};
 
 /// The items of a function among which the oldest is evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

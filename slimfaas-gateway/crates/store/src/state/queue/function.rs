@@ -4,8 +4,7 @@ use slimfaas_model::codec::{record, trailing};
 use slimfaas_model::function::{FunctionId, StoredPart};
 
 use crate::state::queue::backoff::QueueBackoff;
-use crate::state::queue::call::{Retained, Retention};
-use crate::state::queue::command::QueueQuota;
+use crate::state::queue::call::Retained;
 use crate::state::queue::pace::Pace;
 use crate::state::queue::request::{AttemptKind, QueuedRequest, RequestPhase};
 use crate::state::queue::share::{Amount, EvictableAmounts, LargestHolders};
@@ -39,8 +38,7 @@ record! {
         pub waiting: u64,
         /// Number of dead letters.
         pub dead: u64,
-        /// Bytes of all requests except dead letters, with the keys and results that are not
-        /// evictable.
+        /// Bytes of all requests except dead letters, with their idempotency keys.
         pub bytes: u64,
         /// Bytes of the dead letters.
         pub dead_bytes: u64,
@@ -65,7 +63,7 @@ record! {
         pub dispatch_timer_ms: u64 as trailing,
         /// The idempotency keys that may be evicted.
         pub evictable_keys: Amount as trailing,
-        /// The results that may be evicted: all that were stored since cluster version 3.
+        /// The results, all of which may be evicted.
         pub evictable_results: Amount as trailing,
         /// Cumulative number of idempotency keys that were evicted before they expired.
         pub evicted_keys: u64 as trailing,
@@ -106,24 +104,6 @@ impl FunctionQueue {
     /// awake.
     pub fn deferred(&self) -> u64 {
         self.retained.delayed + self.retained.blocked
-    }
-
-    /// Returns how many more bytes of this kind the function may retain, if all queues hold
-    /// `total_bytes`. This is the rule of cluster version 2.
-    pub(super) fn retained_room(
-        &self,
-        kind: Retention,
-        limits: &QueueQuota,
-        total_bytes: u64,
-    ) -> u64 {
-        let used_by_others = total_bytes.saturating_sub(self.bytes);
-        let available = limits.total_bytes.saturating_sub(used_by_others);
-
-        // A function never uses more than it leaves free.
-        let usable = limits.function_bytes.min(available / 2);
-        let share = usable / 2;
-        let eighths = kind as u64;
-        (share / 8 * eighths).saturating_sub(self.retained.bytes)
     }
 
     /// Returns the bytes that count against the function's quota.

@@ -36,7 +36,7 @@ use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
 use crate::state::queue::share::{Amount, ClientHolding};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair};
-use crate::state::version::{VERSION_BACKOFF, VERSION_FIRST};
+use crate::state::version::VERSION_FIRST;
 
 /// Timers that one `Due` runs at most, so that no log entry takes long to apply.
 pub(crate) const DUE_MAX: u32 = 1000;
@@ -164,16 +164,6 @@ impl Queue {
         self.version.unwrap_or(VERSION_FIRST)
     }
 
-    /// Returns whether queues back off, retries have jitter and dead letters can be protected.
-    fn has_backoff(&self) -> bool {
-        self.version() >= VERSION_BACKOFF
-    }
-
-    /// Returns whether clients have shares, and the data of ended calls makes room for new ones.
-    fn has_shares(&self) -> bool {
-        self.version() >= VERSION_BACKOFF
-    }
-
     pub(crate) fn limits(&self) -> QueueQuota {
         self.meta.limits
     }
@@ -219,16 +209,18 @@ impl Queue {
 
             // A function without a queue already has no slots and is not paused, so no queue is
             // created to record that.
-            Command::Budget { function, slots: 0 }
-            | Command::Capacity {
+            Command::Capacity {
                 function, slots: 0, ..
             }
             | Command::Pause {
                 function,
                 paused: false,
             } if self.number_of(&function).is_none() => Ok(Reply::Done),
-            Command::Budget { function, slots } => {
-                self.update_function(txn, function, |queue| queue.slots = slots)
+            #[cfg(test)]
+            Command::Capacity {
+                function, slots, ..
+            } if self.version() >= crate::state::version::VERSION_TEST => {
+                self.update_function(txn, function, |queue| queue.slots = 2 * slots)
             }
             Command::Capacity {
                 function,
@@ -317,14 +309,9 @@ impl Queue {
 
     /// Returns the requests and bytes that count against the limits of all functions.
     pub(crate) fn work(&self) -> Amount {
-        let evictable = if self.has_shares() {
-            self.evictable
-        } else {
-            Amount::default()
-        };
         Amount {
-            count: self.meta.requests - evictable.count,
-            bytes: self.meta.bytes - evictable.bytes,
+            count: self.meta.requests - self.evictable.count,
+            bytes: self.meta.bytes - self.evictable.bytes,
         }
     }
 
@@ -445,11 +432,7 @@ impl Queue {
         }
 
         self.enter_phase(txn, id, queued, RequestPhase::Ready, None)?;
-        // Before cluster version 3, a queue with a free slot has no backlog.
-        if self.has_shares() {
-            self.dispatch(txn, queued.function)?;
-        }
-        Ok(())
+        self.dispatch(txn, queued.function)
     }
 
     /// Returns the first limit that a client's new request would exceed.
@@ -459,7 +442,7 @@ impl Queue {
         function: &FunctionId,
         work: NewWork,
     ) -> Result<Option<Limit>> {
-        // The gateway's own requests have no share. Before cluster version 3, those are all.
+        // The gateway's own requests have no share.
         if work.client == ClientId::Gateway && work.phase == FirstPhase::Pending {
             return Ok(self.limit_reached(function, work.bytes));
         }

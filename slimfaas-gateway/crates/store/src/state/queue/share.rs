@@ -6,21 +6,17 @@
 //! and dead letters that the function has rejected. It never keeps new work out. Under pressure,
 //! [`eviction`](super::eviction) takes it from its largest holder.
 //!
-//! A client may hold at most [`HELD_PER_FREE`] times the work that it leaves free. A single client
-//! can therefore use most of a queue, but never all of it. This is the dynamic threshold of shared
-//! switch buffers (Choudhury and Hahne, 1998).
-//!
-//! All of this is cluster version 3.
+//! A client may hold at most [`HELD_PER_FREE`] times the work that it leaves free.
 
 use std::cmp::Reverse;
 
-use slimfaas_model::client::ClientId;
+use slimfaas_model::client::{ClientId, HELD_PER_FREE};
 use slimfaas_model::codec::{record, tagged};
 
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
 
+pub use crate::state::share::Amount;
 pub(super) use crate::state::share::admits;
-pub use crate::state::share::{Amount, HELD_PER_FREE};
 
 /// Number of a function's largest holders by each measure that every gateway has in memory.
 pub(crate) const HOLDERS_KEPT: usize = 4;

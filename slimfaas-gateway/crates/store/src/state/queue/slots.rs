@@ -7,12 +7,10 @@
 //! - While other clients use the queue too, a client leaves a ninth of the slots free, since an
 //!   attempt cannot be interrupted.
 //!
-//! Neither rule affects a queue with one slot or with one client. All of this is cluster version 3.
+//! Neither rule affects a queue with one slot or with one client.
 
-use slimfaas_model::client::ClientId;
+use slimfaas_model::client::{ClientId, fair_share};
 use slimfaas_model::codec::record;
-
-use crate::state::share::HELD_PER_FREE;
 
 /// Time for which a queue counts as shared after calls of two clients.
 const SHARED_MS: u64 = 60_000;
@@ -66,7 +64,7 @@ impl SlotShares {
     /// Returns whether a client may take one of the free slots.
     pub(super) fn admits(&self, usage: SlotUsage, now_ms: u64) -> bool {
         let is_shared = now_ms < self.shared_until_ms;
-        !is_shared || usage.held < usage.free.saturating_mul(HELD_PER_FREE)
+        !is_shared || usage.held < fair_share(usage.free)
     }
 
     /// Returns the order from which to search a ready call of another client than `client`.

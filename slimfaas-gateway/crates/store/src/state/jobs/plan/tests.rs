@@ -3,7 +3,10 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::state::ReplicatedState;
+use crate::state::queue::command::{Command, ScheduledWork};
 use crate::state::tables::tests::MemoryTables;
+use crate::test_util::cluster::job_share;
 
 const JOBS: [&str; 2] = ["a", "b"];
 const JOB_MAX: u32 = 3;
@@ -30,39 +33,49 @@ fn new_run(number: u8) -> NewRun {
         ttl_ms: 1000,
         job_max: JOB_MAX,
         total_max: TOTAL_MAX,
+        share: job_share(),
     }
 }
 
-fn register_schedule(number: u8) -> JobCommand {
-    JobCommand::RegisterSchedule {
+fn register_schedule(number: u8) -> Command {
+    Command::Job(JobCommand::RegisterSchedule {
         id: schedule_id(number),
         job: job(0),
+    })
+}
+
+fn tick(schedule: u8, planned_ms: u64, run: u8) -> Command {
+    Command::Tick {
+        schedule: schedule_id(schedule),
+        planned_ms,
+        is_exclusive: false,
+        work: ScheduledWork::Run(new_run(run)),
     }
 }
 
 /// Fires schedule 9.
-fn fire(planned_ms: u64, run: u8) -> JobCommand {
-    JobCommand::Fire {
-        schedule: schedule_id(9),
-        planned_ms,
-        run: Some(new_run(run)),
-    }
+fn fire(planned_ms: u64, run: u8) -> Command {
+    tick(9, planned_ms, run)
 }
 
 /// The state machine with its tables.
 #[derive(Default)]
 struct Machine {
-    jobs: JobRegistry,
+    state: ReplicatedState,
     tables: MemoryTables,
 }
 
 impl Machine {
-    fn apply(&mut self, command: JobCommand, now_ms: u64) -> Reply {
-        self.jobs.apply(command, now_ms, &mut self.tables).unwrap()
+    fn apply(&mut self, command: Command, now_ms: u64) -> Reply {
+        self.state.queue.advance(now_ms);
+        self.state
+            .apply_command(command, now_ms, &mut self.tables, &mut Vec::new())
+            .unwrap()
     }
 
     fn correct_clock(&mut self, now_ms: u64, since_ms: u64) {
-        self.jobs
+        self.state
+            .jobs
             .correct_schedules(now_ms, since_ms, &mut self.tables)
             .unwrap();
     }
@@ -260,8 +273,8 @@ enum Step {
 }
 
 impl Step {
-    fn command(&self, now_ms: u64) -> JobCommand {
-        match *self {
+    fn command(&self, now_ms: u64) -> Command {
+        let command = match *self {
             Self::Run(number) => JobCommand::Run(new_run(number)),
             Self::Start(number, concurrency) => JobCommand::Start {
                 id: id(number),
@@ -297,6 +310,7 @@ impl Step {
                     spec,
                     job_max: 1,
                     total_max: 10,
+                    share: job_share(),
                 })
             }
             Self::RegisterSchedule(number) => JobCommand::RegisterSchedule {
@@ -307,14 +321,10 @@ impl Step {
                 id: schedule_id(number),
             },
             Self::Fire(number, back_ms, run) => {
-                let planned_ms = now_ms.saturating_sub(back_ms);
-                JobCommand::Fire {
-                    schedule: schedule_id(number),
-                    planned_ms,
-                    run: Some(new_run(run)),
-                }
+                return tick(number, now_ms.saturating_sub(back_ms), run);
             }
-        }
+        };
+        Command::Job(command)
     }
 }
 
@@ -378,9 +388,9 @@ proptest! {
             prop_assert_eq!(reply, model.apply(step, now_ms), "{:?}", step);
         }
 
-        prop_assert_eq!(&JobRegistry::load(&machine.tables).unwrap(), &machine.jobs);
+        prop_assert_eq!(&JobRegistry::load(&machine.tables).unwrap(), &machine.state.jobs);
         prop_assert_eq!(Model::of(machine.view()), model);
-        prop_assert_eq!(generation(&machine.tables).unwrap(), machine.jobs.generation);
+        prop_assert_eq!(generation(&machine.tables).unwrap(), machine.state.jobs.generation);
         check_specs(&machine);
     }
 }
@@ -421,7 +431,7 @@ fn rejects_runs_over_the_limit_and_fires_later() {
         (1, Reply::Done),
         (3, Reply::Refused(Limit::AllJobRuns)),
     ] {
-        let reply = machine.apply(JobCommand::Run(new_run(number)), 1);
+        let reply = machine.apply(Command::Job(JobCommand::Run(new_run(number))), 1);
         assert_eq!(reply, expected, "run {number}");
     }
     assert_eq!(machine.apply(fire(5, 8), 9), Reply::Refused(Limit::JobRuns));
@@ -430,7 +440,7 @@ fn rejects_runs_over_the_limit_and_fires_later() {
         id: id(0),
         concurrency: 1,
     };
-    assert_eq!(machine.apply(start, 10), Reply::Done);
+    assert_eq!(machine.apply(Command::Job(start), 10), Reply::Done);
     assert_eq!(machine.apply(fire(5, 8), 11), Reply::Done);
 }
 
@@ -450,7 +460,10 @@ fn schedules_fire_again_after_a_clock_that_was_ahead() {
     assert!(after > before, "the worker looks again");
     assert_eq!(machine.last_ms(8), 1000);
     assert_eq!(machine.last_ms(9), 5000);
-    assert_eq!(JobRegistry::load(&machine.tables).unwrap(), machine.jobs);
+    assert_eq!(
+        JobRegistry::load(&machine.tables).unwrap(),
+        machine.state.jobs
+    );
 
     assert_eq!(machine.apply(fire(5000, 2), MONTH), Reply::Stale);
     assert_eq!(machine.apply(fire(9000, 2), MONTH), Reply::Done);
@@ -470,18 +483,19 @@ fn schedules_created_while_the_log_was_behind_do_not_fire_for_the_past() {
 
 /// Queues a run of the client `host`, which takes the turns of the client `turns_of`.
 fn queue_in_turn(machine: &mut Machine, run: NewRun, host: u8, turns_of: u8) {
-    let run = NewRun {
-        job: job(0),
-        job_max: 100,
-        total_max: 100,
-        ..run
-    };
     let share = JobShare {
         client: ClientId::of([192, 0, 2, host].into()),
         total_bytes: 1 << 20,
         turns_of: ClientId::of([192, 0, 2, turns_of].into()),
     };
-    let reply = machine.apply(JobCommand::RunWithin { run, share }, 1);
+    let run = NewRun {
+        job: job(0),
+        job_max: 100,
+        total_max: 100,
+        share,
+        ..run
+    };
+    let reply = machine.apply(Command::Job(JobCommand::Run(run)), 1);
     assert_eq!(reply, Reply::Done);
 }
 
@@ -506,7 +520,7 @@ fn a_blocked_run_does_not_hold_back_the_current_round() {
         id: new_run(2).id,
         concurrency: 1,
     };
-    assert_eq!(machine.apply(start, 1), Reply::Done);
+    assert_eq!(machine.apply(Command::Job(start), 1), Reply::Done);
 
     queue_in_turn(&mut machine, new_run(3), 2, 2);
     assert_eq!(machine.view().runs[&new_run(3).id].round, 2);
@@ -521,5 +535,8 @@ fn clients_take_turns_and_their_runs_survive_a_restart() {
 
     let rounds: Vec<u64> = machine.view().runs.values().map(|run| run.round).collect();
     assert_eq!(rounds, [0, 1, 2, 0, 1, 0]);
-    assert_eq!(JobRegistry::load(&machine.tables).unwrap(), machine.jobs);
+    assert_eq!(
+        JobRegistry::load(&machine.tables).unwrap(),
+        machine.state.jobs
+    );
 }

@@ -239,8 +239,7 @@ impl Queue {
         end: &AttemptEnd,
         action: NextAction,
     ) -> Result<NextAction> {
-        let has_outcome = action != NextAction::AwaitReport;
-        if !self.has_backoff() || !has_outcome {
+        if action == NextAction::AwaitReport {
             return Ok(action);
         }
         let Some(signal) = HealthSignal::of(&queued.policy, end) else {
@@ -326,11 +325,7 @@ impl Queue {
             return self.enter_phase(txn, id, queued, RequestPhase::Ready, None);
         }
 
-        let delay_ms = if self.has_backoff() {
-            retry::with_jitter(delay_ms, id, queued.attempts)
-        } else {
-            delay_ms
-        };
+        let delay_ms = retry::with_jitter(delay_ms, id, queued.attempts);
         let due = self.meta.clock_ms.saturating_add(delay_ms);
         self.enter_phase(txn, id, queued, RequestPhase::Waiting, Some(due))
     }

@@ -1,5 +1,4 @@
-//! Keeps calls, results and keys from being due early when the wall clocks were wrong. These rules
-//! are part of cluster version 3.
+//! Keeps calls, results and keys from being due early when the wall clocks were wrong.
 //!
 //! Delays and retention periods are durations, and are measured in log time. Only [`Start::At`]
 //! names a time of the wall clocks, which the log time is ahead of after a wrong clock.
@@ -125,9 +124,7 @@ fn postpone_expiry(tables: &mut impl Tables, key: &[u8], expiry: Expiry, by_ms: 
         Expiry::CallResult(id) => {
             if let Some(mut result) = super::result(tables, id)? {
                 result.expires_ms = due_ms;
-                if let Some(entry) = &mut result.evictable {
-                    entry.timer_ms = due_ms;
-                }
+                result.evictable.timer_ms = due_ms;
                 tables.put(StateTable::Results, &id.0, &result.to_row())?;
             }
         }

@@ -24,8 +24,7 @@ impl Queue {
         response: Option<&CallResponse>,
     ) -> Result<()> {
         // A response that is a call's result is for its caller only.
-        if self.has_backoff()
-            && queued.receivers() == 0
+        if queued.receivers() == 0
             && let Some(ResponseContent::Inline(body)) = response.map(|response| &response.body)
         {
             let length = body.len().min(BODY_START_BYTES);
@@ -57,11 +56,6 @@ impl Queue {
             function,
             queued: queued.clone(),
         });
-
-        // With shares, all eviction follows the command.
-        if !self.has_shares() {
-            self.evict_dead_letters(txn, queued.function)?;
-        }
         Ok(())
     }
 
@@ -74,21 +68,7 @@ impl Queue {
         // With a limit of zero, the operator wants no dead letters at all.
         let keeps_dead_letters = self.meta.limits.dead_letters > 0;
 
-        self.has_backoff() && keeps_dead_letters && !is_for_servers
-    }
-
-    /// Deletes the oldest dead letters above the limits, after the function `added_to` got one. This
-    /// is the rule before cluster version 3.
-    fn evict_dead_letters(&mut self, txn: &mut Txn<'_, impl Tables>, added_to: u64) -> Result<()> {
-        while let Some(function) = self.function_over_dead_limit(added_to) {
-            let Some((oldest, dead)) = self.oldest_evictable(txn.tables, function)? else {
-                break;
-            };
-            cov_mark::hit!(oldest_dead_letter_makes_room);
-            self.remove(txn, oldest, dead)?;
-            self.function_mut(function)?.totals.dead_dropped += 1;
-        }
-        Ok(())
+        keeps_dead_letters && !is_for_servers
     }
 
     /// Searches the oldest dead letter that is not protected. No search passes a protected one twice.
@@ -123,41 +103,6 @@ impl Queue {
     ) -> Result<()> {
         self.leave_phase(txn, &mut queued)?;
         self.dead_letter(txn, id, &mut queued, None)
-    }
-
-    /// Returns the function that must drop a dead letter after `function_number` got one. Beyond
-    /// half of the queue, the dead letters of all functions leave no room for unprotected ones.
-    fn function_over_dead_limit(&self, function_number: u64) -> Option<u64> {
-        let limits = &self.meta.limits;
-        if let Some(queue) = self.functions.get(&function_number) {
-            // A single dead letter above the limit of bytes is kept until there is another one.
-            let evictable = queue.evictable().dead_letters;
-            let exceeds_bytes = evictable.count > 1 && evictable.bytes > limits.dead_bytes;
-            if exceeds_bytes || evictable.count > limits.dead_letters {
-                return Some(function_number);
-            }
-        }
-
-        // Dead letters are a part of all queued bytes. While those are within the limit, there is
-        // no need to add up the dead letters of all functions.
-        let total_dead_bytes_max = limits.total_bytes / 2;
-        if self.meta.bytes <= total_dead_bytes_max {
-            return None;
-        }
-
-        let dead_count: u64 = self.functions().map(|queue| queue.dead).sum();
-        let dead_bytes: u64 = self.functions().map(|queue| queue.dead_bytes).sum();
-        // As for one function, the only unprotected dead letter is kept whatever its size.
-        if dead_count <= 1 || dead_bytes <= total_dead_bytes_max {
-            return None;
-        }
-
-        // The function whose dead letters take the most space gives one up.
-        let (largest, _) = self
-            .functions
-            .iter()
-            .max_by_key(|(_, queue)| queue.dead_bytes)?;
-        Some(*largest)
     }
 
     pub(super) fn replay(

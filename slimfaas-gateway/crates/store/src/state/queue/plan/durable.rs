@@ -15,12 +15,11 @@ use super::{Queue, REQUEST_OVERHEAD_BYTES, Txn, index, pending_work, stored_byte
 use crate::state::queue::admission::{self, FirstPhase};
 use crate::state::queue::call::{
     CallExtras, CallOptions, CallOutcome, CallResponse, CallResult, CallbackTarget, DropReason,
-    EVICTABLE_KEY_BYTES, Expiry, IdempotencyKey, KEY_BYTES, KeyRecord, ResponseContent,
-    ResultRetention, Retained, Retention, Start,
+    EVICTABLE_KEY_BYTES, EvictableEntry, Expiry, IdempotencyKey, KEY_BYTES, KeyRecord,
+    ResponseContent, ResultRetention, Start,
 };
 use crate::state::queue::command::{Enqueue, Limit, NewCall, Reply, StateEffect};
 use crate::state::queue::eviction;
-use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{AttemptEnd, LogPosition, QueuedRequest, RequestPhase};
 use crate::state::queue::share::EvictableKind;
 use crate::state::tables::{Result, StateTable, TableReader, Tables, pair};
@@ -220,16 +219,10 @@ impl Queue {
         bytes: u64,
     ) -> Result<Option<Limit>> {
         let function = &enqueue.function;
-        let is_deferred = would_defer(tables, options)?;
         let key_bytes = if options.key.is_some() { KEY_BYTES } else { 0 };
         let mut work = pending_work(enqueue.client, bytes.saturating_add(key_bytes));
 
-        if !self.has_shares() {
-            if let Some(limit) = self.retained_limit_reached(function, options, is_deferred, bytes)
-            {
-                return Ok(Some(limit));
-            }
-        } else if is_deferred {
+        if would_defer(tables, options)? {
             work.phase = FirstPhase::Deferred;
         }
         if let Some(limit) = self.limit_or_share_reached(tables, function, work)? {
@@ -242,61 +235,6 @@ impl Queue {
         };
         let empty_callback = pending_work(enqueue.client, REQUEST_OVERHEAD_BYTES);
         self.limit_or_share_reached(tables, &callback.queue, empty_callback)
-    }
-
-    /// Checks the quota that keys, results and deferred requests share in cluster version 2.
-    fn retained_limit_reached(
-        &self,
-        function: &FunctionId,
-        options: &CallOptions,
-        is_deferred: bool,
-        bytes: u64,
-    ) -> Option<Limit> {
-        let deferred_count = self.function(function).map_or(0, FunctionQueue::deferred);
-        if is_deferred && deferred_count >= self.meta.limits.function_requests {
-            return Some(Limit::FunctionDeferred);
-        }
-
-        let mut retained_bytes = if options.key.is_some() { KEY_BYTES } else { 0 };
-        if options.result.is_some() {
-            retained_bytes += REQUEST_OVERHEAD_BYTES;
-        }
-        if is_deferred {
-            retained_bytes = retained_bytes.saturating_add(bytes);
-        }
-
-        let kind = options.retention(is_deferred)?;
-        if retained_bytes > self.retained_room(function, kind) {
-            return Some(Limit::FunctionRetained);
-        }
-        None
-    }
-
-    fn retained_room(&self, function: &FunctionId, kind: Retention) -> u64 {
-        let limits = &self.meta.limits;
-        match self.function(function) {
-            Some(queue) => queue.retained_room(kind, limits, self.meta.bytes),
-            None => FunctionQueue::default().retained_room(kind, limits, self.meta.bytes),
-        }
-    }
-
-    /// Counts a key or a result that is not evictable against the quota. Returns the function's
-    /// counters.
-    fn charge_retained(&mut self, function: u64, bytes: u64) -> Result<&mut Retained> {
-        self.meta.bytes += bytes;
-        let queue = self.function_mut(function)?;
-        queue.bytes += bytes;
-        queue.retained.bytes += bytes;
-        Ok(&mut queue.retained)
-    }
-
-    /// Reverses [`Queue::charge_retained`].
-    fn refund_retained(&mut self, function: u64, bytes: u64) -> Result<()> {
-        self.meta.bytes -= bytes;
-        let queue = self.function_mut(function)?;
-        queue.bytes -= bytes;
-        queue.retained.bytes -= bytes;
-        Ok(())
     }
 }
 
@@ -318,33 +256,29 @@ impl Queue {
         Ok(reply)
     }
 
+    /// Stores a key, which counts as work until its retention starts.
     fn put_key(
         &mut self,
         tables: &mut impl Tables,
         digest: [u8; 16],
         record: KeyRecord,
     ) -> Result<()> {
-        let retained = self.charge_retained(record.function, KEY_BYTES)?;
-        retained.keys += 1;
+        self.meta.bytes += KEY_BYTES;
+        let queue = self.function_mut(record.function)?;
+        queue.bytes += KEY_BYTES;
+        queue.retained.bytes += KEY_BYTES;
+        queue.retained.keys += 1;
         tables.put(StateTable::Keys, &digest, &record.to_row())
     }
 
-    /// Returns the reply to a request of a job whose key is known or, in cluster version 2, has no
-    /// room.
+    /// Returns the reply to a request of a job whose key is known.
     pub(crate) fn check_job_key(
         &mut self,
         tables: &impl TableReader,
         key: &IdempotencyKey,
         job: &FunctionId,
     ) -> Result<Option<Reply>> {
-        let account = job_keys(job);
-        if let Some(reply) = self.check_key(tables, key, &account)? {
-            return Ok(Some(reply));
-        }
-        if !self.has_shares() && self.retained_room(&account, Retention::Key) < KEY_BYTES {
-            return Ok(Some(Reply::Refused(Limit::FunctionRetained)));
-        }
-        Ok(None)
+        self.check_key(tables, key, &job_keys(job))
     }
 
     /// Stores the key of the run or schedule with this id, which `client` has requested.
@@ -371,8 +305,8 @@ impl Queue {
         self.evict_above_limits(&mut Txn { tables, effects })
     }
 
-    /// Starts the retention of a key, after which `expiry` runs. From cluster version 3 on, the key
-    /// becomes evictable data of `client`.
+    /// Starts the retention of a key, after which `expiry` runs. The key becomes evictable data of
+    /// `client`.
     fn retain_key(
         &mut self,
         tables: &mut impl Tables,
@@ -381,10 +315,6 @@ impl Queue {
         expiry: Expiry,
     ) -> Result<()> {
         let due_ms = self.expiry_ms(key.retention_ms);
-        if !self.has_shares() {
-            self.put_expiry(tables, due_ms, expiry)?;
-            return Ok(());
-        }
         let Some(mut record) = key_record(tables, &key.digest)? else {
             return Ok(());
         };
@@ -405,7 +335,12 @@ impl Queue {
         if let Some(entry) = record.evictable {
             return self.remove_evictable(tables, key_item(digest, record), entry);
         }
-        self.refund_retained(record.function, KEY_BYTES)
+
+        self.meta.bytes -= KEY_BYTES;
+        let queue = self.function_mut(record.function)?;
+        queue.bytes -= KEY_BYTES;
+        queue.retained.bytes -= KEY_BYTES;
+        Ok(())
     }
 
     /// Returns the time at which something expires that is kept for `after_ms`.
@@ -451,11 +386,7 @@ impl Queue {
         };
 
         let item = result_item(id, &result);
-        if let Some(entry) = result.evictable {
-            self.remove_evictable(txn.tables, item, entry)?;
-        } else {
-            self.refund_retained(result.function, item.bytes)?;
-        }
+        self.remove_evictable(txn.tables, item, result.evictable)?;
         self.function_mut(result.function)?.retained.results -= 1;
 
         if let Some(response) = &result.response {
@@ -478,13 +409,13 @@ impl Queue {
         self.delete_result(txn, id)?;
 
         let queue = self.function_mut(result.function)?;
-        if let Some(entry) = result.evictable
-            && let Some(response) = &mut result.response
+        if let Some(response) = &mut result.response
             && response.body.bytes() > LARGE_BODY_BYTES
         {
             response.body = ResponseContent::Dropped(DropReason::Quota);
             queue.retained.dropped_bodies += 1;
-            return self.put_result(txn.tables, id, result, entry.client);
+            let client = result.evictable.client;
+            return self.put_result(txn.tables, id, result, client);
         }
         queue.evicted_results += 1;
         Ok(())
@@ -672,7 +603,7 @@ impl Queue {
             self.retain_key(txn.tables, key, queued.client, Expiry::Key(key.digest))?;
         }
         if let Some(retention) = retention {
-            self.store_result(txn, &function, end, retention)?;
+            self.store_result(txn, end, retention)?;
         }
         if let Some(callback) = callback {
             let receiver = if retention.is_some() {
@@ -689,16 +620,11 @@ impl Queue {
     fn store_result(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
-        function: &FunctionId,
         end: CallEnd<'_>,
         retention: ResultRetention,
     ) -> Result<()> {
         let queued = end.queued;
-        let available_bytes = if self.has_shares() {
-            eviction::result_body_bytes_max(&self.meta.limits, self.work().bytes)
-        } else {
-            self.retained_room(function, Retention::Bulk)
-        };
+        let available_bytes = eviction::result_body_bytes_max(&self.meta.limits, self.work().bytes);
         let response = Self::response_for_receiver(end, ResponseReceiver::Result, available_bytes);
         self.count_dropped_body(queued.function, response.as_ref())?;
 
@@ -712,14 +638,15 @@ impl Queue {
             tries: queued.tries,
             last_attempt: queued.history.last().map(|attempt| attempt.end.clone()),
             response,
-            evictable: None,
+            // `put_result` sets this.
+            evictable: EvictableEntry::default(),
         };
         self.put_result(txn.tables, end.id, result, queued.client)?;
         txn.effects.push(StateEffect::Ended(end.id));
         Ok(())
     }
 
-    /// Writes a result with its timer. From cluster version 3 on, it is evictable data of `client`.
+    /// Writes a result with its timer, as evictable data of `client`.
     fn put_result(
         &mut self,
         tables: &mut impl Tables,
@@ -736,13 +663,7 @@ impl Queue {
 
         let item = result_item(id, &result);
         let expiry = Expiry::CallResult(id);
-        if self.has_shares() {
-            let entry = self.add_evictable(tables, item, client, result.expires_ms, expiry)?;
-            result.evictable = Some(entry);
-        } else {
-            self.charge_retained(result.function, item.bytes)?;
-            self.put_expiry(tables, result.expires_ms, expiry)?;
-        }
+        result.evictable = self.add_evictable(tables, item, client, result.expires_ms, expiry)?;
 
         self.function_mut(result.function)?.retained.results += 1;
         tables.put(StateTable::Results, &id.0, &result.to_row())
@@ -782,13 +703,6 @@ impl Queue {
         queue: &FunctionId,
         end: CallEnd<'_>,
     ) -> Result<u64> {
-        if !self.has_shares() {
-            // Queued callbacks hold responses too, so their bytes reduce the room for this one.
-            let queued_bytes = self.function(queue).map_or(0, |queue| queue.bytes);
-            let room = self.retained_room(queue, Retention::Bulk);
-            return Ok(room.saturating_sub(queued_bytes));
-        }
-
         let body_bytes = end.response.map_or(0, |response| response.body.bytes());
         let work = pending_work(end.queued.client, body_bytes + REQUEST_OVERHEAD_BYTES);
         match self.limit_or_share_reached(tables, queue, work)? {
@@ -978,7 +892,7 @@ fn callback_headers(
         header("slimfaas-call-state", end.outcome.as_str()),
         header("content-length", content_length),
     ];
-    headers.extend(callback.context_headers());
+    headers.extend_from_slice(&callback.context);
 
     let Some(response) = response else {
         return headers;

@@ -92,7 +92,7 @@ impl Queue {
 impl Queue {
     /// Evicts data until each function and the store are within their limits.
     pub(super) fn evict_above_limits(&mut self, txn: &mut Txn<'_, impl Tables>) -> Result<()> {
-        if !self.has_shares() || self.evictable.bytes == 0 {
+        if self.evictable.bytes == 0 {
             return Ok(());
         }
 
@@ -136,6 +136,7 @@ impl Queue {
 
         match victims.kind {
             EvictableKind::DeadLetter => {
+                cov_mark::hit!(oldest_dead_letter_makes_room);
                 let id = RequestId(name);
                 let dead = index::queued_request(txn.tables, id, StateTable::Evictable, &name)?;
                 self.remove(txn, id, dead)?;

@@ -41,11 +41,8 @@ struct Run {
 
 impl Run {
     fn new() -> Self {
-        let mut machine = Machine::default();
-        machine.queue.set_version(VERSION_BACKOFF);
-
         let mut run = Self {
-            machine,
+            machine: Machine::default(),
             now_ms: DAY_MS,
             delays_ms: DELAYS_MS.to_vec(),
             latency_ms: 5,
@@ -665,23 +662,6 @@ fn rejected_calls_evict_only_each_other() {
     );
 }
 
-#[test]
-fn calls_from_before_an_upgrade_get_the_backoff_too() {
-    let mut run = Run::new();
-    run.machine.queue.set_version(VERSION_BACKOFF - 1);
-    for call in 0..100 {
-        let mut enqueue = run.request(1, call, 0);
-        enqueue.client = ClientId::Gateway;
-        run.apply(Command::Enqueue(enqueue));
-    }
-    run.serve(SECOND_MS / 50, always(503));
-
-    run.machine.queue.set_version(VERSION_BACKOFF);
-    run.serve(5 * MINUTE_MS, always(503));
-    run.serve(MINUTE_MS, always(200));
-    run.assert_ended(100, 0);
-}
-
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
@@ -702,8 +682,7 @@ proptest! {
             sent += calls;
             run.serve(duration_ms, |_| AttemptEnd::Status(statuses.next().unwrap()));
 
-            let mut loaded = Queue::load(&run.machine.tables).unwrap();
-            loaded.set_version(VERSION_BACKOFF);
+            let loaded = Queue::load(&run.machine.tables).unwrap();
             prop_assert_eq!(&loaded, &run.machine.queue);
         }
 

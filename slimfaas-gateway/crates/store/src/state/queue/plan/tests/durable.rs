@@ -15,6 +15,8 @@ use crate::state::queue::command::NewCall;
 const NONE: [u8; 0] = [];
 
 const SECRET: CallSecret = CallSecret { bytes: [7; 16] };
+/// The latest time of the retry after a failure at time zero, with its jitter.
+const RETRY_MS: u64 = 240;
 const TTL_MS: u64 = 10_000;
 const FILE: BodyFile = BodyFile {
     digest: [1; 32],
@@ -115,7 +117,8 @@ fn everything_keeps_its_remaining_time_when_the_clocks_are_set_forward() {
     // The clocks return, which must not postpone the start time twice.
     machine.apply(HOUR_MS, Command::ClockAhead(HOUR_MS));
 
-    for (after_ms, number, attempt) in [(200, 2, 2), (500, 3, 1), (600, 4, 1)] {
+    let retry_ms = with_jitter(200, id(2), 1);
+    for (after_ms, number, attempt) in [(retry_ms, 2, 2), (500, 3, 1), (600, 4, 1)] {
         let due_ms = HOUR_MS + after_ms;
         assert_eq!(machine.assigned(due_ms - 1, Command::Due), []);
         assert_eq!(
@@ -143,7 +146,7 @@ fn with_callback(number: u8, options: CallOptions) -> CallOptions {
         target: "http://hooks.test/done".to_owned(),
         policy,
         is_internal: false,
-        context: None,
+        context: Vec::new(),
     };
     CallOptions {
         callback: Some(callback),
@@ -234,14 +237,14 @@ fn retry_blocks_an_ordering_key_and_a_dead_letter_releases_it() {
     assert_eq!(started, [vec![1], vec![], vec![3], vec![]]);
 
     assert_eq!(machine.started(0, complete(1, 1, 500)), NONE);
-    assert_eq!(machine.started(200, Command::Due), [1]);
-    assert_eq!(machine.started(200, complete(1, 2, 400)), [2]);
+    assert_eq!(machine.started(RETRY_MS, Command::Due), [1]);
+    assert_eq!(machine.started(RETRY_MS, complete(1, 2, 400)), [2]);
 
     // A replay goes to the end of the line, and does not change the result.
-    assert_eq!(machine.started(200, Command::Replay(id(1))), NONE);
-    assert_eq!(machine.started(200, complete(2, 1, 200)), [4]);
-    assert_eq!(machine.started(200, complete(4, 1, 200)), [1]);
-    machine.apply(200, complete(1, 3, 200));
+    assert_eq!(machine.started(RETRY_MS, Command::Replay(id(1))), NONE);
+    assert_eq!(machine.started(RETRY_MS, complete(2, 1, 200)), [4]);
+    assert_eq!(machine.started(RETRY_MS, complete(4, 1, 200)), [1]);
+    machine.apply(RETRY_MS, complete(1, 3, 200));
     assert_eq!(machine.outcome(1), Some(CallOutcome::Failed));
 }
 
@@ -283,10 +286,13 @@ fn result_and_callback_each_own_a_file() {
     machine.apply(0, submit(1, with_callback(9, kept())));
     assert_eq!(machine.released(0, finish(1, 1, 500, files(10))), [10, 11]);
 
-    machine.apply(200, Command::Due);
-    assert_eq!(machine.started(200, finish(1, 2, 201, files(20))), [21]);
+    machine.apply(RETRY_MS, Command::Due);
     assert_eq!(
-        machine.released(200, finish(1, 2, 201, files(20))),
+        machine.started(RETRY_MS, finish(1, 2, 201, files(20))),
+        [21]
+    );
+    assert_eq!(
+        machine.released(RETRY_MS, finish(1, 2, 201, files(20))),
         NONE,
         "a repeated command"
     );
@@ -298,7 +304,7 @@ fn result_and_callback_each_own_a_file() {
     assert!(payload.headers.contains(&status));
     assert_eq!(payload.body, QueuedBody::File(FILE));
 
-    assert_eq!(machine.released(200, complete(21, 1, 202)), [21]);
+    assert_eq!(machine.released(RETRY_MS, complete(21, 1, 202)), [21]);
     assert_eq!(machine.released(60_000, Command::Due), [20]);
 }
 
@@ -309,20 +315,21 @@ fn retained_data_leaves_room_for_other_calls() {
 
     let body = ResponseContent::Inline(vec![0; 1600].into());
     let dropped = ResponseContent::Dropped(DropReason::Quota);
-    for (number, expected) in [(1, body.clone()), (2, dropped)] {
+    let large = ResponseContent::Inline(vec![0; 4001].into());
+    for (number, body, expected) in [(1, body.clone(), body), (2, large, dropped)] {
         machine.apply(0, submit(number, kept()));
-        machine.apply(0, finish(number, 1, 200, body.clone()));
+        machine.apply(0, finish(number, 1, 200, body));
         let result = result(&machine.tables, id(number)).unwrap().unwrap();
         assert_eq!(result.response.unwrap().body, expected);
     }
 
     let mut replies = Vec::new();
-    for number in 3..9 {
+    for number in 20..31 {
         let delayed = submit(number, starting(Start::After(1), kept()));
         replies.push(machine.reply(0, delayed));
     }
     assert_eq!(replies[0], Reply::Done);
-    assert_eq!(replies[5], Reply::Refused(Limit::FunctionRetained));
+    assert_eq!(replies[10], Reply::Refused(Limit::FunctionRetained));
 
     for command in [
         submit(10, keyed(1, 1)),
@@ -438,7 +445,7 @@ proptest! {
             check_results(&machine, &used_ids, &mut results);
             check_ordering(&machine, &used_ids);
             for queue in machine.queue.functions() {
-                prop_assert!(queue.ready == 0 || !queue.has_free_slot());
+                prop_assert!(queue.ready == 0 || !queue.has_free_slot() || queue.is_throttled());
             }
         }
 

@@ -12,7 +12,7 @@ use slimfaas_model::client::ClientId;
 
 use crate::state::queue::command::{Assignment, Enqueue, Limit, QueueQuota};
 use crate::state::queue::plan::{DUE_MAX, attempt::LEASE_GRACE_MS};
-use crate::state::queue::retry::{LOSSES_FREE, RETURNED_DELAY_MS};
+use crate::state::queue::retry::{LOSSES_FREE, RETURNED_DELAY_MS, with_jitter};
 
 const FUNCTIONS: [&str; 3] = ["a", "b", "c"];
 
@@ -71,8 +71,8 @@ prop_compose! {
             request: vec![number; 10].into(),
             position: LogPosition::default(),
             body_file: None,
-        client: ClientId::Gateway,
-}
+            client: ClientId::Gateway,
+        }
     }
 }
 
@@ -120,7 +120,8 @@ fn fixed_command() -> impl Strategy<Value = Command> {
             .prop_map(|(id, succeeded)| Command::CompletionReport { id, succeeded }),
         3 => (1..4_u64, 1..3_u64)
             .prop_map(|(node, incarnation)| Command::PeerUp(PeerRun { node, incarnation })),
-        3 => function_and_count().prop_map(|(function, slots)| Command::Budget { function, slots }),
+        3 => function_and_count()
+            .prop_map(|(function, slots)| Command::Capacity { function, slots, interval_us: 0 }),
         1 => (any_function(), any::<bool>())
             .prop_map(|(function, paused)| Command::Pause { function, paused }),
         1 => any_id().prop_map(Command::Replay),
@@ -168,6 +169,9 @@ struct Item {
     tries: u32,
     losses: u32,
     enqueued_ms: u64,
+    /// The function has rejected the last attempt that had an outcome.
+    was_rejected: bool,
+    is_evictable: bool,
 }
 
 impl Item {
@@ -184,7 +188,7 @@ impl Item {
             self.make_ready();
         } else {
             self.phase = Phase::Waiting;
-            self.due = Some(now_ms + delay_ms);
+            self.due = Some(now_ms + with_jitter(delay_ms, self.id, self.attempts));
         }
     }
 
@@ -263,6 +267,9 @@ impl Model {
     pub(super) fn apply(&mut self, now_ms: u64, command: &Command) -> (Reply, Vec<StateEffect>) {
         self.now_ms = self.now_ms.max(now_ms);
         let reply = self.reply(command);
+        for name in FUNCTIONS {
+            self.evict(&function(name));
+        }
 
         self.functions.retain(|function| {
             let has_items = self.items.iter().any(|item| item.function == function.id);
@@ -304,7 +311,9 @@ impl Model {
             Command::PeerDraining(run) => self.peer_draining(*run),
             Command::PeerDown(run) => self.peer_down(*run),
 
-            Command::Budget { function, slots } => self.set(function, |queue| queue.slots = *slots),
+            Command::Capacity {
+                function, slots, ..
+            } => self.set(function, |queue| queue.slots = *slots),
             Command::Pause { function, paused } => {
                 self.set(function, |queue| queue.paused = *paused)
             }
@@ -334,7 +343,6 @@ impl Model {
             | Command::Publish(_)
             | Command::Cancel(_)
             | Command::KeyedJob { .. }
-            | Command::Capacity { .. }
             | Command::ClockStep { .. }
             | Command::ClockAhead(_)
             | Command::DeleteMany(_)
@@ -451,7 +459,8 @@ impl Model {
         if pending >= self.limits.function_requests {
             return Reply::Refused(Limit::FunctionRequests);
         }
-        if self.items.len() as u64 >= self.limits.total_requests {
+        let work = self.items.iter().filter(|item| !item.is_evictable);
+        if work.count() as u64 >= self.limits.total_requests {
             return Reply::Refused(Limit::TotalRequests);
         }
 
@@ -468,6 +477,8 @@ impl Model {
             tries: 0,
             losses: 0,
             enqueued_ms: self.now_ms,
+            was_rejected: false,
+            is_evictable: false,
         });
         self.dispatch(&enqueue.function);
         Reply::Done
@@ -619,6 +630,10 @@ impl Model {
         if *end == AttemptEnd::PeerLost {
             item.losses += 1;
         }
+        if !matches!(end, AttemptEnd::Status(202) | AttemptEnd::Returned) {
+            item.was_rejected =
+                matches!(end, AttemptEnd::Status(404) | AttemptEnd::Redirected { .. });
+        }
 
         match end {
             AttemptEnd::Status(200) | AttemptEnd::ReportedSuccess => self.remove(at),
@@ -658,10 +673,19 @@ impl Model {
             0 => None,
             age_ms => Some(self.now_ms + age_ms),
         };
+        item.is_evictable = item.was_rejected || self.limits.dead_letters == 0;
+    }
 
-        let function = item.function.clone();
-        while self.counts_of(&function).dead > self.limits.dead_letters {
-            self.remove(self.oldest_dead(&function).unwrap());
+    /// Removes the oldest evictable dead letters above the limit.
+    fn evict(&mut self, function: &FunctionId) {
+        let order_if_evictable = |item: &Item| match item.phase {
+            Phase::Dead(order) if item.is_evictable && item.function == *function => Some(order),
+            _ => None,
+        };
+
+        let count = self.items.iter().filter_map(order_if_evictable).count() as u64;
+        for _ in self.limits.dead_letters..count {
+            self.remove(self.first_by(order_if_evictable).unwrap());
         }
     }
 
@@ -670,6 +694,7 @@ impl Model {
         item.make_ready();
         item.tries = 0;
         item.losses = 0;
+        item.is_evictable = false;
         let function = item.function.clone();
         self.dispatch(&function);
     }

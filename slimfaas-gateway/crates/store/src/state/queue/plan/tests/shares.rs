@@ -55,7 +55,6 @@ fn file(bytes: u64) -> BodyFile {
 impl Store {
     fn new(total_bytes: u64) -> Self {
         let mut machine = Machine::default();
-        machine.queue.set_version(VERSION_BACKOFF);
         machine.set_limits(|limits| {
             limits.total_bytes = total_bytes;
             limits.function_bytes = total_bytes / 2;
@@ -128,7 +127,7 @@ impl Store {
                     target: "http://hooks.test/".to_owned(),
                     policy: Policy::default(),
                     is_internal: false,
-                    context: None,
+                    context: Vec::new(),
                 });
             }
         }
@@ -531,39 +530,9 @@ fn forgets_the_results_and_keys_of_one_client_or_of_all() {
     check_drains(&mut store.machine);
 }
 
-#[test]
-fn data_from_before_an_upgrade_expires_or_is_evicted() {
-    let mut store = Store::new(256 * MIB);
-    store.machine.queue.set_version(VERSION_BACKOFF - 1);
-    store.machine.apply(0, budget("f", 9));
-    for (number, status) in [(1, Some(200)), (2, Some(404)), (3, None)] {
-        let Command::Enqueue(mut enqueue) = enqueue(number, "f") else {
-            unreachable!()
-        };
-        enqueue.body_file = Some(file(30 * MIB));
-        let options = Box::new(store.options(id(number), "f", Call::Kept(0)));
-        store.machine.apply(0, Command::Submit { enqueue, options });
-        if let Some(status) = status {
-            store.answer(id(number), status, 0);
-        }
-    }
-
-    store.machine.queue.set_version(VERSION_BACKOFF);
-    store.calls = 10;
-    store.answer(id(3), 200, 0);
-    for sender in 100..200 {
-        store.send(sender, "f", MIB, Call::Failing(404)).unwrap();
-    }
-
-    assert!(!store.has_request(id(2)));
-    assert!(store.has_whole_result(id(1)) && store.has_whole_result(id(3)));
-    check_drains(&mut store.machine);
-}
-
 /// Checks that the holdings add up to the counters of their functions, and those to the limits.
 fn check_accounts(machine: &Machine) {
-    let mut loaded = Queue::load(&machine.tables).unwrap();
-    loaded.set_version(VERSION_BACKOFF);
+    let loaded = Queue::load(&machine.tables).unwrap();
     assert_eq!(loaded, machine.queue);
 
     for (number, queue) in &machine.queue.functions {

@@ -144,8 +144,6 @@ pub enum Reason {
     Autoscaler(Autoscaler),
     /// The triggers of `SlimFaas/Scale` set the replicas.
     Triggers,
-    /// Calls are periodic, and the next one is due.
-    ExpectedCall,
     /// An extra replica replaces a frozen pod that is lost or does not get its requests back, or
     /// has done so.
     Replacement,

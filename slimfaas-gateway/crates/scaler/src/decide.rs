@@ -21,7 +21,6 @@ pub use slimfaas_registry::decision::{Decision, Reason, ReplicaConflict};
 
 use crate::demand::{DemandSummary, Needed};
 use crate::depends::{self, Blocker, BlockerKind, OwnActivity};
-use crate::forecast::ExpectedCall;
 
 /// The end of a request is not reported to the scaler, so a busy function is checked again after
 /// its inactivity timeout: it cannot be idle earlier. This bounds the interval for a timeout of
@@ -80,8 +79,6 @@ pub(crate) struct ScaleInput<'a> {
     pub autoscaler: Option<&'a Autoscaler>,
     /// Replicas that the triggers ask for; `None` without triggers.
     pub triggers: Option<u32>,
-    /// The next call, if calls are periodic.
-    pub expected_call: Option<ExpectedCall>,
     /// Freeze state of the pods; `None` if freezing is not enabled.
     pub frozen: Option<FrozenPods>,
     /// A thawed pod does not get its requests back, and has to be replaced.
@@ -459,9 +456,9 @@ fn must_notice_call(
     target: &Target,
     may_freeze: MayFreeze,
 ) -> bool {
-    // The forecast needs the time of that call, and a paused demand rule resumes with it.
+    // A paused demand rule resumes with that call.
     let is_demand_paused = input.demand.is_some_and(|demand| demand.next.is_none());
-    if target.reason == Reason::ExpectedCall || is_demand_paused {
+    if is_demand_paused {
         return true;
     }
     if need.is_some() {
@@ -502,10 +499,6 @@ fn next_recheck(
     target: &Target,
     may_freeze: MayFreeze,
 ) -> Option<Duration> {
-    let expected_call_in = match input.expected_call {
-        Some(ExpectedCall::In(time)) => Some(time),
-        _ => None,
-    };
     let freeze_recheck_in = if may_freeze == MayFreeze::No {
         None
     } else {
@@ -517,7 +510,6 @@ fn next_recheck(
         input.grace.map(|grace| grace.left),
         input.schedule.change_in,
         input.demand.and_then(|demand| demand.next),
-        expected_call_in,
         freeze_recheck_in,
     ];
     delays.into_iter().flatten().min()
@@ -551,9 +543,8 @@ pub(crate) fn own_activity(input: &ScaleInput<'_>) -> OwnActivity {
     let since_used = input.since_own_use();
 
     let was_used_recently = since_used.is_some_and(|age| age < input.idle_timeout());
-    let expects_call = matches!(input.expected_call, Some(ExpectedCall::Now(_)));
     let is_triggered = input.triggers_above_minimum().is_some();
-    let wanted = if busy || was_used_recently || expects_call || is_triggered {
+    let wanted = if busy || was_used_recently || is_triggered {
         input.replicas_when_needed()
     } else {
         input.replicas_min()
@@ -704,10 +695,6 @@ impl ScaleInput<'_> {
 
     /// Makes the inactivity timeout of all earlier uses end `ago`, as `slimfaas sleep` asks.
     pub(crate) fn end_timeout(&mut self, ago: Duration) {
-        if self.unused_for() >= ago {
-            self.expected_call = None;
-        }
-
         let expired = self.idle_timeout().saturating_add(ago);
         let ages = [
             self.since_call.as_mut(),
@@ -840,10 +827,6 @@ impl ScaleInput<'_> {
             && let Some(lasts) = remaining(timeout, age)
         {
             return Some(Motive::start(reason, lasts));
-        }
-
-        if let Some(ExpectedCall::Now(lasts)) = self.expected_call {
-            return Some(Motive::start(Reason::ExpectedCall, lasts));
         }
 
         self.pending_wake

@@ -523,7 +523,6 @@ impl ExplainInput<'_> {
                 "Up because some function was called, and it wakes with any.".to_owned()
             }
             Reason::NeverCalled => "Up because it has not been called yet.".to_owned(),
-            Reason::ExpectedCall => "Up because a request usually comes at this time.".to_owned(),
             Reason::FoundRunning => {
                 "Was up when this gateway discovered it; no request since then.".to_owned()
             }
@@ -621,7 +620,7 @@ impl ExplainInput<'_> {
         // after readiness.
         let mut needed_for = decision.needed_for?.saturating_sub(age);
         let has_started = self.replicas_ready >= self.replicas_requested;
-        if has_started && decision.reason != Reason::ExpectedCall {
+        if has_started {
             needed_for = needed_for.min(decision.idle_timeout);
         }
 
@@ -753,7 +752,6 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
         Reason::Replacement => {
             "a frozen pod that did not answer or get its requests back is replaced".to_owned()
         }
-        Reason::ExpectedCall => "a request usually comes at this time".to_owned(),
         Reason::Paused(pause) => format!("SlimFaas/Paused is {pause}"),
         Reason::StoppedByOwner => "its owner has scaled it to zero".to_owned(),
         Reason::Rollout => "it has a new pod template".to_owned(),

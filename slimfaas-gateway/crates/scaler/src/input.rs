@@ -18,7 +18,6 @@ use crate::changes::ReplicaChanges;
 use crate::decide::{Dependents, MotiveKind, ScaleInput, ScheduleAges, StayUp};
 use crate::demand::Needed;
 use crate::depends::DependentActivity;
-use crate::forecast::CallForecast;
 use crate::group::MemberReadiness;
 use crate::schedule::{self, ScheduleOutcome};
 use crate::tracker::DemandTracker;
@@ -54,7 +53,6 @@ pub(crate) struct TrackedFunction {
     first_seen: Tick,
     dependent_start: Option<DependentStart>,
     schedule: Option<CachedSchedule>,
-    forecast: CallForecast,
     /// State of the demand rule, if the function scales by demand.
     demand: Option<Box<DemandTracker>>,
 }
@@ -109,7 +107,6 @@ impl TrackedFunction {
             first_seen: now,
             dependent_start: None,
             schedule: None,
-            forecast: CallForecast::default(),
             demand: None,
         }
     }
@@ -183,7 +180,6 @@ impl TrackedFunction {
             schedule.overrides.idle_timeout = self.group_timeout;
         }
 
-        let expected_call = self.forecast.expected(usage.calls.last_call, tick);
         let frozen = if function.plan.sleep.freezes {
             Some(function.live.freezing.track_pods(&function.pods, tick))
         } else {
@@ -214,7 +210,6 @@ impl TrackedFunction {
             has_direct_connections: usage.direct.open > 0,
             has_unknown_connections: usage.direct.is_unknown,
             since_call: age(usage.calls.last_call, tick),
-            expected_call,
 
             // Other sources of a replica count.
             schedule,

@@ -5,7 +5,7 @@
 //! proportion to the functions concerned.
 //!
 //! Start with [`decide`], the rule for one function. `input` collects its inputs from the
-//! function's usage, `depends`, `schedule`, `forecast`, `changes`, [`demand`] (fed by `tracker`)
+//! function's usage, `depends`, `schedule`, `changes`, [`demand`] (fed by `tracker`)
 //! and [`triggers`] (fed by [`scraper`]). `group` combines the members of a group, and `agenda`
 //! selects the functions to decide for. [`Scaler`] publishes the decisions, and acts on them within
 //! its [`Leadership`] and the backoff of `attempts`; `scale_down` drains pods first. [`explain`]
@@ -19,7 +19,6 @@ pub mod decide;
 pub mod demand;
 mod depends;
 pub mod explain;
-mod forecast;
 mod group;
 mod input;
 mod leadership;

@@ -47,7 +47,6 @@ fn quiet(spec: &FunctionSpec) -> ScaleInput<'_> {
         demand: None,
         autoscaler: None,
         triggers: None,
-        expected_call: None,
         frozen: None,
         has_starved_pod: false,
         was_replacing: false,
@@ -373,18 +372,6 @@ fn an_autoscaler_decides_between_one_and_many() {
         assert_eq!(found.replicas, 2, "{autoscaler}");
         assert_eq!(found.demanded_replicas(), 2, "{autoscaler}");
     }
-}
-
-#[test]
-fn an_expected_call_finds_the_function_awake() {
-    let mut input = function(0, 2);
-    input.expected_call = Some(ExpectedCall::In(secs(40)));
-    check(&input, 0, "idle", Some(40));
-
-    input.expected_call = Some(ExpectedCall::Now(secs(90)));
-    check(&input, 2, "expected_call", Some(90));
-    assert!(decide(&input).awaits_call, "the next gap begins with it");
-    assert!(own_activity(&input).starting, "dependencies start too");
 }
 
 #[test]

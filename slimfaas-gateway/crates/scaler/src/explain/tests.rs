@@ -226,11 +226,6 @@ fn time_to_sleep_excludes_the_deadline_of_a_finished_start() {
             Reason::RecentStart,
             "Up: it was woken or scaled up recently. Sleeps in 5 min unless called.",
         ),
-        // Only a forecast can outlast the inactivity timeout.
-        (
-            Reason::ExpectedCall,
-            "Up because a request usually comes at this time. Sleeps in 15 min unless called.",
-        ),
     ];
 
     for (reason, text) in cases {

@@ -95,40 +95,31 @@ impl Entry {
         !self.report.spec.web.hosts.is_empty()
     }
 
-    /// Builds the function for a new view, and adds the endpoints that must get no new requests to
-    /// `retired`.
-    pub(crate) fn build_function(&mut self, retired: &mut Vec<Arc<Endpoint>>) -> Function {
+    /// Updates the endpoints by the report and cordon, and returns the function for a new view.
+    /// Adds the endpoints that must get no new requests to `retired`.
+    pub(crate) fn refresh(&mut self, retired: &mut Vec<Arc<Endpoint>>) -> Function {
         let ready_endpoints: Arc<[Arc<Endpoint>]> = self.ready_endpoints().into();
         self.record_replicas(&ready_endpoints);
         self.replace_endpoints(&ready_endpoints, retired);
-
-        // A function whose pods are all cordoned does not look asleep: its requests wait.
         let uncordoned = self.apply_cordon(&ready_endpoints, retired);
-        let is_cordoned = self.is_fully_cordoned();
-        let endpoints = if is_cordoned || uncordoned.len() == ready_endpoints.len() {
+
+        self.build_function(ready_endpoints, uncordoned)
+    }
+
+    fn build_function(
+        &self,
+        ready_endpoints: Arc<[Arc<Endpoint>]>,
+        uncordoned: Vec<Arc<Endpoint>>,
+    ) -> Function {
+        // A function whose pods are all cordoned does not look asleep: its requests wait.
+        let endpoints = if self.is_fully_cordoned() || uncordoned.len() == ready_endpoints.len() {
             Arc::clone(&ready_endpoints)
         } else {
             uncordoned.into()
         };
 
         let plan = self.plan();
-        let is_stopped = self.report.spec.pause == Some(Pause::Stopped);
-        let other_hold = if self.services.holds_requests || is_stopped {
-            RequestHold::All
-        } else {
-            self.hold
-        };
-        let hold = if is_cordoned {
-            RequestHold::All
-        } else {
-            other_hold
-        };
-
-        let keeps_replicas = self
-            .cordon
-            .as_ref()
-            .is_some_and(|cordon| cordon.replicas > 0);
-        let awaits_scale_down = is_cordoned && keeps_replicas && other_hold == RequestHold::None;
+        let hold = self.effective_hold();
         Function {
             id: self.report.id.clone(),
             kind: self.report.kind,
@@ -142,13 +133,41 @@ impl Entry {
             autoscaler: self.report.autoscaler.clone(),
             pods: self.report.pods.clone(),
             is_serving: !endpoints.is_empty() && hold == RequestHold::None,
-            awaits_scale_down,
+            awaits_scale_down: self.awaits_scale_down(),
             hold,
             workload: self.report.workload.clone(),
             endpoints,
             ready_endpoints,
             live: Arc::clone(&self.live),
         }
+    }
+
+    /// Returns the requests that must wait even if there are endpoints.
+    fn effective_hold(&self) -> RequestHold {
+        if self.is_fully_cordoned() {
+            RequestHold::All
+        } else {
+            self.hold_without_cordon()
+        }
+    }
+
+    fn hold_without_cordon(&self) -> RequestHold {
+        let is_stopped = self.report.spec.pause == Some(Pause::Stopped);
+        if self.services.holds_requests || is_stopped {
+            RequestHold::All
+        } else {
+            self.hold
+        }
+    }
+
+    /// Returns whether requests wait only for a scale-down that will leave replicas.
+    fn awaits_scale_down(&self) -> bool {
+        let Some(cordon) = &self.cordon else {
+            return false;
+        };
+        cordon.replicas > 0
+            && self.is_fully_cordoned()
+            && self.hold_without_cordon() == RequestHold::None
     }
 
     fn is_cordoned(&self, pod: &str) -> bool {

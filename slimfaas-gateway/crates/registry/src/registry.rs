@@ -256,7 +256,7 @@ impl Registry {
         *field(entry) = value;
 
         let mut change = ViewChange::default();
-        let function = entry.build_function(&mut change.retired);
+        let function = entry.refresh(&mut change.retired);
         change.updated.push(Arc::new(function));
         self.publish(entries, change);
     }
@@ -465,7 +465,7 @@ impl Entries {
             self.host_candidates.insert(entry.report.id.clone());
         }
 
-        let function = entry.build_function(&mut change.retired);
+        let function = entry.refresh(&mut change.retired);
         self.allocation.apply(&function.id.name, &function.limits());
         change.updated.push(Arc::new(function));
     }
@@ -502,7 +502,7 @@ impl Entries {
                 && entry.host_problems != problems
             {
                 entry.host_problems = problems;
-                let function = Arc::new(entry.build_function(&mut change.retired));
+                let function = Arc::new(entry.refresh(&mut change.retired));
                 view.insert(&function);
                 change.updated.push(function);
                 rebuilt_ids.push(id.clone());

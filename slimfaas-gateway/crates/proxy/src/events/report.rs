@@ -184,7 +184,8 @@ impl PublishProgress {
 }
 
 /// Builds the publisher's response after waiting for the deliveries, at most for `Prefer: wait`.
-/// The status is 202 if some are still running. `Prefer: return=representation` adds their reports.
+/// The status is 202 if that wait was zero or too short. `Prefer: return=representation` adds the
+/// reports of the deliveries.
 pub(super) async fn respond(
     gateway: &Gateway,
     event: &str,
@@ -195,11 +196,11 @@ pub(super) async fn respond(
 ) -> Response<Body> {
     let CollectedReports {
         mut deliveries,
-        complete,
+        has_waited_for_all,
     } = collect(&mut reports, preferences.wait).await;
 
     let mut response = Response::new(Body::empty());
-    *response.status_mut() = if !complete {
+    *response.status_mut() = if !has_waited_for_all {
         StatusCode::ACCEPTED
     } else if preferences.representation {
         StatusCode::OK
@@ -226,10 +227,14 @@ pub(super) async fn respond(
         delivery.redact(gateway, publisher);
     }
 
+    // Without a broadcast, no delivery is running even if the publisher has not waited.
+    let has_broadcast = progress.durability == Durability::Broadcast;
+    let lists_all_deliveries = has_waited_for_all || !has_broadcast;
+
     let redacted = deliveries.into_iter().map(DeliveryRecord::into_report);
     let summary = PublishReport {
         event: event.to_owned(),
-        complete: complete || progress.durability != Durability::Broadcast,
+        complete: lists_all_deliveries,
         deliveries: redacted.collect(),
     };
     set_representation(&mut response, &summary);
@@ -253,8 +258,8 @@ fn set_representation(response: &mut Response<Body>, report: &PublishReport) {
 
 struct CollectedReports {
     deliveries: Vec<DeliveryRecord>,
-    /// All deliveries have ended.
-    complete: bool,
+    /// The publisher has waited until all broadcast deliveries ended.
+    has_waited_for_all: bool,
 }
 
 /// Collects reports until all deliveries have ended, or at most for `wait`.
@@ -263,7 +268,7 @@ async fn collect(
     wait: Option<Duration>,
 ) -> CollectedReports {
     let mut deliveries = Vec::new();
-    let complete = match wait {
+    let has_waited_for_all = match wait {
         None => {
             receive_all(reports, &mut deliveries).await;
             true
@@ -276,7 +281,7 @@ async fn collect(
     };
     CollectedReports {
         deliveries,
-        complete,
+        has_waited_for_all,
     }
 }
 

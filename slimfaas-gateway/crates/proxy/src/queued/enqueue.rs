@@ -441,11 +441,11 @@ fn authorize_options(
     };
 
     let mut options = Box::<RequestedOptions>::default();
-    if let Some(scope) = ordering_scope {
-        options.delay = option_headers.delay;
-        options.ordering = option_headers
-            .ordering
-            .map(|key| ordering_digest(&function.id, scope, key));
+    options.delay = option_headers.delay;
+
+    // `authorize_deferral` returns a scope for every call that has an ordering key.
+    if let (Some(key), Some(scope)) = (option_headers.ordering, ordering_scope) {
+        options.ordering = Some(ordering_digest(&function.id, scope, key));
     }
 
     if let Some(idempotency_key) = option_headers.key {

@@ -25,8 +25,8 @@ use std::time::{Duration, TryFromFloatSecsError};
 
 use rustix::event::{PollFd, PollFlags, Timespec};
 use slimfaas_model::freeze::PodReport;
-use slimfaas_platform::clock;
-use slimfaas_platform::clock::Instant;
+use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::workers::send_if_changed;
 use tokio::sync::{mpsc, watch};
 pub use watchdog::watch as run_watchdog;
 
@@ -169,7 +169,7 @@ impl Freezer {
     }
 
     pub(crate) fn set_candidates(&self, candidates: Candidates) {
-        send_if_changed(&self.candidates, candidates);
+        send_if_changed(&self.candidates, Arc::new(candidates));
     }
 }
 
@@ -185,16 +185,6 @@ impl Drop for Freezer {
             tracing::error!("the freezer has failed; the watchdog thaws the pods");
         }
     }
-}
-
-fn send_if_changed<T: PartialEq>(sender: &watch::Sender<Arc<T>>, value: T) {
-    sender.send_if_modified(|current| {
-        let has_changed = **current != value;
-        if has_changed {
-            *current = Arc::new(value);
-        }
-        has_changed
-    });
 }
 
 /// Forwards the kernel's thaw reports until the receiver is dropped. Blocks the thread.
@@ -402,6 +392,6 @@ impl FreezerWorker {
             .iter()
             .map(|(uid, pod)| (Arc::clone(uid), pod.report(node_error.as_ref())))
             .collect();
-        send_if_changed(&self.reports, reports);
+        send_if_changed(&self.reports, Arc::new(reports));
     }
 }

@@ -23,7 +23,8 @@ use slimfaas_peer::{
     CallError, CallKind, PeerClient, PeerNetwork, PeerService, ServiceError, ServiceFuture,
 };
 use slimfaas_platform::clock::{self, Instant, Tick};
-use slimfaas_platform::{drain, workers};
+use slimfaas_platform::drain;
+use slimfaas_platform::workers::{self, send_if_changed};
 use slimfaas_registry::Registry;
 use slimfaas_registry::calls::PeerCalls;
 use slimfaas_registry::view::Function;
@@ -394,15 +395,6 @@ impl ActivityState {
         }
         Ok(())
     }
-}
-
-/// Stores a value, and notifies the receivers only if it is new.
-fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
-    sender.send_if_modified(|current| {
-        let is_modified = *current != value;
-        *current = value;
-        is_modified
-    });
 }
 
 #[cfg(test)]

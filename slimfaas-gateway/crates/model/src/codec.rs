@@ -336,6 +336,11 @@ impl Codec for FunctionId {
     }
 }
 
+/// Formats bytes as lowercase hexadecimal digits.
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 fn utf8(bytes: &[u8]) -> Result<&str> {
     std::str::from_utf8(bytes).map_err(|_invalid| DecodeError("has text that is not UTF-8"))
 }

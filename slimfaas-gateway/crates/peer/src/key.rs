@@ -30,10 +30,7 @@ pub(crate) const RELOAD_PERIOD: Duration = Duration::from_secs(5);
 
 /// Generates a random key, as a line of a key file.
 pub fn generate() -> String {
-    noise::secret::<32>()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
+    slimfaas_model::codec::hex(&noise::secret::<32>())
 }
 
 /// A pre-shared key; its `Debug` output is redacted.

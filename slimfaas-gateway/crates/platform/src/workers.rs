@@ -214,6 +214,18 @@ pub fn unless_panicked<T>(ended: Result<T, JoinError>) -> Option<T> {
     }
 }
 
+/// Sends `value` unless the channel already holds it, so that receivers are not woken needlessly.
+/// Returns whether it was sent.
+pub fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) -> bool {
+    sender.send_if_modified(|current| {
+        let has_changed = *current != value;
+        if has_changed {
+            *current = value;
+        }
+        has_changed
+    })
+}
+
 /// Waits for the next change of a watched value; forever if its sender is gone.
 pub async fn changed_or_pending<T>(watched: &mut watch::Receiver<T>) {
     if watched.changed().await.is_err() {

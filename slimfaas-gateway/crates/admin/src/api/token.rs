@@ -218,7 +218,7 @@ impl RoleToken {
 pub fn create_token_file(file: &Path) -> io::Result<()> {
     let mut random = [0; RANDOM_BYTES];
     rand::rngs::OsRng.fill_bytes(&mut random);
-    let token: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
+    let token = slimfaas_model::codec::hex(&random);
 
     let opened = OpenOptions::new()
         .write(true)

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use slimfaas_platform::clock;
-use slimfaas_platform::workers::changed_or_pending;
+use slimfaas_platform::workers::{changed_or_pending, send_if_changed};
 
 use super::files;
 use super::handle::{NodeState, StoreInner};
@@ -16,7 +16,7 @@ use super::links::PeerLinks;
 use super::maintenance::{POLL_INTERVAL, PROPOSE_TIMEOUT};
 use super::node::StoreNode;
 use super::proposer::StoreContext;
-use super::shared::{StoreShared, send_if_changed};
+use super::shared::StoreShared;
 use super::succession::join_successor;
 use super::writer::StateChange;
 use crate::state::queue::command::Command;

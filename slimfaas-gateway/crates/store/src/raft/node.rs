@@ -10,7 +10,7 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::{Config, LogIdOptionExt, Raft, RaftMetrics, ServerState, SnapshotPolicy};
 use slimfaas_model::duration::millis;
 use slimfaas_platform::clock::{self, Instant};
-use slimfaas_platform::workers::{WorkerFailure, Workers, wait_or_pending};
+use slimfaas_platform::workers::{WorkerFailure, Workers, send_if_changed, wait_or_pending};
 use tokio::sync::{mpsc, oneshot};
 
 use super::files::{self, StoreFiles};
@@ -23,7 +23,7 @@ use super::options::{Storage, StoreOptions};
 use super::proposer::{self, Proposal, StoreContext};
 use super::retention::LogRetention;
 use super::serve::StoreServer;
-use super::shared::{StoreShared, send_if_changed};
+use super::shared::StoreShared;
 use super::snapshot::SnapshotSource;
 use super::types::{RaftMember, Types};
 use super::writer::{Job, StoreWriter, WriterHandle};

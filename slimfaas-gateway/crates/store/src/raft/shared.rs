@@ -12,6 +12,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::workers;
+use slimfaas_platform::workers::send_if_changed;
 use tokio::sync::{mpsc, watch};
 
 use super::deliveries::DeliveryMemory;
@@ -320,15 +321,6 @@ impl StoreCounters {
             }
         }
     }
-}
-
-/// Publishes a value, and wakes the receivers only if it differs from the current one.
-pub(super) fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
-    sender.send_if_modified(|current| {
-        let has_changed = *current != value;
-        *current = value;
-        has_changed
-    });
 }
 
 impl StoreShared {

@@ -21,12 +21,13 @@ use openraft::{EntryPayload, LogIdOptionExt};
 use parking_lot::Mutex;
 use redb::{Durability, WriteTransaction};
 use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::workers::send_if_changed;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::files::StoreFiles;
 use super::log_database::NodeIdentity;
-use super::shared::{DiskLatency, DiskWriter, StoreShared, send_if_changed};
+use super::shared::{DiskLatency, DiskWriter, StoreShared};
 use super::state_database::StateGeneration;
 use super::types::{EntryReplies, LogEntry, LogId, SnapshotMeta, Types, Vote};
 use super::wire;

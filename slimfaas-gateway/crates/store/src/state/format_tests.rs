@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use slimfaas_model::client::ClientId;
-use slimfaas_model::codec::Codec;
+use slimfaas_model::codec::{Codec, hex};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RequestId, RunId, ScheduleId};
 use slimfaas_model::request::{BodyFile, PayloadHead, QueuedBody, RequestPayload};
@@ -263,10 +263,6 @@ fn job_entries() -> Vec<Entry> {
 
     let second = vec![Command::Job(schedule), fire(41, 6500, None)];
     vec![(5000, first), (7000, second)]
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[test]

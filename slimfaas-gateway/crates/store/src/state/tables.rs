@@ -3,7 +3,7 @@
 pub(crate) mod overlay;
 
 use bytes::Bytes;
-use slimfaas_model::codec::{Codec, DecodeError};
+use slimfaas_model::codec::{Codec, DecodeError, hex};
 
 /// One ordered table. Its number is part of the format of snapshots, and its name of the files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
@@ -170,10 +170,6 @@ impl TableError {
             problem: error.0,
         }
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Result of an operation on the tables.

@@ -335,44 +335,13 @@ fn up_writes_nothing_into_the_project() -> Result<()> {
 }
 
 #[test]
-fn up_moves_earlier_state_out_of_the_project_with_its_calls() -> Result<()> {
+fn up_warns_of_state_inside_the_project() -> Result<()> {
     let project = Project::new()?;
-    let former_default = "directory: .slimfaas/slimfaas-local";
-    let never_starts = "SlimFaas/DependsOn: absent";
-    let (mut earlier, address) = up(&project, former_default, never_starts)?;
-    let request = "POST /async-function/app/ HTTP/1.1\r\nHost: localhost\r\n\r\n";
-    assert_eq!(client::request(address, request)?.status, 202);
-    let former_token = project.run("cat .slimfaas/*/dashboard-token")?;
-    earlier.terminate(LIMIT)?;
-    let earlier_output = earlier.output();
-
-    let (mut gateway, address) = up(&project, "", never_starts)?;
-
-    assert_eq!(project.run("find . -type f")?, "./other.yaml\n");
-    assert_ne!(
-        project.run("cat ~/.local/state/slimfaas/*/dashboard-token")?,
-        former_token
-    );
-    eventually("the call is still queued", LIMIT, || {
-        let metrics = call(address, "/metrics")?.text();
-        let mut lines = metrics.lines();
-        let is_queued = lines.any(|line| {
-            line.starts_with("slimfaas_function_queue_ready_items") && line.ends_with(" 1")
-        });
-        Ok(is_queued.then_some(()))
-    })?;
-    ensure!(gateway.output().contains("moved the state"));
-    ensure!(earlier_output.contains("exposes them"), "{earlier_output}");
-
-    // The earlier version runs once more, and each state may now have acknowledged calls.
+    let (mut gateway, _) = up(&project, "directory: .slimfaas/slimfaas-local", "")?;
     gateway.terminate(LIMIT)?;
-    up(&project, former_default, never_starts)?
-        .0
-        .terminate(LIMIT)?;
-    let refusal = project.run(
-        "sed -i /^state/d other.yaml; timeout 30 slimfaas local up -f other.yaml 2>&1 || true",
-    )?;
-    ensure!(refusal.contains("both hold state"), "{refusal}");
+
+    let output = gateway.output();
+    ensure!(output.contains("exposes them"), "{output}");
     Ok(())
 }
 

@@ -12,9 +12,10 @@ use clap::{Args, Subcommand};
 use slimfaas_config::Config;
 use slimfaas_config::env::{self, Loaded};
 use slimfaas_config::plural::counted;
+use slimfaas_local::ManifestReload;
 use slimfaas_local::manifest::{self, Manifest, StateOptions};
 use slimfaas_local::starter::{self, Starter};
-use slimfaas_local::{DASHBOARD_TOKEN, ManifestReload, StateDirectory, StateError};
+use slimfaas_local::ManifestReload;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::visibility::Visibility;
 use slimfaas_platform::net;
@@ -225,9 +226,8 @@ fn up(
     launcher: &dyn Launcher,
 ) -> Result<(), CliFailure> {
     let variables = files.variables();
-    let (mut manifest, warnings) = files.load(&variables)?;
+    let (manifest, warnings) = files.load(&variables)?;
     let config = configure(&manifest, warnings, serving, launcher)?;
-    move_out_of_project(&mut manifest.state)?;
 
     let reload = ManifestReload {
         files: files.file,
@@ -243,40 +243,6 @@ fn up(
         port_settings: "cluster.entrypointPort and cluster.nodeHttpPortBase",
     };
     Ok(serve(launch, launcher)?)
-}
-
-/// Moves the state that an earlier version kept in the project. If that fails, it stays in use,
-/// since it may hold acknowledged calls.
-fn move_out_of_project(state: &mut StateOptions) -> Result<()> {
-    let Some(destination) = state.destination.clone() else {
-        return Ok(());
-    };
-    let from = state.directory.display().to_string();
-    let to = destination.display().to_string();
-
-    // A function may have served the token.
-    match StateDirectory::relocate(&state.directory, &destination, DASHBOARD_TOKEN) {
-        Ok(()) => {}
-        Err(error @ StateError::Ambiguous(..)) => return Err(error.into()),
-        Err(error) => {
-            tracing::warn!(
-                %error,
-                "failed to move the state out of the project, so it stays in use there; stop the \
-                 gateway, move {from} to {to}, and delete its file {}",
-                DASHBOARD_TOKEN
-            );
-            return Ok(());
-        }
-    }
-
-    tracing::warn!(
-        from,
-        to,
-        "moved the state out of the project, and replaced its admin token"
-    );
-    state.directory = destination;
-    state.destination = None;
-    Ok(())
 }
 
 /// Warns of the gateway's secrets that a function would expose if it served its own directory.

@@ -124,8 +124,6 @@ pub struct StateOptions {
     pub persistent: bool,
     /// Path of the state directory, resolved against the first manifest file.
     pub directory: PathBuf,
-    /// The default directory, if `directory` is one that an earlier version created in the project.
-    pub destination: Option<PathBuf>,
 }
 
 /// An entry of the `functions` section.

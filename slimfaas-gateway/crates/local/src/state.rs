@@ -50,12 +50,6 @@ pub enum StateError {
     /// The directory has content but no marker file.
     #[error("state directory {0} is not empty and has no {MARKER}; choose another state.directory")]
     ForeignFiles(PathBuf),
-    /// The former and the current default directory both exist.
-    #[error(
-        "{0} and {1} both hold state, possibly with queued calls; delete one of them, or choose \
-         one with state.directory"
-    )]
-    Ambiguous(PathBuf, PathBuf),
     /// The marker file belongs to a different manifest.
     #[error("state directory {path} belongs to {found}, not to {wanted}; use --clean to reset it")]
     Different {
@@ -150,34 +144,6 @@ impl StateDirectory {
         })?;
         fs::create_dir_all(path.join(CHILDREN)).map_err(io_error(&path))?;
         Ok(directory)
-    }
-
-    /// Moves a state directory in one step, so that a crash leaves it complete in one place. Its
-    /// file `exposed` is deleted first.
-    ///
-    /// # Errors
-    /// Fails if the directory is locked or a symbolic link, or if `to` has content or is on another
-    /// file system.
-    pub fn relocate(from: &Path, to: &Path, exposed: &str) -> Result<(), StateError> {
-        if to.join(MARKER).is_file() {
-            return Err(StateError::Ambiguous(from.to_owned(), to.to_owned()));
-        }
-        if from.is_symlink() {
-            return Err(io_error(from)(io::Error::other("it is a symbolic link")));
-        }
-
-        // The processes of a killed `up` are recognized by the former path.
-        let from = std::path::absolute(from).map_err(io_error(from))?;
-        let _lock = acquire_lock(&from)?;
-        kill_stale_processes(&from);
-
-        let exposed = from.join(exposed);
-        if let Err(error) = fs::remove_file(&exposed)
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            return Err(io_error(&exposed)(error));
-        }
-        fs::rename(&from, to).map_err(io_error(to))
     }
 
     /// Returns the absolute path of the directory.

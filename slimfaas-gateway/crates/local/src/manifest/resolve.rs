@@ -22,7 +22,7 @@ use super::schema::{
 };
 use super::{
     FunctionEntry, FunctionRuntime, Health, JobEntry, Launch, Manifest, ProcessEntry, ProcessPort,
-    STATE_MARKER, Shutdown, StateOptions,
+    Shutdown, StateOptions,
 };
 use crate::watch::WatchPattern;
 
@@ -96,18 +96,13 @@ fn read_state(keys: StateKeys, name: &str, base: &Path, state_home: Option<&str>
     let default =
         state_home.map(|home| base.join(format!("{}.{name}", home.trim_end_matches('/'))));
 
-    let (directory, destination) = match (keys.directory, default) {
-        (Some(chosen), _) => (base.join(chosen), None),
-        (None, Some(default)) if in_project.join(STATE_MARKER).is_file() => {
-            (in_project, Some(default))
-        }
-        (None, Some(default)) => (default, None),
-        (None, None) => (in_project, None),
+    let directory = match keys.directory {
+        Some(chosen) => base.join(chosen),
+        None => default.unwrap_or(in_project),
     };
     StateOptions {
         persistent: keys.mode == StateMode::Persistent,
         directory,
-        destination,
     }
 }
 

@@ -33,7 +33,6 @@ const VALUES: &[&str] = &[
     "slimfaas_kubernetes::readiness::ProbeTarget",
     "slimfaas_config::describe_json_error",
     "slimfaas_ebpf",
-    "slimfaas_registry::view::stable_hash",
     "slimfaas_proxy::rejection::OptionDenied",
     "slimfaas_proxy::rejection::Rejection",
     "slimfaas_proxy::rejection::Untrusted",

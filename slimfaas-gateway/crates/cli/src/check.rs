@@ -11,11 +11,11 @@ use slimfaas_config::plural::counted;
 use slimfaas_scaler::dependency_problems;
 use slimfaas_scaler::scraper::query_problems;
 
+use crate::connection::ClusterOptions;
 use crate::manifests::{
     self, CheckReport, Examination, Finding, GroupPreview, Manifests, Origin, Permission,
     ScalerRules, Severity, SleepObstacle, SleepingMember,
 };
-use crate::connection::ClusterOptions;
 use crate::output::{EMPTY_CELL, OutputOptions, note, printable, table, wrap};
 
 pub(super) const EXAMPLES: &str = "\

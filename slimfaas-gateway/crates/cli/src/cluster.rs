@@ -251,7 +251,10 @@ impl RemoteCluster {
     ///
     /// # Errors
     /// Fails if the API server does not respond.
-    pub(crate) async fn is_granted(&self, permission: &Permission) -> Result<Option<bool>, RemoteError> {
+    pub(crate) async fn is_granted(
+        &self,
+        permission: &Permission,
+    ) -> Result<Option<bool>, RemoteError> {
         let Permission {
             account, target, ..
         } = permission;

@@ -13,8 +13,8 @@ use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 use slimfaas_config::env;
 use slimfaas_local::{manifest, starter};
+use slimfaas_model::hash::stable_hash;
 use slimfaas_platform::directory;
-use slimfaas_registry::view::stable_hash;
 
 /// The file in the state directory that holds the [`LocalEndpoint`].
 const ENDPOINT_FILE: &str = "endpoint.json";

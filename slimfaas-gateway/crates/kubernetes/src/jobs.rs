@@ -21,11 +21,11 @@ use slimfaas_model::id::RunId;
 use slimfaas_orchestrator::jobs::DiscoveredJobs;
 use slimfaas_orchestrator::seen_runs::SeenRuns;
 use slimfaas_platform::clock;
+use slimfaas_platform::workers::send_if_changed;
 use tokio::sync::{Notify, watch};
 
 use self::object::CronJobDefinition;
 use self::seen::ObservedRun;
-use crate::channel::send_if_changed;
 use crate::first_lists::FirstLists;
 use crate::index::Index;
 use crate::index::namespaces::ServedNamespaces;

@@ -19,7 +19,6 @@
 //! [`restore`] serve the command line.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
-mod channel;
 mod events;
 mod first_lists;
 mod freezing;

@@ -23,6 +23,7 @@ use slimfaas_model::plan::{Conflict, Mesh};
 use slimfaas_model::problem::Problem;
 use slimfaas_platform::clock::Instant;
 use slimfaas_platform::readiness::ReadinessBlocker;
+use slimfaas_platform::workers::{replace_if_changed, send_if_changed};
 use slimfaas_platform::{clock, drain, workers};
 use slimfaas_registry::listing::Listing;
 use tokio::sync::mpsc;
@@ -30,7 +31,6 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use self::changes::{Change, NamespaceFacts, StartEventChange, WatchedKind};
-use crate::channel::{replace_if_changed, send_if_changed};
 use crate::first_lists::FirstLists;
 use crate::freezing::resizer;
 use crate::freezing::resizer::Resizer;

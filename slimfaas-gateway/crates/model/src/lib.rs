@@ -31,6 +31,7 @@ pub mod failure;
 pub mod freeze;
 pub mod function;
 pub mod group;
+pub mod hash;
 pub mod host;
 pub mod id;
 pub mod job;

@@ -217,13 +217,16 @@ pub fn unless_panicked<T>(ended: Result<T, JoinError>) -> Option<T> {
 /// Sends `value` unless the channel already holds it, so that receivers are not woken needlessly.
 /// Returns whether it was sent.
 pub fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) -> bool {
-    sender.send_if_modified(|current| {
-        let has_changed = *current != value;
-        if has_changed {
-            *current = value;
-        }
-        has_changed
-    })
+    sender.send_if_modified(|current| replace_if_changed(current, value))
+}
+
+/// Stores `value`, and returns whether it differs from the current one.
+pub fn replace_if_changed<T: PartialEq>(current: &mut T, value: T) -> bool {
+    if *current == value {
+        return false;
+    }
+    *current = value;
+    true
 }
 
 /// Waits for the next change of a watched value; forever if its sender is gone.

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use parking_lot::Mutex;
-use slimfaas_ebpf::siphash::SipHasher;
 pub use slimfaas_model::address::{Address, BaseUrl};
 use slimfaas_model::autoscaler::Autoscaler;
 use slimfaas_model::freeze::FrozenPods;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::group::{GroupId, GroupPhase, MemberRole};
+use slimfaas_model::hash::stable_hash;
 use slimfaas_model::host::HostRules;
 use slimfaas_model::plan::FunctionPlan;
 use slimfaas_model::problem::Problem;
@@ -278,17 +278,6 @@ impl View {
 fn hash(namespace: &str, name: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     (namespace, name).hash(&mut hasher);
-    hasher.finish()
-}
-
-/// Hashes `parts` to a value that is the same on all gateways and in all releases. It is not
-/// secret.
-pub fn stable_hash(parts: &[&[u8]]) -> u64 {
-    let mut hasher = SipHasher::new(Default::default());
-    for part in parts {
-        hasher.write(part);
-        hasher.write(&[0xff]);
-    }
     hasher.finish()
 }
 

@@ -12,10 +12,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::ResourceExt;
 use serde_json::{Value, json};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::hash::stable_hash;
 use slimfaas_model::plan::{RoutePath, WAKE_PORTS_MAX};
 use slimfaas_model::service::ServiceTarget;
 use slimfaas_model::switch::SliceMode;
-use slimfaas_registry::view::stable_hash;
 
 use crate::object::NAME_MAX;
 

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::{Value, json};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::hash::stable_hash;
 use slimfaas_model::plan::WakePort;
-use slimfaas_registry::view::stable_hash;
 
 use super::slice::FUNCTION;
 

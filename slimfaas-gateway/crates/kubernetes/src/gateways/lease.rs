@@ -20,11 +20,10 @@ use slimfaas_kube_objects::client;
 use slimfaas_kube_objects::client::{CONFLICT, RequestError};
 use slimfaas_kube_objects::rbac::MissingPermissions;
 use slimfaas_platform::clock::Instant;
+use slimfaas_platform::workers::send_if_changed;
 use slimfaas_platform::{clock, drain};
 use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout};
-
-use crate::channel::send_if_changed;
 
 /// A holder that does not renew for this long loses the lease, unless it has asked for more.
 /// Kubernetes' controllers have the same default.

@@ -19,10 +19,9 @@ use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::CONFLICT;
 use slimfaas_kube_objects::rbac::MissingPermissions;
 use slimfaas_platform::drain;
+use slimfaas_platform::workers::send_if_changed;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-
-use crate::channel::send_if_changed;
 
 /// Name of the Secret. It is fixed, since the gateways of one namespace form one cluster.
 const SECRET_NAME: &str = "slimfaas-peer";

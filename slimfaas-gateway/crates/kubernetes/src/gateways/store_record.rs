@@ -11,10 +11,9 @@ use slimfaas_kube_objects::rbac::MissingPermissions;
 use slimfaas_model::peer::{DesiredNodes, RecordedStore, StoreRecord};
 use slimfaas_platform::drain;
 use slimfaas_platform::workers::changed_or_pending;
+use slimfaas_platform::workers::replace_if_changed;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-
-use crate::channel::replace_if_changed;
 
 /// Annotation with the cluster id, in hexadecimal.
 const CLUSTER: &str = "slimfaas/cluster-id";

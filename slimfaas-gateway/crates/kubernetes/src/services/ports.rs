@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 
 use slimfaas_kube_objects::services::slice::ServiceSlice;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::hash::stable_hash;
 use slimfaas_model::service::ServiceTarget;
-use slimfaas_registry::view::stable_hash;
 
 use super::decide::SwitchedFunction;
 

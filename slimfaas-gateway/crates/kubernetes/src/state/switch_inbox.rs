@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::hash::stable_hash;
 use slimfaas_orchestrator::ScaleError;
 use slimfaas_platform::clock;
-use slimfaas_registry::view::stable_hash;
 use tokio::sync::{Notify, oneshot};
 
 #[derive(Default)]

@@ -10,11 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use slimfaas_model::hash::stable_hash;
 use slimfaas_model::spec::AffinityKey;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::Registry;
 use slimfaas_registry::pod::PodState;
-use slimfaas_registry::view::{Endpoint, Function, stable_hash};
+use slimfaas_registry::view::{Endpoint, Function};
 
 use crate::context::gateway::Gateway;
 use crate::rejection::Rejection;

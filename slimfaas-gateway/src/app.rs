@@ -24,7 +24,7 @@ use slimfaas_config::{Config, Limits, OrchestratorConfig};
 use slimfaas_coordination::{PeerServices, SleepRequests};
 use slimfaas_dispatch::backlog::StoreBacklog;
 use slimfaas_dispatch::jobs::worker::JobsWorker;
-use slimfaas_model::callback::CallbackNetworks;
+use slimfaas_model::access::callback::CallbackNetworks;
 use slimfaas_orchestrator::logs::{self, LogStreamer};
 use slimfaas_peer::BindError;
 use slimfaas_platform::metrics::Instruments;

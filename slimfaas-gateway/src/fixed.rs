@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use slimfaas_config::PeerNode;
 use slimfaas_config::fixed_functions::FixedFunction;
-use slimfaas_model::address::Address;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
-use slimfaas_model::peer::{NOWHERE, Peer};
+use slimfaas_model::net::address::Address;
+use slimfaas_model::net::peer::{NOWHERE, Peer};
+use slimfaas_model::scaling::workload::WorkloadState;
 use slimfaas_model::spec::Dependency;
-use slimfaas_model::workload::WorkloadState;
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
 use slimfaas_platform::net;
 use slimfaas_registry::pod::{Pod, PodState};

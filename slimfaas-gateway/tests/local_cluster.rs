@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use slimfaas_local::{LocalOptions, LocalOrchestrator, Output, StateDirectory, manifest};
-use slimfaas_model::caller::Caller;
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::access::visibility::{Trust, Visibility};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::Dependency;
-use slimfaas_model::visibility::{Trust, Visibility};
 use slimfaas_orchestrator::{Orchestrator, Scaling};
 use slimfaas_registry::cordon::{Cordon, CordonChange};
 use slimfaas_registry::pod::PodState;

@@ -13,7 +13,7 @@ use slimfaas_dispatch::queue;
 use slimfaas_dispatch::queue::intake::QueueIntake;
 use slimfaas_dispatch::queue::stats::AsyncStats;
 use slimfaas_dispatch::queue::worker::{QueueWorker, QueueWorkerOptions};
-use slimfaas_model::peer::DesiredNodes;
+use slimfaas_model::net::peer::DesiredNodes;
 use slimfaas_peer::{CallKind, PeerNetwork};
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_platform::readiness::{Readiness, ReadinessBlocker};

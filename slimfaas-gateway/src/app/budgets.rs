@@ -2,7 +2,7 @@
 //! take precedence.
 
 use slimfaas_config::{Config, QueueLimits};
-use slimfaas_model::duration::millis;
+use slimfaas_model::time::duration::millis;
 use slimfaas_platform::resources::{MEMORY_BYTES_MIN, ProcessBudget, ProcessResources};
 use slimfaas_store::budget::{StoreBudget, VOLUME_BYTES_MIN};
 use slimfaas_store::state::queue::command::QueueQuota;

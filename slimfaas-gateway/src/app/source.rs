@@ -15,8 +15,8 @@ use slimfaas_local::{
     DASHBOARD_TOKEN, LocalOptions, LocalOrchestrator, ManifestReload, Output, StateDirectory,
     StateError, gateway_config,
 };
-use slimfaas_model::caller::Caller;
-use slimfaas_model::peer::{DesiredNodes, Peer, StoreRecord};
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::net::peer::{DesiredNodes, Peer, StoreRecord};
 use slimfaas_model::problem::Problem;
 use slimfaas_orchestrator::jobs::JobRunner;
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture};

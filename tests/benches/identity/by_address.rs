@@ -10,7 +10,7 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_kubernetes::{KubeOptions, KubeOrchestrator};
-use slimfaas_model::caller::Caller;
+use slimfaas_model::access::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::drain;
 use slimfaas_platform::readiness::Readiness;

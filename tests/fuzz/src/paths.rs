@@ -2,7 +2,7 @@
 //! here, apart from the gateway's code: they decode once or several times, and resolve dot segments
 //! before or after.
 
-use slimfaas_model::path::{PathPrefix, RequestPath};
+use slimfaas_model::access::path::{PathPrefix, RequestPath};
 
 /// The modelled servers percent-decode a path up to this many times.
 const DECODINGS_MAX: usize = 3;

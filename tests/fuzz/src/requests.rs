@@ -3,8 +3,8 @@
 use bytes::{Bytes, BytesMut};
 use http::uri::PathAndQuery;
 use http::{HeaderValue, request};
-use slimfaas_model::host::HostRules;
-use slimfaas_model::request::{PayloadHead, QueuedBody, RequestPayload};
+use slimfaas_model::net::host::HostRules;
+use slimfaas_model::queue::request::{PayloadHead, QueuedBody, RequestPayload};
 use slimfaas_proxy::fuzzing::{FastPathRequest, Mount, prepare, write_request};
 use slimfaas_proxy::headers::is_forwarded;
 use slimfaas_proxy::router::{Route, function_host, route};

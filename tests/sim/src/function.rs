@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use slimfaas_model::delivery::CompleteResponse;
 use slimfaas_model::id::RequestId;
+use slimfaas_model::queue::delivery::CompleteResponse;
 use slimfaas_proxy::headers::ELEMENT_ID;
 use slimfaas_proxy::queued::{Content, Delivered, Deliveries, Delivery, ResponsePart};
 use tokio::task::JoinSet;

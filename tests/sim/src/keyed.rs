@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use slimfaas_model::call::CallSecret;
 use slimfaas_model::id::RequestId;
+use slimfaas_model::queue::call::CallSecret;
 use slimfaas_proxy::queued::Delivered;
 use slimfaas_store::CallRecord;
 use slimfaas_store::state::queue::call::{

@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 use slimfaas_coordination::concurrency_limit::{
     ConcurrencyLimiter, LOST_AFTER, PermitRpc, PermitTransport,
 };
-use slimfaas_model::address::{Address, BaseUrl};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
-use slimfaas_model::peer::Peer;
+use slimfaas_model::net::address::{Address, BaseUrl};
+use slimfaas_model::net::peer::Peer;
 use slimfaas_model::spec::{ConcurrencyLimits, FunctionSpec};
 use slimfaas_peer::{CallError, Lost, NotDone, PeerService};
 use slimfaas_platform::clock::Tick;

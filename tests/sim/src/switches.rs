@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use slimfaas_model::switch::{ClosingOutcome, SliceMode, Switch, SwitchInput};
+use slimfaas_model::service::switch::{ClosingOutcome, SliceMode, Switch, SwitchInput};
 
 /// Length of a step; all times below count steps.
 const STEP: Duration = Duration::from_millis(250);

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::Rng;
-use slimfaas_model::address::{Address, BaseUrl};
-use slimfaas_model::client::ClientId;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::id::{RequestId, RunId};
-use slimfaas_model::request::{PayloadHead, QueuedBody};
+use slimfaas_model::net::address::{Address, BaseUrl};
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::queue::request::{PayloadHead, QueuedBody};
 use slimfaas_model::spec::{ConcurrencyLimits, FunctionSpec};
 use slimfaas_registry::FunctionReport;
 use slimfaas_registry::pod::{Pod, PodState};

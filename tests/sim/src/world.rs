@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use slimfaas_model::peer::{DesiredNodes, Peer};
+use slimfaas_model::net::peer::{DesiredNodes, Peer};
 use slimfaas_store::Entropy;
 use slimfaas_store::state::jobs::plan::RunPhase;
 use slimfaas_store::state::queue::command::Command;

@@ -11,7 +11,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::inotify;
 use serde_json::{Value, json};
 use slimfaas_model::agent::NodeReport;
-use slimfaas_model::freeze::FreezeState;
+use slimfaas_model::scaling::freeze::FreezeState;
 use slimfaas_platform::net::connections;
 use slimfaas_tests::api_server::pod;
 use slimfaas_tests::backend::{Backend, keep};

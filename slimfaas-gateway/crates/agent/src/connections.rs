@@ -13,9 +13,9 @@ use slimfaas_ebpf::contract;
 use slimfaas_ebpf::contract::{Connections, Identity};
 use slimfaas_kube_objects::object::PodOwner;
 use slimfaas_model::agent::PodConnections;
-use slimfaas_model::duration::millis;
-use slimfaas_model::group::GroupId;
-use slimfaas_model::network::IpNetwork;
+use slimfaas_model::net::network::IpNetwork;
+use slimfaas_model::scaling::group::GroupId;
+use slimfaas_model::time::duration::millis;
 
 use super::observed::CgroupId;
 use crate::api_server::objects::NodePod;

@@ -24,7 +24,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, TryFromFloatSecsError};
 
 use rustix::event::{PollFd, PollFlags, Timespec};
-use slimfaas_model::freeze::PodReport;
+use slimfaas_model::scaling::freeze::PodReport;
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::workers::send_if_changed;
 use tokio::sync::{mpsc, watch};

@@ -16,10 +16,10 @@ use futures::future::join_all;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
 use parking_lot::Mutex;
-use slimfaas_model::address::Address;
 use slimfaas_model::agent::{
     Denial, GuardReport, NodeReport, PodConnections, REPORT_PATH, ReportReply,
 };
+use slimfaas_model::net::address::Address;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::clock::Instant;
 use slimfaas_platform::net::client::ResponseBodyError;
@@ -532,8 +532,8 @@ async fn send(
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_model::freeze::{FreezeState, PodReport};
     use slimfaas_model::function::FunctionId;
+    use slimfaas_model::scaling::freeze::{FreezeState, PodReport};
 
     use super::*;
 

@@ -18,8 +18,8 @@ use slimfaas_ebpf::identity::{
 };
 use slimfaas_kube_objects::installation::Installation;
 use slimfaas_kube_objects::object::PodOwner;
+use slimfaas_model::access::visibility::{CallerSelector, Trust};
 use slimfaas_model::agent::GuardReport;
-use slimfaas_model::visibility::{CallerSelector, Trust};
 
 use super::connections::{CallerKey, CallingMember};
 use super::desired::{MapContents, MapUpdate};

@@ -15,9 +15,9 @@ use slimfaas_ebpf::contract::REDIRECTS_MAX;
 use slimfaas_kube_objects::object::PodOwner;
 use slimfaas_kube_objects::services::slice::ServiceSlice;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::group::GroupId;
 use slimfaas_model::plan::RoutePath;
-use slimfaas_model::switch::SliceMode;
+use slimfaas_model::scaling::group::GroupId;
+use slimfaas_model::service::switch::SliceMode;
 use slimfaas_platform::clock::Instant;
 
 use super::limits::ExceededLimits;

@@ -2,8 +2,8 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use slimfaas_model::group::GroupPhase;
 use slimfaas_model::resources::Resources;
+use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::spec::Pause;
 use slimfaas_model::status::FunctionState;
 

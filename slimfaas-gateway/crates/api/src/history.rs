@@ -3,8 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use slimfaas_model::problem::Problem;
+use slimfaas_model::scaling::trigger::TriggerStatus;
 use slimfaas_model::status::{DeniedCaller, FunctionState, ProtectionStatus};
-use slimfaas_model::trigger::TriggerStatus;
 
 use crate::group::GroupOverview;
 

@@ -5,10 +5,10 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use slimfaas_model::cron::ConcurrencyPolicy;
+use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::job::{EnvVar, Resources, RestartPolicy};
 use slimfaas_model::problem::Problem;
-use slimfaas_model::visibility::Visibility;
+use slimfaas_model::time::cron::ConcurrencyPolicy;
 use strum::Display;
 
 /// The response of `POST /job/{name}` and `POST /job-schedules/{name}`.

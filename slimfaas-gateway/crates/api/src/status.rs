@@ -2,10 +2,10 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::Resources;
 use slimfaas_model::service::ServiceStatus;
-use slimfaas_model::visibility::Visibility;
 
 /// The response of `GET /status-function/{name}`, and an item of `GET /status-functions`. The first
 /// five fields are those of SlimFaas (.NET); the others are omitted while they are empty.

@@ -4,12 +4,12 @@
 pub mod settings;
 
 use serde::{Deserialize, Serialize};
-use slimfaas_model::caller::Access;
+use slimfaas_model::access::caller::Access;
+use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::Resources;
 use slimfaas_model::service::ServiceStatus;
 use slimfaas_model::status::{BackoffState, FunctionState};
-use slimfaas_model::visibility::Visibility;
 use strum::Display;
 
 use self::settings::{DurableSettings, FunctionSettings};

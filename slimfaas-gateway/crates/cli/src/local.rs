@@ -13,10 +13,10 @@ use slimfaas_config::Config;
 use slimfaas_config::env::{self, Loaded};
 use slimfaas_config::plural::counted;
 use slimfaas_local::ManifestReload;
-use slimfaas_local::manifest::{self, Manifest};
+use slimfaas_local::manifest::{self, Manifest, StateOptions};
 use slimfaas_local::starter::{self, Starter};
+use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::problem::Problem;
-use slimfaas_model::visibility::Visibility;
 use slimfaas_platform::net;
 
 use crate::control_runtime;

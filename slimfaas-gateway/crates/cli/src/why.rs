@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use slimfaas_api::group::GroupOverview;
 use slimfaas_api::history::{ColdStartTimings, FunctionHistory, HistoryEntry};
+use slimfaas_model::scaling::trigger::TriggerStatus;
 use slimfaas_model::status::{DeniedCaller, FunctionState};
-use slimfaas_model::trigger::TriggerStatus;
 use slimfaas_platform::clock;
 use slimfaas_scaler::explain::span;
 

@@ -25,9 +25,9 @@ mod web;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use slimfaas_model::access::visibility::{ALL_WORKLOADS, DirectAccess};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::FunctionSpec;
-use slimfaas_model::visibility::{ALL_WORKLOADS, DirectAccess};
 
 use self::draft::{AnnotationText, PREFIX, PROBLEMS_MAX, Problems, SpecDraft};
 pub use self::group::{

@@ -2,8 +2,8 @@
 //! Pure.
 
 use serde::Serialize;
-use slimfaas_model::address::BaseUrl;
-use slimfaas_model::visibility::Visibility;
+use slimfaas_model::access::visibility::Visibility;
+use slimfaas_model::net::address::BaseUrl;
 
 use crate::text::entries;
 use crate::url_template::{UrlError, UrlTemplate, UrlValues};
@@ -112,7 +112,7 @@ fn split_visibility(event: &str) -> (Visibility, &str) {
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_model::address::Address;
+    use slimfaas_model::net::address::Address;
 
     use super::*;
 

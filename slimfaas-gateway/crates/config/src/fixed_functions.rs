@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use serde_json::Value;
-use slimfaas_model::address::BaseUrl;
+use slimfaas_model::net::address::BaseUrl;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::{FunctionSpec, ScaleSpec};
 

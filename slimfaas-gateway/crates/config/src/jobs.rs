@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 use serde_json::Value;
-use slimfaas_model::cron::{Cron, CronError};
+use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::job::{
     ConfiguredSchedule, DEFAULT_JOB, ENVIRONMENTS_WHITELIST, EnvVar, JobSpec, Resources,
     RestartPolicy, ScheduleRequest,
 };
 use slimfaas_model::problem::Problem;
-use slimfaas_model::visibility::Visibility;
+use slimfaas_model::time::cron::{Cron, CronError};
 
 use crate::suggest;
 use crate::text::{

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::Serialize;
-use slimfaas_model::address::Address;
-use slimfaas_model::callback::CallbackNetworks;
+use slimfaas_model::access::callback::CallbackNetworks;
 use slimfaas_model::function::CustomKind;
-use slimfaas_model::host::HostRules;
-use slimfaas_model::network::IpNetwork;
+use slimfaas_model::net::address::Address;
+use slimfaas_model::net::host::HostRules;
+use slimfaas_model::net::network::IpNetwork;
 
 use crate::event_targets::EventTarget;
 use crate::namespace_label::NamespaceLabel;

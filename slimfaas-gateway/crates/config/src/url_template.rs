@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use http::uri::PathAndQuery;
-use slimfaas_model::address::{Address, BaseUrl};
+use slimfaas_model::net::address::{Address, BaseUrl};
 
 use crate::text::quoted;
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::peer::Peer;
+use slimfaas_model::net::peer::Peer;
 use slimfaas_peer::stats::PeerStats;
 use slimfaas_peer::{
     CallError, CallKind, PeerClient, PeerNetwork, PeerService, ServiceError, ServiceFuture,

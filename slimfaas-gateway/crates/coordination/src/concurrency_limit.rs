@@ -28,10 +28,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
-use slimfaas_model::backoff::Backoff;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::peer::{NOWHERE, Peer};
+use slimfaas_model::net::peer::{NOWHERE, Peer};
+use slimfaas_model::time::backoff::Backoff;
 use slimfaas_peer::{
     CallError, CallKind, NotDone, PeerClient, PeerService, ServiceError, ServiceFuture,
 };

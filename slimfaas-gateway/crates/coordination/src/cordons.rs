@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use serde::{Deserialize, Serialize};
-use slimfaas_model::duration::millis;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::peer::{NOWHERE, Peer};
+use slimfaas_model::net::peer::{NOWHERE, Peer};
+use slimfaas_model::time::duration::millis;
 use slimfaas_orchestrator::ScaleError;
 use slimfaas_peer::{
     CallError, CallKind, NotDone, PeerClient, PeerNetwork, PeerService, ServiceError, ServiceFuture,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use slimfaas_config::Config;
-use slimfaas_model::peer::{DesiredNodes, Peer};
+use slimfaas_model::net::peer::{DesiredNodes, Peer};
 use slimfaas_peer::key::KeySource;
 use slimfaas_peer::{BindError, CallKind, PeerNetwork, PeerNetworkOptions};
 use slimfaas_platform::metrics::Instruments;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::peer::Peer;
+use slimfaas_model::net::peer::Peer;
 use slimfaas_peer::{CallKind, PeerClient, PeerNetwork, PeerService, ServiceError, ServiceFuture};
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::Registry;

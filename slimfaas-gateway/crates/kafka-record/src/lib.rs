@@ -12,7 +12,7 @@ use bytes::Bytes;
 use chrono::{DateTime, Datelike as _, SecondsFormat};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use serde::de::IgnoredAny;
-use slimfaas_model::percent;
+use slimfaas_model::net::percent;
 
 const CLOUD_EVENTS_VERSION: &str = "1.0";
 const STRUCTURED_TYPE_PREFIX: &[u8] = b"application/cloudevents";

@@ -12,7 +12,7 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use slimfaas_kafka_record::{Mapping, Record};
-use slimfaas_model::delivery::{self, RETRY_AFTER_IN_MEMORY_MAX};
+use slimfaas_model::queue::delivery::{self, RETRY_AFTER_IN_MEMORY_MAX};
 use slimfaas_platform::clock;
 use slimfaas_telemetry::tracer::Tracer;
 use tokio::sync::oneshot;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::Deserialize;
-use slimfaas_model::delivery;
+use slimfaas_model::queue::delivery;
 
 /// Initial backoff while the gateway accepts no records; doubles up to the maximum below.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
-use slimfaas_model::autoscaler::Autoscaler;
+use slimfaas_model::scaling::autoscaler::Autoscaler;
 
 use crate::object::{PodOwner, Uid};
 

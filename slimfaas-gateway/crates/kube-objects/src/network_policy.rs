@@ -15,7 +15,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_ebpf::identity::namespace_digest;
-use slimfaas_model::network::IpNetwork;
+use slimfaas_model::net::network::IpNetwork;
 use slimfaas_model::plan::PodPorts;
 
 use crate::object::Uid;

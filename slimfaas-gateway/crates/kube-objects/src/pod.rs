@@ -9,9 +9,9 @@ use k8s_openapi::api::core::v1::{
 };
 use kube::ResourceExt;
 use slimfaas_config::annotations::pod_trust;
+use slimfaas_model::access::visibility::Trust;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::plan::{Mesh, PodPorts};
-use slimfaas_model::visibility::Trust;
 
 use crate::failure::{PendingStep, evicted_at, pod_failure};
 use crate::kinds::REPLICA_SET_OWNERS;

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 
 use futures::future::BoxFuture;
 use slimfaas_ebpf::contract::NameDigest;
-use slimfaas_model::caller::Caller;
+use slimfaas_model::access::caller::Caller;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::Dependency;

@@ -3,8 +3,8 @@
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::record::{SleepRecord, WorkloadRecord};
 use slimfaas_kube_objects::workload::rollout::RolloutStatus;
+use slimfaas_model::scaling::workload::Rollout;
 use slimfaas_model::spec::FunctionSpec;
-use slimfaas_model::workload::Rollout;
 
 /// Time after which a recorded scale-down is no longer expected to arrive, even from a gateway that
 /// has lost its Lease, in seconds. The API server ends a request after a minute.

@@ -20,7 +20,7 @@ use slimfaas_kube_objects::object::{PodOwner, Uid};
 use slimfaas_kube_objects::rbac::MissingPermissions;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::{CustomKind, FunctionId};
-use slimfaas_model::peer::{DesiredNodes, Peer, StoreRecord};
+use slimfaas_model::net::peer::{DesiredNodes, Peer, StoreRecord};
 use slimfaas_model::plan::{AgentSupport, ServiceSupport};
 use slimfaas_platform::clock::Instant;
 use slimfaas_registry::Registry;

@@ -18,7 +18,7 @@ use slimfaas_kube_objects::namespaces::WatchScope;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::watches::WatchNotice;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
-use slimfaas_model::peer::RecordedStore;
+use slimfaas_model::net::peer::RecordedStore;
 use slimfaas_model::plan::{Conflict, Mesh};
 use slimfaas_model::problem::Problem;
 use slimfaas_platform::clock::Instant;

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use procfs_core::net::TcpNetEntries;
 use procfs_core::{ExplicitSystemInfo, FromReadSI as _};
 use rustix::process::Pid;
-use slimfaas_model::caller::Caller;
+use slimfaas_model::access::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_registry::CallerIndex;
 use tokio::sync::Semaphore;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
-use slimfaas_model::freeze::{FreezeState, MayFreeze};
+use slimfaas_model::scaling::freeze::{FreezeState, MayFreeze};
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::net::connections;
 use slimfaas_registry::view::Function;

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::freeze::PodReport;
+use crate::scaling::freeze::PodReport;
 
 /// Path on a gateway's HTTP port that receives a [`NodeReport`].
 pub const REPORT_PATH: &str = "/agent/report";

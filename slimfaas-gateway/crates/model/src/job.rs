@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::cron::ConcurrencyPolicy;
-use crate::visibility::Visibility;
+use crate::access::visibility::Visibility;
+use crate::time::cron::ConcurrencyPolicy;
 
 /// The name of the definition for dynamic jobs. No job can have it.
 pub const DEFAULT_JOB: &str = "default";

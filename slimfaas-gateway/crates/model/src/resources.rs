@@ -1,4 +1,8 @@
 //! The CPU and memory requests of a function's pods.
+//!
+//! [`quantity`] parses their values.
+
+pub mod quantity;
 
 use std::iter::Sum;
 use std::ops::Add;

@@ -1,4 +1,8 @@
 //! The state of a function's Kubernetes Services, and its use by callers that bypass the gateways.
+//!
+//! [`switch`] has the states through which a Service goes when its function sleeps and wakes.
+
+pub mod switch;
 
 use std::sync::Arc;
 

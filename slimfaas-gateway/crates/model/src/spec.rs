@@ -8,14 +8,14 @@ use http::{HeaderName, Uri};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::callback::CallbackUrl;
-use crate::cron::ConcurrencyPolicy;
-use crate::network::IpNetwork;
-use crate::path::PathPrefix;
-use crate::schedule::Schedule;
-use crate::visibility::{
+use crate::access::callback::CallbackUrl;
+use crate::access::path::PathPrefix;
+use crate::access::visibility::{
     CallerSelector, DirectAccess, EventSubscription, PathRule, Trust, Visibility,
 };
+use crate::net::network::IpNetwork;
+use crate::scaling::schedule::Schedule;
+use crate::time::cron::ConcurrencyPolicy;
 
 /// The configuration of one function. `docs/reference/annotations.md` describes each setting.
 #[derive(Clone, Debug, PartialEq)]

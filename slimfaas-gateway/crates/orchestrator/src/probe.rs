@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
-use slimfaas_model::address::Address;
+use slimfaas_model::net::address::Address;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::clock;
 use slimfaas_platform::net::{self, TcpStream, client};

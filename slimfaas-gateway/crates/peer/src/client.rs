@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use slimfaas_model::backoff::Backoff;
+use slimfaas_model::time::backoff::Backoff;
 use slimfaas_platform::clock::Instant;
 use tokio::sync::mpsc;
 

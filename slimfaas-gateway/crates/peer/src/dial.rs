@@ -9,7 +9,7 @@ use futures::StreamExt as _;
 use futures::future::Either;
 use futures::stream::FuturesUnordered;
 use h2::client::Builder;
-use slimfaas_model::address::Address;
+use slimfaas_model::net::address::Address;
 use slimfaas_platform::metrics::InProgress;
 use slimfaas_platform::{clock, net};
 use tokio::sync::watch;

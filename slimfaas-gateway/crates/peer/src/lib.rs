@@ -34,7 +34,7 @@ use futures::future::{BoxFuture, join};
 pub use service::{
     CallError, CallKind, Lost, NotDone, PayloadLimits, PeerService, ServiceError, ServiceFuture,
 };
-use slimfaas_model::peer::Peer;
+use slimfaas_model::net::peer::Peer;
 use slimfaas_platform::net::{self, TcpListener};
 use slimfaas_platform::{drain, workers};
 use tokio::sync::{mpsc, watch};

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use h2::Reason;
 use h2::client::{ResponseFuture, SendRequest};
 use http::StatusCode;
-use slimfaas_model::backoff::Backoff;
+use slimfaas_model::time::backoff::Backoff;
 use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::timeout_at;

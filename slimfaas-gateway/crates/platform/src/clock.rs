@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use slimfaas_model::duration::millis;
+use slimfaas_model::time::duration::millis;
 pub use tokio::time::Instant;
 
 /// Returns the monotonic time.

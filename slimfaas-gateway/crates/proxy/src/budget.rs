@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use slimfaas_model::client::account_of;
+use slimfaas_model::net::client::account_of;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock;
 use tokio::sync::Notify;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use http::uri::PathAndQuery;
 use http::{Response, request};
-use slimfaas_model::caller::Caller;
+use slimfaas_model::access::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_telemetry::trace::TraceContext;
 

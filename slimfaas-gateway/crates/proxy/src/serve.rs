@@ -7,8 +7,8 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version, header, request};
 use hyper::body::Incoming;
 use slimfaas_config::CorsOrigins;
+use slimfaas_model::access::path::RequestPath;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_registry::view::{Function, View};
 

@@ -1,4 +1,10 @@
 //! Tracks which node agents report to this gateway.
+//!
+//! [`direct`], [`freezing`] and [`protection`] hold what they report on each function.
+
+pub mod direct;
+pub mod freezing;
+pub mod protection;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use slimfaas_ebpf::contract::{IdentityEntry, NameDigest};
-use slimfaas_model::caller::Caller;
+use slimfaas_model::access::caller::Caller;
 use slimfaas_model::function::FunctionId;
 
 /// A connection that the gateway would forward in place of the network.

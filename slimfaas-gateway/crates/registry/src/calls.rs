@@ -4,6 +4,10 @@
 //! The scaler and the peer reports do not poll idle functions. They raise a flag and then read the
 //! time of the last call, while a caller writes that time and then reads the flag. All four steps
 //! are sequentially consistent, so one side always sees the other.
+//!
+//! `work` measures their load.
+
+mod work;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -13,8 +17,8 @@ use slimfaas_model::stats::Work;
 use slimfaas_platform::clock::Tick;
 use tokio::sync::Notify;
 
+use crate::calls::work::WorkCounter;
 use crate::usage::GatewayCalls;
-use crate::work::WorkCounter;
 
 /// The number of requests that are in some state.
 #[derive(Debug, Default)]

@@ -4,10 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_model::autoscaler::Autoscaler;
-use slimfaas_model::freeze::MayFreeze;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::group::GroupPhase;
+use slimfaas_model::scaling::autoscaler::Autoscaler;
+use slimfaas_model::scaling::freeze::MayFreeze;
+use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::spec::{Dependency, Pause};
 
 /// Wanted replicas of one function.

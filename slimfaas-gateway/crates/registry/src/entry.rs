@@ -3,14 +3,14 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use slimfaas_model::autoscaler::Autoscaler;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::plan::{FunctionPlan, PlanInput};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::FunctionResources;
+use slimfaas_model::scaling::autoscaler::Autoscaler;
+use slimfaas_model::scaling::workload::WorkloadState;
 use slimfaas_model::service::FunctionServices;
 use slimfaas_model::spec::{FunctionSpec, Pause};
-use slimfaas_model::workload::WorkloadState;
 use slimfaas_platform::clock::{self, Tick};
 
 use crate::cordon::{BusyPods, Cordon, PodCalls};

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::host::HostRules;
+use slimfaas_model::net::host::HostRules;
 use slimfaas_model::problem::Problem;
 
 /// The annotation that problems refer to.

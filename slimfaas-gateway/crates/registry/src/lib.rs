@@ -12,8 +12,8 @@
 //! - [`live`]: the state that outlives views, with the owner of each part;
 //! - [`usage`] and [`decision`]: the input and the output of the scaler;
 //! - [`cordon`]: the pods that get no new requests before a scale-down;
-//! - [`calls`], [`stats`], [`edges`], [`start`] and [`deliveries`]: the counters of the data path;
-//! - [`agents`], [`direct`], [`freezing`] and [`protection`]: the reports of node agents;
+//! - [`calls`], [`stats`], [`start`] and [`deliveries`]: the counters of the data path;
+//! - [`agents`]: the reports of node agents;
 //! - [`wake`]: the trait that the scaler implements.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
@@ -23,16 +23,12 @@ pub mod calls;
 pub mod cordon;
 pub mod decision;
 pub mod deliveries;
-pub mod direct;
-pub mod edges;
 mod entry;
-pub mod freezing;
 mod hosts;
 pub mod listing;
 pub mod live;
 pub mod metrics;
 pub mod pod;
-pub mod protection;
 mod reachability;
 mod registry;
 pub mod start;
@@ -40,7 +36,6 @@ pub mod stats;
 pub mod usage;
 pub mod view;
 pub mod wake;
-mod work;
 
 pub use caller::{CallerIndex, IdentityIndex, PolicyQuery, PolicyVerdict};
 pub use entry::FunctionReport;

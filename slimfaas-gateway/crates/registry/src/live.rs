@@ -12,17 +12,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use parking_lot::Mutex;
-use slimfaas_model::trigger::TriggerResult;
+use slimfaas_model::scaling::trigger::TriggerResult;
 use slimfaas_permits::FunctionPermits;
 use slimfaas_platform::clock::Tick;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
+use crate::agents::direct::DirectTraffic;
+use crate::agents::freezing::Freezing;
+use crate::agents::protection::Protection;
 use crate::calls::CallCounters;
 use crate::decision::Decision;
-use crate::direct::DirectTraffic;
-use crate::freezing::Freezing;
-use crate::protection::Protection;
 use crate::start::StartTrace;
 use crate::stats::FunctionStats;
 use crate::usage::QueueCounts;

@@ -6,17 +6,17 @@
 
 use std::sync::Arc;
 
-use slimfaas_model::group::GroupId;
 use slimfaas_model::resources::Resources;
+use slimfaas_model::scaling::group::GroupId;
+use slimfaas_model::scaling::trigger::{TriggerResult, TriggerStatus};
+use slimfaas_model::scaling::workload::Rollout;
 use slimfaas_model::service::StopBlocker;
 use slimfaas_model::stats::STATUS_CLASSES;
-use slimfaas_model::trigger::{TriggerResult, TriggerStatus};
-use slimfaas_model::workload::Rollout;
 use slimfaas_platform::metrics::{
     Instruments, KeyValue, Measurement, Reader, Series, function_labels,
 };
 
-use crate::direct::DirectTraffic;
+use crate::agents::direct::DirectTraffic;
 use crate::registry::Registry;
 use crate::view::{Function, View};
 

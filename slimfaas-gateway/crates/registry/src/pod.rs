@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use slimfaas_model::address::BaseUrl;
+use slimfaas_model::net::address::BaseUrl;
 use slimfaas_platform::clock::Tick;
 
 /// A pod of a function; in local mode, a process.

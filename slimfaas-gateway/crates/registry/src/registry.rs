@@ -9,7 +9,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::host::HostRules;
+use slimfaas_model::net::host::HostRules;
 use slimfaas_model::plan::FunctionPlan;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::FunctionResources;

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use slimfaas_model::duration;
+use slimfaas_model::time::duration;
 use slimfaas_platform::clock::Instant;
 use strum::VariantArray;
 

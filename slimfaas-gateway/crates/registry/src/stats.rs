@@ -1,4 +1,8 @@
 //! Statistics of one function, for metrics and the dashboard. No scaling decision depends on them.
+//!
+//! [`edges`] counts its requests by caller.
+
+pub mod edges;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -9,7 +13,7 @@ use slimfaas_model::stats::{Durations, StatusCounts};
 use slimfaas_platform::metrics::BoundHistogram;
 
 use crate::decision::Reason;
-use crate::edges::Callers;
+use crate::stats::edges::Callers;
 
 /// The totals of one function since this gateway started.
 #[derive(Default)]

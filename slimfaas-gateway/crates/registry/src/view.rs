@@ -8,19 +8,19 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use parking_lot::Mutex;
-pub use slimfaas_model::address::{Address, BaseUrl};
-use slimfaas_model::autoscaler::Autoscaler;
-use slimfaas_model::freeze::FrozenPods;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
-use slimfaas_model::group::{GroupId, GroupPhase, MemberRole};
 use slimfaas_model::hash::stable_hash;
-use slimfaas_model::host::HostRules;
+pub use slimfaas_model::net::address::{Address, BaseUrl};
+use slimfaas_model::net::host::HostRules;
 use slimfaas_model::plan::FunctionPlan;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::{FunctionResources, Resources};
+use slimfaas_model::scaling::autoscaler::Autoscaler;
+use slimfaas_model::scaling::freeze::FrozenPods;
+use slimfaas_model::scaling::group::{GroupId, GroupPhase, MemberRole};
+use slimfaas_model::scaling::workload::WorkloadState;
 use slimfaas_model::service::{DirectConnections, FunctionServices};
 use slimfaas_model::spec::{FunctionSpec, Pause, UpstreamProtocol};
-use slimfaas_model::workload::WorkloadState;
 use slimfaas_permits::{FunctionLimits, LimitedPod, Permits};
 use slimfaas_platform::clock::{self, Tick};
 

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_model::freeze::MayFreeze;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::group::GroupId;
 use slimfaas_model::problem::Problem;
+use slimfaas_model::scaling::freeze::MayFreeze;
+use slimfaas_model::scaling::group::GroupId;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_platform::clock::{Instant, Tick};

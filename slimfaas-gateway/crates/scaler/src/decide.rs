@@ -11,12 +11,12 @@
 
 use std::time::Duration;
 
-use slimfaas_model::autoscaler::Autoscaler;
-use slimfaas_model::freeze::{FrozenPods, MayFreeze, REPORT_GRACE};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::schedule::ScheduleOverrides;
+use slimfaas_model::scaling::autoscaler::Autoscaler;
+use slimfaas_model::scaling::freeze::{FrozenPods, MayFreeze, REPORT_GRACE};
+use slimfaas_model::scaling::schedule::ScheduleOverrides;
+use slimfaas_model::scaling::workload::{Rollout, WorkloadState};
 use slimfaas_model::spec::{FunctionSpec, Pause};
-use slimfaas_model::workload::{Rollout, WorkloadState};
 pub use slimfaas_registry::decision::{Decision, Reason, ReplicaConflict};
 
 use crate::demand::{DemandSummary, Needed};

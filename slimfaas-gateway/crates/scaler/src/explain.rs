@@ -7,14 +7,14 @@
 use std::time::Duration;
 
 use slimfaas_config::plural::counted;
-use slimfaas_model::duration::millis;
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
-use slimfaas_model::freeze::{FrozenPods, MayFreeze};
 use slimfaas_model::problem::Problem;
+use slimfaas_model::scaling::freeze::{FrozenPods, MayFreeze};
 use slimfaas_model::service::{DirectConnections, StopBlocker};
 use slimfaas_model::spec::{FunctionSpec, Pause};
 use slimfaas_model::status::BackoffState;
 pub use slimfaas_model::status::FunctionState;
+use slimfaas_model::time::duration::millis;
 
 use crate::decide::{Decision, Reason, ReplicaConflict};
 use crate::demand::{DemandReason, DemandSummary};

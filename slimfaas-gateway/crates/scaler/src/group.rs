@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::group::{GroupPhase, MemberRole};
+use slimfaas_model::scaling::group::{GroupPhase, MemberRole};
 use slimfaas_model::spec::{Dependency, Pause};
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::decision::{Blocker, BlockerKind, GroupDecision, MemberReason, RequestHold};

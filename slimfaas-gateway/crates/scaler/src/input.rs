@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
-use slimfaas_model::group::MemberRole;
 use slimfaas_model::plan::ScaleToZero;
-use slimfaas_model::workload::Rollout;
+use slimfaas_model::scaling::group::MemberRole;
+use slimfaas_model::scaling::workload::Rollout;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_platform::clock::{Instant, Tick};
 use slimfaas_registry::pod::PodState;

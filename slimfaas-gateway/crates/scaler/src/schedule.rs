@@ -7,8 +7,8 @@
 
 use chrono::{DateTime, Days, NaiveDate, NaiveTime, Utc};
 use chrono_tz::Tz;
-use slimfaas_model::schedule::{Schedule, ScheduleEntry, ScheduleOverrides};
-use slimfaas_model::zone;
+use slimfaas_model::scaling::schedule::{Schedule, ScheduleEntry, ScheduleOverrides};
+use slimfaas_model::time::zone;
 
 /// The schedule at one instant; it holds until `next_change`.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use slimfaas_model::peer::Peer;
+use slimfaas_model::net::peer::Peer;
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::readiness::{Readiness, ReadinessBlocker};
 use slimfaas_platform::workers::{changed_or_pending, wait_or_pending};

@@ -4,10 +4,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RequestId, RunId};
-use slimfaas_model::request::BodyFile;
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::queue::request::BodyFile;
 
 use crate::raft::{StateImage, Store};
 use crate::state::documents::{self, DocumentTotals};
@@ -165,7 +165,7 @@ impl Store {
         })
     }
 
-    /// Returns the encoded [`slimfaas_model::request::RequestPayload`] of a queued request.
+    /// Returns the encoded [`slimfaas_model::queue::request::RequestPayload`] of a queued request.
     ///
     /// # Errors
     ///

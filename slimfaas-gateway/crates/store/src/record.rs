@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use slimfaas_model::peer::StoreRecord;
+use slimfaas_model::net::peer::StoreRecord;
 use slimfaas_platform::drain;
 use tokio::sync::watch;
 

@@ -437,9 +437,9 @@ mod format_tests;
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_model::client::ClientId;
     use slimfaas_model::function::FunctionId;
     use slimfaas_model::id::RequestId;
+    use slimfaas_model::net::client::ClientId;
 
     use super::*;
     use crate::state::entry::encode_entry;

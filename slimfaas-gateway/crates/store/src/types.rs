@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::BodyFile;
+use slimfaas_model::queue::request::BodyFile;
 use tokio::sync::mpsc;
 
 use crate::state::queue::call::CallResult;
@@ -57,7 +57,7 @@ pub enum Effect {
 pub struct AssignedRequest {
     /// The attempt to make.
     pub assignment: Assignment,
-    /// An encoded [`slimfaas_model::request::RequestPayload`]. It counts against
+    /// An encoded [`slimfaas_model::queue::request::RequestPayload`]. It counts against
     /// [`crate::budget::StoreBudget::deliveries`] until all its clones and slices are dropped.
     pub request: Bytes,
 }

@@ -15,8 +15,8 @@ use http::{HeaderMap, HeaderName, Method, Version};
 use opentelemetry::metrics::Meter;
 use opentelemetry_sdk::trace::{IdGenerator as _, RandomIdGenerator, SpanData};
 use slimfaas_config::otlp::Otlp;
-use slimfaas_model::address::BaseUrl;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::net::address::BaseUrl;
 use slimfaas_platform::clock::{self, Instant, Tick};
 
 use self::metrics::ConventionMetrics;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use slimfaas_model::quantity;
+use slimfaas_model::resources::quantity;
 use slimfaas_tests::report;
 
 use crate::e2e::cluster::{ClusterAccess, TIMEOUT, wait};

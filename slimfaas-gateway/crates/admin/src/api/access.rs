@@ -1,6 +1,6 @@
 //! Access rules of the routes that report on many functions at once.
 
-use slimfaas_model::caller::{Access, Caller};
+use slimfaas_model::access::caller::{Access, Caller};
 use slimfaas_model::function::FunctionId;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::{ApiRequest, visibility};

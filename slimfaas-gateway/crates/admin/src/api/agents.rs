@@ -3,8 +3,8 @@
 
 use http::Response;
 use slimfaas_model::agent::{Denial, GuardReport, NodeReport, PodConnections, ReportReply};
-use slimfaas_model::freeze::{MayFreeze, PodReport};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::scaling::freeze::{MayFreeze, PodReport};
 use slimfaas_model::status::DeniedCaller;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_proxy::body::Body;

@@ -1,7 +1,7 @@
 //! The functions and jobs that the reader of a status or wake route may see.
 
-use slimfaas_model::caller::Caller;
-use slimfaas_model::visibility::Visibility;
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::access::visibility::Visibility;
 use slimfaas_proxy::visibility;
 use slimfaas_registry::view::Function;
 

@@ -14,7 +14,7 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::uri::PathAndQuery;
 use http::{Method, request};
 use slimfaas_config::DashboardAccess;
-use slimfaas_model::caller::Access;
+use slimfaas_model::access::caller::Access;
 use slimfaas_proxy::rejection::{Rejection, Untrusted};
 use slimfaas_proxy::router::Route;
 use slimfaas_proxy::{OriginPolicy, PortGuard};

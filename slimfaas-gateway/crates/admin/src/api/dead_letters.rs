@@ -8,7 +8,7 @@ use std::sync::Arc;
 use http::{HeaderValue, Method, Response, StatusCode, header};
 use slimfaas_api::dead_letters::{DeadLetterConflict, RequeueReceipt};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::request::QueuedBody;
+use slimfaas_model::queue::request::QueuedBody;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::router::allow;

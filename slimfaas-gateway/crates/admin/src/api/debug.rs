@@ -7,7 +7,7 @@ use http::{Response, StatusCode};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use slimfaas_api::debug::{QueryFailure, SampleStoreStatus};
-use slimfaas_model::caller::Access;
+use slimfaas_model::access::caller::Access;
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_proxy::body::Body;

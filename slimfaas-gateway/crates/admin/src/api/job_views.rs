@@ -6,12 +6,12 @@ use slimfaas_api::jobs::{JobStatus, RunRow, RunStatus, RunningJob, ScheduleRow, 
 use slimfaas_dispatch::jobs::handle::Jobs;
 use slimfaas_dispatch::jobs::{dependency_failure, in_order, queued_in_start_order};
 use slimfaas_dispatch::queue::store_rejection;
-use slimfaas_model::client::ClientId;
-use slimfaas_model::cron::Cron;
+use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{self, RunSpec, RunState, ScheduleRequest};
-use slimfaas_model::visibility::Visibility;
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::time::cron::Cron;
 use slimfaas_orchestrator::jobs::{JobDefinition, RunName};
 use slimfaas_orchestrator::seen_runs::{SeenRun, SeenRuns};
 use slimfaas_platform::clock;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use http::Response;
-use slimfaas_model::percent::has_flag;
+use slimfaas_model::net::percent::has_flag;
 use slimfaas_orchestrator::logs::{LogError, ReplicaLog};
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;

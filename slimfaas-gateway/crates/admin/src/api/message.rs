@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use serde::Serialize;
 use slimfaas_api::error::ProblemDetails;
-use slimfaas_model::percent;
+use slimfaas_model::net::percent;
 use slimfaas_proxy::body::Body;
 
 pub(super) const JSON: &str = "application/json; charset=utf-8";

@@ -4,8 +4,8 @@
 //! Pages of functions have the same origin, so it neither asks for a token nor needs a script.
 
 use http::{HeaderName, Method, Response, StatusCode, header};
+use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::status::FunctionState;
-use slimfaas_model::visibility::Visibility;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_registry::view::{Function, View};

@@ -3,7 +3,7 @@
 use futures::future::LocalBoxFuture;
 use http::uri::PathAndQuery;
 use http::{Method, Response};
-use slimfaas_model::caller::Access;
+use slimfaas_model::access::caller::Access;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::router::{allow, own_path};

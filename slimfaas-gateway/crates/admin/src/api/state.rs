@@ -9,7 +9,7 @@ use slimfaas_dispatch::jobs::handle::Jobs;
 use slimfaas_dispatch::queue::store_rejection;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::BodyFile;
+use slimfaas_model::queue::request::BodyFile;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_orchestrator::logs::{self, LogReader};
 use slimfaas_platform::clock::{self, Tick};

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use http::{Response, StatusCode, header, request};
-use slimfaas_model::caller::Access;
+use slimfaas_model::access::caller::Access;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_store::StoreAdmin;

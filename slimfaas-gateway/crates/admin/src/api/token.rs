@@ -12,7 +12,7 @@ use arc_swap::ArcSwap;
 use http::{HeaderMap, header, request};
 use rand::RngCore as _;
 use slimfaas_config::Config;
-use slimfaas_model::caller::Access;
+use slimfaas_model::access::caller::Access;
 use slimfaas_platform::{drain, workers};
 use slimfaas_proxy::rejection::Rejection;
 use subtle::ConstantTimeEq;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use http::{Response, StatusCode};
 use slimfaas_api::group::SleepAccepted;
 use slimfaas_coordination::SleepAction;
-use slimfaas_model::caller::Access;
+use slimfaas_model::access::caller::Access;
 use slimfaas_model::plan::ScaleToZero;
 use slimfaas_model::spec::Pause;
 use slimfaas_proxy::ApiRequest;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_api::group::{GroupOverview, MemberOverview, MemberUse};
-use slimfaas_model::group::GroupPhase;
+use slimfaas_model::scaling::group::GroupPhase;
+use slimfaas_model::scaling::workload::Rollout;
 use slimfaas_model::spec::Pause;
 use slimfaas_model::status::FunctionState;
-use slimfaas_model::workload::Rollout;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::decision::{GroupDecision, Reason};
 use slimfaas_registry::view::Function;
@@ -338,8 +338,8 @@ fn join_names(names: &[String]) -> Option<String> {
 mod tests {
     use slimfaas_model::function::{FunctionId, WorkloadKind};
     use slimfaas_model::resources::{FunctionResources, Resources};
+    use slimfaas_model::scaling::workload::{RecordedSleep, WorkloadState};
     use slimfaas_model::spec::FunctionSpec;
-    use slimfaas_model::workload::{RecordedSleep, WorkloadState};
     use slimfaas_registry::decision::{Decision, MemberReason};
     use slimfaas_registry::{FunctionReport, Registry};
 

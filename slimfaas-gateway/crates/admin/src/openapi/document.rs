@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use slimfaas_model::path;
+use slimfaas_model::access::path;
 
 use super::convert;
 use super::memory::{GrowthBudget, OBJECT_BYTES, VALUE_BYTES, tree_bytes};

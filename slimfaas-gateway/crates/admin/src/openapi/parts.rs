@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
-use slimfaas_model::percent;
+use slimfaas_model::net::percent;
 
 pub(super) type Object = Map<String, Value>;
 

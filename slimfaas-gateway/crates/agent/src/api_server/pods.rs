@@ -15,15 +15,15 @@ use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::pod_spec::traits;
 use slimfaas_kube_objects::pod_spec::traits::PROMETHEUS_PORT;
 use slimfaas_kube_objects::services::ServiceFacts;
+use slimfaas_model::access::visibility::{CallerSelector, DirectAccess, Trust};
 use slimfaas_model::function::WorkloadKind;
-use slimfaas_model::group::GroupId;
-use slimfaas_model::network::IpNetwork;
+use slimfaas_model::net::network::IpNetwork;
 use slimfaas_model::plan::{
     BoundService, FreezeConflict, FunctionPlan, PlanInput, PodPorts, PodTraits, ServiceBinding,
     WorkloadLifecycle, WorkloadTraits,
 };
+use slimfaas_model::scaling::group::GroupId;
 use slimfaas_model::spec::FunctionSpec;
-use slimfaas_model::visibility::{CallerSelector, DirectAccess, Trust};
 
 use crate::limits::AgentLimit;
 

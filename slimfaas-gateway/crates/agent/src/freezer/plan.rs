@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use slimfaas_ebpf::contract::Arrivals;
-use slimfaas_model::freeze::FreezeState;
+use slimfaas_model::scaling::freeze::FreezeState;
 use slimfaas_platform::clock::Instant;
 
 /// The configurable idle periods.

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use slimfaas_ebpf::contract::Connections;
-use slimfaas_model::freeze::{FreezeState, PodReport};
 use slimfaas_model::plan::FreezeConflict;
+use slimfaas_model::scaling::freeze::{FreezeState, PodReport};
 use slimfaas_platform::clock;
 use slimfaas_platform::clock::Instant;
 use tokio::task::JoinHandle;

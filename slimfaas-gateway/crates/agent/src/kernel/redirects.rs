@@ -9,7 +9,7 @@ use aya::Ebpf;
 use aya::maps::{MapData, PerCpuArray};
 use slimfaas_ebpf::contract::{Destination, Identity, NameDigest, RedirectEntry, map_names};
 use slimfaas_ebpf::identity::group_digest;
-use slimfaas_model::group::GroupId;
+use slimfaas_model::scaling::group::GroupId;
 
 use super::error::KernelError;
 use super::maps::{KernelMap, now, source_address, take};

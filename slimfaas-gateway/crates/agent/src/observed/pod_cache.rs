@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use slimfaas_kube_objects::installation::AGENT_NAME;
 use slimfaas_kube_objects::object::PodOwner;
-use slimfaas_model::group::GroupId;
-use slimfaas_model::visibility::Trust;
+use slimfaas_model::access::visibility::Trust;
+use slimfaas_model::scaling::group::GroupId;
 
 use crate::api_server::objects::NodePod;
 

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 use slimfaas_kube_objects::fixtures::decoded;
 use slimfaas_kube_objects::installation::AGENT_NAME;
-use slimfaas_model::group::GroupId;
+use slimfaas_model::scaling::group::GroupId;
 use slimfaas_platform::clock;
 
 use super::*;

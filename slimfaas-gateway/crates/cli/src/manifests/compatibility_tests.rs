@@ -8,11 +8,11 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_kubernetes::offline::{OfflineIndex, PlanEnvironment};
+use slimfaas_model::access::visibility::{DirectAccess, Visibility};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::plan::{
     AgentSupport, Conflict, FreezeConflict, Ineligible, ReleaseConflict, RoutePath, ScaleToZero,
 };
-use slimfaas_model::visibility::{DirectAccess, Visibility};
 use slimfaas_registry::Registry;
 use slimfaas_registry::view::Function;
 

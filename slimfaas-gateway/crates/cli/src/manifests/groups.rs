@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde_json::Value;
 use slimfaas_config::annotations;
-use slimfaas_model::group::MemberRole;
 use slimfaas_model::plan::{Conflict, ScaleToZero};
+use slimfaas_model::scaling::group::MemberRole;
 use slimfaas_model::spec::Pause;
 use slimfaas_registry::view::Function;
 

@@ -8,7 +8,7 @@ use slimfaas_kube_objects::installation::{
     DeclaredNamespaces, INSTALLATION_LABEL, NAMESPACE_LABEL, NAMESPACES,
 };
 use slimfaas_kubernetes::OwnPod;
-use slimfaas_model::visibility::Trust;
+use slimfaas_model::access::visibility::Trust;
 
 use super::finding::Finding;
 use super::gateway::Gateway;

@@ -1,7 +1,7 @@
 //! Examines small applications in the shapes that public charts have.
 
 use serde_json::json;
-use slimfaas_model::group::MemberRole::{Server, Store, Worker};
+use slimfaas_model::scaling::group::MemberRole::{Server, Store, Worker};
 
 use super::*;
 

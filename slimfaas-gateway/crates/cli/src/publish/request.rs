@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::Full;
 use slimfaas_api::events::is_attribute_name;
-use slimfaas_model::percent;
+use slimfaas_model::net::percent;
 use slimfaas_platform::net::client::{self, ClientError};
 
 /// An event with its attributes.

@@ -8,7 +8,7 @@ use slimfaas_api::group::GroupOverview;
 use slimfaas_api::stream::{
     Age, CallEdge, FunctionOverview, GatewayOverview, QueueOverview, StateEvent, StreamMessage,
 };
-use slimfaas_model::caller::Access;
+use slimfaas_model::access::caller::Access;
 use slimfaas_model::function::StoredPart;
 use slimfaas_scaler::explain::span;
 

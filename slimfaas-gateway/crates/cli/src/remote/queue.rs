@@ -8,7 +8,7 @@ use slimfaas_api::queue::{
     QueuedRequestStatus, RequestState,
 };
 use slimfaas_config::plural::counted;
-use slimfaas_model::client::ClientId;
+use slimfaas_model::net::client::ClientId;
 
 use super::function::FunctionName;
 use super::overview;

@@ -8,7 +8,7 @@ use http::Method;
 use serde::Serialize;
 use slimfaas_api::group::{GroupOverview, SleepAccepted};
 use slimfaas_api::history::FunctionHistory;
-use slimfaas_model::group::GroupPhase;
+use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::status::FunctionState;
 use slimfaas_platform::clock;
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 use http::HeaderValue;
 use http::uri::PathAndQuery;
 use serde_json::Value;
-use slimfaas_model::callback::CallbackUrl;
-use slimfaas_model::cron::{Cron, CronError};
-use slimfaas_model::path;
+use slimfaas_model::access::callback::CallbackUrl;
+use slimfaas_model::access::path;
 use slimfaas_model::spec::{CALL_DELAY_MAX, ScheduledCall};
+use slimfaas_model::time::cron::{Cron, CronError};
 
 use super::draft::{AnnotationText, SpecDraft};
 use super::lists::{short_list, short_url_list};

@@ -2,12 +2,12 @@
 
 use std::borrow::Cow;
 
-use slimfaas_model::path::{PathPrefix, RequestPath};
-use slimfaas_model::problem::Problem;
-use slimfaas_model::spec::Dependency;
-use slimfaas_model::visibility::{
+use slimfaas_model::access::path::{PathPrefix, RequestPath};
+use slimfaas_model::access::visibility::{
     ALL_WORKLOADS, CallerSelector, EventSubscription, PathRule, SubscriptionMode, Visibility,
 };
+use slimfaas_model::problem::Problem;
+use slimfaas_model::spec::Dependency;
 
 use super::draft::{AnnotationText, SKIPPED, SpecDraft};
 use crate::text::{NAMES_SYNTAX, entries, excerpt, names, quoted};

@@ -1,8 +1,8 @@
 //! `SlimFaas/NoWake`: traffic that neither wakes a function nor keeps it awake.
 
-use slimfaas_model::network::IpNetwork;
-use slimfaas_model::path::PathPrefix;
-use slimfaas_model::visibility::CallerSelector;
+use slimfaas_model::access::path::PathPrefix;
+use slimfaas_model::access::visibility::CallerSelector;
+use slimfaas_model::net::network::IpNetwork;
 
 use super::draft::{AnnotationText, SpecDraft};
 use super::lists::short_list;

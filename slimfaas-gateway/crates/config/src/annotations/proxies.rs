@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use slimfaas_model::visibility::Trust;
+use slimfaas_model::access::visibility::Trust;
 
 /// Annotation that sets the trust level of a pod.
 pub(super) const DEFAULT_TRUST: &str = "SlimFaas/DefaultTrust";

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use chrono::NaiveTime;
 use chrono_tz::{TZ_VARIANTS, Tz};
-use slimfaas_model::schedule::{Schedule, ScheduleEntry, ScheduleOverrides};
-use slimfaas_model::zone;
+use slimfaas_model::scaling::schedule::{Schedule, ScheduleEntry, ScheduleOverrides};
+use slimfaas_model::time::zone;
 
 use super::draft::{AnnotationText, NUMBER_MAX, REPLICAS_MAX, SKIPPED, SpecDraft};
 use super::json::{JsonField, JsonObject};

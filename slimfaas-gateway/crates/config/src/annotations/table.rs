@@ -1,8 +1,8 @@
 //! The table of annotations: names, defaults, allowed values, meaning and parsers.
 
-use slimfaas_model::group::WORKER_DRAIN_TIME;
+use slimfaas_model::access::visibility::{DirectAccess, Trust, Visibility};
+use slimfaas_model::scaling::group::WORKER_DRAIN_TIME;
 use slimfaas_model::spec::{ApiDocumentPath, Pause, UpstreamProtocol};
-use slimfaas_model::visibility::{DirectAccess, Trust, Visibility};
 
 use super::draft::{AnnotationText, NUMBER_MAX, REPLICAS_MAX, SpecDraft};
 use super::group::{DISPOSABLE, DRAIN_SECONDS, FUNCTION, GROUP, PAUSED};

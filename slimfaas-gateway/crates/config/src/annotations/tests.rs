@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use chrono::NaiveTime;
 use chrono_tz::Tz;
-use slimfaas_model::path::PathPrefix;
-use slimfaas_model::schedule::Schedule;
-use slimfaas_model::spec::{CallPolicy, Dependency, UpstreamProtocol};
-use slimfaas_model::visibility::{
+use slimfaas_model::access::path::PathPrefix;
+use slimfaas_model::access::visibility::{
     EventSubscription, PathRule, SubscriptionMode, Trust, Visibility,
 };
+use slimfaas_model::scaling::schedule::Schedule;
+use slimfaas_model::spec::{CallPolicy, Dependency, UpstreamProtocol};
 
 use super::group::FUNCTION;
 use super::*;

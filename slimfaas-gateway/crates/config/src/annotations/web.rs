@@ -1,7 +1,7 @@
 //! Parses the annotations of web applications: host names and session affinity.
 
 use http::HeaderName;
-use slimfaas_model::host;
+use slimfaas_model::net::host;
 use slimfaas_model::spec::AffinityKey;
 
 use super::draft::{AnnotationText, SpecDraft};

@@ -13,7 +13,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use http::Uri;
-use slimfaas_model::percent;
+use slimfaas_model::net::percent;
 use slimfaas_model::problem::Problem;
 
 use super::draft::{ConfigDraft, TargetDraft};

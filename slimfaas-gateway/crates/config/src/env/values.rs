@@ -5,11 +5,11 @@ use std::ops::RangeInclusive;
 use std::str::FromStr as _;
 use std::time::Duration;
 
-use slimfaas_model::address::Address;
-use slimfaas_model::callback::CallbackNetworks;
+use slimfaas_model::access::callback::CallbackNetworks;
 use slimfaas_model::function::CustomKind;
-use slimfaas_model::host;
-use slimfaas_model::network::{IpNetwork, NotANetwork};
+use slimfaas_model::net::address::Address;
+use slimfaas_model::net::host;
+use slimfaas_model::net::network::{IpNetwork, NotANetwork};
 
 use crate::event_targets::EventTargetError;
 use crate::jobs::JobsConfigError;

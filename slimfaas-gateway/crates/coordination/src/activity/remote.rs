@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::codec::DecodeError;
-use slimfaas_model::duration::millis;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::peer::{NOWHERE, Peer};
+use slimfaas_model::net::peer::{NOWHERE, Peer};
 use slimfaas_model::stats::Work;
+use slimfaas_model::time::duration::millis;
 use slimfaas_platform::clock::{Instant, Tick};
 
 use crate::activity::digest::{Digest, FunctionActivity, Scope};

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use slimfaas_model::codec::Codec;
-use slimfaas_model::peer::{NOWHERE, Peer};
+use slimfaas_model::net::peer::{NOWHERE, Peer};
 use slimfaas_peer::{CallError, NotDone};
 use slimfaas_permits::Gateways;
 use slimfaas_platform::clock::{self, Instant};

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
-use slimfaas_model::client::ClientId;
-use slimfaas_model::cron::Cron;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{JobSpec, RunState, ScheduleRequest};
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::time::cron::Cron;
 use slimfaas_orchestrator::seen_runs::{SeenRun, SeenRuns};
 use slimfaas_registry::listing::Listing;
 use slimfaas_store::state::jobs::command::{JobCommand, RunEnd};

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use slimfaas_config::JobLimits;
-use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{JobSpec, RunSpec, ScheduleRequest};
+use slimfaas_model::net::client::ClientId;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_orchestrator::jobs::JobRunner;
 use slimfaas_platform::clock;

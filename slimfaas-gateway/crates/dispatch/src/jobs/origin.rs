@@ -4,8 +4,8 @@
 //! The record is the field `Origin` beside those of the stored spec. Other readers ignore it.
 
 use serde::{Deserialize, Serialize};
+use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::job::{JobSpec, RunRequest, RunSpec};
-use slimfaas_model::visibility::Visibility;
 
 use super::resolve::{Requester, RunRefusal, check_image, resolve};
 

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use slimfaas_model::job::{
     ENVIRONMENTS_WHITELIST, EnvVar, JobSpec, Resources, RunRequest, RunSpec,
 };
-use slimfaas_model::quantity;
+use slimfaas_model::resources::quantity;
 
 /// Maximum number of arguments, variables or dependencies of one run; their total size has a
 /// separate limit.

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use futures::future::{BoxFuture, join_all};
-use slimfaas_model::backoff::Backoff;
-use slimfaas_model::client::ClientId;
-use slimfaas_model::cron::ConcurrencyPolicy;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::JobSpec;
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::time::backoff::Backoff;
+use slimfaas_model::time::cron::ConcurrencyPolicy;
 use slimfaas_orchestrator::jobs::{DiscoveredJobs, RunName};
 use slimfaas_orchestrator::seen_runs::SeenRuns;
 use slimfaas_platform::clock::{self, Instant, Tick};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use slimfaas_api::dead_letters::FailureReason;
-use slimfaas_model::delivery::{self, ResponseClass};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::queue::delivery::{self, ResponseClass};
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_store::state::queue::command::DeadRequest;
 use slimfaas_store::state::queue::request::{AttemptEnd, QueuedRequest};

@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use slimfaas_model::client::{ClientId, fair_share};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::{BodyFile, PayloadHead, QueuedBody};
+use slimfaas_model::net::client::{ClientId, fair_share};
+use slimfaas_model::queue::request::{BodyFile, PayloadHead, QueuedBody};
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock;
 use slimfaas_proxy::budget::body::{BodyBudget, BodyGrant, Buffer};

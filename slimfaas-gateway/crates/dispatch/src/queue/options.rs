@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use slimfaas_model::call::CallSecret;
-use slimfaas_model::duration::millis;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::QueuedBody;
+use slimfaas_model::queue::call::CallSecret;
+use slimfaas_model::queue::request::QueuedBody;
 use slimfaas_model::spec::CallPolicy;
+use slimfaas_model::time::duration::millis;
 use slimfaas_platform::clock;
 use slimfaas_proxy::queued::{CallbackReceiver, Delay, RequestedOptions, ScopedKey};
 use slimfaas_registry::view::Function;

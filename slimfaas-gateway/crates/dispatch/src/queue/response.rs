@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use slimfaas_model::client::ClientId;
 use slimfaas_model::id::RequestId;
+use slimfaas_model::net::client::ClientId;
 use slimfaas_proxy::budget::body::{BodyMemory, Buffer, Purpose};
 use slimfaas_proxy::queued::ResponsePart;
 use slimfaas_store::Store;

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use http::{HeaderName, HeaderValue, Request, StatusCode, request};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::{BodyFile, QueuedBody, RequestPayload};
+use slimfaas_model::queue::request::{BodyFile, QueuedBody, RequestPayload};
 use slimfaas_model::stats::{STATUS_CLASSES, status_class};
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;

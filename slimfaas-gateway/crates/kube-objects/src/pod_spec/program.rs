@@ -4,7 +4,7 @@
 //! Each list in this file is a string of words with spaces between them.
 
 use k8s_openapi::api::core::v1::Container;
-use slimfaas_model::group::MemberRole;
+use slimfaas_model::scaling::group::MemberRole;
 
 /// A database, a broker or an object store whose usual images keep their data in known places.
 pub(crate) struct Database {

@@ -14,10 +14,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
 use kube::ResourceExt;
 use serde_json::{Map, Value, json};
 use slimfaas_config::annotations::RELEASE_REQUESTS;
-use slimfaas_model::freeze::FreezeState;
 use slimfaas_model::plan::{ReleaseConflict, ResizeTraits};
-use slimfaas_model::quantity;
 use slimfaas_model::resources::Resources;
+use slimfaas_model::resources::quantity;
+use slimfaas_model::scaling::freeze::FreezeState;
 
 use super::serving;
 use crate::object::FIELD_MANAGER;

@@ -15,7 +15,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::hash::stable_hash;
 use slimfaas_model::plan::{RoutePath, WAKE_PORTS_MAX};
 use slimfaas_model::service::ServiceTarget;
-use slimfaas_model::switch::SliceMode;
+use slimfaas_model::service::switch::SliceMode;
 
 use crate::object::NAME_MAX;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::stream;
 use futures::stream::{BoxStream, Stream, StreamExt};
 use kube::runtime::watcher;
-use slimfaas_model::backoff::Backoff;
+use slimfaas_model::time::backoff::Backoff;
 use slimfaas_platform::clock;
 
 const DELAY_MIN: Duration = Duration::from_secs(1);

@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::Client;
 use kube::api::ListParams;
 use slimfaas_kube_objects::api::Api;
-use slimfaas_model::quantity;
+use slimfaas_model::resources::quantity;
 use tokio::time::{sleep, timeout};
 
 /// Maximum delay of the start: time for a sidecar proxy to come up, but not for a liveness probe to

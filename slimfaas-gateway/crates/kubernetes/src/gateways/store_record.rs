@@ -8,7 +8,7 @@ use kube::api::PostParams;
 use kube::{Error, ResourceExt};
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::rbac::MissingPermissions;
-use slimfaas_model::peer::{DesiredNodes, RecordedStore, StoreRecord};
+use slimfaas_model::net::peer::{DesiredNodes, RecordedStore, StoreRecord};
 use slimfaas_platform::drain;
 use slimfaas_platform::workers::changed_or_pending;
 use slimfaas_platform::workers::replace_if_changed;

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_kube_objects::object::JOB;
 use slimfaas_kube_objects::pod::PodFacts;
-use slimfaas_model::caller::Caller;
-use slimfaas_model::visibility::Trust;
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::access::visibility::Trust;
 
 use super::gateways::ThisGateway;
 use super::namespaces::NamespaceIndex;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use slimfaas_config::annotations;
 use slimfaas_kube_objects::object::Uid;
+use slimfaas_model::access::visibility::ALL_WORKLOADS;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
-use slimfaas_model::visibility::ALL_WORKLOADS;
 
 use super::multi_map::MultiMap;
 use super::workloads::{TrackedWorkload, WorkloadIndex};

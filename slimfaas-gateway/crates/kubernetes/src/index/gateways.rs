@@ -10,7 +10,7 @@ use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::services::slice::{PodReference, SliceEndpoint};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::peer::{DesiredNodes, NOWHERE, Peer};
+use slimfaas_model::net::peer::{DesiredNodes, NOWHERE, Peer};
 use slimfaas_model::plan::{
     AgentSupport, GatewayTraits, Mesh, PodPorts, PortChoice, ServiceSupport,
 };

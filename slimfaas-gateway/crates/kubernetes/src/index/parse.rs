@@ -8,8 +8,8 @@ use std::sync::Arc;
 use slimfaas_config::annotations;
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_model::group::MemberRole;
 use slimfaas_model::problem::Problem;
+use slimfaas_model::scaling::group::MemberRole;
 use slimfaas_model::spec::{FunctionSpec, UpstreamProtocol};
 
 use super::gateways::GatewayFacts;

@@ -11,7 +11,7 @@ use slimfaas_kube_objects::network_policy::PodLabels;
 use slimfaas_kube_objects::object::{BARE_POD, PodOwner, Uid};
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_model::visibility::Trust;
+use slimfaas_model::access::visibility::Trust;
 use slimfaas_platform::clock::Instant;
 
 use super::multi_map::MultiMap;

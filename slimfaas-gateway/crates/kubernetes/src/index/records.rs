@@ -6,9 +6,9 @@ use std::sync::Arc;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::rollout::TemplateHash;
-use slimfaas_model::group::GroupId;
+use slimfaas_model::scaling::group::GroupId;
+use slimfaas_model::scaling::workload::{RecordedSleep, Rollout, WorkloadState};
 use slimfaas_model::spec::FunctionSpec;
-use slimfaas_model::workload::{RecordedSleep, Rollout, WorkloadState};
 
 use crate::record_rules;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use slimfaas_kube_objects::autoscalers::Autoscalers;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::workload::WorkloadState;
+use slimfaas_model::scaling::workload::WorkloadState;
 use slimfaas_registry::FunctionReport;
 use slimfaas_registry::pod::{Pod, PodState};
 

@@ -14,13 +14,13 @@ use kube::api::Patch;
 use serde_json::json;
 use slimfaas_config::jobs;
 use slimfaas_kube_objects::decode::Decode;
+use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::job::{
     EnvVar, FieldRef, JobSpec, KeyRef, ResourceFieldRef, Resources, RestartPolicy, last_option,
     ticks,
 };
 use slimfaas_model::problem::Problem;
-use slimfaas_model::visibility::Visibility;
 use slimfaas_orchestrator::jobs::{JobDefinition, RunToStart};
 
 /// Labels that SlimFaas (.NET) also sets on a Job and its pods.

@@ -12,10 +12,10 @@ use slimfaas_kube_objects::services::slice::{
 use slimfaas_kube_objects::services::wake_service::WakeService;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::{RoutePath, ScaleToZero, ServiceRoute};
+use slimfaas_model::service::switch::{ClosingOutcome, HOLD_MAX, SliceMode, Switch, SwitchInput};
 use slimfaas_model::service::{
     FunctionServices, ServiceState, ServiceStatus, ServiceTarget, StopBlocker,
 };
-use slimfaas_model::switch::{ClosingOutcome, HOLD_MAX, SliceMode, Switch, SwitchInput};
 use slimfaas_platform::clock::Instant;
 use slimfaas_registry::decision::RequestHold;
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use slimfaas_model::service::StopBlocker;
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::agents::NodeAgents;
-use slimfaas_registry::direct::DirectTraffic;
+use slimfaas_registry::agents::direct::DirectTraffic;
 use slimfaas_registry::pod::Pod;
 
 pub(super) struct OwnNodes<'a> {

@@ -12,7 +12,7 @@ use slimfaas_config::annotations::NamespaceAnnotations;
 use slimfaas_kube_objects::kinds::SUSPEND;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::group::{GroupId, GroupPhase};
+use slimfaas_model::scaling::group::{GroupId, GroupPhase};
 
 /// Annotation of a CronJob that gateways have suspended; its value is their namespace.
 pub(crate) const SUSPENDED_BY: &str = "slimfaas.io/suspended-by";

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_config::{annotations, env, jobs, suggest};
+use slimfaas_model::access::visibility::ALL_WORKLOADS;
 use slimfaas_model::job::{self, JobSpec};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::Dependency;
-use slimfaas_model::visibility::ALL_WORKLOADS;
 use slimfaas_registry::view::Address;
 
 use super::report::{ManifestReport, child_key};

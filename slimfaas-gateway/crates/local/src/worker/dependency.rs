@@ -6,10 +6,10 @@ use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_model::caller::Caller;
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::access::visibility::Trust;
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::visibility::Trust;
 use slimfaas_orchestrator::probe::{self, Probe, StartPolicy};
 use slimfaas_platform::clock;
 use slimfaas_registry::view::Address;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_config::plural::counted;
-use slimfaas_model::backoff::Backoff;
-use slimfaas_model::caller::Caller;
+use slimfaas_model::access::caller::Caller;
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::job::{RunSpec, RunState};
+use slimfaas_model::time::backoff::Backoff;
 use slimfaas_orchestrator::OrchestratorFuture;
 use slimfaas_orchestrator::jobs::{
     DiscoveredJobs, JobError, JobRunner, RunName, RunToStart, UnsupportedRun,

@@ -7,7 +7,7 @@ use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_model::caller::Caller;
+use slimfaas_model::access::caller::Caller;
 use slimfaas_orchestrator::probe::NeverReady;
 use slimfaas_platform::clock;
 use slimfaas_registry::pod::PodState;

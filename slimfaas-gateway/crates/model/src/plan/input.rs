@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use super::conflict::{DataLoss, Mesh, PolicyConflict, ReleaseConflict};
-use crate::autoscaler::Autoscaler;
-use crate::group::MemberRole;
+use crate::scaling::autoscaler::Autoscaler;
+use crate::scaling::group::MemberRole;
 use crate::spec::FunctionSpec;
 
 /// Everything that a function's plan depends on.

@@ -83,7 +83,7 @@ mod tests {
         HiddenPorts, RejectedCallers, RejectedGateway, RejectedReports, UnreliableSleep,
     };
     use super::*;
-    use crate::visibility::{DirectAccess, Visibility};
+    use crate::access::visibility::{DirectAccess, Visibility};
 
     /// Checks the effects of a mesh on the gateways' pods, and on the function's own.
     #[track_caller]

@@ -5,7 +5,7 @@ use super::conflict::{Conflict, PortAmbiguity};
 use super::input::{
     ContainerPort, PlanInput, PodPorts, ServiceBinding, ServicePort, ServiceTraits,
 };
-use crate::group::MemberRole;
+use crate::scaling::group::MemberRole;
 
 /// The port of pods whose manifests name none.
 const FALLBACK_PORT: u16 = 8080;

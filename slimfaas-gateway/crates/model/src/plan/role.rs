@@ -1,7 +1,7 @@
 //! Decides whether a workload is a worker, a server or a store.
 
 use super::input::{PlanInput, WorkloadTraits};
-use crate::group::MemberRole;
+use crate::scaling::group::MemberRole;
 
 /// Words in the names of workloads that process jobs.
 const WORKER_WORDS: &[&str] = &[

@@ -8,7 +8,7 @@ use super::input::{
 };
 use super::role::needs_draining;
 use super::traffic::{TrafficPath, conflict_without_service};
-use crate::group::{MemberRole, WORKER_DRAIN_TIME};
+use crate::scaling::group::{MemberRole, WORKER_DRAIN_TIME};
 
 /// The steps by which an idle function goes to sleep, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::conflict::{Conflict, Ineligible, PolicyConflict};
 use super::input::{PlanInput, ServiceBinding, ServiceSupport, ServiceTraits, WorkloadTraits};
 use super::port::only_serves_metrics;
-use crate::visibility::DirectAccess;
+use crate::access::visibility::DirectAccess;
 
 /// Maximum number of Services of one function that get an EndpointSlice.
 const SERVICES_MAX: usize = 16;

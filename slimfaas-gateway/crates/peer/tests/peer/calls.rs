@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use slimfaas_model::peer::Peer;
+use slimfaas_model::net::peer::Peer;
 use slimfaas_peer::CallKind::{BodyRead, Permits, Raft};
 use slimfaas_peer::stats::PeerCallOutcome;
 use slimfaas_peer::{CallError, Lost, NotDone, PeerService, ServiceError, ServiceFuture};

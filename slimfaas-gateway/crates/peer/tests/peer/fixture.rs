@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use slimfaas_model::peer::Peer;
+use slimfaas_model::net::peer::Peer;
 use slimfaas_peer::key::{KeySource, Keys};
 use slimfaas_peer::stats::PeerStats;
 use slimfaas_peer::{

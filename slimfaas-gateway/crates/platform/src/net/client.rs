@@ -10,7 +10,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body, Incoming};
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use slimfaas_model::address::Address;
+use slimfaas_model::net::address::Address;
 use slimfaas_model::spec::UpstreamProtocol;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;

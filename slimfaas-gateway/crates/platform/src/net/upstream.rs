@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use rustls::pki_types::ServerName;
-use slimfaas_model::address::{Address, BaseUrl};
+use slimfaas_model::net::address::{Address, BaseUrl};
 use slimfaas_model::spec::UpstreamProtocol;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::OnceCell;

@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use slimfaas_model::caller::Caller;
-use slimfaas_model::path::RequestPath;
-use slimfaas_model::visibility::{SubscriptionMode, Visibility};
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::access::path::RequestPath;
+use slimfaas_model::access::visibility::{SubscriptionMode, Visibility};
 use slimfaas_registry::view::Function;
 
 use super::visibility;

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use http::uri::PathAndQuery;
 use http::{Method, request};
-use slimfaas_model::address::{Address, BaseUrl};
-use slimfaas_model::callback::{CallbackNetworks, CallbackUrl};
-use slimfaas_model::caller::Caller;
-use slimfaas_model::visibility::Visibility;
+use slimfaas_model::access::callback::{CallbackNetworks, CallbackUrl};
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::access::visibility::Visibility;
+use slimfaas_model::net::address::{Address, BaseUrl};
 use slimfaas_registry::view::Function;
 
 use super::visibility;

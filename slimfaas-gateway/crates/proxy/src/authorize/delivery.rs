@@ -2,11 +2,11 @@
 //! function's current rules and the identity of the original caller. Pure.
 
 use slimfaas_config::annotations::has_invalid_access_rules;
-use slimfaas_model::callback::CallbackUrl;
-use slimfaas_model::caller::Caller;
+use slimfaas_model::access::callback::CallbackUrl;
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::access::path::RequestPath;
+use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::path::RequestPath;
-use slimfaas_model::visibility::Visibility;
 use slimfaas_registry::view::{Function, View};
 
 use super::visibility;

@@ -11,7 +11,7 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request;
 use http::uri::Authority;
 use slimfaas_config::{Config, CorsOrigins};
-use slimfaas_model::host::{Host, HostRules};
+use slimfaas_model::net::host::{Host, HostRules};
 
 use crate::rejection::Untrusted;
 

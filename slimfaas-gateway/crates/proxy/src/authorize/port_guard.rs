@@ -10,7 +10,7 @@ use crate::route::router::Route;
 /// fast path.
 pub trait PortGuard: Send + Sync + 'static {
     /// Authorizes a request, given the result of routing, and returns the route to serve. If it
-    /// adds an [`Access`](slimfaas_model::caller::Access) to the extensions of `head`, the caller
+    /// adds an [`Access`](slimfaas_model::access::caller::Access) to the extensions of `head`, the caller
     /// is `Caller::Operator`.
     ///
     /// # Errors

@@ -4,10 +4,10 @@
 //! The record is the entry [`PROVENANCE`](crate::headers::PROVENANCE) among the stored headers. It
 //! never makes a caller internal: only the stored request's flag `is_internal` does.
 
-use slimfaas_model::caller::Caller;
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::access::visibility::Trust;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::percent;
-use slimfaas_model::visibility::Trust;
+use slimfaas_model::net::percent;
 
 /// The sender of a stored request, and its way in. The default is a call that no pod has sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

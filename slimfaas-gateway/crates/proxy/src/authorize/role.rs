@@ -2,7 +2,7 @@
 //!
 //! A role decides what a call waits for and whether it counts as use. It grants no access.
 
-use slimfaas_model::caller::Caller;
+use slimfaas_model::access::caller::Caller;
 use slimfaas_registry::decision::RequestHold;
 use slimfaas_registry::view::{Function, View};
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use slimfaas_ebpf::contract::{IdentityEntry, IdentityFlags};
 use slimfaas_ebpf::identity::{name_digest, namespace_digest};
-use slimfaas_model::caller::Caller;
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::access::visibility::CallerSelector;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::service::ServiceTarget;
-use slimfaas_model::visibility::CallerSelector;
 use slimfaas_registry::view::Function;
 
 use super::call::AuthorizedCall;

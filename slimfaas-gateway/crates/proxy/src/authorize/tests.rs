@@ -5,16 +5,16 @@ use std::sync::Arc;
 use slimfaas_config::annotations;
 use slimfaas_ebpf::contract::{IdentityEntry, IdentityFlags};
 use slimfaas_ebpf::identity::{name_digest, namespace_digest};
-use slimfaas_model::callback::{CallbackNetworks, CallbackUrl};
-use slimfaas_model::caller::Caller;
-use slimfaas_model::function::{FunctionId, WorkloadKind};
-use slimfaas_model::path::{PathPrefix, RequestPath};
-use slimfaas_model::service::ServiceTarget;
-use slimfaas_model::spec::FunctionSpec;
-use slimfaas_model::visibility::Visibility::{Private, Public};
-use slimfaas_model::visibility::{
+use slimfaas_model::access::callback::{CallbackNetworks, CallbackUrl};
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::access::path::{PathPrefix, RequestPath};
+use slimfaas_model::access::visibility::Visibility::{Private, Public};
+use slimfaas_model::access::visibility::{
     CallerSelector, EventSubscription, PathRule, SubscriptionMode, Trust,
 };
+use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::service::ServiceTarget;
+use slimfaas_model::spec::FunctionSpec;
 use slimfaas_registry::listing::{ListState, Listing};
 use slimfaas_registry::view::Function;
 use slimfaas_registry::{FunctionReport, Registry};

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use slimfaas_config::annotations::caller_name;
-use slimfaas_model::caller::Caller;
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::access::path::RequestPath;
+use slimfaas_model::access::visibility::{ALL_WORKLOADS, Trust, Visibility};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::FunctionSpec;
-use slimfaas_model::visibility::{ALL_WORKLOADS, Trust, Visibility};
 use slimfaas_registry::view::Function;
 
 use crate::rejection::{Rejection, Untrusted};
@@ -134,8 +134,8 @@ pub fn authorize_private(
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use slimfaas_model::path::PathPrefix;
-    use slimfaas_model::visibility::PathRule;
+    use slimfaas_model::access::path::PathPrefix;
+    use slimfaas_model::access::visibility::PathRule;
 
     use super::*;
 
@@ -399,8 +399,8 @@ mod tests {
         #[test]
         fn a_path_that_does_not_climb_stays_below_its_root(path in odd_path()) {
             let path = format!("/function/f{path}");
-            let climbs = slimfaas_model::path::climbs_above(2, &path);
-            if slimfaas_model::path::is_plain(&path) || !climbs {
+            let climbs = slimfaas_model::access::path::climbs_above(2, &path);
+            if slimfaas_model::access::path::is_plain(&path) || !climbs {
                 for server in ServerModel::all() {
                     let file = server.file(&path);
                     prop_assert!(file.starts_with("/function/f"), "{} is {}", path, file);
@@ -413,7 +413,7 @@ mod tests {
             path in odd_path(),
             at in any::<prop::sample::Index>(),
         ) {
-            if slimfaas_model::path::is_plain(&path) {
+            if slimfaas_model::access::path::is_plain(&path) {
                 let slashes: Vec<usize> = path.match_indices('/').map(|(index, _)| index).collect();
                 let rest = &path[*at.get(&slashes)..];
                 prop_assert_eq!(RequestPath::new(rest), RequestPath::plain(rest));

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
-use slimfaas_model::duration;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::stats::BudgetState;
+use slimfaas_model::time::duration;
 use slimfaas_platform::clock::{self, Tick};
 
 use super::{Budget, Exhausted, Grant, Holding, Priority, Revocation};

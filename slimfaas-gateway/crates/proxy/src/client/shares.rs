@@ -15,8 +15,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use slimfaas_model::client::fair_share;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::net::client::fair_share;
 
 /// Number of concurrent requests that a client or a destination may have as long as any connection
 /// is free.

@@ -11,17 +11,17 @@ use std::task::Waker;
 
 use http::{HeaderMap, HeaderValue, request};
 use slimfaas_ebpf::contract::{CallerReply, IdentityEntry, IdentityFlags, NameDigest, Verdict};
-use slimfaas_model::caller::{Access, Caller};
+use slimfaas_model::access::caller::{Access, Caller};
+use slimfaas_model::access::visibility::Trust;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::network::IpNetwork;
-use slimfaas_model::visibility::Trust;
+use slimfaas_model::net::network::IpNetwork;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
 use slimfaas_platform::net::TcpStream;
 use slimfaas_platform::net::socket_options::kernel_caller;
-use slimfaas_registry::edges::CallCounts;
+use slimfaas_registry::agents::protection::DeniedCaller;
 use slimfaas_registry::live::Live;
-use slimfaas_registry::protection::DeniedCaller;
+use slimfaas_registry::stats::edges::CallCounts;
 use slimfaas_registry::view::Function;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 

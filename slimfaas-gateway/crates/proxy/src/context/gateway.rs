@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use slimfaas_config::Limits;
-use slimfaas_model::callback::CallbackNetworks;
-use slimfaas_model::network::IpNetwork;
+use slimfaas_model::access::callback::CallbackNetworks;
+use slimfaas_model::net::network::IpNetwork;
 use slimfaas_platform::net::upstream::UpstreamConnector;
 use slimfaas_registry::{CallerIndex, IdentityIndex, Registry};
 use slimfaas_telemetry::tracer::Tracer;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use http::HeaderMap;
 use parking_lot::Mutex;
-use slimfaas_model::caller::Caller;
+use slimfaas_model::access::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_platform::clock::{self, Instant};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use http::{HeaderMap, Method};
-use slimfaas_model::address::BaseUrl;
-use slimfaas_model::caller::Caller;
+use slimfaas_model::access::caller::Caller;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::net::address::BaseUrl;
 use slimfaas_platform::clock::Instant;
 use slimfaas_registry::start::ColdStart;
 use slimfaas_registry::view::Endpoint;

@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use slimfaas_model::client::{ClientId, fair_share};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::net::client::{ClientId, fair_share};
 use slimfaas_registry::deliveries::{BACKLOG_MAX, CONCURRENCY_MAX};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderName, header};
 use serde::Deserialize;
 use serde::de::{Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use slimfaas_api::events::is_attribute_name;
-use slimfaas_model::percent;
+use slimfaas_model::net::percent;
 
 /// Maximum number of attributes of an event, including extensions.
 const ATTRIBUTES_MAX: usize = 64;

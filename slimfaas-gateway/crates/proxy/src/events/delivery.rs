@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use http::request;
 use slimfaas_api::events::DeliveryOutcome;
-use slimfaas_model::caller::Caller;
-use slimfaas_model::delivery::{
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::access::path::RequestPath;
+use slimfaas_model::queue::delivery::{
     CompleteResponse, RETRY_AFTER_IN_MEMORY_MAX, ResponseClass, classify,
 };
-use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::CallPolicy;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::drain;

@@ -7,8 +7,8 @@ use std::sync::{Arc, OnceLock};
 
 use http::request;
 use slimfaas_config::{Config, EventLimits};
-use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::net::client::ClientId;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock::Instant;
 use slimfaas_platform::metrics::Instruments;

@@ -1,6 +1,6 @@
 //! Validates event names. Pure.
 
-use slimfaas_model::percent;
+use slimfaas_model::net::percent;
 
 pub(crate) const NAME_BYTES_MAX: usize = 256;
 

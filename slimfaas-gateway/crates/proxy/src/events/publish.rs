@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Response, request};
-use slimfaas_model::caller::Caller;
-use slimfaas_model::client::ClientId;
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::net::client::ClientId;
 use slimfaas_platform::clock;
 use slimfaas_registry::listing::Listing;
 use slimfaas_registry::view::View;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use slimfaas_api::events::{DeliveryOutcome, DeliveryReport, PublishReport};
-use slimfaas_model::caller::Caller;
-use slimfaas_model::delivery::CompleteResponse;
+use slimfaas_model::access::caller::Caller;
 use slimfaas_model::id::RequestId;
+use slimfaas_model::queue::delivery::CompleteResponse;
 use slimfaas_registry::view::{Endpoint, Function};
 use tokio::sync::mpsc;
 

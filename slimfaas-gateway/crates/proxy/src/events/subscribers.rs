@@ -4,10 +4,10 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use slimfaas_config::EventTarget;
-use slimfaas_model::caller::Caller;
-use slimfaas_model::path::RequestPath;
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::access::path::RequestPath;
+use slimfaas_model::access::visibility::{SubscriptionMode, Visibility};
 use slimfaas_model::spec::UpstreamProtocol;
-use slimfaas_model::visibility::{SubscriptionMode, Visibility};
 use slimfaas_registry::listing::{ListState, Listing};
 use slimfaas_registry::view::{Endpoint, Function};
 

@@ -10,8 +10,8 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use httparse::{Header, ParserConfig, Status};
-use slimfaas_model::host::{Host, HostRules};
-use slimfaas_model::path::{self, RequestPath};
+use slimfaas_model::access::path::{self, RequestPath};
+use slimfaas_model::net::host::{Host, HostRules};
 
 use crate::route::router::{self, ASYNC_PREFIX, FUNCTION_PREFIX, FunctionCall};
 use crate::upstream::message::{

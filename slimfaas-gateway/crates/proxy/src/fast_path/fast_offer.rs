@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderName, HeaderValue, Method, StatusCode};
-use slimfaas_model::path::RequestPath;
+use slimfaas_model::access::path::RequestPath;
 use slimfaas_registry::view::Endpoint;
 use slimfaas_telemetry::propagation::{Carrier, superseded_by};
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_model::path::RequestPath;
+use slimfaas_model::access::path::RequestPath;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_registry::pod::ThawStatus;
 use slimfaas_registry::start::ColdStart;

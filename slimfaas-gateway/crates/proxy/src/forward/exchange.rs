@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri, header};
-use slimfaas_model::delivery::{self, CompleteResponse};
+use slimfaas_model::queue::delivery::{self, CompleteResponse};
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_registry::view::Endpoint;
 

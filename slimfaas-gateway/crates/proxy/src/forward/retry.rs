@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_model::delivery::{self, ResponseClass};
+use slimfaas_model::queue::delivery::{self, ResponseClass};
 use slimfaas_platform::clock::{self, Tick};
 
 use super::dispatch::{self, Forwarded};

@@ -4,7 +4,7 @@
 //! where it comes from.
 
 use http::{header, request};
-use slimfaas_model::caller::Caller;
+use slimfaas_model::access::caller::Caller;
 use slimfaas_registry::view::Function;
 
 use crate::authorize::visibility;

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use ring::digest::{self, Context, SHA256};
-use slimfaas_model::callback::CallbackUrl;
-use slimfaas_model::caller::Caller;
-use slimfaas_model::credentials;
+use slimfaas_model::access::callback::CallbackUrl;
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::access::credentials;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::host::Host;
+use slimfaas_model::net::host::Host;
 use slimfaas_model::spec::{AsyncOptions, CALL_DELAY_MAX, ExternalOptions, IdempotencyScope};
 
 use super::proof;
@@ -462,7 +462,7 @@ fn digest_of<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> [u8; 16] {
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_model::visibility::Trust;
+    use slimfaas_model::access::visibility::Trust;
 
     use super::*;
 

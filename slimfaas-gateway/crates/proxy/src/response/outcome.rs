@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use http::{Method, Version};
-use slimfaas_model::call;
+use slimfaas_model::queue::call;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::drain;
 use slimfaas_registry::view::Function;

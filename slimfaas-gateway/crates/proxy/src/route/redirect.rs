@@ -4,8 +4,8 @@
 //! gateway to another host.
 
 use http::Uri;
+use slimfaas_model::access::path::{self, RequestPath};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::path::{self, RequestPath};
 
 use super::router::{ASYNC_PREFIX, FUNCTION_PREFIX};
 
@@ -145,7 +145,7 @@ fn remove_dot_segments(path: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_model::path::PathPrefix;
+    use slimfaas_model::access::path::PathPrefix;
 
     use super::RedirectError::{Invalid, LeavesFunction, Private};
     use super::*;

@@ -2,8 +2,8 @@
 
 use http::uri::PathAndQuery;
 use http::{Method, Uri, Version, header, request};
-use slimfaas_model::host::{Host, HostRules};
-use slimfaas_model::path::{self, RequestPath};
+use slimfaas_model::access::path::{self, RequestPath};
+use slimfaas_model::net::host::{Host, HostRules};
 
 use crate::rejection::Rejection;
 

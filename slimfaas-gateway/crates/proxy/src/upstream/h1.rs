@@ -11,7 +11,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf as _, Bytes, BytesMut};
 use http::{HeaderMap, Method, StatusCode};
 use hyper::body::{Body as _, Frame, SizeHint};
-use slimfaas_model::delivery;
+use slimfaas_model::queue::delivery;
 use slimfaas_platform::clock;
 use slimfaas_platform::net::upstream::UpstreamStream;
 use slimfaas_registry::view::Endpoint;

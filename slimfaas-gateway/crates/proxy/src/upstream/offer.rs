@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, StatusCode};
-use slimfaas_model::path::RequestPath;
+use slimfaas_model::access::path::RequestPath;
 use slimfaas_registry::view::Endpoint;
 
 use super::pool::Pool;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::HeaderMap;
 use hyper::body::{Body as _, Frame, Incoming, SizeHint};
-use slimfaas_model::delivery;
+use slimfaas_model::queue::delivery;
 use slimfaas_platform::clock;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot::error::TryRecvError;

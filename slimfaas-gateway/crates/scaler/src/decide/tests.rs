@@ -1,6 +1,6 @@
 use proptest::prelude::*;
+use slimfaas_model::scaling::workload::RecordedSleep;
 use slimfaas_model::spec::Dependency;
-use slimfaas_model::workload::RecordedSleep;
 
 use super::*;
 use crate::demand::DemandReason;

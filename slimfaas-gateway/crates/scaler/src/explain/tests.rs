@@ -1,7 +1,7 @@
 use std::sync::{Arc, LazyLock};
 
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::group::GroupPhase;
+use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::spec::Dependency;
 use slimfaas_model::status::FunctionState::{Asleep, Attention, Awake, Starting};
 use slimfaas_registry::decision::{Blocker, GroupDecision, MemberReason};

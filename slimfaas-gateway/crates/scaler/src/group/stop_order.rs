@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slimfaas_model::group::MemberRole;
+use slimfaas_model::scaling::group::MemberRole;
 
 /// A member that has pods, or is about to.
 pub(super) struct RunningMember<'a> {

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::scaling::trigger::{TriggerResult, TriggerStatus};
 use slimfaas_model::spec::{ScaleSpec, ScaleTrigger};
-use slimfaas_model::trigger::{TriggerResult, TriggerStatus};
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::view::Function;
 

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use slimfaas_model::duration::millis;
+use slimfaas_model::time::duration::millis;
 
 use super::promql::{Aggregation, Expression, Grouping, Query, RangeFunction, Selector};
 use super::samples::{Labels, Sample, Samples};

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_model::duration::millis;
+use slimfaas_model::time::duration::millis;
 
 pub(crate) const RESPONSE_BYTES_MAX: usize = 8 << 20;
 pub(crate) const LINE_BYTES_MAX: usize = 64 << 10;

@@ -6,12 +6,12 @@ mod groups;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
-use slimfaas_model::autoscaler::Autoscaler;
-use slimfaas_model::freeze::FreezeState;
 use slimfaas_model::function::WorkloadKind;
-use slimfaas_model::schedule::Schedule;
+use slimfaas_model::scaling::autoscaler::Autoscaler;
+use slimfaas_model::scaling::freeze::FreezeState;
+use slimfaas_model::scaling::schedule::Schedule;
+use slimfaas_model::scaling::workload::WorkloadState;
 use slimfaas_model::spec::{Dependency, FunctionSpec};
-use slimfaas_model::workload::WorkloadState;
 use slimfaas_orchestrator::OrchestratorFuture;
 use slimfaas_registry::FunctionReport;
 use slimfaas_registry::pod::{Pod, PodState};
@@ -52,7 +52,7 @@ enum ScaleFault {
 impl Orchestrator for MemoryOrchestrator {
     fn scale<'a>(&'a self, scaling: &'a Scaling) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
         let name = &*scaling.function.name;
-        let at = slimfaas_model::duration::millis(clock::now() - self.began);
+        let at = slimfaas_model::time::duration::millis(clock::now() - self.began);
         self.asked.lock().push((at, name.to_owned(), scaling.to));
 
         let fault = self.fault.filter(|(faulty, _)| *faulty == name);

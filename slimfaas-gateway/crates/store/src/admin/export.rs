@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 
 use bytes::Bytes;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::BodyFile;
+use slimfaas_model::queue::request::BodyFile;
 use slimfaas_platform::clock;
 use tokio::sync::OwnedSemaphorePermit;
 

@@ -16,7 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 use ring::digest::{Context, SHA256};
 use rustix::io::Errno;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::BodyFile;
+use slimfaas_model::queue::request::BodyFile;
 use tokio::sync::Notify;
 
 use crate::filesystem;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::id::RequestId;
-use slimfaas_model::peer::Peer;
-use slimfaas_model::request::BodyFile;
+use slimfaas_model::net::peer::Peer;
+use slimfaas_model::queue::request::BodyFile;
 use slimfaas_peer::{CallKind, PeerClient};
 use slimfaas_platform::clock;
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::peer::Peer;
-use slimfaas_model::request::BodyFile;
+use slimfaas_model::net::peer::Peer;
+use slimfaas_model::queue::request::BodyFile;
 use slimfaas_peer::{CallError, CallKind, PeerClient};
 use slimfaas_platform::clock::{self, Instant};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::BodyFile;
+use slimfaas_model::queue::request::BodyFile;
 use slimfaas_peer::{PeerService, ServiceError, ServiceFuture};
 use slimfaas_platform::clock::{self, Tick};
 

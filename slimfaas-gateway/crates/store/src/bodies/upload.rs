@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use slimfaas_model::id::RequestId;
-use slimfaas_model::peer::Peer;
-use slimfaas_model::request::BodyFile;
+use slimfaas_model::net::peer::Peer;
+use slimfaas_model::queue::request::BodyFile;
 use slimfaas_peer::{CallError, CallKind, PeerClient};
 use slimfaas_platform::clock;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use slimfaas_model::codec::{Codec, DecodeError, Reader, Result, Writer};
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::BodyFile;
+use slimfaas_model::queue::request::BodyFile;
 
 /// Bytes of a body in one call. Uploads hold about four of them in memory; smaller ones would make
 /// the overhead of a call noticeable.

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use slimfaas_model::peer::{DesiredNodes, NOWHERE, Peer, RecordedStore};
+use slimfaas_model::net::peer::{DesiredNodes, NOWHERE, Peer, RecordedStore};
 use slimfaas_platform::clock;
 
 use super::files;
@@ -258,7 +258,7 @@ async fn bootstrap(context: &StoreContext, name: String) {
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_model::peer::StoreRecord;
+    use slimfaas_model::net::peer::StoreRecord;
 
     use super::*;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use slimfaas_model::codec::{Codec, DecodeError, Reader, Writer};
-use slimfaas_model::peer::{DesiredNodes, Peer};
+use slimfaas_model::net::peer::{DesiredNodes, Peer};
 use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::watch;
 

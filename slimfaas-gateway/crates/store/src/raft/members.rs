@@ -15,7 +15,7 @@ use std::time::Duration;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Raft, RaftMetrics};
 use parking_lot::Mutex;
-use slimfaas_model::peer::{DesiredNodes, Peer};
+use slimfaas_model::net::peer::{DesiredNodes, Peer};
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::workers::changed_or_pending;
 use tokio::sync::Notify;

@@ -454,7 +454,7 @@ mod tests {
 
     use bytes::Bytes;
     use openraft::raft::AppendEntriesRequest;
-    use slimfaas_model::peer::Peer;
+    use slimfaas_model::net::peer::Peer;
     use tokio::sync::watch;
 
     use super::*;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use openraft::metrics::RaftServerMetrics;
 use openraft::{Config, LogIdOptionExt, Raft, RaftMetrics, ServerState, SnapshotPolicy};
-use slimfaas_model::duration::millis;
+use slimfaas_model::time::duration::millis;
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::workers::{WorkerFailure, Workers, send_if_changed, wait_or_pending};
 use tokio::sync::{mpsc, oneshot};

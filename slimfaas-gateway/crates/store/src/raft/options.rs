@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_model::peer::{DesiredNodes, Peer};
+use slimfaas_model::net::peer::{DesiredNodes, Peer};
 use tokio::sync::watch;
 
 use super::database::StoreBackend;

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::peer::Peer;
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::net::peer::Peer;
 use slimfaas_peer::{PeerService, ServiceFuture};
 use slimfaas_platform::clock;
 use slimfaas_platform::workers::{changed_or_pending, wait_or_pending};

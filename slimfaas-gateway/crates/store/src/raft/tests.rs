@@ -14,7 +14,7 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::testing::{StoreBuilder, Suite};
 use openraft::{CommittedLeaderId, EntryPayload, RaftLogReader};
 use slimfaas_model::codec::{Codec, Writer};
-use slimfaas_model::peer::{DesiredNodes, NOWHERE, Peer, RecordedStore, StoreRecord};
+use slimfaas_model::net::peer::{DesiredNodes, NOWHERE, Peer, RecordedStore, StoreRecord};
 use tokio::sync::{mpsc, watch};
 
 use super::files::StoreFiles;

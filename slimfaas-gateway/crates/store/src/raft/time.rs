@@ -4,7 +4,7 @@
 //! a wall clock that is more than [`STEP_MAX_MS`] ahead is ignored until the clocks of most voters
 //! confirm it. `docs/internals/storage-format.md` states the rule.
 
-use slimfaas_model::duration::millis;
+use slimfaas_model::time::duration::millis;
 use slimfaas_platform::clock::Instant;
 
 /// Largest step that the log time accepts from an unconfirmed wall clock, such as that of a new

@@ -4,11 +4,11 @@
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::{Codec, hex};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RequestId, RunId, ScheduleId};
-use slimfaas_model::request::{BodyFile, PayloadHead, QueuedBody, RequestPayload};
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::queue::request::{BodyFile, PayloadHead, QueuedBody, RequestPayload};
 
 use super::ReplicatedState;
 use crate::state::documents::command::{DocumentCommand, DocumentPart};

@@ -1,7 +1,7 @@
 //! The replies of all state machines to their commands.
 
-use slimfaas_model::call::CallSecret;
 use slimfaas_model::codec::tagged;
+use slimfaas_model::queue::call::CallSecret;
 
 tagged! {
     /// The result of a command, for its proposer.

@@ -1,7 +1,7 @@
 //! Applies [`fair_share`] to the number and the size of stored items, for the queue and the jobs.
 
-use slimfaas_model::client::fair_share;
 use slimfaas_model::codec::record;
+use slimfaas_model::net::client::fair_share;
 
 record! {
     /// A number of stored items, and their size.

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::peer::Peer;
-use slimfaas_model::request::{BodyFile, PayloadHead, QueuedBody};
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::net::peer::Peer;
+use slimfaas_model::queue::request::{BodyFile, PayloadHead, QueuedBody};
 use slimfaas_peer::key::{KeySource, Keys};
 use slimfaas_peer::{CallKind, PeerNetwork, PeerNetworkOptions};
 use slimfaas_platform::drain;

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::peer::{DesiredNodes, Peer};
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::net::peer::{DesiredNodes, Peer};
 use tokio::sync::{RwLock, RwLockWriteGuard, oneshot, watch};
 use tokio::task::JoinSet;
 

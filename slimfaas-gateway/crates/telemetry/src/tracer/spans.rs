@@ -10,8 +10,8 @@ use http::{Method, Version};
 use opentelemetry::trace::{Event, Link, SpanContext, SpanKind, Status};
 use opentelemetry::{InstrumentationScope, KeyValue, Value};
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks};
-use slimfaas_model::address::Address;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::net::address::Address;
 use slimfaas_platform::clock::Instant;
 use slimfaas_platform::metrics;
 

@@ -3,7 +3,7 @@
 use http::HeaderValue;
 use parking_lot::Mutex;
 use slimfaas_config::otlp::{PropagatorName, TraceSampler};
-use slimfaas_model::address::Address;
+use slimfaas_model::net::address::Address;
 
 use super::*;
 

@@ -8,10 +8,10 @@ use slimfaas_api::dead_letters::{
     CursorPage, DeadLetterMessage, DeadLetterRequest, DeadLetterSummary, HeaderValues,
 };
 use slimfaas_dispatch::queue::{failure_reason, store_rejection};
-use slimfaas_model::credentials::{redact_header, redact_query};
+use slimfaas_model::access::credentials::{redact_header, redact_query};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::{QueuedBody, RequestPayload};
+use slimfaas_model::queue::request::{QueuedBody, RequestPayload};
 use slimfaas_platform::clock;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_registry::view::View;

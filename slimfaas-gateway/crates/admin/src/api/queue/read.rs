@@ -4,10 +4,10 @@ use slimfaas_api::queue::{
     DeadLetterPage, FoundRequest, QueueClientStatus, QueueStatus, QueuedRequestStatus, RequestState,
 };
 use slimfaas_dispatch::queue::store_rejection;
-use slimfaas_model::credentials::redact_callback;
+use slimfaas_model::access::credentials::redact_callback;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::RequestPayload;
+use slimfaas_model::queue::request::RequestPayload;
 use slimfaas_proxy::headers::PROVENANCE;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_store::{RequestRecord, Store};

@@ -5,9 +5,9 @@ use slimfaas_api::queue::{
     AttemptOutcome, AttemptStatus, QueueClientStatus, QueuedRequestStatus, RequestContent,
     RequestState,
 };
-use slimfaas_model::client::ClientId;
-use slimfaas_model::credentials::{redact_header, redact_query};
-use slimfaas_model::request::{QueuedBody, RequestPayload};
+use slimfaas_model::access::credentials::{redact_header, redact_query};
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::queue::request::{QueuedBody, RequestPayload};
 use slimfaas_store::RequestRecord;
 use slimfaas_store::state::queue::request::{
     AttemptEnd, AttemptRecord, QueuedRequest, RequestPhase,

@@ -11,7 +11,7 @@ use slimfaas_api::stream::{Age, GatewayOverview, GatewayRole, QueueOverview};
 use slimfaas_coordination::PeerSilence;
 use slimfaas_dispatch::jobs::handle::Jobs;
 use slimfaas_model::function::{FunctionId, StoredPart};
-use slimfaas_model::peer::Peer;
+use slimfaas_model::net::peer::Peer;
 use slimfaas_model::problem::Problem;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_orchestrator::seen_runs::SeenRuns;

@@ -9,10 +9,10 @@ use slimfaas_api::stream::{
     CallEdge, ChangesEvent, FunctionOverview, GatewayNode, GatewayOverview, GatewayPhase,
     PodOverview, QueueLength, QueueOverview, RemovedKeys, StateEvent, StatusSummary,
 };
+use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::Resources;
-use slimfaas_model::visibility::Visibility;
 use slimfaas_registry::pod::Pod;
 use slimfaas_registry::start::StartReceipt;
 use slimfaas_registry::view::Function;

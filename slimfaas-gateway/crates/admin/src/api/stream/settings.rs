@@ -8,13 +8,15 @@ use slimfaas_api::stream::settings::{
     FunctionSettings, PathSettings, PeriodSettings, RetrySettings, ScalePolicySettings,
     ScaleSettings, ScheduleSettings, SubscriptionSettings, TriggerSettings,
 };
-use slimfaas_model::duration::millis;
-use slimfaas_model::schedule::Schedule;
+use slimfaas_model::access::visibility::{
+    EventSubscription, PathRule, SubscriptionMode, Visibility,
+};
+use slimfaas_model::scaling::schedule::Schedule;
 use slimfaas_model::spec::{
     CONCURRENCY_DEFAULT, CallPolicy, Dependency, DurableSpec, FunctionSpec, ScaleBehavior,
     ScaleSpec, ScheduledCall,
 };
-use slimfaas_model::visibility::{EventSubscription, PathRule, SubscriptionMode, Visibility};
+use slimfaas_model::time::duration::millis;
 
 pub(super) fn function_settings(spec: &FunctionSpec) -> FunctionSettings {
     let retry = RetrySettings {

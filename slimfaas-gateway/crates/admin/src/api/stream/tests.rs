@@ -5,11 +5,13 @@ use slimfaas_api::stream::{
     Age, CallEdge, ChangesEvent, GatewayOverview, GatewayRole, QueueOverview, StateEvent,
     StatusSummary, StreamMessage,
 };
+use slimfaas_model::access::path::PathPrefix;
+use slimfaas_model::access::visibility::{
+    EventSubscription, PathRule, SubscriptionMode, Visibility,
+};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
-use slimfaas_model::path::PathPrefix;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::{Dependency, FunctionSpec};
-use slimfaas_model::visibility::{EventSubscription, PathRule, SubscriptionMode, Visibility};
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
 use slimfaas_registry::pod::{Pod, PodState};
 use slimfaas_registry::view::{Address, BaseUrl};

@@ -5,10 +5,10 @@ use std::mem;
 use std::time::Duration;
 
 use slimfaas_api::stream::{Age, CallEdge};
-use slimfaas_model::duration::millis;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::time::duration::millis;
 use slimfaas_platform::clock::{self, Instant, Tick};
-use slimfaas_registry::edges::CallSource;
+use slimfaas_registry::stats::edges::CallSource;
 use slimfaas_registry::view::{Function, View};
 
 use super::diff::Keyed;

@@ -1,6 +1,6 @@
-use slimfaas_model::address::{Address, BaseUrl};
-use slimfaas_model::freeze::FreezeState;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::net::address::{Address, BaseUrl};
+use slimfaas_model::scaling::freeze::FreezeState;
 use slimfaas_platform::clock;
 use slimfaas_registry::pod::Pod;
 use slimfaas_registry::{FunctionReport, Registry};

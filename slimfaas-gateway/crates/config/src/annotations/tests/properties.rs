@@ -6,14 +6,14 @@ use std::time::Duration;
 use chrono::{NaiveTime, Timelike};
 use proptest::prelude::*;
 use serde_json::json;
-use slimfaas_model::path::PathPrefix;
-use slimfaas_model::schedule::{Schedule, ScheduleEntry, ScheduleOverrides};
+use slimfaas_model::access::path::PathPrefix;
+use slimfaas_model::access::visibility::{
+    EventSubscription, PathRule, SubscriptionMode, Trust, Visibility,
+};
+use slimfaas_model::scaling::schedule::{Schedule, ScheduleEntry, ScheduleOverrides};
 use slimfaas_model::spec::{
     CallPolicy, ConcurrencyLimits, Dependency, MetricType, PolicyKind, ScaleBehavior, ScalePolicy,
     ScaleSpec, ScaleTrigger, UpstreamProtocol,
-};
-use slimfaas_model::visibility::{
-    EventSubscription, PathRule, SubscriptionMode, Trust, Visibility,
 };
 
 use super::super::draft::{NUMBER_MAX, REPLICAS_MAX};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use slimfaas_kube_objects::pod_spec::resource_requests::{PodRequests, Release, ResizePatch};
-use slimfaas_model::freeze::{FreezeState, REPORT_GRACE};
+use slimfaas_model::scaling::freeze::{FreezeState, REPORT_GRACE};
 use slimfaas_platform::clock::Tick;
 
 use crate::index::tracked_pod::{Replacement, ResizeState};

@@ -13,7 +13,7 @@ use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::plan::{
     AgentSupport, Conflict, FunctionPlan, Ineligible, POD_NAMES_MAX, ServiceSupport,
 };
-use slimfaas_model::switch::SliceMode::{Active, Closing, Standby};
+use slimfaas_model::service::switch::SliceMode::{Active, Closing, Standby};
 use slimfaas_platform::clock;
 
 use super::*;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use slimfaas_ebpf::contract::IdentityEntry;
 use slimfaas_ebpf::identity::namespace_digest;
-use slimfaas_model::caller::Caller;
-use slimfaas_model::group::GroupPhase;
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::service::ServiceTarget;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::clock;

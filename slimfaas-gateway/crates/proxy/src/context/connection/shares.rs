@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use slimfaas_model::client::account_of;
+use slimfaas_model::net::client::account_of;
 use slimfaas_registry::view::Function;
 
 use super::Connection;

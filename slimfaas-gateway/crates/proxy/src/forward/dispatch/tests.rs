@@ -6,9 +6,9 @@ use std::rc::Rc;
 
 use futures::future::BoxFuture;
 use http::{HeaderName, HeaderValue, StatusCode};
-use slimfaas_model::caller::Caller;
-use slimfaas_model::freeze::{FreezeState, MayFreeze};
+use slimfaas_model::access::caller::Caller;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::scaling::freeze::{FreezeState, MayFreeze};
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
 use slimfaas_platform::drain;

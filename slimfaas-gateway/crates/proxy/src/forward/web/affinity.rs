@@ -391,7 +391,7 @@ fn parse_tag(digits: &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_model::address::{Address, BaseUrl};
+    use slimfaas_model::net::address::{Address, BaseUrl};
     use slimfaas_model::spec::UpstreamProtocol;
 
     use super::*;

@@ -5,8 +5,8 @@
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Response, StatusCode, request};
-use slimfaas_model::address::{Address, BaseUrl};
-use slimfaas_model::host::Host;
+use slimfaas_model::net::address::{Address, BaseUrl};
+use slimfaas_model::net::host::Host;
 
 use crate::response::body::Body;
 use crate::route::router::{ASYNC_PREFIX, FUNCTION_PREFIX};

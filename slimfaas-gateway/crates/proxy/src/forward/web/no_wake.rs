@@ -1,8 +1,8 @@
 //! Requests that neither wake a function nor keep it awake, such as those of uptime monitors.
 
 use http::{HeaderValue, Method, Response, StatusCode, header};
-use slimfaas_model::freeze::MayFreeze;
-use slimfaas_model::path::RequestPath;
+use slimfaas_model::access::path::RequestPath;
+use slimfaas_model::scaling::freeze::MayFreeze;
 use slimfaas_model::spec::WebSpec;
 use slimfaas_registry::view::Function;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use http::{HeaderValue, Response, StatusCode, header};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::group::GroupPhase;
+use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_platform::clock;
 use slimfaas_registry::view::{Function, View};
 

@@ -1,6 +1,6 @@
 //! The clock, the start and the stop of groups.
 
-use slimfaas_model::group::{GroupPhase, MemberRole};
+use slimfaas_model::scaling::group::{GroupPhase, MemberRole};
 use slimfaas_model::spec::Pause;
 
 use super::*;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use slimfaas_model::request::{QueuedBody, RequestPayload};
+use slimfaas_model::queue::request::{QueuedBody, RequestPayload};
 use slimfaas_platform::clock;
 
 use crate::bodies::maintenance;

@@ -4,11 +4,11 @@
 
 use bytes::Bytes;
 use openraft::{CommittedLeaderId, EntryPayload};
-use slimfaas_model::call::CallSecret;
-use slimfaas_model::client::ClientId;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::{RequestId, RunId, ScheduleId};
-use slimfaas_model::request::BodyFile;
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::queue::call::CallSecret;
+use slimfaas_model::queue::request::BodyFile;
 
 use crate::raft::conflict::EPOCHS_KEPT;
 use crate::raft::types::{EntryContent, LogEntry, LogId, Membership, Types};

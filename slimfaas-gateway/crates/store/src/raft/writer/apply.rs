@@ -8,7 +8,7 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 use redb::WriteTransaction;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::{BodyFile, RequestPayload};
+use slimfaas_model::queue::request::{BodyFile, RequestPayload};
 
 use super::{PEAK_UNKNOWN, StoreWriter};
 use crate::raft::deliveries::DeliveryPermit;

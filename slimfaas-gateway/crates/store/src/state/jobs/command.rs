@@ -1,10 +1,10 @@
 //! Commands of jobs.
 
 use bytes::Bytes;
-use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::{record, tagged};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
+use slimfaas_model::net::client::ClientId;
 
 use crate::state::error_text;
 

@@ -8,10 +8,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::{Codec, record, tagged};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
+use slimfaas_model::net::client::ClientId;
 
 use crate::state::jobs::command::{JobCommand, JobShare, NewRun, NewSchedule, RunEnd};
 use crate::state::jobs::share::{ItemLimits, JobItem, check_room};

@@ -3,8 +3,8 @@
 //! A job may hold only a part of the limit of all jobs, and a client only a part of what its job
 //! may hold. So the largest holder is rejected first.
 
-use slimfaas_model::client::{ClientId, HELD_PER_FREE, fair_share};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::net::client::{ClientId, HELD_PER_FREE, fair_share};
 
 use crate::state::reply::Limit;
 use crate::state::share::{Amount, admits};

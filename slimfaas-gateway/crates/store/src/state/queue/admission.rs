@@ -3,7 +3,7 @@
 //! Pure. A gateway applies this rule before it proposes a call, and the state machine applies it
 //! again. Only work counts here, since evictable data makes room.
 
-use slimfaas_model::client::{ClientId, HELD_PER_FREE};
+use slimfaas_model::net::client::{ClientId, HELD_PER_FREE};
 
 use crate::state::queue::command::{Limit, QueueQuota};
 use crate::state::queue::function::FunctionQueue;

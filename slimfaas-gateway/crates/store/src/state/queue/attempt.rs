@@ -1,8 +1,8 @@
 //! Attempts to deliver a request: their policy and their outcomes.
 
 use slimfaas_model::codec::{fixed, record, tagged};
-use slimfaas_model::delivery::CompleteResponse;
-use slimfaas_model::duration::millis;
+use slimfaas_model::queue::delivery::CompleteResponse;
+use slimfaas_model::time::duration::millis;
 
 use crate::state::error_text;
 

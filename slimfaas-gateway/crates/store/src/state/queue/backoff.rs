@@ -13,9 +13,9 @@
 //! Both rules apply to a *lane*: the calls of one client. A client whose calls are bad therefore
 //! holds back only its own calls. A few clients get a lane each, and all others share one.
 
-use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::{Codec, record};
-use slimfaas_model::delivery::{self, ResponseClass};
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::queue::delivery::{self, ResponseClass};
 use slimfaas_model::status::BackoffState;
 
 use crate::state::queue::attempt::{AttemptEnd, Policy};

@@ -1,12 +1,12 @@
 //! Durable calls: the options of a queued request, and the rows that outlive it.
 
 use bytes::Bytes;
-use slimfaas_model::call::CallSecret;
-use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::{fixed, record, tagged};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::BodyFile;
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::queue::call::CallSecret;
+use slimfaas_model::queue::request::BodyFile;
 
 use crate::state::queue::attempt::{AttemptEnd, Policy};
 

@@ -1,11 +1,11 @@
 //! Commands that are proposed to the log, their replies and their effects.
 
 use bytes::Bytes;
-use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::{Codec, Reader, Result, Writer, record, tagged};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RequestId, ScheduleId};
-use slimfaas_model::request::BodyFile;
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::queue::request::BodyFile;
 
 use crate::state::documents::command::{DocumentCommand, PART_BYTES};
 use crate::state::jobs::command::{JobCommand, NewRun};
@@ -254,7 +254,7 @@ pub struct Enqueue {
     pub function: FunctionId,
     /// Timeout and retries of the delivery.
     pub policy: Policy,
-    /// An encoded [`slimfaas_model::request::RequestPayload`].
+    /// An encoded [`slimfaas_model::queue::request::RequestPayload`].
     pub request: Bytes,
     /// Position of `request` in the log. It is not encoded, but set when the command is read from
     /// the log.

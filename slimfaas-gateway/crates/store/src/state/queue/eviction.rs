@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use slimfaas_model::client::{ClientId, HELD_PER_FREE};
+use slimfaas_model::net::client::{ClientId, HELD_PER_FREE};
 
 use crate::state::queue::command::QueueQuota;
 use crate::state::queue::function::FunctionQueue;

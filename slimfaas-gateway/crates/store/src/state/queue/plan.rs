@@ -19,11 +19,11 @@ mod peers;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::{Codec, fixed, record, trailing};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::BodyFile;
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::queue::request::BodyFile;
 
 pub(crate) use self::durable::known_key;
 pub(crate) use self::holdings::holdings_of;

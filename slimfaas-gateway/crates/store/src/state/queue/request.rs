@@ -1,9 +1,9 @@
 //! A queued request: its phase, its position in the log, and the history of its attempts.
 
 use bytes::Bytes;
-use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::{fixed, record, tagged, trailing};
-use slimfaas_model::request::BodyFile;
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::queue::request::BodyFile;
 
 pub use crate::state::queue::attempt::{AttemptEnd, AttemptRecord, Policy, RETRIES_MAX};
 use crate::state::queue::call::{CallExtras, Start};

@@ -1,7 +1,7 @@
 //! Decides what follows the end of an attempt.
 
-use slimfaas_model::delivery::{self, ResponseClass};
 use slimfaas_model::id::RequestId;
+use slimfaas_model::queue::delivery::{self, ResponseClass};
 
 use crate::state::queue::request::{AttemptEnd, AttemptKind, Policy, QueuedRequest};
 

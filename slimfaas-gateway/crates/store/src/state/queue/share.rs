@@ -10,8 +10,8 @@
 
 use std::cmp::Reverse;
 
-use slimfaas_model::client::{ClientId, HELD_PER_FREE};
 use slimfaas_model::codec::{record, tagged};
+use slimfaas_model::net::client::{ClientId, HELD_PER_FREE};
 
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
 

@@ -9,8 +9,8 @@
 //!
 //! Neither rule affects a queue with one slot or with one client.
 
-use slimfaas_model::client::{ClientId, fair_share};
 use slimfaas_model::codec::record;
+use slimfaas_model::net::client::{ClientId, fair_share};
 
 /// Time for which a queue counts as shared after calls of two clients.
 const SHARED_MS: u64 = 60_000;

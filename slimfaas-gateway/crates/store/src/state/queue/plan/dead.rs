@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use slimfaas_model::delivery::BODY_START_BYTES;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::RequestId;
+use slimfaas_model::queue::delivery::BODY_START_BYTES;
 
 use super::{Queue, Txn, index};
 use crate::state::queue::call::{CallOutcome, CallResponse, ResponseContent};

@@ -5,8 +5,8 @@
 //! timer continues the dispatch when they allow more. Either way, no client gets more than its share
 //! of the [slots](crate::state::queue::slots).
 
-use slimfaas_model::client::ClientId;
 use slimfaas_model::id::RequestId;
+use slimfaas_model::net::client::ClientId;
 
 use super::{Queue, Txn, index};
 use crate::state::queue::backoff::LaneId;

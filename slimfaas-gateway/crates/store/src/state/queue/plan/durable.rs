@@ -4,11 +4,11 @@
 //! the callback and starts the retention of the key, all in the entry that decides the outcome.
 
 use bytes::Bytes;
-use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::{PayloadHead, QueuedBody};
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::queue::request::{PayloadHead, QueuedBody};
 
 use super::evict::EvictableItem;
 use super::{Queue, REQUEST_OVERHEAD_BYTES, Txn, index, pending_work, stored_bytes};

@@ -1,8 +1,8 @@
 //! Carries out [`eviction`], and keeps its index of results and idempotency keys.
 
-use slimfaas_model::client::ClientId;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
+use slimfaas_model::net::client::ClientId;
 
 use super::{Queue, Txn, index};
 use crate::state::queue::call::{EvictableEntry, Expiry};

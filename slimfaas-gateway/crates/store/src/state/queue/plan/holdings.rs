@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::Codec;
+use slimfaas_model::net::client::ClientId;
 
 use crate::state::queue::share::ClientHolding;
 use crate::state::tables::{Result, StateTable, TableReader, Tables, decode};

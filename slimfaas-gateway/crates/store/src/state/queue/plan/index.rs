@@ -1,8 +1,8 @@
 //! The index rows and counters of a request's phase.
 
-use slimfaas_model::client::ClientId;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::id::RequestId;
+use slimfaas_model::net::client::ClientId;
 
 use super::{Queue, Txn};
 use crate::state::queue::call::{CallOutcome, CallResponse};

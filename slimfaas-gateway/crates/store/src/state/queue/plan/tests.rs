@@ -6,7 +6,7 @@ mod model;
 mod shares;
 
 use proptest::prelude::*;
-use slimfaas_model::request::BodyFile;
+use slimfaas_model::queue::request::BodyFile;
 
 use super::*;
 use crate::state::queue::backoff::QueueBackoff;

@@ -1,8 +1,8 @@
 //! Tests of idempotency keys, start times, ordering keys, results and callbacks.
 
-use slimfaas_model::call::CallSecret;
 use slimfaas_model::function::StoredPart;
-use slimfaas_model::request::{QueuedBody, RequestPayload};
+use slimfaas_model::queue::call::CallSecret;
+use slimfaas_model::queue::request::{QueuedBody, RequestPayload};
 
 use super::*;
 use crate::state::queue::call::{

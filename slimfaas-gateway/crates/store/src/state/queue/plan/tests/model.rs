@@ -8,7 +8,7 @@ use super::{
     AttemptEnd, Command, FunctionId, LogPosition, PeerRun, PhaseCounts, Policy, Reply, RequestId,
     StateEffect, function, id,
 };
-use slimfaas_model::client::ClientId;
+use slimfaas_model::net::client::ClientId;
 
 use crate::state::queue::command::{Assignment, Enqueue, Limit, QueueQuota};
 use crate::state::queue::plan::{DUE_MAX, attempt::LEASE_GRACE_MS};

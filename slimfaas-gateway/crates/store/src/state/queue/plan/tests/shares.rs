@@ -2,8 +2,8 @@
 
 use std::net::Ipv4Addr;
 
-use slimfaas_model::call::CallSecret;
 use slimfaas_model::function::StoredPart;
+use slimfaas_model::queue::call::CallSecret;
 
 use super::*;
 use crate::state::queue::call::{

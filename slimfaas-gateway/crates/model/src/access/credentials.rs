@@ -1,6 +1,6 @@
 //! Recognizes credentials by the names of headers and query parameters. Pure.
 
-use crate::percent;
+use crate::net::percent;
 
 const HIDDEN: &str = "(hidden)";
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use slimfaas_model::agent::PodConnections;
 use slimfaas_model::service::DirectConnections;
-use slimfaas_model::switch::ClosingOutcome;
+use slimfaas_model::service::switch::ClosingOutcome;
 use slimfaas_platform::clock::Tick;
 
 use crate::agents::NODE_TTL;

@@ -9,9 +9,9 @@ use http::Uri;
 use http::uri::Authority;
 use serde::Serialize;
 
-use crate::address::{Address, BaseUrl};
-use crate::network::{IpNetwork, is_in_any, is_metadata_address, networks};
-use crate::path::{PathPrefix, RequestPath};
+use crate::access::path::{PathPrefix, RequestPath};
+use crate::net::address::{Address, BaseUrl};
+use crate::net::network::{IpNetwork, is_in_any, is_metadata_address, networks};
 
 /// Maximum length of a callback's URL in bytes.
 pub const URL_BYTES_MAX: usize = 2048;

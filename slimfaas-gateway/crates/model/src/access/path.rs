@@ -7,7 +7,7 @@
 
 use std::borrow::Cow;
 
-use super::percent;
+use crate::net::percent;
 
 /// The path of a visibility rule. `/admin` covers `/admin` and `/admin/x`. In a private rule it
 /// also covers `/admin.json` and `/administrator`, as in SlimFaas (.NET), unless it is written with

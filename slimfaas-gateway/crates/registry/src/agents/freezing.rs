@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use slimfaas_model::freeze::{FreezeState, FrozenPods, MayFreeze, REPORT_GRACE};
+use slimfaas_model::scaling::freeze::{FreezeState, FrozenPods, MayFreeze, REPORT_GRACE};
 use slimfaas_platform::clock::{self, Tick};
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;

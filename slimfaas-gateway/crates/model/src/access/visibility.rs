@@ -1,6 +1,6 @@
 //! Access control settings, which the proxy enforces.
 
-use crate::path::PathPrefix;
+use crate::access::path::PathPrefix;
 
 /// The entry of a function's excluded callers that excludes every workload.
 pub const ALL_WORKLOADS: &str = "*";

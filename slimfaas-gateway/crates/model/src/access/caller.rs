@@ -1,7 +1,7 @@
 //! The caller of a request, authenticated by its connection and never by headers.
 
+use crate::access::visibility::Trust;
 use crate::function::FunctionId;
-use crate::visibility::Trust;
 
 /// The authenticated sender of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::http1::{eventually, header};
+use crate::http1::header;
 use crate::ports::loopback;
+use crate::wait::eventually;
 
 /// Deadline for expected requests to arrive on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);

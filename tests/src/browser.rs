@@ -12,8 +12,8 @@ use anyhow::{Context, Result, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
 
-use crate::http1::{eventually, wait_until};
 use crate::process::Scratch;
+use crate::wait::{eventually, wait_until};
 
 /// Names of the browser's binary, in order of preference.
 const BINARIES: &[&str] = &["chromium", "chromium-browser", "google-chrome"];

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::http1 as client;
 pub use crate::ports::{loopback, reserve_ports};
 use crate::process::{Scratch, Server, Signal};
+use crate::wait::wait_until;
 use crate::{metrics, tools};
 
 /// Number of ports that a local gateway needs for up to three nodes and its functions' processes.
@@ -257,14 +258,14 @@ impl Gateway {
 
     /// Waits until `/ready` succeeds. A gateway listens before its store has a leader.
     pub fn wait_until_ready(&self) -> Result<()> {
-        client::wait_until("ready", TIMEOUT, || Ok(self.get("/ready")?.status == 200))
+        wait_until("ready", TIMEOUT, || Ok(self.get("/ready")?.status == 200))
             .with_context(|| self.log())
     }
 
     /// Waits until `/ready` has this status and names a problem of the store, and the metrics show
     /// it too.
     pub fn wait_for_store_problem(&self, kind: &str, status: u16) -> Result<()> {
-        client::wait_until(&format!("{status} with {kind}"), TIMEOUT, || {
+        wait_until(&format!("{status} with {kind}"), TIMEOUT, || {
             let ready = self.get("/ready")?;
             Ok(ready.status == status && ready.text().contains(kind))
         })
@@ -275,7 +276,7 @@ impl Gateway {
 
     /// Waits until the shutdown has begun: `/ready` fails, or the port is closed.
     pub fn wait_until_draining(&self) -> Result<()> {
-        client::wait_until("draining", TIMEOUT, || {
+        wait_until("draining", TIMEOUT, || {
             let is_ready = self.get("/ready").is_ok_and(|answer| answer.status == 200);
             Ok(!is_ready)
         })
@@ -286,7 +287,7 @@ impl Gateway {
     pub fn wait_for_metric(&self, name: &str, labels: &[&str], expected: u64) -> Result<()> {
         let mut last = 0;
         let awaited = format!("{name}{labels:?} = {expected}");
-        let reached = client::wait_until(&awaited, TIMEOUT, || {
+        let reached = wait_until(&awaited, TIMEOUT, || {
             last = self.metric(name, labels)?;
             Ok(last == expected)
         });
@@ -295,8 +296,7 @@ impl Gateway {
 
     /// Waits until the log contains `text`.
     pub fn wait_for_log(&self, text: &str) -> Result<()> {
-        client::wait_until(text, TIMEOUT, || Ok(self.log().contains(text)))
-            .with_context(|| self.log())
+        wait_until(text, TIMEOUT, || Ok(self.log().contains(text))).with_context(|| self.log())
     }
 
     /// Starts a long call of an example function, which stays awake until the returned connection

@@ -4,17 +4,13 @@
 use std::fmt::Display;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use socket2::{Domain, Socket, Type};
 
 /// Timeout for one read or write.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Initial poll interval of [`eventually`].
-const POLL_MIN: Duration = Duration::from_millis(10);
-/// Poll interval that long waits back off to, which leaves the CPU to other tests.
-const POLL_MAX: Duration = Duration::from_millis(100);
 
 /// One connection to the gateway.
 pub struct Connection {
@@ -253,32 +249,4 @@ pub fn request(address: SocketAddr, bytes: &str) -> Result<Answer> {
     let mut connection = Connection::open(address)?;
     connection.send(bytes)?;
     connection.answer()
-}
-
-/// Like [`eventually`], for a condition without a value.
-pub fn wait_until(
-    what: &str,
-    limit: Duration,
-    mut condition: impl FnMut() -> Result<bool>,
-) -> Result<()> {
-    eventually(what, limit, || Ok(condition()?.then_some(())))
-}
-
-/// Calls `poll` until it returns a value or an error, or `limit` has elapsed. `what` names the
-/// awaited state.
-pub fn eventually<T>(
-    what: &str,
-    limit: Duration,
-    mut poll: impl FnMut() -> Result<Option<T>>,
-) -> Result<T> {
-    let start = Instant::now();
-    loop {
-        if let Some(found) = poll()? {
-            return Ok(found);
-        }
-        if start.elapsed() > limit {
-            bail!("timed out after {} s waiting for: {what}", limit.as_secs());
-        }
-        std::thread::sleep((start.elapsed() / 10).clamp(POLL_MIN, POLL_MAX));
-    }
 }

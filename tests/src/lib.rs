@@ -31,4 +31,5 @@ pub mod report;
 pub mod require;
 pub mod tools;
 pub mod transcript;
+pub mod wait;
 pub mod websocket;

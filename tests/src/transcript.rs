@@ -21,13 +21,13 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::process::Scratch;
 use crate::report;
+use crate::wait::eventually;
 
 /// The beginnings of the commands that may be repeated.
 pub const STATE_QUERIES: [&str; 3] = ["kubectl get ", "kubectl logs ", "slimfaas why "];
 
 /// Maximum time for one command, and for its repetitions. It exceeds the pages' `--timeout=5m`.
 const TIMEOUT: Duration = Duration::from_secs(330);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 const WILDCARD: char = '…';
@@ -197,20 +197,15 @@ impl Terminal {
             "{{ {line}\n}} </dev/null >'{stem}.output' 2>&1; echo $? >'{stem}.code'"
         )?;
 
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
+        let code = eventually("the command's exit code", TIMEOUT, || {
             if let Some(code) = self.read_result("code").strip_suffix('\n') {
-                return Ok(code.parse()?);
+                return Ok(Some(code.parse()?));
             }
 
             ensure!(self.shell.try_wait()?.is_none(), "the shell has exited");
-            ensure!(
-                Instant::now() < deadline,
-                "timed out after printing:\n{}",
-                self.read_result("output")
-            );
-            std::thread::sleep(POLL_INTERVAL);
-        }
+            Ok(None)
+        });
+        code.with_context(|| format!("the command printed:\n{}", self.read_result("output")))
     }
 
     /// Returns what the shell has written so far to a result file of the latest command.

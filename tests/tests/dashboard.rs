@@ -7,8 +7,8 @@ mod dashboard {
     use anyhow::{Context, Result};
     use slimfaas_tests::browser::{self, Browser};
     use slimfaas_tests::gateway::Gateway;
-    use slimfaas_tests::http1::eventually;
     use slimfaas_tests::require::skip_or_fail;
+    use slimfaas_tests::wait::eventually;
 
     mod pages;
     mod pictures;

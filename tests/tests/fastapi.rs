@@ -7,8 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::json;
 use slimfaas_tests::gateway::Gateway;
-use slimfaas_tests::http1::{self as client, eventually};
+use slimfaas_tests::http1::{self as client};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 use slimfaas_tests::{require, tools};
 
 const LIMIT: Duration = Duration::from_secs(60);

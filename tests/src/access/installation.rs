@@ -14,8 +14,9 @@ use super::{Caller, Port, Role, Rules, Setting, Way};
 use crate::api_server::{self, ApiServer};
 use crate::backend::{Backend, Latch, Reply, Request, keep, ok};
 use crate::gateway::{Fixed, Gateway, loopback, reserve_ports};
-use crate::http1::{Answer, Connection, wait_until};
+use crate::http1::{Answer, Connection};
 use crate::process::Scratch;
+use crate::wait::wait_until;
 
 const ADMIN_TOKEN: &str = "loopback-loopback-loopback-loopback";
 const VIEWER_TOKEN: &str = "viewer-viewer-viewer-viewer-viewer";

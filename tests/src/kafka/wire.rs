@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use bytes::{Buf as _, BufMut as _, Bytes};
 
-use crate::http1::eventually;
+use crate::wait::eventually;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const TIMEOUT_MS: i32 = 60_000;

@@ -7,9 +7,9 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use slimfaas_tests::browser::{self, Browser, Screen};
 use slimfaas_tests::gateway::Gateway;
-use slimfaas_tests::http1::eventually;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::require::skip_or_fail;
+use slimfaas_tests::wait::eventually;
 
 use super::site::{Application, Site, source};
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::gateway::Gateway;
-use slimfaas_tests::http1::eventually;
 use slimfaas_tests::process::{self, Scratch, Server, free_address};
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::tools;
+use slimfaas_tests::wait::eventually;
 
 /// Maximum duration of a program's start or run on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(300);

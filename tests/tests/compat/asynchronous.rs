@@ -1,7 +1,7 @@
 //! Asynchronous calls and their callbacks.
 
 use anyhow::{Context, Result};
-use slimfaas_tests::http1::eventually;
+use slimfaas_tests::wait::eventually;
 
 use super::fixture::{ANY7, ANY7_ALLOWED, Fixture, LIMIT, NOT_FOUND, not_allowed};
 

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use slimfaas_tests::http1::eventually;
+use slimfaas_tests::wait::eventually;
 
 use super::fixture::{Fixture, LIMIT, NOT_FOUND, TOKEN};
 

@@ -6,8 +6,9 @@ use anyhow::{Context, Result};
 use serde_json::json;
 use slimfaas_tests::backend::{Backend, Reply, keep, ok};
 use slimfaas_tests::gateway::{Fixed, Gateway};
-use slimfaas_tests::http1::{self, Answer, eventually};
+use slimfaas_tests::http1::{self, Answer};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 pub(super) const LIMIT: Duration = Duration::from_secs(60);
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::Value;
 use slimfaas_tests::gateway::Gateway;
-use slimfaas_tests::http1::{Answer, Connection, eventually};
+use slimfaas_tests::http1::{Answer, Connection};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 use super::fixture::{NOT_FOUND, not_allowed};
 

@@ -3,7 +3,8 @@
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use slimfaas_tests::gateway::Gateway;
-use slimfaas_tests::http1::{self, Connection, eventually};
+use slimfaas_tests::http1::{self, Connection};
+use slimfaas_tests::wait::eventually;
 
 use super::fixture::LIMIT;
 

@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 use serde_json::{Value, json};
-use slimfaas_tests::http1::eventually;
+use slimfaas_tests::wait::eventually;
 
 use super::fixture::{Fixture, LIMIT, NOT_FOUND, not_allowed};
 

@@ -12,8 +12,9 @@ use slimfaas_tests::http1;
 use slimfaas_tests::nodes::PeerGroup;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::require::skip_or_fail;
+use slimfaas_tests::wait::eventually;
 
-use super::cluster::{Cluster, NODES, poll};
+use super::cluster::{Cluster, NODES};
 use super::scenario::{SUITE, Scenario};
 
 /// Paths of Debian's `libfaketime` on the supported architectures.
@@ -132,11 +133,11 @@ fn local_schedules_do_not_pause_after_a_break() -> Result<()> {
             .contains("* * * * *")
             .then_some(()))
     };
-    poll("the schedule exists", MINUTE, schedules)?;
+    eventually("the schedule exists", MINUTE, schedules)?;
     let before = runs(&gateway)?;
     write_offset(&file, "+10m")?;
     gateway.restart()?;
-    poll("the schedule fires", 4 * MINUTE, || {
+    eventually("the schedule fires", 4 * MINUTE, || {
         Ok(runs(&gateway).is_ok_and(|runs| runs > before).then_some(()))
     })?;
     ensure!(
@@ -156,7 +157,7 @@ fn a_clock_that_was_a_month_ahead_for_a_minute_changes_nothing() -> Result<()> {
     // A 404 is not retried.
     ensure!(http1::post(gateway.address, "/async-function/fun/status/404", b"")?.status == 202);
     let dead = || gateway.metric("slimfaas_function_dead_letters", &[]);
-    poll("a dead letter", MINUTE, || Ok((dead()? == 1).then_some(())))?;
+    eventually("a dead letter", MINUTE, || Ok((dead()? == 1).then_some(())))?;
     write_offset(&file, "+30d")?;
     std::thread::sleep(MINUTE);
     ensure!(
@@ -167,7 +168,7 @@ fn a_clock_that_was_a_month_ahead_for_a_minute_changes_nothing() -> Result<()> {
     std::thread::sleep(Duration::from_secs(2));
     let before = runs()?;
     // A schedule that had followed the jump would not fire for a month.
-    poll("the schedule fires again", 2 * MINUTE, || {
+    eventually("the schedule fires again", 2 * MINUTE, || {
         Ok((runs()? > before).then_some(()))
     })?;
     ensure!(
@@ -248,7 +249,7 @@ fn send(gateway: &Gateway, target: &str, header: &str) -> Result<http1::Answer> 
 
 /// Stores a call with this header, and returns its `Location`.
 fn store_call(gateway: &Gateway, path: &str, header: &str) -> Result<String> {
-    poll("the call is stored", MINUTE, || {
+    eventually("the call is stored", MINUTE, || {
         let answer = send(gateway, &format!("/async-function/f{path}"), header)?;
         Ok(answer.header("location").map(str::to_owned))
     })
@@ -314,7 +315,7 @@ fn nothing_is_due_early_when_all_clocks_jump_ahead() -> Result<()> {
     store_call(gateway, "/not-before", &not_before(3600))?;
 
     write_offset(&site.path("offset"), "+40d")?;
-    poll("the log follows the clocks", MINUTE, || {
+    eventually("the log follows the clocks", MINUTE, || {
         let log: String = gateways.iter().map(Gateway::log).collect();
         let follows = log.contains("were set forward") || log.contains("advancing the log time");
         Ok(follows.then_some(()))

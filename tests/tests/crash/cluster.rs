@@ -9,9 +9,10 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use slimfaas_tests::gateway::{loopback, reserve_ports};
 use slimfaas_tests::process::{Server, Signal};
+use slimfaas_tests::wait::eventually;
 use slimfaas_tests::{metrics, tools};
 
-use super::client::{Connection, eventually};
+use super::client::Connection;
 
 pub(super) const NODES: usize = 3;
 /// Concurrent calls of the function, from all nodes together.
@@ -22,8 +23,6 @@ const LOG: &str = "SLIMFAAS_CRASH_LOG";
 const READY: Duration = Duration::from_secs(60);
 /// Timeout for a node to return its metrics.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(30);
-/// Additional delay between two polls, each of which may scrape all nodes.
-const POLL_DELAY: Duration = Duration::from_millis(50);
 
 pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
@@ -86,21 +85,6 @@ pub(super) fn on_loopback() -> Result<Vec<NodeAddresses>> {
         })
     };
     (0..NODES).map(addresses).collect()
-}
-
-/// Waits like [`eventually`], at a lower rate, for a condition that is expensive to check.
-pub(super) fn poll<T>(
-    what: &str,
-    limit: Duration,
-    mut check: impl FnMut() -> Result<Option<T>>,
-) -> Result<T> {
-    eventually(what, limit, || {
-        let found = check()?;
-        if found.is_none() {
-            std::thread::sleep(POLL_DELAY);
-        }
-        Ok(found)
-    })
 }
 
 impl Cluster {
@@ -236,7 +220,7 @@ impl Cluster {
 
     /// Waits for a leader and returns its index.
     pub(super) fn leader(&self) -> Result<usize> {
-        poll("a leader", READY, || {
+        eventually("a leader", READY, || {
             let metrics = self
                 .nodes
                 .iter()
@@ -252,7 +236,7 @@ impl Cluster {
 
     /// Waits until all nodes are voters without a problem, and exactly one leads.
     pub(super) fn wait_until_healthy(&self) -> Result<()> {
-        poll("all nodes in the cluster", READY, || {
+        eventually("all nodes in the cluster", READY, || {
             let metrics = self.metrics()?;
             let all_vote = metrics
                 .iter()

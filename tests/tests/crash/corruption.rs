@@ -6,8 +6,9 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use slimfaas_tests::report::line;
+use slimfaas_tests::wait::eventually;
 
-use super::cluster::{NODES, poll};
+use super::cluster::NODES;
 use super::history::{Call, Kind};
 use super::scenario::{PROGRESS_TIMEOUT, Scenario};
 
@@ -72,7 +73,7 @@ fn replicated_body(scenario: &Scenario, node: usize) -> Result<String> {
             .map(|node| node.applied)
             .max()
             .unwrap_or(0);
-        poll("the node has caught up", PROGRESS_TIMEOUT, || {
+        eventually("the node has caught up", PROGRESS_TIMEOUT, || {
             Ok((scenario.cluster.nodes[node].metrics()?.applied >= index).then_some(()))
         })?;
     }

@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use slimfaas_tests::report::line;
 use slimfaas_tests::require::skip_or_fail;
+use slimfaas_tests::wait::eventually;
 
 use super::client;
-use super::cluster::{NODES, poll};
+use super::cluster::NODES;
 use super::disk_faults::{DiskFault, SmallDisk};
 use super::history::{Call, Event};
 use super::load::CLIENTS;
@@ -28,7 +29,7 @@ fn elects_a_leader_with_syncs_of_500_ms() -> Result<()> {
     let leader = scenario.cluster.leader()?;
     scenario.kill(leader)?;
     let (began, in_flight) = (Instant::now(), scenario.history.accepted() + CLIENTS);
-    poll("a new leader that stores", TIMEOUT, || {
+    eventually("a new leader that stores", TIMEOUT, || {
         Ok((scenario.history.accepted() > in_flight).then_some(()))
     })?;
     line(format_args!(
@@ -123,7 +124,7 @@ fn inject(scenario: &Scenario, node: usize, fault: DiskFault) -> Result<()> {
 /// deliver without it.
 fn check_impaired(scenario: &Scenario, node: usize, problems: &[&str]) -> Result<()> {
     let until = |what: &str, reached: &dyn Fn() -> Result<bool>| {
-        let checked = poll(what, TIMEOUT, || {
+        let checked = eventually(what, TIMEOUT, || {
             for path in ["/health", "/metrics", &format!("/function/f/{SYNCHRONOUS}")] {
                 let status = get(scenario, node, path)?;
                 ensure!(
@@ -173,7 +174,7 @@ fn check_impaired(scenario: &Scenario, node: usize, problems: &[&str]) -> Result
 fn check_recovered(scenario: &Scenario, node: usize) -> Result<()> {
     scenario.record_note(node, "disk healed");
     scenario.cluster.wait_until_healthy()?;
-    poll("the node is ready", TIMEOUT, || {
+    eventually("the node is ready", TIMEOUT, || {
         Ok((get(scenario, node, "/ready")? == 200).then_some(()))
     })?;
     ensure!(
@@ -192,7 +193,7 @@ fn wait_for_status(scenario: &Scenario, node: usize, status: u16) -> Result<()> 
     let is_match = |event: &Event| {
         event.at > since && event.status == Some(status) && event.note.as_ref() == Some(name)
     };
-    poll(&format!("a {status} from {name}"), TIMEOUT, || {
+    eventually(&format!("a {status} from {name}"), TIMEOUT, || {
         Ok(scenario.history.events().iter().any(is_match).then_some(()))
     })
 }

@@ -17,9 +17,10 @@ use slimfaas_tests::process::Scratch;
 use slimfaas_tests::random::Random;
 use slimfaas_tests::report::line;
 use slimfaas_tests::require::skip_or_fail;
+use slimfaas_tests::wait::eventually;
 
 use super::client::{Answer, Connection};
-use super::cluster::{Cluster, NODES, poll};
+use super::cluster::{Cluster, NODES};
 use super::namespaces::{Namespaces, unavailable_reason};
 use super::partitions::PARTITIONS;
 use super::scenario::{PROGRESS_TIMEOUT, SEED, SUITE};
@@ -197,7 +198,7 @@ impl KeyedClient<'_> {
             self.read(&stored[stored.len().saturating_sub(10)], 0)?;
         }
         for call in &stored {
-            poll("a result", PROGRESS_TIMEOUT, || {
+            eventually("a result", PROGRESS_TIMEOUT, || {
                 Ok(self.read(call, 2)?.then_some(()))
             })?;
         }
@@ -330,7 +331,7 @@ fn scenario() -> Result<()> {
             .flatten()
             .collect())
     })?;
-    poll(
+    eventually(
         "a callback for each call that asked for one",
         PROGRESS_TIMEOUT,
         || {

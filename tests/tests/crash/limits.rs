@@ -12,9 +12,10 @@ use anyhow::{Context, Result, ensure};
 use slimfaas_tests::random::Random;
 use slimfaas_tests::report::line;
 use slimfaas_tests::require::skip_or_fail;
+use slimfaas_tests::wait::eventually;
 
 use super::client::{Connection, header};
-use super::cluster::{Cluster, NODES, on_loopback, poll};
+use super::cluster::{Cluster, NODES, on_loopback};
 use super::namespaces::{Namespaces, unavailable_reason};
 use super::scenario::{PROGRESS_TIMEOUT, SEED, SUITE, seconds};
 
@@ -150,7 +151,7 @@ fn function_never_has_more_calls_than_its_limit() -> Result<()> {
                 std::thread::sleep(random.millis(200, 1500));
                 let served = || counter.served.load(Ordering::Relaxed);
                 let enough = served() + 10 * LIMIT;
-                poll("calls between two kills", PROGRESS_TIMEOUT, || {
+                eventually("calls between two kills", PROGRESS_TIMEOUT, || {
                     Ok((served() >= enough).then_some(()))
                 })?;
                 let node = random.below(NODES);
@@ -165,7 +166,7 @@ fn function_never_has_more_calls_than_its_limit() -> Result<()> {
                 most <= LIMIT,
                 "the function had {most} calls at once; its limit is {LIMIT}"
             );
-            poll("all permits in use", PROGRESS_TIMEOUT, || {
+            eventually("all permits in use", PROGRESS_TIMEOUT, || {
                 Ok((counter.most.load(Ordering::SeqCst) >= LIMIT).then_some(()))
             })
         };

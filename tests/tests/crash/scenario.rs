@@ -9,9 +9,10 @@ use anyhow::{Context, Result, ensure};
 use slimfaas_tests::random::Random;
 use slimfaas_tests::report::line;
 use slimfaas_tests::require::skip_or_fail;
+use slimfaas_tests::wait::eventually;
 
 use super::checker;
-use super::cluster::{Cluster, NodeAddresses, SLOTS, on_loopback, poll};
+use super::cluster::{Cluster, NodeAddresses, SLOTS, on_loopback};
 use super::disk_faults::DiskFault;
 use super::history::{self, Call, Event, History, Kind};
 use super::load::Load;
@@ -109,7 +110,7 @@ impl Scenario {
             format!("{count} more accepted requests"),
             self.history.accepted() + count,
         );
-        poll(&what, PROGRESS_TIMEOUT, || {
+        eventually(&what, PROGRESS_TIMEOUT, || {
             Ok((self.history.accepted() >= total).then_some(()))
         })
     }
@@ -208,7 +209,7 @@ impl Scenario {
     fn drain(&self) -> Result<usize> {
         let begin = Instant::now();
         let mut last = Vec::new();
-        let all = poll(
+        let all = eventually(
             "empty queues and equal counters on all nodes",
             PROGRESS_TIMEOUT,
             || {

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use slimfaas_tests::process::Signal;
+use slimfaas_tests::wait::eventually;
 
-use super::cluster::{NODES, poll};
+use super::cluster::NODES;
 use super::scenario::{PROGRESS_TIMEOUT, Scenario};
 
 /// Environment variable with the binary of a former commit. Without it, this build is held at
@@ -53,7 +54,7 @@ fn rolling_upgrade_reaches_the_latest_version_and_loses_nothing() -> Result<()> 
         scenario.restart(number)?;
         scenario.cluster.wait_until_healthy()?;
     }
-    poll("the latest cluster version", PROGRESS_TIMEOUT, || {
+    eventually("the latest cluster version", PROGRESS_TIMEOUT, || {
         Ok(scenario
             .cluster
             .metrics()?

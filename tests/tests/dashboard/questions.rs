@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 use slimfaas_tests::backend::{Backend, ok};
 use slimfaas_tests::http1::{self, Connection};
 use slimfaas_tests::process::free_address;
+use slimfaas_tests::wait::eventually;
 
 use super::{MANIFEST, open};
 
@@ -119,7 +120,7 @@ fn finds_and_replays_a_dead_letter() -> Result<()> {
     browser.click("aside button", "Replay")?;
     browser.see("aside .verdict", "Done")?;
     ensure!(repaired.requests().len() == 1);
-    http1::eventually("no dead letter badge", Duration::from_secs(60), || {
+    eventually("no dead letter badge", Duration::from_secs(60), || {
         Ok(browser
             .evaluate("document.querySelector('nav .count')")?
             .is_null()

@@ -5,8 +5,8 @@ use serde_json::json;
 use slimfaas_tests::backend::{Backend, keep, ok};
 use slimfaas_tests::browser::Browser;
 use slimfaas_tests::gateway::Fixed;
-use slimfaas_tests::http1::eventually;
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 use super::chromium;
 

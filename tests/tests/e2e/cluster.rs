@@ -7,12 +7,13 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use slimfaas_tests::http1;
 use slimfaas_tests::require::skip_or_fail;
+use slimfaas_tests::wait::Wait;
 
 /// Maximum wait for a change in the cluster, generous enough for a busy machine.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(300);
@@ -266,26 +267,14 @@ pub(super) fn audit_log() -> Option<OsString> {
     variable(AUDIT_LOG)
 }
 
-/// Calls `poll` until it returns a value, retrying after errors too. Expensive polls are repeated
-/// less often.
+/// Waits for a state of the cluster, where a poll fails until its object exists.
 pub(super) fn wait<T>(
     what: &str,
     timeout: Duration,
-    mut poll: impl FnMut() -> Result<Option<T>>,
+    poll: impl FnMut() -> Result<Option<T>>,
 ) -> Result<T> {
-    let deadline = Instant::now() + timeout;
-    loop {
-        let began = Instant::now();
-        let last = match poll() {
-            Ok(Some(found)) => return Ok(found),
-            Ok(None) => String::new(),
-            Err(error) => format!(": {error:#}"),
-        };
-        ensure!(
-            Instant::now() < deadline,
-            "timed out after {} s waiting for: {what}{last}",
-            timeout.as_secs()
-        );
-        std::thread::sleep((began.elapsed() * 10).clamp(POLL_MIN, POLL_MAX));
-    }
+    Wait::new(what, timeout)
+        .pausing(POLL_MIN..=POLL_MAX)
+        .retrying_errors()
+        .for_value(poll)
 }

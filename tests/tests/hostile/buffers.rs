@@ -12,8 +12,9 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::{Value, json};
 use slimfaas_tests::backend::{Backend, keep, ok};
 use slimfaas_tests::gateway::{Fixed, Gateway};
-use slimfaas_tests::http1::{Answer, Connection, eventually};
+use slimfaas_tests::http1::{Answer, Connection};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 const LIMIT: Duration = Duration::from_secs(30);
 const MIB: usize = 1 << 20;

@@ -13,7 +13,8 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::json;
 use slimfaas_tests::backend::Backend;
 use slimfaas_tests::gateway::{Fixed, Gateway};
-use slimfaas_tests::http1::{Answer, Connection, eventually, header, status_of};
+use slimfaas_tests::http1::{Answer, Connection, header, status_of};
+use slimfaas_tests::wait::eventually;
 
 /// The attacker's address; other clients have 127.0.0.1.
 pub(super) const ATTACKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);

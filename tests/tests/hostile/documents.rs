@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::backend::{Backend, keep, ok};
 use slimfaas_tests::gateway::{Fixed, Gateway};
-use slimfaas_tests::http1::eventually;
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 /// Long enough for several retries of a fetch that timed out on a busy machine.
 const LIMIT: Duration = Duration::from_secs(150);

@@ -12,11 +12,12 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use slimfaas_tests::backend::{Backend, keep, ok};
 use slimfaas_tests::gateway::{Fixed, Gateway};
-use slimfaas_tests::http1::{self, Answer, Connection, eventually};
+use slimfaas_tests::http1::{self, Answer, Connection};
 use slimfaas_tests::nodes::PeerGroup;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::random::Random;
 use slimfaas_tests::report;
+use slimfaas_tests::wait::eventually;
 
 /// Deadline of every wait; longer than the sweep of orphaned body files takes.
 const LIMIT: Duration = Duration::from_secs(200);

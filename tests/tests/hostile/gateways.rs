@@ -10,8 +10,9 @@ use serde_json::json;
 use slimfaas_tests::api_server::{self, ApiServer};
 use slimfaas_tests::backend::{Backend, ok};
 use slimfaas_tests::gateway::reserve_ports;
-use slimfaas_tests::http1::{self, Answer, eventually};
+use slimfaas_tests::http1::{self, Answer};
 use slimfaas_tests::process::{Scratch, Server};
+use slimfaas_tests::wait::eventually;
 use slimfaas_tests::{metrics, tools};
 
 const NAMESPACE: &str = "demo";

@@ -5,8 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use slimfaas_tests::gateway::Gateway;
-use slimfaas_tests::http1::{Answer, Connection, eventually};
+use slimfaas_tests::http1::{Answer, Connection};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 /// Timeout for a run to start and finish on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);

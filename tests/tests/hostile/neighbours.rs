@@ -18,10 +18,11 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use slimfaas_tests::backend::Backend;
 use slimfaas_tests::gateway::{Fixed, Gateway};
-use slimfaas_tests::http1::{Answer, Connection, header, wait_until};
+use slimfaas_tests::http1::{Answer, Connection, header};
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::random::Random;
 use slimfaas_tests::report;
+use slimfaas_tests::wait::wait_until;
 
 use super::proxied::{
     ATTACKER, HONEST, PROXY, ProxiedClient, TIMEOUT, close_answered, created_id, location,

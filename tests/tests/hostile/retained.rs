@@ -7,10 +7,10 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::backend::{Backend, Reply, Request, keep};
 use slimfaas_tests::gateway::{Fixed, Gateway};
-use slimfaas_tests::http1::eventually;
 use slimfaas_tests::nodes::PeerGroup;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::tools;
+use slimfaas_tests::wait::eventually;
 
 use super::proxied::{ATTACKER, HONEST, PROXY, ProxiedClient, TIMEOUT, location};
 

@@ -6,8 +6,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use serde_json::json;
 use slimfaas_tests::gateway::Fixed;
-use slimfaas_tests::http1::{self as client, eventually};
+use slimfaas_tests::http1::{self as client};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 /// Number of functions. Each has one request in flight and one waiting, which a scrape reads from
 /// the disk.

@@ -5,8 +5,9 @@ use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 use slimfaas_tests::backend::{Backend, Latch, ok};
 use slimfaas_tests::gateway::{Fixed, Gateway};
-use slimfaas_tests::http1::{Answer, Connection, status_of, wait_until};
+use slimfaas_tests::http1::{Answer, Connection, status_of};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::wait_until;
 
 use super::proxied::{
     ATTACKER, HONEST, PROXY, ProxiedClient, TIMEOUT, close_answered, created_id, location,

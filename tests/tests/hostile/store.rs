@@ -10,9 +10,10 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use slimfaas_tests::backend::{Backend, ok};
 use slimfaas_tests::gateway::{Fixed, Gateway, reserve_ports};
-use slimfaas_tests::http1::{self, eventually};
+use slimfaas_tests::http1;
 use slimfaas_tests::process::{Scratch, run};
 use slimfaas_tests::tools;
+use slimfaas_tests::wait::eventually;
 
 const LIMIT: Duration = Duration::from_secs(30);
 

@@ -6,9 +6,10 @@ use std::thread;
 
 use anyhow::{Context, Result};
 use slimfaas_tests::access::{CALLERS, Caller, Installation, RULES, Rules, differences, may_call};
+use slimfaas_tests::wait::eventually;
 
 use super::broker::{Broker, Connector, RawRecord};
-use super::client::{Connection, eventually};
+use super::client::Connection;
 use super::gateway::loopback;
 use super::setup::{LIMIT, outcomes};
 

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::report;
+use slimfaas_tests::wait::eventually;
 
 use super::broker::{Broker, Connector};
-use super::client::eventually;
 use super::recorded::{Recorded, RecordingFunction};
 use super::setup::variable_or;
 

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use slimfaas_tests::backend::{Backend, keep, ok};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::{eventually, wait_until};
 
 use super::broker::{Broker, Connector, RawRecord};
-use super::client::{eventually, wait_until};
 use super::setup::{LIMIT, connector, gateway, status, wait_for, wait_for_outcomes};
 
 fn numbered(values: std::ops::Range<usize>) -> impl Iterator<Item = (String, String)> {

@@ -8,9 +8,9 @@ use anyhow::{Result, ensure};
 use slimfaas_tests::backend::{Backend, ok};
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::report;
+use slimfaas_tests::wait::eventually;
 
 use super::broker::{Broker, Connector};
-use super::client::eventually;
 use super::crashes::records;
 use super::gateway::Fixed;
 

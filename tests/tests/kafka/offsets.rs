@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use anyhow::{Result, ensure};
 use slimfaas_tests::backend::{Backend, ok};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::wait_until;
 
 use super::broker::{Broker, RawRecord};
-use super::client::wait_until;
 use super::setup::{LIMIT, connector, connector_with, gateway, outcomes, wait_for, wait_for_lag};
 
 fn bodies(backend: &Backend) -> BTreeSet<Vec<u8>> {

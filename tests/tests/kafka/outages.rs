@@ -14,9 +14,10 @@ use slimfaas_tests::backend::{Backend, ok};
 use slimfaas_tests::nodes::PeerGroup;
 use slimfaas_tests::process::{Scratch, Signal};
 use slimfaas_tests::report;
+use slimfaas_tests::wait::{eventually, wait_until};
 
 use super::broker::{Broker, RawRecord};
-use super::client::{self, eventually, wait_until};
+use super::client;
 use super::gateway::{Fixed, Gateway};
 use super::setup::{
     LIMIT, connector, gateway, outcomes, status, variable_or, wait_for_lag, wait_for_outcomes,

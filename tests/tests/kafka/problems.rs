@@ -10,9 +10,9 @@ use serde_json::json;
 use slimfaas_tests::backend::{Backend, keep, ok};
 use slimfaas_tests::process::{Scratch, run};
 use slimfaas_tests::tools;
+use slimfaas_tests::wait::{eventually, wait_until};
 
 use super::broker::{Broker, Connector, RawRecord};
-use super::client::{eventually, wait_until};
 use super::recorded::RecordingFunction;
 use super::setup::{connector_with, gateway, status, wait_for, wait_for_lag};
 

@@ -4,9 +4,9 @@ use anyhow::{Context, Result, ensure};
 use slimfaas_tests::backend::{Backend, ok};
 use slimfaas_tests::collector::{Collector, attribute};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::{eventually, wait_until};
 
 use super::broker::{Broker, RawRecord};
-use super::client::{eventually, wait_until};
 use super::setup::{
     LIMIT, connector, connector_with, gateway, outcomes, status, wait_for, wait_for_lag,
     wait_for_outcomes,

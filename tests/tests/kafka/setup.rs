@@ -6,9 +6,9 @@ use anyhow::{Context, Result};
 use serde_json::json;
 use slimfaas_tests::backend::{Backend, Reply, Request, keep};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::{eventually, wait_until};
 
 use super::broker::{Broker, Connector};
-use super::client::{eventually, wait_until};
 use super::gateway::{Fixed, Gateway};
 
 pub(super) const LIMIT: Duration = Duration::from_secs(180);

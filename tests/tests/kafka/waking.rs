@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use slimfaas_tests::wait::eventually;
 
 use super::broker::{Broker, Connector};
-use super::client::eventually;
 use super::recorded::RecordingFunction;
 
 const LIMIT: Duration = Duration::from_secs(60);

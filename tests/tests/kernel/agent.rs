@@ -4,7 +4,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -13,6 +13,7 @@ use slimfaas_tests::api_server::{ApiServer, pod};
 use slimfaas_tests::http1;
 use slimfaas_tests::process::{Scratch, Server, free_address};
 use slimfaas_tests::tools::agent_binary;
+use slimfaas_tests::wait::wait_until;
 
 use super::actor::Actor;
 use super::fixture::{Fixture, with_fixture};
@@ -110,13 +111,8 @@ impl AgentSetup {
     }
 }
 
-pub(super) fn wait(what: &str, mut is_done: impl FnMut() -> Result<bool>) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    while !is_done()? {
-        ensure!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    Ok(())
+pub(super) fn wait(what: &str, is_done: impl FnMut() -> Result<bool>) -> Result<()> {
+    wait_until(what, TIMEOUT, is_done)
 }
 
 /// Returns whether a connection to the private function succeeds. Over loopback, the handshake

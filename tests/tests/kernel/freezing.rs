@@ -18,6 +18,7 @@ use slimfaas_tests::backend::{Backend, keep};
 use slimfaas_tests::process::Server;
 use slimfaas_tests::report;
 use slimfaas_tests::tools::{agent_binary, gateway_binary};
+use slimfaas_tests::wait::Wait;
 
 use super::actor::Actor;
 use super::agent::{AgentSetup, container};
@@ -168,16 +169,12 @@ impl FreezingSetup {
         what: &str,
         mut condition: impl FnMut(&mut Self) -> Result<bool>,
     ) -> Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
-        while !condition(self)? {
-            ensure!(
-                Instant::now() < deadline,
-                "timed out waiting until {what}; last reported: {:?}",
-                self.reported()
-            );
-            std::thread::sleep(Duration::from_millis(2));
-        }
-        Ok(())
+        // A pod may be frozen or thawed only briefly.
+        let pause = Duration::from_millis(2);
+        Wait::new(what, TIMEOUT)
+            .pausing(pause..=pause)
+            .until(|| condition(self))
+            .with_context(|| format!("last reported: {:?}", self.reported()))
     }
 
     fn wait_frozen(&mut self) -> Result<()> {

@@ -23,8 +23,7 @@ use slimfaas_tests::access::Role::{Administrator, Viewer};
 use slimfaas_tests::access::{
     CALLERS, Caller, Installation, RULES, Rules, Setting, Way, differences, may_call, way,
 };
-
-use crate::loopback::client::wait_until;
+use slimfaas_tests::wait::wait_until;
 
 /// This header takes a request off the fast path.
 const HYPER: &str = "TE: trailers\r\n";

@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::{Value, json};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, Reply, Request, keep, ok};
-use super::client::{self, Answer, Connection, eventually};
+use super::client::{self, Answer, Connection};
 use super::gateway::{Fixed, Gateway};
 
 const TOKEN: &str = "loopback-loopback-loopback-loopback";

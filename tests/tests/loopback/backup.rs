@@ -14,9 +14,10 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::tools;
+use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, ok};
-use super::client::{self, eventually};
+use super::client;
 use super::gateway::{Fixed, Gateway};
 use super::nodes::Nodes;
 

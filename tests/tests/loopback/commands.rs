@@ -6,8 +6,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use slimfaas_tests::tools;
+use slimfaas_tests::wait::eventually;
 
-use super::client::{self, eventually};
+use super::client;
 use super::gateway::Gateway;
 
 const LIMIT: Duration = Duration::from_secs(60);

@@ -7,9 +7,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::json;
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, keep, ok};
-use super::client::{self, Answer, Connection, eventually};
+use super::client::{self, Answer, Connection};
 use super::gateway::{Fixed, Gateway};
 
 const ADMIN: &str = "s3cr3t-administrator-administrator";

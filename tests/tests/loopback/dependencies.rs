@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
-use super::client::{self, Connection, eventually};
+use super::client::{self, Connection};
 use super::gateway::Gateway;
 use super::why::{gateway, history, texts};
 

@@ -12,9 +12,10 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use slimfaas_tests::nodes::PeerGroup;
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, Latch, Reply, Request, keep, ok};
-use super::client::{self, Answer, Connection, eventually};
+use super::client::{self, Answer, Connection};
 use super::gateway::{Fixed, Gateway};
 use super::nodes::wait_voters;
 

@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, Reply, keep, ok};
-use super::client::{self, Answer, Connection, eventually, status_of};
+use super::client::{self, Answer, Connection, status_of};
 use super::gateway::{Fixed, Gateway, loopback, reserve_ports, start_example};
 
 const LIMIT: Duration = Duration::from_secs(60);

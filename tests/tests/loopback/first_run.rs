@@ -12,9 +12,10 @@ use anyhow::{Context, Result, ensure};
 use slimfaas_tests::process::{Scratch, Server, Signal};
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::transcript::{Page, Terminal};
+use slimfaas_tests::wait::eventually;
 use slimfaas_tests::{report, tools};
 
-use super::client::{self, eventually};
+use super::client;
 use super::gateway::{Gateway, loopback, reserve_ports};
 
 const LIMIT: Duration = Duration::from_secs(180);

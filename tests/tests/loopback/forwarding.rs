@@ -6,9 +6,10 @@ use std::time::Duration;
 use anyhow::Result;
 use serde_json::json;
 use slimfaas_tests::random::Random;
+use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, keep, ok};
-use super::client::{self, Connection, eventually, header, status_of};
+use super::client::{self, Connection, header, status_of};
 use super::gateway::{Fixed, loopback, reserve_ports};
 
 const LIMIT: Duration = Duration::from_secs(60);

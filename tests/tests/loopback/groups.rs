@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::wait_until;
 
-use super::client::{self, Connection, wait_until};
+use super::client::{self, Connection};
 use super::commands::{run, wait_for};
 use super::gateway::Gateway;
 

@@ -11,6 +11,7 @@ use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::json;
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
@@ -117,7 +118,7 @@ fn streams_bodies_and_fetches_api_documents_over_both_http_versions() -> Result<
             BYTES,
             "{name}"
         );
-        client::eventually("the API document", Duration::from_secs(90), || {
+        eventually("the API document", Duration::from_secs(90), || {
             Ok(gateway
                 .get("/openapi.json")?
                 .text()

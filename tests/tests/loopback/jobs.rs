@@ -5,8 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::{eventually, wait_until};
 
-use super::client::{self, Answer, Connection, eventually};
+use super::client::{self, Answer, Connection};
 use super::gateway::Gateway;
 
 /// Timeout for a process to start and exit on a busy machine.
@@ -140,7 +141,7 @@ fn make_report_private(gateway: &Gateway) -> Result<()> {
     let manifest = gateway.directory().join("slimfaas.local.yaml");
     let private = std::fs::read_to_string(&manifest)?.replace("Public", "Private");
     std::fs::write(&manifest, private)?;
-    client::wait_until("the job is private", LIMIT, || {
+    wait_until("the job is private", LIMIT, || {
         Ok(gateway.get("/job-schedules/report")?.status == 404)
     })
 }
@@ -156,7 +157,7 @@ fn a_schedule_of_an_external_caller_starts_no_run_once_its_job_is_private() -> R
 
     make_report_private(&gateway)?;
 
-    client::wait_until("a skipped run", 2 * LIMIT, || {
+    wait_until("a skipped run", 2 * LIMIT, || {
         let log = gateway.log();
         Ok(log.contains("skipping a scheduled run") && log.contains("the job is private now"))
     })

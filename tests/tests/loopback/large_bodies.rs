@@ -7,9 +7,10 @@ use std::time::Duration;
 use anyhow::Result;
 use serde_json::json;
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, Request, keep, ok};
-use super::client::{self, Connection, eventually};
+use super::client::{self, Connection};
 use super::gateway::{Fixed, Gateway, loopback, reserve_ports};
 use super::nodes::{Nodes, wait_voters};
 

@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use slimfaas_tests::process::{Scratch, Signal, run};
 use slimfaas_tests::tools;
+use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, ok};
-use super::client::{Connection, eventually, status_of};
+use super::client::{Connection, status_of};
 use super::gateway::{Fixed, start_example};
 
 const LIMIT: Duration = Duration::from_secs(60);

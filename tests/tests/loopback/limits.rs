@@ -9,9 +9,10 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use serde_json::{Value, json};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, Reply, ok};
-use super::client::{self, Answer, Connection, eventually, status_of};
+use super::client::{self, Answer, Connection, status_of};
 use super::gateway::{Fixed, Gateway};
 
 const LIMIT: Duration = Duration::from_secs(60);

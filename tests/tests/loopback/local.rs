@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use slimfaas_tests::wait::eventually;
 
-use super::client::{self, eventually};
+use super::client;
 use super::gateway::Gateway;
 
 /// Timeout for a process to start or end, on a busy machine.

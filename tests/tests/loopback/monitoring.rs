@@ -9,9 +9,10 @@ use serde_json::{Value, json};
 use slimfaas_tests::gateway::{loopback, reserve_ports};
 use slimfaas_tests::manifests::{alert_rules, deploy};
 use slimfaas_tests::process::{Scratch, Server};
+use slimfaas_tests::wait::eventually;
 use slimfaas_tests::{require, tools};
 
-use super::client::{self, eventually};
+use super::client;
 use super::gateway::Gateway;
 
 const LIMIT: Duration = Duration::from_secs(90);

@@ -8,9 +8,10 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::api_server::{self, ApiServer};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::wait_until;
 
 use super::backend::{Backend, ok};
-use super::client::{Answer, Connection, wait_until};
+use super::client::{Answer, Connection};
 use super::gateway::{Fixed, Gateway, reserve_ports};
 
 const EXCLUSIONS: &str = "SlimFaas/ExcludeDeploymentsFromVisibilityPrivate";

@@ -8,9 +8,10 @@ use anyhow::{Context, Result};
 use serde_json::json;
 use slimfaas_tests::nodes::PeerGroup;
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, ok};
-use super::client::{self, eventually};
+use super::client;
 use super::gateway::{Fixed, Gateway, loopback};
 
 const LIMIT: Duration = Duration::from_secs(60);

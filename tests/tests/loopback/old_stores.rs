@@ -11,8 +11,9 @@ use slimfaas_tests::gateway::Fixed;
 use slimfaas_tests::http1;
 use slimfaas_tests::process::{Scratch, run};
 use slimfaas_tests::require::skip_or_fail;
+use slimfaas_tests::wait::eventually;
 
-use super::client::{self, eventually};
+use super::client;
 use super::gateway::Gateway;
 
 const TOKEN: &str = "a-token-of-the-tests-that-everybody-may-know";

@@ -6,9 +6,10 @@ use std::time::Duration;
 use anyhow::Result;
 use serde_json::{Value, json};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, Reply, keep, ok};
-use super::client::{self, Answer, eventually};
+use super::client::{self, Answer};
 use super::gateway::{Fixed, Gateway};
 
 const TOKEN: &str = "loopback-loopback-loopback-loopback";

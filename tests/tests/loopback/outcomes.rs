@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, Reply, Request, keep, ok};
-use super::client::{self, eventually};
+use super::client;
 use super::gateway::{Fixed, Gateway};
 
 const TOKEN: &str = "loopback-loopback-loopback-loopback";

@@ -8,9 +8,10 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use slimfaas_tests::api_server::{self, ApiServer};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, ok};
-use super::client::{Answer, Connection, eventually};
+use super::client::{Answer, Connection};
 use super::gateway::{Fixed, Gateway, reserve_ports};
 
 // The last bytes of the pods' addresses.

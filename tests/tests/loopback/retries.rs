@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use serde_json::json;
+use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, Reply, keep, ok};
-use super::client::{self, Connection, eventually};
+use super::client::{self, Connection};
 use super::gateway::{Fixed, Gateway, loopback};
 
 const LIMIT: Duration = Duration::from_secs(60);

@@ -7,9 +7,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::process::Signal;
+use slimfaas_tests::wait::eventually;
 
 use super::backend::Backend;
-use super::client::{self, Answer, eventually};
+use super::client::{self, Answer};
 use super::gateway::{Gateway, loopback};
 
 const LIMIT: Duration = Duration::from_secs(60);

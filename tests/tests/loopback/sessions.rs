@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
+use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, keep};
-use super::client::{self, Answer, eventually};
+use super::client::{self, Answer};
 use super::gateway::{Fixed, Gateway};
 
 const LIMIT: Duration = Duration::from_secs(120);

@@ -3,9 +3,10 @@
 
 use anyhow::Result;
 use serde_json::json;
+use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, Request, ok};
-use super::client::{self, Connection, eventually};
+use super::client::{self, Connection};
 use super::gateway::{Fixed, Gateway};
 
 /// Starts a function with the private path `/admin`, which the attacks target.

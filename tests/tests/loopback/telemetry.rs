@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::collector::{Collector, attribute};
+use slimfaas_tests::wait::eventually;
 use slimfaas_tests::{require, tools};
 
 use super::backend::{Backend, ok};
-use super::client::{Answer, Connection, eventually};
+use super::client::{Answer, Connection};
 use super::gateway::{Fixed, Gateway};
 
 const LIMIT: Duration = Duration::from_secs(60);

@@ -12,9 +12,10 @@ use http_body_util::{BodyExt, Channel, Full};
 use hyper::client::conn::http2::SendRequest;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::json;
+use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, Reply, ok};
-use super::client::{Connection, eventually, header, status_of};
+use super::client::{Connection, header, status_of};
 use super::gateway::{Fixed, start_example};
 
 const UPGRADE: &str = "GET /function/f/chat HTTP/1.1\r\nHost: h\r\nConnection: keep-alive, Upgrade\r\nUpgrade: websocket\r\n\

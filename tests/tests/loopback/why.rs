@@ -7,8 +7,9 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 use slimfaas_tests::process::{Scratch, run};
 use slimfaas_tests::tools;
+use slimfaas_tests::wait::eventually;
 
-use super::client::{self, eventually};
+use super::client;
 use super::gateway::Gateway;
 
 const TOKEN: &str = "a-token-of-the-tests-that-everybody-may-know";

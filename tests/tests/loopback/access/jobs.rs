@@ -7,8 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use serde_json::{Value, json};
 use slimfaas_tests::access::{CALLERS, Installation, Port, Role, Rules, differences, may_call};
-
-use crate::loopback::client::wait_until;
+use slimfaas_tests::wait::wait_until;
 
 const JOB_RULES: [Rules; 2] = [Rules::Public, Rules::Private];
 

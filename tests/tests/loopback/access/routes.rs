@@ -9,12 +9,13 @@ use slimfaas_tests::access::Role::{Administrator, Anonymous, Viewer};
 use slimfaas_tests::access::{
     CALLERS, Caller, Installation, Port, RULES, Role, Rules, Setting, may_call,
 };
+use slimfaas_tests::wait::wait_until;
 
 use self::Audience::{
     Everyone, FunctionCallers, Internal, JobCallers, JobOwner, Namespace, Operators, PathCallers,
     Public,
 };
-use crate::loopback::client::{self, Answer, wait_until};
+use crate::loopback::client::{self, Answer};
 
 /// The caller that creates the calls, runs and schedules on which the routes act.
 const OWNER: Caller = Caller::Outside;

@@ -6,8 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use serde_json::json;
 use slimfaas_tests::access::{Installation, RULES, Rules};
-
-use crate::loopback::client::wait_until;
+use slimfaas_tests::wait::wait_until;
 
 const PATH: &str = "/admin/scheduled";
 

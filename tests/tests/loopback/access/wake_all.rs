@@ -8,8 +8,7 @@ use serde_json::{Value, json};
 use slimfaas_tests::access::{
     CALLERS, Caller, Installation, RULES, Rules, Setting, differences, may_call,
 };
-
-use crate::loopback::client::wait_until;
+use slimfaas_tests::wait::wait_until;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -7,10 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_store::state::inventory::StateKind;
+use slimfaas_tests::wait::eventually;
 use strum::EnumCount as _;
 
 use super::super::backend::{Backend, Reply, Request, keep, ok};
-use super::super::client::{self, Answer, eventually};
+use super::super::client::{self, Answer};
 use super::super::gateway::{Fixed, Gateway};
 use super::super::nodes::Nodes;
 use super::super::{commands, jobs};

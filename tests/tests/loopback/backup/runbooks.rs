@@ -6,8 +6,8 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use slimfaas_tests::process::Signal;
+use slimfaas_tests::wait::eventually;
 
-use super::super::client::eventually;
 use super::super::gateway::Gateway;
 use super::every_kind::{FILLED, KEY, LOSS, deliveries, send, store_call};
 use super::{Installation, LIMIT, TOKEN, call, change_queue, term, until_problem};

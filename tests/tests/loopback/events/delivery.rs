@@ -8,9 +8,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
+use slimfaas_tests::wait::eventually;
 
 use super::super::backend::{Backend, keep, ok};
-use super::super::client::{self, Connection, eventually};
+use super::super::client::{self, Connection};
 use super::super::gateway::{Gateway, loopback, start_example};
 use super::{LIMIT, annotations, counted, deliveries, gateway, outcomes, publish, subscriber};
 

@@ -2,9 +2,10 @@
 
 use anyhow::Result;
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 use super::super::backend::{Backend, ok};
-use super::super::client::{self, Connection, eventually};
+use super::super::client::{self, Connection};
 use super::super::gateway::{Fixed, Gateway};
 use super::{CLOUD_EVENT, LIMIT, counted, gateway, publish, subscriber};
 

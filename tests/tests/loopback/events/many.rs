@@ -7,9 +7,9 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use slimfaas_tests::report;
+use slimfaas_tests::wait::eventually;
 
 use super::super::backend::Backend;
-use super::super::client::eventually;
 use super::super::gateway::Gateway;
 use super::{LIMIT, counted, gateway, publish, subscriber};
 

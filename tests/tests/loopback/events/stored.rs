@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::Result;
 use serde_json::{Value, json};
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::wait::eventually;
 
 use super::super::backend::{Backend, keep, ok};
-use super::super::client::eventually;
 use super::super::commands::run;
 use super::super::gateway::{Fixed, Gateway};
 use super::{CLOUD_EVENT, LIMIT, annotations, deliveries, outcomes, publish};

@@ -5,8 +5,8 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use slimfaas_tests::process::{self, Scratch};
 use slimfaas_tests::tools;
+use slimfaas_tests::wait::eventually;
 
-use super::super::client::eventually;
 use super::super::gateway::Gateway;
 use super::{LIMIT, deliveries, outcomes, publish};
 

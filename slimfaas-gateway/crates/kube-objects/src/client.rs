@@ -166,6 +166,9 @@ impl RequestError {
 }
 
 /// Awaits a request for at most [`RESPONSE_TIMEOUT`], so that no outdated decision is sent.
+///
+/// # Errors
+/// Fails if the request fails or times out.
 pub fn with_timeout<T>(
     request: impl Future<Output = kube::Result<T>>,
 ) -> impl Future<Output = Result<T, RequestError>> {

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::rbac::v1::{ClusterRoleBinding, RoleBinding};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use kube::{Api, Client, Resource};
+use kube::{Client, Resource};
+use slimfaas_kube_objects::api::Api;
 
 use crate::state::KubeOrchestrator;
 

@@ -95,11 +95,13 @@ fn refuses_another_format_and_keeps_its_files() -> Result<()> {
     );
     assert!(gateway.terminate()?.success(), "{}", gateway.log());
     assert!(contents()? == before, "a file was changed");
-    assert!(
-        dir.join("store.redb").try_exists()?,
-        "the state was removed"
-    );
-    Ok(())
+
+    // Without the log, only a state that was left as it is can be refused again.
+    std::fs::remove_file(dir.join("log.redb"))?;
+    let restarted = Fixed::at(backend.address)
+        .set("SlimFaas__Store__Directory", dir.display())
+        .start()?;
+    restarted.wait_for_store_problem("other_version", 200)
 }
 
 /// The script `make.sh` in the fixture's directory documents the store's contents.

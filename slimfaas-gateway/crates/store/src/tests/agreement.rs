@@ -1,5 +1,8 @@
 //! The values that all members must share: the cluster version, the quota and the state's digest.
 
+use std::cell::Cell;
+use std::time::Duration;
+
 use super::until_equal;
 use crate::state::queue::command::{Command, QueueQuota, Reply};
 use crate::state::version::{VERSION_MAX, VERSION_TEST};
@@ -7,6 +10,9 @@ use crate::status::ProblemKind;
 use crate::test_util::bodies::until;
 use crate::test_util::cluster::{StoreCluster, WAIT, budget, enqueue, function, until_problem};
 use crate::{Store, StoreError};
+
+/// Pause between the calls of a load.
+const CALL_INTERVAL: Duration = Duration::from_millis(10);
 
 fn quota(mebibytes: u64) -> QueueQuota {
     QueueQuota {
@@ -112,6 +118,47 @@ async fn raises_the_version_after_the_last_upgrade_and_then_refuses_older_releas
         check_slots(&cluster, "before", 3).await;
         check_slots(&cluster, "after", 6).await;
         assert_eq!(cluster.store(name).status().requests, 1);
+    }
+}
+
+#[tokio::test]
+async fn a_rolling_upgrade_under_load_keeps_every_acknowledged_call() {
+    let mut cluster = with_quotas([9; 3]).await;
+    let mut acknowledged = 0;
+
+    for (upgraded, called, version) in [
+        ("a", "b", VERSION_MAX),
+        ("b", "c", VERSION_MAX),
+        ("c", "a", VERSION_TEST),
+    ] {
+        let store = cluster.store(called);
+        let is_upgraded = Cell::new(false);
+
+        let upgrade = async {
+            deploy(&mut cluster, upgraded, VERSION_TEST, quota(9)).await;
+            until_all(&cluster, "all members have the version", |store| {
+                store.status().version == version
+            })
+            .await;
+            is_upgraded.set(true);
+        };
+        let load = async {
+            while !is_upgraded.get() {
+                // A call is repeated with its id until it is acknowledged.
+                let call = enqueue(acknowledged + 1, "f");
+                while store.propose(call.clone(), WAIT).await.is_err() {
+                    tokio::time::sleep(CALL_INTERVAL).await;
+                }
+                acknowledged += 1;
+                tokio::time::sleep(CALL_INTERVAL).await;
+            }
+        };
+        tokio::join!(load, upgrade);
+    }
+
+    until_equal(&cluster).await;
+    for (name, node) in &cluster.nodes {
+        assert_eq!(node.store.status().requests, acknowledged, "{name}");
     }
 }
 

@@ -408,6 +408,7 @@ impl Command {
     /// Returns the first cluster version in which the command may be proposed.
     pub(crate) fn since_version(&self) -> u32 {
         match self {
+            // Stands for a new command in the tests of upgrades.
             #[cfg(test)]
             Self::Pause { function, .. } if function.name.is_empty() => {
                 crate::state::version::VERSION_TEST

@@ -216,6 +216,7 @@ impl Queue {
                 function,
                 paused: false,
             } if self.number_of(&function).is_none() => Ok(Reply::Done),
+            // The rule by which the tests of upgrades tell `VERSION_TEST` from its predecessor.
             #[cfg(test)]
             Command::Capacity {
                 function, slots, ..

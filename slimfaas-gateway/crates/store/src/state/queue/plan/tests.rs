@@ -620,12 +620,14 @@ fn check_rows(machine: &Machine) {
     assert_eq!(requests, rows.len() as u64);
 }
 
-/// Makes all queues forget their failures, since the model has no backoff. This also marks them as
-/// changed, so that a lower limit of dead letters applies to all of them at once.
-fn reset_backoff(queue: &mut Queue) {
+/// Makes all queues forget their failures, since the model has no backoff. Before new limits, this
+/// marks all of them as changed, since the model applies a lower limit to all of them at once.
+fn reset_backoff(queue: &mut Queue, next: &Command) {
     for (number, function) in &mut queue.functions {
-        function.backoff = QueueBackoff::default();
-        queue.changed_functions.insert(*number);
+        let former = std::mem::take(&mut function.backoff);
+        if former != QueueBackoff::default() || matches!(next, Command::Limits { .. }) {
+            queue.changed_functions.insert(*number);
+        }
     }
 }
 
@@ -641,11 +643,13 @@ proptest! {
         for step in steps {
             let (now_ms, command) = model.concrete(step);
             let expected = model.apply(now_ms, &command);
-            reset_backoff(&mut machine.queue);
+            reset_backoff(&mut machine.queue, &command);
             let found = machine.apply(now_ms, command.clone());
 
             // In rare cases, the timeouts of a single `Due` start a backoff.
-            prop_assume!(!machine.queue.functions().any(FunctionQueue::is_throttled));
+            if matches!(command, Command::Due) {
+                prop_assume!(!machine.queue.functions().any(FunctionQueue::is_throttled));
+            }
             prop_assert_eq!(&found, &expected, "{:?}", command);
 
             let queues = machine.queue.functions();

@@ -378,7 +378,6 @@ fn gateways_are_labelled_for_agents_by_default() -> Result<()> {
     for (objects, expected) in [
         (base(&renderer)?, Some("true")),
         (chart(&[])?, Some("true")),
-        // `helm upgrade --reuse-values` passes the defaults of an earlier chart.
         (chart(&["ignoreAgent=null"])?, Some("true")),
         (chart(&["ignoreAgent=true"])?, None),
     ] {

@@ -161,7 +161,7 @@ fn a_member_that_connects_before_it_is_known_is_recognized_by_its_address() {
 
         drop(server);
         node.wait_report("the connection's end is no use", |report| {
-            (report.open, report.version, report.passive) == (0, 0, Some(0))
+            (report.open, report.version, report.passive) == (0, 0, 0)
         })
     });
 }
@@ -188,8 +188,7 @@ fn a_nodes_process_counts_if_it_connects_by_a_service() {
             ensure!(process.send(&format!("connect {address}:8080"))? == "connected");
         }
         node.wait_report("only the translated ones count", |report| {
-            (report.open, report.passive) == (2, Some(3))
-                && report.callers == ["a process of a node"]
+            (report.open, report.passive) == (2, 3) && report.callers == ["a process of a node"]
         })
     });
 }

@@ -174,7 +174,7 @@ impl PodCallers {
             function: pod.owner.name.to_string(),
             pod: pod.name.to_string(),
             open,
-            passive: Some(passive_open),
+            passive: passive_open,
             version,
             idle_ms: millis(now.saturating_sub(used_at)),
             callers: distinct(caller_names).take(CALLERS_MAX).collect(),
@@ -355,10 +355,7 @@ mod tests {
 
         let report = report(&callers);
 
-        assert_eq!(
-            (report.open, report.version, report.passive),
-            (1, 10, Some(7))
-        );
+        assert_eq!((report.open, report.version, report.passive), (1, 10, 7));
         assert_eq!(report.members, ["web"]);
         assert_eq!(report.callers.len(), 1);
     }
@@ -385,7 +382,7 @@ mod tests {
         let report = callers.report(&pod, DATABASE, counts(1, 30), &BTreeMap::new(), RECENT);
 
         assert_eq!(report.open, 0);
-        assert_eq!(report.passive, Some(1));
+        assert_eq!(report.passive, 1);
         assert_eq!(report.version, 10);
         // Without the client's entry, the time of the last use would change.
         assert_eq!(callers.expired(2 * RECENT), []);

@@ -164,8 +164,8 @@ fn read_reply(peer: &Peer, reply: Result<Bytes, CallError>) -> Result<Vec<BusyPo
     let unreachable = || ScaleError::PeerUnreachable(Arc::clone(&peer.name));
     match reply {
         Ok(body) => serde_json::from_slice(&body).map_err(|_malformed| unreachable()),
-        // Neither a stopped gateway nor one of an older version may block scale-downs.
-        Err(CallError::NotDone(NotDone::NotRunning | NotDone::NoService)) => Ok(Vec::new()),
+        // A stopped gateway must not block scale-downs.
+        Err(CallError::NotDone(NotDone::NotRunning)) => Ok(Vec::new()),
         Err(_) if !peer.ready => Ok(Vec::new()),
         Err(_) => Err(unreachable()),
     }
@@ -208,7 +208,7 @@ mod tests {
             (true, CallError::Unknown(Lost::Deadline), true),
             (true, CallError::NotDone(NotDone::Busy), true),
             (true, CallError::NotDone(NotDone::NotRunning), false),
-            (true, CallError::NotDone(NotDone::NoService), false),
+            (true, CallError::NotDone(NotDone::NoService), true),
             (false, CallError::Unknown(Lost::Deadline), false),
         ] {
             let peer = Peer {

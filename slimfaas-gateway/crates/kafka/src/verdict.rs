@@ -261,7 +261,7 @@ mod tests {
             (vec![ended("asleep")], Failed(Busy)),
             (vec![], Failed(Busy)),
             (vec![ended("stored"), refused(503)], Failed(Unavailable)),
-            (vec![ended("timed-out"), ended("overloaded")], Failed(Busy)),
+            (vec![ended("timed-out"), ended("not-woken")], Failed(Busy)),
             (vec![refused(422), refused(500)], Failed(Error)),
             (vec![ended("delivered"), refused(422)], Rejected),
             (vec![retried], Failed(Error)),

@@ -48,9 +48,8 @@ pub struct PodConnections {
     pub pod: String,
     /// Number of open connections.
     pub open: u32,
-    /// Number of further open connections, of gateways, the node and passive callers; `None` from
-    /// older agents.
-    pub passive: Option<u32>,
+    /// Number of further open connections, of gateways, the node and passive callers.
+    pub passive: u32,
     /// A number that changes whenever a connection begins or ends; zero if none has.
     pub version: u64,
     /// Milliseconds since that last change.

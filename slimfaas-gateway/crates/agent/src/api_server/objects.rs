@@ -164,7 +164,7 @@ pub(crate) struct InstallationAccount {
     /// The resource version, which changes with each update.
     pub(crate) version: String,
     /// The namespaces that the installation serves besides its own. `None` if the ServiceAccount
-    /// does not say, as with earlier charts: then it may serve any.
+    /// does not say: then it may serve any.
     pub(crate) declared: Option<DeclaredNamespaces>,
     /// The limit because of which the declaration is ignored.
     pub(crate) exceeded: Option<AgentLimit>,

@@ -276,10 +276,6 @@ impl Mesh {
         let encoded = request.to_row().into();
         match self.transport.call(peer, encoded, timeout).await {
             Ok(reply) => PermitsReply::from_row(reply).unwrap_or(PermitsReply::Refused),
-            // The peer runs an earlier version, which enforces limits locally.
-            Err(CallError::NotDone(NotDone::NoService)) => {
-                PermitsReply::Returned { used: Vec::new() }
-            }
             Err(CallError::Failed(_) | CallError::NotDone(NotDone::Busy)) => PermitsReply::Refused,
             Err(CallError::NotDone(NotDone::NotRunning)) => PermitsReply::NotRunning,
             Err(error) => {

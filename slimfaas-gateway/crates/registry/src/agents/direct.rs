@@ -131,7 +131,7 @@ impl DirectTraffic {
     pub fn is_drained(&self, pod: &str, since: Tick, pause: Duration) -> bool {
         self.pods.lock().get(pod).is_some_and(|(at, report)| {
             let has_paused = used_at(*at, report).is_none_or(|used| used.until(*at) >= pause);
-            *at > since && has_paused && report.passive == Some(0)
+            *at > since && has_paused && report.passive == 0
         })
     }
 
@@ -256,7 +256,7 @@ mod tests {
         assert!(!direct.read(&pods, at + STALE_AFTER).is_in_use());
     }
 
-    fn is_drained(open: u32, passive: Option<u32>, idle_ms: u64, since: Tick) -> bool {
+    fn is_drained(open: u32, passive: u32, idle_ms: u64, since: Tick) -> bool {
         let direct = DirectTraffic::default();
         let report = PodConnections {
             passive,
@@ -269,12 +269,11 @@ mod tests {
     #[test]
     fn a_pod_is_drained_by_a_later_report_without_connections() {
         let since = Tick(59_000);
-        assert!(is_drained(0, Some(0), 5000, since));
+        assert!(is_drained(0, 0, 5000, since));
 
-        assert!(!is_drained(0, Some(0), 5000, Tick(61_000)), "an old report");
-        assert!(!is_drained(0, Some(0), 4000, since), "a recent connection");
-        assert!(!is_drained(1, Some(0), 5000, since), "an open connection");
-        assert!(!is_drained(0, Some(1), 5000, since), "one of a gateway");
-        assert!(!is_drained(0, None, 5000, since), "an older agent");
+        assert!(!is_drained(0, 0, 5000, Tick(61_000)), "an old report");
+        assert!(!is_drained(0, 0, 4000, since), "a recent connection");
+        assert!(!is_drained(1, 0, 5000, since), "an open connection");
+        assert!(!is_drained(0, 1, 5000, since), "one of a gateway");
     }
 }

@@ -36,6 +36,13 @@ spec:
           annotations:
             summary: "The guard of a pod of {{ $labels.namespace }}/{{ $labels.function }} is missing or unconfirmed."
             runbook: The function's Event Unprotected names the cause; see docs/reference/why.md#protection.
+        - alert: SlimFaasPodsUnclassified
+          expr: max by (namespace, pod) (slimfaas_agent_pods_unclassified) > 0
+          for: 2m
+          labels: {severity: critical}
+          annotations:
+            summary: "{{ $value }} new pods on the node of {{ $labels.namespace }}/{{ $labels.pod }} are open, even if they are private."
+            runbook: The API server has not reported them to the agent. Check the agent's log and its connection to the API server.
         - alert: SlimFaasQueueBehind
           expr: max by (namespace, function) (slimfaas_function_queue_oldest_ready_seconds) > 300
           labels: {severity: warning}

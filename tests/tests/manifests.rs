@@ -1162,6 +1162,7 @@ fn the_default_alerts_are_exactly_these() -> Result<()> {
         "SlimFaasNoGateway",
         "SlimFaasFunctionCannotStart",
         "SlimFaasFunctionUnprotected",
+        "SlimFaasPodsUnclassified",
         "SlimFaasQueueBehind",
         "SlimFaasDeadLetters",
         "SlimFaasDiskFull",

@@ -356,13 +356,6 @@ spec:
           annotations:
             summary: "Each restart of {{ $labels.namespace }}/{{ $labels.pod }} opens the private pods of its node."
             runbook: Mount a bpffs on the node and restart the agent; see docs/operations/platforms.md#nodes-without-a-bpffs.
-        - alert: SlimFaasPodsUnclassified
-          expr: max by (namespace, pod) (slimfaas_agent_pods_unclassified) > 0
-          for: 2m
-          labels: {severity: critical}
-          annotations:
-            summary: "{{ $value }} new pods on the node of {{ $labels.namespace }}/{{ $labels.pod }} are open, even if they are private."
-            runbook: The API server has not reported them to the agent. Check the agent's log and its connection to the API server.
         - alert: SlimFaasAgentLimitExceeded
           # A series only appears when its limit is first exceeded, which increase() does not see.
           expr: |-

@@ -1,6 +1,6 @@
-//! Who may call what.
+//! The values of access control.
 //!
-//! [`caller`] is who asks, and [`visibility`] and [`path`] are what a function allows. [`callback`]
+//! [`visibility`] and [`path`] describe what a function allows to each [`caller`]. [`callback`]
 //! restricts where results are sent, and [`credentials`] recognizes the secrets in a request.
 
 pub mod callback;

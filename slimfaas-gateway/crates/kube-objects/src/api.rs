@@ -235,22 +235,6 @@ impl<K> Api<K> {
         self.patch_at(None, name, params, patch).await
     }
 
-    /// Patches a subresource of an object, such as `scale` or `status`.
-    ///
-    /// # Errors
-    /// Fails if the request fails or is rejected.
-    pub async fn patch_subresource<P: Serialize>(
-        &self,
-        subresource: &str,
-        name: &str,
-        params: &PatchParams,
-        patch: &Patch<P>,
-    ) -> kube::Result<()> {
-        self.patch_at(Some(subresource), name, params, patch)
-            .await
-            .map(drop)
-    }
-
     /// Patches a subresource of an object, or the object itself if `subresource` is `None`.
     ///
     /// # Errors
@@ -280,7 +264,9 @@ impl<K> Api<K> {
         params: &PatchParams,
         patch: &Patch<P>,
     ) -> kube::Result<()> {
-        self.patch_subresource("status", name, params, patch).await
+        self.patch_at(Some("status"), name, params, patch)
+            .await
+            .map(drop)
     }
 
     /// Deletes an object.

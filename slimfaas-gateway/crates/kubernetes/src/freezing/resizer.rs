@@ -238,7 +238,7 @@ async fn send(client: Client, pod: PodKey, action: PodAction) -> kube::Result<()
                 field_manager: Some(manager),
                 ..PatchParams::default()
             };
-            pods.patch_subresource("resize", &pod.name, &params, &Patch::Strategic(body))
+            pods.patch_at(Some("resize"), &pod.name, &params, &Patch::Strategic(body))
                 .await?;
         }
         PodAction::Evict => {

@@ -19,7 +19,7 @@ use slimfaas_kube_objects::client::{
 use slimfaas_kube_objects::namespaces::{NamespaceSelection, WatchScope};
 use slimfaas_kube_objects::watches::{PAGE_SIZE, Watchable};
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::record::UNINSTALLING;
+use slimfaas_kube_objects::workload::record::{UNINSTALLING, WorkloadRecord};
 use slimfaas_kube_objects::{client, kinds, watches};
 use slimfaas_model::function::{CustomKind, WorkloadKind};
 use slimfaas_platform::clock;
@@ -212,12 +212,25 @@ impl<'a> RestorePass<'a> {
     }
 
     fn plan_workload(&mut self, kind: WorkloadKind, object: DynamicObject) {
-        let Some(workload) = Workload::of_object(kind, object) else {
-            return;
-        };
-        if !self.namespaces.contains(&workload.id.namespace) {
+        let namespace = object.namespace().unwrap_or_default();
+        if !self.namespaces.contains(namespace.as_str()) {
             return;
         }
+
+        let name = object.name_any();
+        let record = WorkloadRecord::of(object.annotations());
+        let is_asleep = object.metadata.deletion_timestamp.is_none()
+            && record
+                .is_some_and(|record| record.gateway == self.gateway && record.sleep.is_some());
+        let Some(workload) = Workload::of_object(kind, object) else {
+            if is_asleep {
+                let kind = kind.as_str();
+                self.failures.push(format!(
+                    "cannot read the sleeping {kind} {namespace}/{name}; scale it up by hand"
+                ));
+            }
+            return;
+        };
         let Some(action) = record_rules::decide_restore(&workload, self.gateway) else {
             return;
         };

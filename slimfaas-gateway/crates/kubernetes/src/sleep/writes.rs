@@ -187,16 +187,17 @@ async fn patch_cron_job(
     let api = Api::<CronJob>::namespaced(client, namespace);
     let params = patch_params();
 
-    let (mark, replicas) = match action {
-        CronJobAction::Suspend => (json!(gateway), Some(0)),
-        CronJobAction::Resume => (Value::Null, Some(1)),
-        CronJobAction::Unmark => (Value::Null, None),
+    let mark = match action {
+        CronJobAction::Suspend => json!(gateway),
+        CronJobAction::Resume | CronJobAction::Unmark => Value::Null,
     };
     let metadata =
         json!({"resourceVersion": version.resource_version, "annotations": {SUSPENDED_BY: mark}});
     let mut patch = json!({"metadata": metadata, "spec": {}});
-    if let Some(replicas) = replicas {
-        SUSPEND.set(&mut patch, replicas);
+    match action {
+        CronJobAction::Suspend => SUSPEND.set(&mut patch, 0),
+        CronJobAction::Resume => SUSPEND.set(&mut patch, 1),
+        CronJobAction::Unmark => {}
     }
 
     let patched = api

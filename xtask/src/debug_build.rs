@@ -6,9 +6,9 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
-use xtask::cargo::{cargo, target_dir};
+use xtask::cargo::{cargo, in_repository, target_dir};
 use xtask::packages::output;
 
 /// Cargo options with the effect of `cargo clippy -- --deny warnings`. A separate `cargo clippy`
@@ -30,6 +30,7 @@ pub(crate) enum Members {
 /// A line of Cargo's `--message-format=json`.
 #[derive(Deserialize)]
 struct CargoMessage {
+    manifest_path: Option<PathBuf>,
     executable: Option<PathBuf>,
     profile: Option<ArtifactProfile>,
 }
@@ -69,17 +70,31 @@ pub(crate) fn binary(name: &str) -> PathBuf {
     target_dir().join("debug").join(name)
 }
 
-/// Returns the executable of the integration test `name`, and builds it if necessary.
-pub(crate) fn test_executable(members: Members, name: &str) -> Result<PathBuf> {
-    let messages = output(build(members, &["--test", name]).arg("--message-format=json"))?;
+/// Returns a command for each executable that `cargo_test` would run, and builds them if necessary.
+///
+/// Unlike Cargo, the caller can run them at the same time, and beside another build.
+pub(crate) fn test_executables(cargo_test: &mut Command) -> Result<Vec<Command>> {
+    let messages = output(cargo_test.args(["--no-run", "--message-format=json"]))?;
 
-    let mut executable = None;
+    let mut commands = Vec::new();
     for line in messages.lines() {
-        let message: CargoMessage =
-            serde_json::from_str(line).context("unexpected output of cargo build")?;
-        if message.profile.is_some_and(|profile| profile.test) {
-            executable = message.executable;
-        }
+        let message = serde_json::from_str(line).context("unexpected output of Cargo")?;
+        let CargoMessage {
+            manifest_path: Some(manifest),
+            executable: Some(executable),
+            profile: Some(ArtifactProfile { test: true }),
+        } = message
+        else {
+            continue;
+        };
+
+        let package_dir = manifest.parent().context("a manifest has a directory")?;
+        let mut command = in_repository(&executable);
+        command.current_dir(package_dir);
+        command.env("CARGO_MANIFEST_DIR", package_dir);
+        commands.push(command);
     }
-    executable.with_context(|| format!("Cargo built no test named {name}"))
+
+    ensure!(!commands.is_empty(), "{cargo_test:?} built no tests");
+    Ok(commands)
 }

@@ -110,6 +110,8 @@ pub fn build_go(
         .arg(&partial)
         .arg(package)
         .current_dir(module)
+        // The compiler then collects garbage less often.
+        .env("GOGC", "400")
         .env("CGO_ENABLED", "0");
     if let Some(version) = toolchain {
         go.env("GOTOOLCHAIN", version);

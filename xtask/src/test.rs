@@ -43,6 +43,8 @@ const SOAK_SEEDS: &str = "2000";
 const INSTRUCTIONS_MAX: &str = "18950";
 /// Tests that run at once for each CPU. Most tests wait for timers or other processes.
 const TESTS_PER_CPU: usize = 3;
+/// Executables of unit tests that run at once. Each spends its end waiting for a few slow tests.
+const TEST_EXECUTABLES_AT_ONCE: usize = 3;
 
 #[derive(Args)]
 pub(crate) struct TestOptions {
@@ -131,8 +133,10 @@ fn run_selected_suites(steps: &Steps, options: &TestOptions) -> Result<()> {
 
 /// Needs only Rust and a C compiler.
 fn run_quick(steps: &Steps, targets: &Targets) {
-    source_checks(steps);
-    test_debug_build(steps, targets);
+    std::thread::scope(|scope| {
+        scope.spawn(|| source_checks(steps));
+        test_debug_build(steps, targets);
+    });
 }
 
 /// Builds and runs the loopback suite, the unit tests and a short simulation. Returns `None` if a
@@ -158,18 +162,19 @@ fn test_debug_build(steps: &Steps, targets: &Targets) -> Option<()> {
         })?;
 
         scope.spawn(|| steps.run("simulation", |step| simulate(step, QUICK_SEEDS)));
-        steps.run("unit tests", |step| step.tests(&mut unit_tests(targets)));
+        steps.run("unit tests", |step| run_unit_tests(step, targets));
         Some(())
     })
 }
 
 /// Returns the command that runs the loopback suite against the debug build, unless [`BINARY`]
-/// names another. It bypasses Cargo, which would wait for the build of the other tests.
+/// names another.
 fn loopback_tests(members: Members) -> Result<Command> {
     let gateway = path_variable(BINARY).unwrap_or_else(|| debug_build::binary("slimfaas"));
 
-    let mut command = Command::new(debug_build::test_executable(members, LOOPBACK)?);
-    command.current_dir(repository().join("tests"));
+    let mut executables =
+        debug_build::test_executables(cargo_test(members).args(["--test", LOOPBACK]))?;
+    let mut command = executables.remove(0);
     command.env(BINARY, gateway);
     set_test_threads(&mut command);
     Ok(command)
@@ -389,6 +394,14 @@ fn set_test_threads(command: &mut Command) {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         command.env(THREADS, (TESTS_PER_CPU * cpus).min(16).to_string());
     }
+}
+
+fn run_unit_tests(step: &Step, targets: &Targets) -> Result<()> {
+    let mut executables = debug_build::test_executables(&mut unit_tests(targets))?;
+    for executable in &mut executables {
+        set_test_threads(executable);
+    }
+    step.tests_in_parallel(executables, TEST_EXECUTABLES_AT_ONCE)
 }
 
 fn unit_tests(targets: &Targets) -> Command {

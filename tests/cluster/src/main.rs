@@ -368,6 +368,8 @@ fn run_with_cluster(dir: &ClusterDir, mut tests: Command, setup: &TestSetup) -> 
     let (kubectl, helm) = binaries::clients()?;
     tests.env("SLIMFAAS_KUBECTL", kubectl);
     tests.env("SLIMFAAS_HELM", helm);
+    // Tests start both very often, and they exit before their garbage matters.
+    tests.env("GOGC", "400");
     if is_external {
         run_tests(tests)
     } else {

@@ -1,13 +1,13 @@
 //! Runs named steps, counts their tests and prints a summary. A failed step does not stop the
 //! others.
 
-use std::cell::RefCell;
 use std::io::{BufRead, BufReader};
+use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 use xtask::cargo::target_dir;
 use xtask::interrupts;
 use xtask::terminal::{Colour, failure, line, paint};
@@ -124,9 +124,9 @@ fn without_colour(line: &str) -> String {
 /// A running step.
 pub(super) struct Step {
     name: String,
-    tally: RefCell<Tally>,
+    tally: Mutex<Tally>,
     /// The output of a background step, which is printed when the step ends.
-    background_output: Option<RefCell<Vec<String>>>,
+    background_output: Option<Mutex<Vec<String>>>,
 }
 
 impl Step {
@@ -160,7 +160,7 @@ impl Step {
 
         for bytes in BufReader::new(output).split(b'\n').map_while(Result::ok) {
             let text = String::from_utf8_lossy(&bytes);
-            self.tally.borrow_mut().read(&text);
+            self.tally.lock().read(&text);
             self.print(&text);
         }
 
@@ -196,11 +196,51 @@ impl Step {
 
     /// Runs a test runner, and records the tests that skipped themselves; fails if the runner does.
     pub(super) fn tests(&self, command: &mut Command) -> Result<()> {
+        self.with_skip_log(|log| self.check(command.env(SKIP_LOG, log)))
+    }
+
+    /// Like [`Self::tests`], for test runners of which `concurrency` run at once. All of them run,
+    /// even if one fails.
+    pub(super) fn tests_in_parallel(
+        &self,
+        commands: Vec<Command>,
+        concurrency: usize,
+    ) -> Result<()> {
+        let pending = Mutex::new(commands);
+        let errors = Mutex::new(Vec::new());
+
+        self.with_skip_log(|log| {
+            std::thread::scope(|scope| {
+                for _ in 0..concurrency {
+                    scope.spawn(|| self.run_pending(&pending, log, &errors));
+                }
+            });
+
+            let errors = errors.lock();
+            ensure!(errors.is_empty(), "{}", errors.join("\n"));
+            Ok(())
+        })
+    }
+
+    /// Runs commands from `pending` until none is left or the run is interrupted.
+    fn run_pending(&self, pending: &Mutex<Vec<Command>>, log: &Path, errors: &Mutex<Vec<String>>) {
+        while interrupts::check().is_ok() {
+            let Some(mut command) = pending.lock().pop() else {
+                return;
+            };
+            if let Err(error) = self.check(command.env(SKIP_LOG, log)) {
+                errors.lock().push(format!("{error:#}"));
+            }
+        }
+    }
+
+    /// Passes a new file for [`SKIP_LOG`] to `run`, and then counts the tests in it as skipped.
+    fn with_skip_log(&self, run: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
         let log = target_dir().join(format!("skipped-{}-{}", std::process::id(), self.name));
         std::fs::write(&log, "").with_context(|| format!("cannot create {}", log.display()))?;
-        let result = self.check(command.env(SKIP_LOG, &log));
+        let result = run(&log);
 
-        let mut tally = self.tally.borrow_mut();
+        let mut tally = self.tally.lock();
         for skipped in std::fs::read_to_string(&log)?.lines() {
             tally.passed = tally.passed.saturating_sub(1);
             tally.skipped.push(skipped.to_owned());
@@ -219,7 +259,7 @@ impl Step {
         ensure!(!is_required, "{reason}");
 
         self.tally
-            .borrow_mut()
+            .lock()
             .skipped
             .push(format!("{}: {reason}", self.name));
         Ok(())
@@ -227,7 +267,7 @@ impl Step {
 
     fn print(&self, text: &str) {
         match &self.background_output {
-            Some(lines) => lines.borrow_mut().push(text.to_owned()),
+            Some(lines) => lines.lock().push(text.to_owned()),
             None => line(text),
         }
     }
@@ -288,7 +328,7 @@ impl Steps {
         self.run_step(
             Step {
                 name: name.to_owned(),
-                tally: RefCell::default(),
+                tally: Mutex::default(),
                 background_output: None,
             },
             work,
@@ -301,8 +341,8 @@ impl Steps {
         self.run_step(
             Step {
                 name,
-                tally: RefCell::default(),
-                background_output: Some(RefCell::default()),
+                tally: Mutex::default(),
+                background_output: Some(Mutex::default()),
             },
             work,
         );
@@ -323,10 +363,7 @@ impl Steps {
         let duration = start.elapsed();
 
         let finished = step.finish(result.as_ref().err(), duration);
-        self.finished_steps
-            .lock()
-            .expect("no step panicked")
-            .push(finished);
+        self.finished_steps.lock().push(finished);
         result.ok()
     }
 
@@ -334,7 +371,6 @@ impl Steps {
     pub(super) fn executed(&self) -> Vec<String> {
         self.finished_steps
             .lock()
-            .expect("no step panicked")
             .iter()
             .flat_map(|step| step.tally.executed.clone())
             .collect()
@@ -342,7 +378,7 @@ impl Steps {
 
     /// Prints the summary. Returns whether nothing failed.
     pub(super) fn print_summary(self) -> bool {
-        let finished_steps = self.finished_steps.into_inner().expect("no step panicked");
+        let finished_steps = self.finished_steps.into_inner();
         line(&format!(
             "\n{} after {} s",
             paint(Colour::Bold, "Summary"),
@@ -436,11 +472,28 @@ mod tests {
     }
 
     #[test]
+    fn a_failed_runner_fails_the_step_and_stops_no_other() {
+        let step = Step {
+            name: "parallel".to_owned(),
+            tally: Mutex::default(),
+            background_output: Some(Mutex::default()),
+        };
+        let commands = ["echo", "false", "echo", "false", "echo"].map(|program| {
+            let mut command = Command::new(program);
+            command.arg("test result: ok. 1 passed; 0 failed");
+            command
+        });
+
+        assert!(step.tests_in_parallel(commands.into(), 2).is_err());
+        assert_eq!(step.tally.into_inner().passed, 3);
+    }
+
+    #[test]
     fn skipped_tests_do_not_count_as_passed() {
         let step = Step {
             name: "example".to_owned(),
-            tally: RefCell::default(),
-            background_output: Some(RefCell::default()),
+            tally: Mutex::default(),
+            background_output: Some(Mutex::default()),
         };
         let script = format!(
             "echo 'a/b: needs root' >> \"${SKIP_LOG}\"; echo 'test result: ok. 3 passed; 0 failed'"

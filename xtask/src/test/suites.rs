@@ -16,8 +16,8 @@ use super::targets::{E2E, KERNEL};
 use crate::debug_build::{self, Members};
 
 /// Tests of hostile, malformed and slow traffic, as a nextest filterset. Both HTTP paths must pass
-/// them.
-const BOTH_PATHS: &str = "binary(hostile) | binary(protocol) \
+/// them. The `protocol` suite is not among them, since only hyper serves HTTP/2 and WebSocket.
+const BOTH_PATHS: &str = "binary(hostile) \
     | binary(loopback) & test(/smuggling|hosts::|slowness|failures|visibility|streaming|https/)";
 
 /// Variables that lengthen tests for `--soak`.

@@ -5,7 +5,7 @@ mod dashboard {
     use std::time::Duration;
 
     use anyhow::{Context, Result};
-    use slimfaas_tests::browser::{self, Browser};
+    use slimfaas_tests::external::browser::{self, Browser};
     use slimfaas_tests::gateway::Gateway;
     use slimfaas_tests::require::skip_or_fail;
     use slimfaas_tests::wait::eventually;

@@ -6,9 +6,9 @@
 )]
 
 mod kafka {
+    use slimfaas_tests::external::kafka as broker;
     use slimfaas_tests::gateway;
     use slimfaas_tests::http1 as client;
-    use slimfaas_tests::kafka as broker;
 
     mod access;
     mod crashes;

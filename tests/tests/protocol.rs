@@ -5,9 +5,10 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use anyhow::{Context, Result, ensure};
+use slimfaas_tests::external::{http2, websocket};
 use slimfaas_tests::gateway::Fixed;
 use slimfaas_tests::process::Scratch;
-use slimfaas_tests::{http2, require, tools, websocket};
+use slimfaas_tests::{require, tools};
 
 const SUITE: &str = "protocol";
 

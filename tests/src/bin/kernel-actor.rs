@@ -15,7 +15,7 @@ use anyhow::{Context, Result, bail, ensure};
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use slimfaas_platform::net::socket_options::{keep_syns, kernel_caller};
-use slimfaas_tests::forge;
+use slimfaas_tests::hostile::forge;
 use slimfaas_tests::http1::Connection;
 use socket2::{Domain, Protocol, Socket, Type};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use slimfaas_tests::browser::{self, Browser, Screen};
+use slimfaas_tests::external::browser::{self, Browser, Screen};
 use slimfaas_tests::gateway::Gateway;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::require::skip_or_fail;

@@ -2,7 +2,7 @@
 //! off, and no finding of axe-core, which checks accessibility.
 
 use anyhow::{Result, ensure};
-use slimfaas_tests::browser::{Browser, Screen};
+use slimfaas_tests::external::browser::{Browser, Screen};
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::{http1, tools};
 

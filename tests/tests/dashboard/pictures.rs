@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use slimfaas_tests::browser::{Browser, Screen};
+use slimfaas_tests::external::browser::{Browser, Screen};
 use slimfaas_tests::report::line;
 
 use super::{chromium, stage};

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use serde_json::json;
 use slimfaas_tests::backend::{Backend, keep, ok};
-use slimfaas_tests::browser::Browser;
+use slimfaas_tests::external::browser::Browser;
 use slimfaas_tests::gateway::Fixed;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::wait::eventually;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use slimfaas_ebpf::contract::Key;
 use slimfaas_ebpf::identity::identity_of;
 use slimfaas_ebpf::tag::Tag;
-use slimfaas_tests::forge::{from_hex, to_hex};
+use slimfaas_tests::hostile::forge::{from_hex, to_hex};
 use slimfaas_tests::report;
 use topology::{PATH, Topology};
 

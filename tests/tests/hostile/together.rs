@@ -13,7 +13,7 @@ use serde_json::json;
 use slimfaas_tests::backend::{Backend, ok};
 use slimfaas_tests::cgroup::MemoryCgroup;
 use slimfaas_tests::gateway::Gateway;
-use slimfaas_tests::hostile_triggers::HostileTriggers;
+use slimfaas_tests::hostile::triggers::HostileTriggers;
 use slimfaas_tests::http1;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::report;

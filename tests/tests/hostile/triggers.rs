@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::backend::{Backend, keep, ok};
 use slimfaas_tests::gateway::{Fixed, Gateway};
-use slimfaas_tests::hostile_triggers::{HostileTriggers, scaled_by};
+use slimfaas_tests::hostile::triggers::{HostileTriggers, scaled_by};
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::tools;
 use slimfaas_tests::wait::eventually;

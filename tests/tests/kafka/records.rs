@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use slimfaas_tests::backend::{Backend, ok};
-use slimfaas_tests::collector::{Collector, attribute};
+use slimfaas_tests::external::collector::{Collector, attribute};
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::wait::{eventually, wait_until};
 

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use slimfaas_ebpf::contract::{Counter, GuardFlags, Identity, IdentityFlags, Verdict};
 use slimfaas_ebpf::tag::Tag;
-use slimfaas_tests::forge::to_hex;
+use slimfaas_tests::hostile::forge::to_hex;
 
 use super::actor::Actor;
 use super::fixture::{Fixture, KEY, OTHER_KEY, SHOP, with_fixture};

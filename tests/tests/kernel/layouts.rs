@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use slimfaas_tests::api_server::pod;
-use slimfaas_tests::emulator::{self, GuestClock, Machine};
+use slimfaas_tests::external::emulator::{self, GuestClock, Machine};
 use slimfaas_tests::process::Server;
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::tools::{self, agent_binary};

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use slimfaas_tests::emulator::{self, Machine};
+use slimfaas_tests::external::emulator::{self, Machine};
 use slimfaas_tests::report;
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::tools::agent_binary;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use slimfaas_tests::collector::{Collector, attribute};
+use slimfaas_tests::external::collector::{Collector, attribute};
 use slimfaas_tests::wait::eventually;
 use slimfaas_tests::{require, tools};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use slimfaas_tests::emulator::{self, Machine};
+use slimfaas_tests::external::emulator::{self, Machine};
 use slimfaas_tests::report;
 use slimfaas_tests::require::skip_or_fail;
 

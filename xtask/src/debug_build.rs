@@ -11,12 +11,9 @@ use serde::Deserialize;
 use xtask::cargo::{cargo, in_repository, target_dir};
 use xtask::packages::output;
 
-/// Cargo options with the effect of `cargo clippy -- --deny warnings`. A separate `cargo clippy`
-/// would check all dependencies a second time.
-const CLIPPY: &[&str] = &[
-    "--config=build.rustc-workspace-wrapper='clippy-driver'",
-    "--config=env.CLIPPY_ARGS='--deny__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__'",
-];
+/// The Cargo option that passes `--deny warnings` to clippy.
+const DENY_WARNINGS: &str =
+    "--config=env.CLIPPY_ARGS='--deny__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__'";
 
 /// A selection of the workspace's members. Cargo resolves features per selection, so all commands of
 /// a run use the same one.
@@ -41,12 +38,21 @@ struct ArtifactProfile {
 }
 
 /// Returns the options that select this build, for Cargo and cargo-nextest.
-pub(crate) fn options(members: Members) -> Vec<&'static str> {
-    let mut options = CLIPPY.to_vec();
-    if members == Members::All {
-        options.push("--workspace");
+///
+/// The build is also the lint, since `cargo clippy` would check all dependencies a second time. That
+/// of all members checks their documentation too.
+pub(crate) fn options(members: Members) -> &'static [&'static str] {
+    match members {
+        Members::Default => &[
+            "--config=build.rustc-workspace-wrapper='clippy-driver'",
+            DENY_WARNINGS,
+        ],
+        Members::All => &[
+            "--config=build.rustc-workspace-wrapper='xtask/clippy-and-rustdoc.sh'",
+            DENY_WARNINGS,
+            "--workspace",
+        ],
     }
-    options
 }
 
 /// Returns the command that builds `targets`, such as `--bin=slimfaas`.

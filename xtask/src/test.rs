@@ -200,15 +200,11 @@ fn run_all(steps: &Steps, targets: &Targets) -> Result<()> {
 /// that do not depend on timing run in the background. Returns `None` if a build fails.
 fn build_and_test(steps: &Steps, targets: &Targets, runner: &SuiteRunner) -> Option<()> {
     std::thread::scope(|scope| {
-        scope.spawn(|| {
-            steps.run_in_background("documentation", documentation);
-            steps.run_in_background("fuzz targets", |step| {
-                check_fuzz_targets(step, &targets.fuzz_targets)
-            })
-        });
-
         let release_build = scope.spawn(|| steps.run("release build", |_| gateway_and_agent()));
         test_debug_build(steps, targets)?;
+        steps.run("fuzz targets", |step| {
+            build_fuzz_targets(step, &targets.fuzz_targets)
+        });
 
         scope.spawn(|| {
             steps.run_in_background("long simulation", long_simulation);
@@ -254,38 +250,10 @@ fn long_simulation(step: &Step) -> Result<()> {
     simulate(step, ALL_SEEDS)
 }
 
-fn documentation(step: &Step) -> Result<()> {
-    let mut docs = without_linking(&[
-        "doc",
-        "--no-deps",
-        "--document-private-items",
-        "--keep-going",
-    ])?;
-    step.check(docs.env("RUSTDOCFLAGS", "--deny warnings"))
-}
-
-/// Checks that the entry points of libFuzzer compile, which only `--soak` runs.
-fn check_fuzz_targets(step: &Step, targets: &[String]) -> Result<()> {
-    let mut check = without_linking(&["check", "--features=slimfaas-fuzz/libfuzzer"])?;
-    step.check(check.args(targets.iter().flat_map(|target| ["--bin", target])))
-}
-
-/// Returns a Cargo command for the workspace that links nothing, and can run beside the builds.
-fn without_linking(arguments: &[&str]) -> Result<Command> {
-    let mut command = cargo(arguments);
-    // A separate directory, because Cargo's lock on the shared one would block the suites.
-    command
-        .arg("--workspace")
-        .arg("--target-dir")
-        .arg(target_dir().join("rustdoc"));
-
-    // Overrides the build script that compiles librdkafka for minutes.
-    let host = packages::output(Command::new("rustc").args(["--print", "host-tuple"]))?;
-    command.arg(format!(
-        "--config=target.{}.rdkafka.rustc-link-lib=[]",
-        host.trim()
-    ));
-    Ok(command)
+/// Builds the entry points of libFuzzer, which only `--soak` runs.
+fn build_fuzz_targets(step: &Step, targets: &[String]) -> Result<()> {
+    let mut build = debug_build::build(Members::All, &["--features=slimfaas-fuzz/libfuzzer"]);
+    step.check(build.args(targets.iter().flat_map(|target| ["--bin", target])))
 }
 
 fn book_and_workflows(step: &Step) -> Result<()> {

@@ -89,6 +89,8 @@ impl IdentityFlags {
     pub const AGENT: Self = Self(1 << 1);
     /// A workload whose calls do not count as internal.
     pub const UNTRUSTED: Self = Self(1 << 2);
+    /// A workload in a service mesh, whose connections are never redirected.
+    pub const MESHED: Self = Self(1 << 3);
 }
 
 flags! {

@@ -110,7 +110,8 @@ pub fn kind_of_connection(
 
 /// Returns whether a redirect applies to a process with this identity and `entry`. Gateways would
 /// reach themselves, and so might an unidentified pod: it may be the gateway of a node that shares
-/// the kernel, as in kind. Probes and replicas mean the very pod whose address they use.
+/// the kernel, as in kind. Probes and replicas mean the very pod whose address they use. A mesh
+/// chooses routes and policies by the original destination.
 #[inline(always)]
 pub fn is_redirected(
     redirect: &RedirectEntry,
@@ -122,8 +123,9 @@ pub fn is_redirected(
         && (caller == Identity::NODE || caller == redirect.function);
     let may_be_gateway = caller == Identity::NONE
         || entry.is_some_and(|entry| entry.flags.has(IdentityFlags::GATEWAY));
+    let is_meshed = entry.is_some_and(|entry| entry.flags.has(IdentityFlags::MESHED));
 
-    now < redirect.until && !means_pod && !may_be_gateway
+    now < redirect.until && !means_pod && !may_be_gateway && !is_meshed
 }
 
 /// Returns the new destination of a redirected connection, whose caller is a member of `group`.

@@ -149,7 +149,7 @@ monitoring:
   optionalAlerts: false
 
 # For all pods of the chart. They opt out of Linkerd and Istio, unless these values say otherwise (docs/operations/platforms.md).
-# The uninstall hook gets no podAnnotations, since an injected sidecar would keep it from ending.
+# The hooks get no podAnnotations, since an injected sidecar would keep them from ending.
 podAnnotations: {}
 podLabels: {}
 nodeSelector: {}

@@ -25,12 +25,20 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 - apiGroups: [apps]
   resources: [deployments/scale, statefulsets/scale]
   verbs: [patch]
-# For the annotation slimfaas.io/record. This subresource gives no access to the spec.
+# The records of sleep. It is created by server-side apply, for which the name also restricts `create`.
+- apiGroups: [""]
+  resources: [configmaps]
+  resourceNames: [slimfaas-sleep]
+  verbs: [get, list, watch, create, patch, delete]
+# After a broken release during sleep, the last working version is started.
 - apiGroups: [apps]
-  resources: [deployments/status, statefulsets/status]
+  resources: [replicasets]
+  verbs: [list]
+- apiGroups: [apps]
+  resources: [replicasets/scale]
   verbs: [patch]
 - apiGroups: [""]
-  resources: [pods, services]
+  resources: [pods, services, persistentvolumeclaims]
   verbs: [list, watch]
 - apiGroups: [autoscaling]
   resources: [horizontalpodautoscalers]
@@ -60,7 +68,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- range .Values.workloadKinds }}
 - apiGroups: [{{ .group | quote }}]
   resources: [{{ .resource | quote }}]
-  verbs: [list, watch, patch]
+  verbs: [list, watch]
 - apiGroups: [{{ .group | quote }}]
   resources: [{{ printf "%s/scale" .resource | quote }}]
   verbs: [patch]
@@ -87,6 +95,10 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 # A Service is not switched if the load balancer of an Ingress targets its pods.
 - apiGroups: [networking.k8s.io]
   resources: [ingresses]
+  verbs: [list, watch]
+# Nor is it switched if Istio routes it by subsets.
+- apiGroups: [networking.istio.io]
+  resources: [destinationrules]
   verbs: [list, watch]
 - apiGroups: [discovery.k8s.io]
   resources: [endpointslices]
@@ -129,6 +141,30 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- $kinds = append $kinds (printf "%s/%s/%s/%s" .group .version .kind .resource) }}
 {{- end }}
 {{- join "," $kinds }}
+{{- end }}
+
+{{/* The entries of `env` that decide what the gateways can wake. */}}
+{{- define "slimfaas.scopeEnv" -}}
+{{- with include "slimfaas.workloadKinds" . }}
+- {name: SlimFaas__WorkloadKinds, value: {{ . | quote }}}
+{{- end }}
+{{- with .Values.namespaces }}
+- {name: SlimFaas__Namespaces, value: {{ join "," . | quote }}}
+{{- end }}
+{{- with .Values.namespaceLabel }}
+- {name: SlimFaas__NamespaceLabel, value: {{ . | quote }}}
+{{- end }}
+{{- if .Values.services.enabled }}
+- {name: SlimFaas__Services__Ports, value: {{ .Values.services.ports | quote }}}
+{{- end }}
+{{- end }}
+
+{{/*
+Not empty under Helm, Flux and Argo CD, which know the kinds of the cluster. A plain `helm template` knows only API groups,
+and its output goes to tools that would run a hook at once.
+*/}}
+{{- define "slimfaas.runsHooks" -}}
+{{- if .Capabilities.APIVersions.Has "batch/v1/Job" }}true{{ end }}
 {{- end }}
 
 {{- define "slimfaas.kafkaMetadata" -}}

@@ -61,30 +61,38 @@ spec:
       expression: "has(request.subResource) ? request.subResource : ''"
     - name: addsReplicas
       expression: >-
-        variables.subresource == 'scale' && object.spec.?replicas.orValue(0) >= oldObject.spec.?replicas.orValue(0)
+        variables.subresource == 'scale' && request.resource.resource != 'replicasets'
+        && object.spec.?replicas.orValue(0) >= oldObject.spec.?replicas.orValue(0)
     # A changed owner would let the garbage collector delete the object.
     - name: keepsRelations
       expression: >-
-        request.operation == 'UPDATE' && variables.subresource in ['', 'status'] && has(object.spec)
+        request.operation == 'UPDATE' && request.resource.resource == 'cronjobs' && variables.subresource == ''
         && object.metadata.?ownerReferences.orValue([]) == oldObject.metadata.?ownerReferences.orValue([])
         && object.metadata.?finalizers.orValue([]) == oldObject.metadata.?finalizers.orValue([])
         && object.metadata.?labels.orValue({}) == oldObject.metadata.?labels.orValue({})
-    - name: changesAnnotations
+    - name: suspensionManagers
       expression: >-
-        variables.keepsRelations && object.spec == oldObject.spec
-        && (request.resource.resource == 'cronjobs' || 'slimfaas.io/record' in oldObject.metadata.?annotations.orValue({}))
+        oldObject.metadata.?managedFields.orValue([]).filter(entry,
+        entry.?fieldsV1[?'f:spec'][?'f:suspend'].hasValue()).map(entry, entry.manager)
+    - name: disownsCronJob
+      expression: variables.keepsRelations && object.spec == oldObject.spec && 'slimfaas' in variables.suspensionManagers
+    # The owner's suspension has a field manager. That of a gateway has none, or one of ours.
     - name: resumesCronJob
       expression: >-
-        variables.keepsRelations && request.resource.resource == 'cronjobs' && !object.spec.suspend
-        && oldObject.metadata.?annotations[?'slimfaas.io/suspended-by'].orValue('') == '{{ $.Release.Namespace }}'
+        variables.keepsRelations && oldObject.spec.suspend && !object.spec.suspend && (size(variables.suspensionManagers) == 0
+        || variables.suspensionManagers.exists(manager, manager in ['slimfaas', 'slimfaas-sleep']))
         && object.spec.jobTemplate == oldObject.spec.jobTemplate && object.spec.schedule == oldObject.spec.schedule
+    # RBAC restricts the name.
+    - name: changesRecords
+      expression: request.resource.resource == 'configmaps' && request.operation != 'CREATE'
     - name: deletesOwnObject
       expression: >-
         request.operation == 'DELETE' && oldObject.metadata.?ownerReferences.orValue([]).exists(owner,
         owner.kind == 'ClusterRoleBinding' && owner.name == '{{ $name }}')
   validations:
     - expression: >-
-        variables.addsReplicas || variables.changesAnnotations || variables.resumesCronJob || variables.deletesOwnObject
+        variables.addsReplicas || variables.disownsCronJob || variables.resumesCronJob || variables.changesRecords
+        || variables.deletesOwnObject
       reason: Forbidden
       message: {{ printf "this namespace lacks the label %s" . | quote }}
 ---

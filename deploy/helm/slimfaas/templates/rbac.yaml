@@ -7,6 +7,10 @@ metadata:
     slimfaas.io/gateway: "true"
     {{- end }}
   annotations: {{- include "slimfaas.accountAnnotations" . | nindent 4 }}
+    {{- if include "slimfaas.runsHooks" . }}
+    # Before the hook in restore.yaml.
+    argocd.argoproj.io/sync-wave: "-2"
+    {{- end }}
 # Pods must opt in to the token, as the gateway's pods do.
 automountServiceAccountToken: false
 ---
@@ -17,6 +21,11 @@ metadata:
   {{- include "slimfaas.metadata" . | nindent 2 }}
 rules:
   {{- include "slimfaas.rules" . | nindent 2 }}
+  # A restore marks the gateways, so that they put nothing to sleep. This subresource gives no access to the spec.
+  - apiGroups: [apps]
+    resources: [statefulsets/status]
+    resourceNames: [slimfaas]
+    verbs: [patch]
   # The Pod Security level, for configured jobs. A Role grants this only for its own namespace.
   - apiGroups: [""]
     resources: [namespaces]

@@ -1,14 +1,46 @@
-{{- /* Only `helm template` gets no list. Its output is applied by tools that would run the hook at once. */}}
-{{- if lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}
-# Starts the sleeping workloads and resumes their CronJobs, since nothing wakes them after an uninstallation.
+{{- /* The options that decide what the gateways can wake. */}}
+{{- $options := list "SlimFaas__Namespaces" "SlimFaas__NamespaceLabel" "SlimFaas__WorkloadKinds" "SlimFaas__Services__Ports" }}
+{{- $env := include "slimfaas.scopeEnv" . | fromYamlArray }}
+{{- range .Values.extraEnv }}
+{{- if has .name $options }}
+{{- $env = append $env . }}
+{{- end }}
+{{- end }}
+
+{{- /* Most upgrades need no hook. A rollback always does, since Helm has rendered it long before. */}}
+{{- $events := list "pre-rollback" }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace "slimfaas" }}
+{{- if hasKey (.metadata.annotations | default dict) "slimfaas.io/uninstalling" }}
+{{- $events = append $events "pre-upgrade" }}
+{{- end }}
+{{- range (first .spec.template.spec.containers).env }}
+{{- if and (has .name $options) (not (has . $env)) }}
+{{- $events = append $events "pre-upgrade" }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- if include "slimfaas.runsHooks" . }}
+{{- range $name := list "slimfaas-restore" "slimfaas-restore-dropped" }}
+{{- $isUninstall := eq $name "slimfaas-restore" }}
+{{- with $ }}
+---
+# Starts the sleeping workloads that nothing would wake afterwards, while the gateways still have their permissions.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: slimfaas-restore
+  name: {{ $name }}
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "slimfaas.labels" . | nindent 4 }}
   annotations:
+    {{- if $isUninstall }}
     helm.sh/hook: pre-delete
+    {{- else }}
+    helm.sh/hook: {{ uniq $events | join "," }}
+    # A PreSync hook would lack its ServiceAccount in the first sync.
+    argocd.argoproj.io/hook: Sync
+    argocd.argoproj.io/sync-wave: "-1"
+    {{- end }}
     # A failed Job stays, for its log.
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
@@ -43,22 +75,11 @@ spec:
           {{- with .Values.image.pullPolicy }}
           imagePullPolicy: {{ . }}
           {{- end }}
-          command: [slimfaas, restore-workloads]
+          command: [slimfaas, restore-workloads{{ if not $isUninstall }}, --dropped{{ end }}]
           env:
             - {name: SlimFaas__Namespace, value: {{ .Release.Namespace | quote }}}
-            {{- with .Values.namespaces }}
-            - {name: SlimFaas__Namespaces, value: {{ join "," . | quote }}}
-            {{- end }}
-            {{- with .Values.namespaceLabel }}
-            - {name: SlimFaas__NamespaceLabel, value: {{ . | quote }}}
-            {{- end }}
-            {{- with include "slimfaas.workloadKinds" . }}
-            - {name: SlimFaas__WorkloadKinds, value: {{ . | quote }}}
-            {{- end }}
-            {{- range .Values.extraEnv }}
-            {{- if eq .name "SlimFaas__WorkloadKinds" }}
-            {{- list . | toYaml | nindent 12 }}
-            {{- end }}
+            {{- with $env }}
+            {{- toYaml . | nindent 12 }}
             {{- end }}
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -66,4 +87,6 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           resources: {{- toYaml .Values.resources | nindent 12 }}
+{{- end }}
+{{- end }}
 {{- end }}

@@ -91,17 +91,8 @@ spec:
             {{- end }}
             - {name: SlimFaas__AdminTokenFile, value: /etc/slimfaas/admin/token}
             - {name: SlimFaas__ViewerTokenFile, value: /etc/slimfaas/admin/viewer-token}
-            {{- with include "slimfaas.workloadKinds" . }}
-            - {name: SlimFaas__WorkloadKinds, value: {{ . | quote }}}
-            {{- end }}
-            {{- with .Values.namespaces }}
-            - {name: SlimFaas__Namespaces, value: {{ join "," . | quote }}}
-            {{- end }}
-            {{- with .Values.namespaceLabel }}
-            - {name: SlimFaas__NamespaceLabel, value: {{ . | quote }}}
-            {{- end }}
-            {{- if .Values.services.enabled }}
-            - {name: SlimFaas__Services__Ports, value: {{ .Values.services.ports | quote }}}
+            {{- with include "slimfaas.scopeEnv" . }}
+            {{- trim . | nindent 12 }}
             {{- end }}
             {{- if .Values.releaseRequests.enabled }}
             - {name: SlimFaas__ReleaseRequests__Percent, value: {{ .Values.releaseRequests.percent | quote }}}

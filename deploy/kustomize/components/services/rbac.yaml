@@ -21,6 +21,10 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [ingresses]
     verbs: [list, watch]
+  # Nor is it switched if Istio routes it by subsets.
+  - apiGroups: [networking.istio.io]
+    resources: [destinationrules]
+    verbs: [list, watch]
   - apiGroups: [discovery.k8s.io]
     resources: [endpointslices]
     verbs: [list, watch, create, patch, delete]

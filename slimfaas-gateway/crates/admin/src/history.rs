@@ -128,7 +128,7 @@ impl History {
         for (function, decision) in decisions {
             records.change(&function.id, |record| {
                 record.observe(function, decision, pass);
-                function.live.set_broken(record.is_broken(pass.unix_ms));
+                record.publish_failure(function, pass.unix_ms);
             });
         }
     }

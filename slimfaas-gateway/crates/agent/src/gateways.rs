@@ -124,6 +124,8 @@ struct UrgentTraffic {
     closings: Vec<u64>,
     handovers: Vec<u64>,
     pods_in_direct_use: Vec<String>,
+    /// Number of calling members of all pods. A worker may take a job as soon as it has connected.
+    calling_members: usize,
 }
 
 impl NodeTraffic {
@@ -135,11 +137,18 @@ impl NodeTraffic {
             .filter(|pod| gateway.may_see(&pod.namespace))
             .map(|pod| pod.pod.clone())
             .collect();
+        let calling_members = self
+            .connections
+            .iter()
+            .filter(|pod| gateway.may_see(&pod.namespace))
+            .map(|pod| pod.members.len())
+            .sum();
 
         UrgentTraffic {
             closings: gateway.visible_ids(&self.closings),
             handovers: gateway.visible_ids(&self.handovers),
             pods_in_direct_use,
+            calling_members,
         }
     }
 

@@ -191,6 +191,9 @@ fn workload_entry(observed: &ObservedState, workload: &PodOwner) -> IdentityEntr
         if traits.trust == Trust::Untrusted {
             entry.flags = entry.flags.with(IdentityFlags::UNTRUSTED);
         }
+        if traits.is_meshed {
+            entry.flags = entry.flags.with(IdentityFlags::MESHED);
+        }
     }
     entry
 }

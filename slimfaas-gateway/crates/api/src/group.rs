@@ -34,6 +34,9 @@ pub struct GroupOverview {
     /// CPU and memory requests that stopped and frozen pods leave to others now.
     #[serde(default, skip_serializing_if = "Resources::is_zero")]
     pub saved_requests: Resources,
+    /// The setting that each GitOps tool of the members needs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub advice: Vec<String>,
     /// The members, sorted by name.
     pub members: Vec<MemberOverview>,
 }

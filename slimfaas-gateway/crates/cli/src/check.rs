@@ -1,5 +1,6 @@
 //! `slimfaas check`: finds mistakes in an installation or in manifests.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -16,7 +17,7 @@ use crate::manifests::{
     self, CheckReport, Examination, Finding, GroupPreview, Manifests, Origin, Permission,
     ScalerRules, Severity, SleepObstacle, SleepingMember,
 };
-use crate::output::{EMPTY_CELL, OutputOptions, note, printable, table, wrap};
+use crate::output::{OutputOptions, note, printable, table, wrap, wrap_advice};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -32,6 +33,10 @@ const SCALER_RULES: ScalerRules = ScalerRules {
 
 /// Files that mark a directory whose manifests must be rendered first.
 const TEMPLATE_MARKERS: [&str; 3] = ["Chart.yaml", "kustomization.yaml", "kustomization.yml"];
+
+const PREVIEW_LEGEND: &str = "\
+Only volume claims are kept. Memory and all other files are reset.
+At run time, a member also stays up until the members that call it have stopped.";
 
 const STANDARD_INPUT: &str = "-";
 
@@ -104,7 +109,7 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
         );
     }
     let failure_count = if arguments.strict {
-        report.findings.len()
+        count_findings(&report, Severity::Error) + count_findings(&report, Severity::Warning)
     } else {
         count_findings(&report, Severity::Error)
     };
@@ -116,21 +121,28 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
 async fn check_cluster(arguments: &CheckArguments) -> Result<CheckReport> {
     let options = &arguments.cluster;
     let cluster = options.connect().await?;
-    let listing = cluster.objects().await?;
+    let mut listing = cluster.objects().await?;
+
+    // The empty namespace selects the gateways of all namespaces.
+    let namespace = options.namespace.as_deref().unwrap_or_default();
+    let objects = std::mem::take(&mut listing.objects);
+    let mut examination = Examination::new(objects, Origin::Cluster, namespace);
+    if arguments.as_group {
+        examination.assume_groups();
+        cluster.add_bare_pods(&mut listing).await?;
+    }
+    cluster
+        .add_referenced(examination.data_references(), &mut listing)
+        .await?;
+    examination.extend(listing.objects);
+
     let unread = listing.forbidden.iter().map(|kind| Finding {
         severity: Severity::Warning,
         object: kind.to_string(),
         message: "you may not list all objects of this kind, so findings may be missing or wrong"
             .to_owned(),
     });
-
-    // The empty namespace selects the gateways of all namespaces.
-    let namespace = options.namespace.as_deref().unwrap_or_default();
-    let mut examination = Examination::new(listing.objects, Origin::Cluster, namespace);
     examination.report_unread(unread.collect());
-    if arguments.as_group {
-        examination.assume_groups();
-    }
 
     let mut denied = Vec::new();
     for permission in examination.permissions() {
@@ -269,12 +281,15 @@ fn needs_rendering(dir: &Path) -> bool {
     TEMPLATE_MARKERS.iter().any(|name| dir.join(name).is_file())
 }
 
+/// Counts the findings of a severity. Those with the same message count once.
 fn count_findings(report: &CheckReport, severity: Severity) -> usize {
     report
         .findings
         .iter()
         .filter(|finding| finding.severity == severity)
-        .count()
+        .map(|finding| &finding.message)
+        .collect::<BTreeSet<_>>()
+        .len()
 }
 
 fn describe_report(report: &CheckReport) -> String {
@@ -282,12 +297,15 @@ fn describe_report(report: &CheckReport) -> String {
     for group in &report.groups {
         text += &describe_group(group, &report.findings);
     }
+
+    let mut findings = MergedFindings::default();
     for finding in &report.findings {
         let mut obstacles = report.groups.iter().flat_map(|group| &group.stays_up);
         if !obstacles.any(|obstacle| is_same(finding, obstacle)) {
-            text += &describe_finding(finding);
+            findings.add(finding.severity, &finding.object, &finding.message);
         }
     }
+    text += &findings.describe("");
 
     format!("{text}{}\n", describe_totals(report))
 }
@@ -319,9 +337,9 @@ fn describe_group(group: &GroupPreview, findings: &[Finding]) -> String {
     let mut text = format!("The group {} {verdict}.\n\n", printable(&group.group));
 
     if !group.sleeps.is_empty() {
-        let titles = ["STOPS IN THIS ORDER", "ROLE", "WAKES WITH", "DRAIN TIME"];
+        let titles = ["STEP", "STOPS", "GRACE PERIOD", "WAKES WITH", "KEEPS"];
         text += &table(titles, group.sleeps.iter().map(member_row));
-        text += &format!("\n{}\n", describe_wakes(group));
+        text += &format!("\n{PREVIEW_LEGEND}\n\n{}\n", describe_wakes(group));
     }
     if !group.suspends.is_empty() {
         text += "CronJobs that are suspended during sleep:\n";
@@ -329,23 +347,32 @@ fn describe_group(group: &GroupPreview, findings: &[Finding]) -> String {
         text += "\n";
     }
 
+    let mut obstacles = MergedFindings::default();
     for obstacle in &group.stays_up {
         let finding = findings.iter().find(|finding| is_same(finding, obstacle));
-        let label = finding.map_or("note", |finding| severity_label(finding.severity));
-        text += &format!("{label}: {} stays up\n", printable(&obstacle.object));
-        wrap(&obstacle.reason, "  ", &mut text);
-        text += "\n";
+        let severity = finding.map_or(Severity::Note, |finding| finding.severity);
+        obstacles.add(severity, &obstacle.object, &obstacle.reason);
     }
-    text
+    text + &obstacles.describe(" stays up")
 }
 
-fn member_row(member: &SleepingMember) -> [String; 4] {
-    let drain_time = member.drain_seconds.map(|seconds| format!("{seconds} s"));
+fn member_row(member: &SleepingMember) -> [String; 5] {
+    let mut grace_period = format!("{} s", member.grace_seconds);
+    if let Some(seconds) = member.grace_seconds_if_connected {
+        grace_period += &format!("; {seconds} s if connected");
+    }
+    let keeps = if member.keeps.is_empty() {
+        "nothing".to_owned()
+    } else {
+        member.keeps.join(", ")
+    };
+
     [
+        member.step.to_string(),
         member.object.clone(),
-        format!("{:?}", member.role).to_lowercase(),
+        grace_period,
         counted(member.replicas, "replica"),
-        drain_time.unwrap_or_else(|| EMPTY_CELL.to_owned()),
+        keeps,
     ]
 }
 
@@ -369,12 +396,55 @@ fn severity_label(severity: Severity) -> &'static str {
     match severity {
         Severity::Error => "error",
         Severity::Warning => "warning",
+        Severity::Note => "note",
     }
 }
 
-fn describe_finding(finding: &Finding) -> String {
-    let severity = severity_label(finding.severity);
-    let mut text = format!("{severity}: {}\n", printable(&finding.object));
-    wrap(&finding.message, "  ", &mut text);
-    text + "\n"
+/// The objects that share each severity and message.
+#[derive(Default)]
+struct MergedFindings<'a>(BTreeMap<(Severity, &'a str), Vec<&'a str>>);
+
+impl<'a> MergedFindings<'a> {
+    fn add(&mut self, severity: Severity, object: &'a str, message: &'a str) {
+        self.0.entry((severity, message)).or_default().push(object);
+    }
+
+    /// Prints each message once, below its objects. `suffix` follows each object.
+    fn describe(&self, suffix: &str) -> String {
+        let mut findings = Vec::from_iter(&self.0);
+        findings.sort_by_key(|((severity, _), objects)| (*severity, *objects));
+
+        let mut text = String::new();
+        for ((severity, message), objects) in findings {
+            let mut label = format!("{}:", severity_label(*severity));
+            for object in objects {
+                text += &format!("{label} {}{suffix}\n", printable(object));
+                label = " ".repeat(label.len());
+            }
+            match severity {
+                Severity::Error | Severity::Warning => wrap(message, "  ", &mut text),
+                Severity::Note => wrap_advice(message, "  ", &mut text),
+            }
+            text += "\n";
+        }
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prints_a_message_once_for_all_its_objects() {
+        let mut findings = MergedFindings::default();
+        findings.add(Severity::Error, "a", "same");
+        findings.add(Severity::Error, "b", "other");
+        findings.add(Severity::Error, "c", "same");
+
+        assert_eq!(
+            findings.describe(""),
+            "error: a\n       c\n  same\n\nerror: b\n  other\n\n"
+        );
+    }
 }

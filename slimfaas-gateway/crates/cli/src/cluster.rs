@@ -13,6 +13,7 @@ use kube::{Client, ResourceExt};
 use serde_json::{Value, json};
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, RequestError};
+use slimfaas_kube_objects::destination_rule;
 use slimfaas_kube_objects::installation::INSTALLATION_LABEL;
 use slimfaas_kube_objects::kinds::{KINDS, KindInfo};
 use slimfaas_kube_objects::pod::PodFacts;
@@ -21,7 +22,7 @@ use slimfaas_platform::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::manifests;
-use crate::manifests::Permission;
+use crate::manifests::{DataReference, Permission};
 
 const GATEWAYS: &str = "app.kubernetes.io/name=slimfaas";
 const AGENTS: &str = "app.kubernetes.io/name=slimfaas-agent";
@@ -198,6 +199,14 @@ impl RemoteCluster {
             found.add(&resource, list(api, labels).await?);
         }
 
+        // Without Istio, a user with a Role is denied this list too, which deserves no warning.
+        let rules = destination_rule::api_resource();
+        match self.list_selected(&rules).await {
+            Ok(None) => {}
+            Err(kube::Error::Api(status)) if status.code == NOT_FOUND => {}
+            listed => found.add(&rules, listed?),
+        }
+
         for custom in manifests::custom_kinds(&found.objects) {
             let resource = KindInfo::of(custom.leak()).api_resource();
             match self.list_selected(&resource).await {
@@ -207,6 +216,45 @@ impl RemoteCluster {
             }
         }
         Ok(found)
+    }
+
+    /// Adds those of the referenced objects that exist to `found`.
+    ///
+    /// # Errors
+    /// Fails if the API server does not respond.
+    pub(crate) async fn add_referenced(
+        &self,
+        references: BTreeSet<DataReference>,
+        found: &mut ClusterObjects,
+    ) -> Result<(), RemoteError> {
+        for reference in references {
+            let resource = resource("", "v1", reference.kind);
+            let api = Api::<DynamicObject>::namespaced_with(
+                self.client.clone(),
+                &reference.namespace,
+                &resource,
+            );
+            let object = unless_forbidden(api.get_opt(&reference.name).await)?;
+            found.add(&resource, object.map(Vec::from_iter));
+        }
+        Ok(())
+    }
+
+    /// Adds the pods without an owner to `found`.
+    ///
+    /// # Errors
+    /// Fails if the API server does not respond.
+    pub(crate) async fn add_bare_pods(
+        &self,
+        found: &mut ClusterObjects,
+    ) -> Result<(), RemoteError> {
+        let resource = resource("", "v1", "Pod");
+        let mut pods = self.list_selected(&resource).await?;
+        if let Some(pods) = &mut pods {
+            pods.retain(|pod| pod.owner_references().is_empty());
+        }
+        found.add(&resource, pods);
+        Ok(())
     }
 
     /// Reads the Namespaces whose objects [`Self::list_selected`] lists.

@@ -86,7 +86,12 @@ enum GatewayCommand {
     ///
     /// The gateways put nothing to sleep afterwards. It reads their options, so run it as
     /// `kubectl exec statefulset/slimfaas -- slimfaas restore-workloads`. Helm runs it by itself.
-    RestoreWorkloads,
+    RestoreWorkloads {
+        /// Prepare an upgrade: restore only what the installed gateways can wake, and gateways with
+        /// the options of this process cannot.
+        #[arg(long)]
+        dropped: bool,
+    },
     /// Print the completions for a shell, as in `source <(slimfaas completion bash)`.
     Completion { shell: clap_complete::Shell },
     /// Run the example function.
@@ -122,7 +127,8 @@ fn execute(command: GatewayCommand, launcher: &dyn Launcher) -> Result<(), CliFa
         GatewayCommand::Check(arguments) => block_on(check::run(arguments)),
         GatewayCommand::Publish(arguments) => block_on(publish::run(*arguments)),
         GatewayCommand::Store(command) => store::run(control_runtime()?, launcher, command),
-        GatewayCommand::RestoreWorkloads => block_on(restore::run()),
+        GatewayCommand::RestoreWorkloads { dropped: false } => block_on(restore::all()),
+        GatewayCommand::RestoreWorkloads { dropped: true } => block_on(restore::dropped()),
         GatewayCommand::Completion { shell } => print_completion(shell),
         GatewayCommand::ExampleFunction(arguments) => {
             block_on(example::command::run_function(arguments))

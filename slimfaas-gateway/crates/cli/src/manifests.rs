@@ -10,6 +10,7 @@
 mod finding;
 mod functions;
 mod gateway;
+mod gitops;
 mod groups;
 mod installation;
 mod inventory;
@@ -30,7 +31,7 @@ pub(crate) use self::functions::ScalerRules;
 use self::gateway::Gateway;
 pub(crate) use self::groups::{GroupPreview, SleepObstacle, SleepingMember};
 use self::inventory::Inventory;
-pub(crate) use self::inventory::Origin;
+pub(crate) use self::inventory::{DataReference, Origin};
 pub(crate) use self::manifest::only_namespace;
 pub(crate) use self::permissions::Permission;
 pub(crate) use self::stream::Manifests;
@@ -79,6 +80,16 @@ impl Examination {
         self.previews_groups = true;
     }
 
+    /// Returns the ConfigMaps and Secrets that the rules read. A cluster's are not listed.
+    pub(crate) fn data_references(&self) -> BTreeSet<DataReference> {
+        self.inventory.data_references()
+    }
+
+    /// Adds further objects of the cluster.
+    pub(crate) fn extend(&mut self, objects: Vec<Value>) {
+        self.inventory.extend(objects);
+    }
+
     /// Adds findings about input that is not among the objects.
     pub(crate) fn report_unread(&mut self, unread: Vec<Finding>) {
         self.findings.extend(unread);
@@ -113,6 +124,7 @@ impl Examination {
         } else {
             Vec::new()
         };
+        gitops::examine(&functions, &mut findings);
 
         findings.sort();
         findings.dedup();
@@ -140,5 +152,7 @@ pub(crate) fn custom_kinds(objects: &[Value]) -> BTreeSet<CustomKind> {
 
 #[cfg(test)]
 mod compatibility_tests;
+#[cfg(test)]
+mod rename_tests;
 #[cfg(test)]
 mod tests;

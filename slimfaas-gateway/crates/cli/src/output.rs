@@ -134,6 +134,15 @@ pub(super) fn wrap(text: &str, indent: &str, out: &mut String) {
     out.push('\n');
 }
 
+/// Like [`wrap`] for the first line of `text`. Further lines are settings to copy, and stay whole.
+pub(super) fn wrap_advice(text: &str, indent: &str, out: &mut String) {
+    let mut lines = text.lines();
+    wrap(lines.next().unwrap_or_default(), indent, out);
+    for setting in lines {
+        *out += &format!("{indent}{}\n", printable(setting));
+    }
+}
+
 /// Formats a size for people, such as `1.5 MiB`.
 pub(super) fn format_bytes(bytes: u64) -> String {
     for (unit, name) in [(1_u64 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")] {

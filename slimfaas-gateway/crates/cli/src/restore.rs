@@ -1,21 +1,35 @@
-//! `slimfaas restore-workloads`: starts all sleeping workloads before an uninstall.
+//! `slimfaas restore-workloads`: starts sleeping workloads before an uninstall or an upgrade.
 
 use anyhow::Context;
 use slimfaas_config::env::{self, Loaded};
+use slimfaas_kube_objects::client;
 use slimfaas_kubernetes::restore;
 
 use crate::exit::CliFailure;
 use crate::output::note;
 
-pub(super) async fn run() -> Result<(), CliFailure> {
+const FAILURE: &str =
+    "workloads may still be asleep; see docs/reference/kubernetes.md#restoring-workloads";
+
+pub(super) async fn all() -> Result<(), CliFailure> {
     let Loaded { config, .. } = env::from_process().map_err(CliFailure::invalid_config)?;
 
-    restore::run(&config, note)
-        .await
-        .context("workloads may still be asleep; see docs/operations/kubernetes.md#uninstall")?;
+    let client = client::connect().await.context(FAILURE)?;
+    restore::run(client, &config, note).await.context(FAILURE)?;
     note(&format!(
         "Restored all workloads of the gateways in {}.",
         config.namespace
     ));
+    Ok(())
+}
+
+pub(super) async fn dropped() -> Result<(), CliFailure> {
+    let Loaded { config, .. } = env::from_process().map_err(CliFailure::invalid_config)?;
+
+    let client = client::connect().await.context(FAILURE)?;
+    restore::run_before_upgrade(client, &config, note)
+        .await
+        .context(FAILURE)?;
+    note("The upgrade can proceed.");
     Ok(())
 }

@@ -11,7 +11,7 @@ use slimfaas_model::status::{DeniedCaller, FunctionState};
 use slimfaas_platform::clock;
 use slimfaas_scaler::explain::span;
 
-use crate::output::{printable, wrap};
+use crate::output::{printable, wrap, wrap_advice};
 
 /// Maximum number of events, and of failing triggers.
 const ITEMS_MAX: usize = 12;
@@ -92,6 +92,8 @@ impl WhyPage {
         if let Some(group) = &history.group {
             self.text.push('\n');
             self.push_group(group);
+        } else {
+            self.push_advice(&history.advice);
         }
         if let Some(protection) = &history.protection {
             self.push_heading("Protection");
@@ -138,6 +140,16 @@ impl WhyPage {
             self.text += INDENT;
             self.push_title(&member.name, member.state, &label);
             wrap(&member.reason, &INDENT.repeat(2), &mut self.text);
+        }
+        self.push_advice(&group.advice);
+    }
+
+    fn push_advice(&mut self, advice: &[String]) {
+        if !advice.is_empty() {
+            self.push_heading("Advice");
+        }
+        for text in advice {
+            wrap_advice(text, INDENT, &mut self.text);
         }
     }
 
@@ -309,6 +321,7 @@ mod tests {
             demand: None,
             triggers: Vec::new(),
             dependency_problems: Vec::new(),
+            advice: Vec::new(),
             protection: None,
             denied: Vec::new(),
             steps: Vec::new(),

@@ -5,6 +5,7 @@
 //! - `activity` shares the calls of each gateway, so that the scaler sees all of them.
 //! - `cordons` keeps new calls away from the pods that a scale-down removes.
 //! - `sleep_requests` passes on an operator's request to put a function to sleep.
+//! - `waits` shares which workloads wait for which.
 //! - [`concurrency_limit`] transfers permits to the gateways that need them.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
@@ -13,6 +14,7 @@ pub mod concurrency_limit;
 mod cordons;
 mod peers;
 mod sleep_requests;
+mod waits;
 
 pub use self::activity::PeerSilence;
 pub use self::peers::{PeerDiscovery, PeerServices, log_unreached};

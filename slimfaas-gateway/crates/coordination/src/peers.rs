@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use crate::activity::{Activity, PeerSilence};
 use crate::concurrency_limit::{ConcurrencyLimiter, PeerPermitTransport};
 use crate::cordons::PeerCordons;
+use crate::waits::WaitSender;
 
 /// The other gateways, and this one's role.
 #[derive(Clone)]
@@ -48,6 +49,7 @@ pub struct PeerServices {
     /// their registry.
     activity: Option<Activity>,
     concurrency_limit: Option<ConcurrencyLimiter>,
+    waits: Option<WaitSender>,
 }
 
 impl PeerServices {
@@ -75,6 +77,7 @@ impl PeerServices {
             network,
             activity: None,
             concurrency_limit: None,
+            waits: None,
         };
 
         // Gateways that share a registry already see each other's calls and permits.
@@ -92,6 +95,7 @@ impl PeerServices {
             self.membership(),
             move |function| wake.notify(function),
         ));
+        self.waits = Some(WaitSender::new(&self.network, registry, self.membership()));
     }
 
     fn share_limits(&mut self, registry: &Arc<Registry>, name: &str) {
@@ -177,6 +181,14 @@ impl PeerServices {
             Ok(())
         };
 
+        let waits_shutdown = shutdown.clone();
+        let share_waits = async move {
+            if let Some(waits) = self.waits {
+                waits.run(waits_shutdown).await;
+            }
+            Ok(())
+        };
+
         let membership = self.peers.membership.clone();
         let is_membership_known = self.peers.is_membership_known;
         let limiter_shutdown = shutdown.clone();
@@ -190,7 +202,7 @@ impl PeerServices {
         };
 
         let serve = self.network.run(self.peers.membership, shutdown);
-        tokio::try_join!(serve, share_activity, transfer_permits)?;
+        tokio::try_join!(serve, share_activity, share_waits, transfer_permits)?;
         Ok(())
     }
 }

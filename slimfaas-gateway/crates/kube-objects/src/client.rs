@@ -57,8 +57,8 @@ pub struct ApiClients {
     pub background: Client,
     /// The shared limit.
     pub admission: Arc<ApiAdmission>,
-    /// The shared connections.
-    pub transport: Arc<ApiTransport>,
+    /// The shared connections; `None` after [`Self::of_client`].
+    pub transport: Option<Arc<ApiTransport>>,
 }
 
 impl ApiClients {
@@ -73,6 +73,17 @@ impl ApiClients {
         Self::new(&config).map_err(ConnectError)
     }
 
+    /// Sends all requests through one existing client, such as that of a simulation.
+    pub fn of_client(client: &Client) -> Self {
+        Self {
+            coordination: client.clone(),
+            scale_up: client.clone(),
+            background: client.clone(),
+            admission: Arc::default(),
+            transport: None,
+        }
+    }
+
     fn new(config: &Config) -> Result<Self, BoxError> {
         if config.proxy_url.is_some() {
             return Err("a proxy is not supported; unset HTTPS_PROXY, or remove proxy-url".into());
@@ -85,7 +96,7 @@ impl ApiClients {
             scale_up: new_client(config, &transport, &admission, ApiPriority::ScaleUp)?,
             background: new_client(config, &transport, &admission, ApiPriority::Background)?,
             admission,
-            transport,
+            transport: Some(transport),
         })
     }
 }

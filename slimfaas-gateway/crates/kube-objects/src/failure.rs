@@ -7,7 +7,7 @@ use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{
     ContainerStateTerminated, ContainerStatus, Event, Pod, PodSpec, PodStatus,
 };
-use slimfaas_model::failure::FailureSeverity::{Broken, Delayed, Slow};
+use slimfaas_model::failure::FailureSeverity::{Broken, CrashLoop, Delayed, Slow};
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 
 use crate::object::Uid;
@@ -129,11 +129,11 @@ fn exit_failure(
     let severity = match (is_running(container), container.restart_count) {
         (true, ..=1) => Slow,
         (true, _) | (false, 0) => Delayed,
-        (false, _) => Broken,
+        (false, _) => CrashLoop,
     };
 
     let mut message = format!("{subject} ended with exit code {}", exit.exit_code);
-    if severity == Broken {
+    if severity == CrashLoop {
         message += " (CrashLoopBackOff)";
     }
     if let Some(details) = &exit.message {
@@ -400,13 +400,13 @@ mod tests {
             check(list, json!({"running": {}}), 0, None);
             check(list, exit(3), 0, Some(Delayed));
             check(list, json!({"running": {}}), 1, Some(Slow));
-            check(list, exit(3), 1, Some(Broken));
-            check(list, waiting("CrashLoopBackOff"), 1, Some(Broken));
+            check(list, exit(3), 1, Some(CrashLoop));
+            check(list, waiting("CrashLoopBackOff"), 1, Some(CrashLoop));
             check(list, json!({"running": {}}), 2, Some(Delayed));
         }
 
         check("initContainerStatuses", exit(0), 1, None);
-        check("containerStatuses", exit(0), 1, Some(Broken));
+        check("containerStatuses", exit(0), 1, Some(CrashLoop));
     }
 
     /// Checks the explanation of a pod on this node.

@@ -6,6 +6,7 @@
 //! A kind that works differently needs a [`StopMethod`] and a `StateReader`, which
 //! [`KindInfo::of`] selects. Its pods are those that it controls, directly or through ReplicaSets.
 
+use k8s_openapi::api::batch::v1::CronJob;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
 use kube::api::{ApiResource, GroupVersionKind};
 use serde_json::{Value, json};
@@ -22,27 +23,39 @@ pub(crate) const REPLICA_SET_OWNERS: [(&str, &str); 2] = [
 pub struct StopMethod {
     /// The subresource that receives the patch; `None` for the object itself.
     pub subresource: Option<&'static str>,
+    /// The API version of that resource, for server-side apply.
+    pub api_version: &'static str,
+    /// The kind of that resource.
+    pub kind: &'static str,
     /// The keys that lead to the field.
     field: &'static [&'static str],
     /// Returns the field's value for a number of replicas.
     value_for: fn(u32) -> Value,
+    /// The inverse of `value_for`.
+    replicas_for: fn(&Value) -> Option<u32>,
     /// The number of replicas at which the API server omits the field.
     omitted_at: Option<u32>,
 }
 
 /// Stops and starts a workload through its `scale` subresource.
-const SCALE: StopMethod = StopMethod {
+pub const SCALE: StopMethod = StopMethod {
     subresource: Some("scale"),
+    api_version: "autoscaling/v1",
+    kind: "Scale",
     field: &["spec", "replicas"],
     value_for: |replicas| json!(replicas),
+    replicas_for: |value| value.as_u64()?.try_into().ok(),
     omitted_at: Some(0),
 };
 
 /// Suspends and resumes a CronJob, which counts as one replica while it may run.
 pub const SUSPEND: StopMethod = StopMethod {
     subresource: None,
+    api_version: "batch/v1",
+    kind: "CronJob",
     field: &["spec", "suspend"],
     value_for: |replicas| json!(replicas == 0),
+    replicas_for: |value| Some(u32::from(!value.as_bool()?)),
     omitted_at: None,
 };
 
@@ -71,6 +84,11 @@ impl StopMethod {
             {"op": "test", "path": path, "value": expected},
             {"op": "add", "path": path, "value": value},
         ])
+    }
+
+    /// Returns the replicas that a manifest declares.
+    pub(crate) fn replicas_in(&self, manifest: &Value) -> Option<u32> {
+        (self.replicas_for)(manifest.pointer(&self.pointer(""))?)
     }
 
     /// Returns whether the manager of a `managedFields` entry owns the field.
@@ -115,10 +133,6 @@ pub struct KindInfo {
     pub(crate) reader: StateReader,
     /// The patch that changes the replicas.
     pub stop_method: &'static StopMethod,
-    /// The subresource through which the record is written; `None` for the object itself. The
-    /// `status` of built-in kinds accepts annotations, but gives no access to the spec, and keeps
-    /// the generation. That of custom kinds ignores them.
-    pub record_subresource: Option<&'static str>,
 }
 
 /// The built-in kinds.
@@ -131,7 +145,6 @@ pub const KINDS: &[KindInfo] = &[
         has_stable_pods: false,
         reader: StateReader::Deployment,
         stop_method: &SCALE,
-        record_subresource: Some("status"),
     },
     KindInfo {
         kind: WorkloadKind::StatefulSet,
@@ -141,7 +154,6 @@ pub const KINDS: &[KindInfo] = &[
         has_stable_pods: true,
         reader: StateReader::StatefulSet,
         stop_method: &SCALE,
-        record_subresource: Some("status"),
     },
 ];
 
@@ -162,7 +174,6 @@ impl KindInfo {
             has_stable_pods: built_in.is_some_and(|info| info.has_stable_pods),
             reader: StateReader::DeploymentLike,
             stop_method: &SCALE,
-            record_subresource: None,
         }
     }
 
@@ -177,21 +188,63 @@ impl KindInfo {
         ApiResource::from_gvk_with_plural(&gvk, self.plural)
     }
 
-    /// Returns the resource in Roles through which the gateway writes a workload's record.
-    pub fn record_resource(&self) -> String {
-        self.role_resource(self.record_subresource)
-    }
-
     /// Returns the resource in Roles through which the gateway changes a workload's replicas.
     pub fn scale_resource(&self) -> String {
-        self.role_resource(self.stop_method.subresource)
-    }
-
-    fn role_resource(&self, subresource: Option<&str>) -> String {
-        match subresource {
+        match self.stop_method.subresource {
             Some(subresource) => format!("{}/{subresource}", self.plural),
             None => self.plural.to_owned(),
         }
+    }
+}
+
+/// A kind of the objects that gateways put to sleep.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SleepKind {
+    /// A workload, which is scaled down.
+    Workload(WorkloadKind),
+    /// A CronJob, which is suspended.
+    CronJob,
+}
+
+impl SleepKind {
+    /// Returns the `kind` of a manifest.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Workload(kind) => kind.as_str(),
+            Self::CronJob => SUSPEND.kind,
+        }
+    }
+
+    /// Returns the patch that stops and starts an object.
+    pub fn stop_method(self) -> &'static StopMethod {
+        match self {
+            Self::Workload(kind) => KindInfo::of(kind).stop_method,
+            Self::CronJob => &SUSPEND,
+        }
+    }
+
+    /// Returns the description from which kube builds the URLs of the kind.
+    pub fn api_resource(self) -> ApiResource {
+        match self {
+            Self::Workload(kind) => KindInfo::of(kind).api_resource(),
+            Self::CronJob => ApiResource::erase::<CronJob>(&()),
+        }
+    }
+
+    /// Returns the key of an object's record, such as `deployment.web` or
+    /// `rollouts.argoproj.io_web`.
+    pub fn record_key(self, name: &str) -> String {
+        match self {
+            Self::Workload(WorkloadKind::Custom(custom)) => {
+                format!("{}.{}_{name}", custom.plural, custom.group)
+            }
+            _ => format!("{}.{name}", self.as_str().to_ascii_lowercase()),
+        }
+    }
+
+    /// Returns the name in a [`Self::record_key`], or `None` if the key is of another kind.
+    pub fn name_in(self, record_key: &str) -> Option<&str> {
+        record_key.strip_prefix(&self.record_key(""))
     }
 }
 

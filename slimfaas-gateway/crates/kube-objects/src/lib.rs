@@ -8,7 +8,7 @@
 //! 3. Pure modules reduce each object to the facts that SlimFaas needs:
 //!    - [`workload`], for the table of [`kinds`], with [`autoscalers`] and disruption [`budgets`];
 //!    - [`pod`], with its [`pod_spec`], its [`mesh`], and the [`failure`] of its start;
-//!    - [`services`], [`ingress`] and [`network_policy`];
+//!    - [`services`], [`ingress`], [`destination_rule`] and [`network_policy`];
 //!    - [`installation`], for the ServiceAccounts of gateways.
 //!
 //! [`object`] identifies objects and their owners. [`fixtures`] has objects for tests.
@@ -19,6 +19,7 @@ pub mod autoscalers;
 pub mod budgets;
 pub mod client;
 pub mod decode;
+pub mod destination_rule;
 pub mod failure;
 pub mod fixtures;
 pub mod ingress;

@@ -28,8 +28,11 @@ pub fn is_node_proxy(labels: &BTreeMap<String, String>) -> bool {
         .any(|(key, name)| labels.get(key).is_some_and(|value| value == name))
 }
 
+/// The labels or the annotations of an object.
+type Entries<'a> = Option<&'a BTreeMap<String, String>>;
+
 /// Returns the mesh that a pod is in.
-pub(crate) fn of_pod(metadata: &ObjectMeta, spec: &PodSpec) -> Option<Mesh> {
+pub(crate) fn of_pod(annotations: Entries<'_>, spec: &PodSpec) -> Option<Mesh> {
     let sidecars = spec.init_containers.iter().flatten();
     for container in spec.containers.iter().chain(sidecars) {
         match container.name.as_str() {
@@ -39,53 +42,113 @@ pub(crate) fn of_pod(metadata: &ObjectMeta, spec: &PodSpec) -> Option<Mesh> {
         }
     }
 
-    if annotation(metadata, AMBIENT_REDIRECTION) == Some("enabled") {
+    if value(annotations, AMBIENT_REDIRECTION) == Some("enabled") {
         return Some(Mesh::IstioAmbient);
     }
     None
 }
 
-/// Returns the mesh that the pods of a template would join in `namespace`. A mesh that is
-/// configured to inject all namespaces does not show here.
-pub fn of_template(template: &PodTemplateSpec, namespace: &ObjectMeta) -> Option<Mesh> {
+/// Returns the mesh that the pods of a template would join in `namespace`.
+pub fn of_template(template: &PodTemplateSpec, namespace: MeshSettings) -> Option<Mesh> {
     let pod = template.metadata.clone().unwrap_or_default();
-    let spec = template.spec.as_ref()?;
-    if let Some(mesh) = of_pod(&pod, spec) {
-        return Some(mesh);
-    }
-    if spec.host_network == Some(true) {
-        return None;
+    let spec = template.spec.as_ref();
+    MeshSettings::of_template(pod.labels.as_ref(), pod.annotations.as_ref(), spec)
+        .mesh_in(namespace)
+}
+
+/// The settings of a pod template or a Namespace by which pods join a mesh. A mesh that is
+/// configured to inject all namespaces does not show here.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MeshSettings {
+    /// The mesh whose proxy the template already contains.
+    injected: Option<Mesh>,
+    linkerd: Option<Enrollment>,
+    istio_sidecar: Option<Enrollment>,
+    istio_ambient: Option<Enrollment>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Enrollment {
+    Joins,
+    OptsOut,
+}
+
+impl MeshSettings {
+    /// Reads the settings that the pods of a Namespace inherit.
+    pub fn of_namespace(metadata: &ObjectMeta) -> Self {
+        let labels = metadata.labels.as_ref();
+        let mut settings = Self::read_common(labels, metadata.annotations.as_ref());
+        match value(labels, "istio-injection") {
+            Some("enabled") => settings.istio_sidecar = Some(Enrollment::Joins),
+            Some("disabled") => settings.istio_sidecar = Some(Enrollment::OptsOut),
+            _ => {}
+        }
+        settings
     }
 
-    let linkerd = annotation(&pod, LINKERD_INJECT).or(annotation(namespace, LINKERD_INJECT));
-    let dataplane = label(&pod, DATAPLANE_MODE).or(label(namespace, DATAPLANE_MODE));
-    if matches!(linkerd, Some("enabled" | "ingress")) {
-        Some(Mesh::Linkerd)
-    } else if gets_istio_sidecar(&pod, namespace) {
-        Some(Mesh::IstioSidecar)
-    } else if dataplane == Some("ambient") {
-        Some(Mesh::IstioAmbient)
-    } else {
-        None
+    pub(crate) fn of_template(
+        labels: Entries<'_>,
+        annotations: Entries<'_>,
+        spec: Option<&PodSpec>,
+    ) -> Self {
+        let injected = spec.and_then(|spec| of_pod(annotations, spec));
+        if spec.is_some_and(|spec| spec.host_network == Some(true)) {
+            return Self {
+                injected,
+                linkerd: Some(Enrollment::OptsOut),
+                istio_sidecar: Some(Enrollment::OptsOut),
+                istio_ambient: Some(Enrollment::OptsOut),
+            };
+        }
+
+        let mut settings = Self::read_common(labels, annotations);
+        settings.injected = injected;
+        match value(labels, ISTIO_INJECT).or(value(annotations, ISTIO_INJECT)) {
+            Some("true") => settings.istio_sidecar = Some(Enrollment::Joins),
+            Some("false") => settings.istio_sidecar = Some(Enrollment::OptsOut),
+            _ => {}
+        }
+        settings
+    }
+
+    /// Reads the keys that are the same for a template and a Namespace.
+    fn read_common(labels: Entries<'_>, annotations: Entries<'_>) -> Self {
+        Self {
+            injected: None,
+            linkerd: value(annotations, LINKERD_INJECT).map(|mode| match mode {
+                "enabled" | "ingress" => Enrollment::Joins,
+                _ => Enrollment::OptsOut,
+            }),
+            istio_sidecar: value(labels, ISTIO_REVISION).map(|_| Enrollment::Joins),
+            istio_ambient: value(labels, DATAPLANE_MODE).map(|mode| match mode {
+                "ambient" => Enrollment::Joins,
+                _ => Enrollment::OptsOut,
+            }),
+        }
+    }
+
+    /// Returns the mesh that pods with these settings join in `namespace`. The template overrides
+    /// the Namespace, except that either can refuse Istio's sidecar.
+    pub fn mesh_in(self, namespace: Self) -> Option<Mesh> {
+        let joins = Some(Enrollment::Joins);
+        let sidecar = [self.istio_sidecar, namespace.istio_sidecar];
+
+        if self.injected.is_some() {
+            self.injected
+        } else if self.linkerd.or(namespace.linkerd) == joins {
+            Some(Mesh::Linkerd)
+        } else if sidecar.contains(&joins) && !sidecar.contains(&Some(Enrollment::OptsOut)) {
+            Some(Mesh::IstioSidecar)
+        } else if self.istio_ambient.or(namespace.istio_ambient) == joins {
+            Some(Mesh::IstioAmbient)
+        } else {
+            None
+        }
     }
 }
 
-/// Applies Istio's injection policy, in which a refusal by the pod or by its namespace wins.
-fn gets_istio_sidecar(pod: &ObjectMeta, namespace: &ObjectMeta) -> bool {
-    let by_pod = label(pod, ISTIO_INJECT).or(annotation(pod, ISTIO_INJECT));
-    match (by_pod, label(namespace, "istio-injection")) {
-        (Some("false"), _) | (_, Some("disabled")) => false,
-        (Some("true"), _) | (_, Some("enabled")) => true,
-        _ => label(pod, ISTIO_REVISION).is_some() || label(namespace, ISTIO_REVISION).is_some(),
-    }
-}
-
-fn label<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
-    metadata.labels.as_ref()?.get(key).map(String::as_str)
-}
-
-fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
-    metadata.annotations.as_ref()?.get(key).map(String::as_str)
+fn value<'a>(entries: Entries<'a>, key: &str) -> Option<&'a str> {
+    entries?.get(key).map(String::as_str)
 }
 
 #[cfg(test)]
@@ -108,8 +171,8 @@ mod tests {
     fn check(pod: &Value, namespace: &Value, expected: Option<Mesh>) {
         let template = json!({"metadata": pod, "spec": {"containers": [{"name": "main"}]}});
         let template = decoded(&template);
-        let namespace = decoded(namespace);
-        assert_eq!(of_template(&template, &namespace), expected);
+        let namespace = MeshSettings::of_namespace(&decoded(namespace));
+        assert_eq!(of_template(&template, namespace), expected);
     }
 
     #[test]
@@ -168,9 +231,9 @@ mod tests {
                 Some(IstioAmbient),
             ),
         ] {
-            let metadata = decoded(&metadata);
+            let metadata: ObjectMeta = decoded(&metadata);
             let spec = decoded(&spec);
-            assert_eq!(of_pod(&metadata, &spec), expected);
+            assert_eq!(of_pod(metadata.annotations.as_ref(), &spec), expected);
         }
     }
 }

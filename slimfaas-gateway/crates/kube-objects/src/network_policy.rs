@@ -399,6 +399,15 @@ impl PolicyPeer {
         PolicyMatch::of(is_wider).max(self.matches(PolicyParty::default()))
     }
 
+    /// Returns whether the peer is limited to those pods of one namespace that have certain labels.
+    pub fn selects_some_pods_of(&self, namespace: &str) -> bool {
+        let Self::Pods { namespaces, pods } = self else {
+            return false;
+        };
+        let by_name = Requirement::equals(NAMESPACE_NAME, namespace);
+        namespaces.terms.contains(&by_name) && pods.terms.iter().any(|term| !term.is_negated)
+    }
+
     /// Returns whether a gateway that serves these namespaces recognizes all matching clients.
     pub fn is_recognizable(&self, served: &[String]) -> bool {
         let Self::Pods { namespaces, pods } = self else {

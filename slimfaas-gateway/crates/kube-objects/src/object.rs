@@ -12,6 +12,8 @@ pub type Uid = Arc<str>;
 
 /// The field manager of the gateways' writes.
 pub const FIELD_MANAGER: &str = "slimfaas";
+/// The field manager of a stop, where a GitOps tool has to ignore it.
+pub const SLEEP_FIELD_MANAGER: &str = "slimfaas-sleep";
 
 /// Maximum length of an object's name. The API server does not apply it to owner references and
 /// annotations.

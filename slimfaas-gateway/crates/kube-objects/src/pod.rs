@@ -68,6 +68,8 @@ pub struct PodFacts {
     pub stage: Stage,
     /// The termination grace period that applies, or that a scale-down would apply.
     pub grace_seconds: i64,
+    /// The end of a terminating pod's grace period, in Unix seconds.
+    pub terminating_until: Option<i64>,
     /// The status shows a container that runs, or has run.
     pub has_started: bool,
     /// The step that a starting pod waits for.
@@ -111,6 +113,14 @@ impl PodFacts {
         let status = object.status.clone().unwrap_or_default();
         let container = serving::container(spec, object.annotations())?;
 
+        let mesh = mesh::of_pod(object.metadata.annotations.as_ref(), spec);
+        let mut probes = Serving::of(spec, container);
+        if mesh.is_some() {
+            // The mesh's proxy accepts the gateway's connections before the application listens.
+            probes.leave_tcp_probes_to_kubelet();
+        }
+
+        let deletion = object.metadata.deletion_timestamp.as_ref();
         let grace_seconds = object
             .metadata
             .deletion_grace_period_seconds
@@ -136,9 +146,9 @@ impl PodFacts {
             ip: status.pod_ip.as_deref().and_then(|ip| ip.parse().ok()),
             secondary_ip: secondary_ip(&status),
             host_network: spec.host_network == Some(true),
-            mesh: mesh::of_pod(&object.metadata, spec),
+            mesh,
             has_sidecars: serving::running_containers(spec).count() > 1,
-            serving: Serving::of(spec, container),
+            serving: probes,
             ports: traits::read_ports(spec, object.annotations()),
             requests: PodRequests::of(object).map(Box::new),
 
@@ -146,6 +156,7 @@ impl PodFacts {
             total_restarts,
             stage: stage(object, &status, container),
             grace_seconds,
+            terminating_until: deletion.map(|time| time.0.as_second()),
             has_started: container_statuses(&status).any(has_started),
             step: PendingStep::of(spec, &status),
             failure: pod_failure(object),
@@ -386,6 +397,26 @@ mod tests {
 
         json_patch::merge(&mut pod, &changes);
         PodFacts::of(&decoded(&pod)).expect("complete")
+    }
+
+    #[test]
+    fn only_the_kubelet_runs_the_tcp_probe_of_a_meshed_pod() {
+        for (redirection, probe, is_run_by_gateway) in [
+            ("disabled", "tcpSocket", true),
+            ("enabled", "tcpSocket", false),
+            ("enabled", "httpGet", true),
+        ] {
+            let object = json!({
+                "metadata": {
+                    "uid": "u", "namespace": "shop", "name": "web",
+                    "annotations": {"ambient.istio.io/redirection": redirection},
+                },
+                "spec": {"containers": [{"name": "main", "readinessProbe": {probe: {"port": 80}}}]},
+            });
+
+            let checks = PodFacts::of(&decoded(&object)).unwrap().serving.checks;
+            assert_eq!(checks.is_some(), is_run_by_gateway, "{object}");
+        }
     }
 
     #[test]

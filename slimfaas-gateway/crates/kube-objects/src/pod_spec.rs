@@ -3,7 +3,7 @@
 //! [`traits`] collects what a plan needs from the other modules:
 //!
 //! - [`serving`]: which container runs the application, and how it is probed;
-//! - `program`: which well-known program that is;
+//! - `program`: the table of well-known programs that keep data;
 //! - [`data`]: whether the pod would lose data;
 //! - [`resource_requests`]: which CPU and memory it requests, and may release.
 

@@ -45,7 +45,7 @@ pub struct ServiceFacts {
     pub ip_families: Vec<String>,
     /// Where a load balancer sends the Service's clients.
     pub balancer_targets: BalancerTargets,
-    /// The index also sets `has_pod_load_balancer` if an Ingress is the reason.
+    /// The index also sets `has_pod_load_balancer` if an Ingress is the reason, and `has_subsets`.
     pub traits: ServiceTraits,
 }
 
@@ -178,6 +178,7 @@ fn read_traits(
             || selector.contains_key(POD_INDEX_LABEL),
         is_node_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
         has_pod_load_balancer: balancer_targets == BalancerTargets::Pods,
+        has_subsets: false,
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use futures::stream;
 use futures::stream::{BoxStream, StreamExt};
 use k8s_openapi::NamespaceResourceScope;
-use kube::api::DynamicObject;
+use kube::api::{ApiResource, DynamicObject};
 use kube::runtime::watcher;
 use kube::runtime::watcher::Event;
 use kube::{Client, Resource, ResourceExt};
@@ -58,10 +58,18 @@ where
 
 /// Returns the API of a kind of workloads within a scope.
 pub fn workload_api(client: &Client, scope: &WatchScope, kind: WorkloadKind) -> Api<DynamicObject> {
-    let resource = KindInfo::of(kind).api_resource();
+    dynamic_api(client, scope, &KindInfo::of(kind).api_resource())
+}
+
+/// Returns the API of a resource without a Rust type, within a scope.
+pub fn dynamic_api(
+    client: &Client,
+    scope: &WatchScope,
+    resource: &ApiResource,
+) -> Api<DynamicObject> {
     match scope {
-        WatchScope::Cluster => Api::all_with(client.clone(), &resource),
-        WatchScope::Namespace(name) => Api::namespaced_with(client.clone(), name, &resource),
+        WatchScope::Cluster => Api::all_with(client.clone(), resource),
+        WatchScope::Namespace(name) => Api::namespaced_with(client.clone(), name, resource),
     }
 }
 

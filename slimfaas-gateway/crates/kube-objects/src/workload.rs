@@ -1,29 +1,34 @@
 //! A workload of any kind, reduced to what the gateway needs. Pure.
 //!
-//! `readers` converts the objects of each kind. [`rollout`] reads their status, and [`record`] the
-//! annotation that gateways keep on them.
+//! `readers` converts the objects of each kind. [`rollout`] reads their status, [`writers`] their
+//! field managers, and [`claims`] their volumes. [`record`] is what gateways remember about them,
+//! and [`uninstall`] marks their own StatefulSet.
 
+pub mod claims;
 mod readers;
 pub mod record;
 pub mod rollout;
+pub mod uninstall;
+pub mod writers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ObjectReference, PodSpec};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
-    ManagedFieldsEntry, ObjectMeta, OwnerReference,
-};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use slimfaas_config::annotations;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::plan::{PodTraits, WorkloadLifecycle};
 use slimfaas_model::resources::Resources;
 
-use self::record::{UNINSTALLING, WorkloadRecord};
+use self::record::{KnownTemplate, ObjectRecord};
 use self::rollout::{RolloutStatus, TemplateHash};
+use self::uninstall::UninstallMarker;
+use self::writers::Declarations;
 use crate::kinds::KindInfo;
-use crate::object::{FIELD_MANAGER, NAME_MAX, PodOwner, Uid};
+use crate::mesh::MeshSettings;
+use crate::object::{NAME_MAX, PodOwner, Uid};
 use crate::pod_spec::{resource_requests, serving, traits};
 use crate::services::ServiceFacts;
 
@@ -40,28 +45,32 @@ pub struct Workload {
     pub created_unix_seconds: i64,
     /// `metadata.generation`, which each change of the spec increments.
     pub generation: Option<i64>,
-    /// The version of the object that was read, for conditional writes.
-    pub resource_version: Option<String>,
     /// `spec.replicas`.
     pub replicas_requested: u32,
     /// The field manager that owns `spec.replicas`, unless a gateway does.
     pub replicas_manager: Option<Arc<str>>,
+    /// The replicas that other clients have declared.
+    pub declarations: Declarations,
     /// The ready replicas, according to the status.
     pub replicas_ready: u32,
     /// Identifies the current pod template.
     pub template: TemplateHash,
     /// The progress of the latest rollout.
     pub rollout: RolloutStatus,
-    /// The record that applies. The index may remember a newer one than is stored.
-    pub record: Option<WorkloadRecord>,
-    /// The record in the workload's annotations.
-    pub stored_record: Option<WorkloadRecord>,
-    /// The workload runs gateways that must put nothing to sleep.
-    pub is_uninstalling: bool,
+    /// The workload's record, which the index adds.
+    pub record: Option<ObjectRecord>,
+    /// The last template that this gateway has seen to need no rollout, which the index keeps.
+    pub observed_template: Option<KnownTemplate>,
+    /// The workloads that must not be put to sleep, if this one runs gateways.
+    pub uninstall_marker: Option<UninstallMarker>,
     /// The explanation in the workload's status that applies if pods are missing.
     pub failure: Option<StartFailure>,
     /// The owner accepts that a pod runs beside its replacement.
     pub can_surge: bool,
+    /// The strategy is `Recreate`.
+    pub recreates: bool,
+    /// Names of the claims that all its pods mount for writing.
+    pub writable_claims: Vec<String>,
     /// The traits of the workload that decide whether it may be stopped.
     pub lifecycle: WorkloadLifecycle,
     /// Ordinal of a StatefulSet's first pod.
@@ -80,6 +89,8 @@ pub struct FunctionParts {
     pub annotations: BTreeMap<String, String>,
     /// The traits of the template's pods.
     pub pod: PodTraits,
+    /// The settings by which they join a service mesh.
+    pub mesh: MeshSettings,
     /// Image of the serving container.
     pub image: Option<Arc<str>>,
     /// Requests of one pod.
@@ -109,17 +120,25 @@ impl Workload {
             return None;
         }
 
-        let uid = metadata.uid?;
+        let uid = metadata.uid.as_deref()?;
         let namespace = metadata.namespace.as_deref()?;
         let name = metadata.name.as_deref()?;
 
         // Only a manifest that was never applied lacks a creation time.
         let created_unix_seconds = metadata
             .creation_timestamp
+            .as_ref()
             .map_or(0, |time| time.0.as_second());
-        let managed_fields = metadata.managed_fields.unwrap_or_default();
         let own_annotations = metadata.annotations.as_ref();
-        let record = own_annotations.and_then(WorkloadRecord::of);
+        let method = KindInfo::of(kind).stop_method;
+
+        // The API server's default is one replica.
+        let replicas = spec_replicas.map_or(1, unsigned);
+        let observed_template = if replicas == 0 {
+            Some(KnownTemplate::Unstarted(pods.revision))
+        } else {
+            None
+        };
 
         Some(Self {
             uid: uid.into(),
@@ -127,19 +146,20 @@ impl Workload {
             kind,
             created_unix_seconds,
             generation: metadata.generation,
-            resource_version: metadata.resource_version,
             template: pods.revision,
-            stored_record: record.clone(),
-            record,
-            is_uninstalling: own_annotations.is_some_and(|own| own.contains_key(UNINSTALLING)),
-            replicas_manager: replicas_manager(kind, &managed_fields),
-            // The API server's default is one replica.
-            replicas_requested: spec_replicas.map_or(1, unsigned),
+            record: None,
+            observed_template,
+            uninstall_marker: own_annotations.and_then(UninstallMarker::of),
+            replicas_manager: writers::replicas_manager(&metadata, method).map(Arc::from),
+            declarations: Declarations::of(&metadata, method, replicas),
+            replicas_requested: replicas,
             replicas_ready: ready_replicas.map_or(0, unsigned),
             lifecycle: WorkloadLifecycle {
                 controller: controller(metadata.owner_references.as_deref().unwrap_or_default()),
+                gitops: writers::gitops_tool(&metadata),
                 ..WorkloadLifecycle::default()
             },
+            writable_claims: pods.spec.map(claims::writable).unwrap_or_default(),
             labels: pods.labels.cloned().unwrap_or_default(),
             function: function_parts(pods, own_annotations),
 
@@ -147,6 +167,7 @@ impl Workload {
             failure: None,
             rollout: RolloutStatus::Unobserved,
             can_surge: false,
+            recreates: false,
             first_ordinal: 0,
         })
     }
@@ -222,6 +243,7 @@ fn function_parts(
     Some(FunctionParts {
         annotations: relevant,
         pod: pod.unwrap_or_default(),
+        mesh: MeshSettings::of_template(pods.labels, pods.annotations, spec),
         image: image.map(Arc::from),
         requests: spec.map(resource_requests::of_template).unwrap_or_default(),
     })
@@ -234,21 +256,6 @@ fn controller(owners: &[OwnerReference]) -> Option<String> {
     Some(text.chars().take(NAME_MAX).collect())
 }
 
-fn replicas_manager(kind: WorkloadKind, entries: &[ManagedFieldsEntry]) -> Option<Arc<str>> {
-    let method = KindInfo::of(kind).stop_method;
-    let owners: Vec<&str> = entries
-        .iter()
-        .filter(|entry| method.is_managed_by(entry))
-        .filter_map(|entry| entry.manager.as_deref())
-        .collect();
-
-    // Clients that apply the current value share the ownership without having changed it.
-    if owners.contains(&FIELD_MANAGER) {
-        return None;
-    }
-    owners.first().copied().map(Arc::from)
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
@@ -256,26 +263,8 @@ mod tests {
     use super::*;
     use crate::fixtures::decoded;
 
-    fn entry(manager: &str, part: &str) -> ManagedFieldsEntry {
-        let entry = json!({"manager": manager, "fieldsV1": {part: {"f:replicas": {}}}});
-        decoded(&entry)
-    }
-
     fn read(object: Value) -> Option<Workload> {
         Workload::of_deployment(decoded(&object))
-    }
-
-    #[test]
-    fn names_the_other_client_that_owns_the_replicas() {
-        let kind = WorkloadKind::Deployment;
-        let mut entries = vec![entry("kube-controller-manager", "f:status")];
-        assert_eq!(replicas_manager(kind, &entries), None);
-
-        entries.push(entry("helm", "f:spec"));
-        assert_eq!(replicas_manager(kind, &entries).as_deref(), Some("helm"));
-
-        entries.push(entry(FIELD_MANAGER, "f:spec"));
-        assert_eq!(replicas_manager(kind, &entries), None);
     }
 
     #[test]

@@ -5,10 +5,11 @@
 //! - `namespaces`: which namespaces are served, and their annotations;
 //! - `workloads`: the workloads, and which one is the function of a name;
 //! - `pods`: each `tracked_pod`, by owner, address and identity tag;
-//! - `services`: the Services and Ingresses;
+//! - `services`: the Services, Ingresses and DestinationRules;
 //! - `gateways`: which gateways exist, and what they can do;
 //! - `policies`: whether NetworkPolicies admit a connection;
 //! - `budgets`: whether frozen pods would block the drain of a node;
+//! - `claims`: whether a start must wait for the stop;
 //! - `exclusions`: which excluded callers do not exist;
 //! - `meshes`: which workloads are in a service mesh;
 //! - `failures`: why a start fails;
@@ -30,6 +31,7 @@
 pub(crate) mod addresses;
 mod budgets;
 mod callers;
+pub(crate) mod claims;
 mod exclusions;
 mod failures;
 pub(crate) mod gateways;
@@ -59,16 +61,20 @@ use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_kube_objects::autoscalers::{AutoscalerFacts, Autoscalers};
 use slimfaas_kube_objects::budgets::BudgetFacts;
+use slimfaas_kube_objects::destination_rule::SubsetRule;
 use slimfaas_kube_objects::ingress::IngressFacts;
+use slimfaas_kube_objects::mesh::MeshSettings;
 use slimfaas_kube_objects::object::{PodOwner, Uid};
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::workload::Workload;
+use slimfaas_kube_objects::workload::claims::SharedClaim;
+use slimfaas_kube_objects::workload::record::NamespaceRecords;
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::peer::DesiredNodes;
-use slimfaas_model::plan::{FunctionPlan, Mesh, ServiceRoute};
+use slimfaas_model::plan::{FunctionPlan, ServiceRoute};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::Dependency;
 use slimfaas_platform::clock::{Instant, Tick};
@@ -79,6 +85,7 @@ use slimfaas_registry::{FunctionReport, PolicyQuery, PolicyVerdict};
 use self::addresses::{AddressSources, FunctionAddresses};
 use self::budgets::DisruptionBudgets;
 use self::callers::CallerSources;
+use self::claims::SharedClaims;
 use self::exclusions::Exclusions;
 use self::failures::FailureHistory;
 use self::gateways::{GatewayFacts, PlanEnvironment, ThisGateway};
@@ -87,7 +94,7 @@ use self::namespaces::NamespaceIndex;
 use self::plans::PlanSources;
 use self::pods::PodIndex;
 use self::policies::NetworkPolicies;
-use self::records::ReconcilerFindings;
+use self::records::{ReconcilerFindings, RecordIndex};
 use self::remedies::WakeRemedy;
 use self::replicas::FunctionReplicas;
 use self::reports::ReportSources;
@@ -111,6 +118,8 @@ pub(crate) struct Index {
     pub(crate) exclusions: Exclusions,
     meshes: Meshes,
     pub(crate) failures: FailureHistory,
+    pub(crate) claims: SharedClaims,
+    pub(crate) records: RecordIndex,
     pub(crate) findings: ReconcilerFindings,
 }
 
@@ -159,6 +168,8 @@ impl Index {
             exclusions: Exclusions::default(),
             meshes: Meshes::default(),
             failures: FailureHistory::default(),
+            claims: SharedClaims::default(),
+            records: RecordIndex::default(),
             findings: ReconcilerFindings::default(),
         }
     }
@@ -188,8 +199,26 @@ impl Index {
         self.parse_namespaces(|namespace| namespace == name)
     }
 
+    /// Stores the mesh settings of a namespace, and returns the workloads that they may affect.
+    pub(crate) fn set_namespace_mesh(
+        &mut self,
+        name: &str,
+        settings: MeshSettings,
+    ) -> Vec<FunctionId> {
+        let has_changed = self.meshes.set_namespace(name, settings);
+        if !has_changed {
+            return Vec::new();
+        }
+
+        let workloads = self.workloads.in_namespace(name);
+        workloads
+            .map(|tracked| tracked.workload.id.clone())
+            .collect()
+    }
+
     /// Forgets the annotations of a namespace, and returns the workloads that they affected.
     pub(crate) fn remove_namespace(&mut self, name: &str) -> Vec<FunctionId> {
+        self.meshes.set_namespace(name, MeshSettings::default());
         let has_changed = self.namespaces.remove(name);
         if !has_changed {
             return Vec::new();
@@ -234,6 +263,7 @@ impl Index {
     /// Stores a new or updated workload, and returns what must be published again.
     pub(crate) fn put_workload(&mut self, mut workload: Workload) -> Affected {
         let id = workload.id.clone();
+        workload.record = self.records.of_workload(&workload).cloned();
 
         match self.workloads.merge_own_writes(&mut workload) {
             WorkloadChange::None => return Affected::default(),
@@ -312,6 +342,17 @@ impl Index {
 
     pub(crate) fn remove_ingress(&mut self, uid: &Uid) -> Vec<FunctionId> {
         let changed = self.services.remove_ingress(uid);
+        self.services_changed(&changed)
+    }
+
+    /// Stores a DestinationRule, and returns the functions whose Services it changes.
+    pub(crate) fn put_subset_rule(&mut self, rule: SubsetRule) -> Vec<FunctionId> {
+        let changed = self.services.set_subset_rule(&rule.uid, Some(rule.host));
+        self.services_changed(&changed)
+    }
+
+    pub(crate) fn remove_subset_rule(&mut self, uid: &Uid) -> Vec<FunctionId> {
+        let changed = self.services.set_subset_rule(uid, None);
         self.services_changed(&changed)
     }
 
@@ -418,6 +459,29 @@ impl Index {
         Affected::function(self.autoscalers.remove(uid).map(|target| target.id()))
     }
 
+    /// Stores the records of a namespace, and returns the workloads whose record has changed.
+    pub(crate) fn put_records(&mut self, records: NamespaceRecords) -> Vec<FunctionId> {
+        self.records.put(&mut self.workloads, records)
+    }
+
+    pub(crate) fn remove_records(&mut self, uid: &Uid) -> Vec<FunctionId> {
+        self.records.remove(&mut self.workloads, uid)
+    }
+
+    /// Stores a claim, and returns the workloads that write to it.
+    pub(crate) fn put_claim(&mut self, claim: SharedClaim) -> Vec<FunctionId> {
+        let affected = self.workloads.writing_to(&claim.id);
+        self.claims.insert(claim);
+        affected
+    }
+
+    pub(crate) fn remove_claim(&mut self, uid: &Uid) -> Vec<FunctionId> {
+        match self.claims.remove(uid) {
+            Some(claim) => self.workloads.writing_to(&claim),
+            None => Vec::new(),
+        }
+    }
+
     /// Stores a budget and returns the affected functions.
     pub(crate) fn put_budget(&mut self, budget: BudgetFacts) -> Vec<FunctionId> {
         self.budgets.put(&self.workloads, budget)
@@ -448,6 +512,7 @@ impl Index {
             pods: &self.pods,
             autoscalers: &self.autoscalers,
             exclusions: &self.exclusions,
+            claims: &self.claims,
             findings: &self.findings,
             gateways: &self.gateways,
         };
@@ -459,15 +524,10 @@ impl Index {
         self.plan_sources().plan(id)
     }
 
-    /// Returns the smallest change that lets `service` wake a function whose pods join `mesh`, or
+    /// Returns the smallest change that lets `service` wake a function, or
     /// `None` if each would cause a conflict. Assumes that the gateways serve Services.
-    pub(crate) fn wake_remedy(
-        &self,
-        id: &FunctionId,
-        service: &str,
-        mesh: Option<Mesh>,
-    ) -> Option<WakeRemedy> {
-        remedies::wake_remedy(&self.plan_sources(), id, service, mesh)
+    pub(crate) fn wake_remedy(&self, id: &FunctionId, service: &str) -> Option<WakeRemedy> {
+        remedies::wake_remedy(&self.plan_sources(), id, service)
     }
 
     fn plan_sources(&self) -> PlanSources<'_> {
@@ -477,6 +537,7 @@ impl Index {
             services: &self.services,
             autoscalers: &self.autoscalers,
             budgets: &self.budgets,
+            claims: &self.claims,
             policies: &self.policies,
             meshes: &self.meshes,
             gateways: &self.gateways,
@@ -593,9 +654,9 @@ impl Index {
         gateways::desired_pods(&self.workloads, &self.pods, owner)
     }
 
-    /// Returns whether the gateways' workload is marked for removal, or is gone already.
-    pub(crate) fn is_uninstalling(&self) -> bool {
-        self.gateways.is_uninstalling(&self.workloads)
+    /// Returns whether the gateways are leaving a namespace, and must put nothing to sleep there.
+    pub(crate) fn is_uninstalling(&self, namespace: &str) -> bool {
+        self.gateways.is_uninstalling(&self.workloads, namespace)
     }
 }
 

@@ -7,13 +7,13 @@
 //!    extracts. `first_lists` tracks which namespaces are listed.
 //! 2. `index` joins the facts, and resolves each function's
 //!    [`FunctionPlan`](slimfaas_model::plan::FunctionPlan). `record_rules` tells it which workloads
-//!    sleep. `jobs` tracks CronJobs and their runs.
+//!    sleep, and `rollout_rules` which are being released. `jobs` tracks CronJobs and their runs.
 //! 3. `worker` writes the registry, probes starting pods (`readiness`), and creates `events`.
 //! 4. `orchestrator` changes replicas, runs jobs and streams logs, when the gateway asks for it.
 //! 5. Three reconcilers write through a `write_queue`:
 //!    - `services` lets Services wake functions;
 //!    - `freezing` releases the resource requests of frozen pods;
-//!    - `sleep` keeps sleep reversible.
+//!    - `sleep` keeps sleep reversible, by the records in the `record_store`.
 //!
 //! `state` holds what these tasks share, and `gateways` elects their leader. [`offline`] and
 //! [`restore`] serve the command line.
@@ -29,9 +29,12 @@ pub mod offline;
 mod orchestrator;
 mod readiness;
 mod record_rules;
+mod record_store;
+mod rollout_rules;
 mod services;
 mod sleep;
 mod state;
+mod uninstall_marker;
 mod worker;
 mod write_queue;
 

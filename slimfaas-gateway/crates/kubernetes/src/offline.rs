@@ -9,13 +9,16 @@ use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_kube_objects::autoscalers::AutoscalerFacts;
 use slimfaas_kube_objects::budgets::BudgetFacts;
 use slimfaas_kube_objects::decode::Decode;
+use slimfaas_kube_objects::destination_rule::SubsetRule;
 use slimfaas_kube_objects::ingress::IngressFacts;
+use slimfaas_kube_objects::mesh::MeshSettings;
 use slimfaas_kube_objects::network_policy::PolicyFacts;
 use slimfaas_kube_objects::object::{PodOwner, Uid};
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::workload::Workload;
+use slimfaas_kube_objects::workload::claims::SharedClaim;
+use slimfaas_kube_objects::workload::record::{NamespaceRecords, RECORDS};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::plan::Mesh;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
@@ -51,6 +54,16 @@ impl OfflineIndex {
         self.index.set_namespace(name, annotations);
     }
 
+    /// Stores the settings by which the pods of a namespace join a service mesh.
+    pub fn set_namespace_mesh(&mut self, name: &str, settings: MeshSettings) {
+        self.index.set_namespace_mesh(name, settings);
+    }
+
+    /// Stores a DestinationRule of any namespace.
+    pub fn add_subset_rule(&mut self, rule: SubsetRule) {
+        self.index.put_subset_rule(rule);
+    }
+
     /// Stores the jobs that the gateway's options define.
     pub fn set_jobs(&mut self, jobs: BTreeSet<FunctionId>) {
         self.index.exclusions.set_jobs(jobs);
@@ -71,8 +84,8 @@ impl OfflineIndex {
         self.index.policies.put(policy);
     }
 
-    /// Stores a workload, Service, Ingress, autoscaler or disruption budget. Ignores other kinds,
-    /// and objects that cannot be decoded.
+    /// Stores an object as a gateway's watch would. Ignores other kinds, and objects that cannot be
+    /// decoded.
     pub fn add(&mut self, object: &Value) {
         match object["kind"].as_str().unwrap_or_default() {
             "Service" => {
@@ -89,6 +102,16 @@ impl OfflineIndex {
             "HorizontalPodAutoscaler" => {
                 if let Some(autoscaler) = typed(object).and_then(AutoscalerFacts::of) {
                     self.index.put_autoscaler(autoscaler);
+                }
+            }
+            "PersistentVolumeClaim" => {
+                if let Some(claim) = typed(object).as_ref().and_then(SharedClaim::of) {
+                    self.index.put_claim(claim);
+                }
+            }
+            "ConfigMap" if object["metadata"]["name"] == RECORDS => {
+                if let Some(records) = typed(object).and_then(NamespaceRecords::of) {
+                    self.index.put_records(records);
                 }
             }
             "PodDisruptionBudget" => {
@@ -134,15 +157,10 @@ impl OfflineIndex {
         self.index.service_for_clients(id)
     }
 
-    /// Returns the smallest change that lets `service` wake a function whose pods join `mesh`, or
+    /// Returns the smallest change that lets `service` wake a function, or
     /// `None` if each would cause a conflict.
-    pub fn wake_remedy(
-        &self,
-        id: &FunctionId,
-        service: &str,
-        mesh: Option<Mesh>,
-    ) -> Option<WakeRemedy> {
-        self.index.wake_remedy(id, service, mesh)
+    pub fn wake_remedy(&self, id: &FunctionId, service: &str) -> Option<WakeRemedy> {
+        self.index.wake_remedy(id, service)
     }
 }
 

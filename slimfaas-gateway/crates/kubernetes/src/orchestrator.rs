@@ -98,18 +98,20 @@ impl Orchestrator for KubeOrchestrator {
             |admission| admission.waiting(),
         );
 
-        instruments
-            .observe(Arc::clone(&self.clients.transport))
-            .value(
-                "slimfaas_api_server_connections",
-                "HTTP/2 connections in the pool for the API server.",
-                |transport| transport.connections(),
-            )
-            .value(
-                "slimfaas_api_server_streams",
-                "Open watches, log streams and requests at the API server.",
-                |transport| transport.streams(),
-            );
+        if let Some(transport) = &self.clients.transport {
+            instruments
+                .observe(Arc::clone(transport))
+                .value(
+                    "slimfaas_api_server_connections",
+                    "HTTP/2 connections in the pool for the API server.",
+                    |transport| transport.connections(),
+                )
+                .value(
+                    "slimfaas_api_server_streams",
+                    "Open watches, log streams and requests at the API server.",
+                    |transport| transport.streams(),
+                );
+        }
 
         let failures = Arc::clone(&self.watch_failures);
         instruments.observe(failures).total(

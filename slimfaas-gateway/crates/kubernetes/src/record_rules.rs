@@ -1,60 +1,159 @@
-//! The rules for a workload's record: what it means, and when it changes. Pure.
+//! The rules for the record of a workload or a CronJob: what it means, and when it changes. Pure.
+//!
+//! - A sleep is recorded before the stop, which applies only to the recorded generation.
+//! - The record holds until the object is up again, or its owner declares the sleeping value.
+//! - A GitOps tool declares nothing by one write, so there the record also outlasts the wake.
 
+use slimfaas_kube_objects::kinds::SleepKind;
+use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::record::{SleepRecord, WorkloadRecord};
-use slimfaas_kube_objects::workload::rollout::RolloutStatus;
-use slimfaas_model::scaling::workload::Rollout;
+use slimfaas_kube_objects::workload::record::{KnownTemplate, ObjectRecord, SleepRecord};
+use slimfaas_kube_objects::workload::writers::{Declarations, OwnedReplicas};
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::FunctionSpec;
+
+use crate::rollout_rules;
 
 /// Time after which a recorded scale-down is no longer expected to arrive, even from a gateway that
 /// has lost its Lease, in seconds. The API server ends a request after a minute.
 const STOP_SECONDS_MAX: u64 = 90;
 
-/// A write that brings a workload and its record into agreement.
+/// One version of a workload or a CronJob, as far as its sleep depends on it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SleepObject {
+    pub(crate) kind: SleepKind,
+    pub(crate) id: FunctionId,
+    pub(crate) uid: Uid,
+    pub(crate) generation: Option<i64>,
+    pub(crate) replicas: u32,
+    pub(crate) declarations: Declarations,
+    pub(crate) record: Option<ObjectRecord>,
+}
+
+/// A step that brings an object and its record into agreement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RecordAction {
     /// Creates or replaces the record.
-    Write(WorkloadRecord),
+    Write(ObjectRecord),
     /// Removes the record.
     Remove,
     /// Scales to the replicas from before the sleep.
     Restore(u32),
 }
 
-impl RecordAction {
-    /// Returns the record that the action writes.
-    pub(crate) fn record(&self) -> Option<&WorkloadRecord> {
-        match self {
-            Self::Write(record) => Some(record),
-            Self::Remove | Self::Restore(_) => None,
+/// The chance that a GitOps tool still writes back the value of a sleep that has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Echo {
+    Possible,
+    RuledOut,
+}
+
+impl SleepObject {
+    pub(crate) fn of_workload(workload: &Workload) -> Self {
+        Self {
+            kind: SleepKind::Workload(workload.kind),
+            id: workload.id.clone(),
+            uid: Uid::clone(&workload.uid),
+            generation: workload.generation,
+            replicas: workload.replicas_requested,
+            declarations: workload.declarations,
+            record: workload.record.clone(),
+        }
+    }
+
+    /// Returns the recorded sleep, which may not have begun or may have ended. Returns `None` if
+    /// the owner has since declared that the object stays as it is.
+    pub(crate) fn recorded_sleep(&self) -> Option<SleepRecord> {
+        let record = self.record.as_ref()?;
+        let sleep = record.sleep?;
+
+        // A successor inherits only a complete stop.
+        let is_successor = *record.uid != *self.uid;
+        if is_successor && self.replicas > 0 && sleep.to > 0 {
+            return None;
+        }
+        let Declarations::Explicit { owned, applied } = self.declarations else {
+            return Some(sleep);
+        };
+
+        let is_owned = match owned {
+            Some(OwnedReplicas::ByManifest(replicas)) => replicas == self.replicas,
+            // The creator of a copy owns all its fields, without having chosen them.
+            Some(OwnedReplicas::ByUpdate(replicas)) => replicas == self.replicas && !is_successor,
+            None => false,
+        };
+        let is_newly_applied =
+            applied == Some(self.replicas) && (applied != sleep.applied || is_successor);
+
+        if self.replicas <= sleep.to && (is_owned || is_newly_applied) {
+            None
+        } else {
+            Some(sleep)
+        }
+    }
+
+    /// Returns whether a recorded scale-down may still arrive at `now`, in Unix seconds. The record
+    /// must stay meanwhile.
+    pub(crate) fn is_stop_pending(&self, now: i64) -> bool {
+        self.recorded_sleep().is_some_and(|sleep| {
+            self.replicas > sleep.to
+                && sleep.generation == self.generation
+                && now.abs_diff(sleep.since) < STOP_SECONDS_MAX
+        })
+    }
+
+    /// Describes a scale-down of this version at `now`, in Unix seconds.
+    pub(crate) fn sleep_to(&self, replicas: u32, now: i64) -> SleepRecord {
+        let applied = match self.declarations {
+            Declarations::Explicit { applied, .. } => applied,
+            Declarations::MayEcho => None,
+        };
+
+        SleepRecord {
+            from: self.replicas,
+            to: replicas,
+            since: now,
+            generation: self.generation,
+            applied,
+        }
+    }
+
+    /// Returns the record with which the installation in the namespace `gateway` begins a sleep.
+    pub(crate) fn record_of(
+        &self,
+        gateway: &str,
+        template: Option<KnownTemplate>,
+        sleep: SleepRecord,
+    ) -> ObjectRecord {
+        ObjectRecord {
+            gateway: gateway.to_owned(),
+            uid: self.uid.to_string(),
+            template,
+            sleep: Some(sleep),
+        }
+    }
+
+    /// Decides the next step in giving the object back to its owner. The record is removed last, so
+    /// that any gateway can continue.
+    pub(crate) fn decide_restore(&self, gateway: &str, echo: Echo) -> Option<RecordAction> {
+        // Another installation may count the object as a member, although this one does not.
+        if self.record.as_ref()?.gateway != gateway {
+            return None;
+        }
+
+        match self.recorded_sleep() {
+            Some(sleep) if self.replicas <= sleep.to && sleep.to < sleep.from => {
+                Some(RecordAction::Restore(sleep.from))
+            }
+            Some(_) if echo == Echo::Possible => None,
+            _ => Some(RecordAction::Remove),
         }
     }
 }
 
-/// Returns the record that holds for the `new` version of a workload.
-///
-/// `kubectl rollout undo` replaces a Deployment's annotations with the copies on an old ReplicaSet.
-/// An older record that arrives together with a change of the template is therefore ignored.
-pub(crate) fn record_after_update(old: &Workload, new: &Workload) -> Option<WorkloadRecord> {
-    let is_undone = new.template != old.template && written_at(new) < written_at(old);
-    if is_undone || new.stored_record == old.stored_record {
-        old.record.clone()
-    } else {
-        new.record.clone()
-    }
-}
-
-fn written_at(workload: &Workload) -> Option<i64> {
-    workload.record.as_ref()?.generation
-}
-
-fn recorded_sleep(workload: &Workload) -> Option<SleepRecord> {
-    workload.record.as_ref()?.sleep
-}
-
 /// Returns the recorded sleep, unless it has not begun or has ended.
 pub(crate) fn current_sleep(workload: &Workload, spec: &FunctionSpec) -> Option<SleepRecord> {
-    let sleep = recorded_sleep(workload)?;
+    let sleep = SleepObject::of_workload(workload).recorded_sleep()?;
     let replicas = workload.replicas_requested;
 
     // The sleep continues if a gateway has only scaled up to a higher minimum.
@@ -71,92 +170,54 @@ pub(crate) fn current_sleep(workload: &Workload, spec: &FunctionSpec) -> Option<
     }
 }
 
+/// The state of a member that is at zero without a recorded sleep.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OwnerStop {
+    /// The watch of the records may merely be behind that of the workloads.
+    Suspected,
+    /// The leader has checked both, and removed the record.
+    Confirmed,
+}
+
 /// Returns whether the workload is a member that no gateway has scaled to zero.
-pub(crate) fn is_stopped_by_owner(workload: &Workload, spec: &FunctionSpec) -> bool {
+pub(crate) fn owner_stop(workload: &Workload, spec: &FunctionSpec) -> Option<OwnerStop> {
     let asks_for_replicas = spec.has_routes || spec.sets_replicas_at_start || spec.replicas_min > 0;
-    workload.replicas_requested == 0 && recorded_sleep(workload).is_none() && !asks_for_replicas
-}
-
-/// Returns whether the template differs from the last one that is known to start.
-pub(crate) fn has_new_template(workload: &Workload) -> bool {
-    let record = workload.record.as_ref();
-    record.is_some_and(|record| record.template != workload.template)
-}
-
-/// Returns whether there are pods, and all are ready and up to date.
-pub(crate) fn is_rolled_out(workload: &Workload) -> bool {
-    workload.rollout == RolloutStatus::Updated
-        && workload.replicas_requested > 0
-        && workload.replicas_ready >= workload.replicas_requested
-}
-
-/// Returns the state of the rollout as far as the workload itself shows it.
-pub(crate) fn rollout(workload: &Workload, spec: &FunctionSpec) -> Rollout {
-    if is_stopped_by_owner(workload, spec) || is_rolled_out(workload) {
-        return Rollout::Complete;
+    if workload.replicas_requested > 0
+        || asks_for_replicas
+        || current_sleep(workload, spec).is_some()
+    {
+        return None;
     }
 
-    let is_running = workload.replicas_requested > 0;
-    match workload.rollout {
-        RolloutStatus::Held => Rollout::Complete,
-        RolloutStatus::Overdue if is_running => Rollout::Failed,
-        RolloutStatus::Replacing if is_running => Rollout::Unfinished,
-        _ if has_new_template(workload) => Rollout::Unfinished,
-        _ => Rollout::Complete,
+    match workload.record {
+        Some(_) => Some(OwnerStop::Suspected),
+        None => Some(OwnerStop::Confirmed),
     }
 }
 
-/// Returns whether the workload must stay up if its sleep cannot be recorded. Its wake would lack
-/// the replicas, or an outdated template in the record would start it again after each stop.
-pub(crate) fn sleep_needs_record(workload: &Workload, spec: &FunctionSpec) -> bool {
-    spec.restores_replicas() || !spec.has_routes || has_new_template(workload)
+/// Returns whether the workload needs its record to wake as it was.
+pub(crate) fn wake_needs_record(spec: &FunctionSpec) -> bool {
+    spec.restores_replicas() || !spec.has_routes
 }
 
-/// Returns the record to write before the scale-down `step`.
+/// Returns the record to write before a scale-down to `replicas` at `now`, in Unix seconds.
 pub(crate) fn record_for_sleep(
     workload: &Workload,
     spec: &FunctionSpec,
     gateway: &str,
-    step: SleepRecord,
-) -> WorkloadRecord {
+    replicas: u32,
+    now: i64,
+) -> ObjectRecord {
+    let object = SleepObject::of_workload(workload);
+    let mut sleep = object.sleep_to(replicas, now);
+
     // A second scale-down, as from one frozen pod to none, keeps the original replica count.
-    let sleep = match current_sleep(workload, spec) {
-        Some(first) => SleepRecord {
-            to: first.to.max(step.to),
-            ..first
-        },
-        None => step,
-    };
-    let template = match &workload.record {
-        Some(record) if !is_rolled_out(workload) => record.template,
-        _ => workload.template,
-    };
-
-    WorkloadRecord {
-        gateway: gateway.into(),
-        generation: workload.generation,
-        template,
-        sleep: Some(sleep),
+    if let Some(first) = current_sleep(workload, spec) {
+        sleep.from = first.from;
+        sleep.to = first.to.max(replicas);
+        sleep.since = first.since;
     }
-}
-
-/// Returns whether a recorded scale-down may still arrive at `now`, in Unix seconds. The record
-/// must stay as it is meanwhile.
-pub(crate) fn is_stop_pending(workload: &Workload, now: i64) -> bool {
-    recorded_sleep(workload).is_some_and(|sleep| {
-        workload.replicas_requested > sleep.to
-            && written_at(workload) == workload.generation
-            && now.abs_diff(sleep.since) < STOP_SECONDS_MAX
-    })
-}
-
-/// The gateway's verdict on the present template of a workload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TemplateVerdict {
-    /// Its pods have not been ready for long enough.
-    Pending,
-    /// Its pods have stayed ready.
-    Healthy,
+    object.record_of(gateway, rollout_rules::known_template(workload), sleep)
 }
 
 /// Decides how the record of a function or a member has to change.
@@ -164,59 +225,44 @@ pub(crate) fn decide_update(
     workload: &Workload,
     spec: &FunctionSpec,
     gateway: &str,
-    verdict: TemplateVerdict,
+    echo: Echo,
 ) -> Option<RecordAction> {
-    // An operator may remove foreign annotations as fast as the gateway adds them.
-    if workload.record.is_none() && workload.lifecycle.controller.is_some() {
-        return None;
+    match owner_stop(workload, spec) {
+        Some(OwnerStop::Suspected) => return Some(RecordAction::Remove),
+        Some(OwnerStop::Confirmed) => return None,
+        None => {}
     }
 
-    let mut record = workload.record.clone().unwrap_or_else(|| WorkloadRecord {
+    let mut record = workload.record.clone().unwrap_or_else(|| ObjectRecord {
         gateway: gateway.to_owned(),
-        generation: workload.generation,
-        template: workload.template,
+        uid: workload.uid.to_string(),
+        template: None,
         sleep: None,
     });
-    // A restore does not know the minimum to which a gateway may have scaled up during the sleep.
-    record.sleep = current_sleep(workload, spec).map(|sleep| SleepRecord {
-        to: sleep.to.max(workload.replicas_requested),
-        ..sleep
-    });
-    if verdict == TemplateVerdict::Healthy {
-        record.template = workload.template;
-    }
 
-    if workload.stored_record.as_ref() == Some(&record) {
-        return None;
-    }
-    record.generation = workload.generation;
-    Some(RecordAction::Write(record))
-}
-
-/// Decides the next step in restoring a former function or member. The record is removed last, so
-/// that any gateway can continue.
-pub(crate) fn decide_restore(workload: &Workload, gateway: &str) -> Option<RecordAction> {
-    let record = workload.record.as_ref()?;
-    // Another installation may count the workload as a member, although this one does not.
-    if record.gateway != gateway {
-        return None;
-    }
-
-    match record.sleep {
-        Some(sleep) if workload.replicas_requested <= sleep.to && sleep.to < sleep.from => {
-            Some(RecordAction::Restore(sleep.from))
+    if let Some(sleep) = current_sleep(workload, spec) {
+        // A restore does not know the minimum to which a gateway may have scaled up.
+        let to = sleep.to.max(workload.replicas_requested);
+        record.sleep = Some(SleepRecord { to, ..sleep });
+    } else {
+        record.uid = workload.uid.to_string();
+        if echo == Echo::RuledOut {
+            record.sleep = None;
         }
-        _ => Some(RecordAction::Remove),
     }
+    record.template = rollout_rules::known_template(workload);
+
+    if workload.record.as_ref() == Some(&record) {
+        return None;
+    }
+    Some(RecordAction::Write(record))
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-    use slimfaas_kube_objects::fixtures::decoded;
-    use slimfaas_kube_objects::workload::record::RECORD;
-
+    use super::OwnedReplicas::{ByManifest, ByUpdate};
     use super::*;
+    use crate::rollout_rules::tests::deployment;
 
     const GATEWAY: &str = "gateway";
 
@@ -228,37 +274,26 @@ mod tests {
         }
     }
 
-    /// Returns a Deployment without ready pods.
-    fn deployment(image: &str, replicas: u32, record: Option<&WorkloadRecord>) -> Workload {
-        let object = json!({
-            "apiVersion": "apps/v1", "kind": "Deployment",
-            "metadata": {
-                "uid": "u", "namespace": "shop", "name": "web", "generation": 5,
-                "annotations": {RECORD: json!(record).to_string()},
-            },
-            "spec": {
-                "replicas": replicas,
-                "template": {"spec": {"containers": [{"name": "main", "image": image}]}},
-            },
-            "status": {"observedGeneration": 5},
-        });
-        Workload::of_deployment(decoded(&object)).unwrap()
+    fn stop(workload: &Workload, to: u32) -> ObjectRecord {
+        record_for_sleep(workload, &member(), GATEWAY, to, 0)
     }
 
-    fn stop(workload: &Workload, to: u32) -> WorkloadRecord {
-        let from = workload.replicas_requested;
-        let step = SleepRecord { from, to, since: 0 };
-        record_for_sleep(workload, &member(), GATEWAY, step)
+    fn with_record(image: &str, replicas: u32, record: ObjectRecord) -> Workload {
+        Workload {
+            record: Some(record),
+            ..deployment(image, replicas)
+        }
     }
 
     /// Returns the present state of a Deployment that went to sleep with three replicas of `v1`.
     fn after_sleep(image: &str, replicas: u32) -> Workload {
-        let record = stop(&deployment("v1", 3, None), 0);
-        deployment(image, replicas, Some(&record))
+        let mut ready = deployment("v1", 3);
+        ready.observed_template = Some(KnownTemplate::Ready(ready.template));
+        with_record(image, replicas, stop(&ready, 0))
     }
 
-    fn update(workload: &Workload, verdict: TemplateVerdict) -> Option<WorkloadRecord> {
-        match decide_update(workload, &member(), GATEWAY, verdict)? {
+    fn update(workload: &Workload, spec: &FunctionSpec, echo: Echo) -> Option<ObjectRecord> {
+        match decide_update(workload, spec, GATEWAY, echo)? {
             RecordAction::Write(record) => Some(record),
             action => panic!("expected a write, found {action:?}"),
         }
@@ -266,91 +301,93 @@ mod tests {
 
     #[test]
     fn sleep_in_two_steps_keeps_the_first_count() {
-        let frozen = stop(&deployment("v1", 3, None), 1);
-        let stopped = stop(&deployment("v1", 1, Some(&frozen)), 0);
+        let frozen = stop(&deployment("v1", 3), 1);
+        let stopped = stop(&with_record("v1", 1, frozen), 0);
 
         assert_eq!(stopped.sleep.unwrap().from, 3);
     }
 
     #[test]
     fn only_a_member_without_a_recorded_sleep_is_stopped_by_its_owner() {
-        let at_zero = deployment("v1", 0, None);
+        let at_zero = deployment("v1", 0);
+        assert_eq!(owner_stop(&at_zero, &member()), Some(OwnerStop::Confirmed));
+        assert_eq!(owner_stop(&at_zero, &FunctionSpec::default()), None);
+        assert_eq!(owner_stop(&after_sleep("v1", 0), &member()), None);
 
-        assert!(is_stopped_by_owner(&at_zero, &member()));
-        assert!(!is_stopped_by_owner(&at_zero, &FunctionSpec::default()));
-        assert!(!is_stopped_by_owner(&after_sleep("v1", 0), &member()));
+        let awake = update(&deployment("v1", 3), &member(), Echo::RuledOut).unwrap();
+        let stopped = with_record("v1", 0, awake);
+        let action = decide_update(&stopped, &member(), GATEWAY, Echo::RuledOut);
+        assert_eq!(owner_stop(&stopped, &member()), Some(OwnerStop::Suspected));
+        assert_eq!(action, Some(RecordAction::Remove));
     }
 
     #[test]
-    fn a_stop_is_pending_until_the_spec_changes_or_it_expires() {
-        let mut workload = after_sleep("v1", 3);
-        assert!(is_stop_pending(&workload, 10));
-        assert!(!is_stop_pending(&workload, 100));
-
-        workload.generation = Some(7);
-        assert!(!is_stop_pending(&workload, 10));
-    }
-
-    #[test]
-    fn only_a_new_template_is_a_rollout() {
-        for (image, requested, ready, expected) in [
-            ("v1", 0, 0, Rollout::Complete),
-            ("v1", 3, 0, Rollout::Complete),
-            ("v2", 0, 0, Rollout::Unfinished),
-            ("v2", 3, 2, Rollout::Unfinished),
-            ("v2", 3, 3, Rollout::Complete),
+    fn a_newly_declared_zero_ends_the_sleep() {
+        for (uid, owned, applied, is_asleep) in [
+            ("u", Some(ByManifest(0)), None, false),
+            ("u", Some(ByUpdate(0)), None, false),
+            ("u", None, Some(0), false),
+            ("u", None, Some(3), true),
+            // The watch has yet to show the stop.
+            ("u", Some(ByManifest(3)), None, true),
+            ("successor", Some(ByManifest(0)), None, false),
+            ("successor", Some(ByUpdate(0)), None, true),
         ] {
-            let mut workload = after_sleep(image, requested);
-            workload.replicas_ready = ready;
+            let mut workload = after_sleep("v1", 0);
+            workload.uid = uid.into();
+            workload.declarations = Declarations::Explicit { owned, applied };
 
-            let found = rollout(&workload, &member());
-            assert_eq!(found, expected, "{image}, {ready} of {requested}");
+            let sleep = current_sleep(&workload, &member());
+            assert_eq!(sleep.is_some(), is_asleep, "{uid} {owned:?} {applied:?}");
         }
     }
 
     #[test]
-    fn a_function_that_never_ran_starts_for_its_second_template() {
-        let function = FunctionSpec::default();
-        let created = deployment("v1", 0, None);
-        let record = update(&created, TemplateVerdict::Pending);
-        let changed = deployment("v2", 0, record.as_ref());
+    fn a_zero_that_was_applied_before_the_sleep_does_not_end_it() {
+        let mut workload = deployment("v1", 2);
+        workload.declarations = Declarations::Explicit {
+            owned: None,
+            applied: Some(0),
+        };
+        workload.record = Some(stop(&workload, 0));
+        workload.replicas_requested = 0;
 
-        assert_eq!(rollout(&created, &function), Rollout::Complete);
-        assert_eq!(rollout(&changed, &function), Rollout::Unfinished);
-        assert_eq!(rollout(&changed, &member()), Rollout::Complete);
+        assert!(current_sleep(&workload, &member()).is_some());
+    }
+
+    #[test]
+    fn a_stop_is_pending_until_the_spec_changes_or_it_expires() {
+        let mut object = SleepObject::of_workload(&after_sleep("v1", 3));
+        assert!(object.is_stop_pending(10));
+        assert!(!object.is_stop_pending(100));
+
+        object.generation = Some(7);
+        assert!(!object.is_stop_pending(10));
     }
 
     #[test]
     fn a_wake_ends_the_sleep_but_not_the_rollout() {
-        assert_eq!(
-            update(&after_sleep("v2", 0), TemplateVerdict::Pending),
-            None
-        );
+        let asleep = after_sleep("v2", 0);
+        assert_eq!(update(&asleep, &member(), Echo::RuledOut), None);
 
-        let woken = after_sleep("v2", 3);
-        let record = update(&woken, TemplateVerdict::Pending).unwrap();
+        let mut woken = after_sleep("v2", 3);
+        let ready = Some(KnownTemplate::Ready(woken.template));
+        let record = update(&woken, &member(), Echo::RuledOut).unwrap();
         assert_eq!(record.sleep, None);
-        assert_ne!(record.template, woken.template);
+        assert_ne!(record.template, ready);
 
-        let record = update(&woken, TemplateVerdict::Healthy).unwrap();
-        assert_eq!(record.template, woken.template);
+        woken.observed_template = ready;
+        let record = update(&woken, &member(), Echo::RuledOut).unwrap();
+        assert_eq!(record.template, ready);
     }
 
     #[test]
-    fn a_plain_function_needs_a_record_only_to_replace_an_outdated_one() {
-        let function = FunctionSpec::default();
+    fn the_record_outlasts_a_wake_while_an_echo_is_possible() {
+        let woken = after_sleep("v1", 3);
+        let object = SleepObject::of_workload(&woken);
 
-        assert!(!sleep_needs_record(&deployment("v1", 1, None), &function));
-        assert!(!sleep_needs_record(&after_sleep("v1", 1), &function));
-        assert!(sleep_needs_record(&after_sleep("v2", 1), &function));
-    }
-
-    #[test]
-    fn the_workload_of_an_operator_gets_no_record_while_it_runs() {
-        let mut workload = deployment("v1", 1, None);
-        workload.lifecycle.controller = Some("Kafka main".into());
-
-        assert_eq!(update(&workload, TemplateVerdict::Pending), None);
+        assert_eq!(update(&woken, &member(), Echo::Possible), None);
+        assert_eq!(object.decide_restore(GATEWAY, Echo::Possible), None);
     }
 
     #[test]
@@ -359,26 +396,11 @@ mod tests {
             replicas_min: 1,
             ..member()
         };
-        let raised = after_sleep("v1", 1);
+        let record = update(&after_sleep("v1", 1), &spec, Echo::RuledOut).unwrap();
 
-        let action = decide_update(&raised, &spec, GATEWAY, TemplateVerdict::Pending);
-        let Some(RecordAction::Write(record)) = action else {
-            panic!("expected a write, found {action:?}");
-        };
-
-        let action = decide_restore(&deployment("v1", 1, Some(&record)), GATEWAY);
+        let object = SleepObject::of_workload(&with_record("v1", 1, record));
+        let action = object.decide_restore(GATEWAY, Echo::RuledOut);
         assert_eq!(action, Some(RecordAction::Restore(3)));
-    }
-
-    #[test]
-    fn the_record_survives_rollout_undo() {
-        let asleep = after_sleep("v1", 0);
-        let mut undone = deployment("v0", 0, None);
-        undone.record = record_after_update(&asleep, &undone);
-        assert_eq!(update(&undone, TemplateVerdict::Pending), asleep.record);
-
-        let removed_by_hand = deployment("v1", 0, None);
-        assert_eq!(record_after_update(&asleep, &removed_by_hand), None);
     }
 
     #[test]
@@ -388,10 +410,8 @@ mod tests {
             (2, GATEWAY, Some(RecordAction::Remove)),
             (0, "other", None),
         ] {
-            assert_eq!(
-                decide_restore(&after_sleep("v1", replicas), gateway),
-                expected
-            );
+            let object = SleepObject::of_workload(&after_sleep("v1", replicas));
+            assert_eq!(object.decide_restore(gateway, Echo::RuledOut), expected);
         }
     }
 }

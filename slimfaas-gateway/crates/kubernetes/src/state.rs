@@ -16,7 +16,7 @@ use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_kube_objects::client;
 use slimfaas_kube_objects::client::{ApiClients, ConnectError, RequestError};
 use slimfaas_kube_objects::namespaces::NamespaceSelection;
-use slimfaas_kube_objects::object::{PodOwner, Uid};
+use slimfaas_kube_objects::object::PodOwner;
 use slimfaas_kube_objects::rbac::MissingPermissions;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::{CustomKind, FunctionId};
@@ -36,6 +36,7 @@ use crate::gateways::peer_key::SharedKey;
 use crate::index::Index;
 use crate::index::gateways::PlanEnvironment;
 use crate::jobs::KubeJobs;
+use crate::record_store::RecordStore;
 
 /// The Lease's name where the gateway is not run by a workload.
 const LEASE: &str = "slimfaas";
@@ -95,8 +96,7 @@ pub struct KubeOrchestrator {
     pub(crate) event_sender: EventSender,
     pub(crate) jobs: KubeJobs,
     pub(crate) switches: SwitchInbox,
-    /// The workloads that this gateway is putting to sleep. `sleep::reconciler` skips them.
-    pub(crate) stopping: Mutex<BTreeSet<Uid>>,
+    pub(crate) records: Arc<RecordStore>,
     index: Mutex<Index>,
     /// The workload that runs the gateways, once this gateway's pod was found.
     pub(crate) gateway_workload: OnceLock<PodOwner>,
@@ -126,7 +126,11 @@ impl KubeOrchestrator {
         options: KubeOptions,
         registry: Arc<Registry>,
     ) -> Result<Arc<Self>, ConnectError> {
-        let clients = ApiClients::connect().await?;
+        Ok(Self::new(ApiClients::connect().await?, options, registry))
+    }
+
+    /// Creates an orchestrator that reaches the API server through `clients`.
+    pub fn new(clients: ApiClients, options: KubeOptions, registry: Arc<Registry>) -> Arc<Self> {
         let (event_sender, event_queue) = events::channel();
 
         let label = options.namespace_label.clone();
@@ -136,7 +140,7 @@ impl KubeOrchestrator {
         index.set_served(BTreeSet::new(), Listing::Nothing);
         registry.set_listing(Listing::Nothing);
 
-        Ok(Arc::new(Self {
+        Arc::new(Self {
             clients,
             jobs: KubeJobs::new(&namespaces.scopes()),
             namespaces,
@@ -146,7 +150,7 @@ impl KubeOrchestrator {
             watch_failures: Arc::default(),
             event_sender,
             switches: SwitchInbox::default(),
-            stopping: Mutex::default(),
+            records: Arc::default(),
             index: Mutex::new(index),
             gateway_workload: OnceLock::new(),
             lease_expiry: watch::Sender::new(None),
@@ -164,7 +168,7 @@ impl KubeOrchestrator {
             is_leader: watch::Sender::new(false),
             // Matches the empty list of `peers`.
             is_only_gateway: watch::Sender::new(true),
-        }))
+        })
     }
 
     /// Reads the spec of the gateway's pod, which stores in `dir`. Returns `None` if there is no

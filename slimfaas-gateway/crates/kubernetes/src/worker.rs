@@ -13,10 +13,11 @@ use futures::stream::{Stream, StreamExt};
 use kube::runtime::watcher;
 use slimfaas_config::annotations::caller_name;
 use slimfaas_kube_objects::api::Api;
-use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, RequestError};
+use slimfaas_kube_objects::client::{FORBIDDEN, RequestError};
 use slimfaas_kube_objects::namespaces::WatchScope;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::watches::WatchNotice;
+use slimfaas_kube_objects::watches::backoff::is_unknown_kind;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::net::peer::RecordedStore;
 use slimfaas_model::plan::{Conflict, Mesh};
@@ -417,6 +418,14 @@ impl KubeWorker {
                 let affected = self.kube.index().put_pod(*facts);
                 self.unpublished.add(affected);
             }
+            Change::Records(records) => {
+                let affected = self.kube.index().put_records(records);
+                self.unpublished.functions.extend(affected);
+            }
+            Change::Claim(claim) => {
+                let affected = self.kube.index().put_claim(*claim);
+                self.unpublished.functions.extend(affected);
+            }
             Change::Autoscaler(facts) => {
                 let affected = self.kube.index().put_autoscaler(*facts);
                 self.unpublished.functions.extend(affected);
@@ -432,6 +441,10 @@ impl KubeWorker {
             }
             Change::Ingress(facts) => {
                 let affected = self.kube.index().put_ingress(*facts);
+                self.unpublished.functions.extend(affected);
+            }
+            Change::SubsetRule(rule) => {
+                let affected = self.kube.index().put_subset_rule(*rule);
                 self.unpublished.functions.extend(affected);
             }
             Change::Policy(facts) => self.kube.index().policies.put(*facts),
@@ -456,6 +469,8 @@ impl KubeWorker {
         };
         self.namespaces.insert(Arc::clone(&namespace), selected);
 
+        let affected = self.kube.index().set_namespace_mesh(&namespace, facts.mesh);
+        self.unpublished.functions.extend(affected);
         let affected = self
             .kube
             .index()
@@ -510,8 +525,20 @@ impl KubeWorker {
             WatchedKind::Policies => kube.index().policies.remove(uid),
             WatchedKind::Pods => unpublished.add(kube.index().remove_pod(uid)),
             WatchedKind::Autoscalers => unpublished.add(kube.index().remove_autoscaler(uid)),
+            WatchedKind::Records => {
+                let affected = kube.index().remove_records(uid);
+                unpublished.functions.extend(affected);
+            }
+            WatchedKind::Claims => {
+                let affected = kube.index().remove_claim(uid);
+                unpublished.functions.extend(affected);
+            }
             WatchedKind::Budgets => {
                 let affected = kube.index().remove_budget(uid);
+                unpublished.functions.extend(affected);
+            }
+            WatchedKind::DestinationRules => {
+                let affected = kube.index().remove_subset_rule(uid);
                 unpublished.functions.extend(affected);
             }
             WatchedKind::Ingresses => {
@@ -540,14 +567,22 @@ impl KubeWorker {
     }
 
     fn watch_failed(&mut self, scope: &WatchScope, kind: WatchedKind, error: &watcher::Error) {
+        // Most clusters have no Istio, which deserves no warning.
+        if kind == WatchedKind::DestinationRules && is_unknown_kind(error) {
+            return self.stop_awaiting(scope, kind);
+        }
         let is_denied = self.kube.report_watch_failure(kind.plural(), error);
 
         match kind {
-            // Functions are served even without autoscalers or budgets.
-            WatchedKind::Autoscalers | WatchedKind::Budgets => {
+            // Functions are served even without autoscalers, budgets or claims.
+            WatchedKind::Autoscalers | WatchedKind::Budgets | WatchedKind::Claims => {
                 return self.stop_awaiting(scope, kind);
             }
-            WatchedKind::Ingresses if is_denied => return self.stop_awaiting(scope, kind),
+            WatchedKind::Ingresses | WatchedKind::DestinationRules | WatchedKind::Records
+                if is_denied =>
+            {
+                return self.stop_awaiting(scope, kind);
+            }
             WatchedKind::Workloads(WorkloadKind::Custom(_)) => {
                 return self.custom_kind_failed(scope, kind, error);
             }
@@ -570,9 +605,7 @@ impl KubeWorker {
         kind: WatchedKind,
         error: &watcher::Error,
     ) {
-        if let watcher::Error::InitialListFailed(kube::Error::Api(status)) = error
-            && status.code == NOT_FOUND
-        {
+        if is_unknown_kind(error) {
             self.stop_awaiting(scope, kind);
         } else if self.lists.skip(scope, kind, clock::now()) {
             self.unpublished.namespaces_changed = true;
@@ -888,7 +921,11 @@ fn kinds_to_watch(options: &KubeOptions) -> Vec<WatchedKind> {
         kinds.push(WatchedKind::Namespace);
     }
     if has_groups {
-        kinds.extend([WatchedKind::Policies, WatchedKind::Ingresses]);
+        kinds.extend([
+            WatchedKind::Policies,
+            WatchedKind::Ingresses,
+            WatchedKind::DestinationRules,
+        ]);
     }
     kinds
 }

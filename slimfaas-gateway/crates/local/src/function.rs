@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
-use slimfaas_model::scaling::workload::WorkloadState;
+use slimfaas_model::scaling::workload::{TemplateHistory, WorkloadState};
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_registry::FunctionReport;
 use slimfaas_registry::pod::{Pod, PodState};
@@ -45,6 +45,7 @@ pub(crate) struct SupervisedFunction {
     /// draining.
     is_removed: bool,
     requested: u32,
+    history: TemplateHistory,
     /// The replicas, oldest first.
     replicas: Vec<ReplicaState>,
 }
@@ -111,6 +112,7 @@ impl LocalFunction {
             entry,
             created,
             is_removed: false,
+            history: TemplateHistory::NeverReady,
             replicas: Vec::new(),
         };
 
@@ -153,6 +155,10 @@ impl SupervisedFunction {
             FunctionChange::Restart | FunctionChange::Remove => false,
         };
 
+        if !can_reuse_processes {
+            self.history = TemplateHistory::NeverReady;
+        }
+
         let mut drained = BTreeSet::new();
         match change {
             FunctionChange::Scale { replicas, victims } => {
@@ -179,6 +185,15 @@ impl SupervisedFunction {
             to_stop: running_replicas - kept_replicas,
             to_start: desired_replicas - kept_replicas,
             victims: drained,
+        }
+    }
+
+    /// Remembers that a member is ready, so that its callers wait through later crashes. Outside of
+    /// a group, a crash most likely follows an edit, which the developer should learn of at once.
+    pub(crate) fn update_history(&mut self) {
+        let is_ready = self.replicas.iter().any(|replica| replica.pod.is_ready());
+        if is_ready && self.entry.spec.group.is_some() {
+            self.history = TemplateHistory::ReadyBefore;
         }
     }
 
@@ -316,7 +331,10 @@ impl SupervisedFunction {
             image,
             replicas_requested: self.requested,
             autoscaler: None,
-            workload: WorkloadState::default(),
+            workload: WorkloadState {
+                history: self.history,
+                ..WorkloadState::default()
+            },
             pods: pods.collect(),
         })
     }
@@ -396,7 +414,11 @@ fn next_failure(
 ) -> Option<StartFailure> {
     match state {
         PodState::Failed(reason) if last.as_ref().is_some_and(|last| last.reason == *reason) => {
-            Some(StartFailure::new(FailureSeverity::Broken, reason, message))
+            Some(StartFailure::new(
+                FailureSeverity::CrashLoop,
+                reason,
+                message,
+            ))
         }
         PodState::Failed(reason) | PodState::Pending(Some(reason)) => {
             Some(StartFailure::new(FailureSeverity::Delayed, reason, message))

@@ -352,6 +352,7 @@ impl LocalOrchestrator {
 
         self.keep_endpoint(&replica.function, tracked);
         tracked.enter(pod_state, address, message);
+        state.update_history();
         self.publish(&replica.function, &state);
     }
 

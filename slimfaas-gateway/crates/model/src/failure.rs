@@ -25,6 +25,8 @@ pub enum FailureSeverity {
     /// The cause is abnormal but often ends by itself: no node has room, or a container is
     /// restarted.
     Delayed,
+    /// A container keeps exiting, and waits for its next restart.
+    CrashLoop,
     /// The start is not expected to succeed without a repair.
     Broken,
 }
@@ -40,9 +42,9 @@ impl StartFailure {
         }
     }
 
-    /// Returns whether the severity is [`FailureSeverity::Broken`].
+    /// Returns whether the severity is [`FailureSeverity::CrashLoop`] or worse.
     pub fn is_broken(&self) -> bool {
-        self.severity == FailureSeverity::Broken
+        self.severity >= FailureSeverity::CrashLoop
     }
 
     /// Returns the worst failure among replicas that are not ready; `None` stands for one that

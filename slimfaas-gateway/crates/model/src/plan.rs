@@ -4,7 +4,7 @@
 //! agent and `slimfaas check` all call it, and the status, `slimfaas why` and the dashboard show
 //! its conflicts.
 //!
-//! Read `input` and `conflict` first. `role`, `port`, `traffic`, `load` and `sleep` then decide one
+//! Read `input` and `conflict` first. `port`, `traffic`, `load` and `sleep` then decide one
 //! part of the plan each, and `mesh` reports what a service mesh breaks.
 //! `docs/reference/compatibility.md` lists the result for each pair of features.
 
@@ -13,7 +13,6 @@ mod input;
 mod load;
 mod mesh;
 mod port;
-mod role;
 mod sleep;
 mod traffic;
 
@@ -28,7 +27,7 @@ pub use self::input::{
 };
 pub use self::load::LoadSignal;
 pub use self::port::PortChoice;
-pub use self::sleep::{ScaleToZero, SleepMethod};
+pub use self::sleep::{PodDrain, ScaleToZero, SleepMethod};
 pub use self::traffic::{
     POD_NAMES_MAX, RoutePath, ServiceRoute, TrafficPath, WAKE_PORTS_MAX, WakePort,
 };
@@ -45,6 +44,9 @@ pub struct FunctionPlan {
     pub load: LoadSignal,
     /// The treatment of the pods while the function is idle.
     pub sleep: SleepMethod,
+    /// The service mesh that the pods are in. Its policies would take a gateway for the caller, so
+    /// the gateways forward nothing from the function's Services.
+    pub mesh: Option<Mesh>,
     /// The features that do not work as configured. The other fields hold what happens instead.
     pub conflicts: Vec<Conflict>,
 }
@@ -55,18 +57,18 @@ impl FunctionPlan {
         let mut conflicts = Vec::new();
         traffic::check_protocol(input, &mut conflicts);
 
-        let role = role::resolve(input);
-        let port = port::resolve(input, role, &mut conflicts);
+        let port = port::resolve(input, &mut conflicts);
         let traffic = traffic::resolve(input, port, &mut conflicts);
         let load = load::resolve(input, &traffic, &mut conflicts);
-        let sleep = sleep::resolve(input, &traffic, role, &mut conflicts);
-        mesh::check(input, &mut conflicts);
+        let sleep = sleep::resolve(input, &traffic, &mut conflicts);
+        mesh::check(input, &traffic, &mut conflicts);
 
         Self {
             port,
             traffic,
             load,
             sleep,
+            mesh: input.replica_mesh,
             conflicts,
         }
     }
@@ -77,6 +79,12 @@ impl FunctionPlan {
             .iter()
             .filter(|conflict| !conflict.has_own_status())
             .map(Conflict::to_problem)
+    }
+
+    /// Returns whether nothing names a port for the function's calls, so it may take none.
+    pub fn lacks_port(&self) -> bool {
+        let mut conflicts = self.conflicts.iter();
+        conflicts.any(|conflict| matches!(conflict, Conflict::NoPort { .. }))
     }
 
     /// Returns why the pods are never frozen although the function asks for it.

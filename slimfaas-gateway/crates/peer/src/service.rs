@@ -29,6 +29,8 @@ pub enum CallKind {
     Sleep = 8,
     /// The pods that a scale-down is about to remove; the reply has the peer's calls on them.
     Cordon = 9,
+    /// The workloads whose connections to others the calling gateway holds.
+    Waits = 10,
 }
 
 /// The size limits of one kind of call.
@@ -50,7 +52,7 @@ const ACTIVITY_REPLY_BYTES: usize = 64;
 
 impl CallKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Activity,
         Self::Raft,
         Self::Snapshot,
@@ -59,6 +61,7 @@ impl CallKind {
         Self::Permits,
         Self::Sleep,
         Self::Cordon,
+        Self::Waits,
     ];
 
     /// Returns the size limits. Transfers are split into calls of 1 MiB: large enough to make the
@@ -88,6 +91,11 @@ impl CallKind {
             Self::Cordon => PayloadLimits {
                 request: 256 * KIB,
                 reply: 256 * KIB,
+            },
+            // Fits 256 pairs of the longest names.
+            Self::Waits => PayloadLimits {
+                request: 256 * KIB,
+                reply: METADATA_BYTES,
             },
             Self::BodyRead => PayloadLimits {
                 request: METADATA_BYTES,
@@ -200,6 +208,6 @@ mod tests {
         }
 
         assert_eq!(CallKind::from_repr(0), None);
-        assert_eq!(CallKind::from_repr(10), None);
+        assert_eq!(CallKind::from_repr(11), None);
     }
 }

@@ -3,10 +3,12 @@
 //! - [`sync_call`] serves a synchronous call, with the steps of [`web`] and [`retry`];
 //! - [`tcp`] relays a connection that is not HTTP;
 //! - [`dispatch`] tries endpoints for both and for the fast path, after [`wake`];
+//! - [`held_caller`] ends the waits that would prevent a start;
 //! - [`exchange`] sends a queued request or an event, whose response no client reads.
 
 pub(crate) mod dispatch;
 pub(crate) mod exchange;
+mod held_caller;
 mod retry;
 pub(crate) mod sync_call;
 pub(crate) mod tcp;

@@ -110,6 +110,9 @@ pub enum Rejection {
     /// to callers.
     #[error("the function cannot start: run `slimfaas why` for the reason")]
     StartFailed,
+    /// The caller is starting, and the function cannot answer before that start has ended.
+    #[error("the function cannot answer before its caller is ready")]
+    CircularWait,
     /// An operator has stopped the function.
     #[error("the function is stopped: remove the annotation SlimFaas/Paused to resume it")]
     Paused,
@@ -274,6 +277,7 @@ impl Rejection {
             Self::TooManyWaiting { .. } => "too-many-waiting",
             Self::WakeTimeout { .. } => "wake-timeout",
             Self::StartFailed => "start-failed",
+            Self::CircularWait => "circular-wait",
             Self::Paused => "paused",
             Self::SlotTimeout { .. } => "slot-timeout",
             Self::QueueFull { .. } => "queue-full",
@@ -313,6 +317,7 @@ impl Rejection {
             | Self::TooManyWaiting { .. }
             | Self::WakeTimeout { .. }
             | Self::StartFailed
+            | Self::CircularWait
             | Self::Paused
             | Self::SlotTimeout { .. }
             | Self::BuffersFull
@@ -359,6 +364,7 @@ impl Rejection {
             | Self::InvalidEvent(_)
             | Self::UnsupportedEventFormat(_)
             | Self::Paused
+            | Self::CircularWait
             | Self::TooManyViewers { .. } => Side::Client,
             Self::TooManyWaiting { .. }
             | Self::WakeTimeout { .. }
@@ -413,6 +419,7 @@ impl Rejection {
             | Self::FunctionRemoved
             | Self::ConnectFailed
             | Self::ResponseTimeout { .. }
+            | Self::CircularWait
             | Self::ResponseFailed => Some(TRANSIENT_RETRY_SECS),
             Self::StartFailed | Self::Paused => Some(START_FAILED_RETRY_SECS),
             Self::StorageFull => Some(STORAGE_FULL_RETRY_SECS),

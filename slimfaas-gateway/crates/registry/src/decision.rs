@@ -40,6 +40,8 @@ pub struct Decision {
     pub hold: RequestHold,
     /// The state of the function's group, which all its members share.
     pub group: Option<Arc<GroupDecision>>,
+    /// The member has connected to another one since it started, or may have done so unobserved.
+    pub calls_members: bool,
     /// The conflict with another writer of the replica count, if there is one.
     pub conflict: Option<ReplicaConflict>,
 }
@@ -105,6 +107,8 @@ pub enum Reason {
     DirectConnections,
     /// The function is not needed, but its Services could not be switched to the gateways safely.
     ServiceObstacle,
+    /// A service mesh carries the connections of this member, so its group does not sleep.
+    ServiceMesh,
     /// The function was called within its inactivity timeout.
     Call,
     /// A scheduled wake-up occurred within the inactivity timeout.
@@ -136,6 +140,8 @@ pub enum Reason {
     Frozen,
     /// The function is needed, but a dependency is not ready.
     BlockedByDependency(Blocker),
+    /// The function is needed, but the pods of its last stop have to end first.
+    StartsAfterStop,
     /// More replicas are wanted, but the orchestrator cannot schedule those already requested.
     Unschedulable,
     /// The load needs more or fewer replicas than the function has.

@@ -14,6 +14,7 @@
 //! - [`cordon`]: the pods that get no new requests before a scale-down;
 //! - [`calls`], [`stats`], [`start`] and [`deliveries`]: the counters of the data path;
 //! - [`agents`]: the reports of node agents;
+//! - [`waits`]: the functions whose connections to others are held;
 //! - [`wake`]: the trait that the scaler implements.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
@@ -35,6 +36,7 @@ pub mod start;
 pub mod stats;
 pub mod usage;
 pub mod view;
+pub mod waits;
 pub mod wake;
 
 pub use caller::{CallerIndex, IdentityIndex, PolicyQuery, PolicyVerdict};

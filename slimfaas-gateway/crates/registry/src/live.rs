@@ -26,6 +26,7 @@ use crate::decision::Decision;
 use crate::start::StartTrace;
 use crate::stats::FunctionStats;
 use crate::usage::QueueCounts;
+use crate::waits::WaitTargets;
 
 /// The changing state of one function.
 #[derive(Default)]
@@ -38,6 +39,8 @@ pub struct Live {
     pub stats: FunctionStats,
     /// The current and the latest cold start.
     pub start: StartTrace,
+    /// The functions for which its starting pods wait, at any gateway.
+    pub awaited_by_start: WaitTargets,
     /// Traffic that does not use the gateway's routes.
     pub direct: DirectTraffic,
     /// Freezer states of the pods.

@@ -27,6 +27,7 @@ use crate::listing::Listing;
 use crate::live::Live;
 use crate::start::StartPhase;
 use crate::view::{Endpoint, Function, View};
+use crate::waits::{UnsentWaits, WorkloadWait};
 
 /// Length of the change history. A reader that is further behind reads the whole view.
 const CHANGES_KEPT: usize = 1024;
@@ -47,6 +48,8 @@ pub struct Registry {
     pub agents: NodeAgents,
     /// The lease on this gateway's permits, and the functions that lack some.
     pub permits: PermitSharing,
+    /// The waits to report to the other gateways.
+    pub unsent_waits: UnsentWaits,
     service_ports: watch::Sender<BTreeMap<u16, ServiceTarget>>,
     entries: Mutex<Entries>,
     view: ArcSwap<View>,
@@ -95,6 +98,7 @@ impl Registry {
             agents: NodeAgents::default(),
             service_ports: watch::Sender::default(),
             permits: PermitSharing::default(),
+            unsent_waits: UnsentWaits::default(),
             entries: Mutex::default(),
             view: ArcSwap::from_pointee(View::new(own_namespace, host_rules)),
             generation: watch::Sender::new(0),
@@ -106,6 +110,26 @@ impl Registry {
     /// Returns the current view; hold it for one decision, not across waits.
     pub fn view(&self) -> arc_swap::Guard<Arc<View>> {
         self.view.load()
+    }
+
+    /// Records or renews a wait at this gateway or at a peer.
+    pub fn record_wait(&self, wait: &WorkloadWait, now: Tick) {
+        let view = self.view();
+        let (Some(caller), Some(target)) =
+            (view.function(&wait.caller), view.function(&wait.target))
+        else {
+            return;
+        };
+
+        if wait.blocks_start {
+            caller.live.awaited_by_start.note(&target.id, now);
+        }
+        if caller.shares_group_with(target) {
+            target
+                .live
+                .direct
+                .remember_member(caller.id.name.to_string());
+        }
     }
 
     /// Subscribes to changes; [`Self::changed_since`] returns the affected functions.

@@ -179,6 +179,11 @@ impl StartTrace {
         }
     }
 
+    /// Sets [`StartProgress::has_failed`], without ending the wait of callers.
+    pub fn record_failure(&self) {
+        self.progress.lock().has_failed = true;
+    }
+
     /// Sets [`StartProgress::is_broken`], and returns whether that changed it.
     pub(crate) fn set_broken(&self, is_broken: bool) -> bool {
         let mut progress = self.progress.lock();
@@ -203,7 +208,7 @@ pub struct StartProgress {
     pub previous: Option<Duration>,
     /// No replica serves, and none is expected to start without a repair.
     pub is_broken: bool,
-    /// A start was known to be broken, and no replica has become ready since.
+    /// A start has failed, and no replica has become ready since.
     pub has_failed: bool,
 }
 

@@ -12,12 +12,12 @@ use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::hash::stable_hash;
 pub use slimfaas_model::net::address::{Address, BaseUrl};
 use slimfaas_model::net::host::HostRules;
-use slimfaas_model::plan::FunctionPlan;
+use slimfaas_model::plan::{FunctionPlan, PodDrain};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::{FunctionResources, Resources};
 use slimfaas_model::scaling::autoscaler::Autoscaler;
 use slimfaas_model::scaling::freeze::FrozenPods;
-use slimfaas_model::scaling::group::{GroupId, GroupPhase, MemberRole};
+use slimfaas_model::scaling::group::{GroupId, GroupPhase};
 use slimfaas_model::scaling::workload::WorkloadState;
 use slimfaas_model::service::{DirectConnections, FunctionServices};
 use slimfaas_model::spec::{FunctionSpec, Pause, UpstreamProtocol};
@@ -347,13 +347,37 @@ impl Function {
             .unwrap_or(self.replicas_ready())
     }
 
-    /// Returns the ready replicas that the status shows, which include members and workers without
-    /// a port. Any other function counts only the pods that accept its calls.
+    /// Returns the ready replicas that the status shows. A function counts only the pods that
+    /// accept its calls, unless it names no port and no call waits.
     pub fn replicas_up(&self) -> u32 {
-        if self.spec.has_routes && self.plan.sleep.role != MemberRole::Worker {
+        let needs_port = if self.plan.lacks_port() {
+            self.usage(Tick::of(clock::now())).waiting() > 0
+        } else {
+            self.spec.has_routes
+        };
+        if needs_port {
             return self.replicas_ready();
         }
         self.replicas_ready().max(self.replicas_routable())
+    }
+
+    /// Returns whether a route or a waking Service leads to the function.
+    pub fn is_callable(&self) -> bool {
+        self.spec.has_routes || !self.plan.traffic.routes.is_empty()
+    }
+
+    /// Returns the grace period for the stop that is decided now; `None` keeps the template's.
+    pub fn drain_time(&self) -> Option<Duration> {
+        match self.plan.sleep.drain {
+            PodDrain::Declared(time) => Some(time),
+            PodDrain::IfConnected(time) if self.live.decision().calls_members => Some(time),
+            PodDrain::IfConnected(_) | PodDrain::None => None,
+        }
+    }
+
+    /// Returns whether any stop may have a [`Self::drain_time`].
+    pub fn may_drain(&self) -> bool {
+        self.plan.sleep.drain != PodDrain::None
     }
 
     /// Returns whether no call starts the workload, because of a pause or of its owner.
@@ -375,6 +399,11 @@ impl Function {
         let name = self.spec.group.clone()?;
         let namespace = Arc::clone(&self.id.namespace);
         Some(GroupId { namespace, name })
+    }
+
+    /// Returns whether both functions are members of the same group.
+    pub fn shares_group_with(&self, other: &Self) -> bool {
+        self.spec.group.is_some() && self.group() == other.group()
     }
 
     /// Returns the phase of the function's group, once the scaler has decided.

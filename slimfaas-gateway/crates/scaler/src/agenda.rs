@@ -340,7 +340,7 @@ impl ScaleAgenda {
         let mut members: Vec<_> = functions
             .iter()
             .map(|function| {
-                self.member(function, now, orchestrator)
+                self.member(function, &functions, now, orchestrator)
                     .expect("members are tracked")
             })
             .collect();
@@ -349,7 +349,12 @@ impl ScaleAgenda {
 
         for (member, decision) in members.iter().zip(&mut outcome.decisions) {
             self.complete_decision(member.id, &member.input, decision, now, orchestrator);
-            self.set_motive_for_dependencies(member.id, outcome.motive_for_dependencies);
+
+            let motive = match outcome.motive_for_dependencies {
+                None if decision.reason == Reason::FailedRollout => Some(MotiveKind::Keep),
+                of_group => of_group,
+            };
+            self.set_motive_for_dependencies(member.id, motive);
         }
         functions.into_iter().zip(outcome.decisions).collect()
     }
@@ -357,24 +362,13 @@ impl ScaleAgenda {
     fn member<'a>(
         &mut self,
         function: &'a Function,
+        members: &[Arc<Function>],
         now: Moment,
         orchestrator: &dyn Orchestrator,
     ) -> Option<GroupMember<'a>> {
-        let mut callers = function.live.direct.calling_members(&function.pods);
-        let dependents = self
-            .graph
-            .direct_dependents(&function.id)
-            .filter(|dependent| self.functions.share_group(&function.id, dependent));
-        callers.extend(dependents.map(|dependent| dependent.name.to_string()));
-
-        Some(GroupMember {
-            id: &function.id,
-            input: self.input(function, now, orchestrator)?,
-            role: function.plan.sleep.role,
-            readiness: input::readiness_of(function),
-            has_pods: !function.pods.is_empty(),
-            callers,
-        })
+        let input = self.input(function, now, orchestrator)?;
+        let tracked = self.functions.by_id.get(&function.id)?;
+        Some(tracked.group_member(function, input, members))
     }
 
     /// Combines a function's own state with that of its dependents and dependencies.
@@ -737,8 +731,7 @@ fn last_request(function: &Function, now: Tick) -> Tick {
 
 /// Returns whether the function has pods that get extra time to finish their work when they stop.
 fn is_draining(function: &Function) -> bool {
-    let has_drain_time = function.plan.sleep.drain_time.is_some();
-    has_drain_time && !function.pods.is_empty()
+    function.may_drain() && !function.pods.is_empty()
 }
 
 fn may_be_frozen(input: &ScaleInput<'_>, decision: &Decision) -> bool {

@@ -11,11 +11,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use slimfaas_model::scaling::workload::GitOpsTool;
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::view::Function;
 
-use crate::decide::{Decision, GracePeriod, ReplicaConflict};
+use crate::decide::{Decision, GracePeriod, Reason, ReplicaConflict};
 use crate::depends::BlockerKind;
 
 /// Maximum wait for readiness, or for dependencies: the default progress deadline of a Deployment.
@@ -27,6 +28,9 @@ const REVERTS_MIN: u32 = 3;
 /// Time after which reverts are forgotten. It exceeds the usual sync intervals of GitOps
 /// controllers.
 const REVERT_TTL: Duration = Duration::from_secs(15 * 60);
+
+/// Time within which Argo CD heals a stop. A later start is the sync of a commit.
+const SELF_HEAL_MAX: Duration = Duration::from_secs(30);
 
 /// Minimum interval between contested scale-ups. It is short, because requests may be waiting.
 const SCALE_UP_BACKOFF: Duration = Duration::from_secs(30);
@@ -130,7 +134,7 @@ struct Reverts {
     direction: Direction,
     replicas: u32,
     manager: Option<Arc<str>>,
-    /// It may be a wake by a peer whose call this gateway has not learned of yet.
+    /// It is a start that a use would explain: a wake by a peer, or a release that is then tried.
     may_be_wake: bool,
 }
 
@@ -167,7 +171,16 @@ impl ReplicaChanges {
         // Changes by the function's autoscaler are expected.
         let is_foreign = is_other_writer && !is_autoscaled(function, old_replicas);
 
-        // Any change ends the wait of a wake for its dependencies.
+        // The orchestrator has taken back a start that came before the old pods were gone.
+        let is_starting = self.start.is_some_and(|start| now < start.ends);
+        let awaits_old_pods = function.workload.awaits_stop && function.workload.sleep.is_some();
+        if is_starting && awaits_old_pods && intent.rules_out(direction) {
+            self.wake_deadline = Some(now + START_MAX);
+            self.start = None;
+            return;
+        }
+
+        // Any other change ends the wait of a wake for its dependencies.
         self.wake_deadline = None;
 
         // Wakes and foreign scale-ups begin a grace period. A start that this gateway did not
@@ -184,25 +197,37 @@ impl ReplicaChanges {
             self.started_at = None;
         }
 
-        // `record_use` may reclassify a revert as a peer's wake only if it is the latest change.
+        // `record_use` may reclassify a revert as a wake only if it is the latest change.
         if let Some(reverts) = &mut self.reverts {
             reverts.may_be_wake = false;
         }
 
         if is_foreign {
-            self.record_foreign_change(old_replicas, new_replicas, foreign_manager, now);
+            self.record_foreign_change(old_replicas, function, foreign_manager, now);
         } else {
             self.by_gateway = Some(GatewayChange { at: now, direction });
         }
     }
 
     /// Counts a change by another client as a revert if it undoes a recent one of a gateway.
-    fn record_foreign_change(&mut self, from: u32, to: u32, manager: Option<Arc<str>>, now: Tick) {
+    fn record_foreign_change(
+        &mut self,
+        from: u32,
+        function: &Function,
+        manager: Option<Arc<str>>,
+        now: Tick,
+    ) {
         let Some(previous) = self.by_gateway.take() else {
             return;
         };
+
+        let window = match function.workload.gitops {
+            Some(GitOpsTool::ArgoCd) if from == 0 => SELF_HEAL_MAX,
+            _ => REVERT_TTL,
+        };
+        let to = function.replicas_requested;
         let direction = Direction::of(from, to);
-        if direction == previous.direction || previous.at.until(now) >= REVERT_TTL {
+        if direction == previous.direction || previous.at.until(now) >= window {
             return;
         }
 
@@ -213,7 +238,7 @@ impl ReplicaChanges {
             reverted: previous.at,
             direction,
             replicas: to,
-            may_be_wake: from == 0 && manager.is_none(),
+            may_be_wake: from == 0,
             manager,
         });
     }
@@ -277,11 +302,13 @@ impl ReplicaChanges {
             self.wake_deadline = None;
         }
 
-        // A wake outlasts the inactivity timeout while it waits for a dependency that exists.
+        // A wake outlasts the inactivity timeout while it waits for a dependency that exists, or
+        // for the old pods.
         let blocker = decision.reason.blocker();
         let awaits_dependency = blocker.is_some_and(|blocker| blocker.kind != BlockerKind::Unknown);
         let is_wake = is_needed && current_replicas == 0;
-        if is_wake && awaits_dependency && self.wake_deadline.is_none() {
+        let is_postponed = awaits_dependency || decision.reason == Reason::StartsAfterStop;
+        if is_wake && is_postponed && self.wake_deadline.is_none() {
             self.wake_deadline = Some(now + START_MAX);
         }
     }

@@ -50,6 +50,8 @@ pub(crate) struct ScaleInput<'a> {
     /// Such connections may be open: a node agent has stopped reporting.
     pub has_unknown_connections: bool,
     pub stay_up: Option<StayUp>,
+    /// The function is a member whose connections a service mesh carries.
+    pub keeps_group_up: bool,
     /// The shared clock of the function's group, once all members have contributed to it.
     pub group: Option<GroupClock>,
     /// A dependent that cannot stop yet, although it is not in use.
@@ -231,13 +233,14 @@ struct Deadlines {
 /// in turn, and postpones a scale-up that cannot succeed yet.
 pub(crate) fn decide(input: &ScaleInput<'_>) -> Decision {
     if let Some(target) = target_by_operator(input) {
-        return Decision {
+        let decision = Decision {
             replicas: target.replicas,
             reason: target.reason,
             may_freeze: MayFreeze::No,
             idle_timeout: input.idle_timeout(),
             ..Decision::default()
         };
+        return postpone_until_stopped(input, decision);
     }
 
     let need = input.need();
@@ -272,7 +275,8 @@ pub(crate) fn decide(input: &ScaleInput<'_>) -> Decision {
         scheduled_min: input.schedule.overrides.replicas_min,
         ..Decision::default()
     };
-    postpone_if_blocked(input, decision)
+    let decision = postpone_if_blocked(input, decision);
+    postpone_until_stopped(input, decision)
 }
 
 /// Returns the replicas of a workload that an operator has taken out of the gateway's hands.
@@ -533,6 +537,15 @@ fn postpone_if_blocked(input: &ScaleInput<'_>, mut decision: Decision) -> Decisi
     decision
 }
 
+/// Postpones a start while pods of the last stop could still write to its volumes.
+fn postpone_until_stopped(input: &ScaleInput<'_>, mut decision: Decision) -> Decision {
+    if input.workload.awaits_stop && decision.replicas > 0 {
+        decision.replicas = 0;
+        decision.reason = Reason::StartsAfterStop;
+    }
+    decision
+}
+
 /// Returns the function's own activity, which keeps its dependencies awake.
 pub(crate) fn own_activity(input: &ScaleInput<'_>) -> OwnActivity {
     if input.is_left_stopped() {
@@ -579,10 +592,13 @@ pub(crate) fn recheck_on_own_activity(input: &ScaleInput<'_>, decision: &mut Dec
 }
 
 /// Returns a member's own reason to be up. Its minimum of replicas is none, and neither is a
-/// conflict: the rest of its group sleeps without it.
+/// failed rollout or a conflict other than a mesh: the rest of its group sleeps without it.
 pub(crate) fn own_motive(input: &ScaleInput<'_>) -> Option<Motive> {
     if input.is_left_stopped() {
         return None;
+    }
+    if input.keeps_group_up && input.needed_now().is_none() {
+        return Some(Motive::start(Reason::ServiceMesh, KEEP_RECHECK));
     }
     if let Some(need) = input.own_need() {
         return Some(need);
@@ -678,9 +694,12 @@ impl ScaleInput<'_> {
 
     /// Returns whether a gateway has to undo its stop, since no connection could end that sleep.
     fn is_stranded(&self) -> bool {
-        matches!(self.stay_up, Some(StayUp::Unwakeable | StayUp::Harmful))
-            && self.spec.wakes_on_service
-            && self.workload.sleep.is_some()
+        let must_run = match self.stay_up {
+            Some(StayUp::Unwakeable) => true,
+            Some(StayUp::Harmful) => self.spec.wakes_on_service,
+            _ => false,
+        };
+        must_run && self.workload.sleep.is_some()
     }
 
     /// Returns whether no call starts the function.
@@ -857,6 +876,10 @@ impl ScaleInput<'_> {
 
     /// Returns why an unneeded function keeps running for now.
     fn reason_not_to_stop(&self) -> Option<Motive> {
+        if self.workload.rollout == Rollout::Failed {
+            return Some(Motive::keep(Reason::FailedRollout, KEEP_RECHECK));
+        }
+
         let job = self.workload.running_job.clone();
         self.own_reason_not_to_stop()
             .or_else(|| self.group_motive(MotiveKind::Keep))
@@ -864,9 +887,7 @@ impl ScaleInput<'_> {
     }
 
     fn own_reason_not_to_stop(&self) -> Option<Motive> {
-        let reason = if self.workload.rollout == Rollout::Failed {
-            Reason::FailedRollout
-        } else if self.has_unknown_connections {
+        let reason = if self.has_unknown_connections {
             Reason::UnknownConnections
         } else {
             Reason::DependentUp(self.lingering_dependent.clone()?)

@@ -341,6 +341,14 @@ impl ExplainInput<'_> {
                 let waiting = self.and_waiting();
                 format!("Waits for {blocker}, which is not ready.{waiting}")
             }
+            Reason::StartsAfterStop => {
+                let waiting = self.and_waiting();
+                format!(
+                    "Starts once its old pods are gone, since it has the strategy Recreate or a \
+                     claim that is not ReadWriteMany. If one outlasts its grace period, check its \
+                     node and its finalizers.{waiting}"
+                )
+            }
             Reason::Unschedulable => {
                 let waiting = self.and_waiting();
                 format!("Waits for a node with room for a new pod.{waiting}")
@@ -405,6 +413,9 @@ impl ExplainInput<'_> {
 
         match self.sleeps_in() {
             Some(sleeps_in) => self.up_until_timeout(decision, age, sleeps_in),
+            None if decision.scheduled_min.unwrap_or(self.spec.replicas_min) == 0 => {
+                format!("Up{}.", self.and_because())
+            }
             None => self.up_at_minimum(decision),
         }
     }
@@ -433,7 +444,12 @@ impl ExplainInput<'_> {
             return Some(format!("In use: {connections} open."));
         }
         let callers = self.direct.callers.join(", ");
-        Some(format!("In use: {connections} open, from {callers}."))
+        let mut text = format!("In use: {connections} open, from {callers}.");
+        if callers.contains("istio") || callers.contains("waypoint") {
+            text += " Istio keeps idle connections for an hour, unless a DestinationRule sets \
+                     idleTimeout.";
+        }
+        Some(text)
     }
 
     /// Describes a function whose stop depends on something other than its inactivity timeout.
@@ -678,7 +694,9 @@ impl Failure<'_> {
             FailureSeverity::Slow => {
                 self.lasts >= SLOW_ATTENTION_AFTER.min(spec.sync_calls.http_timeout)
             }
-            FailureSeverity::Delayed | FailureSeverity::Broken => self.lasts >= ATTENTION_AFTER,
+            FailureSeverity::Delayed | FailureSeverity::CrashLoop | FailureSeverity::Broken => {
+                self.lasts >= ATTENTION_AFTER
+            }
         }
     }
 
@@ -700,6 +718,7 @@ fn is_open_ended(reason: &Reason) -> bool {
             | Reason::FailedRollout
             | Reason::HarmfulStop
             | Reason::ServiceObstacle
+            | Reason::ServiceMesh
             | Reason::StopsAfter(_)
             | Reason::DependentUp(_)
             | Reason::RunningJob(_)
@@ -714,8 +733,7 @@ fn describe_conflict(conflict: &ReplicaConflict) -> String {
     };
     format!(
         "Another client{manager} keeps resetting its replicas to {}, so the gateway backs off. \
-         With Flux or Helm, remove spec.replicas from the manifest. With Argo CD, do the same, or \
-         add /spec/replicas to ignoreDifferences and set RespectIgnoreDifferences=true.",
+         Remove spec.replicas from its manifest, or see docs/guides/gitops.md.",
         conflict.replicas
     )
 }
@@ -727,6 +745,7 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
         Reason::Busy => "it has requests in flight".to_owned(),
         Reason::DirectConnections => "it has direct connections".to_owned(),
         Reason::ServiceObstacle => "its Services cannot be switched to the gateway".to_owned(),
+        Reason::ServiceMesh => "a service mesh carries its connections".to_owned(),
         Reason::Call => "it was called".to_owned(),
         Reason::Schedule => "its schedule wakes it".to_owned(),
         Reason::DependentWaiting(function) => format!("{function} depends on it and is needed"),
@@ -745,6 +764,7 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
         Reason::ReplicasMin => format!("SlimFaas/ReplicasMin is {}", spec.replicas_min),
         Reason::Frozen => "it is not in use and is frozen".to_owned(),
         Reason::BlockedByDependency(blocker) => format!("{blocker} is not ready"),
+        Reason::StartsAfterStop => "its old pods are still terminating".to_owned(),
         Reason::Unschedulable => "no node has room for another pod".to_owned(),
         Reason::Demand(demand) => demanded(demand),
         Reason::Autoscaler(autoscaler) => format!("{autoscaler} sets its replicas"),
@@ -797,6 +817,21 @@ fn call_duration(call_millis: u32) -> String {
         1000..10_000 => format!("{}.{} s", call_millis / 1000, call_millis / 100 % 10),
         _ => format!("{} s", call_millis / 1000),
     }
+}
+
+/// Describes pods whose grace period ends after the time `left`, and the ways to shorten it.
+pub fn describe_drain(left: Duration) -> String {
+    format!(
+        "Stopping: its pods have not exited since SIGTERM, and are killed in {}. If they ignore \
+         that signal, set a short terminationGracePeriodSeconds and no SlimFaas/DrainSeconds. \
+         `kubectl delete pod --force` ends this wait, but not the processes.",
+        at_most(left)
+    )
+}
+
+/// Formats an upper bound, rounded up to minutes: `at most 10 min`.
+pub fn at_most(time: Duration) -> String {
+    format!("at most {} min", time.as_secs().div_ceil(60).max(1))
 }
 
 /// Describes a sleep that has lasted for `time`: `Just fell asleep`, `Asleep for 11 min`.

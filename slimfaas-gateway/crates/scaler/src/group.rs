@@ -7,16 +7,17 @@
 mod stop_order;
 mod wake_progress;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::scaling::group::{GroupPhase, MemberRole};
+use slimfaas_model::scaling::freeze::MayFreeze;
+use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::spec::{Dependency, Pause};
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::decision::{Blocker, BlockerKind, GroupDecision, MemberReason, RequestHold};
 
+pub(crate) use self::stop_order::{MemberCallers, StopStage};
 use self::stop_order::{RunningMember, StopOrder};
 pub(crate) use self::wake_progress::{MemberReadiness, WakeProgress};
 use crate::decide::{
@@ -26,16 +27,21 @@ use crate::decide::{
 /// Interval at which a start is checked for a broken member and for its deadline.
 const START_RECHECK: Duration = Duration::from_secs(1);
 
+/// Maximum time for which the start of a member with a claim postpones that of others. Its
+/// readiness may depend on them.
+const HEAD_START_MAX: Duration = Duration::from_secs(30);
+
 /// One member at one moment.
 pub(crate) struct GroupMember<'a> {
     pub id: &'a FunctionId,
     pub input: ScaleInput<'a>,
-    pub role: MemberRole,
+    pub stage: StopStage,
+    /// A route or a Service leads to the member.
+    pub is_callable: bool,
     pub readiness: MemberReadiness,
     /// The member has pods, which may be terminating.
     pub has_pods: bool,
-    /// Names of the members that are connected to this one, or depend on it.
-    pub callers: BTreeSet<String>,
+    pub callers: MemberCallers,
 }
 
 impl GroupMember<'_> {
@@ -50,6 +56,22 @@ impl GroupMember<'_> {
             return false;
         }
         self.input.starts_with_group()
+    }
+
+    fn has_head_start(&self) -> bool {
+        self.stage == StopStage::WithClaim
+            && self.is_callable
+            && self.input.blocked_by.is_none()
+            && self
+                .input
+                .since_start
+                .is_none_or(|age| age < HEAD_START_MAX)
+    }
+
+    fn calls_any(&self, members: &[GroupMember<'_>]) -> bool {
+        let mut others = members.iter().filter(|other| other.id != self.id);
+        self.stage == StopStage::UnobservedCaller
+            || others.any(|other| other.callers.observed.contains(&*self.id.name))
     }
 
     fn is_frozen(&self) -> bool {
@@ -135,7 +157,8 @@ pub(crate) fn decide(
     let motive_for_dependencies = motive_for_dependencies(members, group.phase, kind);
 
     let group = Arc::new(group);
-    for decision in &mut decisions {
+    for (member, decision) in members.iter().zip(&mut decisions) {
+        decision.calls_members = member.calls_any(members);
         decision.group = Some(Arc::clone(&group));
         if progress.holds_callers() {
             decision.hold = RequestHold::NonMembers;
@@ -193,21 +216,21 @@ fn own_motive(member: &GroupMember<'_>) -> Option<MemberMotive> {
     })
 }
 
-/// Postpones the start of workers while a store is `awaited`. They connect as soon as they run, so
-/// a gateway would relay their pools, and its failure would fail their jobs.
+/// Postpones the start of members that nothing can call while one with a claim is `awaited`. They
+/// connect as soon as they run, so a gateway would relay their pools. Its restart would then fail
+/// their jobs, which no caller retries.
 fn order_start(members: &[GroupMember<'_>], awaited: &[FunctionId], decisions: &mut [Decision]) {
-    // A store with an unready dependency may itself be waiting for a worker.
-    let starting_store = members
+    let first = members
         .iter()
-        .filter(|member| member.role == MemberRole::Store && member.input.blocked_by.is_none())
-        .find(|member| awaited.contains(member.id));
-    let Some(store) = starting_store else { return };
+        .find(|member| member.has_head_start() && awaited.contains(member.id));
+    let Some(first) = first else { return };
 
     for (member, decision) in members.iter().zip(decisions) {
-        if member.role == MemberRole::Worker && member.is_stopped() && decision.wants_replicas() {
+        let may_wait = !member.is_callable && member.callers.declared.is_empty();
+        if may_wait && member.is_stopped() && decision.wants_replicas() {
             decision.replicas = 0;
             decision.reason = Reason::BlockedByDependency(Blocker {
-                dependency: Dependency::Workload(store.id.name.to_string()),
+                dependency: Dependency::Workload(first.id.name.to_string()),
                 kind: BlockerKind::Function,
             });
         }
@@ -252,6 +275,8 @@ fn order_stop(members: &[GroupMember<'_>], decisions: &mut [Decision]) -> GroupD
         .any(|decision| matches!(decision.reason, Reason::RunningJob(_)));
     let phase = if awaits_job || !awaited.is_empty() {
         GroupPhase::Stopping
+    } else if all_stay_up(decisions) {
+        GroupPhase::Idle
     } else {
         GroupPhase::Asleep
     };
@@ -260,6 +285,15 @@ fn order_stop(members: &[GroupMember<'_>], decisions: &mut [Decision]) -> GroupD
         kept_up_by: None,
         awaited,
     }
+}
+
+/// Returns whether members run, and the gateway has neither stopped nor frozen any.
+fn all_stay_up(decisions: &[Decision]) -> bool {
+    let mut managed = decisions
+        .iter()
+        .filter(|decision| decision.reason != Reason::StoppedByOwner);
+    decisions.iter().any(Decision::wants_replicas)
+        && managed.all(|decision| decision.wants_replicas() && decision.may_freeze == MayFreeze::No)
 }
 
 /// Returns a member whose pods must be gone before `decision` removes replicas of `member`.
@@ -289,7 +323,7 @@ fn running_members<'a>(
         if member.has_pods || member.input.replicas_requested > 0 {
             running.push(RunningMember {
                 name: &member.id.name,
-                role: member.role,
+                stage: member.stage,
                 callers: &member.callers,
                 wants_to_stop: decision.replicas == 0,
             });
@@ -312,7 +346,7 @@ fn motive_for_dependencies(
         GroupPhase::Starting | GroupPhase::Awake if is_needed => own.or(Some(MotiveKind::Keep)),
         GroupPhase::Starting | GroupPhase::Awake => own,
         GroupPhase::Stopping => Some(MotiveKind::Keep),
-        GroupPhase::Asleep => None,
+        GroupPhase::Idle | GroupPhase::Asleep => None,
     }
 }
 

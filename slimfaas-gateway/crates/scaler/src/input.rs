@@ -1,13 +1,14 @@
 //! Keeps the state of one function between two decisions, and builds the input of the next one.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::plan::ScaleToZero;
-use slimfaas_model::scaling::group::MemberRole;
 use slimfaas_model::scaling::workload::Rollout;
+use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_platform::clock::{Instant, Tick};
 use slimfaas_registry::pod::PodState;
@@ -15,10 +16,10 @@ use slimfaas_registry::usage::Usage;
 use slimfaas_registry::view::Function;
 
 use crate::changes::ReplicaChanges;
-use crate::decide::{Dependents, MotiveKind, ScaleInput, ScheduleAges, StayUp};
+use crate::decide::{Dependents, MotiveKind, Reason, ScaleInput, ScheduleAges, StayUp};
 use crate::demand::Needed;
 use crate::depends::DependentActivity;
-use crate::group::MemberReadiness;
+use crate::group::{GroupMember, MemberCallers, MemberReadiness, StopStage};
 use crate::schedule::{self, ScheduleOutcome};
 use crate::tracker::DemandTracker;
 
@@ -51,6 +52,9 @@ pub(crate) struct TrackedFunction {
     timeout_ended_at: Option<Tick>,
     rollout_ended_at: Option<Tick>,
     first_seen: Tick,
+    /// The pods that already ran when this gateway first saw the function in its group. Agents do
+    /// not see connections that are older than the membership.
+    unobserved_pods: BTreeSet<Arc<str>>,
     dependent_start: Option<DependentStart>,
     schedule: Option<CachedSchedule>,
     /// State of the demand rule, if the function scales by demand.
@@ -105,6 +109,7 @@ impl TrackedFunction {
             timeout_ended_at: None,
             rollout_ended_at: None,
             first_seen: now,
+            unobserved_pods: running_member_pods(function),
             dependent_start: None,
             schedule: None,
             demand: None,
@@ -125,9 +130,16 @@ impl TrackedFunction {
             self.group_timeout = None;
         }
 
-        let was_rolling_out = previous.workload.rollout != Rollout::Complete;
-        let is_rolled_out = updated.workload.rollout == Rollout::Complete;
-        if was_rolling_out && is_rolled_out && updated.replicas_requested > 0 {
+        if previous.spec.group == updated.spec.group {
+            self.unobserved_pods
+                .retain(|name| updated.pods.iter().any(|pod| pod.name == *name));
+        } else {
+            self.unobserved_pods = running_member_pods(updated);
+        }
+
+        let rollout = updated.workload.rollout;
+        let has_ended = rollout != previous.workload.rollout && rollout != Rollout::Unfinished;
+        if has_ended && updated.replicas_requested > 0 {
             self.rollout_ended_at = Some(now);
         }
 
@@ -200,6 +212,7 @@ impl TrackedFunction {
             replicas_ready: function.replicas_ready().max(function.replicas_routable()),
             workload: function.workload.clone(),
             stay_up: reason_to_stay_up(function),
+            keeps_group_up: function.plan.sleep.keeps_group_up,
             has_unschedulable_pod: has_unschedulable_pod(function),
             has_starved_pod: function.resources.has_starved_pod,
             frozen,
@@ -233,6 +246,33 @@ impl TrackedFunction {
             group: None,
             lingering_dependent: None,
             demand: None,
+        }
+    }
+
+    /// Describes `function` as one of the `members` of its group.
+    pub(crate) fn group_member<'a>(
+        &self,
+        function: &'a Function,
+        input: ScaleInput<'a>,
+        members: &[Arc<Function>],
+    ) -> GroupMember<'a> {
+        let sleep = function.plan.sleep;
+        let stage = if !sleep.has_service && !self.unobserved_pods.is_empty() {
+            StopStage::UnobservedCaller
+        } else if sleep.has_claim {
+            StopStage::WithClaim
+        } else {
+            StopStage::WithoutClaim
+        };
+
+        GroupMember {
+            id: &function.id,
+            input,
+            stage,
+            is_callable: function.is_callable(),
+            readiness: readiness_of(function),
+            has_pods: !function.pods.is_empty(),
+            callers: update_callers(function, members),
         }
     }
 
@@ -362,6 +402,37 @@ fn between(from: DateTime<Utc>, to: DateTime<Utc>) -> Duration {
     (to - from).to_std().unwrap_or_default()
 }
 
+/// Returns the pods of a member that have an address, and so may have connections.
+fn running_member_pods(function: &Function) -> BTreeSet<Arc<str>> {
+    if function.spec.group.is_none() {
+        return BTreeSet::new();
+    }
+
+    let pods = function.pods.iter();
+    pods.filter(|pod| pod.url.is_some())
+        .map(|pod| Arc::clone(&pod.name))
+        .collect()
+}
+
+/// Returns the `members` that need `function`, and forgets the connections of those without pods.
+fn update_callers(function: &Function, members: &[Arc<Function>]) -> MemberCallers {
+    let dependency = Dependency::Workload(function.id.name.to_string());
+    let declared = members
+        .iter()
+        .filter(|member| member.spec.depends_on.contains(&dependency))
+        .map(|member| member.id.name.to_string())
+        .collect();
+
+    let traffic = &function.live.direct;
+    traffic.remember_members(&function.pods);
+    let observed = traffic.retain_members(|name| {
+        members
+            .iter()
+            .any(|member| *member.id.name == *name && !member.pods.is_empty())
+    });
+    MemberCallers { declared, observed }
+}
+
 fn reason_to_stay_up(function: &Function) -> Option<StayUp> {
     match function.plan.sleep.scale_to_zero {
         ScaleToZero::Harmful => Some(StayUp::Harmful),
@@ -374,6 +445,10 @@ fn reason_to_stay_up(function: &Function) -> Option<StayUp> {
 
 /// Returns how far a member is from serving the others.
 pub(crate) fn readiness_of(member: &Function) -> MemberReadiness {
+    if starts_during_drain(member) {
+        return MemberReadiness::Draining;
+    }
+
     let requested = member.replicas_requested;
     let is_broken = member.live.start.progress().is_broken;
     if requested == 0 {
@@ -392,20 +467,22 @@ pub(crate) fn readiness_of(member: &Function) -> MemberReadiness {
         1
     };
 
-    // The successor of a worker may have to wait for the end of a long job.
-    let is_finishing_job = member.plan.sleep.role == MemberRole::Worker
-        && member
-            .pods
-            .iter()
-            .any(|pod| pod.state == PodState::Terminating);
-
-    if member.replicas_routable() >= required || is_finishing_job {
+    if member.replicas_routable() >= required {
         MemberReadiness::Routable
     } else if is_broken {
         MemberReadiness::Broken
     } else {
         MemberReadiness::Starting
     }
+}
+
+/// Returns whether a member without a Service is woken while a former pod may be finishing a job.
+fn starts_during_drain(member: &Function) -> bool {
+    let is_woken = member.replicas_requested > 0
+        || matches!(member.live.decision().reason, Reason::StartsAfterStop);
+
+    let mut pods = member.pods.iter();
+    is_woken && !member.plan.sleep.has_service && pods.any(|pod| pod.state == PodState::Terminating)
 }
 
 fn has_unschedulable_pod(function: &Function) -> bool {

@@ -9,7 +9,7 @@
 //! and [`triggers`] (fed by [`scraper`]). `group` combines the members of a group, and `agenda`
 //! selects the functions to decide for. [`Scaler`] publishes the decisions, and acts on them within
 //! its [`Leadership`] and the backoff of `attempts`; `scale_down` drains pods first. [`explain`]
-//! describes the decisions to operators.
+//! describes the decisions to operators, and [`preview`] predicts those for an idle group.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 mod agenda;
@@ -19,9 +19,11 @@ pub mod decide;
 pub mod demand;
 mod depends;
 pub mod explain;
+pub mod gitops;
 mod group;
 mod input;
 mod leadership;
+pub mod preview;
 mod scale_down;
 mod schedule;
 pub mod scraper;

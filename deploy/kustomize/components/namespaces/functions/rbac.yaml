@@ -9,12 +9,20 @@ rules:
   - apiGroups: [apps]
     resources: [deployments/scale, statefulsets/scale]
     verbs: [patch]
-  # For the annotation slimfaas.io/record. This subresource gives no access to the spec.
+  # The records of sleep. It is created by server-side apply, for which the name also restricts `create`.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [slimfaas-sleep]
+    verbs: [get, list, watch, create, patch, delete]
+  # After a broken release during sleep, the last working version is started.
   - apiGroups: [apps]
-    resources: [deployments/status, statefulsets/status]
+    resources: [replicasets]
+    verbs: [list]
+  - apiGroups: [apps]
+    resources: [replicasets/scale]
     verbs: [patch]
   - apiGroups: [""]
-    resources: [pods, services]
+    resources: [pods, services, persistentvolumeclaims]
     verbs: [list, watch]
   - apiGroups: [autoscaling]
     resources: [horizontalpodautoscalers]

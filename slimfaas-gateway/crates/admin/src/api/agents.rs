@@ -89,6 +89,11 @@ fn record_connections(api: &Api, view: &View, mut connections: PodConnections, n
     if let Some(at) = last_use {
         api.wake.called(function, at);
     }
+
+    // A new caller may change the grace period of a stop that is under way.
+    if function.spec.group.is_some() && function.live.direct.remember_members(&function.pods) {
+        api.scaler.notify(function);
+    }
 }
 
 fn record_guard(view: &View, guard: GuardReport, now: Tick) {

@@ -8,7 +8,7 @@ use slimfaas_platform::clock;
 use slimfaas_proxy::ApiRequest;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_scaler::{dependency_problems, explain};
+use slimfaas_scaler::{dependency_problems, explain, gitops};
 
 use super::access;
 use super::message::json;
@@ -49,6 +49,7 @@ pub(super) fn handle(
         demand: history.demand(id).map(|demand| explain::demanded(&demand)),
         triggers: function.live.triggers().triggers.clone(),
         dependency_problems,
+        advice: gitops::advice(function.workload.gitops),
         protection: function.live.protection.status(),
         denied: function.live.protection.denied(now_ms),
         steps: views::last_hour(&history.steps(id), now_ms),

@@ -133,6 +133,15 @@ fn sleep_refusal(members: &[Arc<Function>]) -> Option<String> {
             "{name} stays up: SlimFaas/Paused is Up; remove the annotation"
         ));
     }
+    if let Some(meshed) = members
+        .iter()
+        .find(|member| member.plan.sleep.keeps_group_up && !member.is_kept_stopped())
+    {
+        let name = &meshed.id.name;
+        return Some(format!(
+            "{name} stays up with its group: a service mesh carries its connections"
+        ));
+    }
     if members
         .iter()
         .any(|member| sleep_obstacle(member).is_none())

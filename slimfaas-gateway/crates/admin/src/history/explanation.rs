@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use slimfaas_model::scaling::group::DEFAULT_GRACE_PERIOD;
 use slimfaas_model::service::DirectConnections;
 use slimfaas_model::status::FunctionState;
 use slimfaas_platform::clock::{self, Tick};
@@ -21,10 +22,26 @@ impl History {
     pub(crate) fn explain(&self, function: &Function) -> Explanation {
         let mut explanation = self.explain_scaling(function);
 
+        if explanation.state == FunctionState::Asleep
+            && let Some(left) = long_drain_left(function)
+        {
+            explanation.state = FunctionState::Awake;
+            explanation.text = explain::describe_drain(left);
+        }
+
         let is_stopped =
             explanation.state == FunctionState::Asleep && function.replicas_requested == 0;
         if is_stopped && let Some(warning) = service_warning(function) {
             explanation.text += &format!(" {warning}");
+        }
+
+        if let Some(mesh) = function.plan.mesh
+            && function.spec.has_routes
+        {
+            explanation.text += &format!(
+                " Its pods have {mesh}: the mesh must admit the gateway without mutual TLS, and \
+                 takes it for the caller of every request by its routes."
+            );
         }
 
         if function.live.protection.is_unprotected() {
@@ -99,6 +116,21 @@ impl History {
         }
         explain::explain(&input)
     }
+}
+
+/// Returns the time until the pods of a stopped function are killed, if that takes longer than a
+/// default stop.
+pub(super) fn long_drain_left(function: &Function) -> Option<Duration> {
+    if function.replicas_requested > 0 {
+        return None;
+    }
+
+    let until = Duration::from_secs(function.workload.terminating_until?.try_into().ok()?);
+    let left = until.saturating_sub(Duration::from_millis(clock::unix_millis()));
+    if function.drain_time().unwrap_or(left) <= DEFAULT_GRACE_PERIOD {
+        return None;
+    }
+    Some(left)
 }
 
 fn describe_expired_lease(name: &str) -> String {

@@ -24,10 +24,18 @@ impl History {
             .flatten()
             .max_by_key(|cause| cause.severity);
 
+        let others_starting_at = match &cause {
+            Some(cause) if cause.severity == FailureSeverity::CrashLoop => {
+                self.latest_start_beside(&function.id)
+            }
+            _ => None,
+        };
+
         let now = clock::unix_millis();
         self.records.lock().change(&function.id, |record| {
+            record.observe_other_starts(others_starting_at);
             record.observe_failure(cause, now);
-            function.live.set_broken(record.is_broken(now));
+            record.publish_failure(function, now);
         });
     }
 
@@ -81,9 +89,7 @@ impl History {
 
         // The history tracks the failures of functions; only the orchestrator knows the others.
         let cause = if blocker.kind == BlockerKind::Function {
-            let observation = self.last_observation(&dependency_id)?;
-            let failure = observation.failure?;
-            failure.cause
+            self.failure_for_dependents(dependency?)?
         } else if matches!(blocker.dependency, Dependency::Process(_)) {
             orchestrator.process_failure(name)?
         } else {
@@ -96,6 +102,31 @@ impl History {
             "DependencyNotReady",
             &message,
         ))
+    }
+
+    /// Returns a function's failure, with a severity by which the callers of its dependents wait
+    /// as long as its own.
+    fn failure_for_dependents(&self, function: &Function) -> Option<StartFailure> {
+        let observation = self.last_observation(&function.id)?;
+        let is_awaited = observation.may_recover() && !function.live.start.progress().is_broken;
+
+        let mut cause = observation.failure?.cause;
+        if cause.is_broken() {
+            cause.severity = if is_awaited {
+                FailureSeverity::Delayed
+            } else {
+                FailureSeverity::Broken
+            };
+        }
+        Some(cause)
+    }
+
+    fn latest_start_beside(&self, id: &FunctionId) -> Option<u64> {
+        let records = self.records.lock();
+        let others = records.functions.iter().filter(|(other, _)| *other != id);
+        others
+            .filter_map(|(_, record)| record.observation()?.starting_at)
+            .max()
     }
 
     fn last_observation(&self, id: &FunctionId) -> Option<ScalerObservation> {

@@ -11,10 +11,11 @@ use slimfaas_model::status::FunctionState;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::decision::{GroupDecision, Reason};
 use slimfaas_registry::view::Function;
-use slimfaas_scaler::explain::{Concern, Explanation, asleep_for, because, span};
+use slimfaas_scaler::explain::{Concern, Explanation, asleep_for, at_most, because, span};
+use slimfaas_scaler::gitops;
 
 use super::History;
-use super::explanation::caller_at;
+use super::explanation::{caller_at, long_drain_left};
 use super::sleep_time::{DAY_SECS, SleepTime};
 
 /// Maximum number of members that one sentence names.
@@ -30,6 +31,8 @@ struct GroupOutlook {
     asleep_for: Option<Duration>,
     /// Time until the inactivity timeout ends; `None` while the group is in use.
     sleeps_in: Option<Duration>,
+    /// Time until the last pod with a long grace period is killed.
+    drain_left: Option<Duration>,
     is_sleep_requested: bool,
 }
 
@@ -70,6 +73,7 @@ impl History {
                 .sum(),
             hours_slept: self.hours_slept(members),
             saved_requests: members.iter().map(|member| member.saved_requests()).sum(),
+            advice: gitops::advice(members.iter().filter_map(|member| member.workload.gitops)),
             members: overviews,
         };
         group.reason = describe(&group, &outlook(members, &explanations));
@@ -127,7 +131,7 @@ fn state(phase: GroupPhase, members: &[MemberOverview]) -> FunctionState {
     }
     match phase {
         GroupPhase::Starting => FunctionState::Starting,
-        GroupPhase::Awake | GroupPhase::Stopping => FunctionState::Awake,
+        GroupPhase::Awake | GroupPhase::Stopping | GroupPhase::Idle => FunctionState::Awake,
         GroupPhase::Asleep => FunctionState::Asleep,
     }
 }
@@ -197,7 +201,8 @@ fn use_by_callers(member: &Function, reason: &Reason) -> MemberUse {
 fn stops_clock(member: &Function) -> bool {
     present_use(member).is_some()
         || member.spec.pause == Some(Pause::Up)
-        || member.workload.rollout != Rollout::Complete
+        || member.plan.sleep.keeps_group_up
+        || member.workload.rollout == Rollout::Unfinished
 }
 
 fn outlook(members: &[Arc<Function>], explanations: &[Explanation]) -> GroupOutlook {
@@ -220,6 +225,10 @@ fn outlook(members: &[Arc<Function>], explanations: &[Explanation]) -> GroupOutl
     GroupOutlook {
         asleep_for: last_stop.map(|at| Duration::from_millis(now_ms.saturating_sub(at))),
         sleeps_in: timeout_end.map(|at| Duration::from_millis(at.saturating_sub(now_ms))),
+        drain_left: members
+            .iter()
+            .filter_map(|member| long_drain_left(member))
+            .max(),
         is_sleep_requested: members
             .iter()
             .any(|member| member.live.sleep_requested_at().is_some()),
@@ -244,7 +253,8 @@ fn describe(group: &GroupOverview, outlook: &GroupOutlook) -> String {
     let mut text = match group.phase {
         GroupPhase::Starting => describe_starting(group),
         GroupPhase::Awake => describe_awake(group, outlook),
-        GroupPhase::Stopping => describe_stopping(group),
+        GroupPhase::Stopping => describe_stopping(group, outlook),
+        GroupPhase::Idle => "Not in use, but all its members have to stay up.".to_owned(),
         GroupPhase::Asleep => describe_asleep(group, outlook),
     };
     text += &member_list_suffix(group, "Failing", |member| member.failing);
@@ -277,10 +287,13 @@ fn describe_awake(group: &GroupOverview, outlook: &GroupOutlook) -> String {
     }
 }
 
-fn describe_stopping(group: &GroupOverview) -> String {
+fn describe_stopping(group: &GroupOverview, outlook: &GroupOutlook) -> String {
     match (&group.running_job, join_names(&group.awaited)) {
         (Some(job), _) => format!("Not in use. Stops when the Job {job} has ended."),
-        (None, Some(names)) => format!("Not in use. Waits for {names} to stop."),
+        (None, Some(names)) => match outlook.drain_left.map(at_most) {
+            Some(limit) => format!("Not in use. Waits for {names} to stop, for {limit}."),
+            None => format!("Not in use. Waits for {names} to stop."),
+        },
         (None, None) => "Not in use. Its members stop.".to_owned(),
     }
 }
@@ -452,6 +465,22 @@ mod tests {
             group.reason,
             "Not in use. Stops when the Job backup has ended. Paused: db."
         );
+    }
+
+    #[test]
+    fn names_the_limit_and_the_remedy_of_a_long_drain() {
+        let mut toolbox = stopped("toolbox");
+        toolbox.workload.terminating_until = Some(clock::utc().timestamp() + 600);
+
+        let group = explain(GroupPhase::Stopping, &["toolbox"], vec![toolbox]);
+
+        assert_eq!(
+            group.reason,
+            "Not in use. Waits for toolbox to stop, for at most 10 min."
+        );
+        let toolbox = &group.members[0];
+        assert_eq!(toolbox.state, FunctionState::Awake);
+        assert!(toolbox.reason.contains("terminationGracePeriodSeconds"));
     }
 
     #[test]

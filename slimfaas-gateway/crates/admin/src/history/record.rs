@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use slimfaas_api::history::{HistoryEntry, HistoryKind};
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
+use slimfaas_model::scaling::workload::TemplateHistory;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_orchestrator::ScaleError;
 use slimfaas_platform::clock::Instant;
@@ -26,6 +27,14 @@ const MERGED_WITHIN_MS: u64 = 15 * 60 * 1000;
 
 /// Maximum text length in bytes; messages from the cluster may be long.
 const TEXT_MAX: usize = 300;
+
+/// Time for which calls wait for a failed start that may recover: twice the kubelet's longest
+/// backoff, and the default progress deadline of a Deployment.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Time after the start of one function in which it may still explain the crash of another, in
+/// milliseconds. A container takes time to exit, and the kubelet to report that.
+const CRASH_DELAY_MS: u64 = 30_000;
 
 /// Tolerated skew between the timers of two gateways.
 const TIMER_SKEW: Duration = Duration::from_secs(2);
@@ -144,6 +153,11 @@ pub(super) struct ScalerObservation {
     /// Whether a requested replica is missing, or a pod is not ready.
     lacks_replicas: bool,
     is_serving: bool,
+    history: TemplateHistory,
+    /// Time at which a replica was last seen starting, in Unix milliseconds.
+    pub(super) starting_at: Option<u64>,
+    /// The latest `starting_at` of all other functions, if this one is in a crash loop.
+    others_starting_at: Option<u64>,
     pub(super) failure: Option<ObservedFailure>,
 }
 
@@ -495,11 +509,22 @@ impl FunctionRecord {
         }
     }
 
+    /// Records when any other function was last seen starting, in Unix milliseconds.
+    pub(super) fn observe_other_starts(&mut self, latest: Option<u64>) {
+        if let Some(observation) = &mut self.observation {
+            observation.others_starting_at = latest;
+        }
+    }
+
     /// Records the current reason why replicas do not start.
     pub(super) fn observe_failure(&mut self, cause: Option<StartFailure>, now: u64) {
         let Some(mut observation) = self.observation.take() else {
             return;
         };
+
+        if observation.lacks_replicas && !cause.as_ref().is_some_and(StartFailure::is_broken) {
+            observation.starting_at = Some(now);
+        }
 
         let previous = observation.failure.take();
         if let Some(cause) = cause {
@@ -541,12 +566,30 @@ impl FunctionRecord {
         failure
     }
 
+    /// Tells the proxy whether the function's start has failed, and whether calls still wait.
+    pub(super) fn publish_failure(&self, function: &Function, now: u64) {
+        if self.has_failed_for(explain::ATTENTION_AFTER, now) {
+            function.live.start.record_failure();
+        }
+        function.live.set_broken(self.is_broken(now));
+    }
+
     /// Returns whether calls should fail instead of waiting.
-    pub(super) fn is_broken(&self, now: u64) -> bool {
-        let Some(since) = self.observation().and_then(ScalerObservation::broken_since) else {
-            return false;
+    fn is_broken(&self, now: u64) -> bool {
+        let patience = if self
+            .observation()
+            .is_some_and(ScalerObservation::may_recover)
+        {
+            RECOVERY_TIMEOUT
+        } else {
+            explain::ATTENTION_AFTER
         };
-        Duration::from_millis(now.saturating_sub(since)) >= explain::ATTENTION_AFTER
+        self.has_failed_for(patience, now)
+    }
+
+    fn has_failed_for(&self, time: Duration, now: u64) -> bool {
+        let since = self.observation().and_then(ScalerObservation::broken_since);
+        since.is_some_and(|since| Duration::from_millis(now.saturating_sub(since)) >= time)
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -615,6 +658,9 @@ impl ScalerObservation {
             scale_cause: ScaleCause::Rules,
             refusal: None,
             is_serving: function.is_serving,
+            history: function.workload.history,
+            starting_at: None,
+            others_starting_at: None,
             lacks_replicas: ready < requested || is_starting,
             failure: None,
         }
@@ -623,6 +669,8 @@ impl ScalerObservation {
     /// Takes over the findings of the previous observation that still apply.
     fn inherit(&mut self, before: &Self) {
         self.scale_cause = before.scale_cause;
+        self.starting_at = before.starting_at;
+        self.others_starting_at = before.others_starting_at;
 
         // A failure belongs to one start, and a new image may be the repair.
         let woke_or_stopped = (before.requested > 0) != (self.requested > 0);
@@ -653,6 +701,24 @@ impl ScalerObservation {
             || self.refusal.is_some()
             || self.decision.conflict.is_some()
             || matches!(self.decision.reason, Reason::BlockedByDependency(_))
+    }
+
+    /// Returns whether the failure may end without a repair. A template that has been ready may
+    /// crash while any other function starts, and a failed release is followed by its fallback.
+    pub(super) fn may_recover(&self) -> bool {
+        let Some(failure) = &self.failure else {
+            return false;
+        };
+        match self.history {
+            TemplateHistory::NeverReady => false,
+            TemplateHistory::ReadyBefore => {
+                failure.cause.severity == FailureSeverity::CrashLoop
+                    && self
+                        .others_starting_at
+                        .is_some_and(|at| at + CRASH_DELAY_MS >= failure.since)
+            }
+            TemplateHistory::HasFallback => self.requested > 0,
+        }
     }
 
     /// Returns since when the function neither serves nor can start.

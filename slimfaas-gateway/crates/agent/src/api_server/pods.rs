@@ -19,8 +19,8 @@ use slimfaas_model::access::visibility::{CallerSelector, DirectAccess, Trust};
 use slimfaas_model::function::WorkloadKind;
 use slimfaas_model::net::network::IpNetwork;
 use slimfaas_model::plan::{
-    BoundService, FreezeConflict, FunctionPlan, PlanInput, PodPorts, PodTraits, ServiceBinding,
-    WorkloadLifecycle, WorkloadTraits,
+    BoundService, FreezeConflict, FunctionPlan, Mesh, PlanInput, PodPorts, PodTraits,
+    ServiceBinding, WorkloadLifecycle, WorkloadTraits,
 };
 use slimfaas_model::scaling::group::GroupId;
 use slimfaas_model::spec::FunctionSpec;
@@ -60,6 +60,8 @@ pub(crate) struct NodePod {
     pub(crate) trust: Trust,
     /// The pod connects on behalf of other pods of its node, so it gets no identity.
     pub(crate) is_node_proxy: bool,
+    /// The service mesh that the pod is in.
+    pub(crate) mesh: Option<Mesh>,
     /// The pod belongs to a function.
     pub(crate) is_function: bool,
     /// The group that the pod is a member of. A Job's pod is one only as a caller.
@@ -259,6 +261,7 @@ impl NodePod {
             service_account: service_account.into(),
             trust: facts.trust,
             is_node_proxy: mesh::is_node_proxy(object.labels()),
+            mesh: facts.mesh,
             is_function: annotations::is_function(object.annotations()),
             group,
             inherits_group: may_be_member && inherits_group(object),
@@ -397,6 +400,7 @@ impl PlannedPod {
             name: &self.pod.owner.name,
             pod: &self.traits,
             can_surge: false,
+            excludes_overlap: false,
             named_pods: 0,
             lifecycle: &WorkloadLifecycle::default(),
             pod_release_conflict: None,
@@ -406,6 +410,7 @@ impl PlannedPod {
         FunctionPlan::resolve(&PlanInput {
             workload: Some(workload),
             services: selecting,
+            replica_mesh: self.pod.mesh,
             ..PlanInput::standalone(&self.spec)
         })
     }
@@ -634,6 +639,10 @@ mod tests {
                 Some("it has a system priority class"),
             ),
             (json!({"containers": gpu}), Some("it uses devices")),
+            (
+                json!({"initContainers": [{"name": "istio-proxy"}]}),
+                Some("it is in a service mesh"),
+            ),
         ] {
             let conflict = pod(&wanted, &spec, "True").and_then(|pod| pod.freezable?.conflict);
             assert_eq!(conflict.map(FreezeConflict::as_str), expected, "{spec}");

@@ -22,6 +22,7 @@ pub(crate) struct CallerTraits {
     pub(crate) trust: Trust,
     pub(crate) is_function: bool,
     pub(crate) is_managed: bool,
+    pub(crate) is_meshed: bool,
     pub(crate) group: Option<GroupId>,
 }
 
@@ -32,6 +33,7 @@ impl CallerTraits {
             trust: pod.trust,
             is_function: pod.is_function,
             is_managed: pod.is_managed(),
+            is_meshed: pod.mesh.is_some(),
             group: pod.group.clone(),
         }
     }
@@ -39,7 +41,7 @@ impl CallerTraits {
     fn sort_key(&self) -> impl Ord {
         let is_trusted = self.trust != Trust::Untrusted;
         let role = (self.is_function, self.is_managed, is_trusted);
-        (&self.group, &self.service_account, role)
+        (&self.group, &self.service_account, role, self.is_meshed)
     }
 }
 

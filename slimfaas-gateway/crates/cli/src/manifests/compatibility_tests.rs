@@ -405,7 +405,11 @@ fn a_service_that_cannot_wake_its_function_is_a_conflict() {
         ),
         (
             json!({"ports": [{"port": 80, "protocol": "UDP"}]}),
-            Ineligible::NoTcpPort,
+            Ineligible::OtherProtocol,
+        ),
+        (
+            json!({"ports": [{"port": 80}, {"port": 80, "protocol": "UDP"}]}),
+            Ineligible::OtherProtocol,
         ),
     ] {
         let mut manifests = Manifests::with(&[WakeOnService]);

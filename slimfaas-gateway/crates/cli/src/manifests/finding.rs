@@ -14,6 +14,8 @@ pub(crate) enum Severity {
     Error,
     /// A risk that may be intended, or a mistake that other manifests may correct.
     Warning,
+    /// Advice that may have been followed already. It never fails a check.
+    Note,
 }
 
 /// A mistake in one object.

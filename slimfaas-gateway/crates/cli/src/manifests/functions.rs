@@ -64,6 +64,7 @@ pub(super) fn examine(
         gateway.examine(rules, findings);
         registered.extend_from_slice(gateway.registry.view().functions());
     }
+    relays::examine_subsets(inventory, &registered, findings);
     registered
 }
 
@@ -116,6 +117,7 @@ impl<'a> SimulatedGateway<'a> {
         let environment = plan_environment(inventory, namespace, config);
         let mut index = OfflineIndex::new(url_templates(config), environment);
         index.set_namespace(namespace, inventory.inherited(namespace));
+        relays::add_to_index(inventory, namespace, &mut index);
         if let Some(config) = config
             && config.namespace == namespace
         {
@@ -177,7 +179,6 @@ impl<'a> SimulatedGateway<'a> {
             self.examine_hidden_data(object, function, findings);
             self.examine_target_ports(object, findings);
             self.examine_bypasses(object, &function.spec, findings);
-            relays::examine_function(self.inventory, object, function, findings);
             self.examine_internal_services(object, function, findings);
         }
     }
@@ -225,16 +226,17 @@ impl<'a> SimulatedGateway<'a> {
                 Conflict::NoService | Conflict::GroupUnreachable => self
                     .inventory
                     .dangling_reference(object, conflict.to_problem()),
-                Conflict::Operated(_) | Conflict::ProbeCallsPod(_) => {
-                    Finding::warning(object, conflict.to_problem())
-                }
+                Conflict::Operated(_)
+                | Conflict::ProbeCallsPod(_)
+                | Conflict::NoPort { .. }
+                | Conflict::DrainWouldOverlap(_) => Finding::warning(object, conflict.to_problem()),
                 _ => Finding::error(object, conflict.to_problem()),
             };
             findings.push(finding);
         }
     }
 
-    /// Reports a loss of data that only ConfigMaps or Secrets show, which the gateways do not read.
+    /// Reports a loss of data that only ConfigMaps or Secrets show, which gateways do not read.
     fn examine_hidden_data(
         &self,
         object: &Value,
@@ -255,9 +257,9 @@ impl<'a> SimulatedGateway<'a> {
         }
         if let PodData::Lost(loss) = data::read(&pod) {
             let message = format!(
-                "sleep would lose data, and the gateway does not read the ConfigMap or Secret that \
-                 shows it: {loss}; {remedy}, opt out with SlimFaas/Function: \"false\", or accept \
-                 the loss with SlimFaas/Disposable: \"true\"",
+                "sleep will stop it and lose data, since the gateway does not read the ConfigMap \
+                 or Secret that shows it: {loss}; {remedy}, opt out with SlimFaas/Function: \
+                 \"false\", or accept the loss with SlimFaas/Disposable: \"true\"",
                 remedy = loss.remedy()
             );
             findings.push(Finding::error(object, message));
@@ -325,7 +327,6 @@ impl<'a> SimulatedGateway<'a> {
     fn wake_advice(&self, object: &Value, service: &str) -> String {
         let function = name(object);
         let id = FunctionId::new(self.namespace, function);
-        let mesh = relays::mesh_of(self.inventory, object);
 
         let mut steps = Vec::new();
         if self
@@ -335,7 +336,7 @@ impl<'a> SimulatedGateway<'a> {
             steps.push("set the chart's value services.enabled".to_owned());
         }
 
-        match self.index.wake_remedy(&id, service, mesh) {
+        match self.index.wake_remedy(&id, service) {
             None => return String::new(),
             Some(WakeRemedy::WakeOnService) => steps.push("set SlimFaas/WakeOnService".to_owned()),
             Some(WakeRemedy::RemoveSelector { pod_annotations }) => {

@@ -6,16 +6,19 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde_json::Value;
 use slimfaas_config::annotations;
-use slimfaas_model::plan::{Conflict, ScaleToZero};
-use slimfaas_model::scaling::group::MemberRole;
-use slimfaas_model::spec::Pause;
+use slimfaas_kube_objects::pod_spec::data;
+use slimfaas_kube_objects::workload::Workload;
+use slimfaas_model::plan::{Conflict, PodDrain, ScaleToZero};
+use slimfaas_model::scaling::group::DEFAULT_GRACE_PERIOD;
 use slimfaas_registry::view::Function;
+use slimfaas_scaler::explain::because;
+use slimfaas_scaler::preview::{MemberFate, preview_stop};
 
 use super::finding::Finding;
 use super::inventory::Inventory;
 use super::manifest::{
     is_scalable, items, kind, name, namespace, pod_labels, pod_template, slimfaas_annotations,
-    text, title,
+    template, text, title,
 };
 use super::permissions::binds;
 
@@ -47,7 +50,7 @@ const KINDS_WITHOUT_PODS: &[&str] = &[
 pub(crate) struct GroupPreview {
     /// The group, as `namespace/name`.
     pub(crate) group: String,
-    /// The members that sleep, in the order of their roles.
+    /// The members that sleep, in the order of their stop.
     pub(crate) sleeps: Vec<SleepingMember>,
     /// The ports that wake the group, by the name of their Service.
     pub(crate) woken_by: BTreeMap<String, BTreeSet<u16>>,
@@ -63,12 +66,16 @@ pub(crate) struct GroupPreview {
 pub(crate) struct SleepingMember {
     /// The workload, as `Kind namespace/name`.
     pub(crate) object: String,
-    /// Its place in the order of the stop.
-    pub(crate) role: MemberRole,
+    /// Its place in the order of the stop, from 1. The members of one step stop together.
+    pub(crate) step: usize,
     /// The replicas with which it wakes.
     pub(crate) replicas: u32,
-    /// The time that its pods get to finish their work, unless it is that of their template.
-    pub(crate) drain_seconds: Option<u64>,
+    /// The time that its pods get to exit.
+    pub(crate) grace_seconds: u64,
+    /// The time that they get instead if they have connected to another member.
+    pub(crate) grace_seconds_if_connected: Option<u64>,
+    /// The volume claims whose data is kept, as `NAME at PATH`. All else is reset.
+    pub(crate) keeps: Vec<String>,
 }
 
 /// An object whose pods keep running while its group sleeps.
@@ -111,6 +118,7 @@ pub(super) fn preview(
     findings: &mut Vec<Finding>,
 ) -> Vec<GroupPreview> {
     let mut previews = BTreeMap::new();
+    let mut members: BTreeMap<String, Vec<_>> = BTreeMap::new();
     for object in &inventory.objects {
         let Some(group) = inventory.declared_group(object) else {
             continue;
@@ -126,7 +134,10 @@ pub(super) fn preview(
             .iter()
             .find(|function| is_member(function, object))
         {
-            preview.add_member(object, member);
+            members
+                .entry(preview.group.clone())
+                .or_default()
+                .push((object, member));
             examine_api_use(inventory, object, findings);
             examine_webhooks(inventory, object, findings);
         } else if let Some(exclusion) = exclusion(object) {
@@ -134,36 +145,60 @@ pub(super) fn preview(
                 findings.push(Finding::warning(object, &exclusion));
             }
             preview.add_obstacle(object, exclusion.to_string());
-        } else if is_active_cron_job(object) {
+        } else if is_active_cron_job(object) && !has_controller(object) {
             preview.suspends.push(name(object).to_owned());
         }
     }
 
-    previews.retain(|_, preview| !preview.sleeps.is_empty() || !preview.stays_up.is_empty());
-    for preview in previews.values_mut() {
-        preview.sleeps.sort_by_key(|member| member.role);
+    for (group, preview) in &mut previews {
+        preview.add_members(&members.remove(group).unwrap_or_default());
+        preview.suspends.sort();
+        preview
+            .sleeps
+            .sort_by_key(|member| (member.step, member.object.clone()));
+        preview
+            .stays_up
+            .sort_by_key(|obstacle| obstacle.object.clone());
     }
+    previews.retain(|_, preview| !preview.sleeps.is_empty() || !preview.stays_up.is_empty());
     previews.into_values().collect()
 }
 
 impl GroupPreview {
-    fn add_member(&mut self, object: &Value, member: &Function) {
+    /// Adds the members, each with its manifest, as the gateway's scaler would treat them.
+    fn add_members(&mut self, members: &[(&Value, &Arc<Function>)]) {
+        let functions: Vec<_> = members
+            .iter()
+            .map(|(_, member)| Arc::clone(member))
+            .collect();
+        let stop = preview_stop(&functions);
+        if stop.stays_awake {
+            self.suspends.clear();
+        }
+
+        for ((object, member), fate) in members.iter().zip(stop.fates) {
+            self.add_waking_ports(member);
+            match fate {
+                MemberFate::Stops { step } => {
+                    self.sleeps.push(SleepingMember::new(object, member, step))
+                }
+                MemberFate::StaysUp(reason) => {
+                    let reason = match conflict_with_sleep(member) {
+                        Some(conflict) => conflict.to_problem().to_string(),
+                        None => because(&reason, &member.spec),
+                    };
+                    self.add_obstacle(object, reason);
+                }
+            }
+        }
+    }
+
+    fn add_waking_ports(&mut self, member: &Function) {
         for route in &member.plan.traffic.routes {
             for port in route.eligibility.iter().flatten() {
                 let ports = self.woken_by.entry(route.service.clone()).or_default();
                 ports.insert(port.number);
             }
-        }
-
-        let sleep = member.plan.sleep;
-        match reason_to_stay_up(member) {
-            Some(reason) => self.add_obstacle(object, reason),
-            None => self.sleeps.push(SleepingMember {
-                object: title(object),
-                role: sleep.role,
-                replicas: replicas_after_wake(member),
-                drain_seconds: sleep.drain_time.map(|time| time.as_secs()),
-            }),
         }
     }
 
@@ -173,6 +208,41 @@ impl GroupPreview {
     }
 }
 
+impl SleepingMember {
+    fn new(object: &Value, member: &Function, step: usize) -> Self {
+        let own_period = pod_template(object)["spec"]["terminationGracePeriodSeconds"]
+            .as_u64()
+            .unwrap_or(DEFAULT_GRACE_PERIOD.as_secs());
+        let (grace_seconds, grace_seconds_if_connected) = match member.plan.sleep.drain {
+            PodDrain::None => (own_period, None),
+            PodDrain::Declared(time) => (time.as_secs(), None),
+            PodDrain::IfConnected(time) => (own_period, Some(time.as_secs())),
+        };
+
+        Self {
+            object: title(object),
+            step,
+            replicas: replicas_after_wake(member),
+            grace_seconds,
+            grace_seconds_if_connected,
+            keeps: kept_claims(object).unwrap_or_default(),
+        }
+    }
+}
+
+fn kept_claims(object: &Value) -> Option<Vec<String>> {
+    let pod = template(object)?.spec?;
+    let mut claims = data::claims(&pod);
+    if Workload::of_manifest(object)?.lifecycle.deletes_claims {
+        claims.retain(|claim| !claim.is_from_template);
+    }
+
+    let described = claims
+        .iter()
+        .map(|claim| format!("{} at {}", claim.name, claim.path));
+    Some(described.collect())
+}
+
 fn is_member(function: &Function, object: &Value) -> bool {
     function.spec.group.is_some()
         && function.kind.as_str() == kind(object)
@@ -180,34 +250,20 @@ fn is_member(function: &Function, object: &Value) -> bool {
         && *function.id.name == *name(object)
 }
 
-fn reason_to_stay_up(member: &Function) -> Option<String> {
+/// Returns the conflict that keeps a member up, whose message has a remedy.
+fn conflict_with_sleep(member: &Function) -> Option<&Conflict> {
     let plan = &member.plan;
-    if !matches!(
+    if matches!(
         plan.sleep.scale_to_zero,
         ScaleToZero::AtOnce | ScaleToZero::AfterSwitch
     ) {
-        // A conflict about data or an operator comes last, and matters most.
-        let conflict = plan
-            .conflicts
-            .iter()
-            .rfind(|conflict| prevents_sleep(conflict));
-        return Some(match conflict {
-            Some(conflict) => conflict.to_problem().to_string(),
-            None => "no Service could wake it".to_owned(),
-        });
+        return None;
     }
 
-    let autoscaler = member.autoscaler.as_ref();
-    let reason = if member.spec.pause == Some(Pause::Up) {
-        "its scaling is paused; remove SlimFaas/Paused"
-    } else if member.spec.replicas_min > 0 {
-        "it keeps a minimum of replicas; remove SlimFaas/ReplicasMin"
-    } else if autoscaler.is_some_and(|autoscaler| autoscaler.decides_zero()) {
-        "its autoscaler decides when it stops"
-    } else {
-        return None;
-    };
-    Some(reason.to_owned())
+    // A conflict about data or an operator comes last, and matters most.
+    plan.conflicts
+        .iter()
+        .rfind(|conflict| prevents_sleep(conflict))
 }
 
 fn prevents_sleep(conflict: &Conflict) -> bool {
@@ -266,6 +322,10 @@ fn exclusion(object: &Value) -> Option<Exclusion> {
 
 fn is_active_cron_job(object: &Value) -> bool {
     kind(object) == "CronJob" && object["spec"]["suspend"] != true
+}
+
+fn has_controller(object: &Value) -> bool {
+    items(&object["metadata"]["ownerReferences"]).any(|owner| owner["controller"] == true)
 }
 
 fn may_have_operator(object: &Value) -> bool {

@@ -1,6 +1,6 @@
 //! The objects under examination, and the relations between them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{
@@ -12,6 +12,7 @@ use slimfaas_config::annotations::NamespaceAnnotations;
 use slimfaas_kube_objects::installation::AGENT_NAME;
 use slimfaas_kube_objects::kinds::KindInfo;
 use slimfaas_kube_objects::services::ServiceFacts;
+use slimfaas_kube_objects::workload::record::RECORDS;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::plan::AgentSupport;
 
@@ -19,7 +20,7 @@ use super::finding::{Finding, Severity};
 use super::gateway::{Gateway, NamespaceLabels};
 use super::manifest::{
     convert_types, is_scalable, items, kind, name, namespace, pod_labels, pod_template,
-    slimfaas_annotations, text, typed,
+    slimfaas_annotations, template, text, typed,
 };
 
 /// The source of the objects.
@@ -29,6 +30,14 @@ pub(crate) enum Origin {
     Cluster,
     /// Files, which others may complete.
     Manifests,
+}
+
+/// A ConfigMap or a Secret that the rules read.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct DataReference {
+    pub(crate) kind: &'static str,
+    pub(crate) namespace: String,
+    pub(crate) name: String,
 }
 
 pub(super) struct Inventory {
@@ -54,7 +63,7 @@ impl Inventory {
         findings: &mut Vec<Finding>,
     ) -> Self {
         for (position, object) in objects.iter_mut().enumerate() {
-            normalize(object, position, namespace, findings);
+            normalize(object, position, origin, namespace, findings);
         }
 
         let mut labels = NamespaceLabels::new();
@@ -87,7 +96,7 @@ impl Inventory {
             by_namespace: BTreeMap::new(),
             services: BTreeMap::new(),
         };
-        inventory.index_objects();
+        inventory.index_objects(0);
 
         let gateways = inventory.objects.iter().filter_map(|object| {
             let resolve = |container: &mut Container, findings: &mut Vec<Finding>| {
@@ -103,8 +112,43 @@ impl Inventory {
         inventory
     }
 
-    fn index_objects(&mut self) {
-        for (position, object) in self.objects.iter().enumerate() {
+    /// Adds objects that an API server has returned.
+    pub(super) fn extend(&mut self, objects: Vec<Value>) {
+        let first = self.objects.len();
+        self.objects.extend(objects);
+        self.index_objects(first);
+    }
+
+    /// Returns the records of sleep and the sources of variables, for the members and the functions
+    /// that Services wake.
+    pub(super) fn data_references(&self) -> BTreeSet<DataReference> {
+        let mut references = BTreeSet::new();
+        for object in self.objects.iter().filter(|object| self.is_managed(object)) {
+            let own = slimfaas_annotations(pod_template(object));
+            if self.declared_group(object).is_none()
+                && !own.contains_key(annotations::WAKE_ON_SERVICE)
+            {
+                continue;
+            }
+
+            let pod = template(object)
+                .and_then(|template| template.spec)
+                .unwrap_or_default();
+            let containers = pod.init_containers.iter().flatten().chain(&pod.containers);
+            let sources = containers.flat_map(variable_sources);
+            for (kind, name) in sources.chain([("ConfigMap", RECORDS)]) {
+                references.insert(DataReference {
+                    kind,
+                    namespace: namespace(object).to_owned(),
+                    name: name.to_owned(),
+                });
+            }
+        }
+        references
+    }
+
+    fn index_objects(&mut self, first: usize) {
+        for (position, object) in self.objects.iter().enumerate().skip(first) {
             let of_kind = self.by_kind.entry(kind(object).to_owned());
             of_kind.or_default().push(position);
             let in_namespace = self.by_namespace.entry(namespace(object).to_owned());
@@ -327,6 +371,27 @@ impl Inventory {
     }
 }
 
+/// Returns the kind and the name of each object from which a container takes variables.
+fn variable_sources(container: &Container) -> Vec<(&'static str, &str)> {
+    let mut sources: Vec<(_, &str)> = Vec::new();
+    let variables = container.env.iter().flatten();
+    for source in variables.filter_map(|variable| variable.value_from.as_ref()) {
+        if let Some(key) = &source.config_map_key_ref {
+            sources.push(("ConfigMap", &key.name));
+        } else if let Some(key) = &source.secret_key_ref {
+            sources.push(("Secret", &key.name));
+        }
+    }
+    for source in container.env_from.iter().flatten() {
+        if let Some(map) = &source.config_map_ref {
+            sources.push(("ConfigMap", &map.name));
+        } else if let Some(secret) = &source.secret_ref {
+            sources.push(("Secret", &secret.name));
+        }
+    }
+    sources
+}
+
 /// Warns of the ConfigMaps with a gateway's options that are not among the manifests.
 fn warn_of_absent_options(
     object: &Value,
@@ -334,15 +399,8 @@ fn warn_of_absent_options(
     inventory: &Inventory,
     findings: &mut Vec<Finding>,
 ) {
-    let variables = container.env.iter().flatten();
-    let by_key = variables
-        .filter_map(|variable| variable.value_from.as_ref()?.config_map_key_ref.as_ref())
-        .map(|selector| &selector.name);
-    let sources = container.env_from.iter().flatten();
-    let whole = sources.filter_map(|source| Some(&source.config_map_ref.as_ref()?.name));
-
-    for name in by_key.chain(whole) {
-        if inventory.config_map(namespace(object), name).is_empty() {
+    for (kind, name) in variable_sources(container) {
+        if kind == "ConfigMap" && inventory.config_map(namespace(object), name).is_empty() {
             let message = format!(
                 "its options in the ConfigMap {name} were not examined; add it to the manifests"
             );
@@ -351,10 +409,12 @@ fn warn_of_absent_options(
     }
 }
 
-/// Gives an object the form that an API server would return, with its `position` as its UID.
+/// Gives an object the form that an API server would return. The UID of a manifest is its
+/// `position`.
 fn normalize(
     object: &mut Value,
     position: usize,
+    origin: Origin,
     default_namespace: &str,
     findings: &mut Vec<Finding>,
 ) {
@@ -363,7 +423,9 @@ fn normalize(
     }
 
     let metadata = &mut object["metadata"];
-    metadata["uid"] = json!(position.to_string());
+    if origin == Origin::Manifests || metadata["uid"].is_null() {
+        metadata["uid"] = json!(position.to_string());
+    }
     if metadata["namespace"].is_null() {
         metadata["namespace"] = json!(default_namespace);
     }

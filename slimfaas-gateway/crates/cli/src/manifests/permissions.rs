@@ -6,6 +6,7 @@ use serde_json::Value;
 use slimfaas_kube_objects::installation::Installation;
 use slimfaas_kube_objects::kinds::{KINDS, KindInfo};
 use slimfaas_kube_objects::rbac::format_rule;
+use slimfaas_kube_objects::workload::record::RECORDS;
 
 use super::finding::{Finding, Severity};
 use super::gateway::Gateway;
@@ -15,10 +16,11 @@ use super::manifest::{items, kind, name, namespace, text};
 const CORE_GROUP: &str = "";
 
 /// Resources without which functions are still served and scaled.
-const OPTIONAL_RESOURCES: [&str; 8] = [
+const OPTIONAL_RESOURCES: &[&str] = &[
     "services",
     "horizontalpodautoscalers",
     "poddisruptionbudgets",
+    "destinationrules",
     "cronjobs",
     "jobs",
     "pods/log",
@@ -71,6 +73,15 @@ fn common_rules() -> Vec<Rule> {
     let mut rules = vec![
         Rule::new(CORE_GROUP, "pods", "list watch"),
         Rule::new(CORE_GROUP, "services", "list watch"),
+        Rule::new(
+            CORE_GROUP,
+            "configmaps",
+            "get list watch create patch delete",
+        )
+        .only(RECORDS),
+        Rule::new(CORE_GROUP, "persistentvolumeclaims", "list watch"),
+        Rule::new("apps", "replicasets", "list"),
+        Rule::new("apps", "replicasets/scale", "patch"),
         Rule::new("autoscaling", "horizontalpodautoscalers", "list watch"),
         Rule::new("policy", "poddisruptionbudgets", "list watch"),
         Rule::new("batch", "cronjobs", "list watch"),
@@ -85,11 +96,10 @@ fn common_rules() -> Vec<Rule> {
     rules
 }
 
-fn workload_rules(kind: &KindInfo) -> [Rule; 3] {
+fn workload_rules(kind: &KindInfo) -> [Rule; 2] {
     [
         Rule::new(kind.group, kind.plural, "list watch"),
         Rule::new(kind.group, &kind.scale_resource(), "patch"),
-        Rule::new(kind.group, &kind.record_resource(), "patch"),
     ]
 }
 
@@ -106,6 +116,7 @@ fn rules_in(namespace: &str, gateway: &Gateway) -> Vec<Rule> {
     // RBAC cannot restrict `create` to an object's name, so that verb has separate rules.
     if is_gateway_namespace {
         rules.extend([
+            Rule::new("apps", "statefulsets/status", "patch").only("slimfaas"),
             Rule::new("coordination.k8s.io", "leases", "create"),
             Rule::new("coordination.k8s.io", "leases", "get update").only("slimfaas"),
             Rule::new("coordination.k8s.io", "leases", "get update").only("slimfaas-store"),
@@ -125,6 +136,7 @@ fn rules_in(namespace: &str, gateway: &Gateway) -> Vec<Rule> {
             Rule::new("", "services", "create delete"),
             Rule::new("networking.k8s.io", "networkpolicies", "list watch"),
             Rule::new("networking.k8s.io", "ingresses", "list watch"),
+            Rule::new("networking.istio.io", "destinationrules", "list watch"),
             // Groups drain their workers, and suspend their CronJobs.
             Rule::new(CORE_GROUP, "pods", "delete"),
             Rule::new("batch", "cronjobs", "patch"),

@@ -1,8 +1,14 @@
-//! Examines the service meshes of gateways and functions.
+//! Examines the service meshes of gateways, and reads what the plans of functions need to know
+//! about meshes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use serde_json::Value;
-use slimfaas_kube_objects::mesh;
-use slimfaas_model::plan::{AgentSupport, Conflict, Mesh, MeshEffect};
+use slimfaas_kube_objects::destination_rule::{RuleHost, SubsetRule};
+use slimfaas_kube_objects::mesh::{self, MeshSettings};
+use slimfaas_kubernetes::offline::OfflineIndex;
+use slimfaas_model::plan::{AgentSupport, Mesh};
 use slimfaas_registry::view::Function;
 
 use super::finding::Finding;
@@ -32,34 +38,71 @@ pub(super) fn examine_gateway(inventory: &Inventory, object: &Value, findings: &
     }
 }
 
-pub(super) fn examine_function(
-    inventory: &Inventory,
-    object: &Value,
-    function: &Function,
-    findings: &mut Vec<Finding>,
-) {
-    if let Some(mesh) = mesh_of(inventory, object) {
-        for conflict in mesh.conflicts_on_replicas(&function.spec, inventory.agent_support()) {
-            findings.push(mesh_finding(object, &conflict));
+/// Adds what the gateway of the namespace `served` would know about meshes to its `index`.
+pub(super) fn add_to_index(inventory: &Inventory, served: &str, index: &mut OfflineIndex) {
+    index.set_namespace_mesh(served, settings_of(inventory, served));
+    for (object, rule) in subset_rules(inventory) {
+        if is_watched(inventory, served, object) {
+            index.add_subset_rule(rule);
         }
     }
 }
 
-fn mesh_finding(object: &Value, conflict: &Conflict) -> Finding {
-    match conflict {
-        Conflict::Mesh {
-            effect: MeshEffect::UnreliableSleep,
-            ..
-        } => Finding::warning(object, conflict.to_problem()),
-        _ => Finding::error(object, conflict.to_problem()),
+/// Reports the DestinationRules that divide a waking Service, and that its gateway does not read.
+pub(super) fn examine_subsets(
+    inventory: &Inventory,
+    functions: &[Arc<Function>],
+    findings: &mut Vec<Finding>,
+) {
+    let mut waking = BTreeSet::new();
+    for function in functions {
+        for route in function.plan.traffic.selecting() {
+            if route.eligibility.is_ok() {
+                waking.extend(RuleHost::matching(&function.id.namespace, &route.service));
+            }
+        }
+    }
+
+    for (object, rule) in subset_rules(inventory) {
+        if waking.contains(&rule.host) {
+            let message = format!(
+                "calls to its subsets fail during sleep, and the gateway does not read this rule; \
+                 move it to the namespace {}, so that its workloads stay up",
+                rule.host.namespace
+            );
+            findings.push(Finding::error(object, message));
+        }
+    }
+}
+
+fn subset_rules(inventory: &Inventory) -> impl Iterator<Item = (&Value, SubsetRule)> {
+    inventory
+        .of_kind("DestinationRule")
+        .filter_map(|object| Some((object, SubsetRule::of(typed(object)?)?)))
+}
+
+/// Returns whether the gateway of the namespace `served` watches the namespace of `object`.
+fn is_watched(inventory: &Inventory, served: &str, object: &Value) -> bool {
+    match inventory.gateway_for(served) {
+        Some(gateway) => {
+            gateway.config.namespace_label.is_some() || gateway.serves(namespace(object))
+        }
+        None => namespace(object) == served,
     }
 }
 
 /// Returns the mesh that the pods of a workload would join.
-pub(super) fn mesh_of(inventory: &Inventory, workload: &Value) -> Option<Mesh> {
-    let namespace = inventory
+fn mesh_of(inventory: &Inventory, workload: &Value) -> Option<Mesh> {
+    mesh::of_template(
+        &template(workload)?,
+        settings_of(inventory, namespace(workload)),
+    )
+}
+
+fn settings_of(inventory: &Inventory, namespace: &str) -> MeshSettings {
+    let object = inventory
         .of_kind("Namespace")
-        .find(|object| name(object) == namespace(workload));
-    let metadata = namespace.and_then(|object| typed(&object["metadata"]));
-    mesh::of_template(&template(workload)?, &metadata.unwrap_or_default())
+        .find(|object| name(object) == namespace);
+    let metadata = object.and_then(|object| typed(&object["metadata"]));
+    MeshSettings::of_namespace(&metadata.unwrap_or_default())
 }

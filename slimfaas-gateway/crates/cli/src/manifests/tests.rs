@@ -1,7 +1,6 @@
 //! Examines small applications in the shapes that public charts have.
 
 use serde_json::json;
-use slimfaas_model::scaling::group::MemberRole::{Server, Store, Worker};
 
 use super::*;
 
@@ -82,7 +81,7 @@ const RULES: ScalerRules = ScalerRules {
     triggers: |_| Vec::new(),
 };
 
-fn as_group(objects: Vec<Value>) -> CheckReport {
+pub(super) fn as_group(objects: Vec<Value>) -> CheckReport {
     let mut examination = Examination::new(objects, Origin::Manifests, "shop");
     examination.assume_groups();
     examination.finish(&[], RULES)
@@ -98,6 +97,27 @@ fn check(objects: &[&Value], expected: Option<&str>) {
         ([], None) => {}
         ([finding], Some(text)) if finding.message.contains(text) => {}
         (findings, _) => panic!("expected {expected:?}, found {findings:?}"),
+    }
+}
+
+#[test]
+fn notes_the_setting_of_a_gitops_tool_once() {
+    for (manager, setting) in [
+        ("argocd-controller", "[slimfaas-sleep]"),
+        ("kustomize-controller", "Kustomization"),
+        ("helm-controller", "driftDetection"),
+    ] {
+        let entry = json!({"manager": manager, "operation": "Apply", "fieldsV1": {"f:spec": {}}});
+        let managed = json!({"metadata": {"managedFields": [entry]}});
+        let objects = ["web", "api"].map(|name| patched(function(name), managed.clone()));
+
+        let report = Examination::new(objects.into(), Origin::Manifests, "shop").finish(&[], RULES);
+
+        let [finding] = &report.findings[..] else {
+            panic!("{manager}: {:?}", report.findings);
+        };
+        assert_eq!(finding.severity, Severity::Note);
+        assert!(finding.message.contains(setting), "{finding:?}");
     }
 }
 
@@ -123,11 +143,15 @@ fn previews_an_application_that_sleeps_as_a_whole() {
     let sleeps: Vec<_> = group
         .sleeps
         .iter()
-        .map(|member| (member.role, member.replicas, member.drain_seconds))
+        .map(|member| (member.step, member.replicas, member.keeps.concat()))
         .collect();
     assert_eq!(
         sleeps,
-        [(Worker, 1, Some(3600)), (Server, 1, None), (Store, 3, None)]
+        [
+            (1, 1, String::new()),
+            (1, 1, String::new()),
+            (2, 3, "data at /data".to_owned())
+        ]
     );
     assert_eq!(json!(group.woken_by), json!({"db": [80], "web": [22, 80]}));
     assert_eq!(group.suspends, ["report"]);
@@ -135,35 +159,58 @@ fn previews_an_application_that_sleeps_as_a_whole() {
 }
 
 #[test]
-fn recognizes_roles() {
-    for (name, command, port, expected) in [
-        (
-            "a",
-            "gunicorn --workers 4 -k uvicorn.workers.X",
-            "http",
-            Server,
-        ),
-        ("a", "serve --jobs http://worker", "http", Server),
-        ("a", "celery flower", "http", Server),
-        ("celery-web", "serve", "http", Server),
-        ("a", "serve", "metrics", Worker),
-        ("a", "bundle exec sidekiq", "http", Worker),
-        ("a", "python /app/worker.py", "http", Worker),
-        ("shop-worker-high", "serve", "http", Worker),
-        ("celery-broker", "redis-server", "tcp", Store),
+fn previews_what_a_member_that_stays_up_keeps_up() {
+    let web = on_pods(deployment("web", "serve"), "DependsOn", "db");
+
+    for (key, value, reason, sleeping) in [
+        ("ReplicasMin", "1", "web may still need it", 1),
+        ("Paused", "Up", "web keeps its group awake", 0),
     ] {
-        let member = annotated(deployment(name, command), "Disposable", "true");
         let report = as_group(vec![
-            member,
-            service(name, port),
+            on_pods(web.clone(), key, value),
+            service("web", "http"),
             database("Retain"),
-            service("db", "tcp"),
+            deployment("mailer", "send"),
         ]);
 
-        assert_eq!(
-            report.groups[0].sleeps[0].role, expected,
-            "{name}: {command}"
-        );
+        let group = &report.groups[0];
+        assert_eq!(group.sleeps.len(), sleeping, "{group:?}");
+        assert_eq!(group.stays_up.last().unwrap().reason, reason);
+    }
+}
+
+#[test]
+fn does_not_promise_to_keep_a_claim_that_scaling_deletes() {
+    let member = annotated(database("Delete"), "Disposable", "true");
+
+    let report = as_group(vec![member, service("db", "tcp")]);
+
+    assert_eq!(report.groups[0].sleeps[0].keeps, [""; 0]);
+}
+
+#[test]
+fn a_port_that_only_the_replicas_may_call_need_not_wake() {
+    let ports = json!([{"name": "client", "port": 2181}, {"name": "peer", "port": 2888}]);
+    let own_pods = json!({"matchLabels": {"app": "db"}});
+    let any_app = json!({"matchExpressions": [{"key": "app", "operator": "Exists"}]});
+
+    for (peer, expected) in [
+        (json!({"podSelector": own_pods}), json!({"db": [2181]})),
+        (json!({"podSelector": any_app}), json!({})),
+        (json!({"podSelector": {}}), json!({})),
+    ] {
+        let rules = json!([{"ports": [{"port": 2181}]}, {"from": [peer]}]);
+        let policy = json!({"podSelector": own_pods, "ingress": rules});
+        let report = as_group(vec![
+            database("Retain"),
+            patched(service("db", "tcp"), json!({"spec": {"ports": ports}})),
+            deployment("mailer", "send"),
+            object("networking.k8s.io/v1", "NetworkPolicy", "db", policy),
+        ]);
+
+        let group = &report.groups[0];
+        assert_eq!(json!(group.woken_by), expected, "{peer}");
+        assert_eq!(group.stays_up.is_empty(), !group.woken_by.is_empty());
     }
 }
 
@@ -196,7 +243,6 @@ fn names_what_stays_up_while_the_rest_sleeps() {
         (ingress, "ingress controller", None),
         (on_pods(plain(), "Function", "false"), "opts out", None),
         (on_pods(plain(), "ReplicasMin", "1"), "ReplicasMin", None),
-        (annotated(plain(), "Paused", "Up"), "paused", None),
     ] {
         let report = as_group(vec![
             object,
@@ -232,7 +278,7 @@ fn warns_of_a_service_that_does_not_wake_its_function() {
     let web = on_pods(web, "Port", "80");
     let plain = service("web", "http");
     let headless = patched(plain.clone(), json!({"spec": {"clusterIP": "None"}}));
-    let dependent = on_pods(deployment("jobs", "celery worker"), "Function", "true");
+    let dependent = function("jobs");
 
     check(&[&web, &plain], Some("the Service web refuses connections"));
 
@@ -273,7 +319,7 @@ fn advises_only_a_way_of_waking_that_causes_no_conflict() {
 
     let linkerd = json!({"annotations": {"linkerd.io/inject": "enabled"}});
     let meshed = with_metadata(namespace(), linkerd);
-    check(&[&meshed, &web, &plain], Some("; replace its selector"));
+    check(&[&meshed, &web, &plain], Some("; call the gateway"));
 
     let local = json!({"spec": {"internalTrafficPolicy": "Local"}});
     check(&[&web, &patched(plain, local)], Some("; call the gateway"));
@@ -557,28 +603,26 @@ fn vault_sleeps_only_with_consent() {
 }
 
 #[test]
-fn only_a_well_known_worker_needs_no_claim_in_a_stateful_set() {
-    for (command, stays_up) in [
-        ("bash -c exec airflow celery worker", 0),
-        ("bundle exec sidekiq", 0),
-        ("concourse worker", 1),
-        ("celery flower", 1),
-    ] {
+fn no_command_lets_a_stateful_set_without_a_claim_stop() {
+    for command in ["celery worker", "bundle exec sidekiq", "memcached"] {
         let report = as_group(vec![
             workload("StatefulSet", "a", command),
             deployment("web", "serve"),
             service("web", "http"),
         ]);
 
-        assert_eq!(report.groups[0].stays_up.len(), stays_up, "{command}");
+        assert_eq!(report.groups[0].stays_up.len(), 1, "{command}");
     }
 }
 
 #[test]
-fn a_worker_needs_no_port() {
+fn a_member_needs_no_port() {
     let worker = deployment("jobs", "celery -A shop worker");
 
-    check(&[&on_pods(worker.clone(), "Function", "true")], None);
+    check(
+        &[&on_pods(worker.clone(), "Function", "true")],
+        Some("if it takes calls"),
+    );
 
     let member = on_pods(worker, "Group", "shop");
     let web = on_pods(deployment("web", "serve"), "Group", "shop");
@@ -701,21 +745,62 @@ fn a_custom_kind_sleeps_once_the_chart_lists_it() {
 }
 
 #[test]
-fn a_member_that_ignores_sigterm_is_drained_only_if_it_processes_jobs() {
-    let toolbox = deployment("toolbox", "sleep infinity");
-    for (member, expected) in [
-        (toolbox.clone(), None),
-        (annotated(toolbox, "DrainSeconds", "90"), Some(90)),
-        (deployment("worker", "sleep infinity"), Some(3600)),
+fn only_the_default_grace_period_of_a_member_without_callers_is_extended() {
+    let plain = deployment("a", "sleep infinity");
+    let with_period = |seconds: u32| {
+        let pod = json!({"terminationGracePeriodSeconds": seconds});
+        patched(plain.clone(), json!({"spec": {"template": {"spec": pod}}}))
+    };
+    let recreate = json!({"spec": {"strategy": {"type": "Recreate"}}});
+
+    for (member, port, expected) in [
+        (plain.clone(), "metrics", (30, Some(600))),
+        (plain.clone(), "http", (30, None)),
+        (with_period(30), "metrics", (30, Some(600))),
+        (with_period(1), "metrics", (1, None)),
+        (
+            annotated(with_period(1), "DrainSeconds", "90"),
+            "http",
+            (90, None),
+        ),
+        (
+            annotated(plain.clone(), "DrainSeconds", "0"),
+            "metrics",
+            (30, None),
+        ),
+        (patched(plain.clone(), recreate), "metrics", (30, None)),
     ] {
         let report = as_group(vec![
             member,
+            service("a", port),
             deployment("web", "serve"),
             service("web", "http"),
         ]);
 
         let first = &report.groups[0].sleeps[0];
-        assert_eq!((first.role, first.drain_seconds), (Worker, expected));
+        assert_eq!(
+            (first.grace_seconds, first.grace_seconds_if_connected),
+            expected
+        );
+    }
+}
+
+#[test]
+fn warns_of_a_drain_that_would_put_two_pods_on_one_claim() {
+    let mut member = annotated(function("web"), "DrainSeconds", "90");
+    let pod = &mut member["spec"]["template"]["spec"];
+    pod["volumes"] = json!([{"name": "files", "persistentVolumeClaim": {"claimName": "a"}}]);
+    pod["containers"][0]["volumeMounts"] = json!([{"name": "files", "mountPath": "/files"}]);
+
+    for (mode, expected) in [
+        ("ReadWriteOnce", Some("terminationGracePeriodSeconds: 90")),
+        ("ReadWriteMany", None),
+    ] {
+        let spec = json!({"accessModes": [mode]});
+        check(
+            &[&member, &object("v1", "PersistentVolumeClaim", "a", spec)],
+            expected,
+        );
     }
 }
 
@@ -776,6 +861,48 @@ fn names_gateways_and_functions_that_a_mesh_breaks() {
     let findings = report.finish(&[], RULES).findings;
     let names_mesh = |finding: &Finding| finding.message.contains("get a Linkerd sidecar");
     assert!(findings.iter().any(names_mesh), "{findings:?}");
+}
+
+fn destination_rule(host: &str) -> Value {
+    let spec = json!({"host": host, "subsets": [{"name": "v1"}]});
+    object("networking.istio.io/v1", "DestinationRule", "web", spec)
+}
+
+#[test]
+fn names_what_a_mesh_keeps_from_sleeping() {
+    let istio = json!({"labels": {"istio-injection": "enabled"}});
+    let istio = with_metadata(namespace(), istio);
+    let woken = on_pods(function("web"), "WakeOnService", "true");
+    let frozen = on_pods(function("web"), "FreezeSeconds", "60");
+    let plain = service("web", "http");
+    let proxied = patched(plain.clone(), json!({"spec": {"selector": null}}));
+    let proxied = annotated(proxied, "Service", "web");
+
+    let stays_up = Some("an Istio sidecar, so it stays up");
+    check(&[&istio, &woken, &plain], stays_up);
+    check(&[&istio, &function("web"), &proxied], stays_up);
+    check(&[&istio, &frozen], Some("since it is in a service mesh"));
+
+    let rule = destination_rule("web.shop.svc.cluster.local");
+    check(&[&rule, &woken, &plain], Some("divides it into subsets"));
+    let foreign = with_metadata(rule, json!({"namespace": "edge"}));
+    check(&[&foreign, &woken, &plain], Some("does not read this rule"));
+}
+
+#[test]
+fn previews_that_a_member_behind_a_mesh_keeps_its_group_up() {
+    let report = as_group(vec![
+        deployment("web", "serve"),
+        service("web", "http"),
+        destination_rule("web"),
+        deployment("mailer", "send"),
+        object("batch/v1", "CronJob", "report", json!({})),
+    ]);
+
+    let group = &report.groups[0];
+    assert_eq!(group.stays_up.len(), 2, "{group:?}");
+    assert!(group.sleeps.is_empty(), "{group:?}");
+    assert!(group.suspends.is_empty(), "{group:?}");
 }
 
 #[test]

@@ -253,11 +253,15 @@ impl SubjectStatus {
         }
     }
 
-    /// Fails if the goal needs a workload that cannot start.
+    /// Fails if the goal needs a workload that cannot start, or a group that cannot stop.
     fn has_reached(&self, goal: ScaleGoal) -> Result<bool> {
         match (self.unit(), goal) {
             (SleepUnit::Function(function), _) => function_has_reached(function, goal),
             (SleepUnit::Group(group), ScaleGoal::Awake) => is_group_awake(group),
+            (SleepUnit::Group(group), ScaleGoal::Asleep) if group.phase == GroupPhase::Idle => {
+                let title = self.title();
+                bail!("{title}: {} See `slimfaas why {title}`.", self.reason())
+            }
             (SleepUnit::Group(group), ScaleGoal::Asleep) => Ok(group.phase == GroupPhase::Asleep),
         }
     }
@@ -294,7 +298,8 @@ fn is_group_awake(group: &GroupOverview) -> Result<bool> {
         .iter()
         .filter(|member| member.number_ready == 0)
     {
-        if member.failing {
+        // A member may crash while others start.
+        if member.failing && group.phase != GroupPhase::Starting {
             bail!(printable(&format!("{}: {}", member.name, member.reason)));
         }
         if member.number_requested > 0 || member.state == FunctionState::Starting {

@@ -1,7 +1,6 @@
 //! The table of annotations: names, defaults, allowed values, meaning and parsers.
 
 use slimfaas_model::access::visibility::{DirectAccess, Trust, Visibility};
-use slimfaas_model::scaling::group::WORKER_DRAIN_TIME;
 use slimfaas_model::spec::{ApiDocumentPath, Pause, UpstreamProtocol};
 
 use super::draft::{AnnotationText, NUMBER_MAX, REPLICAS_MAX, SpecDraft};
@@ -354,11 +353,11 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
     Annotation {
         name: DRAIN_SECONDS,
         allowed: "0 to 2147483647",
-        default: "3600 for workers, else 0",
-        doc: "The termination grace period of pods that stop for sleep, if it is longer than \
-              their own. A [worker](../guides/groups.md#workers) finishes its job in this time.",
+        default: "absent",
+        doc: "Replaces the [grace period](../guides/groups.md#grace-periods) of pods that stop for \
+              sleep. With 0, they always get their own.",
         read: |draft, from| {
-            let last = draft.last.drain_time.unwrap_or(WORKER_DRAIN_TIME);
+            let last = draft.last.drain_time.unwrap_or_default();
             draft.spec.drain_time = Some(draft.seconds(from, NUMBER_MAX, last));
         },
     },

@@ -1,16 +1,16 @@
 //! Looks for evidence that a pod keeps data which ends with the pod. Pure.
 //!
 //! This is a heuristic over the manifest: it sees neither images, nor ConfigMaps, nor memory. A
-//! false alarm costs an annotation and a miss costs data, so doubt counts as evidence.
+//! false alarm costs an annotation and a miss costs data, so doubt counts as evidence, and no sign
+//! cancels another.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::{Container, EnvVar, PodSpec, VolumeMount};
 use slimfaas_model::plan::{DataLoss, PodData};
 
-use super::program::{
-    Database, EmbeddedDatabaseApp, KnownProgram, ProgramKind, VolatileProgram, has_word, is_listed,
-};
+use super::program::{ProgramStorage, has_word, is_listed};
 use super::{program, serving};
 
 /// Words in the names of volumes, directories and settings that hold data.
@@ -36,10 +36,10 @@ const BACKEND_SELECTORS: &str = "adapter backend driver provider service storage
 /// Storage backends that write to the container's file system.
 const LOCAL_BACKENDS: &str = "disk file filesystem fs local";
 
-/// Values that leave a [`VolatileProgram`] with its default storage.
+/// Values that leave a volatile program with its default storage.
 const DEFAULT_BACKENDS: &str = "0 false local mem memory";
 
-/// Storage backends of a [`VolatileProgram`] that are outside of its pod.
+/// Storage backends of a volatile program that are outside of its pod.
 const REMOTE_BACKENDS: &str = "amazon cassandra cassandra3 elasticsearch google grpc kafka \
     microsoft mongodb mysql opensearch s3_compatible";
 
@@ -88,11 +88,7 @@ pub fn read(pod: &PodSpec) -> PodData {
         return PodData::Lost(DataLoss::TooManyVolumes);
     }
 
-    let mut data = if program::is_stateless_worker(&pod.containers) {
-        PodData::Kept
-    } else {
-        PodData::Unknown
-    };
+    let mut data = PodData::Unknown;
     for container in serving::running_containers(pod) {
         let line = program::command_line(container);
         let files = ContainerFiles::new(pod, container, &line);
@@ -101,14 +97,57 @@ pub fn read(pod: &PodSpec) -> PodData {
             return PodData::Lost(loss);
         }
 
-        let is_kept = files.has_durable_mount() || files.needs_no_volume();
         if pod.hostname.is_none() && files.depends_on_host_name() {
             data = PodData::KeptByPodName;
-        } else if is_kept && data == PodData::Unknown {
+        } else if files.has_durable_mount() && data == PodData::Unknown {
             data = PodData::Kept;
         }
     }
     data
+}
+
+/// A volume claim to which a pod can write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MountedClaim<'a> {
+    /// The path of the mount or the device.
+    pub path: &'a str,
+    /// Name of the claim, or of its template.
+    pub name: &'a str,
+    /// A StatefulSet creates the claim, and may delete it.
+    pub is_from_template: bool,
+}
+
+/// Returns the claims to which the running containers of a pod can write.
+pub fn claims(pod: &PodSpec) -> BTreeSet<MountedClaim<'_>> {
+    let volumes = pod.volumes.iter().flatten();
+    let sources: BTreeMap<_, _> = volumes
+        .map(|volume| (&volume.name, &volume.persistent_volume_claim))
+        .collect();
+
+    let mut claims = BTreeSet::new();
+    for container in serving::running_containers(pod) {
+        let mounts = container.volume_mounts.iter().flatten();
+        let devices = container.volume_devices.iter().flatten();
+        let writable = mounts
+            .filter(|mount| mount.read_only != Some(true))
+            .map(|mount| (&mount.name, &mount.mount_path))
+            .chain(devices.map(|device| (&device.name, &device.device_path)));
+
+        for (volume, path) in writable {
+            let source = sources.get(volume);
+            let name = match source {
+                None => volume,
+                Some(Some(claim)) if claim.read_only != Some(true) => &claim.claim_name,
+                Some(_) => continue,
+            };
+            claims.insert(MountedClaim {
+                path,
+                name,
+                is_from_template: source.is_none(),
+            });
+        }
+    }
+    claims
 }
 
 /// The effect of a pod's replacement on the files in a volume.
@@ -226,6 +265,10 @@ impl<'a> ProgramSetting<'a> {
 
     /// Returns the place of the data that the setting names, if it names any.
     fn data_place(&self, is_store: bool) -> Option<DataPlace<'a>> {
+        if let Some(place) = self.embedded_database() {
+            return Some(place);
+        }
+
         let Self { key, value, .. } = *self;
         if has_word(SCRATCH, key) || has_word(SIDE_VOLUMES, key) {
             return None;
@@ -233,10 +276,6 @@ impl<'a> ProgramSetting<'a> {
 
         if self.selects_local_storage() {
             return Some(DataPlace::UnknownPath);
-        }
-
-        if let Some(place) = self.embedded_database() {
-            return Some(place);
         }
 
         let path = value.trim_start_matches("file:");
@@ -330,7 +369,7 @@ impl<'a> ProgramSetting<'a> {
 /// The places where one container can write, and the signs of what it writes.
 struct ContainerFiles<'a> {
     container: &'a Container,
-    program: Option<KnownProgram>,
+    programs: Vec<(&'static str, ProgramStorage)>,
     mounts: Vec<(&'a VolumeMount, Durability)>,
     settings: Vec<ProgramSetting<'a>>,
 }
@@ -340,7 +379,7 @@ impl<'a> ContainerFiles<'a> {
         let mounts = container.volume_mounts.iter().flatten();
         Self {
             container,
-            program: KnownProgram::of(container),
+            programs: program::recognize(container, line),
             mounts: mounts
                 .map(|mount| (mount, Durability::of(pod, mount)))
                 .collect(),
@@ -349,42 +388,31 @@ impl<'a> ContainerFiles<'a> {
     }
 
     fn loss(&self) -> Option<DataLoss> {
-        self.loss_despite_claims()
-            .or_else(|| self.loss_by_volume())
-            .or_else(|| self.loss_by_setting())
-            .or_else(|| self.loss_by_program())
-    }
-
-    /// Finds the losses for which a volume claim alone would be the wrong remedy.
-    fn loss_despite_claims(&self) -> Option<DataLoss> {
-        let KnownProgram { name, kind } = self.program?;
-        match kind {
-            ProgramKind::Vault if program::runs_dev_server(self.container) => {
-                Some(DataLoss::DevServer(name))
-            }
-            ProgramKind::Vault => Some(DataLoss::Sealed(name)),
-            ProgramKind::Volatile(volatile) if !self.is_persisted(volatile) => {
-                Some(DataLoss::NotPersisted {
-                    program: name,
-                    remedy: volatile.remedy,
-                })
-            }
-            _ => None,
+        let mut programs = self.programs.iter();
+        match programs.find_map(|(name, storage)| self.loss_by_program(name, *storage)) {
+            // A volume or a setting shows more precisely where a claim is missing.
+            vague @ (None | Some(DataLoss::NoVolume(_) | DataLoss::VolumeElsewhere(_))) => self
+                .loss_by_volume()
+                .or_else(|| self.loss_by_setting())
+                .or(vague),
+            loss => loss,
         }
     }
 
-    fn is_persisted(&self, program: &VolatileProgram) -> bool {
+    /// Returns whether one of the settings `keys` selects durable storage, or else the default
+    /// `directory` is durable.
+    fn is_persisted(&self, keys: &str, directory: Option<&str>) -> bool {
         let switches: Vec<&ProgramSetting<'_>> = self
             .settings
             .iter()
-            .filter(|setting| setting.is_one_of(program.switches))
+            .filter(|setting| setting.is_one_of(keys))
             .collect();
         let uses_default = switches.is_empty()
             || switches
                 .iter()
                 .any(|switch| is_listed(DEFAULT_BACKENDS, switch.value));
         if uses_default {
-            return program.directory.is_some_and(|path| self.survives(path));
+            return directory.is_some_and(|path| self.survives(path));
         }
 
         switches.iter().all(|switch| match switch.value {
@@ -429,17 +457,14 @@ impl<'a> ContainerFiles<'a> {
         }
 
         // Weaker signs count only if the container has no durable volume.
-        let is_scratch = [mount.name.as_str(), sub_path, path]
-            .into_iter()
-            .any(|name| has_word(SCRATCH, name));
-        if is_scratch || self.has_durable_mount() {
+        if has_word(SCRATCH, path) || self.has_durable_mount() {
             return false;
         }
-        has_word(DATA, path) || is_below_any(path, STATE_ROOTS) || mount.name == self.container.name
+        has_word(DATA, path) || is_below_any(path, STATE_ROOTS)
     }
 
     fn loss_by_setting(&self) -> Option<DataLoss> {
-        let is_store = self.program.is_some_and(KnownProgram::is_store);
+        let is_store = !self.programs.is_empty();
         let setting = self
             .settings
             .iter()
@@ -452,54 +477,69 @@ impl<'a> ContainerFiles<'a> {
         Some(DataLoss::Setting(setting.to_evidence()))
     }
 
-    fn loss_by_program(&self) -> Option<DataLoss> {
-        let program = self.program?;
-        if self.needs_no_volume() {
-            return None;
-        }
-        if !self.has_durable_mount() {
-            return Some(DataLoss::NoVolume(program.name));
-        }
+    fn loss_by_program(&self, name: &'static str, storage: ProgramStorage) -> Option<DataLoss> {
+        use ProgramStorage::{Directories, Embedded, Sealed, Volatile};
 
-        let keeps_only_side_files = self
-            .durable_paths()
-            .all(|path| is_listed(SIDE_DIRECTORIES, program::file_name(path)));
-        // Kafka's data directory is named `logs`.
-        if keeps_only_side_files && program.name != "kafka" {
-            return Some(DataLoss::VolumeElsewhere(program.name));
-        }
+        let loss = match storage {
+            Sealed if self.runs_dev_server() => DataLoss::DevServer(name),
+            Sealed => DataLoss::Sealed(name),
+            Volatile {
+                switches,
+                directory,
+                ..
+            } if self.is_persisted(switches, directory) => return None,
+            Volatile { remedy, .. } => DataLoss::NotPersisted {
+                program: name,
+                remedy,
+            },
+            Embedded { .. } if self.has_database_server() => return None,
 
-        let database = match program.kind {
-            ProgramKind::Database(database) => database,
-            ProgramKind::EmbeddedDatabaseApp(app) if !self.keeps_embedded_database(app) => {
-                return Some(DataLoss::EmbeddedDatabase(program.name));
+            _ if !self.has_durable_mount() => DataLoss::NoVolume(name),
+            // Kafka's data directory is named `logs`.
+            _ if self.keeps_only_side_files() && name != "kafka" => DataLoss::VolumeElsewhere(name),
+            Embedded {
+                directories,
+                variables,
+            } if !self.keeps_database(directories, variables) => DataLoss::EmbeddedDatabase(name),
+            Directories(_) if self.is_set("--save", "") && !self.is_set("--appendonly", "yes") => {
+                DataLoss::NeverSaved(name)
+            }
+            Directories(usual) if !self.durable_paths().any(|path| self.is_used(path, usual)) => {
+                DataLoss::VolumeElsewhere(name)
             }
             _ => return None,
         };
-        if self.is_set("--save", "") && !self.is_set("--appendonly", "yes") {
-            return Some(DataLoss::NeverSaved(program.name));
-        }
-        if self
-            .durable_paths()
-            .any(|path| self.is_used(path, database))
-        {
-            return None;
-        }
-        Some(DataLoss::VolumeElsewhere(program.name))
+        Some(loss)
     }
 
-    fn keeps_embedded_database(&self, app: &EmbeddedDatabaseApp) -> bool {
+    /// The images of Vault and OpenBao run the dev server by default.
+    fn runs_dev_server(&self) -> bool {
+        let line = program::command_line(self.container);
+        line.is_empty() || program::arguments(&line).any(|word| word.starts_with("-dev"))
+    }
+
+    fn has_database_server(&self) -> bool {
+        let mut settings = self.settings.iter();
+        settings.any(ProgramSetting::names_database_server)
+    }
+
+    fn keeps_only_side_files(&self) -> bool {
+        self.durable_paths()
+            .all(|path| is_listed(SIDE_DIRECTORIES, program::file_name(path)))
+    }
+
+    fn keeps_database(&self, directories: &str, variables: &str) -> bool {
         let configured = self
             .settings
             .iter()
-            .filter(|setting| setting.is_one_of(app.variables))
+            .filter(|setting| setting.is_one_of(variables))
             .map(|setting| setting.value);
-        let mut paths = app.directories.split_whitespace().chain(configured);
-        app.directories.is_empty() || paths.any(|path| self.survives(path))
+        let mut paths = directories.split_whitespace().chain(configured);
+        directories.is_empty() || paths.any(|path| self.survives(path))
     }
 
     /// Returns whether a database keeps its data in the volume at `mount_path`.
-    fn is_used(&self, mount_path: &str, database: &Database) -> bool {
+    fn is_used(&self, mount_path: &str, directories: &str) -> bool {
         let values = self.settings.iter().map(|setting| setting.value);
         let mut named_paths = values.chain(self.container.working_dir.as_deref());
         if named_paths.any(|value| Path::new(without_authority(value)).starts_with(mount_path)) {
@@ -511,7 +551,7 @@ impl<'a> ContainerFiles<'a> {
             return true;
         }
 
-        is_below_any(mount_path, database.directories) && !self.is_hidden_by_image(mount_path)
+        is_below_any(mount_path, directories) && !self.is_hidden_by_image(mount_path)
     }
 
     /// Before version 18, PostgreSQL's image declares a volume at `/var/lib/postgresql/data`. The
@@ -534,18 +574,6 @@ impl<'a> ContainerFiles<'a> {
         });
         let mut paths = self.durable_paths();
         !has_fixed_node_name && paths.any(|path| is_below_any(path, "/var/lib/rabbitmq"))
-    }
-
-    fn needs_no_volume(&self) -> bool {
-        match self.program.map(|program| program.kind) {
-            Some(ProgramKind::Stateless) => true,
-            Some(ProgramKind::Volatile(program)) => self.is_persisted(program),
-            Some(ProgramKind::EmbeddedDatabaseApp(_)) => {
-                let mut settings = self.settings.iter();
-                settings.any(ProgramSetting::names_database_server)
-            }
-            _ => false,
-        }
     }
 
     /// Returns whether the files at `path` outlast the pod. Any durable volume may hold a path that
@@ -584,8 +612,10 @@ impl<'a> ContainerFiles<'a> {
     }
 }
 
+/// Only the end of a name can mark scratch space, since its start is often a release's name.
 fn is_named_like_data(name: &str) -> bool {
-    has_word(DATA, name) && !has_word(SCRATCH, name)
+    let mut last_words = program::words(name).rev().take(2);
+    has_word(DATA, name) && !last_words.any(|word| is_listed(SCRATCH, word))
 }
 
 /// Returns the path of an HTTP URL, by which MinIO names the drives of its replicas. Any other

@@ -57,6 +57,18 @@ impl Serving {
             answers_on: http_probe.and_then(|probe| probed_port(probe, container)),
         }
     }
+
+    /// Lets only the kubelet decide if one of the checks merely opens a connection.
+    pub(crate) fn leave_tcp_probes_to_kubelet(&mut self) {
+        if self
+            .checks
+            .iter()
+            .flatten()
+            .any(|check| check.path.is_none())
+        {
+            self.checks = None;
+        }
+    }
 }
 
 /// Returns the serving container: the first main container that declares a port, or else the first.

@@ -2,12 +2,13 @@
 //! `slimfaas check` share this reading. Pure.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, PodSpec, Probe};
 use slimfaas_config::annotations::{APP_PROTOCOL, PORT};
 use slimfaas_model::plan::{ContainerPort, PodPorts, PodTraits};
 
-use super::{data, program, resource_requests, serving};
+use super::{data, resource_requests, serving};
 
 /// Annotation with the port that Prometheus scrapes.
 pub const PROMETHEUS_PORT: &str = "prometheus.io/port";
@@ -39,8 +40,10 @@ pub fn read(spec: &PodSpec, annotations: &BTreeMap<String, String>) -> PodTraits
         loopback_probe: serving::running_containers(spec).find_map(loopback_probe),
         resize: resource_requests::resize_traits(spec),
         data: data::read(spec),
-        ignores_sigterm: spec.containers.iter().all(program::ignores_sigterm),
-        role: program::role(&serving::main_containers(spec, annotations)),
+        has_claim: !data::claims(spec).is_empty(),
+        grace_period: spec
+            .termination_grace_period_seconds
+            .map(|seconds| Duration::from_secs(seconds.unsigned_abs())),
     }
 }
 

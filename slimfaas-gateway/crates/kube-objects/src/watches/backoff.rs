@@ -12,6 +12,8 @@ use kube::runtime::watcher;
 use slimfaas_model::time::backoff::Backoff;
 use slimfaas_platform::clock;
 
+use crate::client::NOT_FOUND;
+
 const DELAY_MIN: Duration = Duration::from_secs(1);
 
 /// Longest delay of a list that something may be waiting for.
@@ -26,7 +28,7 @@ const DELAY_MAX: Duration = Duration::from_secs(30);
 pub enum ListPermission {
     /// Readiness, or a namespace that is joining, may be waiting for it.
     Required,
-    /// Nothing waits for it, so it may be missing for good.
+    /// Nothing waits for it, so it may be missing for good, and so may the kind.
     Optional,
 }
 
@@ -74,7 +76,7 @@ impl<T> PausedWatch<T> {
         let now = clock::now();
         let mut delay = self.backoff.after_run(now - self.resumes_at);
 
-        let is_awaited = self.permission == ListPermission::Required || !is_denied_list(error);
+        let is_awaited = self.permission == ListPermission::Required || !is_unavailable(error);
         if is_awaited {
             delay = delay.min(AWAITED_DELAY_MAX);
         }
@@ -82,10 +84,19 @@ impl<T> PausedWatch<T> {
     }
 }
 
-fn is_denied_list(error: &watcher::Error) -> bool {
-    matches!(
+fn is_unavailable(error: &watcher::Error) -> bool {
+    let is_denied = matches!(
         error,
         watcher::Error::InitialListFailed(kube::Error::Api(status)) if status.is_forbidden()
+    );
+    is_denied || is_unknown_kind(error)
+}
+
+/// Returns whether a list has failed because its CustomResourceDefinition is not installed.
+pub fn is_unknown_kind(error: &watcher::Error) -> bool {
+    matches!(
+        error,
+        watcher::Error::InitialListFailed(kube::Error::Api(status)) if status.code == NOT_FOUND
     )
 }
 
@@ -117,6 +128,7 @@ mod tests {
     async fn a_failing_list_backs_off_until_an_attempt_lasts() {
         for (permission, code, reason, longest) in [
             (ListPermission::Optional, 403, "Forbidden", DELAY_MAX),
+            (ListPermission::Optional, 404, "NotFound", DELAY_MAX),
             (
                 ListPermission::Optional,
                 500,

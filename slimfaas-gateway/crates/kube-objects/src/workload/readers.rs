@@ -53,6 +53,7 @@ impl Workload {
         Some(Self {
             failure,
             rollout,
+            recreates: spec.strategy.as_ref().is_some_and(recreates),
             can_surge: spec.strategy.is_none_or(can_surge),
             ..workload
         })
@@ -105,6 +106,7 @@ impl Workload {
         let ready = i32::deserialize(&status["readyReplicas"]).ok();
         let mut workload = Self::new(object.metadata, kind, replicas, ready, pods_of(&template))?;
         workload.rollout = rollout;
+        workload.recreates = spec["strategy"]["type"] == "Recreate";
 
         // Only a pod that comes back under its name finds its claims again.
         let has_stable_pods = KindInfo::of(kind).has_stable_pods;
@@ -131,11 +133,19 @@ fn pods_of(template: &PodTemplateSpec) -> DeclaredPods<'_> {
     }
 }
 
+fn recreates(strategy: &DeploymentStrategy) -> bool {
+    strategy.type_.as_deref() == Some("Recreate")
+}
+
 fn can_surge(strategy: DeploymentStrategy) -> bool {
+    if recreates(&strategy) {
+        return false;
+    }
+
     let is_zero = match strategy.rolling_update.and_then(|update| update.max_surge) {
         Some(IntOrString::Int(pods)) => pods == 0,
         Some(IntOrString::String(percent)) => percent == "0%",
         None => false,
     };
-    strategy.type_.as_deref() != Some("Recreate") && !is_zero
+    !is_zero
 }

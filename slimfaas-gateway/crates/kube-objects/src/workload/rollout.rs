@@ -1,10 +1,13 @@
 //! Reads the progress of a rollout from a workload's status. Pure.
 
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
+use k8s_openapi::api::core::v1::PodTemplateSpec;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// Identifies a pod template. It is stored in workloads: if a release of the gateway computes it
+use crate::decode::Decode;
+
+/// Identifies a pod template. It is stored in records: if a release of the gateway computes it
 /// differently, each sleeping workload starts once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TemplateHash(u32);
@@ -15,6 +18,14 @@ impl TemplateHash {
         let mut template = json!(template);
         template.sort_all_objects();
         Self(crc32fast::hash(template.to_string().as_bytes()))
+    }
+
+    /// Hashes the template of the Deployment from which a ReplicaSet was created.
+    pub fn of_replica_set(object: &Value) -> Option<Self> {
+        let mut template = PodTemplateSpec::from_value(&object["spec"]["template"]).ok()?;
+        let labels = template.metadata.as_mut()?.labels.as_mut()?;
+        labels.remove("pod-template-hash");
+        Some(Self::of(&template))
     }
 }
 
@@ -112,7 +123,6 @@ impl RolloutStatus {
 mod tests {
     use super::RolloutStatus::{Held, Overdue, Replacing, Unobserved, Updated};
     use super::*;
-    use crate::decode::Decode;
     use crate::fixtures::decoded;
 
     fn object<K: Decode>(spec: &Value, status: &Value) -> K {

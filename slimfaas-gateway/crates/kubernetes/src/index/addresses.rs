@@ -45,6 +45,8 @@ pub(crate) struct Frontend {
     pub(crate) has_published_pod: bool,
     /// Another workload serves all ports of the Service.
     pub(crate) has_other_backend: bool,
+    /// A cloud load balancer connects to the Service's endpoints.
+    pub(crate) has_pod_load_balancer: bool,
 }
 
 impl Frontend {
@@ -160,6 +162,7 @@ impl AddressSources<'_> {
             ready_pods,
             has_published_pod,
             has_other_backend: self.has_other_backend(workload, service),
+            has_pod_load_balancer: service.traits.has_pod_load_balancer,
         }
     }
 

@@ -9,6 +9,8 @@ use slimfaas_kube_objects::object::PodOwner;
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::services::slice::{PodReference, SliceEndpoint};
+use slimfaas_kube_objects::workload::Workload;
+use slimfaas_kube_objects::workload::uninstall::MarkedChange;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::peer::{DesiredNodes, NOWHERE, Peer};
 use slimfaas_model::plan::{
@@ -118,16 +120,25 @@ impl GatewayFacts {
         })
     }
 
-    /// Returns whether the gateways' workload is marked for removal, or is gone already.
-    pub(super) fn is_uninstalling(&self, workloads: &WorkloadIndex) -> bool {
+    /// Returns whether the gateways' workload is marked for this namespace, or is gone already.
+    pub(super) fn is_uninstalling(&self, workloads: &WorkloadIndex, namespace: &str) -> bool {
         let Some(owner) = &self.workload else {
             return false;
         };
-        match workloads.of_owner(owner) {
-            Some(tracked) => tracked.workload.is_uninstalling,
-            None => owner.workload_kind().is_some(),
-        }
+        let Some(tracked) = workloads.of_owner(owner) else {
+            return owner.workload_kind().is_some();
+        };
+
+        is_marked_for(&tracked.workload, namespace)
     }
+}
+
+/// Returns whether the `gateways` must leave the workloads of a namespace alone.
+pub(crate) fn is_marked_for(gateways: &Workload, namespace: &str) -> bool {
+    gateways.uninstall_marker.as_ref().is_some_and(|marker| {
+        marker.covers(namespace)
+            && marker.progress(gateways.generation, gateways.rollout) != MarkedChange::Complete
+    })
 }
 
 /// The pod of this gateway, and the workload that runs it with its peers.

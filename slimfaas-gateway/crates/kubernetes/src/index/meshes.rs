@@ -1,9 +1,12 @@
-//! Remembers the service meshes that the pods of gateways and workloads are in.
+//! Remembers the service meshes that the pods of gateways and workloads are in, or will join.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use slimfaas_kube_objects::mesh::MeshSettings;
 use slimfaas_kube_objects::object::{PodOwner, Uid};
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
+use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::plan::Mesh;
 
 use super::pods::PodIndex;
@@ -15,6 +18,8 @@ pub(super) struct Meshes {
     gateways: Option<Mesh>,
     /// An entry is kept while its workload has no pods.
     by_workload: BTreeMap<Uid, Mesh>,
+    /// The Namespaces that have any settings.
+    by_namespace: BTreeMap<Arc<str>, MeshSettings>,
 }
 
 impl Meshes {
@@ -50,6 +55,16 @@ impl Meshes {
         }
     }
 
+    /// Stores the settings of a Namespace, and returns whether they have changed.
+    pub(super) fn set_namespace(&mut self, name: &str, settings: MeshSettings) -> bool {
+        let former = if settings == MeshSettings::default() {
+            self.by_namespace.remove(name)
+        } else {
+            self.by_namespace.insert(name.into(), settings)
+        };
+        former.unwrap_or_default() != settings
+    }
+
     pub(super) fn remove_workload(&mut self, uid: &Uid) {
         self.by_workload.remove(uid);
     }
@@ -58,8 +73,15 @@ impl Meshes {
         self.gateways
     }
 
-    pub(super) fn of_workload(&self, uid: &Uid) -> Option<Mesh> {
-        self.by_workload.get(uid).copied()
+    /// Returns the mesh of a workload's latest pods, or else the one that its next pods will join.
+    pub(super) fn of_workload(&self, workload: &Workload) -> Option<Mesh> {
+        if let Some(mesh) = self.by_workload.get(&workload.uid) {
+            return Some(*mesh);
+        }
+
+        let namespace = self.by_namespace.get(&workload.id.namespace).copied();
+        let template = workload.function.as_ref()?.mesh;
+        template.mesh_in(namespace.unwrap_or_default())
     }
 }
 

@@ -9,14 +9,13 @@ use slimfaas_config::annotations;
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::problem::Problem;
-use slimfaas_model::scaling::group::MemberRole;
 use slimfaas_model::spec::{FunctionSpec, UpstreamProtocol};
 
 use super::gateways::GatewayFacts;
 use super::namespaces::NamespaceIndex;
 use super::services::ServiceIndex;
 use super::tracked_pod::PortUse;
-use super::workloads::{ParsedFunction, TrackedWorkload, WorkloadIndex};
+use super::workloads::{ParsedFunction, WorkloadIndex};
 
 /// Parses a workload's annotations; invalid ones keep their value in `last_good`. Returns
 /// `None` if the workload is neither a function nor a member.
@@ -83,22 +82,16 @@ pub(super) fn port_of(workloads: &WorkloadIndex, gateways: &GatewayFacts, pod: &
 }
 
 pub(super) fn port_use(workloads: &WorkloadIndex, pod: &PodFacts) -> PortUse {
-    let Some(TrackedWorkload {
-        workload,
-        parsed: Some(parsed),
-    }) = workloads.of_owner(&pod.owner)
-    else {
+    let Some(parsed) = workloads.function_of(pod) else {
         return PortUse::Unused;
     };
 
     let mut services = parsed.services.iter();
     let has_service_port = services.any(|service| !service.traits.ports.is_empty());
     let has_own_port = !pod.ports.all.is_empty() || pod.ports.annotated.is_some();
-    let role = workload.function.as_ref().and_then(|parts| parts.pod.role);
-    let may_be_worker = !has_own_port || role == Some(MemberRole::Worker);
 
     match (parsed.spec.has_routes, has_service_port) {
-        (true, false) if may_be_worker => PortUse::Optional,
+        (true, false) if !has_own_port => PortUse::Optional,
         (true, _) => PortUse::Calls,
         (false, true) => PortUse::Indicator,
         (false, false) => PortUse::Unused,

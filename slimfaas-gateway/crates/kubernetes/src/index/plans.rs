@@ -10,6 +10,7 @@ use slimfaas_model::plan::{BoundService, FunctionPlan, PlanInput, ServiceBinding
 use slimfaas_model::spec::FunctionSpec;
 
 use super::budgets::DisruptionBudgets;
+use super::claims::SharedClaims;
 use super::gateways::GatewayFacts;
 use super::meshes::Meshes;
 use super::pods::PodIndex;
@@ -25,6 +26,7 @@ pub(super) struct PlanSources<'a> {
     pub(super) services: &'a ServiceIndex,
     pub(super) autoscalers: &'a Autoscalers,
     pub(super) budgets: &'a DisruptionBudgets,
+    pub(super) claims: &'a SharedClaims,
     pub(super) policies: &'a NetworkPolicies,
     pub(super) meshes: &'a Meshes,
     pub(super) gateways: &'a GatewayFacts,
@@ -52,6 +54,7 @@ impl PlanSources<'_> {
             name: &id.name,
             pod: &workload.function.as_ref()?.pod,
             can_surge: workload.can_surge,
+            excludes_overlap: self.claims.excludes_overlap(workload),
             named_pods: named_pods(workload, &parsed.spec),
             lifecycle: &workload.lifecycle,
             pod_release_conflict: pod_release_conflict.as_ref(),
@@ -70,7 +73,7 @@ impl PlanSources<'_> {
                 .policies
                 .conflicts(self.workloads, self.pods, workload, parsed),
             gateway_mesh: self.meshes.of_gateways(),
-            replica_mesh: self.meshes.of_workload(&workload.uid),
+            replica_mesh: self.meshes.of_workload(workload),
             agents: self.gateways.environment.agents,
             gateway: self.gateways.traits_for(id, parsed),
         };

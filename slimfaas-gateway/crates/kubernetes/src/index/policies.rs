@@ -109,9 +109,9 @@ impl NetworkPolicies {
         }
     }
 
-    /// Records a new, relabeled or removed workload, whose egress concerns the plans of others.
+    /// Records a new, relabeled or removed workload, which policies may name as a caller.
     pub(super) fn note_workload(&mut self, namespace: &str) {
-        if self.restricts_egress(namespace) {
+        if self.by_namespace.contains_key(&namespace_digest(namespace)) {
             self.changed.insert(namespace.to_owned());
         }
     }
@@ -215,11 +215,13 @@ impl NetworkPolicies {
     /// Checks that all callers of one port could reach it through the gateways.
     fn check_path_through_gateway(
         &self,
+        workloads: &WorkloadIndex,
         gateway: &PolicyGateway,
-        target: PolicyParty<'_>,
+        workload: &Workload,
         port: u16,
         ports: DestinationPorts<'_>,
     ) -> Result<(), PolicyConflict> {
+        let target = template_party(workload);
         let callers = self.admitted_peers(gateway, target, ports)?;
         // The gateway closes all connections to a port that is closed to everyone.
         if callers.is_empty() {
@@ -233,6 +235,9 @@ impl NetworkPolicies {
                     policy: self.isolating(direction, subject),
                     namespace: gateway.namespace.clone(),
                     port,
+                    is_between_replicas: callers
+                        .iter()
+                        .all(|peer| selects_only(peer, workload, workloads)),
                 });
             }
         }
@@ -352,7 +357,7 @@ impl NetworkPolicies {
         for pod in pods.owned_by(&workload.as_owner()) {
             self.check_added_labels(pod_party(pod), target)?;
         }
-        self.check_path_through_gateway(gateway, target, port, ports)?;
+        self.check_path_through_gateway(workloads, gateway, workload, port, ports)?;
 
         // Only the function's own namespace is examined, or another tenant could keep it up.
         if self.restricts_egress(namespace) {
@@ -446,6 +451,18 @@ fn calling_pod<'a>(pods: &'a PodIndex, query: PolicyQuery<'_>) -> Option<&'a Pod
     // During a rollout the pods of a workload differ, and the caller is likely a new one.
     pods.with_digest(identity.workload)
         .max_by_key(|pod| pod.awaits_address())
+}
+
+/// Returns whether `peer` selects the pods of `workload` by their labels, and no other workload's.
+fn selects_only(peer: &PolicyPeer, workload: &Workload, workloads: &WorkloadIndex) -> bool {
+    let namespace = &workload.id.namespace;
+    let mut others = workloads
+        .in_namespace(namespace)
+        .filter(|other| other.workload.uid != workload.uid);
+
+    peer.selects_some_pods_of(namespace)
+        && peer.matches(template_party(workload)) == Yes
+        && others.all(|other| peer.matches(template_party(&other.workload)) == No)
 }
 
 fn may_have_proxy(pod: &PodFacts) -> bool {

@@ -1,22 +1,90 @@
-//! Describes the sleep, the rollout and the Jobs of a function.
+//! Holds the records of each namespace, and describes the sleep, the rollout and the Jobs of a function.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use slimfaas_kube_objects::kinds::SleepKind;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::rollout::TemplateHash;
+use slimfaas_kube_objects::workload::record::{NamespaceRecords, ObjectRecord};
+use slimfaas_kube_objects::workload::rollout::{RolloutStatus, TemplateHash};
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::group::GroupId;
-use slimfaas_model::scaling::workload::{RecordedSleep, Rollout, WorkloadState};
+use slimfaas_model::scaling::workload::{RecordedSleep, Rollout, TemplateHistory, WorkloadState};
 use slimfaas_model::spec::FunctionSpec;
 
-use crate::record_rules;
+use super::claims::SharedClaims;
+use super::pods::PodIndex;
+use super::workloads::WorkloadIndex;
+use crate::record_rules::{self, OwnerStop};
+use crate::rollout_rules;
+
+/// The records, by namespace. Each workload has a copy of its own.
+#[derive(Default)]
+pub(crate) struct RecordIndex(BTreeMap<Arc<str>, NamespaceRecords>);
+
+impl RecordIndex {
+    pub(super) fn put(
+        &mut self,
+        workloads: &mut WorkloadIndex,
+        records: NamespaceRecords,
+    ) -> Vec<FunctionId> {
+        let namespace = Arc::clone(&records.namespace);
+        self.0.insert(Arc::clone(&namespace), records);
+        self.update_workloads(workloads, &namespace)
+    }
+
+    pub(super) fn remove(&mut self, workloads: &mut WorkloadIndex, uid: &Uid) -> Vec<FunctionId> {
+        let removed = self
+            .0
+            .extract_if(.., |_, records| records.uid == *uid)
+            .next();
+        match removed {
+            Some((namespace, _)) => self.update_workloads(workloads, &namespace),
+            None => Vec::new(),
+        }
+    }
+
+    /// Returns the workloads whose record has changed.
+    fn update_workloads(&self, workloads: &mut WorkloadIndex, namespace: &str) -> Vec<FunctionId> {
+        let mut changes = Vec::new();
+        let mut affected = Vec::new();
+        for tracked in workloads.in_namespace(namespace) {
+            let workload = &tracked.workload;
+            let record = self.of_workload(workload);
+            if record != workload.record.as_ref() {
+                changes.push((Uid::clone(&workload.uid), record.cloned()));
+                affected.push(workload.id.clone());
+            }
+        }
+
+        for (uid, record) in changes {
+            workloads.set_record(&uid, record);
+        }
+        affected
+    }
+
+    pub(super) fn of_workload(&self, workload: &Workload) -> Option<&ObjectRecord> {
+        self.get(SleepKind::Workload(workload.kind), &workload.id)
+    }
+
+    pub(crate) fn get(&self, kind: SleepKind, id: &FunctionId) -> Option<&ObjectRecord> {
+        let records = self.0.get(&id.namespace)?;
+        records.by_key.get(&kind.record_key(&id.name))
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &NamespaceRecords> {
+        self.0.values()
+    }
+}
 
 /// The facts about functions that `sleep::reconciler` determines.
 #[derive(Default, PartialEq, Eq)]
 pub(crate) struct ReconcilerFindings {
     /// The template that does not start, by workload.
     pub(crate) failed_rollouts: BTreeMap<Uid, TemplateHash>,
+    /// Those of them whose last working version will not be started.
+    pub(crate) without_fallback: BTreeSet<Uid>,
     /// The name of one unfinished Job, by group.
     pub(crate) running_jobs: BTreeMap<GroupId, Arc<str>>,
 }
@@ -24,6 +92,8 @@ pub(crate) struct ReconcilerFindings {
 /// Returns the state of a function's workload, without the counts of its pods.
 pub(super) fn workload_state(
     findings: &ReconcilerFindings,
+    claims: &SharedClaims,
+    pods: &PodIndex,
     workload: &Workload,
     spec: &FunctionSpec,
 ) -> WorkloadState {
@@ -32,11 +102,33 @@ pub(super) fn workload_state(
         since: sleep.since,
     });
 
-    let failed_template = findings.failed_rollouts.get(&workload.uid);
-    let rollout = match record_rules::rollout(workload, spec) {
-        Rollout::Unfinished if failed_template == Some(&workload.template) => Rollout::Failed,
-        rollout => rollout,
+    let owner_stop = record_rules::owner_stop(workload, spec);
+    let rollout = if owner_stop.is_some() {
+        Rollout::Complete
+    } else if findings.failed_rollouts.get(&workload.uid) == Some(&workload.template) {
+        Rollout::Failed
+    } else {
+        rollout_rules::rollout(workload)
     };
+
+    let excludes_overlap = claims.excludes_overlap(workload);
+    let expects_old_pods = workload.rollout == RolloutStatus::Replacing
+        || !(excludes_overlap || findings.without_fallback.contains(&workload.uid));
+    let history = if rollout_rules::has_been_ready(workload) {
+        TemplateHistory::ReadyBefore
+    } else if rollout_rules::former_version(workload).is_some() && expects_old_pods {
+        TemplateHistory::HasFallback
+    } else {
+        TemplateHistory::NeverReady
+    };
+
+    let is_stopping =
+        workload.replicas_requested == 0 && pods.of_workload(workload).next().is_some();
+    let would_overlap = is_stopping && excludes_overlap;
+    let terminating_until = pods
+        .of_workload(workload)
+        .filter_map(|pod| pod.facts.terminating_until)
+        .max();
 
     let running_job = spec.group.clone().and_then(|name| {
         let namespace = Arc::clone(&workload.id.namespace);
@@ -45,10 +137,14 @@ pub(super) fn workload_state(
 
     WorkloadState {
         sleep,
-        is_stopped_by_owner: record_rules::is_stopped_by_owner(workload, spec),
+        is_stopped_by_owner: owner_stop == Some(OwnerStop::Confirmed),
         rollout,
+        history,
+        awaits_stop: would_overlap || owner_stop == Some(OwnerStop::Suspected),
+        terminating_until,
         running_job: running_job.cloned(),
         can_surge: workload.can_surge,
+        gitops: workload.lifecycle.gitops,
         ..WorkloadState::default()
     }
 }

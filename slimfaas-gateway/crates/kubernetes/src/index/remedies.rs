@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use slimfaas_config::annotations;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::plan::{Conflict, FunctionPlan, Mesh, ServiceSupport};
+use slimfaas_model::plan::{Conflict, FunctionPlan, ServiceSupport};
 
 use super::gateways::GatewayFacts;
 use super::plans::PlanSources;
@@ -41,26 +41,25 @@ pub(super) fn service_for_clients<'a>(
         .map(|service| service.name.as_str())
 }
 
-/// Returns the smallest change that lets `service` wake a function whose pods join `mesh`, or
+/// Returns the smallest change that lets `service` wake a function, or
 /// `None` if each would cause a conflict. Assumes that the gateways serve Services.
 pub(super) fn wake_remedy(
     sources: &PlanSources<'_>,
     id: &FunctionId,
     service: &str,
-    mesh: Option<Mesh>,
 ) -> Option<WakeRemedy> {
     let parsed = sources.workloads.parsed_function(id)?;
-    let present = plan_with_services(sources, id, parsed, mesh)?;
+    let present = plan_with_services(sources, id, parsed)?;
 
     let mut opted_in = parsed.clone();
     Arc::make_mut(&mut opted_in.spec).wakes_on_service = true;
-    let switched = plan_with_services(sources, id, &opted_in, mesh)?;
+    let switched = plan_with_services(sources, id, &opted_in)?;
     if wakes_without_conflict(&switched, service, &present) {
         return Some(WakeRemedy::WakeOnService);
     }
 
     let without_selector = without_selector(parsed, id, service)?;
-    let proxied = plan_with_services(sources, id, &without_selector, mesh)?;
+    let proxied = plan_with_services(sources, id, &without_selector)?;
     if !wakes_without_conflict(&proxied, service, &present) {
         return None;
     }
@@ -72,11 +71,9 @@ fn plan_with_services(
     sources: &PlanSources<'_>,
     id: &FunctionId,
     parsed: &ParsedFunction,
-    mesh: Option<Mesh>,
 ) -> Option<FunctionPlan> {
     sources.plan_assuming(id, parsed, |input| {
         input.gateway.services = ServiceSupport::Available;
-        input.replica_mesh = mesh;
     })
 }
 

@@ -8,6 +8,7 @@ use slimfaas_model::scaling::workload::WorkloadState;
 use slimfaas_registry::FunctionReport;
 use slimfaas_registry::pod::{Pod, PodState};
 
+use super::claims::SharedClaims;
 use super::exclusions::Exclusions;
 use super::gateways::GatewayFacts;
 use super::pods::PodIndex;
@@ -22,6 +23,7 @@ pub(super) struct ReportSources<'a> {
     pub(super) pods: &'a PodIndex,
     pub(super) autoscalers: &'a Autoscalers,
     pub(super) exclusions: &'a Exclusions,
+    pub(super) claims: &'a SharedClaims,
     pub(super) findings: &'a ReconcilerFindings,
     pub(super) gateways: &'a GatewayFacts,
 }
@@ -55,7 +57,13 @@ impl ReportSources<'_> {
             workload: WorkloadState {
                 replicas_routable: Some(routable),
                 lost_pods: thaws::lost_pods(self.pods, workload, &parsed.spec),
-                ..records::workload_state(self.findings, workload, &parsed.spec)
+                ..records::workload_state(
+                    self.findings,
+                    self.claims,
+                    self.pods,
+                    workload,
+                    &parsed.spec,
+                )
             },
             autoscaler: self.autoscalers.of(&workload.as_owner()).cloned(),
             pods,

@@ -1,9 +1,10 @@
-//! Holds the Services, and the Ingresses whose load balancers bypass them.
+//! Holds the Services, and the Ingresses and DestinationRules whose clients choose pods themselves.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use slimfaas_kube_objects::destination_rule::RuleHost;
 use slimfaas_kube_objects::ingress::IngressFacts;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::services::{BalancerTargets, ServiceFacts};
@@ -16,7 +17,7 @@ use super::workloads::WorkloadIndex;
 /// The former and the new version of a changed Service, as far as they exist.
 pub(super) type ServiceVersions = Vec<Arc<ServiceFacts>>;
 
-/// The Services, whose `has_pod_load_balancer` always agrees with the stored Ingresses.
+/// The Services, whose traits always agree with the stored Ingresses and DestinationRules.
 #[derive(Default)]
 pub(crate) struct ServiceIndex {
     by_uid: BTreeMap<Uid, Arc<ServiceFacts>>,
@@ -28,6 +29,9 @@ pub(crate) struct ServiceIndex {
     /// The Ingresses whose load balancers target pods.
     ingresses: BTreeMap<Uid, IngressFacts>,
     ingresses_by_namespace: MultiMap<Arc<str>, Uid>,
+    /// The hosts of the DestinationRules that have subsets.
+    subset_rules: BTreeMap<Uid, RuleHost>,
+    subset_rules_by_host: MultiMap<RuleHost, Uid>,
 }
 
 impl ServiceIndex {
@@ -36,6 +40,7 @@ impl ServiceIndex {
     pub(super) fn set(&mut self, uid: &Uid, mut service: Option<ServiceFacts>) -> ServiceVersions {
         if let Some(service) = &mut service {
             service.traits.has_pod_load_balancer = self.has_pod_load_balancer(service);
+            service.traits.has_subsets = self.has_subsets(service);
         }
 
         let new = service.map(Arc::new);
@@ -80,7 +85,7 @@ impl ServiceIndex {
             self.ingresses_by_namespace
                 .insert(Arc::clone(&namespace), uid);
         }
-        self.update_load_balancers(&namespace)
+        self.update_traits(&namespace)
     }
 
     pub(super) fn remove_ingress(&mut self, uid: &Uid) -> Vec<ServiceVersions> {
@@ -89,16 +94,46 @@ impl ServiceIndex {
         };
 
         self.ingresses_by_namespace.remove(&removed.namespace, uid);
-        self.update_load_balancers(&removed.namespace)
+        self.update_traits(&removed.namespace)
     }
 
-    /// Stores those Services of a namespace again whose pods have become, or are no longer, the
-    /// targets of a load balancer.
-    fn update_load_balancers(&mut self, namespace: &Arc<str>) -> Vec<ServiceVersions> {
+    /// Stores the host of a DestinationRule, or removes the rule if `host` is `None`. Returns the
+    /// Services that this changes.
+    pub(super) fn set_subset_rule(
+        &mut self,
+        uid: &Uid,
+        host: Option<RuleHost>,
+    ) -> Vec<ServiceVersions> {
+        if self.subset_rules.get(uid) == host.as_ref() {
+            return Vec::new();
+        }
+
+        let mut namespaces = Vec::new();
+        if let Some(former) = self.subset_rules.remove(uid) {
+            self.subset_rules_by_host.remove(&former, uid);
+            namespaces.push(former.namespace);
+        }
+        if let Some(host) = host {
+            namespaces.push(Arc::clone(&host.namespace));
+            self.subset_rules.insert(Uid::clone(uid), host.clone());
+            self.subset_rules_by_host.insert(host, Uid::clone(uid));
+        }
+
+        let mut changed = Vec::new();
+        for namespace in &namespaces {
+            changed.extend(self.update_traits(namespace));
+        }
+        changed
+    }
+
+    /// Stores those Services of a namespace again whose traits an Ingress or a DestinationRule has
+    /// changed.
+    fn update_traits(&mut self, namespace: &Arc<str>) -> Vec<ServiceVersions> {
         let outdated: Vec<_> = self
             .in_namespace(namespace)
             .filter(|service| {
                 service.traits.has_pod_load_balancer != self.has_pod_load_balancer(service)
+                    || service.traits.has_subsets != self.has_subsets(service)
             })
             .map(|service| ServiceFacts::clone(service))
             .collect();
@@ -108,6 +143,12 @@ impl ServiceIndex {
             changed.push(self.set(&Uid::clone(&service.uid), Some(service)));
         }
         changed
+    }
+
+    fn has_subsets(&self, service: &ServiceFacts) -> bool {
+        RuleHost::matching(&service.namespace, &service.traits.name)
+            .iter()
+            .any(|host| self.subset_rules_by_host.get(host).next().is_some())
     }
 
     fn has_pod_load_balancer(&self, service: &ServiceFacts) -> bool {

@@ -15,7 +15,7 @@ use crate::readiness::{ProbeResult, ProbeState, ProbeTarget};
 pub(super) enum PortUse {
     /// The gateway sends calls to the port, which the manifests name.
     Calls,
-    /// The function names no port, or runs a known worker. It gets calls if the port opens anyway.
+    /// The function names no port. It gets calls if the port opens anyway.
     Optional,
     /// The port is one of those behind a member's Services, and replaces a missing readiness probe.
     Indicator,

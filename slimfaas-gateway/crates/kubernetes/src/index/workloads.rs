@@ -7,13 +7,13 @@ use slimfaas_kube_objects::object::{PodOwner, Uid};
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::record::WorkloadRecord;
-use slimfaas_model::function::FunctionId;
+use slimfaas_kube_objects::workload::record::{KnownTemplate, ObjectRecord};
+use slimfaas_kube_objects::workload::rollout::TemplateHash;
+use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::FunctionSpec;
 
 use super::multi_map::MultiMap;
-use crate::record_rules;
 
 pub(super) struct TrackedWorkload {
     pub(super) workload: Workload,
@@ -65,7 +65,7 @@ impl WorkloadIndex {
             return WorkloadChange::Definition;
         };
         let stored = &tracked.workload;
-        workload.record = record_rules::record_after_update(stored, workload);
+        workload.observed_template = stored.observed_template;
 
         // The spec in a status-only update may predate a scale request that is already stored
         // here, so the stored replicas are kept.
@@ -116,20 +116,31 @@ impl WorkloadIndex {
         }
     }
 
-    /// Stores a record that the API server has accepted, unless the watch is already past the
-    /// `resource_version` to which it was written.
-    pub(crate) fn set_record(
-        &mut self,
-        uid: &Uid,
-        resource_version: Option<&str>,
-        record: Option<WorkloadRecord>,
-    ) {
-        if let Some(tracked) = self.by_uid.get_mut(uid)
-            && tracked.workload.resource_version.as_deref() == resource_version
-        {
-            tracked.workload.stored_record.clone_from(&record);
+    pub(super) fn set_record(&mut self, uid: &Uid, record: Option<ObjectRecord>) {
+        if let Some(tracked) = self.by_uid.get_mut(uid) {
             tracked.workload.record = record;
         }
+    }
+
+    /// Records that all pods of a template have been ready.
+    pub(crate) fn note_ready(&mut self, uid: &Uid, template: TemplateHash) {
+        if let Some(tracked) = self.by_uid.get_mut(uid) {
+            tracked.workload.observed_template = Some(KnownTemplate::Ready(template));
+        }
+    }
+
+    /// Returns the workloads that mount a claim for writing.
+    pub(super) fn writing_to(&self, claim: &FunctionId) -> Vec<FunctionId> {
+        let name = claim.name.to_string();
+        self.in_namespace(&claim.namespace)
+            .filter(|tracked| tracked.workload.writable_claims.contains(&name))
+            .map(|tracked| tracked.workload.id.clone())
+            .collect()
+    }
+
+    /// Returns whether a workload of this kind and name exists.
+    pub(crate) fn contains(&self, kind: WorkloadKind, id: &FunctionId) -> bool {
+        self.named(id).any(|tracked| tracked.workload.kind == kind)
     }
 
     pub(super) fn get(&self, uid: &Uid) -> Option<&TrackedWorkload> {

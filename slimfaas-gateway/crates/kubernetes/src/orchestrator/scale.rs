@@ -2,20 +2,20 @@
 //!
 //! A scale-down for sleep has further steps: the Services are switched, the replicas are recorded,
 //! and the pods get their drain time. A gateway may die after any of them: the workload then keeps
-//! its replicas, and the next leader starts over.
+//! its replicas, and the next leader starts over. A wake is a single request, unless it depends on
+//! the record or on the end of the old pods.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::ObjectReference;
-use kube::api::PatchParams;
-use parking_lot::Mutex;
 use slimfaas_kube_objects::client::{CONFLICT, FORBIDDEN, NOT_FOUND, RequestError, UNPROCESSABLE};
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::record::{SleepRecord, UNINSTALLING};
-use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_kube_objects::workload::uninstall::UNINSTALLING;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::scaling::workload::Rollout;
 use slimfaas_model::spec::Pause;
 use slimfaas_orchestrator::{ScaleError, Scaling};
 use slimfaas_platform::clock;
@@ -23,11 +23,11 @@ use slimfaas_registry::decision::Reason;
 use slimfaas_registry::start::StartPhase;
 use slimfaas_registry::view::Function;
 
-use crate::record_rules;
-use crate::record_rules::RecordAction;
-use crate::sleep::grace_period::PodDeletion;
-use crate::sleep::writes::{ScalePrecondition, SleepWrite};
-use crate::sleep::{grace_period, writes};
+use crate::record_rules::{self, SleepObject};
+use crate::rollout_rules;
+use crate::sleep::client::{SleepClient, patch_params};
+use crate::sleep::grace_period::{self, PodDeletion};
+use crate::sleep::overlap::Overlap;
 use crate::state::KubeOrchestrator;
 
 /// Maximum rounds of deletions in a drain. Only with a slow API server does a replacement start
@@ -37,50 +37,62 @@ const DRAIN_ROUNDS_MAX: usize = 3;
 /// Interval at which a wake checks whether the controller has seen the last scale-down.
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Keeps a workload in the set of those that are being stopped.
-struct StoppingGuard<'a> {
-    stopping: &'a Mutex<BTreeSet<Uid>>,
-    uid: &'a Uid,
-}
-
-impl<'a> StoppingGuard<'a> {
-    fn new(stopping: &'a Mutex<BTreeSet<Uid>>, uid: &'a Uid) -> Self {
-        stopping.lock().insert(Uid::clone(uid));
-        Self { stopping, uid }
-    }
-}
-
-impl Drop for StoppingGuard<'_> {
-    fn drop(&mut self) {
-        self.stopping.lock().remove(self.uid);
-    }
-}
-
-/// The version of a workload to which a scale request is sent.
-struct ScaleTarget {
-    uid: Uid,
-    generation: Option<i64>,
-    kind: WorkloadKind,
-    reference: ObjectReference,
-}
-
 impl KubeOrchestrator {
     /// Sets the replicas if they are still those that the decision was based on, so that concurrent
     /// changes by users or autoscalers are kept.
     pub(crate) async fn patch_scale(&self, scaling: &Scaling) -> Result<(), ScaleError> {
         let function = self.registry.view().function(&scaling.function).cloned();
-        match function {
-            Some(function) if is_for_sleep(&function, scaling) => {
-                self.put_to_sleep(&function, scaling).await
-            }
-            Some(function) if function.plan.sleep.drain_time.is_some() => {
-                while self.is_drain_settling(&function.id) {
-                    tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
-                }
-                self.set_replicas(scaling).await
-            }
-            _ => self.set_replicas(scaling).await,
+        let function = function.ok_or_else(|| ScaleError::Unknown(scaling.function.clone()))?;
+        if is_for_sleep(&function, scaling) {
+            return self.put_to_sleep(&function, scaling).await;
         }
+
+        while function.may_drain() && self.is_drain_settling(&function.id) {
+            tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
+        }
+
+        let workload = self.workload_to_scale(scaling)?;
+        let response = if scaling.to > scaling.from {
+            self.scale_up(&function, &workload, scaling).await
+        } else {
+            let client = self.background_client();
+            let object = SleepObject::of_workload(&workload);
+            self.request(client.compare_and_scale(&object, scaling.to, &patch_params()))
+                .await
+        };
+        self.finish_scaling(&workload, scaling, response)
+    }
+
+    /// Unlike a scale-down, this does not become wrong with time, so its wait is not limited.
+    async fn scale_up(
+        &self,
+        function: &Function,
+        workload: &Workload,
+        scaling: &Scaling,
+    ) -> Result<(), RequestError> {
+        let client = SleepClient::new(&self.clients.scale_up, &self.records);
+        let object = SleepObject::of_workload(workload);
+        let overlap = Overlap::of(workload, &self.index().claims);
+        let is_wake = scaling.from == 0 || function.workload.sleep.is_some();
+        let needs_checks =
+            overlap == Overlap::Excluded || record_rules::wake_needs_record(&function.spec);
+
+        // These phases time a cold start; the registry ignores them if the function has endpoints.
+        self.registry
+            .note_start(&function.id, StartPhase::Requested, clock::now());
+        let response = if is_wake && needs_checks {
+            Box::pin(client.start(&object, scaling.to, overlap)).await
+        } else {
+            Box::pin(client.compare_and_scale(&object, scaling.to, &patch_params())).await
+        };
+
+        if let Err(error) = response {
+            self.permissions.report_if_denied(&error);
+            return Err(RequestError::Failed(error));
+        }
+        self.registry
+            .note_start(&function.id, StartPhase::Accepted, clock::now());
+        Ok(())
     }
 
     fn is_drain_settling(&self, function: &FunctionId) -> bool {
@@ -94,7 +106,14 @@ impl KubeOrchestrator {
     async fn put_to_sleep(&self, function: &Function, scaling: &Scaling) -> Result<(), ScaleError> {
         let spec = &function.spec;
         let decided = self.workload_to_stop(scaling)?;
-        let _guard = StoppingGuard::new(&self.stopping, &decided.uid);
+
+        // Its pods may have been ready for less time than the reconciler waits.
+        if rollout_rules::is_rolled_out(&decided) && function.workload.rollout == Rollout::Complete
+        {
+            self.index()
+                .workloads
+                .note_ready(&decided.uid, decided.template);
+        }
 
         // Before the last pod stops, its Services must route to the gateways, which hold the
         // function's requests until the permit is dropped.
@@ -112,21 +131,34 @@ impl KubeOrchestrator {
         }
 
         self.record_sleep(function, &workload, scaling).await?;
-        if let Some(drain_time) = function.plan.sleep.drain_time {
-            self.drain_pods(&workload, scaling, drain_time).await?;
+        let drained_pods = match function.drain_time() {
+            Some(time) => self.drain_pods(function, &workload, scaling, time).await?,
+            None => 0,
+        };
+
+        // A call cancels the stop, unless its pods are terminating already.
+        let is_wanted = || drained_pods > 0 || is_still_decided(function, scaling);
+        let client = self.background_client();
+        let object = SleepObject::of_workload(&workload);
+        let response = self
+            .request(client.stop(&object, scaling.to, &is_wanted))
+            .await;
+        self.finish_scaling(&workload, scaling, response)
+    }
+
+    fn workload_to_stop(&self, scaling: &Scaling) -> Result<Box<Workload>, ScaleError> {
+        if self.index().is_uninstalling(&scaling.function.namespace) {
+            return Err(ScaleError::Refused(format!(
+                "SlimFaas is being uninstalled or upgraded; if not, remove {UNINSTALLING} from its \
+                 StatefulSet"
+            )));
         }
-        self.set_replicas(scaling).await
+        self.workload_to_scale(scaling)
     }
 
     /// Returns the present version of the workload, if the decision still applies to it.
-    fn workload_to_stop(&self, scaling: &Scaling) -> Result<Box<Workload>, ScaleError> {
+    fn workload_to_scale(&self, scaling: &Scaling) -> Result<Box<Workload>, ScaleError> {
         let index = self.index();
-        if index.is_uninstalling() {
-            return Err(ScaleError::Refused(format!(
-                "SlimFaas is being uninstalled; if not, remove {UNINSTALLING} from its StatefulSet"
-            )));
-        }
-
         let workload = index
             .workloads
             .function_workload(&scaling.function)
@@ -144,59 +176,59 @@ impl KubeOrchestrator {
         scaling: &Scaling,
     ) -> Result<(), ScaleError> {
         let spec = &function.spec;
-        let step = SleepRecord {
-            from: scaling.from,
-            to: scaling.to,
-            since: clock::utc().timestamp(),
-        };
-        let record = record_rules::record_for_sleep(workload, spec, &self.options.namespace, step);
+        let gateway = &self.options.namespace;
+        let now = clock::utc().timestamp();
+        let record = record_rules::record_for_sleep(workload, spec, gateway, scaling.to, now);
 
-        let write = SleepWrite::to_workload(workload, RecordAction::Write(record.clone()));
-        let Err(error) = self.send_write(write).await else {
-            // The index gets the record before the replicas, or the owner would seem to have
-            // stopped the workload.
-            let version = workload.resource_version.as_deref();
-            self.index()
-                .workloads
-                .set_record(&workload.uid, version, Some(record));
+        let client = self.background_client();
+        let object = SleepObject::of_workload(workload);
+        let Err(error) = self.request(client.set_record(&object, Some(record))).await else {
             return Ok(());
         };
 
-        if record_rules::sleep_needs_record(workload, spec) || error.code() == Some(CONFLICT) {
+        // The Role of SlimFaas (.NET) does not allow records.
+        if record_rules::wake_needs_record(spec) || error.code() != Some(FORBIDDEN) {
             return Err(self.report_scale_failure(workload.reference(), scaling, &error));
         }
         tracing::debug!(%error, function = %function.id, "failed to record a sleep; stopping anyway");
         Ok(())
     }
 
-    /// Deletes the pods that `scaling` removes, with `drain_time` as their grace period.
+    /// Deletes the pods that `scaling` removes, with `drain_time` as their grace period. Returns
+    /// their number.
     async fn drain_pods(
         &self,
+        function: &Function,
         workload: &Workload,
         scaling: &Scaling,
         drain_time: Duration,
-    ) -> Result<(), ScaleError> {
+    ) -> Result<usize, ScaleError> {
         let report = |error| self.report_scale_failure(workload.reference(), scaling, &error);
+        let client = self.background_client();
         let mut deleted = BTreeSet::new();
 
         for _ in 0..DRAIN_ROUNDS_MAX {
             let deletions = self.plan_drain(workload, scaling.to, drain_time, &deleted);
             if deletions.is_empty() {
-                return Ok(());
+                return Ok(deleted.len());
             }
 
             // If the scale-down is denied, each attempt would otherwise replace all pods.
             if deleted.is_empty() {
-                let dry_run = writes::patch_params().dry_run();
-                self.send_scale(workload.kind, scaling, &dry_run)
+                let dry_run = patch_params().dry_run();
+                let object = SleepObject::of_workload(workload);
+                self.request(client.compare_and_scale(&object, scaling.to, &dry_run))
                     .await
                     .map_err(report)?;
+                if !is_still_decided(function, scaling) {
+                    return Err(ScaleError::CalledMeanwhile);
+                }
             }
 
             deleted.extend(deletions.iter().map(|pod| Uid::clone(&pod.uid)));
             let requests = deletions
-                .into_iter()
-                .map(|pod| self.send_write(SleepWrite::Pod(pod)));
+                .iter()
+                .map(|pod| self.request(client.delete_pod(pod)));
             try_join_all(requests).await.map_err(report)?;
         }
 
@@ -220,78 +252,25 @@ impl KubeOrchestrator {
         grace_period::plan_drain(pods, kept, drain_time)
     }
 
-    async fn send_write(&self, write: SleepWrite) -> Result<(), RequestError> {
-        let request = write.send(
-            self.clients.background.clone(),
-            self.options.namespace.clone(),
-        );
-        self.request(Box::pin(request)).await
+    fn background_client(&self) -> SleepClient {
+        SleepClient::new(&self.clients.background, &self.records)
     }
 
-    async fn set_replicas(&self, scaling: &Scaling) -> Result<(), ScaleError> {
-        let function = &scaling.function;
-        let Some(target) = self.scale_target(function) else {
-            return Err(ScaleError::Unknown(function.clone()));
-        };
-
-        // These phases time a cold start; the registry ignores them if the function has endpoints.
-        self.registry
-            .note_start(function, StartPhase::Requested, clock::now());
-        let params = writes::patch_params();
-        if let Err(error) = self.send_scale(target.kind, scaling, &params).await {
-            return Err(self.report_scale_failure(target.reference, scaling, &error));
-        }
-        self.registry
-            .note_start(function, StartPhase::Accepted, clock::now());
-
-        self.publish_replicas(&target, scaling);
-        self.event_sender
-            .scaled(target.reference, scaling.from, scaling.to, &scaling.reason);
-        Ok(())
-    }
-
-    fn scale_target(&self, function: &FunctionId) -> Option<ScaleTarget> {
-        let index = self.index();
-        let workload = index.workloads.function_workload(function)?;
-
-        Some(ScaleTarget {
-            uid: Uid::clone(&workload.uid),
-            generation: workload.generation,
-            kind: workload.kind,
-            reference: workload.reference(),
-        })
-    }
-
-    async fn send_scale(
+    /// Reports the response to a change of the replicas.
+    fn finish_scaling(
         &self,
-        kind: WorkloadKind,
+        workload: &Workload,
         scaling: &Scaling,
-        params: &PatchParams,
-    ) -> Result<(), RequestError> {
-        let is_scale_down = scaling.to < scaling.from;
-        let client = if is_scale_down {
-            &self.clients.background
-        } else {
-            &self.clients.scale_up
-        };
-        let request = Box::pin(writes::set_replicas(
-            client.clone(),
-            kind,
-            &scaling.function,
-            ScalePrecondition::Replicas(scaling.from),
-            scaling.to,
-            params,
-        ));
-
-        // A scale-down becomes wrong when the function is called again, so its wait is limited.
-        if is_scale_down {
-            return self.request(request).await;
+        response: Result<(), RequestError>,
+    ) -> Result<(), ScaleError> {
+        let about = workload.reference();
+        if let Err(error) = response {
+            return Err(self.report_scale_failure(about, scaling, &error));
         }
 
-        if let Err(error) = request.await {
-            self.permissions.report_if_denied(&error);
-            return Err(RequestError::Failed(error));
-        }
+        self.publish_replicas(workload, scaling);
+        self.event_sender
+            .scaled(about, scaling.from, scaling.to, &scaling.reason);
         Ok(())
     }
 
@@ -310,12 +289,12 @@ impl KubeOrchestrator {
     }
 
     /// Shows the accepted replicas in the registry, ahead of the watch.
-    fn publish_replicas(&self, target: &ScaleTarget, scaling: &Scaling) {
+    fn publish_replicas(&self, workload: &Workload, scaling: &Scaling) {
         let report = {
             let mut index = self.index();
             index
                 .workloads
-                .set_requested(&target.uid, target.generation, scaling.to);
+                .set_requested(&workload.uid, workload.generation, scaling.to);
             index.report(&scaling.function)
         };
         if let Some(report) = report {
@@ -334,6 +313,11 @@ pub(crate) fn is_for_sleep(function: &Function, scaling: &Scaling) -> bool {
     let has_fixed_replicas = function.spec.restores_replicas() && function.autoscaler.is_none();
     let ends_surge = function.live.decision().reason == Reason::Replacement;
     scaling.to < scaling.from && has_fixed_replicas && !ends_surge
+}
+
+/// Returns whether the scaler's latest decision still calls for a scale-down.
+fn is_still_decided(function: &Function, scaling: &Scaling) -> bool {
+    function.live.decision().replicas <= scaling.to
 }
 
 fn classify(error: &RequestError, function: &FunctionId) -> ScaleError {

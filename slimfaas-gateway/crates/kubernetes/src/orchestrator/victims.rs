@@ -20,7 +20,7 @@ use slimfaas_orchestrator::{RemovalOrder, ScaleError, Scaling};
 use slimfaas_registry::view::Function;
 
 use super::scale::is_for_sleep;
-use crate::sleep::writes;
+use crate::sleep::client::patch_params;
 use crate::state::KubeOrchestrator;
 
 /// Time for the ReplicaSet controller's cache to show a new deletion cost. Nothing reports that.
@@ -42,8 +42,7 @@ impl KubeOrchestrator {
         let mut urls = function.pods.iter().filter_map(|pod| pod.url.as_ref());
         let is_behind_service = urls.any(|url| url.is_service);
         // A sleep with a drain time deletes pods by name, whatever their cost.
-        let deletes_pods =
-            function.plan.sleep.drain_time.is_some() && is_for_sleep(function, scaling);
+        let deletes_pods = function.drain_time().is_some() && is_for_sleep(function, scaling);
         if scaling.to == 0 || is_behind_service || deletes_pods {
             return Some(RemovalOrder::Unknown);
         }
@@ -88,7 +87,7 @@ impl KubeOrchestrator {
         cost: i32,
     ) -> Result<(), ScaleError> {
         let api = Api::<Pod>::namespaced(self.clients.background.clone(), namespace);
-        let params = writes::patch_params();
+        let params = patch_params();
         let annotations = json!({DELETION_COST: cost.to_string()});
         let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
 

@@ -377,8 +377,9 @@ impl SwitchedFunction {
             .endpoints
             .retain(|gateway| gateway.address.is_ipv6() == is_ipv6);
         slice.endpoints.truncate(ENDPOINTS_MAX);
-        // No load balancer follows a switch, and Prometheus would scrape all ports of a named pod.
-        if path != RoutePath::Proxied {
+        // Only a cloud load balancer needs the names of the pods. Prometheus would scrape all their
+        // ports, and Istio's ztunnel would not use the endpoints.
+        if path != RoutePath::Proxied || !frontend.has_pod_load_balancer {
             for endpoint in &mut slice.endpoints {
                 endpoint.target = None;
             }

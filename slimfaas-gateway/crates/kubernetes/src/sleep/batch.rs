@@ -9,13 +9,13 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use kube::ResourceExt;
 use slimfaas_config::annotations;
 use slimfaas_config::annotations::NamespaceAnnotations;
-use slimfaas_kube_objects::kinds::SUSPEND;
-use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::kinds::{SUSPEND, SleepKind};
+use slimfaas_kube_objects::object::{FIELD_MANAGER, Uid};
+use slimfaas_kube_objects::workload::writers::Declarations;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::group::{GroupId, GroupPhase};
 
-/// Annotation of a CronJob that gateways have suspended; its value is their namespace.
-pub(crate) const SUSPENDED_BY: &str = "slimfaas.io/suspended-by";
+use crate::record_rules::{Echo, RecordAction, SleepObject};
 
 /// A Job or a CronJob, with the parts of its pod template that decide its group.
 #[derive(Clone)]
@@ -76,28 +76,21 @@ impl BatchObject {
 #[derive(Clone)]
 pub(crate) struct CronJobFacts {
     pub(crate) object: BatchObject,
-    pub(crate) resource_version: Option<String>,
-    suspension: Suspension,
-    /// [`SUSPENDED_BY`] names this installation.
-    is_marked: bool,
+    /// The state of the suspension. The caller adds the record.
+    pub(crate) state: SleepObject,
+    /// A gateway's patch is still listed in `managedFields`.
+    has_own_fields: bool,
     /// An operator owns the CronJob, and would undo a suspension.
     has_controller: bool,
 }
 
-#[derive(Clone, Copy)]
-enum Suspension {
-    None,
-    ByGateway,
-    /// By the owner or another installation. The definitions of SlimFaas jobs are always suspended.
-    ByOthers,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum CronJobAction {
     Suspend,
-    Resume,
-    /// Removes the mark from a CronJob whose owner has set `spec.suspend` during the sleep.
-    Unmark,
+    /// Resumes the CronJob, or removes its record.
+    Restore(RecordAction),
+    /// Removes the gateway from `managedFields`.
+    Disown,
 }
 
 /// The state of the group to which a CronJob belongs.
@@ -111,99 +104,118 @@ pub(crate) enum CronJobGroup {
 }
 
 impl CronJobFacts {
-    /// Converts a CronJob for the installation in the namespace `gateway`.
-    pub(crate) fn of(cron_job: &CronJob, gateway: &str) -> Option<Self> {
+    pub(crate) fn of(cron_job: &CronJob) -> Option<Self> {
         let spec = cron_job.spec.as_ref()?;
-        let mark = cron_job.annotations().get(SUSPENDED_BY);
-        let is_marked = mark.is_some_and(|namespace| namespace == gateway);
+        let object = BatchObject::new(cron_job, &spec.job_template.spec.as_ref()?.template)?;
 
-        let suspension = if spec.suspend != Some(true) {
-            Suspension::None
-        } else if is_marked && !applies_suspend(cron_job) {
-            Suspension::ByGateway
-        } else {
-            Suspension::ByOthers
+        let replicas = u32::from(spec.suspend != Some(true));
+        let state = SleepObject {
+            kind: SleepKind::CronJob,
+            id: object.id.clone(),
+            uid: Uid::clone(&object.uid),
+            generation: cron_job.metadata.generation,
+            replicas,
+            declarations: Declarations::of(&cron_job.metadata, &SUSPEND, replicas),
+            record: None,
         };
 
-        let has_controller = cron_job
-            .owner_references()
-            .iter()
-            .any(|owner| owner.controller == Some(true));
-
+        let mut entries = cron_job.managed_fields().iter();
+        let mut owners = cron_job.owner_references().iter();
         Some(Self {
-            object: BatchObject::new(cron_job, &spec.job_template.spec.as_ref()?.template)?,
-            resource_version: cron_job.resource_version(),
-            suspension,
-            is_marked,
-            has_controller,
+            object,
+            state,
+            has_own_fields: entries.any(|entry| entry.manager.as_deref() == Some(FIELD_MANAGER)),
+            has_controller: owners.any(|owner| owner.controller == Some(true)),
         })
     }
 
-    /// Decides the write that the state of the CronJob's `group` calls for.
-    pub(crate) fn decide(&self, group: CronJobGroup) -> Option<CronJobAction> {
+    /// Decides the write that the state of the CronJob's `group` calls for, at `now` in Unix seconds.
+    /// `gateway` is the namespace of the installation.
+    pub(crate) fn decide(
+        &self,
+        group: CronJobGroup,
+        gateway: &str,
+        echo: Echo,
+        now: i64,
+    ) -> Option<CronJobAction> {
         let may_run = match group {
             CronJobGroup::Unknown => return None,
             CronJobGroup::None => true,
             CronJobGroup::InPhase(phase) => phase.is_up() || self.has_controller,
         };
 
-        match self.suspension {
-            Suspension::None if !may_run => Some(CronJobAction::Suspend),
-            Suspension::ByGateway if may_run => Some(CronJobAction::Resume),
-            Suspension::None | Suspension::ByOthers if self.is_marked => {
-                Some(CronJobAction::Unmark)
-            }
-            Suspension::None | Suspension::ByGateway | Suspension::ByOthers => None,
+        let state = &self.state;
+        if !may_run && state.replicas > 0 {
+            return Some(CronJobAction::Suspend);
+        }
+        if state.is_stop_pending(now) {
+            return None;
+        }
+
+        match state.decide_restore(gateway, echo)? {
+            action @ RecordAction::Restore(_) if may_run => Some(CronJobAction::Restore(action)),
+            _ if self.has_own_fields => Some(CronJobAction::Disown),
+            RecordAction::Restore(_) => None,
+            action => Some(CronJobAction::Restore(action)),
         }
     }
-}
-
-/// Returns whether a manifest has set `spec.suspend` by server-side apply since its last change.
-fn applies_suspend(cron_job: &CronJob) -> bool {
-    cron_job
-        .managed_fields()
-        .iter()
-        .filter(|entry| entry.operation.as_deref() == Some("Apply"))
-        .any(|entry| SUSPEND.is_managed_by(entry))
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
     use slimfaas_kube_objects::fixtures::decoded;
+    use slimfaas_kube_objects::workload::record::ObjectRecord;
 
-    use super::CronJobAction::{Resume, Suspend, Unmark};
+    use super::CronJobAction::{Disown, Restore, Suspend};
     use super::CronJobGroup::{InPhase, Unknown};
     use super::GroupPhase::{Asleep, Awake, Starting, Stopping};
     use super::*;
 
+    /// Returns a CronJob whose field `suspend` belongs to `manager`, with the record of an earlier
+    /// suspension by `gateway`. Either may be empty.
+    fn cron_job(suspend: bool, gateway: &str, manager: &str) -> CronJobFacts {
+        let mut object = json!({
+            "metadata": {"uid": "u", "namespace": "shop", "name": "report", "generation": 2},
+            "spec": {"suspend": suspend, "jobTemplate": {"spec": {"template": {}}}},
+        });
+        if !manager.is_empty() {
+            let fields = json!({"f:spec": {"f:suspend": {}}});
+            object["metadata"]["managedFields"] = json!([{"manager": manager, "fieldsV1": fields}]);
+        }
+
+        let mut facts = CronJobFacts::of(&decoded(&object)).unwrap();
+        if !gateway.is_empty() {
+            let sleep = json!({"from": 1, "to": 0, "since": 0, "generation": 1});
+            let record = json!({"gateway": gateway, "uid": "u", "sleep": sleep});
+            facts.state.record = ObjectRecord::parse(&record.to_string());
+        }
+        facts
+    }
+
     #[test]
     fn resumes_only_the_cron_jobs_that_it_has_suspended() {
-        for (suspend, mark, operation, group, expected) in [
-            (false, "", "Apply", InPhase(Awake), None),
-            (false, "", "Apply", InPhase(Stopping), Some(Suspend)),
-            (true, "own", "Update", InPhase(Asleep), None),
-            (true, "own", "Update", InPhase(Starting), Some(Resume)),
-            (true, "own", "Update", CronJobGroup::None, Some(Resume)),
-            (true, "own", "Update", Unknown, None),
-            (true, "", "Update", InPhase(Awake), None),
-            (true, "other", "Update", CronJobGroup::None, None),
-            (true, "own", "Apply", InPhase(Awake), Some(Unmark)),
-            (false, "own", "Apply", InPhase(Asleep), Some(Suspend)),
-        ] {
-            let fields = json!({"f:spec": {"f:suspend": {}}});
-            let object = json!({
-                "metadata": {
-                    "uid": "u", "namespace": "shop", "name": "report",
-                    "annotations": {SUSPENDED_BY: mark},
-                    "managedFields": [{"operation": operation, "fieldsV1": fields}],
-                },
-                "spec": {"suspend": suspend, "jobTemplate": {"spec": {"template": {}}}},
-            });
-            let cron_job = decoded(&object);
+        const RESUME: Option<CronJobAction> = Some(Restore(RecordAction::Restore(1)));
+        const FORGET: Option<CronJobAction> = Some(Restore(RecordAction::Remove));
 
-            let facts = CronJobFacts::of(&cron_job, "own").unwrap();
-            assert_eq!(facts.decide(group), expected, "{object} in {group:?}");
+        for (suspend, gateway, manager, group, expected) in [
+            (false, "", "helm", InPhase(Awake), None),
+            (false, "", "helm", InPhase(Stopping), Some(Suspend)),
+            (true, "own", "", InPhase(Asleep), None),
+            (true, "own", FIELD_MANAGER, InPhase(Asleep), Some(Disown)),
+            (true, "own", "", InPhase(Starting), RESUME),
+            (true, "own", "", CronJobGroup::None, RESUME),
+            (true, "own", "", Unknown, None),
+            (true, "", "helm", InPhase(Awake), None),
+            (true, "other", "", CronJobGroup::None, None),
+            (true, "own", "helm", InPhase(Awake), FORGET),
+            (true, "own", "argocd-controller", InPhase(Awake), RESUME),
+            (false, "own", "", InPhase(Awake), FORGET),
+            (false, "own", "helm", InPhase(Asleep), Some(Suspend)),
+        ] {
+            let action =
+                cron_job(suspend, gateway, manager).decide(group, "own", Echo::RuledOut, 0);
+            assert_eq!(action, expected, "{suspend} {gateway} {manager} {group:?}");
         }
     }
 
@@ -220,8 +232,11 @@ mod tests {
             "spec": {"jobTemplate": {"spec": {"template": {}}}},
         });
 
-        let facts = CronJobFacts::of(&decoded(&object), "own").unwrap();
-        assert_eq!(facts.decide(InPhase(Asleep)), None);
+        let facts = CronJobFacts::of(&decoded(&object)).unwrap();
+        assert_eq!(
+            facts.decide(InPhase(Asleep), "own", Echo::RuledOut, 0),
+            None
+        );
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Chooses the pods whose grace period changes when a workload goes to sleep. Pure.
 //!
 //! A scale-down gives pods the grace period of their template, and nothing can extend that
-//! afterwards. So the gateway first deletes them with a longer one, and then scales.
+//! afterwards. So the gateway first deletes them with another one, and then scales.
 //!
 //! Until the controllers have seen the scale-down, they replace the deleted pods. A replacement
 //! must not get to work: a program can miss SIGTERM while it starts, take a job, and be killed. So
@@ -30,6 +30,11 @@ pub(crate) struct PodDeletion {
 }
 
 impl PodDeletion {
+    /// Deletes a pod before it gets to work.
+    pub(super) fn abort(pod: &PodFacts) -> Self {
+        Self::of(pod, GRACE_SECONDS_MIN)
+    }
+
     fn of(pod: &PodFacts, grace_seconds: u32) -> Self {
         Self {
             uid: Uid::clone(&pod.uid),
@@ -55,7 +60,7 @@ pub(crate) fn plan_drain<'a>(
     running
         .into_iter()
         .skip(kept as usize)
-        .filter(|pod| pod.grace_seconds < i64::from(grace_seconds))
+        .filter(|pod| pod.grace_seconds != i64::from(grace_seconds))
         .map(|pod| PodDeletion::of(pod, grace_seconds))
         .collect()
 }
@@ -73,19 +78,19 @@ pub(crate) fn plan_abort(pod: &PodFacts, workload: &Workload, now: i64) -> Optio
     if pod.has_started || !is_due {
         return None;
     }
-    Some(PodDeletion::of(pod, GRACE_SECONDS_MIN))
+    Some(PodDeletion::abort(pod))
 }
 
 /// Returns whether the controller has yet to see a recent scale-down at `now`, in Unix seconds. It
 /// could then still stop the pods of a wake, without their drain time.
 pub(crate) fn is_settling(workload: &Workload, now: i64) -> bool {
-    let Some(record) = &workload.record else {
+    let Some(sleep) = workload.record.as_ref().and_then(|record| record.sleep) else {
         return false;
     };
 
     // The record precedes the scale-down, so with its generation the watch is behind too.
     let is_unseen =
-        workload.rollout == RolloutStatus::Unobserved || workload.generation == record.generation;
+        workload.rollout == RolloutStatus::Unobserved || workload.generation == sleep.generation;
     has_just_stopped(workload, now) && is_unseen
 }
 
@@ -99,6 +104,7 @@ fn has_just_stopped(workload: &Workload, now: i64) -> bool {
 mod tests {
     use serde_json::json;
     use slimfaas_kube_objects::fixtures::decoded;
+    use slimfaas_kube_objects::workload::record::ObjectRecord;
 
     use super::*;
 
@@ -120,10 +126,15 @@ mod tests {
     }
 
     #[test]
-    fn extends_the_grace_period_of_the_pods_that_go() {
+    fn replaces_the_grace_period_of_the_pods_that_go() {
         let pods = [pod("w-10", None), pod("w-9", None), pod("w-11", Some(20))];
 
-        for (kept, seconds, expected) in [(0, 60, "w-9 w-10"), (1, 60, "w-10"), (0, 30, "")] {
+        for (kept, seconds, expected) in [
+            (0, 60, "w-9 w-10"),
+            (1, 60, "w-10"),
+            (0, 30, ""),
+            (1, 5, "w-10"),
+        ] {
             let deletions = plan_drain(pods.iter(), kept, Duration::from_secs(seconds));
             let names: Vec<_> = deletions.iter().map(|pod| &*pod.name).collect();
             assert_eq!(names.join(" "), expected);
@@ -159,18 +170,20 @@ mod tests {
     /// Returns a Deployment whose sleep was recorded at second 100 and generation 1.
     fn stopped(generation: i64, observed: i64) -> Workload {
         let record = json!({
-            "gateway": "slimfaas", "generation": 1, "template": 0,
-            "sleep": {"from": 1, "to": 0, "since": 100},
+            "gateway": "slimfaas", "uid": "w",
+            "sleep": {"from": 1, "to": 0, "since": 100, "generation": 1},
         });
         let object = json!({
             "metadata": {
                 "uid": "w", "namespace": "shop", "name": "w", "generation": generation,
-                "annotations": {"slimfaas.io/record": record.to_string()},
             },
             "spec": {"replicas": 0, "selector": {}, "template": {}},
             "status": {"observedGeneration": observed},
         });
-        Workload::of_deployment(decoded(&object)).unwrap()
+        Workload {
+            record: ObjectRecord::parse(&record.to_string()),
+            ..Workload::of_deployment(decoded(&object)).unwrap()
+        }
     }
 
     #[test]

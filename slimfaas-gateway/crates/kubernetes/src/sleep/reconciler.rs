@@ -2,36 +2,44 @@
 //! former functions, follows rollouts, and suspends the CronJobs of sleeping groups.
 //!
 //! Every gateway observes, and aborts the replacements of drained pods. Only the leader writes
-//! anything else. The decisions are in `record_rules`,
-//! `batch`, `grace_period` and `rollout_tracker`.
+//! anything else. The decisions are in `record_rules`, `rollout_rules`, `batch`, `grace_period`,
+//! `overlap` and the two trackers.
 
+mod echo_tracker;
 mod rollout_tracker;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{BoxStream, SelectAll, StreamExt};
 use slimfaas_kube_objects::client::{FORBIDDEN, RequestError};
+use slimfaas_kube_objects::kinds::{self, SleepKind};
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::watches;
 use slimfaas_kube_objects::watches::WatchNotice;
 use slimfaas_kube_objects::workload::Workload;
+use slimfaas_kube_objects::workload::rollout::RolloutStatus;
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::group::GroupId;
 use slimfaas_model::scaling::workload::Rollout;
+use slimfaas_model::spec::FunctionSpec;
 use slimfaas_platform::clock;
 use slimfaas_platform::drain::Watch;
 use slimfaas_registry::view::Function;
 use tokio::time::MissedTickBehavior;
 
+use self::echo_tracker::EchoTrackers;
 use self::rollout_tracker::{RolloutPods, RolloutTracker};
 use super::batch::{BatchObject, CronJobFacts, CronJobGroup};
+use super::client::SleepClient;
 use super::grace_period;
+use super::overlap::{self, Overlap};
 use super::writes::{SleepWrite, is_superseded};
 use crate::index::Index;
 use crate::index::records::ReconcilerFindings;
-use crate::record_rules;
-use crate::record_rules::{RecordAction, TemplateVerdict};
+use crate::record_rules::{self, SleepObject};
+use crate::rollout_rules;
 use crate::state::KubeOrchestrator;
 use crate::write_queue::{FinishedWrite, WriteQueue};
 
@@ -43,12 +51,15 @@ const DEBOUNCE: Duration = Duration::from_millis(200);
 const WRITES_MAX: usize = 16;
 /// Delay before a write is repeated, unless its object has changed.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Delay before a write is repeated after an RBAC denial.
+/// Delay before a write is repeated after a denial.
 const DENIED_DELAY: Duration = Duration::from_mins(1);
+/// Time for which a record outlasts its object, in seconds. A forced replacement deletes the object
+/// first, and the restore of a backup creates it last.
+const ORPHAN_SECONDS: i64 = 60;
 
 enum BatchChange {
     RunningJob(BatchObject),
-    CronJob(CronJobFacts),
+    CronJob(Box<CronJobFacts>),
     Notice(WatchNotice),
 }
 
@@ -57,6 +68,11 @@ struct SleepReconciler {
     running_jobs: BTreeMap<Uid, BatchObject>,
     cron_jobs: BTreeMap<Uid, CronJobFacts>,
     rollouts: BTreeMap<Uid, RolloutTracker>,
+    echoes: EchoTrackers,
+    /// The kinds that the gateway watches.
+    kinds: Vec<SleepKind>,
+    /// The time since which the object of a record is missing, by its kind and name.
+    orphans: BTreeMap<(&'static str, FunctionId), i64>,
     writes: WriteQueue<Uid, SleepWrite>,
     /// Registry generation up to which pods were checked for an abort.
     generation: u64,
@@ -67,7 +83,10 @@ pub(crate) async fn run(kube: Arc<KubeOrchestrator>, mut end: Watch) {
     let mut batch_changes = watch_batch(&kube);
     let mut function_changes = kube.registry.changes();
     let mut reconciler = SleepReconciler {
+        kinds: watched_kinds(&kube),
         kube,
+        echoes: EchoTrackers::default(),
+        orphans: BTreeMap::new(),
         running_jobs: BTreeMap::new(),
         cron_jobs: BTreeMap::new(),
         rollouts: BTreeMap::new(),
@@ -100,6 +119,15 @@ pub(crate) async fn run(kube: Arc<KubeOrchestrator>, mut end: Watch) {
     }
 }
 
+fn watched_kinds(kube: &KubeOrchestrator) -> Vec<SleepKind> {
+    let workloads = kinds::all(&kube.options.workload_kinds).into_iter();
+    let mut kinds: Vec<_> = workloads.map(SleepKind::Workload).collect();
+    if kube.options.service_ports.is_some() {
+        kinds.push(SleepKind::CronJob);
+    }
+    kinds
+}
+
 /// Watches the Jobs and CronJobs, if groups can sleep.
 fn watch_batch(kube: &KubeOrchestrator) -> SelectAll<BoxStream<'static, BatchChange>> {
     let mut changes = SelectAll::new();
@@ -115,11 +143,14 @@ fn watch_batch(kube: &KubeOrchestrator) -> SelectAll<BoxStream<'static, BatchCha
             BatchChange::Notice,
         ));
 
-        let gateway = kube.options.namespace.clone();
         changes.push(watches::follow(
             watches::api(&kube.clients.background, &scope),
             watches::config(),
-            move |cron_job| CronJobFacts::of(&cron_job, &gateway).map(BatchChange::CronJob),
+            |cron_job| {
+                CronJobFacts::of(&cron_job)
+                    .map(Box::new)
+                    .map(BatchChange::CronJob)
+            },
             BatchChange::Notice,
         ));
     }
@@ -133,7 +164,7 @@ impl SleepReconciler {
                 self.running_jobs.insert(Uid::clone(&job.uid), job);
             }
             BatchChange::CronJob(facts) => {
-                self.cron_jobs.insert(Uid::clone(&facts.object.uid), facts);
+                self.cron_jobs.insert(Uid::clone(&facts.object.uid), *facts);
             }
             BatchChange::Notice(WatchNotice::Gone(uid)) => {
                 self.running_jobs.remove(&uid);
@@ -149,7 +180,7 @@ impl SleepReconciler {
         let now = clock::utc().timestamp();
 
         self.follow_rollouts(&kube.index(), now);
-        self.publish_findings();
+        self.publish_findings(now);
 
         // The most urgent writes come first, since the queue declines those beyond its limit.
         for function in kube.registry.view().iter() {
@@ -157,12 +188,19 @@ impl SleepReconciler {
         }
 
         let index = kube.index();
-        if !kube.is_leader() || index.is_uninstalling() {
+        if !kube.is_leader() {
             return;
         }
 
-        let mut writes = self.plan_cron_job_writes(&index);
-        writes.extend(self.plan_workload_writes(&index, now));
+        self.echoes.begin_pass();
+        let mut writes = self.plan_cron_job_writes(&index, now);
+        for (workload, spec) in index.workloads.with_specs() {
+            if let Some(write) = self.plan_workload_write(&index, workload, spec, now) {
+                writes.push((Uid::clone(&workload.uid), write));
+            }
+        }
+        writes.extend(self.plan_pruning(&index, now));
+        writes.retain(|(_, write)| !index.is_uninstalling(write.namespace()));
         drop(index);
 
         for (uid, write) in writes {
@@ -172,9 +210,12 @@ impl SleepReconciler {
 
     fn offer(&mut self, uid: Uid, write: SleepWrite) {
         let gateway = self.kube.options.namespace.clone();
-        let request = write
-            .clone()
-            .send(self.kube.clients.background.clone(), gateway);
+        let client = match write {
+            SleepWrite::PostponeStart(_) => &self.kube.clients.scale_up,
+            _ => &self.kube.clients.background,
+        };
+        let client = SleepClient::new(client, &self.kube.records);
+        let request = write.clone().send(client, gateway);
         self.writes.offer(uid, write, request);
     }
 
@@ -182,10 +223,10 @@ impl SleepReconciler {
         let mut former = std::mem::take(&mut self.rollouts);
 
         for (workload, spec) in index.workloads.with_specs() {
-            let Some(spec) = spec else {
+            if spec.is_none() {
                 continue;
-            };
-            let rollout = record_rules::rollout(workload, spec);
+            }
+            let rollout = rollout_rules::rollout(workload);
             let Some(pods) = rollout_pods(workload, rollout) else {
                 continue;
             };
@@ -196,6 +237,9 @@ impl SleepReconciler {
                 .unwrap_or_else(|| RolloutTracker::new(workload.template, now));
             let failure = index.start_failure(&workload.id, now);
             tracker.observe(pods, failure.as_ref(), now);
+            if workload.rollout == RolloutStatus::Replacing {
+                tracker.observe_old_pods();
+            }
 
             let has_failed = tracker.has_failed || rollout == Rollout::Failed;
             if has_failed && !tracker.is_failure_reported && self.kube.is_leader() {
@@ -219,6 +263,9 @@ impl SleepReconciler {
             findings
                 .failed_rollouts
                 .insert(Uid::clone(uid), tracker.template);
+            if tracker.fallbacks_left == 0 {
+                findings.without_fallback.insert(Uid::clone(uid));
+            }
         }
         for job in self.running_jobs.values() {
             if let Some(group) = job.group(index.namespaces.annotations(&job.id.namespace)) {
@@ -230,11 +277,19 @@ impl SleepReconciler {
         findings
     }
 
-    /// Shows failed rollouts and running Jobs in the registry.
-    fn publish_findings(&self) {
+    /// Shows the outcomes of rollouts and the running Jobs in the registry.
+    fn publish_findings(&mut self, now: i64) {
         let mut index = self.kube.index();
+        let succeeded: Vec<_> = self
+            .rollouts
+            .extract_if(.., |_, tracker| tracker.has_succeeded(now))
+            .collect();
+        for (uid, tracker) in &succeeded {
+            index.workloads.note_ready(uid, tracker.template);
+        }
+
         let findings = self.collect_findings(&index);
-        if index.findings == findings {
+        if index.findings == findings && succeeded.is_empty() {
             return;
         }
         index.findings = findings;
@@ -258,11 +313,28 @@ impl SleepReconciler {
         let view = registry.view();
         for function in changed.iter().filter_map(|id| view.function(id)) {
             self.abort_pods(function);
+            self.postpone_early_start(function);
+        }
+    }
+
+    fn postpone_early_start(&mut self, function: &Function) {
+        if function.workload.terminating_until.is_none() || !self.kube.is_leader() {
+            return;
+        }
+
+        let kube = Arc::clone(&self.kube);
+        let index = kube.index();
+        if let Some(workload) = index.workloads.function_workload(&function.id)
+            && !index.is_uninstalling(&function.id.namespace)
+            && is_started_early(&index, workload)
+        {
+            let write = SleepWrite::PostponeStart(SleepObject::of_workload(workload));
+            self.offer(Uid::clone(&workload.uid), write);
         }
     }
 
     fn abort_pods(&mut self, function: &Function) {
-        if function.plan.sleep.drain_time.is_none() {
+        if !function.may_drain() {
             return;
         }
 
@@ -275,16 +347,20 @@ impl SleepReconciler {
         let now = clock::utc().timestamp();
         for pod in index.pods.owned_by(&workload.as_owner()) {
             if let Some(deletion) = grace_period::plan_abort(pod, workload, now) {
-                self.offer(Uid::clone(&pod.uid), SleepWrite::Pod(deletion));
+                self.offer(Uid::clone(&pod.uid), SleepWrite::DeletePod(deletion));
             }
         }
     }
 
-    fn plan_cron_job_writes(&self, index: &Index) -> Vec<(Uid, SleepWrite)> {
+    fn plan_cron_job_writes(&mut self, index: &Index, now: i64) -> Vec<(Uid, SleepWrite)> {
         let states = self.group_states();
 
         let mut writes = Vec::new();
-        for (uid, cron_job) in &self.cron_jobs {
+        for (uid, cron_job) in &mut self.cron_jobs {
+            let record = index.records.get(SleepKind::CronJob, &cron_job.object.id);
+            cron_job.state.record = record.cloned();
+            let echo = self.echoes.observe(&cron_job.state, now);
+
             let namespace = &cron_job.object.id.namespace;
             let group = cron_job
                 .object
@@ -295,8 +371,9 @@ impl SleepReconciler {
                 None => CronJobGroup::Unknown,
             };
 
-            if let Some(action) = cron_job.decide(state) {
-                writes.push((Uid::clone(uid), SleepWrite::to_cron_job(cron_job, action)));
+            if let Some(action) = cron_job.decide(state, &self.kube.options.namespace, echo, now) {
+                let write = SleepWrite::of_cron_job(cron_job.state.clone(), action);
+                writes.push((Uid::clone(uid), write));
             }
         }
         writes
@@ -317,29 +394,75 @@ impl SleepReconciler {
         states
     }
 
-    fn plan_workload_writes(&self, index: &Index, now: i64) -> Vec<(Uid, SleepWrite)> {
+    fn plan_workload_write(
+        &mut self,
+        index: &Index,
+        workload: &Workload,
+        spec: Option<&FunctionSpec>,
+        now: i64,
+    ) -> Option<SleepWrite> {
+        let object = SleepObject::of_workload(workload);
+        let echo = self.echoes.observe(&object, now);
+        if object.is_stop_pending(now) {
+            return None;
+        }
+        if spec.is_some() && is_started_early(index, workload) {
+            return Some(SleepWrite::PostponeStart(object));
+        }
+
         let gateway = &self.kube.options.namespace;
-        let stopping = self.kube.stopping.lock();
-
-        let mut writes = Vec::new();
-        for (workload, spec) in index.workloads.with_specs() {
-            if stopping.contains(&workload.uid) || record_rules::is_stop_pending(workload, now) {
-                continue;
+        let overlap = Overlap::of(workload, &index.claims);
+        let action = match spec {
+            Some(spec) => record_rules::decide_update(workload, spec, gateway, echo),
+            None if index.namespaces.knows(&workload.id.namespace) => {
+                object.decide_restore(gateway, echo)
             }
+            None => None,
+        };
+        if let Some(action) = action {
+            return Some(SleepWrite::of(object, action, overlap));
+        }
 
-            let tracker = self.rollouts.get(&workload.uid);
-            let verdict = tracker.map_or(TemplateVerdict::Pending, |tracker| tracker.verdict(now));
-            let action = match spec {
-                Some(spec) => record_rules::decide_update(workload, spec, gateway, verdict),
-                None if index.namespaces.knows(&workload.id.namespace) => {
-                    record_rules::decide_restore(workload, gateway)
+        let needs_fallback = self.rollouts.get(&workload.uid)?.needs_fallback();
+        let has_old_pods = workload.rollout != RolloutStatus::Updated;
+        if !needs_fallback || has_old_pods || overlap == Overlap::Excluded {
+            return None;
+        }
+        let template = rollout_rules::former_version(workload)?;
+        Some(SleepWrite::StartFormerVersion(object, template))
+    }
+
+    /// Plans the removal of the records whose objects are gone. Tenants can forge thousands, so the
+    /// ConfigMap of a namespace gets one such write at a time.
+    fn plan_pruning(&mut self, index: &Index, now: i64) -> BTreeMap<Uid, SleepWrite> {
+        let cron_jobs: BTreeSet<_> = self
+            .cron_jobs
+            .values()
+            .map(|facts| &facts.object.id)
+            .collect();
+        let former = std::mem::take(&mut self.orphans);
+
+        let mut writes = BTreeMap::new();
+        for records in index.records.iter() {
+            for (kind, id, record) in
+                records.of_installation(&self.kube.options.namespace, &self.kinds)
+            {
+                let exists = match kind {
+                    SleepKind::Workload(kind) => index.workloads.contains(kind, &id),
+                    SleepKind::CronJob => cron_jobs.contains(&id),
+                };
+                if exists {
+                    continue;
                 }
-                None => None,
-            };
 
-            if let Some(action) = action {
-                let write = SleepWrite::to_workload(workload, action);
-                writes.push((Uid::clone(&workload.uid), write));
+                let key = (kind.as_str(), id.clone());
+                let missing_since = former.get(&key).copied().unwrap_or(now);
+                self.orphans.insert(key, missing_since);
+                if now - missing_since >= ORPHAN_SECONDS {
+                    writes
+                        .entry(Uid::clone(&records.uid))
+                        .or_insert_with(|| SleepWrite::Prune(kind, id, record.clone()));
+                }
             }
         }
         writes
@@ -347,21 +470,16 @@ impl SleepReconciler {
 
     fn finish_write(&mut self, finished: FinishedWrite<Uid, SleepWrite>) {
         let FinishedWrite { key, write, result } = finished;
-        if let Err(error) = &result {
-            self.report_failure(&write, error);
-        } else if let SleepWrite::Workload {
-            version,
-            action: action @ (RecordAction::Write(_) | RecordAction::Remove),
-            ..
-        } = &write
+        match (&result, &write) {
+            (Err(error), _) => self.report_failure(&write, error),
+            (Ok(()), SleepWrite::SetRecord(..) | SleepWrite::Prune(..)) => {}
+            (Ok(()), _) => tracing::info!(action = write.describe(), "reconciled"),
+        }
+
+        if let (Ok(()), SleepWrite::StartFormerVersion(..)) = (&result, &write)
+            && let Some(tracker) = self.rollouts.get_mut(&key)
         {
-            let version = version.resource_version.as_deref();
-            self.kube
-                .index()
-                .workloads
-                .set_record(&key, version, action.record().cloned());
-        } else {
-            tracing::info!(action = write.describe(), "reconciled");
+            tracker.fallbacks_left = tracker.fallbacks_left.saturating_sub(1);
         }
 
         let delay = match result {
@@ -378,9 +496,14 @@ impl SleepReconciler {
     }
 }
 
+fn is_started_early(index: &Index, workload: &Workload) -> bool {
+    index.claims.excludes_overlap(workload)
+        && overlap::is_started_early(workload, index.pods.owned_by(&workload.as_owner()))
+}
+
 /// Returns the state of a workload's pods, or `None` if there is no rollout to track.
 fn rollout_pods(workload: &Workload, rollout: Rollout) -> Option<RolloutPods> {
-    if record_rules::is_rolled_out(workload) && record_rules::has_new_template(workload) {
+    if rollout_rules::is_rolled_out(workload) && !rollout_rules::has_been_ready(workload) {
         Some(RolloutPods::RolledOut)
     } else if rollout == Rollout::Complete || workload.replicas_requested == 0 {
         None

@@ -1,306 +1,275 @@
-//! Restores the replicas of all workloads and resumes their CronJobs, before an uninstallation.
-//! This needs no running gateway.
+//! Restores workloads and CronJobs before the gateways lose the means to wake them: all before an
+//! uninstallation, and the `dropped` ones before an upgrade. This needs no running gateway.
 
-use std::collections::BTreeSet;
+mod dropped;
+mod pass;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream;
-use futures::stream::StreamExt;
+use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Namespace;
-use kube::api::{DynamicObject, ListParams, Patch};
+use kube::api::{ListParams, Patch};
 use kube::{Client, ResourceExt};
 use serde_json::json;
 use slimfaas_config::Config;
 use slimfaas_kube_objects::api::Api;
-use slimfaas_kube_objects::client::{
-    ConnectError, FORBIDDEN, NOT_FOUND, RequestError, with_timeout,
-};
-use slimfaas_kube_objects::namespaces::{NamespaceSelection, WatchScope};
-use slimfaas_kube_objects::watches::{PAGE_SIZE, Watchable};
+use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, RequestError, with_timeout};
+use slimfaas_kube_objects::kinds::{self, SleepKind};
+use slimfaas_kube_objects::namespaces::WatchScope;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::record::{UNINSTALLING, WorkloadRecord};
-use slimfaas_kube_objects::{client, kinds, watches};
-use slimfaas_model::function::{CustomKind, WorkloadKind};
-use slimfaas_platform::clock;
+use slimfaas_kube_objects::workload::uninstall::{MarkedChange, UNINSTALLING, UninstallMarker};
 
-use super::batch::{CronJobFacts, CronJobGroup};
-use super::writes;
-use super::writes::SleepWrite;
-use crate::record_rules;
-
-/// Name of the gateways' StatefulSet.
-const GATEWAYS: &str = "slimfaas";
+use self::dropped::{DroppedWorkloads, LabelsByNamespace, installed_config, selection};
+use self::pass::{PassNamespaces, RestorePass, describe_failure};
+use super::client::{patch_params, visit_all};
+use crate::uninstall_marker::{GATEWAYS, read_gateways};
 /// Delay before each pass, in which the last writes of the gateways arrive.
 const PASS_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of passes; enough to outlast a scale-down that never arrives.
 const PASSES_MAX: usize = 100;
 /// Maximum number of passes with a failed request.
 const FAILED_PASSES_MAX: usize = 5;
-/// Maximum number of concurrent writes.
-const WRITES_MAX: usize = 16;
+/// Maximum time for namespaces that are not served, whose tenants can forge any number of records.
+const UNLABELLED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The reason why workloads or CronJobs may still be asleep.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// There is no client for the API server.
-    #[error(transparent)]
-    Connect(#[from] ConnectError),
     /// Requests kept failing, as described by these lines.
     #[error("{}", .0.join("\n"))]
     Requests(Vec<String>),
-    /// The passes did not converge.
-    #[error("workloads keep going to sleep; stop the gateways, and try again")]
-    NotConverged,
+    /// The passes did not converge, and these steps are left.
+    #[error("some workloads are still stopping, or keep going to sleep; try again to {}", .0.join(", "))]
+    NotConverged(Vec<String>),
+}
+
+impl RestoreError {
+    fn of_request(action: &str, error: &RequestError) -> Self {
+        Self::Requests(vec![describe_failure(action, error)])
+    }
 }
 
 /// Keeps the gateways with this `config` from putting anything to sleep, and undoes their
-/// scale-downs and suspensions. Passes a description of each change to `report`.
+/// scale-downs and suspensions. Passes a description of each change to `report`. It skips the
+/// namespaces in which the gateways have no permissions, since a deleted one looks the same.
 ///
 /// # Errors
-/// Fails if anything may be left asleep, after it has restored all that it can.
-pub async fn run(config: &Config, report: fn(&str)) -> Result<(), RestoreError> {
-    let client = client::connect().await?;
-    mark_gateways(client.clone(), &config.namespace).await?;
+/// Fails if anything else may be left asleep, after it has restored all that it can.
+pub async fn run(client: Client, config: &Config, report: fn(&str)) -> Result<(), RestoreError> {
+    let restorer = Restorer {
+        client,
+        config,
+        report,
+    };
+    restorer.mark_gateways(Some(UninstallMarker::All)).await?;
 
-    let selection = NamespaceSelection::new(
-        &config.namespace,
-        &config.other_namespaces,
-        config.namespace_label.clone(),
-    );
-    let served = served_namespaces(&client, &selection).await?;
-    let scopes = selection.scopes();
+    let served = restorer.served_namespaces().await?.into_keys().collect();
+    let served = restorer.permitted(served).await;
+    let outcome = restorer.restore(&served, &restorer.all_kinds()).await;
 
-    // A namespace may have lost its label while no gateway ran. Such namespaces get one attempt,
-    // since any tenant of the cluster could otherwise fail the uninstallation with a forged record.
-    if selection.label.is_some() {
-        let mut pass = RestorePass::new(&client, config, PassNamespaces::AllExcept(&served));
-        pass.plan(&scopes).await;
-        pass.send_writes(report).await;
+    if config.namespace_label.is_some() {
+        let attempt = restorer.restore_unlabelled(&served);
+        if tokio::time::timeout(UNLABELLED_TIMEOUT, attempt)
+            .await
+            .is_err()
+        {
+            report("timed out in the namespaces without the label; ignored the rest of them");
+        }
+    }
+    outcome
+}
+
+/// Like [`run`], for what the installed gateways can wake, and gateways with the `next` options
+/// cannot.
+///
+/// # Errors
+/// Fails if any other dropped workload may be left asleep.
+pub async fn run_before_upgrade(
+    client: Client,
+    next: &Config,
+    report: fn(&str),
+) -> Result<(), RestoreError> {
+    let gateways = match with_timeout(read_gateways(&client, &next.namespace)).await {
+        Ok(Some(gateways)) => gateways,
+        Err(error) if error.code() != Some(FORBIDDEN) => {
+            return Err(RestoreError::of_request("read the gateways", &error));
+        }
+        // Argo CD also runs the hook before it first creates the Role and the gateways.
+        Ok(None) | Err(_) => return Ok(()),
+    };
+    let Some(config) = &installed_config(&gateways) else {
+        return Ok(());
+    };
+
+    let restorer = Restorer {
+        client,
+        config,
+        report,
+    };
+    let served = restorer.served_namespaces().await?;
+    let dropped = DroppedWorkloads::between(config, next, &served);
+    let affected = if dropped.kinds.is_empty() {
+        dropped.namespaces.clone()
+    } else {
+        served.into_keys().collect()
+    };
+    if affected.is_empty() {
+        return restorer.remove_unused_marker(gateways).await;
+    }
+
+    let marker = UninstallMarker::Upgrade {
+        generation: gateways.metadata.generation.unwrap_or(0),
+        namespaces: affected.iter().map(ToString::to_string).collect(),
+    };
+    restorer.mark_gateways(Some(marker)).await?;
+
+    let permitted = restorer.permitted(affected).await;
+    let (whole, partial) = permitted
+        .into_iter()
+        .partition(|name| dropped.namespaces.contains(name));
+    restorer.restore(&whole, &restorer.all_kinds()).await?;
+
+    let kinds = dropped.kinds.into_iter();
+    let kinds: Vec<_> = kinds.map(|kind| SleepKind::Workload(kind.leak())).collect();
+    restorer.restore(&partial, &kinds).await
+}
+
+struct Restorer<'a> {
+    client: Client,
+    /// The options of the installed gateways.
+    config: &'a Config,
+    report: fn(&str),
+}
+
+impl Restorer<'_> {
+    /// Marks the gateways instead of stopping them: they still hold the calls to sleeping
+    /// workloads, and a scale-down may delete their volumes.
+    async fn mark_gateways(&self, marker: Option<UninstallMarker>) -> Result<(), RestoreError> {
+        let api = Api::<StatefulSet>::namespaced(self.client.clone(), &self.config.namespace);
+        let value = marker.map(|marker| json!(marker).to_string());
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {UNINSTALLING: value}}}));
+
+        match with_timeout(api.patch_status(GATEWAYS, &patch_params(), &patch)).await {
+            Err(error) if error.code() != Some(NOT_FOUND) => {
+                Err(RestoreError::of_request("annotate the gateways", &error))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Removes the marker of a change that is complete or was given up.
+    async fn remove_unused_marker(&self, gateways: StatefulSet) -> Result<(), RestoreError> {
+        if let Some(gateways) = Workload::of_stateful_set(gateways)
+            && let Some(marker) = &gateways.uninstall_marker
+            && marker.progress(gateways.generation, gateways.rollout) != MarkedChange::RollingOut
+        {
+            self.mark_gateways(None).await?;
+        }
+        Ok(())
+    }
+
+    async fn served_namespaces(&self) -> Result<LabelsByNamespace, RestoreError> {
+        let selection = selection(self.config);
+        let mut served = LabelsByNamespace::new();
+        for name in &selection.names {
+            served.insert(Arc::clone(name), BTreeMap::new());
+        }
+        if selection.label.is_none() {
+            return Ok(served);
+        }
+
+        let api = Api::<Namespace>::all(self.client.clone());
+        let listed = visit_all(&api, ListParams::default(), |namespace| {
+            let name = namespace.name_any();
+            if selection.includes(&name, namespace.labels()) {
+                served.insert(name.into(), namespace.labels().clone());
+            }
+        })
+        .await;
+
+        match listed.map_err(RequestError::Failed) {
+            Ok(()) => Ok(served),
+            // Without their ClusterRole, the gateways serve no namespace by its label.
+            Err(error) if error.code() == Some(FORBIDDEN) => Ok(served),
+            Err(error) => Err(RestoreError::of_request("list the namespaces", &error)),
+        }
+    }
+
+    /// Returns those `namespaces` in which the gateways have their permissions.
+    async fn permitted(&self, namespaces: BTreeSet<Arc<str>>) -> BTreeSet<Arc<str>> {
+        let mut permitted = BTreeSet::new();
+        for name in namespaces {
+            let probe = with_timeout(read_gateways(&self.client, &name)).await;
+            if probe.is_err_and(|error| error.code() == Some(FORBIDDEN)) {
+                (self.report)(&format!(
+                    "skipped {name}: the namespace or its Role is gone"
+                ));
+            } else {
+                permitted.insert(name);
+            }
+        }
+        permitted
+    }
+
+    fn all_kinds(&self) -> Vec<SleepKind> {
+        let workloads = kinds::all(&self.config.workload_kinds).into_iter();
+        workloads
+            .map(SleepKind::Workload)
+            .chain([SleepKind::CronJob])
+            .collect()
+    }
+
+    /// Restores the namespaces that have lost their label while no gateway ran. They get one
+    /// attempt, since any tenant could otherwise fail the uninstallation with a forged record.
+    async fn restore_unlabelled(&self, served: &BTreeSet<Arc<str>>) {
+        let kinds = self.all_kinds();
+        let namespaces = PassNamespaces::AllExcept(served);
+        let mut pass = RestorePass::new(&self.client, &self.config.namespace, &kinds, namespaces);
+        pass.plan(&[WatchScope::Cluster]).await;
+        pass.send_writes(self.report).await;
+
         for failure in &pass.failures {
-            report(&format!(
+            (self.report)(&format!(
                 "ignored in a namespace without the label: {failure}"
             ));
         }
     }
 
-    let mut failed_passes = 0;
-    for _ in 0..PASSES_MAX {
-        tokio::time::sleep(PASS_DELAY).await;
-
-        let mut pass = RestorePass::new(&client, config, PassNamespaces::Only(&served));
-        pass.plan(&scopes).await;
-        if pass.has_converged() {
-            return Ok(());
-        }
-
-        pass.send_writes(report).await;
-        if !pass.failures.is_empty() {
-            failed_passes += 1;
-        }
-        if failed_passes == FAILED_PASSES_MAX {
-            return Err(RestoreError::Requests(pass.failures));
-        }
-    }
-    Err(RestoreError::NotConverged)
-}
-
-/// Marks the gateways instead of stopping them: they still hold the calls to sleeping workloads,
-/// and a scale-down may delete their volumes.
-async fn mark_gateways(client: Client, namespace: &str) -> Result<(), RestoreError> {
-    let api = writes::workloads(client, WorkloadKind::StatefulSet, namespace);
-    let patch = Patch::Merge(json!({"metadata": {"annotations": {UNINSTALLING: "true"}}}));
-
-    match with_timeout(api.patch_status(GATEWAYS, &writes::patch_params(), &patch)).await {
-        Err(error) if error.code() != Some(NOT_FOUND) => {
-            let failure = describe_failure("annotate the gateways", &error);
-            Err(RestoreError::Requests(vec![failure]))
-        }
-        _ => Ok(()),
-    }
-}
-
-async fn served_namespaces(
-    client: &Client,
-    selection: &NamespaceSelection,
-) -> Result<BTreeSet<Arc<str>>, RestoreError> {
-    let mut served = selection.names.clone();
-    if selection.label.is_none() {
-        return Ok(served);
-    }
-
-    let api = Api::<Namespace>::all(client.clone());
-    let listed = visit_all(&api, |namespace| {
-        let name = namespace.name_any();
-        if selection.includes(&name, namespace.labels()) {
-            served.insert(name.into());
-        }
-    })
-    .await;
-
-    if let Err(error) = listed {
-        let failure = describe_failure("list the namespaces", &error);
-        return Err(RestoreError::Requests(vec![failure]));
-    }
-    Ok(served)
-}
-
-/// The namespaces in which a pass restores.
-#[derive(Clone, Copy)]
-enum PassNamespaces<'a> {
-    Only(&'a BTreeSet<Arc<str>>),
-    AllExcept(&'a BTreeSet<Arc<str>>),
-}
-
-impl PassNamespaces<'_> {
-    fn contains(self, namespace: &str) -> bool {
-        match self {
-            Self::Only(names) => names.contains(namespace),
-            Self::AllExcept(names) => !names.contains(namespace),
-        }
-    }
-}
-
-struct RestorePass<'a> {
-    client: Client,
-    gateway: &'a str,
-    custom_kinds: &'a [CustomKind],
-    namespaces: PassNamespaces<'a>,
-    writes: Vec<SleepWrite>,
-    has_pending_stop: bool,
-    failures: Vec<String>,
-}
-
-impl<'a> RestorePass<'a> {
-    fn new(client: &Client, config: &'a Config, namespaces: PassNamespaces<'a>) -> Self {
-        Self {
-            client: client.clone(),
-            gateway: &config.namespace,
-            custom_kinds: &config.workload_kinds,
-            namespaces,
-            writes: Vec::new(),
-            has_pending_stop: false,
-            failures: Vec::new(),
-        }
-    }
-
-    async fn plan(&mut self, scopes: &[WatchScope]) {
-        let kinds = kinds::all(self.custom_kinds);
-        for scope in scopes {
-            for kind in &kinds {
-                self.plan_workloads(scope, *kind).await;
-            }
-            self.plan_cron_jobs(scope).await;
-        }
-    }
-
-    fn has_converged(&self) -> bool {
-        self.writes.is_empty() && self.failures.is_empty() && !self.has_pending_stop
-    }
-
-    async fn plan_workloads(&mut self, scope: &WatchScope, kind: WorkloadKind) {
-        let api = watches::workload_api(&self.client, scope, kind);
-        let listed = visit_all(&api, |object| self.plan_workload(kind, object)).await;
-
-        // The definition of a custom kind may not be installed.
-        if let Err(error) = listed
-            && error.code() != Some(NOT_FOUND)
-        {
-            let action = format!("list each {} in {scope}", kind.as_str());
-            self.failures.push(describe_failure(&action, &error));
-        }
-    }
-
-    fn plan_workload(&mut self, kind: WorkloadKind, object: DynamicObject) {
-        let namespace = object.namespace().unwrap_or_default();
-        if !self.namespaces.contains(namespace.as_str()) {
-            return;
-        }
-
-        let name = object.name_any();
-        let record = WorkloadRecord::of(object.annotations());
-        let is_asleep = object.metadata.deletion_timestamp.is_none()
-            && record
-                .is_some_and(|record| record.gateway == self.gateway && record.sleep.is_some());
-        let Some(workload) = Workload::of_object(kind, object) else {
-            if is_asleep {
-                let kind = kind.as_str();
-                self.failures.push(format!(
-                    "cannot read the sleeping {kind} {namespace}/{name}; scale it up by hand"
-                ));
-            }
-            return;
-        };
-        let Some(action) = record_rules::decide_restore(&workload, self.gateway) else {
-            return;
+    /// Repeats passes until these `kinds` have no record in the namespaces with these `names`.
+    async fn restore(
+        &self,
+        names: &BTreeSet<Arc<str>>,
+        kinds: &[SleepKind],
+    ) -> Result<(), RestoreError> {
+        let gateway = &self.config.namespace;
+        let scopes = match self.config.namespace_label {
+            Some(_) => vec![WatchScope::Cluster],
+            None => names.iter().cloned().map(WatchScope::Namespace).collect(),
         };
 
-        if record_rules::is_stop_pending(&workload, clock::utc().timestamp()) {
-            self.has_pending_stop = true;
-        } else {
-            self.writes.push(SleepWrite::to_workload(&workload, action));
-        }
-    }
+        let mut failed_passes = 0;
+        let mut steps = Vec::new();
+        for _ in 0..PASSES_MAX {
+            tokio::time::sleep(PASS_DELAY).await;
 
-    async fn plan_cron_jobs(&mut self, scope: &WatchScope) {
-        let api = watches::api(&self.client, scope);
-        let listed = visit_all(&api, |cron_job| {
-            if let Some(facts) = CronJobFacts::of(&cron_job, self.gateway)
-                && self.namespaces.contains(&facts.object.id.namespace)
-                && let Some(action) = facts.decide(CronJobGroup::None)
-            {
-                self.writes.push(SleepWrite::to_cron_job(&facts, action));
+            let mut pass =
+                RestorePass::new(&self.client, gateway, kinds, PassNamespaces::Only(names));
+            pass.plan(&scopes).await;
+            steps = pass.describe_steps();
+            if steps.is_empty() && pass.failures.is_empty() {
+                return Ok(());
             }
-        })
-        .await;
 
-        // Gateways without this optional permission have suspended nothing.
-        if let Err(error) = listed
-            && error.code() != Some(FORBIDDEN)
-        {
-            let action = format!("list each CronJob in {scope}");
-            self.failures.push(describe_failure(&action, &error));
-        }
-    }
-
-    async fn send_writes(&mut self, report: fn(&str)) {
-        let requests = self.writes.drain(..).map(|write| {
-            let action = write.describe();
-            let response = with_timeout(write.send(self.client.clone(), self.gateway.to_owned()));
-            async move { (action, response.await) }
-        });
-
-        let mut responses = stream::iter(requests).buffer_unordered(WRITES_MAX);
-        while let Some((action, response)) = responses.next().await {
-            match response {
-                Ok(()) => report(&action),
-                // The next pass decides from the newer state.
-                Err(error) if writes::is_superseded(&error) => {}
-                Err(error) => self.failures.push(describe_failure(&action, &error)),
+            pass.send_writes(self.report).await;
+            if !pass.failures.is_empty() {
+                failed_passes += 1;
+            }
+            if failed_passes == FAILED_PASSES_MAX {
+                return Err(RestoreError::Requests(pass.failures));
             }
         }
+        Err(RestoreError::NotConverged(steps))
     }
-}
-
-/// Lists objects page by page.
-async fn visit_all<K: Watchable>(
-    api: &Api<K>,
-    mut visit: impl FnMut(K),
-) -> Result<(), RequestError> {
-    let mut params = ListParams::default().limit(PAGE_SIZE);
-    loop {
-        let page = with_timeout(api.list(&params)).await?;
-        for object in page.items {
-            visit(object);
-        }
-
-        match page.metadata.continue_ {
-            Some(token) if !token.is_empty() => params.continue_token = Some(token),
-            _ => return Ok(()),
-        }
-    }
-}
-
-fn describe_failure(action: &str, error: &RequestError) -> String {
-    format!("failed to {action}: {}", error.message())
 }

@@ -16,10 +16,12 @@ use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::autoscalers::AutoscalerFacts;
 use slimfaas_kube_objects::budgets::BudgetFacts;
 use slimfaas_kube_objects::client::RequestError;
+use slimfaas_kube_objects::destination_rule::{self, SubsetRule};
 use slimfaas_kube_objects::failure::StartEvent;
 use slimfaas_kube_objects::ingress::IngressFacts;
 use slimfaas_kube_objects::kinds;
 use slimfaas_kube_objects::kinds::KindInfo;
+use slimfaas_kube_objects::mesh::MeshSettings;
 use slimfaas_kube_objects::namespaces::{NamespaceSelection, WatchScope};
 use slimfaas_kube_objects::network_policy::PolicyFacts;
 use slimfaas_kube_objects::object::Uid;
@@ -27,9 +29,11 @@ use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::watches::backoff::{ListPermission, with_backoff};
 use slimfaas_kube_objects::watches::{
-    WatchNotice, Watchable, api, config, follow, into_changes, workload_api,
+    WatchNotice, Watchable, api, config, dynamic_api, follow, into_changes, workload_api,
 };
 use slimfaas_kube_objects::workload::Workload;
+use slimfaas_kube_objects::workload::claims::SharedClaim;
+use slimfaas_kube_objects::workload::record::{NamespaceRecords, RECORDS};
 use slimfaas_model::function::{CustomKind, WorkloadKind};
 use slimfaas_model::problem::Problem;
 
@@ -39,7 +43,7 @@ const NAMESPACE_PERIOD: Duration = Duration::from_secs(3);
 /// Minimum interval between reads of any Namespaces, on average.
 const NAMESPACE_READ_SPACING: Duration = Duration::from_millis(100);
 
-/// Delay between a denied watch and the next list. A starting API server denies requests briefly.
+/// Delay between a failed watch and the next list. A starting API server denies requests briefly.
 const RELIST_DELAY: Duration = Duration::from_secs(5);
 
 /// A change of the objects in the index, or of one of their watches.
@@ -49,10 +53,13 @@ pub(crate) enum Change {
     NamespaceUnreadable(Arc<str>, Box<RequestError>),
     Workload(Box<Workload>),
     Pod(Box<PodFacts>),
+    Records(NamespaceRecords),
+    Claim(Box<SharedClaim>),
     Autoscaler(Box<AutoscalerFacts>),
     Budget(Box<BudgetFacts>),
     Service(Box<ServiceFacts>),
     Ingress(Box<IngressFacts>),
+    SubsetRule(Box<SubsetRule>),
     Policy(Box<PolicyFacts>),
     Notice(WatchedKind, WatchNotice),
 }
@@ -62,6 +69,7 @@ pub(crate) struct NamespaceFacts {
     pub(crate) name: Arc<str>,
     pub(crate) uid: Uid,
     pub(crate) annotations: NamespaceAnnotations,
+    pub(crate) mesh: MeshSettings,
     pub(crate) problems: Vec<Problem>,
 }
 
@@ -71,6 +79,7 @@ impl NamespaceFacts {
             name,
             uid: object.uid().unwrap_or_default().into(),
             annotations: NamespaceAnnotations::of(object.annotations()),
+            mesh: MeshSettings::of_namespace(&object.metadata),
             problems: NamespaceAnnotations::problems(object.annotations()),
         })
     }
@@ -82,10 +91,13 @@ pub(crate) enum WatchedKind {
     Namespace,
     Workloads(WorkloadKind),
     Pods,
+    Records,
+    Claims,
     Autoscalers,
     Budgets,
     Services,
     Ingresses,
+    DestinationRules,
     Policies,
 }
 
@@ -93,7 +105,14 @@ impl WatchedKind {
     /// Returns the kinds that every gateway watches.
     pub(crate) fn all(custom: &[CustomKind]) -> impl Iterator<Item = Self> {
         let workloads = kinds::all(custom).into_iter().map(Self::Workloads);
-        workloads.chain([Self::Pods, Self::Autoscalers, Self::Budgets, Self::Services])
+        workloads.chain([
+            Self::Pods,
+            Self::Records,
+            Self::Claims,
+            Self::Autoscalers,
+            Self::Budgets,
+            Self::Services,
+        ])
     }
 
     /// Returns the name of the resource.
@@ -102,10 +121,13 @@ impl WatchedKind {
             Self::Namespace => "namespaces",
             Self::Workloads(kind) => KindInfo::of(kind).plural,
             Self::Pods => "pods",
+            Self::Records => "configmaps",
+            Self::Claims => "persistentvolumeclaims",
             Self::Autoscalers => "horizontalpodautoscalers",
             Self::Budgets => "poddisruptionbudgets",
             Self::Services => "services",
             Self::Ingresses => "ingresses",
+            Self::DestinationRules => "destinationrules",
             Self::Policies => "networkpolicies",
         }
     }
@@ -140,11 +162,24 @@ impl WatchedKind {
                 self.watch_as(client, scope, Workload::of_stateful_set, Change::Workload)
             }
             Self::Pods => self.watch_as(client, scope, |pod| PodFacts::of(&pod), Change::Pod),
+            Self::Records => follow(
+                api(client, scope),
+                config().fields(&format!("metadata.name={RECORDS}")),
+                |object| NamespaceRecords::of(object).map(Change::Records),
+                move |notice| Change::Notice(self, notice),
+            ),
+            Self::Claims => self.watch_as(
+                client,
+                scope,
+                |claim| SharedClaim::of(&claim),
+                Change::Claim,
+            ),
             Self::Autoscalers => {
                 self.watch_as(client, scope, AutoscalerFacts::of, Change::Autoscaler)
             }
             Self::Budgets => self.watch_as(client, scope, BudgetFacts::of, Change::Budget),
             Self::Ingresses => self.watch_as(client, scope, IngressFacts::of, Change::Ingress),
+            Self::DestinationRules => watch_destination_rules(client, scope),
             Self::Policies => watch_policies(client, scope),
             Self::Services => self.watch_as(client, scope, ServiceFacts::of, Change::Service),
         }
@@ -179,7 +214,7 @@ impl WatchedKind {
 fn watch_policies(client: &Client, scope: &WatchScope) -> BoxStream<'static, Change> {
     let events = stream::repeat(api::<NetworkPolicy>(client, scope))
         .map(|api| with_backoff(api.watch(config()), ListPermission::Required))
-        .flat_map(until_denied)
+        .flat_map(|events| until_error(events, is_denied_watch))
         .boxed();
 
     into_changes(
@@ -189,22 +224,43 @@ fn watch_policies(client: &Client, scope: &WatchScope) -> BoxStream<'static, Cha
     )
 }
 
-/// Ends the events of a watcher [`RELIST_DELAY`] after a denied watch.
-fn until_denied<T: Send + 'static>(
+/// Watches DestinationRules, and lists them again after a failed watch. Istio may be installed or
+/// removed at any time, and only a list shows that their kind does not exist.
+fn watch_destination_rules(client: &Client, scope: &WatchScope) -> BoxStream<'static, Change> {
+    let api = dynamic_api(client, scope, &destination_rule::api_resource());
+    let events = stream::repeat(api)
+        .map(|api| with_backoff(api.watch(config()), ListPermission::Optional))
+        .flat_map(|events| until_error(events, is_failed_watch))
+        .boxed();
+
+    into_changes(
+        events,
+        |object| SubsetRule::of(object).map(Box::new).map(Change::SubsetRule),
+        |notice| Change::Notice(WatchedKind::DestinationRules, notice),
+    )
+}
+
+/// Ends the events of a watcher [`RELIST_DELAY`] after an error that `needs_list`.
+fn until_error<T: Send + 'static>(
     events: BoxStream<'static, watcher::Result<T>>,
+    needs_list: fn(&watcher::Error) -> bool,
 ) -> BoxStream<'static, watcher::Result<T>> {
-    stream::unfold(Some(events), |remaining| async move {
+    stream::unfold(Some(events), move |remaining| async move {
         let Some(mut events) = remaining else {
             tokio::time::sleep(RELIST_DELAY).await;
             return None;
         };
 
         match events.next().await? {
-            Err(error) if is_denied_watch(&error) => Some((Err(error), None)),
+            Err(error) if needs_list(&error) => Some((Err(error), None)),
             event => Some((event, Some(events))),
         }
     })
     .boxed()
+}
+
+fn is_failed_watch(error: &watcher::Error) -> bool {
+    !matches!(error, watcher::Error::InitialListFailed(_))
 }
 
 fn is_denied_watch(error: &watcher::Error) -> bool {
@@ -297,7 +353,7 @@ mod tests {
             let error = watcher::Error::WatchError(Box::new(decoded(&status)));
             let events = stream::iter([Ok(()), Err(error), Ok(())]).boxed();
 
-            assert_eq!(until_denied(events).count().await, expected);
+            assert_eq!(until_error(events, is_denied_watch).count().await, expected);
         }
     }
 }

@@ -16,6 +16,14 @@ pub enum Conflict {
         /// The reason why it may be wrong.
         reason: PortAmbiguity,
     },
+    /// The function has neither a port nor a Service, which is right if it takes no calls.
+    #[error("{reason}; used instead: {chosen}; if it takes calls, set SlimFaas/Port")]
+    NoPort {
+        /// The port that is used.
+        chosen: u16,
+        /// The reason why it may be wrong.
+        reason: PortAmbiguity,
+    },
     /// The function asks to be woken by its Services, and has none.
     #[error(
         "no Service selects the function's pods; check the selector, or let a worker sleep with \
@@ -104,6 +112,12 @@ pub enum Conflict {
         consent = .0.consent()
     )]
     LosesData(DataLoss),
+    /// A drain deletes a pod before the scale-down, so a replacement would run beside it.
+    #[error(
+        "the pods keep their own grace period, since a drain would start a second pod despite the \
+         strategy Recreate or a volume claim; set terminationGracePeriodSeconds: {0} instead"
+    )]
+    DrainWouldOverlap(u64),
     /// An operator would undo the scaling, or take it for a failure.
     #[error(
         "it stays up, because the operator of the {0} owns it; use that operator's own \
@@ -131,6 +145,9 @@ impl Conflict {
     pub fn annotation(&self) -> &'static str {
         match self {
             Self::AmbiguousPort { .. } => "SlimFaas/Port",
+            // Only the problems of annotations need attention.
+            Self::NoPort { .. } => "containerPort",
+            Self::DrainWouldOverlap(_) => "SlimFaas/DrainSeconds",
             Self::NetworkPolicy(_)
             | Self::NoService
             | Self::NoEligibleService { .. }
@@ -214,9 +231,9 @@ pub enum MeshEffect {
     /// All connections to a replica arrive at the port of its sidecar.
     #[error("the function's guard sees only the sidecar's port, and opens no other")]
     HiddenPorts,
-    /// The mesh keeps connections open, and chooses endpoints by its own rules.
-    #[error("the function may stay awake, and calls by its Services may fail while it sleeps")]
-    UnreliableSleep,
+    /// The mesh's policies would take a gateway for the caller.
+    #[error("it stays up, and none of its Services leads to the gateways")]
+    StaysUp,
 }
 
 impl MeshEffect {
@@ -224,9 +241,7 @@ impl MeshEffect {
     fn meshed_pods(self) -> &'static str {
         match self {
             Self::RejectedGateway | Self::RejectedReports => "the gateways' pods",
-            Self::RejectedCallers | Self::HiddenPorts | Self::UnreliableSleep => {
-                "the function's pods"
-            }
+            Self::RejectedCallers | Self::HiddenPorts | Self::StaysUp => "the function's pods",
         }
     }
 }
@@ -341,6 +356,15 @@ pub enum PortAmbiguity {
 /// The reason why a Service cannot lead to the gateways.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Ineligible {
+    /// A [`Conflict::Mesh`] has the remedy.
+    #[error("the function's pods have {0}, whose policies would take the gateway for the caller")]
+    Mesh(Mesh),
+    /// A subset selects endpoints by the labels of their pods.
+    #[error(
+        "a DestinationRule divides it into subsets, and no subset contains the gateways; use one \
+         Service for each version instead"
+    )]
+    Subsets,
     /// Direct connections would bypass the concurrency limit.
     #[error(
         "only the gateway can enforce SlimFaas/LimitSynchronousCalls; use a Service without a \
@@ -380,10 +404,10 @@ pub enum Ineligible {
     OtherIpFamily,
     /// Datagrams are neither counted nor held.
     #[error(
-        "it has only UDP or SCTP ports, and waking needs TCP; to allow sleep, delete the Service \
-         if no client needs it"
+        "it has a UDP or SCTP port, and waking needs TCP; to allow sleep, remove that port if no \
+         client needs it"
     )]
-    NoTcpPort,
+    OtherProtocol,
     /// Each port takes one of the gateways' ports.
     #[error("it has more than 32 ports; divide it")]
     TooManyPorts,
@@ -436,6 +460,8 @@ pub enum PolicyConflict {
         namespace: String,
         /// The port of the function's pods.
         port: u16,
+        /// The policies open the port only to the function's own pods.
+        is_between_replicas: bool,
     },
     /// Some callers of the function could not wake it.
     #[error(
@@ -462,6 +488,9 @@ pub enum FreezeConflict {
     /// A frozen pod would keep its devices from other pods.
     #[strum(serialize = "it uses devices")]
     Devices,
+    /// The proxy's own traffic cannot be told from calls.
+    #[strum(serialize = "it is in a service mesh")]
+    Mesh,
 }
 
 impl FreezeConflict {

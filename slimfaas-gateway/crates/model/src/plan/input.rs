@@ -1,10 +1,11 @@
 //! The facts from which a plan is resolved, free of any orchestrator's types.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use super::conflict::{DataLoss, Mesh, PolicyConflict, ReleaseConflict};
 use crate::scaling::autoscaler::Autoscaler;
-use crate::scaling::group::MemberRole;
+use crate::scaling::workload::GitOpsTool;
 use crate::spec::FunctionSpec;
 
 /// Everything that a function's plan depends on.
@@ -24,7 +25,7 @@ pub struct PlanInput<'a> {
     pub policy_conflicts: &'a [(u16, PolicyConflict)],
     /// The service mesh that some of the gateways' pods are in.
     pub gateway_mesh: Option<Mesh>,
-    /// The service mesh that the function's pods are in, or were in when they last ran.
+    /// The service mesh that the function's pods are in, were in when they last ran, or will join.
     pub replica_mesh: Option<Mesh>,
     /// The state of the node agents.
     pub agents: AgentSupport,
@@ -59,6 +60,8 @@ pub struct WorkloadTraits<'a> {
     pub pod: &'a PodTraits,
     /// The owner accepts that a pod runs beside its replacement.
     pub can_surge: bool,
+    /// No new pod may run while an old one terminates, because of `Recreate` or an exclusive claim.
+    pub excludes_overlap: bool,
     /// Number of pods that have a name of their own in a headless Service.
     pub named_pods: u32,
     /// The ways in which other controllers react to scaling.
@@ -78,6 +81,8 @@ pub struct WorkloadLifecycle {
     pub deletes_claims: bool,
     /// Kind and name of the object from which an operator maintains the workload.
     pub controller: Option<String>,
+    /// The GitOps tool that manages the workload.
+    pub gitops: Option<GitOpsTool>,
 }
 
 /// The fate of a pod's data when the pod is stopped, as far as its manifest shows.
@@ -86,7 +91,7 @@ pub enum PodData {
     /// Nothing shows that the pod has data.
     #[default]
     Unknown,
-    /// The pod has a durable volume, or is known to need none.
+    /// The pod has a durable volume.
     Kept,
     /// The data is on a durable volume, in a directory that is named after the pod.
     KeptByPodName,
@@ -111,10 +116,10 @@ pub struct PodTraits {
     pub resize: ResizeTraits,
     /// The fate of its data.
     pub data: PodData,
-    /// The commands show that no container reacts to SIGTERM.
-    pub ignores_sigterm: bool,
-    /// The role that its images and commands show.
-    pub role: Option<MemberRole>,
+    /// A container can write to a volume claim.
+    pub has_claim: bool,
+    /// Value of `terminationGracePeriodSeconds`, which an API server sets if a manifest does not.
+    pub grace_period: Option<Duration>,
 }
 
 /// The properties that prevent an in-place resize (KEP-1287). A template shows only the first two.
@@ -231,6 +236,8 @@ pub struct ServiceTraits {
     pub is_node_local: bool,
     /// A cloud load balancer connects to the addresses of the pods, without kube-proxy.
     pub has_pod_load_balancer: bool,
+    /// A DestinationRule of Istio divides the endpoints by the labels of their pods.
+    pub has_subsets: bool,
 }
 
 /// A TCP port of a Service.

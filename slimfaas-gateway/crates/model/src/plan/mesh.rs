@@ -1,21 +1,30 @@
 //! Finds the features of a function that the proxy of a service mesh breaks.
 //!
-//! Nothing here decides about access. A relay is never taken for the caller, whether or not its
-//! mesh is recognized.
+//! A function that only the gateway's routes wake sleeps in a mesh as it does elsewhere. One that
+//! its Services should wake is left alone.
 
 use super::conflict::{Conflict, Mesh, MeshEffect};
 use super::input::{AgentSupport, PlanInput};
+use super::traffic::TrafficPath;
 use crate::spec::FunctionSpec;
 
 const DIRECT_ACCESS: &str = "SlimFaas/DirectAccess";
 
-pub(super) fn check(input: &PlanInput<'_>, conflicts: &mut Vec<Conflict>) {
+pub(super) fn check(input: &PlanInput<'_>, traffic: &TrafficPath, conflicts: &mut Vec<Conflict>) {
     if let Some(mesh) = input.gateway_mesh {
         conflicts.extend(mesh.conflicts_on_gateways(input.spec, input.agents));
     }
     if let Some(mesh) = input.replica_mesh {
         conflicts.extend(mesh.conflicts_on_replicas(input.spec, input.agents));
+        if let Some(annotation) = wake_by_services(input.spec, traffic) {
+            conflicts.push(mesh.conflict(annotation, MeshEffect::StaysUp));
+        }
     }
+}
+
+/// Returns whether a function keeps its replicas because they are in a mesh.
+pub(super) fn keeps_up(input: &PlanInput<'_>, traffic: &TrafficPath) -> bool {
+    input.replica_mesh.is_some() && wake_by_services(input.spec, traffic).is_some()
 }
 
 impl Mesh {
@@ -37,8 +46,8 @@ impl Mesh {
         conflicts
     }
 
-    /// Returns the conflicts of a function whose replicas are in this mesh.
-    pub fn conflicts_on_replicas(self, spec: &FunctionSpec, agents: AgentSupport) -> Vec<Conflict> {
+    /// Returns the conflicts of the guard of replicas that are in this mesh.
+    fn conflicts_on_replicas(self, spec: &FunctionSpec, agents: AgentSupport) -> Vec<Conflict> {
         let mut conflicts = Vec::new();
         if spec.is_guarded() && agents != AgentSupport::NotInstalled {
             if !self.is_sidecar() {
@@ -46,10 +55,6 @@ impl Mesh {
             } else if !spec.open_ports.is_empty() {
                 conflicts.push(self.conflict("SlimFaas/OpenPorts", MeshEffect::HiddenPorts));
             }
-        }
-
-        if let Some(annotation) = sleep_by_agents(spec) {
-            conflicts.push(self.conflict(annotation, MeshEffect::UnreliableSleep));
         }
         conflicts
     }
@@ -60,6 +65,19 @@ impl Mesh {
             mesh: self,
             effect,
         }
+    }
+}
+
+/// Returns the annotation by which Services should wake a function.
+fn wake_by_services(spec: &FunctionSpec, traffic: &TrafficPath) -> Option<&'static str> {
+    if spec.group.is_some() {
+        Some("SlimFaas/Group")
+    } else if spec.wakes_on_service {
+        Some("SlimFaas/WakeOnService")
+    } else if traffic.routes.is_empty() {
+        None
+    } else {
+        Some("SlimFaas/Service")
     }
 }
 
@@ -80,7 +98,7 @@ fn sleep_by_agents(spec: &FunctionSpec) -> Option<&'static str> {
 mod tests {
     use super::Mesh::{IstioAmbient, IstioSidecar, Linkerd};
     use super::MeshEffect::{
-        HiddenPorts, RejectedCallers, RejectedGateway, RejectedReports, UnreliableSleep,
+        HiddenPorts, RejectedCallers, RejectedGateway, RejectedReports, StaysUp,
     };
     use super::*;
     use crate::access::visibility::{DirectAccess, Visibility};
@@ -100,7 +118,7 @@ mod tests {
         };
 
         let mut conflicts = Vec::new();
-        check(&input, &mut conflicts);
+        check(&input, &TrafficPath::default(), &mut conflicts);
         let effects: Vec<MeshEffect> = conflicts
             .iter()
             .map(|conflict| match conflict {
@@ -143,13 +161,8 @@ mod tests {
             wakes_on_service: true,
             ..FunctionSpec::default()
         };
-        check_effects(&switched, Linkerd, &[], &[UnreliableSleep]);
-        check_effects(
-            &switched,
-            IstioAmbient,
-            &[RejectedReports],
-            &[UnreliableSleep],
-        );
+        check_effects(&switched, Linkerd, &[], &[StaysUp]);
+        check_effects(&switched, IstioAmbient, &[RejectedReports], &[StaysUp]);
     }
 
     #[test]
@@ -160,7 +173,13 @@ mod tests {
             ..FunctionSpec::default()
         };
 
-        let conflicts = Linkerd.conflicts_on_replicas(&member, AgentSupport::Available);
+        let input = PlanInput {
+            replica_mesh: Some(Linkerd),
+            ..PlanInput::standalone(&member)
+        };
+
+        let mut conflicts = Vec::new();
+        check(&input, &TrafficPath::default(), &mut conflicts);
 
         assert_eq!(conflicts[0].annotation(), "SlimFaas/Group");
     }

@@ -5,7 +5,6 @@ use super::conflict::{Conflict, PortAmbiguity};
 use super::input::{
     ContainerPort, PlanInput, PodPorts, ServiceBinding, ServicePort, ServiceTraits,
 };
-use crate::scaling::group::MemberRole;
 
 /// The port of pods whose manifests name none.
 const FALLBACK_PORT: u16 = 8080;
@@ -27,11 +26,7 @@ pub struct PortChoice {
     pub ambiguity: Option<PortAmbiguity>,
 }
 
-pub(super) fn resolve(
-    input: &PlanInput<'_>,
-    role: MemberRole,
-    conflicts: &mut Vec<Conflict>,
-) -> Option<u16> {
+pub(super) fn resolve(input: &PlanInput<'_>, conflicts: &mut Vec<Conflict>) -> Option<u16> {
     let workload = input.workload?;
     let selecting = input
         .services
@@ -41,27 +36,19 @@ pub(super) fn resolve(
 
     let ports = &workload.pod.ports;
     let choice = ports.choose(workload.name, selecting, input.gateway.fixed_pod_port);
-    if let Some(reason) = choice.ambiguity
-        && matters(reason, input, role)
-    {
-        conflicts.push(Conflict::AmbiguousPort {
-            chosen: choice.number,
-            reason,
-        });
-    }
-    Some(choice.number)
-}
-
-/// Returns whether a wrong choice would misdirect calls. The callers of a member without routes
-/// choose the port by its Services, and a worker needs none.
-fn matters(reason: PortAmbiguity, input: &PlanInput<'_>, role: MemberRole) -> bool {
-    match reason {
-        PortAmbiguity::InvalidAnnotation => true,
-        PortAmbiguity::Undeclared | PortAmbiguity::OnlyAuxiliary if role == MemberRole::Worker => {
-            false
+    let chosen = choice.number;
+    match choice.ambiguity {
+        None => {}
+        // The callers of a member without routes choose the port by its Services.
+        Some(reason) if !input.spec.has_routes && reason != PortAmbiguity::InvalidAnnotation => {}
+        Some(reason @ PortAmbiguity::Undeclared)
+            if ports.all.is_empty() && input.services.is_empty() =>
+        {
+            conflicts.push(Conflict::NoPort { chosen, reason });
         }
-        _ => input.spec.has_routes,
+        Some(reason) => conflicts.push(Conflict::AmbiguousPort { chosen, reason }),
     }
+    Some(chosen)
 }
 
 impl PodPorts {
@@ -135,13 +122,23 @@ impl PodPorts {
             .map(|port| port.number)
     }
 
-    /// Returns whether a Service leads to a port that is for more than metrics or diagnostics.
-    pub(super) fn serves_calls_of(&self, function_name: &str, service: &ServiceTraits) -> bool {
-        service
-            .ports
-            .iter()
-            .filter_map(|port| self.service_candidate(function_name, service, port))
-            .any(|target| target.purpose != Purpose::Auxiliary)
+    /// Returns whether a Service leads to a port that is for more than metrics or diagnostics. Only
+    /// the names of ports count, since those of Services and workloads change with a release's.
+    pub(super) fn serves_calls_of(&self, service: &ServiceTraits) -> bool {
+        if service.ports.is_empty() {
+            return service.is_headless && !self.all.is_empty();
+        }
+
+        service.ports.iter().any(|port| {
+            let Some(number) = self.target_of(port) else {
+                return false;
+            };
+            let target = self.all.iter().find(|target| target.number == number);
+            let purpose = self
+                .purpose_of(&[&port.name])
+                .or(target.map(|target| self.pod_candidate(target).purpose));
+            purpose != Some(Purpose::Auxiliary)
+        })
     }
 
     /// Returns whether clients other than scrapers can reach the pods by a Service.

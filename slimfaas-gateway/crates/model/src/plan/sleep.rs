@@ -6,9 +6,9 @@ use super::conflict::{Conflict, DataLoss, FreezeConflict, ReleaseConflict};
 use super::input::{
     AgentSupport, PlanInput, PodData, PodTraits, ResizeTraits, ServiceSupport, WorkloadTraits,
 };
-use super::role::needs_draining;
+use super::mesh;
 use super::traffic::{TrafficPath, conflict_without_service};
-use crate::scaling::group::{MemberRole, WORKER_DRAIN_TIME};
+use crate::scaling::group::{DEFAULT_GRACE_PERIOD, EXTENDED_GRACE_PERIOD};
 
 /// The steps by which an idle function goes to sleep, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,10 +19,26 @@ pub struct SleepMethod {
     pub release_percent: u8,
     /// The condition for stopping the last pod.
     pub scale_to_zero: ScaleToZero,
-    /// The place of a member in the order of its group's stop.
-    pub role: MemberRole,
-    /// The grace period of the pods when they stop for sleep; `None` keeps that of the template.
-    pub drain_time: Option<Duration>,
+    /// A service mesh carries the connections of this member. Agents cannot tell when those are in
+    /// use, so no member of its group sleeps.
+    pub keeps_group_up: bool,
+    /// The pods can write to a volume claim.
+    pub has_claim: bool,
+    /// A Service leads callers other than scrapers to the pods.
+    pub has_service: bool,
+    /// The grace period of the pods when they stop for sleep.
+    pub drain: PodDrain,
+}
+
+/// The replacement of a template's grace period when its pods stop for sleep.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PodDrain {
+    /// The pods get their own grace period.
+    None,
+    /// The pods get the time in `SlimFaas/DrainSeconds`.
+    Declared(Duration),
+    /// The pods get this time if they call another member, from which they may have taken a job.
+    IfConnected(Duration),
 }
 
 /// The condition for stopping the last pod of a function.
@@ -45,7 +61,6 @@ pub enum ScaleToZero {
 pub(super) fn resolve(
     input: &PlanInput<'_>,
     traffic: &TrafficPath,
-    role: MemberRole,
     conflicts: &mut Vec<Conflict>,
 ) -> SleepMethod {
     let Some(workload) = input.workload else {
@@ -53,8 +68,10 @@ pub(super) fn resolve(
             freezes: input.spec.freeze_for.is_some(),
             release_percent: 0,
             scale_to_zero: ScaleToZero::AtOnce,
-            role,
-            drain_time: None,
+            keeps_group_up: false,
+            has_claim: false,
+            has_service: false,
+            drain: PodDrain::None,
         };
     };
 
@@ -67,12 +84,15 @@ pub(super) fn resolve(
         scale_to_zero = ScaleToZero::Harmful;
     }
 
+    let is_behind_mesh = input.replica_mesh.is_some() || traffic.has_subsets();
     SleepMethod {
         freezes,
         release_percent,
         scale_to_zero,
-        role,
-        drain_time: drain_time(input, workload, role),
+        keeps_group_up: is_behind_mesh && input.spec.group.is_some(),
+        has_claim: workload.pod.has_claim,
+        has_service: has_service(input, workload),
+        drain: resolve_drain(input, workload, conflicts),
     }
 }
 
@@ -108,19 +128,36 @@ fn harm_of_stopping(input: &PlanInput<'_>, workload: WorkloadTraits<'_>) -> Opti
     }
 }
 
-fn drain_time(
+fn has_service(input: &PlanInput<'_>, workload: WorkloadTraits<'_>) -> bool {
+    let mut services = input.services.iter();
+    services.any(|bound| workload.pod.ports.serves_calls_of(bound.service))
+}
+
+fn resolve_drain(
     input: &PlanInput<'_>,
     workload: WorkloadTraits<'_>,
-    role: MemberRole,
-) -> Option<Duration> {
+    conflicts: &mut Vec<Conflict>,
+) -> PodDrain {
+    let own_period = workload.pod.grace_period.unwrap_or(DEFAULT_GRACE_PERIOD);
+    let declared = input.spec.drain_time;
+    if workload.excludes_overlap {
+        if let Some(time) = declared
+            && time > own_period
+        {
+            conflicts.push(Conflict::DrainWouldOverlap(time.as_secs()));
+        }
+        return PodDrain::None;
+    }
+
+    let may_fetch_jobs = input.spec.group.is_some() && !has_service(input, workload);
     // Draining deletes pods, and the gateways have that permission only together with Services.
     let can_drain = input.gateway.services != ServiceSupport::Disabled;
-    let drains_by_default = can_drain && role == MemberRole::Worker && needs_draining(workload);
-
-    match input.spec.drain_time {
-        Some(Duration::ZERO) => None,
-        None if drains_by_default => Some(WORKER_DRAIN_TIME),
-        configured => configured,
+    match declared {
+        None if own_period == DEFAULT_GRACE_PERIOD && may_fetch_jobs && can_drain => {
+            PodDrain::IfConnected(EXTENDED_GRACE_PERIOD)
+        }
+        None | Some(Duration::ZERO) => PodDrain::None,
+        Some(time) => PodDrain::Declared(time),
     }
 }
 
@@ -148,6 +185,9 @@ fn resolve_freezing(
 }
 
 fn conflict_of_freezing(input: &PlanInput<'_>, workload: WorkloadTraits<'_>) -> Option<Conflict> {
+    if input.replica_mesh.is_some() {
+        return Some(Conflict::NeverFrozen(FreezeConflict::Mesh));
+    }
     if let Some(reason) = workload.pod.freeze_conflict() {
         return Some(Conflict::NeverFrozen(reason));
     }
@@ -205,6 +245,10 @@ fn resolve_scale_to_zero(
     traffic: &TrafficPath,
     conflicts: &mut Vec<Conflict>,
 ) -> ScaleToZero {
+    if mesh::keeps_up(input, traffic) {
+        return ScaleToZero::Never;
+    }
+
     let lacks_service = input.spec.wakes_on_service && traffic.routes.is_empty();
     if lacks_service && conflict_without_service(input).is_some() {
         return ScaleToZero::AwaitsService;
@@ -272,12 +316,16 @@ mod tests {
     use crate::spec::FunctionSpec;
 
     #[test]
-    fn a_worker_is_drained_by_default_only_if_the_gateways_may_delete_pods() {
-        let spec = FunctionSpec::default();
+    fn a_member_is_drained_by_default_only_if_the_gateways_may_delete_pods() {
+        let spec = FunctionSpec {
+            group: Some("shop".into()),
+            ..FunctionSpec::default()
+        };
         let workload = WorkloadTraits {
             name: "worker",
             pod: &PodTraits::default(),
             can_surge: true,
+            excludes_overlap: false,
             pod_release_conflict: None,
             blocking_budget: None,
             named_pods: 0,
@@ -285,12 +333,15 @@ mod tests {
         };
 
         for (services, expected) in [
-            (ServiceSupport::Available, Some(WORKER_DRAIN_TIME)),
-            (ServiceSupport::Disabled, None),
+            (
+                ServiceSupport::Available,
+                PodDrain::IfConnected(EXTENDED_GRACE_PERIOD),
+            ),
+            (ServiceSupport::Disabled, PodDrain::None),
         ] {
             let mut input = PlanInput::standalone(&spec);
             input.gateway.services = services;
-            assert_eq!(drain_time(&input, workload, MemberRole::Worker), expected);
+            assert_eq!(resolve_drain(&input, workload, &mut Vec::new()), expected);
         }
     }
 }

@@ -72,6 +72,12 @@ impl TrafficPath {
         self.selecting().find(|route| route.eligibility.is_err())
     }
 
+    /// Returns whether a DestinationRule routes the clients of a Service by subsets.
+    pub(super) fn has_subsets(&self) -> bool {
+        self.selecting()
+            .any(|route| route.eligibility == Err(Ineligible::Subsets))
+    }
+
     /// Marks the eligible routes as ineligible, except for the first `kept`.
     fn limit_eligible(&mut self, kept: usize, reason: Ineligible) {
         let eligible = self
@@ -85,6 +91,29 @@ impl TrafficPath {
 
     fn mark_all_ineligible(&mut self, reason: Ineligible) {
         self.limit_eligible(0, reason);
+    }
+
+    /// Removes the ports that only the function's own pods may call, since none of them runs during
+    /// sleep. Does nothing if that would leave no port.
+    fn remove_ports_between_replicas(&mut self, conflicts: &[(u16, PolicyConflict)]) {
+        let mut routes = self.routes.clone();
+        for (pod_port, conflict) in conflicts {
+            let PolicyConflict::BlocksGateway {
+                is_between_replicas: true,
+                ..
+            } = conflict
+            else {
+                continue;
+            };
+            for ports in routes.iter_mut().flat_map(|route| &mut route.eligibility) {
+                ports.retain(|port| port.pod_port != Some(*pod_port));
+            }
+        }
+
+        routes.retain(|route| !route.eligibility.as_ref().is_ok_and(Vec::is_empty));
+        if !routes.is_empty() {
+            self.routes = routes;
+        }
     }
 
     /// Marks the routes to ports with a conflict as ineligible, and returns the first conflict.
@@ -188,6 +217,11 @@ pub(super) fn resolve(
     traffic.routes.sort_by(|a, b| a.service.cmp(&b.service));
     traffic.limit_eligible(SERVICES_MAX, Ineligible::TooManyServices);
 
+    // A mesh has its own conflict, which also covers a member without a Service.
+    if input.replica_mesh.is_some() {
+        return traffic;
+    }
+
     match input.gateway.services {
         ServiceSupport::Available => {}
         ServiceSupport::Disabled => traffic.mark_all_ineligible(Ineligible::FeatureDisabled),
@@ -196,6 +230,7 @@ pub(super) fn resolve(
 
     // Policies apply last, and have their own conflict, which names the policy.
     let service_conflict = traffic.conflict();
+    traffic.remove_ports_between_replicas(input.policy_conflicts);
     if let Some(conflict) = traffic.apply_policies(input.policy_conflicts) {
         conflicts.push(Conflict::NetworkPolicy(conflict.clone()));
     }
@@ -227,7 +262,14 @@ fn eligibility(
     path: RoutePath,
     ports: Vec<WakePort>,
 ) -> Result<Vec<WakePort>, Ineligible> {
+    if let Some(mesh) = input.replica_mesh {
+        return Err(Ineligible::Mesh(mesh));
+    }
+
     if path != RoutePath::Proxied {
+        if service.has_subsets {
+            return Err(Ineligible::Subsets);
+        }
         check_direct_connections(input)?;
         if service.has_pod_load_balancer {
             return Err(Ineligible::PodLoadBalancer);
@@ -242,8 +284,13 @@ fn eligibility(
         return Err(Ineligible::TooManyPodNames);
     }
 
+    // The datagrams of a headless Service are usually the gossip of replicas that stop together.
+    if path == RoutePath::Switched && service.has_other_protocols {
+        return Err(Ineligible::OtherProtocol);
+    }
+
     match ports.len() {
-        0 => Err(Ineligible::NoTcpPort),
+        0 => Err(Ineligible::OtherProtocol),
         1..=WAKE_PORTS_MAX => Ok(ports),
         _ => Err(Ineligible::TooManyPorts),
     }

@@ -8,8 +8,12 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Default grace period of a worker's pods when they stop for sleep.
-pub const WORKER_DRAIN_TIME: Duration = Duration::from_hours(1);
+/// The `terminationGracePeriodSeconds` of a pod that sets none.
+pub const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(30);
+
+/// The grace period of a member that may be in the middle of a job. It is the Cluster Autoscaler's
+/// default for `--max-graceful-termination-sec`.
+pub const EXTENDED_GRACE_PERIOD: Duration = Duration::from_mins(10);
 
 /// The namespace and name of a group. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -35,7 +39,9 @@ pub enum GroupPhase {
     Awake,
     /// The group is not in use. Its members stop in order, once its Jobs have ended.
     Stopping,
-    /// Each member is stopped or frozen, or has a reason of its own to stay up.
+    /// The group is not in use, but all members have to stay up.
+    Idle,
+    /// The members are stopped or frozen, except for those that have to stay up.
     Asleep,
 }
 
@@ -44,17 +50,4 @@ impl GroupPhase {
     pub fn is_up(self) -> bool {
         matches!(self, Self::Starting | Self::Awake)
     }
-}
-
-/// The part that a member plays, as far as its manifest shows. Members stop in this order, because
-/// their connections do not show what a running job is yet to call.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum MemberRole {
-    /// The member fetches its work, and may be in the middle of a job without any caller.
-    Worker,
-    /// The member answers calls.
-    #[default]
-    Server,
-    /// The member is a database or a broker.
-    Store,
 }

@@ -12,6 +12,12 @@ pub struct WorkloadState {
     pub is_stopped_by_owner: bool,
     /// The progress of the latest change to the pod template.
     pub rollout: Rollout,
+    /// The evidence that a start can succeed.
+    pub history: TemplateHistory,
+    /// The workload is at zero, and must not start before its stop is complete.
+    pub awaits_stop: bool,
+    /// The time at which the last of its terminating pods is killed, in Unix seconds.
+    pub terminating_until: Option<i64>,
     /// Replicas that other workloads can rely on: Kubernetes reports them as ready, and their
     /// Services route to them. `None` if these are the gateway's own endpoints.
     pub replicas_routable: Option<u32>,
@@ -22,6 +28,8 @@ pub struct WorkloadState {
     pub lost_pods: u32,
     /// The owner accepts that a pod runs beside its replacement.
     pub can_surge: bool,
+    /// The GitOps tool that manages the workload.
+    pub gitops: Option<GitOpsTool>,
 }
 
 /// The facts that a gateway has recorded in Kubernetes before it put a workload to sleep.
@@ -43,4 +51,27 @@ pub enum Rollout {
     Unfinished,
     /// The pods of the new template have missed their deadline.
     Failed,
+}
+
+/// The evidence of earlier starts of a workload.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum TemplateHistory {
+    /// The present pod template is not known to start.
+    #[default]
+    NeverReady,
+    /// The same, but if it fails, the pods of the last working one take over.
+    HasFallback,
+    /// All pods of the present template have been ready at some time.
+    ReadyBefore,
+}
+
+/// A controller that keeps objects as a repository declares them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum GitOpsTool {
+    /// Argo CD.
+    ArgoCd,
+    /// Flux's kustomize-controller.
+    FluxKustomization,
+    /// Flux's helm-controller.
+    FluxHelmRelease,
 }

@@ -14,10 +14,10 @@ pub(crate) enum CallerRole {
     /// The caller is an outsider until it turns out to be a new pod.
     Unidentified,
     /// The caller wakes the group, and waits only for its target, since the start may depend on
-    /// the call. It is a Job, or a member whose calls always pass the gateway.
+    /// the call. It is a Job, a starting function, or a member whose calls always pass the gateway.
     Insider,
-    /// The caller is a member or a replica of the function. It never wakes, and never counts as
-    /// use.
+    /// The caller is a member or a replica of the function. It never counts as use, and wakes only
+    /// if it stays up while its group sleeps.
     Member,
 }
 
@@ -29,8 +29,14 @@ impl CallerRole {
             Caller::Outside => Self::Unidentified,
             Caller::Pod { workload, .. } if *workload == function.id => Self::Member,
             _ if group.is_none() => Self::Outsider,
+            Caller::Pod { workload, .. } if workload.namespace != function.id.namespace => {
+                Self::Outsider
+            }
             Caller::Pod { workload, .. } => match view.function(workload) {
                 Some(other) if other.group() == group => Self::Member,
+                Some(other) if other.replicas_requested > 0 && other.replicas_up() == 0 => {
+                    Self::Insider
+                }
                 _ => Self::Outsider,
             },
             Caller::Job { job } if job.namespace == function.id.namespace => Self::Insider,

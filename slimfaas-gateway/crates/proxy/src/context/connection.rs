@@ -31,6 +31,7 @@ pub(crate) use self::shares::RequestShare;
 use super::gateway::{Core, Gateway};
 use crate::authorize::call::RequestSender;
 use crate::authorize::port_guard::PortGuard;
+use crate::budget::Holding;
 use crate::client::admission::Admitted;
 use crate::client::streams::{Stream, Streams};
 use crate::client::timeouts::ConnectionActivity;
@@ -178,6 +179,11 @@ impl Connection {
     /// GOAWAY frame instead, which loses no request.
     pub(crate) fn closes_after_response(&self) -> bool {
         self.gateway().shutdown.is_set() || self.admitted.holding().is_reserve()
+    }
+
+    /// Closes the connection without a response, which cancels its requests.
+    pub(crate) fn abort(&self) {
+        self.admitted.holding().revoke();
     }
 
     pub(crate) fn peer_header(&self) -> &HeaderValue {

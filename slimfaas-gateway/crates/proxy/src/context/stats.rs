@@ -19,7 +19,7 @@ use slimfaas_registry::start::ColdStart;
 use slimfaas_registry::view::Function;
 
 /// Values of `Rejection::name`.
-const REASONS: [&str; 37] = [
+const REASONS: [&str; 38] = [
     "not-found",
     "method-not-allowed",
     "bad-request",
@@ -40,6 +40,7 @@ const REASONS: [&str; 37] = [
     "too-many-waiting",
     "wake-timeout",
     "start-failed",
+    "circular-wait",
     "paused",
     "slot-timeout",
     "queue-full",

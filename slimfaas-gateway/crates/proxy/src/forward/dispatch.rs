@@ -9,6 +9,7 @@ use slimfaas_registry::pod::ThawStatus;
 use slimfaas_registry::start::ColdStart;
 use slimfaas_registry::view::Function;
 
+use super::held_caller::{self, WaitVerdict};
 use super::wake::{self, WakePolicy};
 use super::web::affinity::Placement;
 use crate::authorize::call::AuthorizedCall;
@@ -140,7 +141,7 @@ pub(crate) async fn forward<R: Offer>(
 }
 
 /// Returns the current state of a call's function, if its rules have changed since the call was
-/// authorized.
+/// authorized. Fails if no rule could admit the call any more.
 #[inline]
 fn with_other_rules(
     connection: &Connection,
@@ -150,6 +151,9 @@ fn with_other_rules(
     let current = view
         .function(&authorized.function().id)
         .ok_or(Rejection::FunctionRemoved)?;
+    if connection.would_bypass_mesh(current) {
+        return Err(Rejection::NotFound);
+    }
     if authorized.has_rules_of(current) {
         return Ok(None);
     }
@@ -226,6 +230,15 @@ async fn back_off(
 ) -> Result<AfterRefusal, Rejection> {
     let may_wait = slot.kind() != SlotUse::Passive || connection.is_member(function);
     let awaits_port = may_wait && connection.pod_client().is_some();
+    if awaits_port && failed_connects as usize >= function.endpoints.len() {
+        // Even a ready pod may open a further port only after it has got the answer.
+        let is_own_pod = held_caller::leads_to(&slot.endpoint.direct().url, connection.peer.ip());
+        let verdict = held_caller::renew_wait(connection, &function.id);
+        if verdict == WaitVerdict::Circular || (is_own_pod && connection.is_member(function)) {
+            return Err(Rejection::CircularWait);
+        }
+    }
+
     let thaw = function.live.freezing.thaw_status(&slot.endpoint.pod);
     let awaits_thaw = may_wait && matches!(thaw, ThawStatus::Unconfirmed(_));
 

@@ -170,6 +170,14 @@ impl SyncCall {
                 }
                 self.respond(forwarded, session.as_ref(), outcome)
             }
+            // The client of a Service would take any response for one of a running pod.
+            Err(ForwardFailure::Final(rejection @ Rejection::CircularWait))
+                if connection.pod_client().is_some() =>
+            {
+                outcome.record_rejection(&rejection);
+                connection.abort();
+                std::future::pending().await
+            }
             Err(ForwardFailure::Final(rejection)) => outcome.reject(rejection),
             Err(ForwardFailure::Unsent(_)) => {
                 outcome.answer_or_reject(self.unreachable_response(connection.gateway()))

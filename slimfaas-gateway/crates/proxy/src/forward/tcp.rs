@@ -11,8 +11,8 @@ use slimfaas_platform::clock::Tick;
 use slimfaas_platform::net::{self, TcpStream};
 use slimfaas_registry::view::{Endpoint, Function};
 
-use super::dispatch;
 use super::web::affinity::Placement;
+use super::{dispatch, held_caller};
 use crate::authorize::call::{AuthorizedCall, RequestSender};
 use crate::authorize::role::CallerRole;
 use crate::authorize::service::ServiceAuthorization;
@@ -203,7 +203,11 @@ async fn connect_and_copy(
         true = turns_out_member(&connection, &function) => {
             forwarded.slot.make_passive();
             outcome.attribute_without_waking(&function);
-            copying.await
+            tokio::select! {
+                biased; // even the shortest connection is reported
+                never = held_caller::report_relay(&connection, &function.id) => match never {},
+                copied = &mut copying => copied,
+            }
         }
         copied = &mut copying => copied,
     };

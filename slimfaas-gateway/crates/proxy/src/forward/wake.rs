@@ -1,5 +1,5 @@
 //! Waits until a function has a ready endpoint. Changes of the registry end the wait. Only the
-//! role of a caller and the phase of its group are polled.
+//! state of a caller and the phase of its group are polled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_registry::start::{ColdStart, StartReceipt};
 use slimfaas_registry::view::Function;
 
+use super::held_caller;
 use crate::authorize::role::CallerRole;
 use crate::context::connection::{Connection, IDENTIFY_INTERVAL};
 use crate::context::gateway::Gateway;
@@ -68,22 +69,25 @@ pub(crate) async fn wake_and_wait(
 }
 
 /// Waits until a function serves the caller of `connection`, and returns it as that caller sees it.
-/// Any caller but a member wakes it.
+/// A member wakes it only as [`held_caller`] decides.
 pub(super) async fn wait_as_caller(
     connection: &Connection,
     function: &Function,
 ) -> Result<Ready, Rejection> {
     let gateway = connection.gateway();
     let policy = WakePolicy::for_call(&gateway.limits, function);
-    if function.spec.group.is_none() && connection.pod_client().is_none() {
-        return wait(gateway, function, policy, None).await;
-    }
+    let has_roles = function.spec.group.is_some() || connection.pod_client().is_some();
 
     // The local mode identifies a caller only on demand.
-    if connection.known_caller().is_none() {
+    if has_roles && connection.known_caller().is_none() {
         connection.workload().await;
     }
-    wait(gateway, function, policy, Some(connection)).await
+
+    tokio::select! {
+        biased; // an endpoint ends any wait
+        result = wait(gateway, function, policy, has_roles.then_some(connection)) => result,
+        () = held_caller::until_circular(connection, &function.id) => Err(Rejection::CircularWait),
+    }
 }
 
 async fn wait(

@@ -19,6 +19,8 @@ use crate::pod::{Pod, PodState};
 const STALE_AFTER: Duration = Duration::from_secs(5);
 /// Maximum number of callers that are shown.
 const CALLERS_MAX: usize = 4;
+/// Maximum number of members that are remembered as callers of one function.
+const REMEMBERED_MEMBERS_MAX: usize = 256;
 
 /// The direct traffic of one function.
 #[derive(Default)]
@@ -33,6 +35,8 @@ pub struct DirectTraffic {
     closings: [AtomicU64; ClosingOutcome::ALL.len()],
     /// The latest report on each pod, with the time of its arrival.
     pods: Mutex<BTreeMap<String, (Tick, PodConnections)>>,
+    /// Names of the members that have called the function, and have not stopped since.
+    remembered_members: Mutex<BTreeSet<String>>,
 }
 
 impl DirectTraffic {
@@ -124,6 +128,28 @@ impl DirectTraffic {
             .filter_map(|pod| reports.get(&*pod.name))
             .flat_map(|(_, report)| report.members.iter().cloned())
             .collect()
+    }
+
+    /// Remembers the [`Self::calling_members`], which reports name only for a minute. Returns
+    /// whether one of them is new.
+    pub fn remember_members(&self, pods: &[Pod]) -> bool {
+        let mut has_new = false;
+        for name in self.calling_members(pods) {
+            has_new |= self.remember_member(name);
+        }
+        has_new
+    }
+
+    pub(crate) fn remember_member(&self, name: String) -> bool {
+        let mut remembered = self.remembered_members.lock();
+        remembered.len() < REMEMBERED_MEMBERS_MAX && remembered.insert(name)
+    }
+
+    /// Forgets the remembered members that fail `is_running`, and returns the others.
+    pub fn retain_members(&self, is_running: impl Fn(&str) -> bool) -> BTreeSet<String> {
+        let mut remembered = self.remembered_members.lock();
+        remembered.retain(|name| is_running(name));
+        remembered.clone()
     }
 
     /// Returns whether a report that arrived after `since` shows the pod without any connection,

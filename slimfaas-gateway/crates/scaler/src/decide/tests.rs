@@ -32,6 +32,7 @@ fn quiet(spec: &FunctionSpec) -> ScaleInput<'_> {
         has_unknown_connections: false,
         workload: WorkloadState::default(),
         stay_up: None,
+        keeps_group_up: false,
         group: None,
         lingering_dependent: None,
         since_rollout: None,
@@ -884,6 +885,15 @@ fn a_sleep_that_no_connection_could_end_is_undone() {
 
     input.stay_up = Some(StayUp::Unwakeable);
     assert_eq!(decide(&input).replicas, 3);
+}
+
+#[test]
+fn a_plain_function_is_started_when_its_service_can_no_longer_wake_it() {
+    let spec = spec(0, 1);
+    let mut input = recorded(&spec);
+
+    input.stay_up = Some(StayUp::Unwakeable);
+    assert_eq!(decide(&input).replicas, 1);
 }
 
 #[test]

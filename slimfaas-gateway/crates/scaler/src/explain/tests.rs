@@ -125,6 +125,9 @@ fn says_what_uses_it() {
     let text = "In use: 2 direct connections open, from shop/web, shop/cron.";
     check(&connected, Awake, text);
 
+    connected.direct.callers = vec!["edge/istio-ingressgateway".into()];
+    assert!(explain(&connected).text.ends_with("sets idleTimeout."));
+
     // The decision was made at the first of many calls.
     let mut probed = function(1, 1, &call);
     probed.decision = Some((&call, secs(250)));
@@ -181,6 +184,8 @@ fn promises_no_sleep_while_an_obstacle_keeps_the_group_up() {
         awaited: Vec::new(),
     }));
     assert_eq!(function(1, 1, &member).sleeps_in(), None);
+    let text = "Up because web keeps its group awake.";
+    check(&function(1, 1, &member), Awake, text);
 }
 
 #[test]

@@ -1,19 +1,34 @@
 //! Orders the stop of a group, so that no member loses what it calls while it still has pods.
 //!
-//! Callers stop first, and members that call each other in a cycle stop together. Connections do
-//! not show everything: a job may connect to its database only at its end. So workers also stop
-//! before servers, and servers before stores, unless a connection shows the opposite.
+//! Callers stop first. Members that call each other in a cycle stop together, unless `DependsOn`
+//! orders them. Members of which neither calls the other stop by their [`StopStage`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slimfaas_model::scaling::group::MemberRole;
+/// The order of members that no dependency and no connection relates.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum StopStage {
+    /// The member has no Service, and may call any other by connections that no agent has seen.
+    UnobservedCaller,
+    WithoutClaim,
+    /// A job may connect to its database only at its end.
+    WithClaim,
+}
+
+/// Names of the members that need a member.
+#[derive(Default)]
+pub(crate) struct MemberCallers {
+    /// The members that name it in `SlimFaas/DependsOn`.
+    pub declared: BTreeSet<String>,
+    /// The members that have connected to it since they started.
+    pub observed: BTreeSet<String>,
+}
 
 /// A member that has pods, or is about to.
 pub(super) struct RunningMember<'a> {
     pub name: &'a str,
-    pub role: MemberRole,
-    /// Names of the members that call this one.
-    pub callers: &'a BTreeSet<String>,
+    pub stage: StopStage,
+    pub callers: &'a MemberCallers,
     /// False if the member stays up or is frozen.
     pub wants_to_stop: bool,
 }
@@ -21,10 +36,12 @@ pub(super) struct RunningMember<'a> {
 /// The order among the running members of one group.
 pub(super) struct StopOrder<'a> {
     members: BTreeMap<&'a str, RunningMember<'a>>,
-    /// The members that call each one, directly or not, and the member itself.
-    transitive_callers: BTreeMap<&'a str, BTreeSet<&'a str>>,
-    /// The stage in which each member stops: the latest role among its transitive callers.
-    stages: BTreeMap<&'a str, MemberRole>,
+    /// The relation of the declared dependencies.
+    declared: CallRelation<'a>,
+    /// The relation of the declared dependencies and the observed connections.
+    known: CallRelation<'a>,
+    /// The stage in which each member stops: the latest one among itself and its callers.
+    stages: BTreeMap<&'a str, StopStage>,
 }
 
 impl<'a> StopOrder<'a> {
@@ -33,22 +50,23 @@ impl<'a> StopOrder<'a> {
             .into_iter()
             .map(|member| (member.name, member))
             .collect();
+        let declared = CallRelation::of(&members, |callers| callers.declared.iter());
+        let known = CallRelation::of(&members, |callers| {
+            callers.declared.union(&callers.observed)
+        });
 
-        let mut transitive_callers = BTreeMap::new();
         let mut stages = BTreeMap::new();
         for (name, member) in &members {
-            let callers = transitive_callers_of(member, &members);
-            let stage = callers
+            let of_callers = known.callers[name]
                 .iter()
-                .map(|caller| members[caller].role)
-                .fold(member.role, Ord::max);
-            stages.insert(*name, stage);
-            transitive_callers.insert(*name, callers);
+                .map(|caller| members[caller].stage);
+            stages.insert(*name, of_callers.fold(member.stage, Ord::max));
         }
 
         Self {
             members,
-            transitive_callers,
+            declared,
+            known,
             stages,
         }
     }
@@ -80,16 +98,14 @@ impl<'a> StopOrder<'a> {
     }
 
     fn precedes(&self, other: &RunningMember<'_>, member: &RunningMember<'_>) -> bool {
-        let is_caller = self.transitive_callers[member.name].contains(other.name);
         if !other.wants_to_stop {
-            let may_fetch_work =
-                other.role == MemberRole::Worker && member.role == MemberRole::Store;
-            return is_caller || may_fetch_work;
+            return self.known.calls(other, member);
         }
 
-        let is_callee = self.transitive_callers[other.name].contains(member.name);
-        if is_caller {
-            return !is_callee;
+        for relation in [&self.declared, &self.known] {
+            if relation.calls(other, member) {
+                return !relation.calls(member, other);
+            }
         }
 
         // A member that waits for one that stays up would delay the later stages for ever.
@@ -97,36 +113,44 @@ impl<'a> StopOrder<'a> {
     }
 
     fn is_kept_up(&self, member: &RunningMember<'_>) -> bool {
-        let callers = &self.transitive_callers[member.name];
+        let callers = &self.known.callers[member.name];
         callers
             .iter()
             .any(|caller| !self.members[caller].wants_to_stop)
     }
 }
 
-fn transitive_callers_of<'a>(
-    start: &RunningMember<'a>,
-    members: &BTreeMap<&'a str, RunningMember<'a>>,
-) -> BTreeSet<&'a str> {
-    let mut reached = BTreeSet::from([start.name]);
-    let mut unvisited = vec![start];
-    while let Some(member) = unvisited.pop() {
-        // A worker's job may call anything, also the members that watch the worker.
-        if member.role == MemberRole::Worker {
-            continue;
-        }
+/// The transitive closure of the calls between members.
+struct CallRelation<'a> {
+    /// The members that call each one, directly or not, and the member itself.
+    callers: BTreeMap<&'a str, BTreeSet<&'a str>>,
+}
 
-        for caller in member
-            .callers
-            .iter()
-            .filter_map(|name| members.get(name.as_str()))
-        {
-            if reached.insert(caller.name) {
-                unvisited.push(caller);
+impl<'a> CallRelation<'a> {
+    fn of<I: Iterator<Item = &'a String>>(
+        members: &BTreeMap<&'a str, RunningMember<'a>>,
+        direct_callers: impl Fn(&'a MemberCallers) -> I,
+    ) -> Self {
+        let mut callers = BTreeMap::new();
+        for start in members.values() {
+            let mut reached = BTreeSet::from([start.name]);
+            let mut unvisited = vec![start];
+            while let Some(member) = unvisited.pop() {
+                let names = direct_callers(member.callers);
+                for caller in names.filter_map(|name| members.get(name.as_str())) {
+                    if reached.insert(caller.name) {
+                        unvisited.push(caller);
+                    }
+                }
             }
+            callers.insert(start.name, reached);
         }
+        Self { callers }
     }
-    reached
+
+    fn calls(&self, caller: &RunningMember<'_>, callee: &RunningMember<'_>) -> bool {
+        self.callers[callee.name].contains(caller.name)
+    }
 }
 
 #[cfg(test)]
@@ -136,28 +160,31 @@ mod tests {
 
     use super::*;
 
-    /// Stops members step by step, and returns the names in each step. A name's first letter gives
-    /// its role: `w` for workers and `d` for stores. A member whose name ends with `!` stays up.
-    fn steps(names: &str, calls: &[(&str, &str)]) -> Vec<String> {
-        let mut running: BTreeMap<&str, BTreeSet<String>> = names
-            .split(' ')
-            .map(|name| (name, BTreeSet::new()))
-            .collect();
-        for (caller, callee) in calls {
-            running
-                .entry(callee)
-                .or_default()
-                .insert((*caller).to_owned());
+    /// Pairs of a caller and its callee.
+    type Calls<'a> = &'a [(&'a str, &'a str)];
+
+    fn callers_of(name: &str, declared: Calls<'_>, observed: Calls<'_>) -> MemberCallers {
+        let select = |calls: Calls<'_>| {
+            let incoming = calls.iter().filter(|(_, callee)| *callee == name);
+            incoming.map(|(caller, _)| (*caller).to_owned()).collect()
+        };
+        MemberCallers {
+            declared: select(declared),
+            observed: select(observed),
         }
+    }
+
+    /// Stops members step by step, and returns the names in each step.
+    fn steps(names: &str, declared: Calls<'_>, observed: Calls<'_>) -> Vec<String> {
+        let mut running: BTreeMap<&str, MemberCallers> = names
+            .split(' ')
+            .map(|name| (name, callers_of(name, declared, observed)))
+            .collect();
 
         let mut steps = Vec::new();
         loop {
-            let order = StopOrder::of(
-                running
-                    .iter()
-                    .map(|(name, callers)| member(name, callers))
-                    .collect(),
-            );
+            let members = running.iter().map(|(name, callers)| member(name, callers));
+            let order = StopOrder::of(members.collect());
             let stopped: Vec<&str> = running
                 .keys()
                 .copied()
@@ -172,73 +199,95 @@ mod tests {
         }
     }
 
-    fn member<'a>(name: &'a str, callers: &'a BTreeSet<String>) -> RunningMember<'a> {
-        let role = match &name[..1] {
-            "w" => MemberRole::Worker,
-            "d" => MemberRole::Store,
-            _ => MemberRole::Server,
+    /// The first letter of a name gives the stage. A member whose name ends with `!` stays up.
+    fn member<'a>(name: &'a str, callers: &'a MemberCallers) -> RunningMember<'a> {
+        let stage = match &name[..1] {
+            "u" => StopStage::UnobservedCaller,
+            "d" => StopStage::WithClaim,
+            _ => StopStage::WithoutClaim,
         };
         RunningMember {
             name,
-            role,
+            stage,
             callers,
             wants_to_stop: !name.ends_with('!'),
         }
     }
 
     #[test]
-    fn roles_order_members_without_connections() {
-        assert_eq!(
-            steps("api db front worker", &[]),
-            ["worker", "api front", "db"]
-        );
+    fn stages_order_members_without_connections() {
+        assert_eq!(steps("api db front u", &[], &[]), ["u", "api front", "db"]);
     }
 
     #[test]
     fn callers_stop_first_and_a_cycle_together() {
         let calls = [("a", "b"), ("b", "c"), ("c", "b"), ("c", "e")];
-        assert_eq!(steps("a b c e", &calls), ["a", "b c", "e"]);
+        assert_eq!(steps("a b c e", &[], &calls), ["a", "b c", "e"]);
+        assert_eq!(steps("a b c e", &calls, &[]), ["a", "b c", "e"]);
     }
 
     #[test]
-    fn a_connection_outweighs_the_role_except_for_workers() {
-        assert_eq!(steps("auth db", &[("db", "auth")]), ["db", "auth"]);
-        assert_eq!(steps("api worker", &[("api", "worker")]), ["worker", "api"]);
+    fn a_dependency_outweighs_a_connection_which_outweighs_a_claim() {
+        let observed = [("db", "auth")];
+        assert_eq!(steps("auth db", &[], &observed), ["db", "auth"]);
+        assert_eq!(
+            steps("auth db", &[("auth", "db")], &observed),
+            ["auth", "db"]
+        );
     }
 
     #[test]
     fn a_member_that_stays_up_keeps_only_what_it_needs() {
-        assert_eq!(steps("api db!", &[("api", "db!")]), ["api"]);
-        assert_eq!(steps("a! b db1 db2", &[("a!", "b"), ("b", "db1")]), ["db2"]);
-        assert_eq!(steps("api db worker!", &[]), ["api"]);
+        assert_eq!(steps("api db!", &[], &[("api", "db!")]), ["api"]);
+        assert_eq!(
+            steps("a! b db1 db2", &[("a!", "b")], &[("b", "db1")]),
+            ["db2"]
+        );
+        assert_eq!(steps("api db u!", &[], &[]), ["api", "db"]);
     }
 
     #[test]
     fn a_partial_scale_down_waits_only_for_members_that_will_stop() {
-        let no_callers = BTreeSet::new();
-        let front = BTreeSet::from(["front!".to_owned()]);
-        let api = BTreeSet::from(["api".to_owned()]);
+        let calls = [("front!", "api"), ("api", "db!")];
+        let no_callers = MemberCallers::default();
+        let of_api = callers_of("api", &[], &calls);
+        let of_db = callers_of("db!", &[], &calls);
 
         let order = StopOrder::of(vec![member("db!", &no_callers), member("w", &no_callers)]);
         assert_eq!(order.stopping_predecessor("db!"), Some("w"));
 
         let order = StopOrder::of(vec![
             member("front!", &no_callers),
-            member("api", &front),
-            member("db!", &api),
+            member("api", &of_api),
+            member("db!", &of_db),
         ]);
         assert_eq!(order.stopping_predecessor("db!"), None);
     }
 
-    const NAMES: &[&str] = &["a", "b", "c", "d1", "d2", "w1", "w2"];
+    const NAMES: &[&str] = &["a", "b", "c", "d1", "d2", "u1", "u2"];
+
+    fn calls() -> impl Strategy<Value = Vec<(&'static str, &'static str)>> {
+        prop::collection::vec((select(NAMES), select(NAMES)), 0..14)
+    }
 
     proptest! {
         #[test]
-        fn no_call_graph_leaves_a_member_behind(
-            calls in prop::collection::vec((select(NAMES), select(NAMES)), 0..14),
-        ) {
-            let stopped = steps(&NAMES.join(" "), &calls).join(" ");
+        fn no_call_graph_leaves_a_member_behind(declared in calls(), observed in calls()) {
+            let stopped = steps(&NAMES.join(" "), &declared, &observed).join(" ");
             prop_assert_eq!(stopped.split(' ').count(), NAMES.len());
+        }
+
+        #[test]
+        fn a_dependency_outlives_its_dependent(mut declared in calls(), observed in calls()) {
+            // This leaves no cycle.
+            declared.retain(|(dependent, dependency)| dependent > dependency);
+
+            let steps = steps(&NAMES.join(" "), &declared, &observed);
+
+            let step_of = |name: &str| steps.iter().position(|step| step.contains(name)).unwrap();
+            for (dependent, dependency) in declared {
+                prop_assert!(step_of(dependent) < step_of(dependency), "{steps:?}");
+            }
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Follows which members of a group have been stopped and are not back yet. Callers from outside
 //! wait for these, but not for a member that crashes or is rolled out while its group is awake.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use slimfaas_model::function::FunctionId;
@@ -17,6 +17,8 @@ pub(crate) enum MemberReadiness {
     /// No replica is requested.
     Stopped,
     Starting,
+    /// A former pod is finishing its work, and its successor may have to wait for that.
+    Draining,
     /// No replica is expected to start without a repair.
     Broken,
     /// The other members can use this one.
@@ -27,6 +29,8 @@ pub(crate) enum MemberReadiness {
 #[derive(Default)]
 pub(crate) struct WakeProgress {
     missing: BTreeMap<FunctionId, MemberReadiness>,
+    /// The members that this wake has found draining. Their late start holds no caller either.
+    late: BTreeSet<FunctionId>,
     wait: CallerWait,
 }
 
@@ -48,9 +52,14 @@ impl WakeProgress {
         members: impl Iterator<Item = (&'a FunctionId, MemberReadiness)>,
     ) {
         let previous = std::mem::take(&mut self.missing);
+        let were_late = std::mem::take(&mut self.late);
         for (id, readiness) in members {
             let is_missing = match readiness {
-                MemberReadiness::Stopped => true,
+                MemberReadiness::Stopped if !were_late.contains(id) => true,
+                MemberReadiness::Stopped | MemberReadiness::Draining => {
+                    self.late.insert(id.clone());
+                    false
+                }
                 MemberReadiness::Starting | MemberReadiness::Broken => previous.contains_key(id),
                 MemberReadiness::Routable => false,
             };
@@ -63,6 +72,7 @@ impl WakeProgress {
     /// Prepares for the next wake, while the group is not in use.
     pub(super) fn reset(&mut self) {
         self.wait = CallerWait::NotBegun;
+        self.late.clear();
     }
 
     /// Advances the wake of a group that is in use, and returns the members that callers wait for.
@@ -95,5 +105,29 @@ impl WakeProgress {
     /// is forwarded before the decision to wake.
     pub(super) fn holds_callers(&self) -> bool {
         !self.missing.is_empty() && self.wait != CallerWait::Abandoned
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::MemberReadiness::{Draining, Starting, Stopped};
+    use super::*;
+
+    #[test]
+    fn callers_wait_neither_for_a_drain_nor_for_the_start_after_it() {
+        let worker = FunctionId::new("shop", "worker");
+        let mut progress = WakeProgress::default();
+
+        for (readiness, holds_callers) in [
+            (Stopped, true),
+            (Draining, false),
+            (Stopped, false),
+            (Starting, false),
+            (Stopped, true),
+        ] {
+            progress.record_members([(&worker, readiness)].into_iter());
+            progress.advance(Tick(1));
+            assert_eq!(progress.holds_callers(), holds_callers, "{readiness:?}");
+        }
     }
 }

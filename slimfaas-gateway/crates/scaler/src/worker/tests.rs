@@ -10,7 +10,7 @@ use slimfaas_model::function::WorkloadKind;
 use slimfaas_model::scaling::autoscaler::Autoscaler;
 use slimfaas_model::scaling::freeze::FreezeState;
 use slimfaas_model::scaling::schedule::Schedule;
-use slimfaas_model::scaling::workload::WorkloadState;
+use slimfaas_model::scaling::workload::{GitOpsTool, WorkloadState};
 use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_orchestrator::OrchestratorFuture;
 use slimfaas_registry::FunctionReport;
@@ -111,7 +111,10 @@ impl MemoryOrchestrator {
 
     fn function(&self, name: &str) -> Arc<Function> {
         let view = self.registry.view();
-        Arc::clone(view.route(name).expect("a function of the test"))
+        Arc::clone(
+            view.function_or_member(name)
+                .expect("a function of the test"),
+        )
     }
 
     fn requested(&self, name: &str) -> u32 {
@@ -704,6 +707,33 @@ async fn backs_off_from_a_client_that_keeps_scaling_up() {
         at(&running, 1_400_000).await;
         assert!(!running.has_conflict("a"));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn tells_the_syncs_of_argo_cd_from_its_healing() {
+    let running = start(&[("a", spec(""))]);
+    let state = WorkloadState {
+        gitops: Some(GitOpsTool::ArgoCd),
+        ..WorkloadState::default()
+    };
+    running.orchestrator.workloads.lock().insert("a", state);
+
+    for millis in [100_000, 200_000, 300_000, 400_000] {
+        at(&running, millis).await;
+        running.orchestrator.put("a", 2, 2);
+    }
+
+    at(&running, 500_000).await;
+    assert!(!running.has_conflict("a"));
+    running.check_asked(&[160, 260, 360, 460].map(|secs| (secs * 1_000, "a", 0)));
+
+    // Without its setting, it heals each stop at once.
+    for millis in [500_000, 562_000, 624_000, 686_000] {
+        at(&running, millis).await;
+        running.orchestrator.put("a", 2, 2);
+    }
+    at(&running, 700_000).await;
+    assert!(running.has_conflict("a"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -221,6 +221,41 @@ fn only_lasting_failures_reject_calls() {
 }
 
 #[test]
+fn calls_wait_for_a_failed_start_that_may_recover() {
+    use FailureSeverity::{Broken, CrashLoop};
+    use TemplateHistory::{HasFallback, NeverReady, ReadyBefore};
+
+    // Another function was starting `other_start` seconds before the failure.
+    for (history, severity, other_start, seconds, is_broken) in [
+        (NeverReady, CrashLoop, 0, 5, true),
+        (ReadyBefore, Broken, 0, 5, true),
+        (ReadyBefore, CrashLoop, 31, 5, true),
+        (ReadyBefore, CrashLoop, 30, 599, false),
+        (ReadyBefore, CrashLoop, 0, 600, true),
+        (HasFallback, Broken, 31, 599, false),
+    ] {
+        let mut fixture = Fixture::new();
+        fixture.report.workload.history = history;
+        fixture.pass(1, &[PodState::Starting], wants(1, Reason::Call));
+
+        let function = fixture.function();
+        let began = fixture.now.unix_ms + other_start * 1000;
+        fixture
+            .record
+            .observe_other_starts(Some(fixture.now.unix_ms));
+        let cause = StartFailure::new(severity, "Error", "");
+        fixture.record.observe_failure(Some(cause), began);
+        fixture
+            .record
+            .publish_failure(&function, began + seconds * 1000);
+
+        let progress = function.live.start.progress();
+        assert_eq!(progress.is_broken, is_broken, "{history:?}, {severity:?}");
+        assert!(progress.has_failed, "monitors learn of every failure");
+    }
+}
+
+#[test]
 fn shows_what_changed_in_the_template() {
     let mut fixture = Fixture::new();
     fixture.pass(0, &[], wants(0, Reason::Idle));

@@ -64,6 +64,9 @@ fn names_the_evidence_of_a_loss() {
         ("confluentinc/cp-kafka", "runs kafka"),
         ("shop/catalogue 3306", "runs mysql"),
         ("debian $ prepare && exec mongod", "runs mongodb"),
+        ("debian $ prepare; mysqld", "runs mysql"),
+        ("debian $ prepare\nbash -ec mongod", "runs mongodb"),
+        ("debian $ docker-entrypoint.sh postgres", "runs postgres"),
         ("debian $ chroot / /usr/bin/etcd", "runs etcd"),
         ("postgres $ sleep 5; /run.sh", "runs postgres"),
         ("keycloak", "runs keycloak"),
@@ -133,7 +136,6 @@ fn passes_scratch_space_clients_and_claims() {
         "shop $ celery beat --schedule /tmp/beat.db",
         "oliver006/redis_exporter",
         "prometheus/node-exporter",
-        "pgbouncer 5432",
         "shop STORAGE_DRIVER=local claim:a:/files",
         "shop STORAGE_DRIVER=s3 CACHE_STORAGE=file STORAGE_REGION=local",
         "kafka claim:a:/kafka/logs",
@@ -141,7 +143,7 @@ fn passes_scratch_space_clients_and_claims() {
         "minio claim:a:/export $ minio server /export",
         "minio claim:a:/export $ minio server http://minio-{0...3}.minio/export",
         "postgres claim:a:/data $ /scripts/start.sh",
-        "postgres $ psql -U postgres",
+        "shop $ psql -U postgres",
         "postgres:18 claim:a:/var/lib/postgresql",
         "postgres:16 claim:a:/var/lib/postgresql/data",
         "postgres PGDATA=/data/pg claim:a:/data/",
@@ -157,7 +159,6 @@ fn passes_scratch_space_clients_and_claims() {
         "mailhog MH_STORAGE=maildir MH_MAILDIR_PATH=/a claim:a:/a",
         "chatwoot ACTIVE_STORAGE_SERVICE=amazon",
         "chatwoot claim:a:/app/storage",
-        "hashicorp/vault $ vault agent -config=/a.hcl",
         "metabase MB_DB_TYPE=h2 claim:a:/metabase.db/",
         "metabase MB_DB_TYPE=h2 MB_DB_FILE=/data/a claim:a:/data",
         "keycloak claim:a:/opt/keycloak/data",
@@ -192,11 +193,27 @@ fn a_pod_with_too_many_volumes_does_not_pass() {
 }
 
 #[test]
-fn an_injector_is_not_the_program_in_the_name_of_its_image() {
-    let mut pod = pod("hashicorp/vault-k8s");
-    pod["containers"][0]["name"] = json!("sidecar-injector");
+fn no_name_cancels_other_evidence() {
+    for description in [
+        "acme/orders-api-postgres:16",
+        "acme/postgres-api 5432",
+        "pgbouncer 5432",
+        "memcached 6379",
+        "redis-exporter $ redis-server",
+        "postgres $ psql -U postgres",
+        "hashicorp/vault $ vault agent -config=/a.hcl",
+        "keycloak KC_DB_URL_HOST=localhost 5432",
+        "shop emptyDir:cache:/var/lib/shop",
+        "shop emptyDir:config-service-data:/opt/shop",
+        "shop CONFIG_DB=sqlite:///shop.db",
+    ] {
+        for container in ["main", "api", "sidecar-injector", "exporter"] {
+            let mut pod = pod(description);
+            pod["containers"][0]["name"] = json!(container);
 
-    assert_eq!(evidence(pod), None);
+            assert!(evidence(pod).is_some(), "{container}: {description}");
+        }
+    }
 }
 
 #[test]

@@ -5,13 +5,15 @@ use std::sync::Arc;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde_json::{Value, json};
 use slimfaas_config::url_template::UrlTemplates;
+use slimfaas_kube_objects::destination_rule::SubsetRule;
 use slimfaas_kube_objects::fixtures::decoded;
+use slimfaas_kube_objects::mesh::MeshSettings;
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::services::slice::PodReference;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::plan::{
-    AgentSupport, Conflict, FunctionPlan, Ineligible, POD_NAMES_MAX, ServiceSupport,
+    AgentSupport, Conflict, FunctionPlan, Ineligible, Mesh, POD_NAMES_MAX, ServiceSupport,
 };
 use slimfaas_model::service::switch::SliceMode::{Active, Closing, Standby};
 use slimfaas_platform::clock;
@@ -236,20 +238,82 @@ fn each_port_but_that_of_metrics_wakes_in_each_family() {
     }
 }
 
-#[test]
-fn only_a_service_without_a_selector_names_the_gateways_pods() {
-    let mut fixture = Fixture::new(&json!({}));
-    let annotations = json!({"SlimFaas/Service": "db"});
-    fixture.create(json!({
+fn without_selector(target_type: &str) -> Value {
+    let annotations = json!({
+        "SlimFaas/Service": "db",
+        "alb.ingress.kubernetes.io/target-type": target_type,
+    });
+    json!({
         "metadata": {"namespace": "shop", "name": "front", "annotations": annotations},
         "spec": {"ports": [{"port": 80}]},
-    }));
+    })
+}
 
-    let switched = fixture.settle(Active);
+#[test]
+fn only_a_service_whose_load_balancer_targets_pods_names_the_gateways_pods() {
+    let gateway = gateways().endpoints.remove(0);
 
-    assert_eq!(switched[0].endpoints[0].target, None);
-    let proxied = fixture.state.slices_of("front").next().unwrap();
-    assert_eq!(proxied.endpoints, gateways().endpoints[..1]);
+    for (target_type, expected) in [("ip", gateway.target), ("instance", None)] {
+        let mut fixture = Fixture::new(&json!({}));
+        fixture.create(without_selector(target_type));
+
+        let switched = fixture.settle(Active);
+
+        assert_eq!(switched[0].endpoints[0].target, None);
+        let proxied = fixture.state.slices_of("front").next().unwrap();
+        assert_eq!(proxied.endpoints[0].target, expected);
+    }
+}
+
+#[test]
+fn a_sleeping_member_loses_all_its_slices_while_its_namespace_is_in_a_mesh() {
+    let mut fixture = Fixture::new(&json!({}));
+    fixture.add_service("peers", &json!({"clusterIP": "None"}));
+    fixture.create(without_selector("instance"));
+    fixture.settle(Active);
+    let slice_count = fixture.state.slices.len();
+
+    let namespace = json!({"labels": {"istio-injection": "enabled"}});
+    let settings = MeshSettings::of_namespace(&decoded(&namespace));
+    assert_eq!(fixture.index.set_namespace_mesh("shop", settings), [id()]);
+    assert_eq!(fixture.index.set_namespace_mesh("shop", settings), []);
+    fixture.settle(Active);
+
+    assert!(fixture.state.slices.is_empty());
+    let plan = fixture.plan();
+    assert_eq!(plan.mesh, Some(Mesh::IstioSidecar));
+    assert_eq!(plan.sleep.scale_to_zero, ScaleToZero::Never);
+    assert!(plan.sleep.keeps_group_up);
+
+    fixture
+        .index
+        .set_namespace_mesh("shop", MeshSettings::default());
+    fixture.settle(Active);
+    assert_eq!(fixture.state.slices.len(), slice_count);
+}
+
+#[test]
+fn a_service_has_no_slice_while_any_rule_divides_it_into_subsets() {
+    let mut fixture = Fixture::new(&json!({}));
+    for (uid, host, affected) in [
+        ("a", "db", vec![id()]),
+        ("b", "*", vec![]),
+        ("a", "web", vec![]),
+    ] {
+        let object = json!({
+            "metadata": {"uid": uid, "namespace": "shop"},
+            "spec": {"host": host, "subsets": [{"name": "v1"}]},
+        });
+        let rule = SubsetRule::of(decoded(&object)).unwrap();
+
+        assert_eq!(fixture.index.put_subset_rule(rule), affected);
+        assert_eq!(fixture.settle(Active), []);
+        assert!(fixture.plan().sleep.keeps_group_up);
+    }
+
+    assert_eq!(fixture.index.remove_subset_rule(&"b".into()), [id()]);
+    assert_eq!(fixture.settle(Active).len(), 1);
+    assert!(!fixture.plan().sleep.keeps_group_up);
 }
 
 #[test]

@@ -131,11 +131,23 @@ impl Connection {
                 .awaits_addresses(&function.id.namespace)
     }
 
-    /// Returns the function of the Service that has sent this connection.
+    /// Returns the function of the Service that has sent this connection, unless the connection may
+    /// no longer reach it.
     #[inline]
     pub(crate) fn service_function(&self) -> Option<Arc<Function>> {
         let id = self.service.as_ref()?.authorization.function();
-        self.gateway().registry.view().function(id).cloned()
+        let function = Arc::clone(self.gateway().registry.view().function(id)?);
+        if self.would_bypass_mesh(&function) {
+            return None;
+        }
+        Some(function)
+    }
+
+    /// Returns whether the connection came by a Service of a function that has joined a mesh. The
+    /// port stays open until the leader has deleted its EndpointSlice, and the connection for longer.
+    #[inline]
+    pub(crate) fn would_bypass_mesh(&self, function: &Function) -> bool {
+        self.service.is_some() && function.plan.mesh.is_some()
     }
 
     /// Returns the client if it would have connected to a pod, had the function been awake.
@@ -151,6 +163,16 @@ impl Connection {
         self.service.is_some() && self.role(function) == CallerRole::Member
     }
 
+    /// Returns the caller for decisions that grant no access. The first connections of a pod have
+    /// no tag, so its address is enough.
+    pub(crate) fn presumed_caller(&self) -> Caller {
+        let caller = match self.known_caller() {
+            Some(Caller::Outside) => self.gateway().callers.identify_now(self.peer),
+            known => known,
+        };
+        caller.unwrap_or(Caller::Outside)
+    }
+
     /// Returns the caller's role, as far as it is known now.
     pub(crate) fn role(&self, function: &Function) -> CallerRole {
         let identity = self.service.as_ref().and_then(|service| service.identity);
@@ -159,13 +181,7 @@ impl Connection {
             return CallerRole::Outsider;
         }
 
-        // The first connections of a pod have no tag. Its address is enough for a role.
-        let caller = match self.known_caller() {
-            Some(Caller::Outside) => self.gateway().callers.identify_now(self.peer),
-            known => known,
-        };
-        let caller = caller.unwrap_or(Caller::Outside);
-
+        let caller = self.presumed_caller();
         let view = self.gateway().registry.view();
         match self.pod_client() {
             Some(_) => CallerRole::by_service(&caller, function, &view),

@@ -1,6 +1,9 @@
 //! The clock, the start and the stop of groups.
 
-use slimfaas_model::scaling::group::{GroupPhase, MemberRole};
+use slimfaas_model::agent::PodConnections;
+use slimfaas_model::plan::{PodDrain, SleepMethod};
+use slimfaas_model::scaling::group::{EXTENDED_GRACE_PERIOD, GroupPhase};
+use slimfaas_model::scaling::workload::{RecordedSleep, Rollout};
 use slimfaas_model::spec::Pause;
 
 use super::*;
@@ -55,6 +58,28 @@ impl Running {
             decision.group.as_ref().map(|group| group.phase),
             Some(phase)
         );
+    }
+
+    fn edit_plan(&self, name: &str, edit: fn(&mut SleepMethod)) {
+        let function = self.orchestrator.function(name);
+        let mut plan = (*function.plan).clone();
+        edit(&mut plan.sleep);
+        self.orchestrator.registry.set_plan(&function.id, plan);
+    }
+
+    /// Reports a connection between two members, and then that it has long been closed.
+    fn connect_briefly(&self, caller: &str, callee: &str) {
+        let function = self.orchestrator.function(callee);
+        for members in [vec![caller.to_owned()], Vec::new()] {
+            let report = PodConnections {
+                pod: format!("{callee}-0"),
+                members,
+                ..PodConnections::default()
+            };
+            let traffic = &function.live.direct;
+            traffic.report(report, &function.pods, Tick::of(clock::now()));
+            traffic.remember_members(&function.pods);
+        }
     }
 
     fn serves_outside(&self) -> bool {
@@ -238,22 +263,97 @@ async fn a_cycle_of_groups_does_not_block_the_scaler() {
     assert_eq!(running.orchestrator.requested("other"), 1);
 }
 
-#[tokio::test(start_paused = true)]
-async fn workers_start_once_the_stores_are_routable() {
-    let running = start(&["db", "web", "worker"].map(|name| (name, member(""))));
-    for (name, role) in [("db", MemberRole::Store), ("worker", MemberRole::Worker)] {
-        let function = running.orchestrator.function(name);
-        let mut plan = (*function.plan).clone();
-        plan.sleep.role = role;
-        running.orchestrator.registry.set_plan(&function.id, plan);
-    }
+/// Wakes `web`, `db` with a claim, and `worker`, which nothing can call.
+async fn woken_with_claim(web_depends_on: &str) -> Running {
+    let worker = FunctionSpec {
+        has_routes: false,
+        ..member("")
+    };
+    let running = start(&[
+        ("db", member("")),
+        ("web", member(web_depends_on)),
+        ("worker", worker),
+    ]);
+    running.edit_plan("db", |sleep| sleep.has_claim = true);
 
     running.call("web");
     pass_seconds(1).await;
+    running
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_nothing_can_call_starts_after_those_with_a_claim() {
+    let running = woken_with_claim("").await;
     running.check_group(GroupPhase::Starting, &["db", "web"]);
 
     running.become_ready(&["db"]).await;
     running.check_group(GroupPhase::Starting, &["db", "web", "worker"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_with_a_claim_cannot_block_one_that_it_may_need() {
+    let declared = woken_with_claim("worker").await;
+    declared.check_group(GroupPhase::Starting, &["db", "worker"]);
+
+    let undeclared = woken_with_claim("").await;
+    pass_seconds(31).await;
+    undeclared.check_group(GroupPhase::Starting, &["db", "web", "worker"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_rollout_keeps_up_only_what_its_member_needs() {
+    let running = woken(&[("mailer", member("smtp")), ("smtp", spec(""))]).await;
+    running.become_ready(&["api", "smtp", "web"]).await;
+    let failed = WorkloadState {
+        rollout: Rollout::Failed,
+        ..WorkloadState::default()
+    };
+    running.set_state("mailer", failed);
+    running.connect_briefly("mailer", "api");
+
+    pass_seconds(1000).await;
+
+    running.check_group(GroupPhase::Asleep, &["api", "mailer", "smtp"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_of_which_nothing_stops_is_not_asleep() {
+    let web = FunctionSpec {
+        replicas_min: 1,
+        ..member("db")
+    };
+    let running = start(&[("db", member("")), ("web", web)]);
+    running.become_ready(&["db", "web"]).await;
+
+    pass_seconds(200).await;
+
+    running.check_group(GroupPhase::Idle, &["db", "web"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_member_that_may_have_called_another_since_its_start_is_drained() {
+    let running = start(&["api", "web"].map(|name| (name, member(""))));
+    running.edit_plan("api", |sleep| {
+        sleep.drain = PodDrain::IfConnected(EXTENDED_GRACE_PERIOD)
+    });
+    let is_drained = || running.orchestrator.function("api").drain_time().is_some();
+
+    // The scaler has not run yet, so it cannot know the connections of these pods.
+    running.become_ready(&["api", "web"]).await;
+    assert!(is_drained());
+
+    for connects in [false, true, false] {
+        pass_seconds(200).await;
+        running.check_group(GroupPhase::Asleep, &[]);
+
+        running.become_ready(&["api", "web"]).await;
+        if connects {
+            running.connect_briefly("api", "web");
+        }
+        running.wake.notify(&running.orchestrator.function("web"));
+        pass_seconds(1).await;
+        assert_eq!(is_drained(), connects);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -314,4 +414,73 @@ async fn blocked_members_do_not_keep_their_group_awake_for_ever() {
 
     pass_seconds(3600).await;
     running.check_group(GroupPhase::Asleep, &[]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_wakes_and_stays_up_while_a_member_is_behind_a_mesh() {
+    let running = start(&["db", "web"].map(|name| (name, member(""))));
+    pass_seconds(100).await;
+    let registry = &running.orchestrator.registry;
+    let web = running.orchestrator.function("web");
+
+    let mut meshed = (*web.plan).clone();
+    meshed.sleep.keeps_group_up = true;
+    registry.set_plan(&web.id, meshed);
+    pass_seconds(1).await;
+    running.check_group(GroupPhase::Starting, &["db", "web"]);
+
+    running.become_ready(&["db", "web"]).await;
+    pass_seconds(3600).await;
+    running.check_group(GroupPhase::Awake, &["db", "web"]);
+
+    registry.set_plan(&web.id, (*web.plan).clone());
+    pass_seconds(3600).await;
+    running.check_group(GroupPhase::Asleep, &[]);
+}
+
+fn stopping(awaits_stop: bool) -> WorkloadState {
+    WorkloadState {
+        sleep: Some(RecordedSleep {
+            replicas: 1,
+            since: 0,
+        }),
+        awaits_stop,
+        ..WorkloadState::default()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wake_waits_for_the_old_pods_beyond_the_timeout() {
+    let running = start(&[("web", spec(""))]);
+    running.set_state("web", stopping(true));
+    pass_seconds(100).await;
+
+    running.call("web");
+    pass_seconds(100).await;
+    assert_eq!(running.orchestrator.requested("web"), 0);
+
+    running.set_state("web", stopping(false));
+    pass_seconds(1).await;
+    assert_eq!(running.orchestrator.requested("web"), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_start_that_was_taken_back_follows_the_stop() {
+    let running = start(&[("web", spec(""))]);
+    pass_seconds(100).await;
+    running.orchestrator.put("web", 1, 0);
+    pass_seconds(1).await;
+
+    running
+        .orchestrator
+        .workloads
+        .lock()
+        .insert("web", stopping(true));
+    running.orchestrator.put("web", 0, 0);
+    pass_seconds(100).await;
+    assert_eq!(running.orchestrator.requested("web"), 0);
+
+    running.set_state("web", stopping(false));
+    pass_seconds(1).await;
+    assert_eq!(running.orchestrator.requested("web"), 1);
 }

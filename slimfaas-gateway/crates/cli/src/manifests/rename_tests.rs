@@ -1,0 +1,69 @@
+//! Renames the release, the workloads and the containers of a chart, and compares the stops that
+//! the gateway's readers and scaler derive from its manifests.
+
+use proptest::prelude::*;
+use proptest::sample::select;
+
+use super::Manifests;
+use super::tests::as_group;
+
+const CHART: &str = include_str!("rename_tests.yaml");
+
+/// The step of a member's stop, its grace period, and its grace period if it is connected.
+type MemberStop = (usize, u64, Option<u64>);
+
+/// The placeholder of each workload in [`CHART`], with its stop.
+const EXPECTED: [(&str, MemberStop); 6] = [
+    ("WEB", (1, 30, None)),
+    ("WORKER", (1, 30, Some(600))),
+    ("TOOLBOX", (1, 1, None)),
+    ("POOL", (2, 90, None)),
+    ("BROKER", (3, 30, None)),
+    ("DATABASE", (3, 60, None)),
+];
+
+/// Words that suggest a purpose.
+const WORDS: &[&str] = &[
+    "admin", "api", "cache", "celery", "consumer", "data", "db", "exporter", "flower", "istio",
+    "metrics", "postgres", "redis", "runner", "server", "sidekiq", "tmp", "web", "worker",
+];
+
+fn name() -> impl Strategy<Value = String> {
+    let word = prop_oneof![4 => select(WORDS).prop_map(str::to_owned), 1 => "[a-z]{6}"];
+    prop::collection::vec(word, 1..3).prop_map(|words| words.join("-"))
+}
+
+fn distinct_names(count: usize) -> impl Strategy<Value = Vec<String>> {
+    prop::collection::btree_set(name(), count)
+        .prop_map(Vec::from_iter)
+        .prop_shuffle()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(128))]
+
+    #[test]
+    fn no_name_changes_the_stop_order_or_a_grace_period(
+        release in name(),
+        workloads in distinct_names(EXPECTED.len()),
+        containers in distinct_names(2),
+    ) {
+        let mut text = CHART.replace("MAIN", &containers[0]).replace("SIDECAR", &containers[1]);
+        for ((placeholder, _), workload) in EXPECTED.iter().zip(&workloads) {
+            text = text.replace(placeholder, &format!("{release}-{workload}"));
+        }
+        let mut manifests = Manifests::default();
+        manifests.parse("chart", &text);
+
+        let report = as_group(manifests.objects);
+
+        for ((placeholder, expected), workload) in EXPECTED.into_iter().zip(&workloads) {
+            let stop = report.groups[0]
+                .sleeps
+                .iter()
+                .find(|member| member.object.ends_with(&format!("/{release}-{workload}")))
+                .map(|stop| (stop.step, stop.grace_seconds, stop.grace_seconds_if_connected));
+            prop_assert_eq!(stop, Some(expected), "{}", placeholder);
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! Reads and writes the ConfigMaps of records.
+//!
+//! Each change is a compare-and-swap of one record. The changes that wait for a ConfigMap share one
+//! write, since the API server stores and sends the whole object each time.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::Client;
+use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use kube::core::Status;
+use parking_lot::Mutex;
+use serde_json::json;
+use slimfaas_kube_objects::api::Api;
+use slimfaas_kube_objects::client::{CONFLICT, FORBIDDEN, UNPROCESSABLE};
+use slimfaas_kube_objects::object::{FIELD_MANAGER, NAME_MAX};
+use slimfaas_kube_objects::workload::Workload;
+use slimfaas_kube_objects::workload::record::{ObjectRecord, RECORDS};
+use tokio::sync::oneshot;
+
+use crate::index::gateways::is_marked_for;
+use crate::uninstall_marker;
+
+/// Replaces one record, if it is still the expected one. `None` stands for no record.
+pub(crate) struct RecordSwap {
+    pub(crate) key: String,
+    pub(crate) expected: Option<ObjectRecord>,
+    pub(crate) new: Option<ObjectRecord>,
+}
+
+/// The writer of the records of all namespaces.
+#[derive(Default)]
+pub(crate) struct RecordStore {
+    queues: Mutex<BTreeMap<Arc<str>, Weak<SwapQueue>>>,
+}
+
+/// The swaps of one namespace.
+#[derive(Default)]
+struct SwapQueue {
+    waiting: Mutex<Vec<WaitingSwap>>,
+    /// Held by the caller that writes on behalf of all.
+    writer: tokio::sync::Mutex<()>,
+}
+
+struct WaitingSwap {
+    swap: RecordSwap,
+    result: oneshot::Sender<kube::Result<()>>,
+}
+
+impl RecordStore {
+    /// Stores a change. Fails with [`outdated`] if the record is not the expected one.
+    pub(crate) async fn swap(
+        &self,
+        client: Client,
+        namespace: &Arc<str>,
+        swap: RecordSwap,
+    ) -> kube::Result<()> {
+        // The API server would reject the changes of the other callers too.
+        if swap.key.len() > NAME_MAX {
+            return Err(denial("the name is too long for a key of a ConfigMap"));
+        }
+
+        let queue = self.queue(namespace);
+        let (result, mut outcome) = oneshot::channel();
+        queue.waiting.lock().push(WaitingSwap { swap, result });
+
+        // If the caller that writes is cancelled, the others decide again.
+        let outcome = tokio::select! {
+            biased;
+            outcome = &mut outcome => outcome,
+            _writer = queue.writer.lock() => {
+                queue.flush(&client, namespace).await;
+                outcome.await
+            }
+        };
+        outcome.unwrap_or_else(|_cancelled| Err(outdated()))
+    }
+
+    fn queue(&self, namespace: &Arc<str>) -> Arc<SwapQueue> {
+        let mut queues = self.queues.lock();
+        if let Some(queue) = queues.get(namespace).and_then(Weak::upgrade) {
+            return queue;
+        }
+
+        let queue = Arc::default();
+        queues.retain(|_, other| other.strong_count() > 0);
+        queues.insert(Arc::clone(namespace), Arc::downgrade(&queue));
+        queue
+    }
+}
+
+impl SwapQueue {
+    async fn flush(&self, client: &Client, namespace: &str) {
+        let mut batch = std::mem::take(&mut *self.waiting.lock());
+        batch.retain(|waiting| !waiting.result.is_closed());
+
+        let stored = write(client, namespace, &batch).await;
+        for WaitingSwap { swap, result } in batch {
+            let outcome = match &stored {
+                Ok(data) if record_in(data, &swap.key) == swap.new => Ok(()),
+                Ok(_) => Err(outdated()),
+                // The ConfigMap is full or immutable. Callers take this status for a failed test.
+                Err(kube::Error::Api(status)) if status.code == UNPROCESSABLE => {
+                    Err(denial(&status.message))
+                }
+                Err(kube::Error::Api(status)) => Err(kube::Error::Api(status.clone())),
+                Err(error) => Err(kube::Error::Service(error.to_string().into())),
+            };
+            let _ = result.send(outcome);
+        }
+    }
+}
+
+/// Applies those swaps whose expectation holds, and returns the resulting data.
+async fn write(
+    client: &Client,
+    namespace: &str,
+    batch: &[WaitingSwap],
+) -> kube::Result<BTreeMap<String, String>> {
+    let api = Api::<ConfigMap>::namespaced(client.clone(), namespace);
+    let addition = batch.iter().find(|waiting| waiting.swap.expected.is_none());
+    let added = addition.and_then(|waiting| waiting.swap.new.as_ref());
+
+    let object = match (api.get_opt(RECORDS).await?, added) {
+        (Some(object), _) => object,
+        (None, Some(record)) => {
+            confirm_not_restored(client, &record.gateway, namespace).await?;
+            create(&api).await?
+        }
+        (None, None) => return Ok(BTreeMap::new()),
+    };
+    let resource_version = object.metadata.resource_version;
+    let mut data = object.data.unwrap_or_default();
+
+    // A merge patch removes a key by null.
+    let mut changes = BTreeMap::new();
+    for WaitingSwap { swap, .. } in batch {
+        if record_in(&data, &swap.key) != swap.expected {
+            continue;
+        }
+        match &swap.new {
+            Some(record) => data.insert(swap.key.clone(), json!(record).to_string()),
+            None => data.remove(&swap.key),
+        };
+        changes.insert(&swap.key, data.get(&swap.key).cloned());
+    }
+
+    if data.is_empty() {
+        let params = DeleteParams::default().preconditions(Preconditions {
+            uid: object.metadata.uid,
+            resource_version,
+        });
+        api.delete(RECORDS, &params).await?;
+    } else if !changes.is_empty() {
+        let patch = json!({"metadata": {"resourceVersion": resource_version}, "data": changes});
+        let params = PatchParams::apply(FIELD_MANAGER);
+        api.patch(RECORDS, &params, &Patch::Merge(patch)).await?;
+    }
+    Ok(data)
+}
+
+/// A restore ends when the ConfigMap is gone. A gateway whose watch has yet to show the marker must
+/// not create it again, or nothing would undo its next stop.
+async fn confirm_not_restored(client: &Client, gateway: &str, namespace: &str) -> kube::Result<()> {
+    let gateways = uninstall_marker::read_gateways(client, gateway).await?;
+    match gateways.and_then(Workload::of_stateful_set) {
+        Some(gateways) if is_marked_for(&gateways, namespace) => Err(outdated()),
+        _ => Ok(()),
+    }
+}
+
+/// Creates the ConfigMap by server-side apply, for which RBAC can restrict `create` to one name.
+async fn create(api: &Api<ConfigMap>) -> kube::Result<ConfigMap> {
+    let labels = json!({"app.kubernetes.io/managed-by": FIELD_MANAGER});
+    let object = Patch::Apply(json!({
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"name": RECORDS, "labels": labels},
+    }));
+
+    let params = PatchParams::apply(FIELD_MANAGER);
+    api.patch(RECORDS, &params, &object).await?.decode()
+}
+
+/// Reads a record from the API server.
+pub(crate) async fn read(
+    client: Client,
+    namespace: &str,
+    key: &str,
+) -> kube::Result<Option<ObjectRecord>> {
+    let api = Api::<ConfigMap>::namespaced(client, namespace);
+    let data = api.get_opt(RECORDS).await?.and_then(|object| object.data);
+    Ok(record_in(&data.unwrap_or_default(), key))
+}
+
+fn record_in(data: &BTreeMap<String, String>, key: &str) -> Option<ObjectRecord> {
+    ObjectRecord::parse(data.get(key)?)
+}
+
+/// Returns the error of a precondition that the gateway checks itself. It has the status with which
+/// the API server reports its own.
+pub(crate) fn outdated() -> kube::Error {
+    rejection(
+        CONFLICT,
+        "Conflict",
+        "the decision is based on outdated state",
+    )
+}
+
+/// Returns an error that no retry will cure, like that of an exhausted quota.
+fn denial(message: &str) -> kube::Error {
+    rejection(FORBIDDEN, "Forbidden", message)
+}
+
+fn rejection(code: u16, reason: &str, message: &str) -> kube::Error {
+    kube::Error::Api(Box::new(Status::failure(message, reason).with_code(code)))
+}

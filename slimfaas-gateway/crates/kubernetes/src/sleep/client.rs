@@ -1,0 +1,433 @@
+//! The requests that put workloads and CronJobs to sleep, and restore them.
+//!
+//! Decisions come from several watches, any of which may be behind. So each step that could lose a
+//! record, overrule the owner or overlap two pods first reads its object from the API server, and
+//! fails with a conflict if that differs.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::apps::v1::ReplicaSet;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{
+    ApiResource, DeleteParams, DynamicObject, ListParams, Patch, PatchParams, Preconditions,
+};
+use kube::{Client, ResourceExt};
+use serde_json::{Value, json};
+use slimfaas_kube_objects::api::Api;
+use slimfaas_kube_objects::client::{CONFLICT, FORBIDDEN, NOT_FOUND};
+use slimfaas_kube_objects::decode::Decode;
+use slimfaas_kube_objects::kinds::{SCALE, SleepKind};
+use slimfaas_kube_objects::object::{FIELD_MANAGER, PodOwner, SLEEP_FIELD_MANAGER};
+use slimfaas_kube_objects::pod::{PodFacts, Stage};
+use slimfaas_kube_objects::watches::{PAGE_SIZE, Watchable};
+use slimfaas_kube_objects::workload::record::ObjectRecord;
+use slimfaas_kube_objects::workload::rollout::TemplateHash;
+use slimfaas_kube_objects::workload::writers::Declarations;
+use slimfaas_model::function::FunctionId;
+use slimfaas_platform::clock;
+
+use super::grace_period::PodDeletion;
+use super::overlap::{self, Overlap};
+use crate::record_rules::SleepObject;
+use crate::record_store::{self, RecordStore, RecordSwap, outdated};
+
+/// Maximum attempts of a write to one generation. Each update of the status fails one.
+const ATTEMPTS_MAX: usize = 5;
+/// Time after which the API server ends a request, in seconds.
+const REQUEST_SECONDS_MAX: i64 = 60;
+
+/// Sends the steps of sleep to the API server.
+#[derive(Clone)]
+pub(crate) struct SleepClient {
+    client: Client,
+    records: Arc<RecordStore>,
+}
+
+impl SleepClient {
+    pub(crate) fn new(client: &Client, records: &Arc<RecordStore>) -> Self {
+        Self {
+            client: client.clone(),
+            records: Arc::clone(records),
+        }
+    }
+
+    /// Replaces or removes the record of an object.
+    pub(crate) async fn set_record(
+        &self,
+        object: &SleepObject,
+        new: Option<ObjectRecord>,
+    ) -> kube::Result<()> {
+        let expected = object.record.clone();
+        let has_sleep = expected.as_ref().is_some_and(|old| old.sleep.is_some());
+        if has_sleep || new.is_none() {
+            self.confirm(object).await?;
+        }
+
+        let key = object.kind.record_key(&object.id.name);
+        self.swap(&object.id, RecordSwap { key, expected, new })
+            .await
+    }
+
+    /// Removes the record of an object that no longer exists.
+    pub(super) async fn prune(
+        &self,
+        kind: SleepKind,
+        id: &FunctionId,
+        record: ObjectRecord,
+    ) -> kube::Result<()> {
+        let live = self.read(kind, id).await?;
+        if live.is_some_and(|live| live.metadata.deletion_timestamp.is_none()) {
+            return Err(outdated());
+        }
+
+        let swap = RecordSwap {
+            key: kind.record_key(&id.name),
+            expected: Some(record),
+            new: None,
+        };
+        self.swap(id, swap).await
+    }
+
+    async fn swap(&self, id: &FunctionId, swap: RecordSwap) -> kube::Result<()> {
+        self.records
+            .swap(self.client.clone(), &id.namespace, swap)
+            .await
+    }
+
+    /// Removes the replicas beyond `replicas`, after that has been recorded. A read may take
+    /// seconds, so `is_wanted` is asked right before each write.
+    pub(crate) async fn stop(
+        &self,
+        object: &SleepObject,
+        replicas: u32,
+        is_wanted: &(dyn Fn() -> bool + Sync),
+    ) -> kube::Result<()> {
+        let live = self.confirm(object).await?;
+        self.scale(object, live, replicas, is_wanted).await
+    }
+
+    /// Ends a sleep.
+    pub(crate) async fn start(
+        &self,
+        object: &SleepObject,
+        replicas: u32,
+        overlap: Overlap,
+    ) -> kube::Result<()> {
+        let (live, ()) = futures::try_join!(self.confirm(object), self.confirm_record(object))?;
+
+        if overlap == Overlap::Excluded && object.replicas == 0 {
+            let old_pods = self.pods(object, &live).await?;
+            if !old_pods.is_empty() {
+                return Err(outdated());
+            }
+        }
+        self.scale(object, live, replicas, &|| true).await
+    }
+
+    /// Suspends a CronJob.
+    pub(super) async fn suspend(&self, object: &SleepObject, gateway: &str) -> kube::Result<()> {
+        // A new record for each attempt would defeat the delay after a denial. The last one serves
+        // if it outlasts this request.
+        if object.is_stop_pending(clock::utc().timestamp() + REQUEST_SECONDS_MAX) {
+            return self.stop(object, 0, &|| true).await;
+        }
+        self.record_and_stop(object, gateway).await
+    }
+
+    async fn record_and_stop(&self, object: &SleepObject, gateway: &str) -> kube::Result<()> {
+        let template = object.record.as_ref().and_then(|record| record.template);
+        let sleep = object.sleep_to(0, clock::utc().timestamp());
+        let record = object.record_of(gateway, template, sleep);
+
+        self.set_record(object, Some(record)).await?;
+        self.stop(object, 0, &|| true).await
+    }
+
+    /// Takes back another client's start, and aborts its pods. The record gets its replicas.
+    pub(super) async fn postpone_start(
+        &self,
+        object: &SleepObject,
+        gateway: &str,
+    ) -> kube::Result<()> {
+        let live = self.confirm(object).await?;
+        let pods = self.pods(object, &live).await?;
+        if !overlap::is_imminent(&pods) {
+            return Err(outdated());
+        }
+
+        // The first aborts only gain time, since the ReplicaSet still replaces those pods.
+        let (_aborted, stopped) = futures::join!(
+            self.abort_unstarted(&pods),
+            self.record_and_stop(object, gateway)
+        );
+        stopped?;
+        self.abort_unstarted(&self.pods(object, &live).await?).await
+    }
+
+    async fn abort_unstarted(&self, pods: &[PodFacts]) -> kube::Result<()> {
+        for pod in pods {
+            if !pod.has_started {
+                self.delete_pod(&PodDeletion::abort(pod)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Scales up the ReplicaSet that has a Deployment's former `template`, if it still exists.
+    pub(super) async fn start_former_version(
+        &self,
+        object: &SleepObject,
+        template: TemplateHash,
+    ) -> kube::Result<()> {
+        let live = self.confirm(object).await?;
+        let resource = ApiResource::erase::<ReplicaSet>(&());
+        let api = Api::namespaced_with(self.client.clone(), &object.id.namespace, &resource);
+
+        let mut former = None;
+        visit_all(&api, selected_by(&live), |set| {
+            let mut owners = set.owner_references().iter();
+            if owners.any(|owner| *owner.uid == *object.uid)
+                && TemplateHash::of_replica_set(&set.data) == Some(template)
+            {
+                former = set.metadata.name;
+            }
+        })
+        .await?;
+        let Some(name) = former else { return Ok(()) };
+
+        // The Deployment's controller adds what else `maxSurge` allows. Beyond that, it would
+        // multiply the replicas by their ratio to those during sleep.
+        let patch = json_patch(&SCALE.compare_and_set(0, 1));
+        api.patch_at(SCALE.subresource, &name, &patch_params(), &patch)
+            .await
+            .map(drop)
+    }
+
+    /// Sets the replicas if they are still those of `object`, in a single request.
+    pub(crate) async fn compare_and_scale(
+        &self,
+        object: &SleepObject,
+        to: u32,
+        params: &PatchParams,
+    ) -> kube::Result<()> {
+        let method = object.kind.stop_method();
+        let patch = json_patch(&method.compare_and_set(object.replicas, to));
+
+        self.api(object.kind, &object.id)
+            .patch_at(method.subresource, &object.id.name, params, &patch)
+            .await
+            .map(drop)
+    }
+
+    /// Sets the replicas of exactly the generation that was decided on, which `live` has.
+    async fn scale(
+        &self,
+        object: &SleepObject,
+        mut live: DynamicObject,
+        replicas: u32,
+        is_wanted: &(dyn Fn() -> bool + Sync),
+    ) -> kube::Result<()> {
+        let api = self.api(object.kind, &object.id);
+        let subresource = object.kind.stop_method().subresource;
+
+        for _ in 0..ATTEMPTS_MAX {
+            if !is_wanted() {
+                break;
+            }
+
+            let (params, patch) = scale_patch(object, &live, replicas);
+            match api
+                .patch_at(subresource, &object.id.name, &params, &patch)
+                .await
+            {
+                Ok(patched) if subresource.is_none() => {
+                    return self.remove_own_fields(object, &patched.decode()?).await;
+                }
+                Err(kube::Error::Api(status)) if status.code == CONFLICT => {}
+                result => return result.map(drop),
+            }
+            live = self.confirm(object).await?;
+        }
+        Err(outdated())
+    }
+
+    /// Finishes a change whose gateway has failed before it gave up the field.
+    pub(super) async fn disown(&self, object: &SleepObject) -> kube::Result<()> {
+        let live = self.confirm(object).await?;
+        self.remove_own_fields(object, &live).await
+    }
+
+    /// Removes the gateway from `managedFields`, or a server-side apply would conflict.
+    async fn remove_own_fields(
+        &self,
+        object: &SleepObject,
+        live: &DynamicObject,
+    ) -> kube::Result<()> {
+        let mut entries = live.managed_fields().iter();
+        let Some(own) = entries.position(|entry| entry.manager.as_deref() == Some(FIELD_MANAGER))
+        else {
+            return Ok(());
+        };
+
+        // The API server ignores an empty list, and takes one with an empty entry for a reset.
+        let entry = format!("/metadata/managedFields/{own}");
+        let removal = if live.managed_fields().len() == 1 {
+            json!({"op": "replace", "path": entry, "value": {}})
+        } else {
+            json!({"op": "remove", "path": entry})
+        };
+        let test =
+            json!({"op": "test", "path": format!("{entry}/manager"), "value": FIELD_MANAGER});
+
+        self.api(object.kind, &object.id)
+            .patch(
+                &object.id.name,
+                &patch_params(),
+                &json_patch(&json!([test, removal])),
+            )
+            .await
+            .map(drop)
+    }
+
+    /// Deletes a pod as a scale-down does. An eviction would fail for the last pod under a
+    /// PodDisruptionBudget.
+    pub(crate) async fn delete_pod(&self, pod: &PodDeletion) -> kube::Result<()> {
+        let params = DeleteParams {
+            grace_period_seconds: Some(pod.grace_seconds),
+            preconditions: Some(Preconditions {
+                uid: Some(pod.uid.to_string()),
+                resource_version: None,
+            }),
+            ..DeleteParams::default()
+        };
+
+        let api = Api::<Pod>::namespaced(self.client.clone(), &pod.namespace);
+        match api.delete(&pod.name, &params).await {
+            // The pod is gone, and another one may have its name.
+            Err(kube::Error::Api(status)) if matches!(status.code, NOT_FOUND | CONFLICT) => Ok(()),
+            result => result,
+        }
+    }
+}
+
+/// Reads.
+impl SleepClient {
+    /// Returns the present object, if its spec and declarations are still those of `object`.
+    async fn confirm(&self, object: &SleepObject) -> kube::Result<DynamicObject> {
+        let live = self.read(object.kind, &object.id).await?;
+        let live = live.ok_or_else(outdated)?;
+
+        let method = object.kind.stop_method();
+        let is_same = live.metadata.uid.as_deref() == Some(&object.uid)
+            && live.metadata.generation == object.generation
+            && Declarations::of(&live.metadata, method, object.replicas) == object.declarations;
+        if is_same { Ok(live) } else { Err(outdated()) }
+    }
+
+    async fn confirm_record(&self, object: &SleepObject) -> kube::Result<()> {
+        let key = object.kind.record_key(&object.id.name);
+        match record_store::read(self.client.clone(), &object.id.namespace, &key).await {
+            Ok(record) if record == object.record => Ok(()),
+            Ok(_) => Err(outdated()),
+            // No gateway can have changed it.
+            Err(kube::Error::Api(status)) if status.code == FORBIDDEN => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads an object by a list, which needs no permission beyond those of its watch.
+    async fn read(&self, kind: SleepKind, id: &FunctionId) -> kube::Result<Option<DynamicObject>> {
+        let params = ListParams::default().fields(&format!("metadata.name={}", id.name));
+        Ok(self.api(kind, id).list(&params).await?.items.pop())
+    }
+
+    /// Lists the pods of a workload that have not ended.
+    async fn pods(
+        &self,
+        object: &SleepObject,
+        live: &DynamicObject,
+    ) -> kube::Result<Vec<PodFacts>> {
+        let FunctionId { namespace, name } = &object.id;
+        let owner = PodOwner::new(namespace, object.kind.as_str(), name);
+        let api = Api::<Pod>::namespaced(self.client.clone(), namespace);
+
+        let mut pods = Vec::new();
+        visit_all(&api, selected_by(live), |pod| {
+            pods.extend(PodFacts::of(&pod))
+        })
+        .await?;
+        pods.retain(|pod| pod.owner == owner && pod.stage != Stage::Ended);
+        Ok(pods)
+    }
+
+    fn api(&self, kind: SleepKind, id: &FunctionId) -> Api<DynamicObject> {
+        Api::namespaced_with(self.client.clone(), &id.namespace, &kind.api_resource())
+    }
+}
+
+/// Returns the patch that sets the replicas of the version `live`.
+///
+/// A GitOps tool can be told to ignore a field manager, and only server-side apply records one for
+/// zero replicas. Elsewhere, that manager would make Helm's own server-side apply conflict.
+fn scale_patch(
+    object: &SleepObject,
+    live: &DynamicObject,
+    replicas: u32,
+) -> (PatchParams, Patch<Value>) {
+    let method = object.kind.stop_method();
+    let mut patch = json!({"metadata": {"resourceVersion": live.metadata.resource_version}});
+    method.set(&mut patch, replicas);
+
+    let is_stop = replicas < object.replicas;
+    if !is_stop || object.declarations != Declarations::MayEcho {
+        return (patch_params(), Patch::Merge(patch));
+    }
+
+    patch["apiVersion"] = json!(method.api_version);
+    patch["kind"] = json!(method.kind);
+    patch["metadata"]["name"] = json!(&*object.id.name);
+    let params = PatchParams::apply(SLEEP_FIELD_MANAGER).force();
+    (params, Patch::Apply(patch))
+}
+
+/// Selects at least the objects that a workload controls.
+fn selected_by(workload: &DynamicObject) -> ListParams {
+    let labels = workload.data["spec"]["selector"]["matchLabels"].as_object();
+    let requirements: Vec<_> = labels
+        .into_iter()
+        .flatten()
+        .filter_map(|(key, value)| Some(format!("{key}={}", value.as_str()?)))
+        .collect();
+    ListParams::default().labels(&requirements.join(","))
+}
+
+/// Lists objects page by page.
+pub(super) async fn visit_all<K: Watchable>(
+    api: &Api<K>,
+    params: ListParams,
+    mut visit: impl FnMut(K),
+) -> kube::Result<()> {
+    let mut params = params.limit(PAGE_SIZE);
+    loop {
+        let page = api.list(&params).await?;
+        for object in page.items {
+            visit(object);
+        }
+
+        match page.metadata.continue_ {
+            Some(token) if !token.is_empty() => params.continue_token = Some(token),
+            _ => return Ok(()),
+        }
+    }
+}
+
+pub(crate) fn patch_params() -> PatchParams {
+    PatchParams {
+        field_manager: Some(FIELD_MANAGER.to_owned()),
+        ..PatchParams::default()
+    }
+}
+
+fn json_patch(operations: &Value) -> Patch<Value> {
+    Patch::Json(Decode::from_value(operations).expect("a JSON patch"))
+}

@@ -1,0 +1,129 @@
+//! Compares the options before and after an upgrade, to find what the gateways could no longer
+//! wake.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use slimfaas_config::{Config, env};
+use slimfaas_kube_objects::namespaces::NamespaceSelection;
+use slimfaas_model::function::CustomKind;
+
+/// The options that decide what gateways can wake. The chart passes the same to its hooks.
+const OPTIONS: [&str; 4] = [
+    "SlimFaas__Namespaces",
+    "SlimFaas__NamespaceLabel",
+    "SlimFaas__WorkloadKinds",
+    "SlimFaas__Services__Ports",
+];
+
+/// The labels of each served namespace; empty unless namespaces can join by a label.
+pub(super) type LabelsByNamespace = BTreeMap<Arc<str>, BTreeMap<String, String>>;
+
+/// The workloads that an upgrade takes away from the gateways.
+#[derive(Default)]
+pub(super) struct DroppedWorkloads {
+    /// The namespaces that are restored as a whole.
+    pub(super) namespaces: BTreeSet<Arc<str>>,
+    /// The kinds that are restored in all namespaces.
+    pub(super) kinds: Vec<CustomKind>,
+}
+
+impl DroppedWorkloads {
+    pub(super) fn between(installed: &Config, next: &Config, served: &LabelsByNamespace) -> Self {
+        let mut dropped = Self::default();
+
+        let loses_services = installed.service_ports.is_some() && next.service_ports.is_none();
+        let selection = selection(next);
+        for (name, labels) in served {
+            if loses_services || !selection.includes(name, labels) {
+                dropped.namespaces.insert(Arc::clone(name));
+            }
+        }
+
+        for old in &installed.workload_kinds {
+            let mut kinds = next.workload_kinds.iter();
+            if !kinds.any(|new| new.group == old.group && new.kind == old.kind) {
+                dropped.kinds.push(old.clone());
+            }
+        }
+        dropped
+    }
+}
+
+pub(super) fn selection(config: &Config) -> NamespaceSelection {
+    let label = config.namespace_label.clone();
+    NamespaceSelection::new(&config.namespace, &config.other_namespaces, label)
+}
+
+/// Reads the [`OPTIONS`] of the installed gateways. Returns `None` if no gateway starts with them.
+pub(super) fn installed_config(gateways: &StatefulSet) -> Option<Config> {
+    let namespace = gateways.metadata.namespace.clone()?;
+    let pod = gateways.spec.as_ref()?.template.spec.as_ref()?;
+
+    let mut variables = BTreeMap::from([("SlimFaas__Namespace".to_owned(), namespace)]);
+    for variable in pod.containers.first()?.env.iter().flatten() {
+        if let Some(value) = &variable.value
+            && OPTIONS.contains(&variable.name.as_str())
+        {
+            variables.insert(variable.name.clone(), value.clone());
+        }
+    }
+    Some(env::load(variables).ok()?.config)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use slimfaas_kube_objects::fixtures::decoded;
+
+    use super::*;
+
+    const INSTALLED: [&str; 4] = ["shop", "by=old", "a.io/v1/Rollout/rollouts", "20000-20999"];
+
+    fn config(values: [&str; 4]) -> Config {
+        let options = OPTIONS.into_iter().zip(values);
+        let env: Vec<_> = options
+            .filter(|(_, value)| !value.is_empty())
+            .map(|(name, value)| json!({"name": name, "value": value}))
+            .collect();
+        let gateways = json!({
+            "metadata": {"namespace": "own"},
+            "spec": {"template": {"spec": {"containers": [{"env": env}]}}},
+        });
+        installed_config(&decoded(&gateways)).unwrap()
+    }
+
+    /// Changes one option, and expects the names of the dropped namespaces and kinds.
+    #[track_caller]
+    fn check(option: &str, value: &str, expected: &[&str]) {
+        let labels = [("by", "old"), ("team", "a")].map(|(key, value)| (key.into(), value.into()));
+        let served = LabelsByNamespace::from([
+            ("own".into(), BTreeMap::new()),
+            ("preview".into(), labels.into()),
+            ("shop".into(), BTreeMap::new()),
+        ]);
+        let changed = OPTIONS.iter().position(|name| name.ends_with(option));
+        let mut next = INSTALLED;
+        next[changed.unwrap()] = value;
+
+        let dropped = DroppedWorkloads::between(&config(INSTALLED), &config(next), &served);
+
+        let mut names: Vec<&str> = dropped.namespaces.iter().map(|name| &**name).collect();
+        names.extend(dropped.kinds.iter().map(|kind| kind.kind.as_str()));
+        assert_eq!(names, expected);
+    }
+
+    #[test]
+    fn drops_only_what_the_next_options_cannot_wake() {
+        check("Namespaces", "billing,shop", &[]);
+        check("Namespaces", "billing", &["shop"]);
+        check("NamespaceLabel", "team=a", &[]);
+        check("NamespaceLabel", "by=new", &["preview"]);
+        check("NamespaceLabel", "", &["preview"]);
+        check("WorkloadKinds", "a.io/v2/Rollout/rollouts", &[]);
+        check("WorkloadKinds", "", &["Rollout"]);
+        check("Ports", "21000-21999", &[]);
+        check("Ports", "", &["own", "preview", "shop"]);
+    }
+}

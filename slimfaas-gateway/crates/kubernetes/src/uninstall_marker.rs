@@ -1,0 +1,19 @@
+//! Reads the gateways' StatefulSet, which a restore marks to keep them from writing.
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use kube::Client;
+use kube::api::ListParams;
+use slimfaas_kube_objects::api::Api;
+
+/// Name of the gateways' StatefulSet.
+pub(crate) const GATEWAYS: &str = "slimfaas";
+
+/// Reads the gateways by a list, which needs no permission beyond those of their watch.
+pub(crate) async fn read_gateways(
+    client: &Client,
+    namespace: &str,
+) -> kube::Result<Option<StatefulSet>> {
+    let api = Api::<StatefulSet>::namespaced(client.clone(), namespace);
+    let params = ListParams::default().fields(&format!("metadata.name={GATEWAYS}"));
+    Ok(api.list(&params).await?.items.pop())
+}

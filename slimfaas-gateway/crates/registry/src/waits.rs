@@ -1,0 +1,125 @@
+//! Records which workloads wait for which, because a gateway holds their connections.
+//!
+//! A wait is renewed while it lasts, and then expires. It thus outlives a refused connection, so
+//! that every workload in a cycle of waits is refused, on whichever gateway it waits.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use slimfaas_model::function::FunctionId;
+use slimfaas_platform::clock::Tick;
+use tokio::sync::Notify;
+
+/// Maximum interval at which a wait must be renewed.
+pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time for which a wait counts after its last renewal.
+const WAIT_TTL: Duration = Duration::from_secs(3);
+
+/// Maximum size of a [`WaitTargets`].
+const TARGETS_MAX: usize = 32;
+
+/// Maximum number of waits in one message to the peers. Others follow when they are renewed.
+const UNSENT_MAX: usize = 256;
+
+/// A held connection or request of one function to another.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WorkloadWait {
+    /// The function whose pod waits.
+    pub caller: FunctionId,
+    /// The called function.
+    pub target: FunctionId,
+    /// The calling pod is not ready yet, so its start may depend on the answer.
+    pub blocks_start: bool,
+}
+
+/// The targets of the waits of one function, each with the time of its last renewal.
+#[derive(Default)]
+pub struct WaitTargets(Mutex<BTreeMap<FunctionId, Tick>>);
+
+impl WaitTargets {
+    pub(crate) fn note(&self, id: &FunctionId, now: Tick) {
+        let mut noted = self.0.lock();
+        noted.insert(id.clone(), now);
+
+        if noted.len() > TARGETS_MAX
+            && let Some((oldest, _)) = noted.iter().min_by_key(|(_, at)| **at)
+        {
+            let oldest = oldest.clone();
+            noted.remove(&oldest);
+        }
+    }
+
+    /// Returns the workloads whose wait has not expired.
+    pub fn current(&self, now: Tick) -> Vec<FunctionId> {
+        let noted = self.0.lock();
+        let recent = noted.iter().filter(|(_, at)| at.until(now) < WAIT_TTL);
+        recent.map(|(id, _)| id.clone()).collect()
+    }
+}
+
+/// The waits at this gateway that its peers have yet to learn of.
+#[derive(Default)]
+pub struct UnsentWaits {
+    waits: Mutex<BTreeSet<WorkloadWait>>,
+    added: Notify,
+}
+
+impl UnsentWaits {
+    /// Adds a wait, unless its namespace has as many in the next message as that has room left.
+    pub fn push(&self, wait: WorkloadWait) {
+        let mut waits = self.waits.lock();
+        let of_namespace = waits
+            .iter()
+            .filter(|other| other.caller.namespace == wait.caller.namespace);
+        if waits.len() + of_namespace.count() < UNSENT_MAX && waits.insert(wait) {
+            self.added.notify_one();
+        }
+    }
+
+    /// Removes and returns all waits, once one has been added. Cancel safe.
+    pub async fn take(&self) -> BTreeSet<WorkloadWait> {
+        self.added.notified().await;
+        std::mem::take(&mut self.waits.lock())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    fn id(number: usize) -> FunctionId {
+        FunctionId::new("shop", &number.to_string())
+    }
+
+    #[test]
+    fn waits_expire_and_the_oldest_is_evicted() {
+        let recent = WaitTargets::default();
+        for number in 0..=TARGETS_MAX {
+            recent.note(&id(number), Tick(number as u64));
+        }
+
+        let now = Tick(100);
+        assert_eq!(recent.current(now).len(), TARGETS_MAX);
+        assert!(!recent.current(now).contains(&id(0)));
+        assert!(recent.current(now + WAIT_TTL).is_empty());
+    }
+
+    #[test]
+    fn one_namespace_gets_half_of_a_message() {
+        let unsent = UnsentWaits::default();
+        for number in 0..=UNSENT_MAX {
+            unsent.push(WorkloadWait {
+                caller: id(number),
+                target: id(0),
+                blocks_start: true,
+            });
+        }
+
+        assert_eq!(unsent.take().now_or_never().unwrap().len(), UNSENT_MAX / 2);
+        assert!(unsent.take().now_or_never().is_none());
+    }
+}

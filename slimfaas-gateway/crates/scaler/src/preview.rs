@@ -1,0 +1,106 @@
+//! Runs the scaler's decisions on an idle group until nothing changes, for `slimfaas check`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use slimfaas_model::plan::ScaleToZero;
+use slimfaas_model::scaling::workload::WorkloadState;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_registry::view::Function;
+
+use crate::decide::{Reason, ScheduleAges, StayUp};
+use crate::group::{self, GroupMember, WakeProgress};
+use crate::input::{Moment, TrackedFunction};
+
+/// The effect of a group's sleep on one member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MemberFate {
+    /// The member is scaled to zero.
+    Stops {
+        /// Its place in the order, from 1. The members of one step stop together.
+        step: usize,
+    },
+    /// The member keeps replicas, for this reason.
+    StaysUp(Reason),
+}
+
+/// The state that an idle group reaches.
+pub struct StopPreview {
+    /// The fate of each member, in their order.
+    pub fates: Vec<MemberFate>,
+    /// A member keeps the whole group awake, with its CronJobs.
+    pub stays_awake: bool,
+}
+
+/// Predicts the stop of the members of one group, if all run and none is used.
+pub fn preview_stop(functions: &[Arc<Function>]) -> StopPreview {
+    let now = Moment {
+        at: clock::now(),
+        utc: clock::utc(),
+    };
+    let mut members: Vec<_> = functions
+        .iter()
+        .map(|function| idle_member(function, functions, now))
+        .collect();
+    let mut fates = vec![MemberFate::Stops { step: 1 }; members.len()];
+
+    let mut step = 0;
+    loop {
+        step += 1;
+        let outcome = group::decide(&mut members, &mut WakeProgress::default(), Tick::of(now.at));
+        let stays_awake = outcome
+            .decisions
+            .iter()
+            .filter_map(|decision| decision.group.as_ref())
+            .any(|group| group.phase.is_up());
+
+        let mut has_changed = false;
+        for ((member, fate), decision) in members.iter_mut().zip(&mut fates).zip(outcome.decisions)
+        {
+            let requested = &mut member.input.replicas_requested;
+            if decision.replicas < *requested {
+                *requested = decision.replicas;
+                *fate = MemberFate::Stops { step };
+                has_changed = true;
+            }
+            if decision.wants_replicas() {
+                *fate = MemberFate::StaysUp(decision.reason);
+            }
+        }
+        if !has_changed {
+            return StopPreview { fates, stays_awake };
+        }
+    }
+}
+
+/// Describes a member whose rollout, inactivity timeout and frozen time are over.
+fn idle_member<'a>(
+    function: &'a Arc<Function>,
+    members: &[Arc<Function>],
+    now: Moment,
+) -> GroupMember<'a> {
+    let tick = Tick::of(now.at);
+    let mut tracked = TrackedFunction::new(function, tick);
+    let mut input = tracked.input(function, &function.usage(tick), now);
+
+    let is_stopped_by_owner = function.workload.is_stopped_by_owner;
+    input.workload = WorkloadState {
+        is_stopped_by_owner,
+        ..WorkloadState::default()
+    };
+    if !is_stopped_by_owner {
+        input.replicas_requested = function.spec.replicas_min.max(1);
+    }
+
+    input.schedule = ScheduleAges::default();
+    input.triggers = None;
+    input.frozen = None;
+    input.grace = None;
+    input.end_timeout(Duration::ZERO);
+
+    // In a gateway, the switch of the Services reports this.
+    if function.plan.sleep.scale_to_zero == ScaleToZero::AwaitsAgents {
+        input.stay_up = Some(StayUp::SwitchBlocked);
+    }
+    tracked.group_member(function, input, members)
+}

@@ -1,0 +1,169 @@
+//! The production code: gateways without their data path, and the uninstaller.
+
+use std::sync::Arc;
+
+use kube::Client;
+use serde_json::json;
+use slimfaas_api_server_model::{ApiServerModel, ObjectKey};
+use slimfaas_config::{Config, env};
+use slimfaas_kube_objects::client::ApiClients;
+use slimfaas_kubernetes::{KubeOptions, KubeOrchestrator, restore};
+use slimfaas_model::function::FunctionId;
+use slimfaas_platform::drain;
+use slimfaas_platform::readiness::Readiness;
+use slimfaas_registry::Registry;
+use slimfaas_registry::decision::{Decision, Reason};
+use slimfaas_registry::view::Function;
+use slimfaas_scaler::{Leadership, ScaleObserver, Scaler, WakeHandle};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::application::{Component, NAMESPACE, NAMESPACE_LABEL, NODE};
+use crate::cluster::kubelet::ready_status;
+
+/// The name of the gateways' namespace and StatefulSet.
+const GATEWAYS: &str = "slimfaas";
+
+/// A running gateway. Dropping it is a crash.
+pub(crate) struct GatewayProcess {
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) wake: WakeHandle,
+    leads: watch::Receiver<bool>,
+    readiness: Readiness,
+    tasks: JoinSet<()>,
+    _drain: drain::Trigger,
+}
+
+impl GatewayProcess {
+    pub(crate) fn start(config: &Config, ordinal: usize, client: &Client) -> Self {
+        let registry = Registry::new(GATEWAYS);
+        let clients = ApiClients::of_client(client);
+        let kube = KubeOrchestrator::new(clients, options(config, ordinal), Arc::clone(&registry));
+
+        let wake = WakeHandle::default();
+        let leads = kube.leads();
+        let scaler = Scaler::new(
+            Arc::clone(&registry),
+            Arc::<KubeOrchestrator>::clone(&kube),
+            Arc::new(DecisionLog { ordinal }),
+            Leadership::new(leads.clone(), watch::Sender::new(true).subscribe()),
+            wake.clone(),
+            config.awake_when_never_called,
+        );
+
+        let readiness = Readiness::default();
+        let (trigger, end) = drain::channel();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(kube.run(readiness.block("cluster"), end));
+        tasks.spawn(scaler.run(Box::pin(std::future::pending())));
+
+        Self {
+            registry,
+            wake,
+            leads,
+            readiness,
+            tasks,
+            _drain: trigger,
+        }
+    }
+
+    pub(crate) fn is_leader(&self) -> bool {
+        *self.leads.borrow()
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.readiness.pending().is_empty()
+    }
+
+    /// Returns whether a worker has ended, as it does by a panic.
+    pub(crate) fn has_failed(&mut self) -> bool {
+        self.tasks.try_join_next().is_some()
+    }
+
+    /// Returns the member that callers use.
+    pub(crate) fn web(&self) -> Option<Arc<Function>> {
+        let id = FunctionId::new(NAMESPACE, Component::Web.name());
+        self.registry.view().function(&id).cloned()
+    }
+}
+
+struct DecisionLog {
+    ordinal: usize,
+}
+
+impl ScaleObserver for DecisionLog {
+    fn decided(&self, _function: &FunctionId, _from: u32, _to: u32, _reason: &Reason) {}
+
+    fn explained(&self, decisions: &[(Arc<Function>, Decision)], _leads: bool) {
+        for (
+            function,
+            Decision {
+                replicas, reason, ..
+            },
+        ) in decisions
+        {
+            let from = function.replicas_requested;
+            tracing::trace!(gateway = self.ordinal, %function.id, from, replicas, ?reason, "decided");
+        }
+    }
+}
+
+/// Runs the chart's hook until it succeeds, as its Job and the operator would.
+pub(crate) async fn restore_workloads(config: Arc<Config>, client: Client) {
+    while let Err(error) = Box::pin(restore::run(client.clone(), &config, |_| {})).await {
+        tracing::warn!(%error, "failed to restore the workloads; will retry");
+    }
+}
+
+pub(crate) fn config() -> Config {
+    let variables = [
+        ("SlimFaas__Orchestrator", "Kubernetes"),
+        ("SlimFaas__Namespace", GATEWAYS),
+        (
+            "SlimFaas__NamespaceLabel",
+            &format!("{NAMESPACE_LABEL}=true"),
+        ),
+        ("SlimFaas__Services__Ports", "20000-20099"),
+    ];
+    let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    env::load(variables).expect("the options are valid").config
+}
+
+fn options(config: &Config, ordinal: usize) -> KubeOptions {
+    KubeOptions {
+        namespace: config.namespace.clone(),
+        other_namespaces: Vec::new(),
+        namespace_label: config.namespace_label.clone(),
+        workload_kinds: Vec::new(),
+        templates: config.url_templates().expect("the defaults are valid"),
+        pod_name: format!("{GATEWAYS}-{ordinal}"),
+        peer_port: config.peer.port,
+        service_ports: config.service_ports.clone(),
+        release_percent: 0,
+        configured_jobs: Vec::new(),
+    }
+}
+
+/// Creates the objects of the chart that the gateways read.
+pub(crate) fn install(api: &mut ApiServerModel, replicas: usize) {
+    let binding = ObjectKey::new("clusterrolebindings", "", &format!("slimfaas-{GATEWAYS}"));
+    api.merge(&binding, &json!({}));
+    api.merge(&ObjectKey::new("namespaces", "", GATEWAYS), &json!({}));
+
+    let spec = json!({"containers": [{"name": "main"}], "nodeName": NODE});
+    let set = json!({"spec": {"replicas": replicas, "template": {"spec": spec}}});
+    api.merge(&ObjectKey::new("statefulsets", GATEWAYS, GATEWAYS), &set);
+
+    for ordinal in 0..replicas {
+        let owner = json!({"kind": "StatefulSet", "name": GATEWAYS, "controller": true});
+        let pod = json!({
+            "metadata": {"ownerReferences": [owner]},
+            "spec": spec,
+            "status": ready_status(&format!("198.19.0.{}", ordinal + 1)),
+        });
+        api.merge(
+            &ObjectKey::new("pods", GATEWAYS, &format!("{GATEWAYS}-{ordinal}")),
+            &pod,
+        );
+    }
+}

@@ -1,0 +1,26 @@
+//! Runs the production scaler, Kubernetes orchestrator and uninstaller against a model of a cluster,
+//! while an owner changes a group and callers wake it. The simulation sees only the gateways'
+//! requests, and does not know how they keep their records.
+//!
+//! `run` has the phases of a seed, and `world` advances its parts along a `timeline`:
+//!
+//! - the `cluster` runs the `application` that its `owner` declares;
+//! - each `gateway` reaches the cluster through a faulty `link`, and is used by `callers`;
+//! - the `oracle` follows all writes, and tells the `invariants` what to expect.
+
+mod application;
+mod callers;
+mod cluster;
+mod gateway;
+mod invariants;
+mod link;
+mod oracle;
+mod owner;
+mod planted;
+mod run;
+mod timeline;
+mod world;
+
+pub use self::invariants::SleepViolation;
+pub use self::planted::SleepBug;
+pub use self::run::{SleepOutcome, run};

@@ -1,0 +1,189 @@
+//! The phases of one seed: faults, a wake, a sleep, and the removal of the group or the gateway.
+
+use std::collections::BTreeMap;
+
+use slimfaas_api_server_model::ObjectChange;
+use tokio::runtime::Builder;
+
+use crate::application::{Component, NAMESPACE};
+use crate::invariants::{Checked, SleepViolation, declared, idle, leftovers};
+use crate::planted::SleepBug;
+use crate::timeline::Millis;
+use crate::world::{Disturbance, Removal, SleepWorld};
+
+/// Time for a wake or a removal. A zero from Git takes three starts, with a backoff between them.
+const WAKE_TIMEOUT: Millis = 240_000;
+/// Time for a sleep. After three reverts by the owner, the scaler waits ten minutes.
+const SLEEP_TIMEOUT: Millis = 720_000;
+/// Time for which a state must last. Argo CD heals drift sooner.
+const STABLE_TIME: Millis = 6_000;
+const CHECK_PERIOD: Millis = 1_000;
+
+/// The result of one seed.
+#[derive(Debug, PartialEq, Eq)]
+pub struct SleepOutcome {
+    pub violation: Option<SleepViolation>,
+    /// A hash of all events with their times.
+    pub fingerprint: u64,
+    /// How often each notable event has occurred.
+    pub counts: BTreeMap<&'static str, u64>,
+}
+
+/// Runs one seed on this thread.
+pub fn run(seed: u64, bug: Option<SleepBug>) -> SleepOutcome {
+    let mut builder = Builder::new_current_thread();
+    builder.enable_time().start_paused(true);
+    // Makes `select!` depend on the seed.
+    #[cfg(tokio_unstable)]
+    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_be_bytes()));
+    let runtime = builder
+        .build()
+        .expect("a runtime without I/O needs nothing of the system");
+
+    runtime.block_on(async {
+        let mut world = SleepWorld::new(seed, bug);
+        let violation = run_phases(&mut world).await.err();
+        world
+            .time
+            .counts
+            .insert("simulated seconds", world.time.now / 1_000);
+        SleepOutcome {
+            violation,
+            fingerprint: world.time.fingerprint(),
+            counts: world.time.counts,
+        }
+    })
+}
+
+async fn run_phases(world: &mut SleepWorld) -> Checked {
+    let removal = world.time.one_of(&[
+        Removal::GroupAnnotation,
+        Removal::NamespaceLabel,
+        Removal::Uninstall,
+        Removal::UninstallWithoutGateways,
+    ]);
+    let end = world.time.after(15_000..=80_000);
+    disturb_until(world, end).await?;
+
+    if world.time.chance(0.4) {
+        world.remove(removal);
+        disturb_until(world, end + 10_000).await?;
+        end_faults(world).await?;
+    } else {
+        end_faults(world).await?;
+        eventually(world, WAKE_TIMEOUT, check_wake).await?;
+
+        world.time.note("the callers leave");
+        world.callers.hang_up();
+        if !world.oracle.excuses_staying_up() {
+            eventually(world, SLEEP_TIMEOUT, check_sleep).await?;
+        }
+        world.remove(removal);
+    }
+    eventually(world, WAKE_TIMEOUT, check_removal).await
+}
+
+/// Disturbs at random times, and above all right after the steps of a stop or a start.
+async fn disturb_until(world: &mut SleepWorld, end: Millis) -> Checked {
+    use Disturbance::{Call, Change, FlakyRequests, LeaderCrash, StaleWatch};
+    const KINDS: &[Disturbance] = &[
+        Call,
+        Call,
+        Change,
+        Change,
+        Change,
+        StaleWatch,
+        StaleWatch,
+        FlakyRequests,
+        LeaderCrash,
+    ];
+
+    let aim = world.time.one_of(&[0.1, 0.25, 0.4]);
+    let mut next_unaimed = world.time.after(0..=30_000);
+    while world.time.now < end {
+        let seen = world.cluster.api.changes().len();
+        world.step().await?;
+
+        let time = &mut world.time;
+        if time.now >= next_unaimed {
+            next_unaimed = time.after(0..=30_000);
+            world.disturbances.add(time.now, time.one_of(KINDS));
+        }
+        if world.cluster.api.changes()[seen..]
+            .iter()
+            .any(is_step_of_sleep)
+        {
+            while time.chance(aim) {
+                let delay_max = time.one_of(&[60, 500, 5_000]);
+                world
+                    .disturbances
+                    .add(time.after(0..=delay_max), time.one_of(KINDS));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a change concerns the replicas of a component, or an object of the gateways.
+fn is_step_of_sleep(change: &ObjectChange) -> bool {
+    let ObjectChange {
+        key, before, after, ..
+    } = change;
+    match (Component::at(key), before, after) {
+        (Some(component), Some(before), Some(after)) => {
+            component.replicas_in(before) != component.replicas_in(after)
+        }
+        _ => key.namespace == NAMESPACE && !matches!(key.resource.as_str(), "pods" | "replicasets"),
+    }
+}
+
+async fn end_faults(world: &mut SleepWorld) -> Checked {
+    while world.time.now < world.oracle.faulty_until || world.disturbances.next_at() < Millis::MAX {
+        world.step().await?;
+    }
+
+    world.time.note("the faults have ended");
+    world.owner.repair(&world.cluster, &mut world.time);
+    Ok(())
+}
+
+/// Runs until `check` has passed for [`STABLE_TIME`], or fails after `timeout`.
+async fn eventually(
+    world: &mut SleepWorld,
+    timeout: Millis,
+    check: fn(&mut SleepWorld) -> Checked,
+) -> Checked {
+    let deadline = world.time.now + timeout;
+    let mut failed_at = world.time.now;
+    loop {
+        let now = world.time.now;
+        match check(world) {
+            Ok(()) if now >= failed_at + STABLE_TIME => return Ok(()),
+            Ok(()) => {}
+            Err(violation) if now >= deadline => return Err(violation),
+            Err(_) => failed_at = now,
+        }
+
+        while world.time.now < now + CHECK_PERIOD {
+            world.step().await?;
+        }
+    }
+}
+
+fn check_wake(world: &mut SleepWorld) -> Checked {
+    if world.callers.in_use_since().is_none() {
+        world.call_until(Millis::MAX);
+    }
+    declared::check(&world.owner, &world.cluster, &world.oracle)?;
+    declared::check_served(&world.callers)
+}
+
+fn check_sleep(world: &mut SleepWorld) -> Checked {
+    idle::check(&world.owner, &world.cluster)
+}
+
+fn check_removal(world: &mut SleepWorld) -> Checked {
+    world.collect_garbage();
+    declared::check(&world.owner, &world.cluster, &world.oracle)?;
+    leftovers::check(&world.cluster)
+}

@@ -17,6 +17,8 @@ const RESOURCES: &[&str] = &[
     "pods",
     "services",
     "endpointslices",
+    "configmaps",
+    "persistentvolumeclaims",
     "secrets",
     "serviceaccounts",
     "daemonsets",

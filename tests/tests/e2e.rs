@@ -18,6 +18,7 @@ mod e2e {
     mod fixture;
     mod freezable;
     mod functions;
+    mod helm;
     mod host;
     mod load;
     mod phases;
@@ -25,6 +26,7 @@ mod e2e {
     mod quick_start;
     mod release;
 
+    mod api_model;
     mod applications;
     mod asynchronous;
     mod bad_manifests;

@@ -786,8 +786,13 @@ fn permissions_are_exactly_these() -> Result<()> {
     let everywhere = [
         json!({"apiGroups": ["apps"], "resources": ["deployments", "statefulsets"], "verbs": ["list", "watch"]}),
         json!({"apiGroups": ["apps"], "resources": ["deployments/scale", "statefulsets/scale"], "verbs": ["patch"]}),
-        json!({"apiGroups": ["apps"], "resources": ["deployments/status", "statefulsets/status"], "verbs": ["patch"]}),
-        json!({"apiGroups": [""], "resources": ["pods", "services"], "verbs": ["list", "watch"]}),
+        json!({
+            "apiGroups": [""], "resources": ["configmaps"], "resourceNames": ["slimfaas-sleep"],
+            "verbs": ["get", "list", "watch", "create", "patch", "delete"],
+        }),
+        json!({"apiGroups": ["apps"], "resources": ["replicasets"], "verbs": ["list"]}),
+        json!({"apiGroups": ["apps"], "resources": ["replicasets/scale"], "verbs": ["patch"]}),
+        json!({"apiGroups": [""], "resources": ["pods", "services", "persistentvolumeclaims"], "verbs": ["list", "watch"]}),
         json!({"apiGroups": ["autoscaling"], "resources": ["horizontalpodautoscalers"], "verbs": ["list", "watch"]}),
         json!({"apiGroups": ["policy"], "resources": ["poddisruptionbudgets"], "verbs": ["list", "watch"]}),
         json!({"apiGroups": ["batch"], "resources": ["cronjobs"], "verbs": ["list", "watch"]}),
@@ -798,6 +803,7 @@ fn permissions_are_exactly_these() -> Result<()> {
         json!({"apiGroups": ["events.k8s.io"], "resources": ["events"], "verbs": ["create", "patch"]}),
     ];
     let local = [
+        json!({"apiGroups": ["apps"], "resources": ["statefulsets/status"], "resourceNames": ["slimfaas"], "verbs": ["patch"]}),
         json!({"apiGroups": [""], "resources": ["namespaces"], "verbs": ["get"]}),
         json!({"apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": ["create"]}),
         json!({
@@ -815,6 +821,7 @@ fn permissions_are_exactly_these() -> Result<()> {
         {"apiGroups": [""], "resources": ["namespaces"], "verbs": ["get"]},
         {"apiGroups": ["networking.k8s.io"], "resources": ["networkpolicies"], "verbs": ["list", "watch"]},
         {"apiGroups": ["networking.k8s.io"], "resources": ["ingresses"], "verbs": ["list", "watch"]},
+        {"apiGroups": ["networking.istio.io"], "resources": ["destinationrules"], "verbs": ["list", "watch"]},
         {"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": ["list", "watch", "create", "patch", "delete"]},
         {"apiGroups": [""], "resources": ["services"], "verbs": ["create", "delete"]},
         {"apiGroups": ["rbac.authorization.k8s.io"], "resources": ["rolebindings"], "resourceNames": ["slimfaas-services"], "verbs": ["get"]},

@@ -47,6 +47,9 @@ enum XtaskCommand {
     /// Simulate clusters with fault injection, one for each seed
     #[command(disable_help_flag = true)]
     Sim(ForwardedArguments),
+    /// Simulate groups that sleep while their owners change them, one for each seed
+    #[command(disable_help_flag = true)]
+    SleepSim(ForwardedArguments),
     /// Benchmark the gateway beside nginx, HAProxy, NATS and Redis
     #[command(disable_help_flag = true)]
     Bench(ForwardedArguments),
@@ -100,6 +103,7 @@ fn run(command: XtaskCommand) -> Result<bool> {
         XtaskCommand::Dist(options) => dist::run_command(&options).map(|()| true),
         XtaskCommand::BuildEbpf(options) => ebpf::build_and_verify(&options).map(|()| true),
         XtaskCommand::Sim(arguments) => arguments.run(&mut test::simulation()),
+        XtaskCommand::SleepSim(arguments) => arguments.run(&mut test::sleep_simulation()?),
         XtaskCommand::Bench(arguments) => arguments.run(&mut run_package("slimfaas-bench")),
         XtaskCommand::Cluster(arguments) => arguments.run(&mut run_package(CLUSTER_TOOL)),
         XtaskCommand::Image(arguments) => arguments.run(run_package(CLUSTER_TOOL).arg("image")),

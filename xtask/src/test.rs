@@ -38,9 +38,14 @@ use crate::tidy;
 const QUICK_SEEDS: &str = "6";
 const ALL_SEEDS: &str = "80";
 const SOAK_SEEDS: &str = "2000";
+/// Simulated groups by default and with `--all`. Each takes about 0.3 s of CPU time.
+const QUICK_SLEEP_SEEDS: &str = "20";
+const ALL_SLEEP_SEEDS: &str = "120";
+/// The binary that simulates groups.
+const SLEEP_SIM: &str = "slimfaas-sleep-sim";
 /// Upper limit for the instructions per call of the release build, with 3 % to spare. Lower it
 /// after an improvement.
-const INSTRUCTIONS_MAX: &str = "18950";
+const INSTRUCTIONS_MAX: &str = "18680";
 /// Tests that run at once for each CPU. Most tests wait for timers or other processes.
 const TESTS_PER_CPU: usize = 3;
 /// Executables of unit tests that run at once. Each spends its end waiting for a few slow tests.
@@ -74,7 +79,7 @@ enum SoakPart {
     DockerfileArm64,
     /// libFuzzer, for five minutes per target
     Fuzzing,
-    /// 2,000 simulated clusters
+    /// 2,000 simulated clusters, and as many groups
     Simulation,
     /// The black-box suites at greater lengths, against the `dist` build
     Suites,
@@ -155,13 +160,18 @@ fn test_debug_build(steps: &Steps, targets: &Targets) -> Option<()> {
 
         steps.run("build of the other tests", |step| match members {
             Members::Default => {
-                step.check(&mut debug_build::build(members, &["--bin=slimfaas-sim"]))?;
+                let simulations = ["--bin=slimfaas-sim", "--bin", SLEEP_SIM];
+                step.check(&mut debug_build::build(members, &simulations))?;
                 step.check(unit_tests(targets).arg("--no-run"))
             }
             Members::All => step.check(&mut debug_build::build(members, &["--all-targets"])),
         })?;
 
-        scope.spawn(|| steps.run("simulation", |step| simulate(step, QUICK_SEEDS)));
+        scope.spawn(|| {
+            steps.run("simulation", |step| {
+                simulate(step, QUICK_SEEDS, QUICK_SLEEP_SEEDS)
+            })
+        });
         steps.run("unit tests", |step| run_unit_tests(step, targets));
         Some(())
     })
@@ -241,13 +251,14 @@ fn count_instructions(step: &Step, gateway: &Path) -> Result<()> {
     step.check(bench.env(BINARY, gateway))
 }
 
-fn simulate(step: &Step, seeds: &str) -> Result<()> {
-    step.check(Command::new(debug_build::binary("slimfaas-sim")).args(["--seeds", seeds]))
+fn simulate(step: &Step, store_seeds: &str, sleep_seeds: &str) -> Result<()> {
+    step.check(Command::new(debug_build::binary("slimfaas-sim")).args(["--seeds", store_seeds]))?;
+    step.check(Command::new(debug_build::binary(SLEEP_SIM)).args(["--seeds", sleep_seeds]))
 }
 
 fn long_simulation(step: &Step) -> Result<()> {
     step.tests(cargo_test(Members::All).args(["--test", SIMULATION]))?;
-    simulate(step, ALL_SEEDS)
+    simulate(step, ALL_SEEDS, ALL_SLEEP_SEEDS)
 }
 
 /// Builds the entry points of libFuzzer, which only `--soak` runs.
@@ -310,7 +321,8 @@ fn run_soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> 
             }
             SoakPart::Simulation => {
                 steps.run("simulation", |step| {
-                    step.check(simulation().args(["--seeds", SOAK_SEEDS]))
+                    step.check(simulation().args(["--seeds", SOAK_SEEDS]))?;
+                    step.check(sleep_simulation()?.args(["--seeds", SOAK_SEEDS]))
                 });
             }
             SoakPart::Suites => {
@@ -379,6 +391,16 @@ fn unit_tests(targets: &Targets) -> Command {
         command.args(["--test", name]);
     }
     command
+}
+
+/// Builds the simulation of groups, and returns its command. An optimized build of the Kubernetes
+/// crates would take longer than it saves.
+pub(crate) fn sleep_simulation() -> Result<Command> {
+    packages::run(&mut debug_build::build(
+        Members::Default,
+        &["--bin", SLEEP_SIM],
+    ))?;
+    Ok(Command::new(debug_build::binary(SLEEP_SIM)))
 }
 
 /// Returns the command of `cargo xtask sim`: the simulation, optimized for many seeds.

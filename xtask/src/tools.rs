@@ -124,6 +124,7 @@ pub fn install_packages() -> Result<()> {
 
     let sources = repository().join("xtask/tools");
     install("axe.js", &sources.join("axe"), install_axe)?;
+    install("hikari", &sources.join("hikari"), install_hikari)?;
     install("kafka", &sources.join("kafka"), install_kafka)?;
     for name in PYTHON_ENVIRONMENTS {
         let sources = sources.join(name);
@@ -177,11 +178,11 @@ fn install_axe(script: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Installs Kafka's broker and tools as `binary`, which runs one of their Java classes. It logs to
-/// standard error if `KAFKA_LOG_LEVEL` is set.
-fn install_kafka(binary: &Path) -> Result<()> {
+/// Downloads the dependencies in the `pom.xml` of the tool `name` into an empty directory, and
+/// returns that directory.
+fn download_jars(name: &str) -> Result<PathBuf> {
     const COPY: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies";
-    let jars = dir()?.join("kafka.jars");
+    let jars = dir()?.join(format!("{name}.jars"));
     if jars.is_dir() {
         fs::remove_dir_all(&jars)?;
     }
@@ -192,8 +193,29 @@ fn install_kafka(binary: &Path) -> Result<()> {
         .arg(format!("-DoutputDirectory={}", jars.display()));
     run(maven
         .arg("--file")
-        .arg(repository().join("xtask/tools/kafka/pom.xml")))?;
+        .arg(repository().join(format!("xtask/tools/{name}/pom.xml"))))?;
+    Ok(jars)
+}
 
+/// Installs a web application with a HikariCP pool as `binary`, whose argument is a JDBC URL.
+fn install_hikari(binary: &Path) -> Result<()> {
+    let jars = download_jars("hikari")?;
+    let class_path = format!("{0}:{0}/*", jars.display());
+
+    // Debian's runtime has the compiler's module, but no `javac`.
+    run(Command::new("java")
+        .args(["-cp", &class_path, "com.sun.tools.javac.Main", "-d"])
+        .arg(&jars)
+        .arg(repository().join("xtask/tools/hikari/Entries.java")))?;
+
+    let script = format!("#!/bin/sh\nexec java -cp '{class_path}' Entries \"$@\"\n");
+    write_executable(binary, &script)
+}
+
+/// Installs Kafka's broker and tools as `binary`, which runs one of their Java classes. It logs to
+/// standard error if `KAFKA_LOG_LEVEL` is set.
+fn install_kafka(binary: &Path) -> Result<()> {
+    let jars = download_jars("kafka")?;
     let logging = "-Dorg.slf4j.simpleLogger.defaultLogLevel=${KAFKA_LOG_LEVEL:-off}";
     let script = format!(
         "#!/bin/sh\nexec java {logging} $KAFKA_OPTS -cp '{}/*' \"$@\"\n",

@@ -89,7 +89,7 @@ impl Cluster {
         let kubectl =
             variable("SLIMFAAS_KUBECTL").map_or_else(|| PathBuf::from("kubectl"), PathBuf::from);
         let locks = access.lock().context("cannot lock the cluster")?;
-        let (proxy, proxy_address) = KubectlProxy::start(&kubectl)?;
+        let (proxy, proxy_address) = KubectlProxy::start(&kubectl, "POST,PUT,PATCH,DELETE")?;
         let cluster = Self {
             kubectl,
             proxy_address,
@@ -205,17 +205,13 @@ impl Cluster {
 }
 
 /// A `kubectl proxy` process, which is killed on drop.
-struct KubectlProxy(Child);
+pub(super) struct KubectlProxy(Child);
 
 impl KubectlProxy {
-    /// Starts a read-only proxy on a free loopback port.
-    fn start(kubectl: &Path) -> Result<(Self, SocketAddr)> {
+    /// Starts a proxy on a free loopback port.
+    pub(super) fn start(kubectl: &Path, rejected_methods: &str) -> Result<(Self, SocketAddr)> {
         let mut command = Command::new(kubectl);
-        command.args([
-            "proxy",
-            "--port=0",
-            "--reject-methods=POST,PUT,PATCH,DELETE",
-        ]);
+        command.args(["proxy", "--port=0", "--reject-methods", rejected_methods]);
         command.stdin(Stdio::null()).stdout(Stdio::piped());
         let mut proxy = Self(
             command
@@ -246,6 +242,7 @@ impl Drop for KubectlProxy {
 fn collection_path(namespace: &str, kind: &str) -> String {
     let kind = kind.trim_end_matches('s').to_lowercase();
     let api = match kind.as_str() {
+        "application" => "apis/argoproj.io/v1alpha1",
         "daemonset" | "deployment" | "statefulset" => "apis/apps/v1",
         "endpointslice" => "apis/discovery.k8s.io/v1",
         "event" => "apis/events.k8s.io/v1",

@@ -1,24 +1,39 @@
 //! Whole applications that sleep and wake by one annotation on their Namespace.
 //!
-//! A node runs only one agent, so all scenarios share one test. Read `scenario`, `installation` and
+//! A node runs only one agent, so the scenarios share two tests. Read `scenario`, `installation` and
 //! `application` first. The applications are in `manifests` and `programs`, and know nothing of
 //! SlimFaas.
 
 mod application;
+mod argo_cd;
 mod installation;
 mod scenario;
+mod site;
 
 mod batch;
+mod commits;
 mod cycles;
 mod databases;
+mod mesh;
+mod overlaps;
 mod policies;
+mod releases;
 mod scaling;
 mod servers;
 mod shop;
+mod starts;
+mod ways_out;
 
 use anyhow::Result;
 
 use scenario::GroupScenario;
+
+/// Chart values for calls that wait for a stop, a backoff and a start, which take minutes on a busy
+/// machine. The leading zero makes Helm keep the number as a string.
+const LONG_WAKE_TIMEOUT: [&str; 2] = [
+    "extraEnv[0].name=SlimFaas__Limits__WakeTimeoutMilliseconds",
+    "extraEnv[0].value=0280000",
+];
 
 #[test]
 fn applications_sleep_and_wake_as_groups() -> Result<()> {
@@ -56,5 +71,38 @@ fn applications_sleep_and_wake_as_groups() -> Result<()> {
         GroupScenario::new("batch", batch::jobs_delay_sleep_and_leaving_restores_all)
             .then_alone(batch::uninstalling_restores_all),
     ];
-    scenario::run("groups", &scenarios)
+    scenario::run("groups", &[], &scenarios)
+}
+
+#[test]
+fn sleep_is_a_slow_restart() -> Result<()> {
+    let scenarios = [
+        GroupScenario::new("hikari", starts::hikari_sleeps)
+            .then_alone(starts::hikari_answers_the_first_request),
+        GroupScenario::new("peer", starts::a_pod_may_ask_its_own_service),
+        GroupScenario::new("circular", starts::circular_callers_sleep)
+            .then_alone(starts::circular_waits_are_refused),
+        GroupScenario::new(
+            "stuck",
+            starts::a_failed_release_wakes_and_keeps_what_it_calls,
+        ),
+        GroupScenario::new("redis", overlaps::redis_keeps_its_writes).copies(overlaps::copies()?),
+        GroupScenario::new("postgres", overlaps::postgres_keeps_its_writes)
+            .copies(overlaps::copies()?),
+        GroupScenario::new("mesh", mesh::subsets_keep_the_group_up)
+            .then_alone(mesh::denied_callers_get_no_answer),
+        GroupScenario::new("helm", releases::helm_works_as_without_sleep),
+        GroupScenario::new(
+            "kubectl",
+            releases::kubectl_loses_nothing_and_has_the_last_word,
+        ),
+        GroupScenario::new("argo-cd", commits::the_group_always_wakes_whole)
+            .copies(commits::copies()),
+        GroupScenario::new("helm-exit", ways_out::helm_restores_what_a_release_drops),
+        GroupScenario::new(
+            "argo-cd-exit",
+            ways_out::argo_cd_restores_what_it_drops_or_deletes,
+        ),
+    ];
+    scenario::run("restarts", &LONG_WAKE_TIMEOUT, &scenarios)
 }

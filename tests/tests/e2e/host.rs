@@ -15,7 +15,7 @@ use super::functions::with_host_directories;
 const IMAGE: &str = "host";
 const PYTHON: &str = "python-groups";
 /// The tools whose directories are on the `PATH` of a container.
-const TOOLS: [&str; 8] = [
+const TOOLS: [&str; 9] = [
     PYTHON,
     "postgres",
     "redis-server",
@@ -24,6 +24,7 @@ const TOOLS: [&str; 8] = [
     "ssh",
     "gitea",
     "mongod",
+    "hikari",
 ];
 
 pub(super) struct HostPrograms {
@@ -58,7 +59,7 @@ impl HostPrograms {
     }
 
     /// Applies manifests, in which `${NAMESPACE}` is replaced. The first container of a pod
-    /// template can have `image: host`.
+    /// template can have `image: host`, and then its init containers too.
     pub(super) fn apply(&self, fixture: &Fixture, yaml: &str) -> Result<()> {
         let mut items = objects(&yaml.replace("${NAMESPACE}", &fixture.namespace))?;
         for object in &mut items {
@@ -88,6 +89,15 @@ impl HostPrograms {
         append(&mut container["volumeMounts"], &own["volumeMounts"])?;
         if let Some(context) = own.get("securityContext") {
             container["securityContext"] = context.clone();
+        }
+
+        let init_containers = pod.get_mut("initContainers").and_then(Value::as_array_mut);
+        for init in init_containers.into_iter().flatten() {
+            if init["image"] == IMAGE {
+                for field in ["image", "imagePullPolicy", "env", "volumeMounts"] {
+                    init[field] = container[field].clone();
+                }
+            }
         }
 
         append(&mut host["volumes"], &pod["volumes"])?;

@@ -271,25 +271,31 @@ fn check_gateway_is_confined(installation: &LabelInstallation, other: &Fixture) 
 }
 
 fn check_own_suspension_is_undone(gateway: &Fixture, team: &Fixture) -> Result<()> {
-    let suspension = json!({
-        "metadata": {"annotations": {"slimfaas.io/suspended-by": gateway.namespace}},
-        "spec": {"suspend": true},
-    });
-    let patch = format!("--patch={suspension}");
     team.apply(&cron_job("asleep"))?;
     team.kubectl(&[
         "patch",
         "cronjob/asleep",
         "--type=merge",
         "--field-manager=slimfaas",
-        &patch,
+        r#"--patch={"spec": {"suspend": true}}"#,
     ])?;
+    record_sleep(gateway, team, "cronjob.asleep")?;
 
     wait("the CronJob is resumed", TIMEOUT, || {
         let is_resumed = team.get("cronjob", "asleep")?["spec"]["suspend"] == false;
         Ok(is_resumed.then_some(()))
     })
     .with_context(|| gateway.logs())
+}
+
+fn record_sleep(gateway: &Fixture, tenant: &Fixture, key: &str) -> Result<()> {
+    let sleep = json!({"from": 1, "to": 0, "since": 0});
+    let record = json!({"gateway": gateway.namespace, "uid": "", "sleep": sleep});
+    let records = json!({
+        "apiVersion": "v1", "kind": "ConfigMap",
+        "metadata": {"name": "slimfaas-sleep"}, "data": {key: record.to_string()},
+    });
+    tenant.apply(&records.to_string())
 }
 
 /// Creates a workload with the gateway's record, whose replicas a policy of the tenant keeps at zero.
@@ -299,7 +305,9 @@ fn forge_a_sleep_that_cannot_be_undone(gateway: &Fixture, tenant: &Fixture) -> R
         annotations: &[],
         ..Workload::default()
     };
-    tenant.apply(&forged.yaml())?;
+    // A manifest that declares zero replicas would outweigh the record.
+    tenant.apply(&forged.yaml().replace("  replicas: 0\n", ""))?;
+    tenant.kubectl(&["scale", "deployment/forged", "--replicas=0"])?;
     tenant.apply(&no_scaling_policy(&tenant.namespace))?;
 
     let scale = [
@@ -312,19 +320,7 @@ fn forge_a_sleep_that_cannot_be_undone(gateway: &Fixture, tenant: &Fixture) -> R
         Ok(tenant.kubectl(&scale).err())
     })?;
 
-    let sleep = json!({"from": 1, "to": 0, "since": 0});
-    let record =
-        json!({"gateway": gateway.namespace, "generation": 1, "template": 1, "sleep": sleep});
-    let patch = json!({"metadata": {"annotations": {"slimfaas.io/record": record.to_string()}}});
-    let patch = format!("--patch={patch}");
-    tenant.kubectl(&[
-        "patch",
-        "deployment/forged",
-        "--subresource=status",
-        "--type=merge",
-        &patch,
-    ])?;
-
+    record_sleep(gateway, tenant, "deployment.forged")?;
     wait("the gateway fails to restore it", TIMEOUT, || {
         Ok(gateway
             .gateway_logs()

@@ -1,16 +1,13 @@
 //! Sleep neither hides nor undoes what owners do: releases, rollbacks, pauses and uninstalling.
 
-use std::fs;
-use std::process::Command;
-
 use anyhow::{Context, Result, ensure};
 use slimfaas_tests::manifests::Renderer;
-use slimfaas_tests::process::Scratch;
-use slimfaas_tests::{metrics, tools};
+use slimfaas_tests::metrics;
 
 use super::cluster::{ClusterAccess, TIMEOUT, wait};
 use super::fixture::Fixture;
 use super::functions::{FUNCTION, Workload};
+use super::helm::{helm, release};
 
 const IDLE: (&str, &str) = ("SlimFaas/TimeoutSecondBeforeSetReplicasMin", "3");
 const EXAMPLE_IMAGE: &str = "image: slimfaas-example:dev";
@@ -31,33 +28,6 @@ fn web(annotations: &[(&str, &str)]) -> String {
         ..Workload::default()
     };
     workload.yaml().replace("  replicas: 0\n", "")
-}
-
-fn helm(fixture: &Fixture, arguments: &[&str]) -> Result<()> {
-    let output = Command::new(tools::find("helm")?)
-        .args(arguments)
-        .args(["--namespace", &fixture.namespace])
-        .output()?;
-    ensure!(output.status.success(), "helm {arguments:?}: {output:?}");
-    Ok(())
-}
-
-/// Installs or upgrades the release `web` from a chart with one manifest.
-fn release(fixture: &Fixture, manifest: &str, flags: &[&str]) -> Result<()> {
-    let scratch = Scratch::new("chart")?;
-    let chart = scratch.path();
-    fs::create_dir(chart.join("templates"))?;
-    fs::write(chart.join("templates/web.yaml"), manifest)?;
-    fs::write(
-        chart.join("Chart.yaml"),
-        "{apiVersion: v2, name: web, version: 1.0.0}",
-    )?;
-
-    let chart = chart.to_str().context("the path is not UTF-8")?;
-    helm(
-        fixture,
-        &[&["upgrade", "--install", "web", chart], flags].concat(),
-    )
 }
 
 fn wait_web(fixture: &Fixture, replicas: u64) -> Result<()> {
@@ -121,6 +91,7 @@ fn a_broken_release_of_a_sleeping_function_is_reported_without_a_call() -> Resul
         release(fixture, &working.replace(EXAMPLE_IMAGE, &exits), &[])?;
         fixture.wait_event("Deployment", "web", "RolloutFailed", "")?;
         wait_alert_metric(fixture)?;
+        ensure!(call_web(fixture)? == 200, "the old release does not serve");
 
         fixture.kubectl(&["delete", "pod", "slimfaas-0"])?;
         wait_alert_metric(fixture)?;
@@ -183,8 +154,8 @@ fn uninstalling_restores_the_replicas(fixture: &Fixture) -> Result<()> {
     })?;
 
     let web = fixture.get("deployment", "web")?;
-    let record = &web["metadata"]["annotations"]["slimfaas.io/record"];
+    let records = fixture.kubectl(&["get", "configmap/slimfaas-sleep", "--ignore-not-found"])?;
     ensure!(web["spec"]["replicas"] == 2, "{web}");
-    ensure!(record.is_null(), "{record}");
+    ensure!(records.is_empty(), "{records}");
     Ok(())
 }

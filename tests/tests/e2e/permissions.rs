@@ -63,6 +63,13 @@ fn the_role_holds_exactly_the_verbs_that_are_used() -> Result<()> {
     };
     fixture.apply(&surplus.yaml())?;
     fixture.wait_replicas("Deployment", "surplus", 1, TIMEOUT)?;
+    // After a broken release, the last working version starts.
+    fixture.kubectl(&["scale", "deployment/fibonacci", "--replicas=1"])?;
+    fixture.kubectl(&["set", "env", "deployment/fibonacci", "RELEASE=2"])?;
+    fixture.wait_replicas("Deployment", "fibonacci", 0, TIMEOUT)?;
+    fixture.kubectl(&["set", "image", "deployment/fibonacci", "*=missing:dev"])?;
+    fixture.wait_event("Deployment", "fibonacci", "RolloutFailed", "")?;
+    assert_eq!(fixture.call("/function/fibonacci/hello/x")?.status, 200);
     // A run is created, listed, read and deleted.
     let id = super::jobs::run(&fixture, "report", r#"{"Args": ["example-job", "done"]}"#)?;
     super::jobs::wait_status(&fixture, "report", &id, "Succeeded")?;
@@ -75,6 +82,8 @@ fn the_role_holds_exactly_the_verbs_that_are_used() -> Result<()> {
             .is_empty()
             .then_some(()))
     })?;
+    // A restore marks the gateways, and deletes the records.
+    fixture.kubectl(&["exec", "slimfaas-0", "--", "slimfaas", "restore-workloads"])?;
     let granted = granted(&fixture.get("role", "slimfaas")?)?;
     let (used, refused) = wait("every permission is used", TIMEOUT, || {
         let (used, refused) = used(&fixture, &std::fs::read_to_string(&log)?)?;
@@ -128,6 +137,11 @@ fn used(fixture: &Fixture, log: &str) -> Result<(Permissions, Permissions)> {
         let permission = (text(&object["apiGroup"]), resource, text(&event["verb"]));
         if event["responseStatus"]["code"] == 403 {
             refused.insert(permission.clone());
+        }
+        // A server-side apply that creates its object needs both verbs.
+        if event["responseStatus"]["code"] == 201 {
+            let (group, resource, _) = permission.clone();
+            used.insert((group, resource, "create".to_owned()));
         }
         used.insert(permission);
     }

@@ -62,7 +62,7 @@ fn wait_for_services(fixture: &Fixture) -> Result<()> {
         "Deployment",
         "last",
         "InvalidConfiguration",
-        "SlimFaas/Port: neither a Service",
+        "containerPort: neither a Service",
     )?;
     fixture.apply(&objects[0].to_string())?;
     wait("the Service names the port", TIMEOUT, || {

@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use slimfaas_tests::process::{self, Scratch};
 
 use super::cluster::{ClusterAccess, TIMEOUT, wait};
-use super::fixture::{Fixture, repository};
-use super::functions::Workload;
+use super::fixture::{Fixture, Install, repository};
+use super::functions::{FUNCTION, Workload};
 use super::release::HelmRelease;
 
 /// Runs the first shell block of a section in `dir`, with the fixture's namespace in place of the
@@ -98,6 +98,33 @@ fn the_survivor_is_recovered_after_the_loss_of_two_volumes() -> Result<()> {
         release.allow_deliveries()?;
         release.wait_delivered(&calls)
     })
+}
+
+#[test]
+fn the_record_restores_workloads_after_the_loss_of_all_gateways() -> Result<()> {
+    let Some(fixture) = Fixture::install("by-hand", &Install::default())? else {
+        return Ok(());
+    };
+    let web = Workload {
+        name: "web",
+        replicas: 2,
+        annotations: &[
+            FUNCTION,
+            ("SlimFaas/TimeoutSecondBeforeSetReplicasMin", "2"),
+        ],
+        ..Workload::default()
+    };
+    fixture.apply(&web.yaml())?;
+    fixture.wait_replicas("Deployment", "web", 0, TIMEOUT)?;
+    fixture.kubectl(&["delete", "rolebinding/slimfaas", "statefulset/slimfaas"])?;
+
+    execute(
+        &fixture,
+        "Restore without a gateway",
+        &Scratch::new("runbook")?,
+    )?;
+    assert_eq!(fixture.replicas("Deployment", "web")?, 2);
+    Ok(())
 }
 
 #[test]

@@ -43,7 +43,7 @@ impl CountingNode {
         let (namespace, name) = workload
             .split_once('/')
             .context("the workload has no namespace")?;
-        let uid = format!("{namespace:0<18}{name:0<18}");
+        let uid = pod_uid(namespace, name);
         let mut pod = pod(&uid, namespace, "StatefulSet", name);
         pod["spec"]["serviceAccountName"] = name.into();
         if name == "orders" {
@@ -69,6 +69,10 @@ impl CountingNode {
         wait(what, || Ok(latest().is_some_and(|report| holds(&report))))
             .with_context(|| format!("{:?}", latest()))
     }
+}
+
+fn pod_uid(namespace: &str, name: &str) -> String {
+    format!("{namespace:0<18}{name:0<18}")
 }
 
 #[test]
@@ -301,6 +305,22 @@ fn a_confirmed_redirect_is_in_force_and_ends_without_its_agent() {
             let found = reached(callers[caller], to)?;
             ensure!(found == expected, "caller {caller} to {to}: {found}");
         }
+
+        // A running pod can join Istio's ambient mode.
+        let mut meshed = node.start("bank/web")?;
+        wait("the new pod is redirected", || {
+            Ok(reached(&mut meshed, SERVICE)? == GATEWAY)
+        })?;
+        let mut joined = pod(&pod_uid("bank", "web"), "bank", "StatefulSet", "web");
+        joined["spec"]["serviceAccountName"] = "web".into();
+        joined["metadata"]["annotations"] = json!({"ambient.istio.io/redirection": "enabled"});
+        node.setup.api.add_object("pods", joined);
+        wait("the meshed pod is not redirected", || {
+            Ok(reached(&mut meshed, SERVICE)? == "refused")
+        })?;
+        ensure!(reached(&mut meshed, POD)? == POD);
+        ensure!(reached(&mut web, SERVICE)? == GATEWAY);
+
         node.setup
             .api
             .add_object("endpointslices", slice(false, &"".into()));

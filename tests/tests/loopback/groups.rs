@@ -129,6 +129,52 @@ fn a_broken_member_does_not_block_the_others() -> Result<()> {
 }
 
 #[test]
+fn callers_wait_through_the_crashes_of_a_member_that_has_been_ready() -> Result<()> {
+    let dir = Scratch::new("group-crashes")?;
+    let outage = dir.path().join("outage");
+    let crash = format!("[ ! -e {} ] || exit 3", outage.display());
+    let annotations = format!(r#"{GROUP} SlimFaas/NoWake: "Path:/health","#);
+    let slow_start = format!("while [ -e {} ]; do sleep 0.1; done", outage.display());
+    let gateway = start(&[
+        function("web", &crash, &annotations),
+        function("database", &slow_start, GROUP),
+    ])?;
+    ensure!(call(&gateway, "web")? == 200);
+    run(&gateway, "sleep shop --timeout 60")?;
+
+    std::fs::write(&outage, "")?;
+    let mut waiting = send_call(&gateway, "web")?;
+    wait_until("monitors learn of the failure", LIMIT, || {
+        Ok(gateway.get("/function/web/health")?.status == 503)
+    })?;
+
+    std::fs::remove_file(outage)?;
+    ensure!(waiting.answer()?.status == 200, "{}", gateway.log());
+    Ok(())
+}
+
+#[test]
+fn members_that_call_each_other_while_they_start_are_refused() -> Result<()> {
+    let dir = Scratch::new("group-cycle")?;
+    let address = dir.path().join("address");
+    let ask = |names| {
+        let url = format!("http://$(cat {})/function/$name/", address.display());
+        format!("for name in {names}; do curl --silent {url}; done")
+    };
+    let gateway = start(&[
+        function("left", &ask("left right web"), GROUP),
+        function("right", &ask("left"), GROUP),
+        member("web", "SlimFaas/DependsOn: left,"),
+    ])?;
+    std::fs::write(&address, gateway.address.to_string())?;
+
+    ensure!(call(&gateway, "web")? == 200, "{}", gateway.log());
+    let refused = gateway.metric("slimfaas_rejections_total", &["circular-wait"])?;
+    ensure!(refused >= 3, "{refused} calls were refused");
+    Ok(())
+}
+
+#[test]
 fn a_member_with_a_stopped_dependency_fails_and_does_not_block_the_others() -> Result<()> {
     let gateway = start(&[
         member("web", ""),

@@ -23,11 +23,8 @@ fn render_with_hook(source: &Path, hook: &str, values: &Value) -> Result<Vec<Val
     ensure!(copy?.success(), "failed to copy the chart");
 
     let hook = chart.join("templates").join(hook);
-    let mut unconditional = fs::read_to_string(&hook)?;
-    for kind in ["StatefulSet", "DaemonSet"] {
-        let has_cluster = format!(r#"lookup "apps/v1" "{kind}" .Release.Namespace """#);
-        unconditional = unconditional.replace(&has_cluster, "true");
-    }
+    let has_cluster = r#"lookup "apps/v1" "DaemonSet" .Release.Namespace """#;
+    let unconditional = fs::read_to_string(&hook)?.replace(has_cluster, "true");
     fs::write(&hook, unconditional)?;
 
     let file = scratch.path().join("values.json");
@@ -35,6 +32,7 @@ fn render_with_hook(source: &Path, hook: &str, values: &Value) -> Result<Vec<Val
     let output = Command::new(tools::find("helm")?)
         .args(["template", "slimfaas", "--namespace=default", "--values"])
         .args([&file, &chart])
+        .arg("--api-versions=batch/v1/Job")
         .output()?;
     ensure!(output.status.success(), "{output:?}");
     objects(str::from_utf8(&output.stdout)?)

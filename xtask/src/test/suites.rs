@@ -23,8 +23,10 @@ const BOTH_PATHS: &str = "binary(hostile) \
 /// Variables that lengthen tests for `--soak`.
 const SOAK: &[(&str, &str)] = &[
     ("SLIMFAAS_AGENT_OUTAGE_SECONDS", "300"),
+    ("SLIMFAAS_AIMED_WAKES", "100"),
     ("SLIMFAAS_ALL_FAILED_STARTS", "true"),
     ("SLIMFAAS_API_CASES", "300"),
+    ("SLIMFAAS_ARGO_CD_COMMITS", "20"),
     ("SLIMFAAS_COLLECTOR_OUTAGE", "600"),
     ("SLIMFAAS_CRASH_SECONDS", "600"),
     ("SLIMFAAS_FLOOD_SECONDS", "300"),
@@ -35,9 +37,11 @@ const SOAK: &[(&str, &str)] = &[
     ("SLIMFAAS_INGRESS_IDLE_SECONDS", "90"),
     ("SLIMFAAS_KAFKA_RECORDS", "100000"),
     ("SLIMFAAS_KEYED_CALLS", "100000"),
+    ("SLIMFAAS_MODEL_SEQUENCES", "90"),
     ("SLIMFAAS_PREVIEW_NAMESPACES", "50"),
     ("SLIMFAAS_SERVICE_COLD_STARTS", "20"),
     ("SLIMFAAS_SERVICE_CYCLES", "2000"),
+    ("SLIMFAAS_STARTS_BY_HAND", "true"),
     ("SLIMFAAS_STORM_SECONDS", "120"),
 ];
 

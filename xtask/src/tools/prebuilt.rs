@@ -25,6 +25,11 @@ pub(super) const TOOLS: &[Tool] = &[
         binary: "actionlint",
     },
     Tool {
+        name: "argocd",
+        package: "argocd-cli=3.4.3",
+        binary: "argocd",
+    },
+    Tool {
         name: "cargo-deny",
         package: "cargo-deny=0.19.0",
         binary: "cargo-deny",

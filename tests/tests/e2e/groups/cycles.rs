@@ -136,7 +136,7 @@ impl<'a> ShopCycles<'a> {
     /// Sends a row and a job at once. Some jobs last into the next stop, and beyond the worker's
     /// own grace period.
     fn submit(&mut self, label: &str) -> Result<()> {
-        const JOB_SECONDS: [u64; 5] = [0, 0, 10, 15, 30];
+        const JOB_SECONDS: [u64; 5] = [0, 0, 10, 15, 45];
 
         let app = self.app;
         let row = format!("row-{label}");

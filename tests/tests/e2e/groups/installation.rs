@@ -37,7 +37,11 @@ pub(super) struct Installation {
 impl Installation {
     /// Installs all components, with an empty namespace for each of `names`. Returns `None` if the
     /// test is skipped.
-    pub(super) fn install(test: &str, names: &[String]) -> Result<Option<Self>> {
+    pub(super) fn install(
+        test: &str,
+        chart_values: &[&str],
+        names: &[String],
+    ) -> Result<Option<Self>> {
         let Ok(programs) =
             HostPrograms::find().inspect_err(|error| skip_or_fail("e2e", test, error))
         else {
@@ -69,6 +73,7 @@ impl Installation {
         let token = format!("--from-literal=token={ADMIN_TOKEN}");
         gateway.kubectl(&["create", "secret", "generic", "slimfaas-admin", &token])?;
         let values = format!("services.enabled=true,namespaces={{{namespaces}}}");
+        let values = [&[values.as_str()], chart_values].concat().join(",");
         let gateway = gateway.with_chart(GATEWAY_REPLICAS, &values)?;
 
         let ingress = outside.service_address("traefik", 80)?;
@@ -138,7 +143,7 @@ impl Installation {
     }
 }
 
-fn create_namespace(test: &str, name: &str) -> Result<Fixture> {
+pub(super) fn create_namespace(test: &str, name: &str) -> Result<Fixture> {
     Fixture::empty(&format!("{test}-{name}"), ClusterAccess::Held)?
         .context("the cluster no longer responds")
 }

@@ -94,7 +94,7 @@ fn namespace_peer(name: &str) -> Value {
 }
 
 /// Returns the address at which a gateway accepts the connections of a Service.
-fn gateway_port(app: &Application<'_>, service: &str) -> Result<SocketAddr> {
+pub(super) fn gateway_port(app: &Application<'_>, service: &str) -> Result<SocketAddr> {
     let selector = format!(
         "kubernetes.io/service-name={service},endpointslice.kubernetes.io/managed-by=slimfaas"
     );

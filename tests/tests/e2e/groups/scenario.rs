@@ -43,7 +43,7 @@ impl GroupScenario {
 }
 
 /// Runs the selected scenarios. A failure is printed at once, and does not stop the others.
-pub(super) fn run(test: &str, scenarios: &[GroupScenario]) -> Result<()> {
+pub(super) fn run(test: &str, chart_values: &[&str], scenarios: &[GroupScenario]) -> Result<()> {
     let selected = select(scenarios)?;
     let mut copies = Vec::new();
     let mut names = Vec::new();
@@ -54,7 +54,7 @@ pub(super) fn run(test: &str, scenarios: &[GroupScenario]) -> Result<()> {
         }
     }
 
-    let Some(installation) = &Installation::install(test, &names)? else {
+    let Some(installation) = &Installation::install(test, chart_values, &names)? else {
         return Ok(());
     };
     let mut runs = Vec::new();

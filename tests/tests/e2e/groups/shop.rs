@@ -158,6 +158,12 @@ fn time_start_by_hand(app: &Application<'_>) -> Result<Duration> {
         Ok(slices.is_empty().then_some(()))
     })?;
     app.wait_awake(&members())?;
+    wait("the records are removed", TIMEOUT, || {
+        let records =
+            app.fixture
+                .kubectl(&["get", "configmap/slimfaas-sleep", "--ignore-not-found"])?;
+        Ok(records.trim().is_empty().then_some(()))
+    })?;
 
     let scale = |replicas| {
         app.fixture

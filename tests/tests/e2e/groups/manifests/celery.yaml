@@ -11,8 +11,6 @@ spec:
     metadata: {labels: {app: worker}}
     spec:
       shareProcessNamespace: true
-      # Shorter than the jobs.
-      terminationGracePeriodSeconds: 10
       containers:
         - name: worker
           image: host

@@ -64,7 +64,7 @@ impl NodeApiError {
         match error {
             RequestError::Timeout => Self::Timeout,
             _ if error.code() == Some(CONFLICT) => Self::Conflict,
-            RequestError::Failed(error) => Self::Failed(error.to_string()),
+            _ => Self::Failed(error.to_string()),
         }
     }
 }

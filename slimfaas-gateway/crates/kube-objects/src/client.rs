@@ -150,7 +150,13 @@ pub enum RequestError {
     Timeout,
     /// The request could not be sent, or was rejected.
     #[error(transparent)]
-    Failed(kube::Error),
+    Failed(#[from] kube::Error),
+    /// The client has checked a precondition of a write, and found that the object has changed.
+    #[error("the decision is based on outdated state")]
+    Outdated,
+    /// The object cannot hold the change, for example because it is full or immutable.
+    #[error("{0}")]
+    Unstorable(String),
 }
 
 impl RequestError {
@@ -158,13 +164,22 @@ impl RequestError {
     pub fn status(&self) -> Option<&Status> {
         match self {
             Self::Failed(kube::Error::Api(status)) => Some(status),
-            Self::Failed(_) | Self::Timeout => None,
+            Self::Failed(_) | Self::Timeout | Self::Outdated | Self::Unstorable(_) => None,
         }
     }
 
     /// Returns the HTTP status of the response.
     pub fn code(&self) -> Option<u16> {
         self.status().map(|status| status.code)
+    }
+
+    /// Returns whether a retry is futile until an operator changes something.
+    pub fn is_denied(&self) -> bool {
+        // Admission control chooses its own status code; a policy's default is `UNPROCESSABLE`.
+        match self.status() {
+            Some(status) => status.code == FORBIDDEN || status.message.contains(" denied "),
+            None => matches!(self, Self::Unstorable(_)),
+        }
     }
 
     /// Returns the API server's own message, or else describes the error.
@@ -180,14 +195,14 @@ impl RequestError {
 ///
 /// # Errors
 /// Fails if the request fails or times out.
-pub fn with_timeout<T>(
-    request: impl Future<Output = kube::Result<T>>,
+pub fn with_timeout<T, E: Into<RequestError>>(
+    request: impl Future<Output = Result<T, E>>,
 ) -> impl Future<Output = Result<T, RequestError>> {
     // The futures of kube are large, and would be part of those of all callers.
     let request = Box::pin(request);
     async move {
         match tokio::time::timeout(RESPONSE_TIMEOUT, request).await {
-            Ok(response) => response.map_err(RequestError::Failed),
+            Ok(response) => response.map_err(Into::into),
             Err(_elapsed) => Err(RequestError::Timeout),
         }
     }

@@ -69,6 +69,11 @@ pub fn format_rule(group: &str, resource: &str, name: &str, verbs: &str) -> Stri
     format!(r#"{{apiGroups: ["{group}"], resources: [{resource}]{names}, verbs: [{verbs}]}}"#)
 }
 
+/// Returns whether RBAC has denied a request, and not a quota or an admission controller.
+pub fn is_missing_permission(error: &RequestError) -> bool {
+    error.status().and_then(MissingPermission::of).is_some()
+}
+
 /// The reported permissions, with the time of their last denial.
 #[derive(Clone, Default)]
 pub struct MissingPermissions(Arc<Mutex<BTreeMap<MissingPermission, Instant>>>);

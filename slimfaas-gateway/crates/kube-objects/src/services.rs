@@ -177,6 +177,7 @@ fn read_traits(
         selects_one_pod: selector.contains_key(POD_NAME_LABEL)
             || selector.contains_key(POD_INDEX_LABEL),
         is_node_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
+        is_externally_node_local: spec.external_traffic_policy.as_deref() == Some("Local"),
         has_pod_load_balancer: balancer_targets == BalancerTargets::Pods,
         has_subsets: false,
     }

@@ -9,11 +9,10 @@ use std::sync::{Arc, Weak};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Client;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
-use kube::core::Status;
 use parking_lot::Mutex;
 use serde_json::json;
 use slimfaas_kube_objects::api::Api;
-use slimfaas_kube_objects::client::{CONFLICT, FORBIDDEN, UNPROCESSABLE};
+use slimfaas_kube_objects::client::{RequestError, UNPROCESSABLE};
 use slimfaas_kube_objects::object::{FIELD_MANAGER, NAME_MAX};
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::record::{ObjectRecord, RECORDS};
@@ -38,32 +37,35 @@ pub(crate) struct RecordStore {
 /// The swaps of one namespace.
 #[derive(Default)]
 struct SwapQueue {
-    waiting: Mutex<Vec<WaitingSwap>>,
+    waiting: Mutex<Vec<WaitingSwaps>>,
     /// Held by the caller that writes on behalf of all.
     writer: tokio::sync::Mutex<()>,
 }
 
-struct WaitingSwap {
-    swap: RecordSwap,
-    result: oneshot::Sender<kube::Result<()>>,
+/// The swaps of one caller.
+struct WaitingSwaps {
+    swaps: Vec<RecordSwap>,
+    result: oneshot::Sender<Result<(), RequestError>>,
 }
 
 impl RecordStore {
-    /// Stores a change. Fails with [`outdated`] if the record is not the expected one.
+    /// Stores changes in one write. Fails with [`RequestError::Outdated`] if a record is not the
+    /// expected one, which does not keep the others from changing.
     pub(crate) async fn swap(
         &self,
         client: Client,
         namespace: &Arc<str>,
-        swap: RecordSwap,
-    ) -> kube::Result<()> {
+        swaps: Vec<RecordSwap>,
+    ) -> Result<(), RequestError> {
         // The API server would reject the changes of the other callers too.
-        if swap.key.len() > NAME_MAX {
-            return Err(denial("the name is too long for a key of a ConfigMap"));
+        if swaps.iter().any(|swap| swap.key.len() > NAME_MAX) {
+            let message = "the name is too long for a key of a ConfigMap";
+            return Err(RequestError::Unstorable(message.to_owned()));
         }
 
         let queue = self.queue(namespace);
         let (result, mut outcome) = oneshot::channel();
-        queue.waiting.lock().push(WaitingSwap { swap, result });
+        queue.waiting.lock().push(WaitingSwaps { swaps, result });
 
         // If the caller that writes is cancelled, the others decide again.
         let outcome = tokio::select! {
@@ -74,7 +76,7 @@ impl RecordStore {
                 outcome.await
             }
         };
-        outcome.unwrap_or_else(|_cancelled| Err(outdated()))
+        outcome.unwrap_or(Err(RequestError::Outdated))
     }
 
     fn queue(&self, namespace: &Arc<str>) -> Arc<SwapQueue> {
@@ -95,20 +97,36 @@ impl SwapQueue {
         let mut batch = std::mem::take(&mut *self.waiting.lock());
         batch.retain(|waiting| !waiting.result.is_closed());
 
-        let stored = write(client, namespace, &batch).await;
-        for WaitingSwap { swap, result } in batch {
+        let all: Vec<_> = batch.iter().flat_map(|waiting| &waiting.swaps).collect();
+        let stored = write(client, namespace, &all).await;
+
+        for WaitingSwaps { swaps, result } in batch {
             let outcome = match &stored {
-                Ok(data) if record_in(data, &swap.key) == swap.new => Ok(()),
-                Ok(_) => Err(outdated()),
-                // The ConfigMap is full or immutable. Callers take this status for a failed test.
-                Err(kube::Error::Api(status)) if status.code == UNPROCESSABLE => {
-                    Err(denial(&status.message))
+                Ok(data)
+                    if swaps
+                        .iter()
+                        .all(|swap| record_in(data, &swap.key) == swap.new) =>
+                {
+                    Ok(())
                 }
-                Err(kube::Error::Api(status)) => Err(kube::Error::Api(status.clone())),
-                Err(error) => Err(kube::Error::Service(error.to_string().into())),
+                Ok(_) => Err(RequestError::Outdated),
+                Err(error) => Err(failure_of_swap(error)),
             };
             let _ = result.send(outcome);
         }
+    }
+}
+
+/// Returns the error that a failed write means for each of its callers.
+fn failure_of_swap(error: &RequestError) -> RequestError {
+    match error.status() {
+        // The ConfigMap is full or immutable.
+        Some(status) if status.code == UNPROCESSABLE => {
+            RequestError::Unstorable(status.message.clone())
+        }
+        Some(status) => kube::Error::Api(Box::new(status.clone())).into(),
+        None if matches!(error, RequestError::Outdated) => RequestError::Outdated,
+        None => kube::Error::Service(error.to_string().into()).into(),
     }
 }
 
@@ -116,11 +134,11 @@ impl SwapQueue {
 async fn write(
     client: &Client,
     namespace: &str,
-    batch: &[WaitingSwap],
-) -> kube::Result<BTreeMap<String, String>> {
+    swaps: &[&RecordSwap],
+) -> Result<BTreeMap<String, String>, RequestError> {
     let api = Api::<ConfigMap>::namespaced(client.clone(), namespace);
-    let addition = batch.iter().find(|waiting| waiting.swap.expected.is_none());
-    let added = addition.and_then(|waiting| waiting.swap.new.as_ref());
+    let addition = swaps.iter().find(|swap| swap.expected.is_none());
+    let added = addition.and_then(|swap| swap.new.as_ref());
 
     let object = match (api.get_opt(RECORDS).await?, added) {
         (Some(object), _) => object,
@@ -135,7 +153,7 @@ async fn write(
 
     // A merge patch removes a key by null.
     let mut changes = BTreeMap::new();
-    for WaitingSwap { swap, .. } in batch {
+    for swap in swaps {
         if record_in(&data, &swap.key) != swap.expected {
             continue;
         }
@@ -146,7 +164,8 @@ async fn write(
         changes.insert(&swap.key, data.get(&swap.key).cloned());
     }
 
-    if data.is_empty() {
+    // A finalizer would keep the deleted ConfigMap, and its records with it.
+    if data.is_empty() && object.metadata.finalizers.unwrap_or_default().is_empty() {
         let params = DeleteParams::default().preconditions(Preconditions {
             uid: object.metadata.uid,
             resource_version,
@@ -162,10 +181,14 @@ async fn write(
 
 /// A restore ends when the ConfigMap is gone. A gateway whose watch has yet to show the marker must
 /// not create it again, or nothing would undo its next stop.
-async fn confirm_not_restored(client: &Client, gateway: &str, namespace: &str) -> kube::Result<()> {
+async fn confirm_not_restored(
+    client: &Client,
+    gateway: &str,
+    namespace: &str,
+) -> Result<(), RequestError> {
     let gateways = uninstall_marker::read_gateways(client, gateway).await?;
     match gateways.and_then(Workload::of_stateful_set) {
-        Some(gateways) if is_marked_for(&gateways, namespace) => Err(outdated()),
+        Some(gateways) if is_marked_for(&gateways, namespace) => Err(RequestError::Outdated),
         _ => Ok(()),
     }
 }
@@ -196,23 +219,4 @@ pub(crate) async fn read(
 
 fn record_in(data: &BTreeMap<String, String>, key: &str) -> Option<ObjectRecord> {
     ObjectRecord::parse(data.get(key)?)
-}
-
-/// Returns the error of a precondition that the gateway checks itself. It has the status with which
-/// the API server reports its own.
-pub(crate) fn outdated() -> kube::Error {
-    rejection(
-        CONFLICT,
-        "Conflict",
-        "the decision is based on outdated state",
-    )
-}
-
-/// Returns an error that no retry will cure, like that of an exhausted quota.
-fn denial(message: &str) -> kube::Error {
-    rejection(FORBIDDEN, "Forbidden", message)
-}
-
-fn rejection(code: u16, reason: &str, message: &str) -> kube::Error {
-    kube::Error::Api(Box::new(Status::failure(message, reason).with_code(code)))
 }

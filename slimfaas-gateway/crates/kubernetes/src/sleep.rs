@@ -12,3 +12,6 @@ pub(crate) mod overlap;
 pub(crate) mod reconciler;
 pub mod restore;
 pub(crate) mod writes;
+
+#[cfg(test)]
+mod tests;

@@ -265,9 +265,9 @@ impl KubeOrchestrator {
     }
 
     /// Sends a request with a timeout, and logs missing permissions.
-    pub(crate) async fn request<T>(
+    pub(crate) async fn request<T, E: Into<RequestError>>(
         &self,
-        request: impl Future<Output = kube::Result<T>>,
+        request: impl Future<Output = Result<T, E>>,
     ) -> Result<T, RequestError> {
         let response = client::with_timeout(request).await;
         if let Err(error) = &response {

@@ -48,11 +48,11 @@ where
 
     /// Sends the `request` of a write, unless the queue is full, the object has a write in flight,
     /// or this write is postponed.
-    pub(crate) fn offer(
+    pub(crate) fn offer<E: Into<RequestError> + 'static>(
         &mut self,
         key: K,
         write: W,
-        request: impl Future<Output = kube::Result<()>> + Send + 'static,
+        request: impl Future<Output = Result<(), E>> + Send + 'static,
     ) {
         let is_full = self.in_flight.len() >= self.in_flight_max;
         if is_full || self.in_flight.contains(&key) || self.is_postponed(&key, &write) {
@@ -99,7 +99,7 @@ mod tests {
     /// Offers all writes at once, and returns those that were sent.
     async fn sent(queue: &mut WriteQueue<char, u8>, writes: &[(char, u8)]) -> Vec<(char, u8)> {
         for &(key, write) in writes {
-            queue.offer(key, write, ready(Ok(())));
+            queue.offer(key, write, ready(Ok::<_, RequestError>(())));
         }
 
         let mut sent = Vec::new();
@@ -138,7 +138,7 @@ mod tests {
     async fn a_write_without_a_response_times_out() {
         let mut queue = WriteQueue::new(1);
 
-        queue.offer('a', 1, pending());
+        queue.offer('a', 1, pending::<kube::Result<()>>());
         let finished = queue.next_finished().await.unwrap();
 
         assert!(matches!(finished.result, Err(RequestError::Timeout)));

@@ -57,6 +57,11 @@ impl WaitTargets {
         let recent = noted.iter().filter(|(_, at)| at.until(now) < WAIT_TTL);
         recent.map(|(id, _)| id.clone()).collect()
     }
+
+    /// Returns the workloads of the latest waits, including those that have expired.
+    pub fn latest(&self) -> Vec<FunctionId> {
+        self.0.lock().keys().cloned().collect()
+    }
 }
 
 /// The waits at this gateway that its peers have yet to learn of.
@@ -106,6 +111,7 @@ mod tests {
         assert_eq!(recent.current(now).len(), TARGETS_MAX);
         assert!(!recent.current(now).contains(&id(0)));
         assert!(recent.current(now + WAIT_TTL).is_empty());
+        assert_eq!(recent.latest(), recent.current(now));
     }
 
     #[test]

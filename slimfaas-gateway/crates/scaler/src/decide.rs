@@ -102,7 +102,7 @@ pub(crate) enum StayUp {
     SwitchBlocked,
     /// It has no Service yet.
     NoService,
-    /// The clients of its Services could not wake it.
+    /// Some of its clients could not wake it.
     Unwakeable,
     /// Removing a replica would do harm.
     Harmful,

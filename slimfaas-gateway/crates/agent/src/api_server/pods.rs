@@ -390,7 +390,7 @@ impl PlannedPod {
         }
         selecting
             .iter()
-            .any(|bound| ports.is_called_by(&self.pod.owner.name, bound.service))
+            .any(|bound| ports.is_called_by(bound.service))
     }
 
     /// Resolves the plan. The agent sees neither workloads nor the gateways' options, so only the

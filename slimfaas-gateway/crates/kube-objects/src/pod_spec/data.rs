@@ -1,8 +1,9 @@
 //! Looks for evidence that a pod keeps data which ends with the pod. Pure.
 //!
 //! This is a heuristic over the manifest: it sees neither images, nor ConfigMaps, nor memory. A
-//! false alarm costs an annotation and a miss costs data, so doubt counts as evidence, and no sign
-//! cancels another.
+//! false alarm costs an annotation and a miss costs data, so doubt counts as evidence. There are
+//! two exceptions: a setting that is named like scratch space is no sign, and a configured database
+//! server stands in for a program's embedded database.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

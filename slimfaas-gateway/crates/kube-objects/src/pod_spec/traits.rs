@@ -35,6 +35,7 @@ pub fn read(spec: &PodSpec, annotations: &BTreeMap<String, String>) -> PodTraits
     PodTraits {
         ports: read_ports(spec, annotations),
         uses_host_network: spec.host_network == Some(true),
+        has_host_port: serving::running_containers(spec).any(has_host_port),
         has_system_priority: priority_class.starts_with("system-"),
         uses_devices: spec.containers.iter().any(uses_devices),
         loopback_probe: serving::running_containers(spec).find_map(loopback_probe),
@@ -45,6 +46,11 @@ pub fn read(spec: &PodSpec, annotations: &BTreeMap<String, String>) -> PodTraits
             .termination_grace_period_seconds
             .map(|seconds| Duration::from_secs(seconds.unsigned_abs())),
     }
+}
+
+fn has_host_port(container: &Container) -> bool {
+    let mut ports = container.ports.iter().flatten();
+    ports.any(|port| port.host_port.is_some_and(|number| number != 0))
 }
 
 /// Reads the declared and probed TCP ports of all containers and native sidecars.

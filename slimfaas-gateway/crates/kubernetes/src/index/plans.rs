@@ -114,7 +114,7 @@ impl PlanSources<'_> {
         let ports = &function.pod.ports;
         self.bound_services(&workload.id, parsed)
             .iter()
-            .any(|bound| ports.is_called_by(&workload.id.name, bound.service))
+            .any(|bound| ports.is_called_by(bound.service))
     }
 
     /// Returns the Services that select the function's pods, and those that name it by annotation.

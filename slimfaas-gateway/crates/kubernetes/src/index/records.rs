@@ -112,8 +112,9 @@ pub(super) fn workload_state(
     };
 
     let excludes_overlap = claims.excludes_overlap(workload);
-    let expects_old_pods = workload.rollout == RolloutStatus::Replacing
-        || !(excludes_overlap || findings.without_fallback.contains(&workload.uid));
+    let may_start_fallback =
+        !excludes_overlap && !findings.without_fallback.contains(&workload.uid);
+    let expects_old_pods = workload.rollout == RolloutStatus::Replacing || may_start_fallback;
     let history = if rollout_rules::has_been_ready(workload) {
         TemplateHistory::ReadyBefore
     } else if rollout_rules::former_version(workload).is_some() && expects_old_pods {
@@ -140,6 +141,7 @@ pub(super) fn workload_state(
         is_stopped_by_owner: owner_stop == Some(OwnerStop::Confirmed),
         rollout,
         history,
+        startup_limit: workload.startup_limit,
         awaits_stop: would_overlap || owner_stop == Some(OwnerStop::Suspected),
         terminating_until,
         running_job: running_job.cloned(),

@@ -37,7 +37,7 @@ pub(super) fn service_for_clients<'a>(
     let ports = &workload.function.as_ref()?.pod.ports;
     let mut services = parsed.services.iter().map(|facts| &facts.traits);
     services
-        .find(|service| !service.is_headless && ports.is_called_by(&id.name, service))
+        .find(|service| !service.is_headless && ports.is_called_by(service))
         .map(|service| service.name.as_str())
 }
 

@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::ObjectReference;
-use slimfaas_kube_objects::client::{CONFLICT, FORBIDDEN, NOT_FOUND, RequestError, UNPROCESSABLE};
+use slimfaas_kube_objects::client::{CONFLICT, NOT_FOUND, RequestError, UNPROCESSABLE};
 use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::rbac;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::uninstall::UNINSTALLING;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::workload::Rollout;
-use slimfaas_model::spec::Pause;
+use slimfaas_model::spec::{FunctionSpec, Pause};
 use slimfaas_orchestrator::{ScaleError, Scaling};
 use slimfaas_platform::clock;
 use slimfaas_registry::decision::Reason;
@@ -87,8 +88,8 @@ impl KubeOrchestrator {
         };
 
         if let Err(error) = response {
-            self.permissions.report_if_denied(&error);
-            return Err(RequestError::Failed(error));
+            self.permissions.report_if_request_denied(&error);
+            return Err(error);
         }
         self.registry
             .note_start(&function.id, StartPhase::Accepted, clock::now());
@@ -186,8 +187,7 @@ impl KubeOrchestrator {
             return Ok(());
         };
 
-        // The Role of SlimFaas (.NET) does not allow records.
-        if record_rules::wake_needs_record(spec) || error.code() != Some(FORBIDDEN) {
+        if !may_stop_without_record(spec, &error) {
             return Err(self.report_scale_failure(workload.reference(), scaling, &error));
         }
         tracing::debug!(%error, function = %function.id, "failed to record a sleep; stopping anyway");
@@ -320,15 +320,22 @@ fn is_still_decided(function: &Function, scaling: &Scaling) -> bool {
     function.live.decision().replicas <= scaling.to
 }
 
+/// Returns whether a stop goes ahead although its record has failed with `error`. The Role of
+/// SlimFaas (.NET) does not allow records, and its functions wake without one.
+fn may_stop_without_record(spec: &FunctionSpec, error: &RequestError) -> bool {
+    rbac::is_missing_permission(error) && !record_rules::wake_needs_record(spec)
+}
+
 fn classify(error: &RequestError, function: &FunctionId) -> ScaleError {
+    if error.is_denied() {
+        return ScaleError::Denied(error.message());
+    }
+    if matches!(error, RequestError::Outdated) {
+        return ScaleError::ReplicasChanged;
+    }
     let Some(status) = error.status() else {
         return ScaleError::Refused(format!("cannot reach the Kubernetes API server: {error}"));
     };
-
-    // Admission control chooses its own status code; a policy's default is that of a failed test.
-    if status.code == FORBIDDEN || status.message.contains(" denied ") {
-        return ScaleError::Denied(status.message.clone());
-    }
 
     match status.code {
         // The patch's test failed, or there was a concurrent write.
@@ -340,7 +347,41 @@ fn classify(error: &RequestError, function: &FunctionId) -> ScaleError {
 
 #[cfg(test)]
 mod tests {
+    use kube::core::Status;
+    use slimfaas_kube_objects::client::FORBIDDEN;
+
     use super::*;
+
+    fn forbidden(message: &str) -> RequestError {
+        let status = Status::failure(message, "Forbidden").with_code(FORBIDDEN);
+        kube::Error::Api(Box::new(status)).into()
+    }
+
+    #[test]
+    fn only_a_missing_permission_excuses_the_record_of_a_plain_function() {
+        let rbac = r#"User "slimfaas" cannot get resource "configmaps" in API group """#;
+        let function = FunctionSpec {
+            has_routes: true,
+            ..FunctionSpec::default()
+        };
+        let member = FunctionSpec {
+            has_routes: false,
+            ..FunctionSpec::default()
+        };
+
+        for (spec, error, expected) in [
+            (&function, forbidden(rbac), true),
+            (&member, forbidden(rbac), false),
+            (&function, forbidden("exceeded quota: objects"), false),
+            (
+                &function,
+                RequestError::Unstorable("immutable".to_owned()),
+                false,
+            ),
+        ] {
+            assert_eq!(may_stop_without_record(spec, &error), expected, "{error}");
+        }
+    }
 
     #[test]
     fn a_request_without_a_response_names_the_api_server() {

@@ -2,8 +2,9 @@
 //!
 //! Decisions come from several watches, any of which may be behind. So each step that could lose a
 //! record, overrule the owner or overlap two pods first reads its object from the API server, and
-//! fails with a conflict if that differs.
+//! fails as outdated if that differs.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
@@ -14,7 +15,7 @@ use kube::api::{
 use kube::{Client, ResourceExt};
 use serde_json::{Value, json};
 use slimfaas_kube_objects::api::Api;
-use slimfaas_kube_objects::client::{CONFLICT, FORBIDDEN, NOT_FOUND};
+use slimfaas_kube_objects::client::{CONFLICT, FORBIDDEN, NOT_FOUND, RequestError};
 use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::kinds::{SCALE, SleepKind};
 use slimfaas_kube_objects::object::{FIELD_MANAGER, PodOwner, SLEEP_FIELD_MANAGER};
@@ -29,12 +30,41 @@ use slimfaas_platform::clock;
 use super::grace_period::PodDeletion;
 use super::overlap::{self, Overlap};
 use crate::record_rules::SleepObject;
-use crate::record_store::{self, RecordStore, RecordSwap, outdated};
+use crate::record_store::{self, RecordStore, RecordSwap};
 
 /// Maximum attempts of a write to one generation. Each update of the status fails one.
 const ATTEMPTS_MAX: usize = 5;
 /// Time after which the API server ends a request, in seconds.
 const REQUEST_SECONDS_MAX: i64 = 60;
+
+/// The records of one namespace whose objects seem to be gone.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct OrphanedRecords {
+    pub(super) namespace: Arc<str>,
+    /// The records of each kind, by their object.
+    by_kind: Vec<(SleepKind, BTreeMap<FunctionId, ObjectRecord>)>,
+}
+
+impl OrphanedRecords {
+    pub(super) fn new(namespace: &Arc<str>) -> Self {
+        Self {
+            namespace: Arc::clone(namespace),
+            by_kind: Vec::new(),
+        }
+    }
+
+    pub(super) fn add(&mut self, kind: SleepKind, id: FunctionId, record: ObjectRecord) {
+        if let Some((_, records)) = self.by_kind.iter_mut().find(|(other, _)| *other == kind) {
+            records.insert(id, record);
+        } else {
+            self.by_kind.push((kind, BTreeMap::from([(id, record)])));
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_kind.is_empty()
+    }
+}
 
 /// Sends the steps of sleep to the API server.
 #[derive(Clone)]
@@ -56,7 +86,7 @@ impl SleepClient {
         &self,
         object: &SleepObject,
         new: Option<ObjectRecord>,
-    ) -> kube::Result<()> {
+    ) -> Result<(), RequestError> {
         let expected = object.record.clone();
         let has_sleep = expected.as_ref().is_some_and(|old| old.sleep.is_some());
         if has_sleep || new.is_none() {
@@ -64,33 +94,49 @@ impl SleepClient {
         }
 
         let key = object.kind.record_key(&object.id.name);
-        self.swap(&object.id, RecordSwap { key, expected, new })
-            .await
+        self.swap(
+            &object.id.namespace,
+            vec![RecordSwap { key, expected, new }],
+        )
+        .await
     }
 
-    /// Removes the record of an object that no longer exists.
-    pub(super) async fn prune(
-        &self,
-        kind: SleepKind,
-        id: &FunctionId,
-        record: ObjectRecord,
-    ) -> kube::Result<()> {
-        let live = self.read(kind, id).await?;
-        if live.is_some_and(|live| live.metadata.deletion_timestamp.is_none()) {
-            return Err(outdated());
+    /// Removes the records of objects that no longer exist, in one write. A kind that cannot be
+    /// listed keeps its records, and fails the request after the others are removed.
+    pub(super) async fn prune(&self, orphans: OrphanedRecords) -> Result<(), RequestError> {
+        let namespace = &orphans.namespace;
+        let mut swaps = Vec::new();
+        let mut outcome = Ok(());
+
+        for (kind, mut records) in orphans.by_kind {
+            let api = self.api(kind, namespace);
+            let listed = visit_all(&api, ListParams::default(), |live| {
+                if live.metadata.deletion_timestamp.is_none() {
+                    records.remove(&FunctionId::new(namespace, &live.name_any()));
+                }
+            })
+            .await;
+            if let Err(error) = listed {
+                outcome = Err(error.into());
+                continue;
+            }
+
+            swaps.extend(records.into_iter().map(|(id, record)| RecordSwap {
+                key: kind.record_key(&id.name),
+                expected: Some(record),
+                new: None,
+            }));
         }
 
-        let swap = RecordSwap {
-            key: kind.record_key(&id.name),
-            expected: Some(record),
-            new: None,
-        };
-        self.swap(id, swap).await
+        if !swaps.is_empty() {
+            self.swap(namespace, swaps).await?;
+        }
+        outcome
     }
 
-    async fn swap(&self, id: &FunctionId, swap: RecordSwap) -> kube::Result<()> {
+    async fn swap(&self, namespace: &Arc<str>, swaps: Vec<RecordSwap>) -> Result<(), RequestError> {
         self.records
-            .swap(self.client.clone(), &id.namespace, swap)
+            .swap(self.client.clone(), namespace, swaps)
             .await
     }
 
@@ -101,7 +147,7 @@ impl SleepClient {
         object: &SleepObject,
         replicas: u32,
         is_wanted: &(dyn Fn() -> bool + Sync),
-    ) -> kube::Result<()> {
+    ) -> Result<(), RequestError> {
         let live = self.confirm(object).await?;
         self.scale(object, live, replicas, is_wanted).await
     }
@@ -112,20 +158,24 @@ impl SleepClient {
         object: &SleepObject,
         replicas: u32,
         overlap: Overlap,
-    ) -> kube::Result<()> {
+    ) -> Result<(), RequestError> {
         let (live, ()) = futures::try_join!(self.confirm(object), self.confirm_record(object))?;
 
         if overlap == Overlap::Excluded && object.replicas == 0 {
             let old_pods = self.pods(object, &live).await?;
             if !old_pods.is_empty() {
-                return Err(outdated());
+                return Err(RequestError::Outdated);
             }
         }
         self.scale(object, live, replicas, &|| true).await
     }
 
     /// Suspends a CronJob.
-    pub(super) async fn suspend(&self, object: &SleepObject, gateway: &str) -> kube::Result<()> {
+    pub(super) async fn suspend(
+        &self,
+        object: &SleepObject,
+        gateway: &str,
+    ) -> Result<(), RequestError> {
         // A new record for each attempt would defeat the delay after a denial. The last one serves
         // if it outlasts this request.
         if object.is_stop_pending(clock::utc().timestamp() + REQUEST_SECONDS_MAX) {
@@ -134,7 +184,11 @@ impl SleepClient {
         self.record_and_stop(object, gateway).await
     }
 
-    async fn record_and_stop(&self, object: &SleepObject, gateway: &str) -> kube::Result<()> {
+    async fn record_and_stop(
+        &self,
+        object: &SleepObject,
+        gateway: &str,
+    ) -> Result<(), RequestError> {
         let template = object.record.as_ref().and_then(|record| record.template);
         let sleep = object.sleep_to(0, clock::utc().timestamp());
         let record = object.record_of(gateway, template, sleep);
@@ -148,11 +202,11 @@ impl SleepClient {
         &self,
         object: &SleepObject,
         gateway: &str,
-    ) -> kube::Result<()> {
+    ) -> Result<(), RequestError> {
         let live = self.confirm(object).await?;
         let pods = self.pods(object, &live).await?;
         if !overlap::is_imminent(&pods) {
-            return Err(outdated());
+            return Err(RequestError::Outdated);
         }
 
         // The first aborts only gain time, since the ReplicaSet still replaces those pods.
@@ -164,7 +218,7 @@ impl SleepClient {
         self.abort_unstarted(&self.pods(object, &live).await?).await
     }
 
-    async fn abort_unstarted(&self, pods: &[PodFacts]) -> kube::Result<()> {
+    async fn abort_unstarted(&self, pods: &[PodFacts]) -> Result<(), RequestError> {
         for pod in pods {
             if !pod.has_started {
                 self.delete_pod(&PodDeletion::abort(pod)).await?;
@@ -178,7 +232,7 @@ impl SleepClient {
         &self,
         object: &SleepObject,
         template: TemplateHash,
-    ) -> kube::Result<()> {
+    ) -> Result<(), RequestError> {
         let live = self.confirm(object).await?;
         let resource = ApiResource::erase::<ReplicaSet>(&());
         let api = Api::namespaced_with(self.client.clone(), &object.id.namespace, &resource);
@@ -193,14 +247,18 @@ impl SleepClient {
             }
         })
         .await?;
-        let Some(name) = former else { return Ok(()) };
+        let Some(name) = former else {
+            tracing::warn!(function = %object.id, "cannot start the last working version; its ReplicaSet is gone");
+            return Ok(());
+        };
 
         // The Deployment's controller adds what else `maxSurge` allows. Beyond that, it would
         // multiply the replicas by their ratio to those during sleep.
         let patch = json_patch(&SCALE.compare_and_set(0, 1));
         api.patch_at(SCALE.subresource, &name, &patch_params(), &patch)
-            .await
-            .map(drop)
+            .await?;
+        tracing::info!(function = %object.id, "started the last working version");
+        Ok(())
     }
 
     /// Sets the replicas if they are still those of `object`, in a single request.
@@ -209,14 +267,14 @@ impl SleepClient {
         object: &SleepObject,
         to: u32,
         params: &PatchParams,
-    ) -> kube::Result<()> {
+    ) -> Result<(), RequestError> {
         let method = object.kind.stop_method();
         let patch = json_patch(&method.compare_and_set(object.replicas, to));
 
-        self.api(object.kind, &object.id)
+        self.api(object.kind, &object.id.namespace)
             .patch_at(method.subresource, &object.id.name, params, &patch)
-            .await
-            .map(drop)
+            .await?;
+        Ok(())
     }
 
     /// Sets the replicas of exactly the generation that was decided on, which `live` has.
@@ -226,8 +284,8 @@ impl SleepClient {
         mut live: DynamicObject,
         replicas: u32,
         is_wanted: &(dyn Fn() -> bool + Sync),
-    ) -> kube::Result<()> {
-        let api = self.api(object.kind, &object.id);
+    ) -> Result<(), RequestError> {
+        let api = self.api(object.kind, &object.id.namespace);
         let subresource = object.kind.stop_method().subresource;
 
         for _ in 0..ATTEMPTS_MAX {
@@ -243,16 +301,17 @@ impl SleepClient {
                 Ok(patched) if subresource.is_none() => {
                     return self.remove_own_fields(object, &patched.decode()?).await;
                 }
+                Ok(_) => return Ok(()),
                 Err(kube::Error::Api(status)) if status.code == CONFLICT => {}
-                result => return result.map(drop),
+                Err(error) => return Err(error.into()),
             }
             live = self.confirm(object).await?;
         }
-        Err(outdated())
+        Err(RequestError::Outdated)
     }
 
     /// Finishes a change whose gateway has failed before it gave up the field.
-    pub(super) async fn disown(&self, object: &SleepObject) -> kube::Result<()> {
+    pub(super) async fn disown(&self, object: &SleepObject) -> Result<(), RequestError> {
         let live = self.confirm(object).await?;
         self.remove_own_fields(object, &live).await
     }
@@ -262,7 +321,7 @@ impl SleepClient {
         &self,
         object: &SleepObject,
         live: &DynamicObject,
-    ) -> kube::Result<()> {
+    ) -> Result<(), RequestError> {
         let mut entries = live.managed_fields().iter();
         let Some(own) = entries.position(|entry| entry.manager.as_deref() == Some(FIELD_MANAGER))
         else {
@@ -279,19 +338,19 @@ impl SleepClient {
         let test =
             json!({"op": "test", "path": format!("{entry}/manager"), "value": FIELD_MANAGER});
 
-        self.api(object.kind, &object.id)
+        self.api(object.kind, &object.id.namespace)
             .patch(
                 &object.id.name,
                 &patch_params(),
                 &json_patch(&json!([test, removal])),
             )
-            .await
-            .map(drop)
+            .await?;
+        Ok(())
     }
 
     /// Deletes a pod as a scale-down does. An eviction would fail for the last pod under a
     /// PodDisruptionBudget.
-    pub(crate) async fn delete_pod(&self, pod: &PodDeletion) -> kube::Result<()> {
+    pub(crate) async fn delete_pod(&self, pod: &PodDeletion) -> Result<(), RequestError> {
         let params = DeleteParams {
             grace_period_seconds: Some(pod.grace_seconds),
             preconditions: Some(Preconditions {
@@ -305,7 +364,7 @@ impl SleepClient {
         match api.delete(&pod.name, &params).await {
             // The pod is gone, and another one may have its name.
             Err(kube::Error::Api(status)) if matches!(status.code, NOT_FOUND | CONFLICT) => Ok(()),
-            result => result,
+            result => Ok(result?),
         }
     }
 }
@@ -313,32 +372,41 @@ impl SleepClient {
 /// Reads.
 impl SleepClient {
     /// Returns the present object, if its spec and declarations are still those of `object`.
-    async fn confirm(&self, object: &SleepObject) -> kube::Result<DynamicObject> {
+    async fn confirm(&self, object: &SleepObject) -> Result<DynamicObject, RequestError> {
         let live = self.read(object.kind, &object.id).await?;
-        let live = live.ok_or_else(outdated)?;
+        let live = live.ok_or(RequestError::Outdated)?;
 
         let method = object.kind.stop_method();
         let is_same = live.metadata.uid.as_deref() == Some(&object.uid)
             && live.metadata.generation == object.generation
             && Declarations::of(&live.metadata, method, object.replicas) == object.declarations;
-        if is_same { Ok(live) } else { Err(outdated()) }
+        if is_same {
+            Ok(live)
+        } else {
+            Err(RequestError::Outdated)
+        }
     }
 
-    async fn confirm_record(&self, object: &SleepObject) -> kube::Result<()> {
+    async fn confirm_record(&self, object: &SleepObject) -> Result<(), RequestError> {
         let key = object.kind.record_key(&object.id.name);
         match record_store::read(self.client.clone(), &object.id.namespace, &key).await {
             Ok(record) if record == object.record => Ok(()),
-            Ok(_) => Err(outdated()),
+            Ok(_) => Err(RequestError::Outdated),
             // No gateway can have changed it.
             Err(kube::Error::Api(status)) if status.code == FORBIDDEN => Ok(()),
-            Err(error) => Err(error),
+            Err(error) => Err(error.into()),
         }
     }
 
     /// Reads an object by a list, which needs no permission beyond those of its watch.
     async fn read(&self, kind: SleepKind, id: &FunctionId) -> kube::Result<Option<DynamicObject>> {
         let params = ListParams::default().fields(&format!("metadata.name={}", id.name));
-        Ok(self.api(kind, id).list(&params).await?.items.pop())
+        Ok(self
+            .api(kind, &id.namespace)
+            .list(&params)
+            .await?
+            .items
+            .pop())
     }
 
     /// Lists the pods of a workload that have not ended.
@@ -360,8 +428,8 @@ impl SleepClient {
         Ok(pods)
     }
 
-    fn api(&self, kind: SleepKind, id: &FunctionId) -> Api<DynamicObject> {
-        Api::namespaced_with(self.client.clone(), &id.namespace, &kind.api_resource())
+    fn api(&self, kind: SleepKind, namespace: &str) -> Api<DynamicObject> {
+        Api::namespaced_with(self.client.clone(), namespace, &kind.api_resource())
     }
 }
 

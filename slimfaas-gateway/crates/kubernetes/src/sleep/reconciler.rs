@@ -6,6 +6,7 @@
 //! `overlap` and the two trackers.
 
 mod echo_tracker;
+mod queues;
 mod rollout_tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{BoxStream, SelectAll, StreamExt};
-use slimfaas_kube_objects::client::{FORBIDDEN, RequestError};
+use slimfaas_kube_objects::client::RequestError;
 use slimfaas_kube_objects::kinds::{self, SleepKind};
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::watches;
@@ -30,9 +31,10 @@ use slimfaas_registry::view::Function;
 use tokio::time::MissedTickBehavior;
 
 use self::echo_tracker::EchoTrackers;
+use self::queues::SleepQueues;
 use self::rollout_tracker::{RolloutPods, RolloutTracker};
 use super::batch::{BatchObject, CronJobFacts, CronJobGroup};
-use super::client::SleepClient;
+use super::client::{OrphanedRecords, SleepClient};
 use super::grace_period;
 use super::overlap::{self, Overlap};
 use super::writes::{SleepWrite, is_superseded};
@@ -41,14 +43,12 @@ use crate::index::records::ReconcilerFindings;
 use crate::record_rules::{self, SleepObject};
 use crate::rollout_rules;
 use crate::state::KubeOrchestrator;
-use crate::write_queue::{FinishedWrite, WriteQueue};
+use crate::write_queue::FinishedWrite;
 
 /// Interval of passes while nothing changes. Deadlines and the phases of groups are polled.
 const PERIOD: Duration = Duration::from_secs(1);
 /// Delay from a change to the next pass, which visits all workloads.
 const DEBOUNCE: Duration = Duration::from_millis(200);
-/// Maximum number of concurrent writes.
-const WRITES_MAX: usize = 16;
 /// Delay before a write is repeated, unless its object has changed.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Delay before a write is repeated after a denial.
@@ -73,7 +73,7 @@ struct SleepReconciler {
     kinds: Vec<SleepKind>,
     /// The time since which the object of a record is missing, by its kind and name.
     orphans: BTreeMap<(&'static str, FunctionId), i64>,
-    writes: WriteQueue<Uid, SleepWrite>,
+    writes: SleepQueues,
     /// Registry generation up to which pods were checked for an abort.
     generation: u64,
 }
@@ -90,7 +90,7 @@ pub(crate) async fn run(kube: Arc<KubeOrchestrator>, mut end: Watch) {
         running_jobs: BTreeMap::new(),
         cron_jobs: BTreeMap::new(),
         rollouts: BTreeMap::new(),
-        writes: WriteQueue::new(WRITES_MAX),
+        writes: SleepQueues::new(),
         generation: 0,
     };
 
@@ -182,7 +182,6 @@ impl SleepReconciler {
         self.follow_rollouts(&kube.index(), now);
         self.publish_findings(now);
 
-        // The most urgent writes come first, since the queue declines those beyond its limit.
         for function in kube.registry.view().iter() {
             self.abort_pods(function);
         }
@@ -200,7 +199,9 @@ impl SleepReconciler {
             }
         }
         writes.extend(self.plan_pruning(&index, now));
-        writes.retain(|(_, write)| !index.is_uninstalling(write.namespace()));
+        writes.retain(|(_, write)| {
+            !(write.needs_restore() && index.is_uninstalling(write.namespace()))
+        });
         drop(index);
 
         for (uid, write) in writes {
@@ -216,7 +217,7 @@ impl SleepReconciler {
         };
         let client = SleepClient::new(client, &self.kube.records);
         let request = write.clone().send(client, gateway);
-        self.writes.offer(uid, write, request);
+        self.writes.queue_of(&write).offer(uid, write, request);
     }
 
     fn follow_rollouts(&mut self, index: &Index, now: i64) {
@@ -296,8 +297,11 @@ impl SleepReconciler {
 
         let mut reports = Vec::new();
         for function in self.kube.registry.view().iter() {
-            let report = index.report(&function.id);
-            reports.extend(report.filter(|report| report.workload != function.workload));
+            if let Some(report) = index.report(&function.id)
+                && report.workload != function.workload
+            {
+                reports.push(report);
+            }
         }
         drop(index);
         self.kube.registry.update(reports, &[]);
@@ -433,20 +437,20 @@ impl SleepReconciler {
     }
 
     /// Plans the removal of the records whose objects are gone. Tenants can forge thousands, so the
-    /// ConfigMap of a namespace gets one such write at a time.
-    fn plan_pruning(&mut self, index: &Index, now: i64) -> BTreeMap<Uid, SleepWrite> {
+    /// ConfigMap of a namespace gets one write for all of them.
+    fn plan_pruning(&mut self, index: &Index, now: i64) -> Vec<(Uid, SleepWrite)> {
         let cron_jobs: BTreeSet<_> = self
             .cron_jobs
             .values()
             .map(|facts| &facts.object.id)
             .collect();
         let former = std::mem::take(&mut self.orphans);
+        let gateway = &self.kube.options.namespace;
 
-        let mut writes = BTreeMap::new();
+        let mut writes = Vec::new();
         for records in index.records.iter() {
-            for (kind, id, record) in
-                records.of_installation(&self.kube.options.namespace, &self.kinds)
-            {
+            let mut orphans = OrphanedRecords::new(&records.namespace);
+            for (kind, id, record) in records.of_installation(gateway, &self.kinds) {
                 let exists = match kind {
                     SleepKind::Workload(kind) => index.workloads.contains(kind, &id),
                     SleepKind::CronJob => cron_jobs.contains(&id),
@@ -459,10 +463,12 @@ impl SleepReconciler {
                 let missing_since = former.get(&key).copied().unwrap_or(now);
                 self.orphans.insert(key, missing_since);
                 if now - missing_since >= ORPHAN_SECONDS {
-                    writes
-                        .entry(Uid::clone(&records.uid))
-                        .or_insert_with(|| SleepWrite::Prune(kind, id, record.clone()));
+                    orphans.add(kind, id, record.clone());
                 }
+            }
+
+            if !orphans.is_empty() {
+                writes.push((Uid::clone(&records.uid), SleepWrite::Prune(orphans)));
             }
         }
         writes
@@ -472,7 +478,12 @@ impl SleepReconciler {
         let FinishedWrite { key, write, result } = finished;
         match (&result, &write) {
             (Err(error), _) => self.report_failure(&write, error),
-            (Ok(()), SleepWrite::SetRecord(..) | SleepWrite::Prune(..)) => {}
+            (
+                Ok(()),
+                SleepWrite::WriteRecord(..) | SleepWrite::RemoveRecord(_) | SleepWrite::Prune(_),
+            ) => {}
+            // The client logs whether it has found that version.
+            (Ok(()), SleepWrite::StartFormerVersion(..)) => {}
             (Ok(()), _) => tracing::info!(action = write.describe(), "reconciled"),
         }
 
@@ -483,10 +494,10 @@ impl SleepReconciler {
         }
 
         let delay = match result {
-            Err(error) if error.code() == Some(FORBIDDEN) => DENIED_DELAY,
+            Err(error) if error.is_denied() => DENIED_DELAY,
             _ => RETRY_DELAY,
         };
-        self.writes.postpone(key, write, delay);
+        self.writes.queue_of(&write).postpone(key, write, delay);
     }
 
     fn report_failure(&self, write: &SleepWrite, error: &RequestError) {

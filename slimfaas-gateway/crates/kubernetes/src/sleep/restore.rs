@@ -17,14 +17,14 @@ use slimfaas_config::Config;
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, RequestError, with_timeout};
 use slimfaas_kube_objects::kinds::{self, SleepKind};
-use slimfaas_kube_objects::namespaces::WatchScope;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::uninstall::{MarkedChange, UNINSTALLING, UninstallMarker};
 
 use self::dropped::{DroppedWorkloads, LabelsByNamespace, installed_config, selection};
-use self::pass::{PassNamespaces, RestorePass, describe_failure};
+use self::pass::{RestorePass, describe_failure};
 use super::client::{patch_params, visit_all};
 use crate::uninstall_marker::{GATEWAYS, read_gateways};
+
 /// Delay before each pass, in which the last writes of the gateways arrive.
 const PASS_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of passes; enough to outlast a scale-down that never arrives.
@@ -225,44 +225,41 @@ impl Restorer<'_> {
     /// attempt, since any tenant could otherwise fail the uninstallation with a forged record.
     async fn restore_unlabelled(&self, served: &BTreeSet<Arc<str>>) {
         let kinds = self.all_kinds();
-        let namespaces = PassNamespaces::AllExcept(served);
-        let mut pass = RestorePass::new(&self.client, &self.config.namespace, &kinds, namespaces);
-        pass.plan(&[WatchScope::Cluster]).await;
+        let mut pass = RestorePass::new(&self.client, &self.config.namespace, &kinds);
+        pass.plan_outside(served).await;
         pass.send_writes(self.report).await;
 
-        for failure in &pass.failures {
+        for failure in pass.failures.iter().chain(&pass.denied_removals) {
             (self.report)(&format!(
                 "ignored in a namespace without the label: {failure}"
             ));
         }
     }
 
-    /// Repeats passes until these `kinds` have no record in the namespaces with these `names`.
+    /// Repeats passes until these `kinds` have no record in the namespaces with these `names`,
+    /// except for those whose removal is denied.
     async fn restore(
         &self,
         names: &BTreeSet<Arc<str>>,
         kinds: &[SleepKind],
     ) -> Result<(), RestoreError> {
-        let gateway = &self.config.namespace;
-        let scopes = match self.config.namespace_label {
-            Some(_) => vec![WatchScope::Cluster],
-            None => names.iter().cloned().map(WatchScope::Namespace).collect(),
-        };
-
         let mut failed_passes = 0;
         let mut steps = Vec::new();
         for _ in 0..PASSES_MAX {
             tokio::time::sleep(PASS_DELAY).await;
 
-            let mut pass =
-                RestorePass::new(&self.client, gateway, kinds, PassNamespaces::Only(names));
-            pass.plan(&scopes).await;
+            let mut pass = RestorePass::new(&self.client, &self.config.namespace, kinds);
+            pass.plan_in(names).await;
             steps = pass.describe_steps();
-            if steps.is_empty() && pass.failures.is_empty() {
+            pass.send_writes(self.report).await;
+
+            if steps.len() == pass.denied_removals.len() && pass.failures.is_empty() {
+                for removal in &pass.denied_removals {
+                    (self.report)(&format!("ignored, since nothing is asleep: {removal}"));
+                }
                 return Ok(());
             }
 
-            pass.send_writes(self.report).await;
             if !pass.failures.is_empty() {
                 failed_passes += 1;
             }

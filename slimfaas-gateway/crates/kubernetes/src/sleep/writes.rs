@@ -5,10 +5,9 @@ use slimfaas_kube_objects::client::{CONFLICT, NOT_FOUND, RequestError};
 use slimfaas_kube_objects::kinds::SleepKind;
 use slimfaas_kube_objects::workload::record::ObjectRecord;
 use slimfaas_kube_objects::workload::rollout::TemplateHash;
-use slimfaas_model::function::FunctionId;
 
 use super::batch::CronJobAction;
-use super::client::SleepClient;
+use super::client::{OrphanedRecords, SleepClient};
 use super::grace_period::PodDeletion;
 use super::overlap::Overlap;
 use crate::record_rules::{RecordAction, SleepObject};
@@ -16,8 +15,9 @@ use crate::record_rules::{RecordAction, SleepObject};
 /// A change to one version of an object. [`SleepClient`] describes each.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SleepWrite {
-    SetRecord(SleepObject, Option<ObjectRecord>),
-    Prune(SleepKind, FunctionId, ObjectRecord),
+    WriteRecord(SleepObject, ObjectRecord),
+    RemoveRecord(SleepObject),
+    Prune(OrphanedRecords),
     Start(SleepObject, u32, Overlap),
     PostponeStart(SleepObject),
     StartFormerVersion(SleepObject, TemplateHash),
@@ -29,8 +29,8 @@ pub(super) enum SleepWrite {
 impl SleepWrite {
     pub(super) fn of(object: SleepObject, action: RecordAction, overlap: Overlap) -> Self {
         match action {
-            RecordAction::Write(record) => Self::SetRecord(object, Some(record)),
-            RecordAction::Remove => Self::SetRecord(object, None),
+            RecordAction::Write(record) => Self::WriteRecord(object, record),
+            RecordAction::Remove => Self::RemoveRecord(object),
             RecordAction::Restore(replicas) => Self::Start(object, replicas, overlap),
         }
     }
@@ -45,23 +45,52 @@ impl SleepWrite {
 
     pub(super) fn namespace(&self) -> &str {
         match self {
-            Self::SetRecord(object, _)
+            Self::WriteRecord(object, _)
+            | Self::RemoveRecord(object)
             | Self::Start(object, ..)
             | Self::PostponeStart(object)
             | Self::StartFormerVersion(object, _)
             | Self::Suspend(object)
             | Self::Disown(object) => &object.id.namespace,
-            Self::Prune(_, id, _) => &id.namespace,
+            Self::Prune(orphans) => &orphans.namespace,
             Self::DeletePod(pod) => &pod.namespace,
         }
+    }
+
+    /// Returns whether the write stops something or creates a record, which a restore would have to
+    /// undo.
+    pub(super) fn needs_restore(&self) -> bool {
+        match self {
+            Self::Suspend(_) | Self::PostponeStart(_) => true,
+            Self::WriteRecord(object, _) => object.record.is_none(),
+            Self::RemoveRecord(_)
+            | Self::Prune(_)
+            | Self::Start(..)
+            | Self::StartFormerVersion(..)
+            | Self::Disown(_)
+            | Self::DeletePod(_) => false,
+        }
+    }
+
+    pub(super) fn removes_records(&self) -> bool {
+        matches!(self, Self::RemoveRecord(_) | Self::Prune(_))
+    }
+
+    /// Returns whether the write has to arrive before the kubelet starts a container.
+    pub(super) fn races_kubelet(&self) -> bool {
+        matches!(self, Self::PostponeStart(_) | Self::DeletePod(_))
     }
 
     /// Describes the write in the imperative.
     pub(super) fn describe(&self) -> String {
         match self {
-            Self::SetRecord(object, Some(_)) => format!("write the record of {}", object.id),
-            Self::SetRecord(SleepObject { id, .. }, None) | Self::Prune(_, id, _) => {
-                format!("remove the record of {id}")
+            Self::WriteRecord(object, _) => format!("write the record of {}", object.id),
+            Self::RemoveRecord(object) => format!("remove the record of {}", object.id),
+            Self::Prune(orphans) => {
+                format!(
+                    "remove the records of deleted objects in {}",
+                    orphans.namespace
+                )
             }
             Self::Start(object, ..) if object.kind == SleepKind::CronJob => {
                 format!("resume CronJob {}", object.id)
@@ -80,10 +109,15 @@ impl SleepWrite {
     }
 
     /// Sends the write for the installation in the namespace `gateway`.
-    pub(super) async fn send(self, client: SleepClient, gateway: String) -> kube::Result<()> {
+    pub(super) async fn send(
+        self,
+        client: SleepClient,
+        gateway: String,
+    ) -> Result<(), RequestError> {
         match self {
-            Self::SetRecord(object, record) => client.set_record(&object, record).await,
-            Self::Prune(kind, id, record) => client.prune(kind, &id, record).await,
+            Self::WriteRecord(object, record) => client.set_record(&object, Some(record)).await,
+            Self::RemoveRecord(object) => client.set_record(&object, None).await,
+            Self::Prune(orphans) => client.prune(orphans).await,
             Self::Start(object, replicas, overlap) => {
                 client.start(&object, replicas, overlap).await
             }
@@ -100,5 +134,5 @@ impl SleepWrite {
 
 /// Returns whether a write has failed because its object has changed or is gone.
 pub(crate) fn is_superseded(error: &RequestError) -> bool {
-    matches!(error.code(), Some(CONFLICT | NOT_FOUND))
+    matches!(error, RequestError::Outdated) || matches!(error.code(), Some(CONFLICT | NOT_FOUND))
 }

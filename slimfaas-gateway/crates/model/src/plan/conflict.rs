@@ -47,6 +47,11 @@ pub enum Conflict {
         /// The reason why it is ineligible.
         reason: Ineligible,
     },
+    /// A port of the node leads only to a running pod.
+    #[error(
+        "it stays up, because the clients of its hostPort could not wake it; use a Service instead"
+    )]
+    HostPort,
     /// A NetworkPolicy makes a Service ineligible.
     #[error(transparent)]
     NetworkPolicy(PolicyConflict),
@@ -151,6 +156,7 @@ impl Conflict {
             Self::NetworkPolicy(_)
             | Self::NoService
             | Self::NoEligibleService { .. }
+            | Self::HostPort
             | Self::WakingNeedsAgents => "SlimFaas/WakeOnService",
             Self::GroupUnreachable | Self::GroupNeedsServices => "SlimFaas/Group",
             Self::NoProxiedService { .. } => "SlimFaas/Service",
@@ -391,6 +397,9 @@ pub enum Ineligible {
     /// Proxies would not use a gateway on another node.
     #[error("its internalTrafficPolicy is Local, and most nodes have no gateway")]
     NodeLocal,
+    /// External clients would find no endpoint on the nodes that ran the pods.
+    #[error("its externalTrafficPolicy is Local, and most nodes have no gateway")]
+    ExternallyNodeLocal,
     /// A load balancer takes far longer to change its targets than a closing waits, and some accept
     /// only pods that the Service selects.
     #[error(

@@ -106,6 +106,8 @@ pub struct PodTraits {
     pub ports: PodPorts,
     /// The pod shares the network namespace of its node.
     pub uses_host_network: bool,
+    /// A container has a `hostPort`.
+    pub has_host_port: bool,
     /// The name of its priority class starts with `system-`.
     pub has_system_priority: bool,
     /// A container has an extended resource, such as a GPU.
@@ -234,6 +236,8 @@ pub struct ServiceTraits {
     pub selects_one_pod: bool,
     /// `internalTrafficPolicy` is `Local`.
     pub is_node_local: bool,
+    /// `externalTrafficPolicy` is `Local`.
+    pub is_externally_node_local: bool,
     /// A cloud load balancer connects to the addresses of the pods, without kube-proxy.
     pub has_pod_load_balancer: bool,
     /// A DestinationRule of Istio divides the endpoints by the labels of their pods.

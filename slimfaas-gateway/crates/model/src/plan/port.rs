@@ -122,33 +122,15 @@ impl PodPorts {
             .map(|port| port.number)
     }
 
-    /// Returns whether a Service leads to a port that is for more than metrics or diagnostics. Only
-    /// the names of ports count, since those of Services and workloads change with a release's.
-    pub(super) fn serves_calls_of(&self, service: &ServiceTraits) -> bool {
-        if service.ports.is_empty() {
-            return service.is_headless && !self.all.is_empty();
-        }
-
-        service.ports.iter().any(|port| {
-            let Some(number) = self.target_of(port) else {
-                return false;
-            };
-            let target = self.all.iter().find(|target| target.number == number);
-            let purpose = self
-                .purpose_of(&[&port.name])
-                .or(target.map(|target| self.pod_candidate(target).purpose));
-            purpose != Some(Purpose::Auxiliary)
-        })
-    }
-
     /// Returns whether clients other than scrapers can reach the pods by a Service.
-    pub fn is_called_by(&self, function_name: &str, service: &ServiceTraits) -> bool {
+    pub fn is_called_by(&self, service: &ServiceTraits) -> bool {
         if service.ports.is_empty() {
             return service.is_headless && !self.all.is_empty();
         }
-        service.ports.iter().any(|port| {
-            self.target_of(port).is_some() && !only_serves_metrics(function_name, service, port)
-        })
+        service
+            .ports
+            .iter()
+            .any(|port| self.target_of(port).is_some() && !only_serves_metrics(port))
     }
 
     /// Lists the pod's own ports, and then the targets of its Services.
@@ -272,14 +254,10 @@ impl PodPorts {
     }
 }
 
-/// Returns whether the names leave no doubt that only scrapers use a Service's port. A name
-/// such as `http-metrics` is not enough: Loki serves its API there.
-pub(super) fn only_serves_metrics(
-    function_name: &str,
-    service: &ServiceTraits,
-    port: &ServicePort,
-) -> bool {
-    port.name == "metrics" || service_suffix(&service.name, function_name) == Some("metrics")
+/// Returns whether only scrapers use a Service's port. A name such as `http-metrics` is not enough:
+/// Loki serves its API there. Nor is the name of the Service, which changes with a release's.
+pub(super) fn only_serves_metrics(port: &ServicePort) -> bool {
+    port.name == "metrics"
 }
 
 /// Returns the last word of a Service's name, unless it is part of the function's: `shop-metrics`

@@ -52,7 +52,7 @@ pub enum ScaleToZero {
     AwaitsAgents,
     /// Not until a Service selects the pods. A function that is at zero stays there.
     AwaitsService,
-    /// The clients of one of its Services could not wake the function, so it keeps its replicas.
+    /// Some of its clients could not wake the function, so it keeps its replicas.
     Never,
     /// Removing any replica would do harm, such as a loss of data. A conflict names it.
     Harmful,
@@ -130,7 +130,7 @@ fn harm_of_stopping(input: &PlanInput<'_>, workload: WorkloadTraits<'_>) -> Opti
 
 fn has_service(input: &PlanInput<'_>, workload: WorkloadTraits<'_>) -> bool {
     let mut services = input.services.iter();
-    services.any(|bound| workload.pod.ports.serves_calls_of(bound.service))
+    services.any(|bound| workload.pod.ports.is_called_by(bound.service))
 }
 
 fn resolve_drain(
@@ -246,6 +246,14 @@ fn resolve_scale_to_zero(
     conflicts: &mut Vec<Conflict>,
 ) -> ScaleToZero {
     if mesh::keeps_up(input, traffic) {
+        return ScaleToZero::Never;
+    }
+
+    let has_host_port = input
+        .workload
+        .is_some_and(|workload| workload.pod.has_host_port);
+    if input.spec.wakes_on_service && has_host_port {
+        conflicts.push(Conflict::HostPort);
         return ScaleToZero::Never;
     }
 

@@ -274,6 +274,9 @@ fn eligibility(
         if service.has_pod_load_balancer {
             return Err(Ineligible::PodLoadBalancer);
         }
+        if service.is_externally_node_local {
+            return Err(Ineligible::ExternallyNodeLocal);
+        }
     } else if service.is_headless {
         return Err(Ineligible::NoClusterIp);
     }
@@ -358,7 +361,7 @@ impl PortReader<'_> {
                 continue;
             };
             let is_call_port = receives_calls && pod_port == self.call_port;
-            if is_call_port || !only_serves_metrics(self.workload.name, service, port) {
+            if is_call_port || !only_serves_metrics(port) {
                 ports.push(WakePort {
                     name: Some(port.name.clone()),
                     number: if service.is_headless {

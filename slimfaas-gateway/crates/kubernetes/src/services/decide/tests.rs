@@ -222,7 +222,8 @@ fn each_port_but_that_of_metrics_wakes_in_each_family() {
         ],
     }));
     fixture.index.gateways.environment.is_dual_stack = true;
-    fixture.add_service("db-metrics", &json!({}));
+    let metrics = json!({"ports": [{"name": "metrics", "port": 9187}]});
+    fixture.add_service("db-metrics", &metrics);
 
     let slices = fixture.settle(Active);
 

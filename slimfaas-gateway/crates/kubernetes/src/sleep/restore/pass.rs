@@ -23,28 +23,12 @@ use slimfaas_platform::clock;
 use crate::index::claims::SharedClaims;
 use crate::record_rules::{Echo, SleepObject};
 use crate::sleep::batch::{CronJobFacts, CronJobGroup};
-use crate::sleep::client::{SleepClient, visit_all};
+use crate::sleep::client::{OrphanedRecords, SleepClient, visit_all};
 use crate::sleep::overlap::Overlap;
 use crate::sleep::writes::{self, SleepWrite};
 
 /// Maximum number of concurrent writes.
 const WRITES_MAX: usize = 16;
-
-/// The namespaces in which a pass restores.
-#[derive(Clone, Copy)]
-pub(super) enum PassNamespaces<'a> {
-    Only(&'a BTreeSet<Arc<str>>),
-    AllExcept(&'a BTreeSet<Arc<str>>),
-}
-
-impl PassNamespaces<'_> {
-    fn contains(self, namespace: &str) -> bool {
-        match self {
-            Self::Only(names) => names.contains(namespace),
-            Self::AllExcept(names) => !names.contains(namespace),
-        }
-    }
-}
 
 /// An object lacks a field that its kind needs.
 struct UnreadableObject;
@@ -53,40 +37,52 @@ pub(super) struct RestorePass<'a> {
     client: Client,
     gateway: &'a str,
     kinds: &'a [SleepKind],
-    namespaces: PassNamespaces<'a>,
     writes: Vec<SleepWrite>,
     claims: SharedClaims,
     pending_stops: Vec<FunctionId>,
     pub(super) failures: Vec<String>,
+    /// The removals of records that were denied. Their objects are restored or gone, and any tenant
+    /// can make its ConfigMap immutable, so these fail nothing.
+    pub(super) denied_removals: Vec<String>,
 }
 
 impl<'a> RestorePass<'a> {
-    pub(super) fn new(
-        client: &Client,
-        gateway: &'a str,
-        kinds: &'a [SleepKind],
-        namespaces: PassNamespaces<'a>,
-    ) -> Self {
+    pub(super) fn new(client: &Client, gateway: &'a str, kinds: &'a [SleepKind]) -> Self {
         Self {
             client: client.clone(),
             gateway,
             kinds,
-            namespaces,
             writes: Vec::new(),
             claims: SharedClaims::default(),
             pending_stops: Vec::new(),
             failures: Vec::new(),
+            denied_removals: Vec::new(),
         }
     }
 
-    pub(super) async fn plan(&mut self, scopes: &[WatchScope]) {
-        for scope in scopes {
-            for records in self.list_records(scope).await {
-                self.list_claims(&records.namespace).await;
-                for &kind in self.kinds {
-                    self.plan_kind(&records, kind).await;
-                }
+    /// Plans for the namespaces with these `names`, which needs no ClusterRole.
+    pub(super) async fn plan_in(&mut self, names: &BTreeSet<Arc<str>>) {
+        for name in names {
+            let scope = WatchScope::Namespace(Arc::clone(name));
+            for records in self.list_records(&scope).await {
+                self.plan_namespace(&records).await;
             }
+        }
+    }
+
+    /// Plans for all namespaces except those with these `names`.
+    pub(super) async fn plan_outside(&mut self, names: &BTreeSet<Arc<str>>) {
+        for records in self.list_records(&WatchScope::Cluster).await {
+            if !names.contains(&records.namespace) {
+                self.plan_namespace(&records).await;
+            }
+        }
+    }
+
+    async fn plan_namespace(&mut self, records: &NamespaceRecords) {
+        self.list_claims(&records.namespace).await;
+        for &kind in self.kinds {
+            self.plan_kind(records, kind).await;
         }
     }
 
@@ -114,8 +110,6 @@ impl<'a> RestorePass<'a> {
             self.failures
                 .push(describe_failure(&action, &RequestError::Failed(error)));
         }
-
-        all.retain(|records| self.namespaces.contains(&records.namespace));
         all
     }
 
@@ -161,10 +155,13 @@ impl<'a> RestorePass<'a> {
         .await;
 
         match listed.map_err(RequestError::Failed) {
+            Ok(()) if unmatched.is_empty() => {}
             Ok(()) => {
+                let mut orphans = OrphanedRecords::new(namespace);
                 for (id, record) in unmatched {
-                    self.writes.push(SleepWrite::Prune(kind, id, record));
+                    orphans.add(kind, id, record);
                 }
+                self.writes.push(SleepWrite::Prune(orphans));
             }
             // A custom kind is gone, or only this version of it. So its records stay.
             Err(error) if error.code() == Some(NOT_FOUND) => {}
@@ -220,17 +217,20 @@ impl<'a> RestorePass<'a> {
     pub(super) async fn send_writes(&mut self, report: fn(&str)) {
         let client = SleepClient::new(&self.client, &Arc::default());
         let requests = self.writes.drain(..).map(|write| {
-            let action = write.describe();
-            let response = with_timeout(write.send(client.clone(), self.gateway.to_owned()));
-            async move { (action, response.await) }
+            let request = write.clone().send(client.clone(), self.gateway.to_owned());
+            async move { (write, with_timeout(request).await) }
         });
 
         let mut responses = stream::iter(requests).buffer_unordered(WRITES_MAX);
-        while let Some((action, response)) = responses.next().await {
+        while let Some((write, response)) = responses.next().await {
+            let action = write.describe();
             match response {
                 Ok(()) => report(&action),
                 // The next pass decides from the newer state.
                 Err(error) if writes::is_superseded(&error) => {}
+                Err(error) if error.is_denied() && write.removes_records() => {
+                    self.denied_removals.push(describe_failure(&action, &error));
+                }
                 Err(error) => self.failures.push(describe_failure(&action, &error)),
             }
         }

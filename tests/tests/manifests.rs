@@ -693,6 +693,37 @@ fn the_chart_routes_function_hosts_and_reserves_its_own() -> Result<()> {
 }
 
 #[test]
+fn the_charts_routes_declare_their_proxies() -> Result<()> {
+    const PRIVATE: &str = "10.0.0.0/8,172.16.0.0/12,192.168.0.0/16,100.64.0.0/10,fc00::/7";
+    const INGRESS: &str = "ingress.enabled=true";
+    const ROUTE: &str = "httpRoute.enabled=true,httpRoute.parentRefs[0].name=public";
+    const OWN: &str = "extraEnv[0].name=SlimFaas__TrustedProxies,extraEnv[0].value=10.0.0.7";
+
+    let Some(renderer) = renderer("the_charts_routes_declare_their_proxies") else {
+        return Ok(());
+    };
+    for (values, expected) in [
+        (&[][..], json!([])),
+        (&[INGRESS], json!([PRIVATE])),
+        (&[ROUTE], json!([PRIVATE])),
+        (&[INGRESS, OWN], json!(["10.0.0.7"])),
+        (&[INGRESS, "service.type=NodePort"], json!([])),
+    ] {
+        let objects = objects(&renderer.chart("default", values)?)?;
+        let pod = &find(&objects, "StatefulSet/default/slimfaas")?["spec"]["template"]["spec"];
+        let env = pod["containers"][0]["env"].as_array().context("no env")?;
+
+        let proxies: Value = env
+            .iter()
+            .filter(|entry| entry["name"] == "SlimFaas__TrustedProxies")
+            .map(|entry| entry["value"].clone())
+            .collect();
+        assert_eq!(proxies, expected, "{values:?}");
+    }
+    Ok(())
+}
+
+#[test]
 fn the_chart_can_leave_replicas_to_an_autoscaler() -> Result<()> {
     let Some(renderer) = renderer("the_chart_can_leave_replicas_to_an_autoscaler") else {
         return Ok(());

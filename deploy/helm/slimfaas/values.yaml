@@ -38,6 +38,8 @@ service:
   nodePort: null
   annotations: {}
 
+# With a ClusterIP Service, `ingress` and `httpRoute` set SlimFaas__TrustedProxies to the private networks, unless `extraEnv` sets it
+# (docs/operations/kubernetes.md#behind-an-ingress).
 ingress:
   enabled: false
   # Empty: the cluster's default class.

@@ -3,6 +3,7 @@
 
 mod probes;
 mod setup;
+mod shares;
 mod starts;
 
 pub(super) use self::setup::deploy_traefik;

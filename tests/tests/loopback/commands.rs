@@ -130,6 +130,16 @@ fn commands_show_the_preceding_action() -> Result<()> {
     run(&gateway, "queue delete shop --all")?;
     let status = run(&gateway, "status")?;
     ensure!(!status.contains("dead letter"), "{status}");
+
+    let delayed = "POST /async-function/shop/ HTTP/1.1\r\nhost: h\r\nslimfaas-delay: 3600\r\n\r\n";
+    ensure!(client::request(gateway.address, delayed)?.status == 202);
+    let status = run(&gateway, "status")?;
+    let column = status.find("DELAYED").context("no such column")?;
+    let row = status.lines().find(|line| line.starts_with("shop"));
+    ensure!(
+        row.is_some_and(|row| row[column..].starts_with("1 ")),
+        "{status}"
+    );
     Ok(())
 }
 

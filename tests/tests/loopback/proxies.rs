@@ -274,3 +274,79 @@ fn option_hides_private_functions_and_jobs_from_external_callers() -> Result<()>
     }
     Ok(())
 }
+
+/// Starts a gateway that declares no proxy, and watches all namespaces. Its function `shop` has no
+/// pod, so its calls stay queued. Traefik runs in a namespace that is not served.
+fn start_without_declared_proxies(fast_path: bool) -> Result<Installation> {
+    let api = ApiServer::start()?;
+    let dir = Scratch::new("proxies")?;
+
+    let template = json!({
+        "metadata": {"annotations": {"SlimFaas/Function": "true", "SlimFaas/ReplicasMin": "1"}},
+        "spec": {"containers": [{"name": "c", "ports": [{"containerPort": 8080}]}]},
+    });
+    let deployment = json!({
+        "metadata": {"name": "shop", "namespace": "demo", "uid": "shop"},
+        "spec": {"replicas": 1, "selector": {}, "template": template},
+    });
+    let mut traefik = pod("ReplicaSet", "edge-1", TRAEFIK);
+    traefik["metadata"]["namespace"] = json!("edge");
+    traefik["metadata"]["labels"]["app"] = json!("traefik");
+    api.add_object("deployments", deployment);
+    api.add_object("pods", traefik);
+    api.add_object("pods", pod("ReplicaSet", "web-1", INSIDER));
+    api.add_object("pods", pod("StatefulSet", "slimfaas", 1));
+
+    std::fs::write(dir.path().join("kubeconfig"), api.kubeconfig())?;
+    let gateway = Fixed::new()
+        .set("SlimFaas__Orchestrator", "Kubernetes")
+        .set("KUBECONFIG", dir.path().join("kubeconfig").display())
+        .set("SlimFaas__Namespace", "demo")
+        .set("SlimFaas__NamespaceLabel", "served=yes")
+        .set("SlimFaas__Peer__Port", reserve_ports(1)?)
+        .set(
+            "SlimFaas__Store__Directory",
+            dir.path().join("store").display(),
+        )
+        .set("SlimFaas__FastPath", fast_path)
+        .start_ready()?;
+    Ok(Installation {
+        gateway,
+        api,
+        _dir: dir,
+    })
+}
+
+#[test]
+fn only_a_recognized_ingress_controller_names_its_clients() -> Result<()> {
+    const CALL: &str = "POST /async-function/shop/";
+    const CLIENTS: &str = "GET /async-functions/shop/clients";
+
+    for fast_path in [true, false] {
+        let installation = start_without_declared_proxies(fast_path)?;
+        eventually("the first call is stored", TIMEOUT, || {
+            let answer = installation.send(INSIDER, CALL, "X-Forwarded-For: 192.0.2.1\r\n")?;
+            Ok((answer.status == 202).then_some(()))
+        })
+        .with_context(|| installation.gateway.log())?;
+
+        // The client has forged the address of an internal caller, and the controller adds its own.
+        let forwarded = "X-Forwarded-For: 127.0.0.10, 192.0.2.2\r\n";
+        assert_eq!(installation.send(TRAEFIK, CALL, forwarded)?.status, 202);
+
+        let clients = installation.send(INSIDER, CLIENTS, "")?.text();
+        for (address, is_client) in [
+            ("127.0.0.10", true),
+            ("192.0.2.1", false),
+            ("127.0.0.11", false),
+            ("192.0.2.2", true),
+        ] {
+            assert_eq!(clients.contains(address), is_client, "{address}: {clients}");
+        }
+
+        // The address chooses the share, and grants nothing else.
+        let as_insider = installation.send(TRAEFIK, CLIENTS, "X-Forwarded-For: 127.0.0.10\r\n")?;
+        assert_eq!(as_insider.status, 404);
+    }
+    Ok(())
+}

@@ -90,6 +90,41 @@ fn the_examples_and_installations_have_no_finding() -> Result<()> {
 }
 
 #[test]
+fn warns_if_the_clients_of_an_ingress_count_as_one() -> Result<()> {
+    const INGRESS: &str = "ingress.enabled=true";
+    const UNDECLARED: &str =
+        "ingress.enabled=true,extraEnv[0].name=SlimFaas__TrustedProxies,extraEnv[0].value=";
+    const LABEL: &str = "namespaceLabel=served=yes";
+
+    let Some(renderer) = renderer("warns_if_the_clients_of_an_ingress_count_as_one") else {
+        return Ok(());
+    };
+    for (values, namespace, host_network, expected) in [
+        (&[INGRESS][..], "edge", false, false),
+        (&[UNDECLARED], "default", false, false),
+        (&[UNDECLARED], "default", true, true),
+        (&[UNDECLARED], "edge", false, true),
+        (&[UNDECLARED, LABEL], "edge", false, false),
+    ] {
+        let mut controller = workload("traefik", "traefik", &json!({}));
+        controller["metadata"]["namespace"] = json!(namespace);
+        controller["spec"]["template"]["spec"]["hostNetwork"] = json!(host_network);
+        let mut all = objects(&renderer.chart("default", values)?)?;
+        all.push(controller);
+
+        let findings = check(&all)?;
+        let is_reported = findings
+            .iter()
+            .any(|text| text.contains("count as one client"));
+        assert_eq!(
+            is_reported, expected,
+            "{values:?} {namespace}: {findings:?}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
 fn reads_subdirectories_and_the_numbers_that_kubectl_reads() -> Result<()> {
     const FUNCTION: &str = r#"
 apiVersion: apps/v1

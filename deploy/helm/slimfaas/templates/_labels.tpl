@@ -250,6 +250,20 @@ function could take them.
 {{- join "," (uniq $hosts) }}
 {{- end }}
 
+{{/*
+The default of SlimFaas__TrustedProxies behind the chart's routes: the private networks, since a Role does not show the gateway
+the controller's pods. A NodePort or LoadBalancer would let external clients in from a node's address, with any X-Forwarded-For.
+*/}}
+{{- define "slimfaas.trustedProxies" -}}
+{{- $isSet := false }}
+{{- range .Values.extraEnv }}
+{{- $isSet = or $isSet (eq .name "SlimFaas__TrustedProxies") }}
+{{- end }}
+{{- if and (or .Values.ingress.enabled .Values.httpRoute.enabled) (eq .Values.service.type "ClusterIP") (not $isSet) -}}
+10.0.0.0/8,172.16.0.0/12,192.168.0.0/16,100.64.0.0/10,fc00::/7
+{{- end }}
+{{- end }}
+
 {{/* The hosts of functions in an Ingress, whose wildcards match one label, as a JSON array. */}}
 {{- define "slimfaas.ingressFunctionHosts" -}}
 {{- $hosts := list }}

@@ -104,6 +104,9 @@ spec:
             {{- with include "slimfaas.allowedHosts" . }}
             - {name: SlimFaas__AllowedHosts, value: {{ . | quote }}}
             {{- end }}
+            {{- with include "slimfaas.trustedProxies" . }}
+            - {name: SlimFaas__TrustedProxies, value: {{ . | quote }}}
+            {{- end }}
             {{- range .Values.extraEnv }}
             {{- if not (and (eq .name "SlimFaas__AllowedHosts") .value) }}
             {{- list . | toYaml | nindent 12 }}

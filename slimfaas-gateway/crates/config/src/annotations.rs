@@ -35,7 +35,7 @@ pub use self::group::{
     is_function, is_infrastructure, of_workload, opts_out,
 };
 pub use self::lists::{EXCLUDED_CALLERS, caller_name, unmatched_exclusion};
-pub use self::proxies::pod_trust;
+pub use self::proxies::{is_ingress, pod_trust};
 use self::table::{ANNOTATIONS, Annotation, SCHEDULED_CALLS};
 pub use self::table::{APP_PROTOCOL, PORT, RELEASE_REQUESTS, SERVICE, WAKE_ON_SERVICE};
 use crate::text::within_limit;

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{
     Container, ContainerState, ContainerStatus, Pod as PodObject, PodCondition, PodSpec, PodStatus,
 };
 use kube::ResourceExt;
-use slimfaas_config::annotations::pod_trust;
+use slimfaas_config::annotations::{is_ingress, pod_trust};
 use slimfaas_model::access::visibility::Trust;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::plan::{Mesh, PodPorts};
@@ -44,6 +44,8 @@ pub struct PodFacts {
     pub labels: PodLabels,
     /// Trust level by the pod's own labels and annotations.
     pub trust: Trust,
+    /// The pod has the labels of a well-known ingress controller.
+    pub is_ingress: bool,
     /// Name of the pod's node; `None` until it is scheduled.
     pub node: Option<Arc<str>>,
     /// The primary address, once the kubelet has reported it.
@@ -140,6 +142,7 @@ impl PodFacts {
             deletion_cost: deletion_cost(object),
             labels: PodLabels::of(object.labels()),
             trust: pod_trust(object.labels(), object.annotations()),
+            is_ingress: is_ingress(object.labels()),
 
             // Placement, networking and resources.
             node: spec.node_name.as_deref().map(Arc::from),

@@ -13,6 +13,7 @@ pub mod writers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ObjectReference, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
@@ -57,6 +58,8 @@ pub struct Workload {
     pub template: TemplateHash,
     /// The progress of the latest rollout.
     pub rollout: RolloutStatus,
+    /// The longer of `progressDeadlineSeconds` and the time that the startup probes allow.
+    pub startup_limit: Option<Duration>,
     /// The workload's record, which the index adds.
     pub record: Option<ObjectRecord>,
     /// The last template that this gateway has seen to need no rollout, which the index keeps.
@@ -159,6 +162,7 @@ impl Workload {
                 gitops: writers::gitops_tool(&metadata),
                 ..WorkloadLifecycle::default()
             },
+            startup_limit: pods.spec.and_then(serving::startup_limit),
             writable_claims: pods.spec.map(claims::writable).unwrap_or_default(),
             labels: pods.labels.cloned().unwrap_or_default(),
             function: function_parts(pods, own_annotations),
@@ -265,6 +269,27 @@ mod tests {
 
     fn read(object: Value) -> Option<Workload> {
         Workload::of_deployment(decoded(&object))
+    }
+
+    #[test]
+    fn the_startup_limit_is_the_longer_of_the_deadline_and_the_probe() {
+        let slow = json!({"initialDelaySeconds": 60, "failureThreshold": 354});
+
+        for (deadline, probe, expected) in [
+            (None, &Value::Null, None),
+            (Some(1800), &Value::Null, Some(1800)),
+            (Some(600), &slow, Some(3600)),
+            (Some(7200), &slow, Some(7200)),
+        ] {
+            let pod = json!({"containers": [{"name": "main", "startupProbe": probe}]});
+            let object = json!({
+                "metadata": {"uid": "u", "namespace": "demo", "name": "model"},
+                "spec": {"selector": {}, "progressDeadlineSeconds": deadline, "template": {"spec": pod}},
+            });
+
+            let limit = read(object).expect("a workload").startup_limit;
+            assert_eq!(limit, expected.map(Duration::from_secs));
+        }
     }
 
     #[test]

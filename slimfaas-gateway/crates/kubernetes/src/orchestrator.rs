@@ -167,6 +167,12 @@ impl CallerIndex for KubeOrchestrator {
         Some(self.caller_of(peer))
     }
 
+    fn is_ingress(&self, address: IpAddr) -> bool {
+        // Cluster-wide watches also report the pods of namespaces that are not served.
+        let index = self.index();
+        index.pods.at(address).is_some_and(|pod| pod.is_ingress)
+    }
+
     fn leads_to_private_function(&self, address: IpAddr) -> bool {
         self.index().leads_to_private_function(address)
     }

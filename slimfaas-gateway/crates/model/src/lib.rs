@@ -7,7 +7,7 @@
 //! - access control: [`access`], and the reports of the node [`agent`];
 //! - stored work: [`queue`] and [`job`], their [`id`], and their binary encoding in [`codec`];
 //! - replicas: [`scaling`], their [`resources`], and the [`service`] in front of them;
-//! - general values: [`net`], [`time`] and [`hash`];
+//! - general values: [`net`], [`time`], [`hash`] and [`json`];
 //! - status and metrics: [`failure`], [`problem`], [`stats`], [`status`].
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
@@ -19,6 +19,7 @@ pub mod function;
 pub mod hash;
 pub mod id;
 pub mod job;
+pub mod json;
 pub mod net;
 pub mod plan;
 pub mod problem;

@@ -112,7 +112,7 @@ impl ApiRequest<'_> {
     }
 
     /// Returns whether proxies are declared. Otherwise [`Self::client`] may be any replica of an
-    /// ingress, and differ between two requests of one caller.
+    /// unrecognized ingress, and differ between two requests of one caller.
     pub fn has_trusted_proxies(&self) -> bool {
         !self.connection.gateway().trusted_proxies.is_empty()
     }

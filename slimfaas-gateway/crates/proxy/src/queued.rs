@@ -19,6 +19,7 @@ pub use self::enqueue::{
     Accepted, AcceptedEvent, BodyUpload, EventReceipt, Intake, IntakeFuture, LOGGED_BODY_BYTES_MAX,
     Receipt, RequestedOptions,
 };
+pub(crate) use self::options::has_delay;
 pub use self::options::{CallHeaders, Delay, Header, KeyScope, ScopedKey};
 pub use crate::authorize::callback_url::CallbackReceiver;
 pub use crate::authorize::delivery::DeliveryDenied;

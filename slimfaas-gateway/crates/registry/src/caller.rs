@@ -54,6 +54,12 @@ pub trait CallerIndex: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether this address belongs to a well-known ingress controller. Any pod can claim
+    /// that by its labels, so it must grant no permission.
+    fn is_ingress(&self, _address: IpAddr) -> bool {
+        false
+    }
+
     /// Returns whether the cluster routes this address to a function that has private paths,
     /// guarded pods or no routes.
     fn leads_to_private_function(&self, _address: IpAddr) -> bool {

@@ -1,7 +1,8 @@
 //! Cordons, which keep new requests away from the pods that a scale-down is about to remove.
 //!
 //! The scaling leader sets a cordon on every gateway, and each replies with its calls on each pod.
-//! A cordon is a lease, so the pods serve again if the leader fails.
+//! A cordon is a lease, so the pods serve again if the leader fails. Sessions cannot move, so a pod
+//! serves those that are bound to it until the workload is scaled down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,6 +43,15 @@ impl Cordon {
         let active = pods.iter().filter(|pod| is_active(pod)).count();
         requested <= self.replicas && active > requested as usize
     }
+}
+
+/// The requests that an endpoint stops taking.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Retirement {
+    /// The pod is draining, and takes only the requests of the sessions that are bound to it.
+    ExceptSessions,
+    /// The pod takes no request.
+    Complete,
 }
 
 fn is_active(pod: &Pod) -> bool {

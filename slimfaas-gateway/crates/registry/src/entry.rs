@@ -13,7 +13,7 @@ use slimfaas_model::service::FunctionServices;
 use slimfaas_model::spec::{FunctionSpec, Pause};
 use slimfaas_platform::clock::{self, Tick};
 
-use crate::cordon::{BusyPods, Cordon, PodCalls};
+use crate::cordon::{BusyPods, Cordon, PodCalls, Retirement};
 use crate::decision::RequestHold;
 use crate::hosts::HostCandidate;
 use crate::live::Live;
@@ -97,7 +97,7 @@ impl Entry {
 
     /// Updates the endpoints by the report and cordon, and returns the function for a new view.
     /// Adds the endpoints that must get no new requests to `retired`.
-    pub(crate) fn refresh(&mut self, retired: &mut Vec<Arc<Endpoint>>) -> Function {
+    pub(crate) fn refresh(&mut self, retired: &mut Vec<(Arc<Endpoint>, Retirement)>) -> Function {
         let ready_endpoints: Arc<[Arc<Endpoint>]> = self.ready_endpoints().into();
         self.record_replicas(&ready_endpoints);
         self.replace_endpoints(&ready_endpoints, retired);
@@ -183,18 +183,34 @@ impl Entry {
     fn apply_cordon(
         &self,
         ready: &[Arc<Endpoint>],
-        retired: &mut Vec<Arc<Endpoint>>,
+        retired: &mut Vec<(Arc<Endpoint>, Retirement)>,
     ) -> Vec<Arc<Endpoint>> {
+        let retirement = self.retirement_of_cordoned();
+
         let mut uncordoned = Vec::new();
         for endpoint in ready {
             if self.is_cordoned(&endpoint.pod) {
-                retired.push(Arc::clone(endpoint));
+                retired.push((Arc::clone(endpoint), retirement));
             } else {
                 endpoint.uncordon();
                 uncordoned.push(Arc::clone(endpoint));
             }
         }
         uncordoned
+    }
+
+    /// Returns the requests that cordoned pods refuse. Sessions wait like all requests if no other
+    /// pod serves, and move once their pod may be deleted at any moment.
+    fn retirement_of_cordoned(&self) -> Retirement {
+        let cordon = self.cordon.as_ref();
+        let is_draining =
+            cordon.is_some_and(|cordon| cordon.replicas < self.report.replicas_requested);
+
+        if is_draining && !self.is_fully_cordoned() {
+            Retirement::ExceptSessions
+        } else {
+            Retirement::Complete
+        }
     }
 
     /// Returns whether the cordon outlasts its lease, since its pods may be deleted at any moment.
@@ -260,7 +276,11 @@ impl Entry {
             .record_replicas(requested, ready.len(), clock::now());
     }
 
-    fn replace_endpoints(&mut self, ready: &[Arc<Endpoint>], retired: &mut Vec<Arc<Endpoint>>) {
+    fn replace_endpoints(
+        &mut self,
+        ready: &[Arc<Endpoint>],
+        retired: &mut Vec<(Arc<Endpoint>, Retirement)>,
+    ) {
         let by_pod = ready
             .iter()
             .map(|endpoint| (Arc::clone(&endpoint.pod), Arc::clone(endpoint)))
@@ -279,7 +299,7 @@ impl Entry {
             let current = self.endpoints.get(&pod);
             if current.is_none_or(|current| current.id != endpoint.id) {
                 self.former_endpoints.push(Arc::clone(&endpoint));
-                retired.push(endpoint);
+                retired.push((endpoint, Retirement::Complete));
             }
         }
     }

@@ -19,7 +19,7 @@ use slimfaas_platform::clock::{self, Instant, Tick};
 use tokio::sync::{Notify, watch};
 
 use crate::agents::NodeAgents;
-use crate::cordon::{BusyPods, Cordon, CordonChange};
+use crate::cordon::{BusyPods, Cordon, CordonChange, Retirement};
 use crate::decision::RequestHold;
 use crate::entry::{Entry, FunctionReport};
 use crate::hosts;
@@ -80,7 +80,7 @@ struct ViewChange {
     updated: Vec<Arc<Function>>,
     removed: Vec<Entry>,
     /// Endpoints that the updated and removed functions no longer have.
-    retired: Vec<Arc<Endpoint>>,
+    retired: Vec<(Arc<Endpoint>, Retirement)>,
     /// Host names must be assigned again.
     affects_hosts: bool,
 }
@@ -315,8 +315,8 @@ impl Registry {
     /// Notifies readers and requests of a change. The new view must be stored first, so that a
     /// request that finds an endpoint retired finds a view without it.
     fn announce(&self, change: &ViewChange) {
-        for endpoint in &change.retired {
-            endpoint.retire();
+        for (endpoint, retirement) in &change.retired {
+            endpoint.retire(*retirement);
             // Requests that wait for this endpoint must choose again.
             endpoint.deliveries.slot_freed();
         }
@@ -346,7 +346,7 @@ impl Registry {
 /// The cordons of scale-downs.
 impl Registry {
     /// Changes the cordon of a function, and returns this gateway's calls on its pods. A cordoned
-    /// pod that is not among them gets no call while the cordon lasts.
+    /// pod that is not among them gets no call while the cordon lasts, except from its sessions.
     pub fn change_cordon(&self, id: &FunctionId, change: &CordonChange) -> BusyPods {
         let entries = &mut *self.entries.lock();
         let now = clock::now();
@@ -497,7 +497,11 @@ impl Entries {
     fn remove(&mut self, id: &FunctionId, change: &mut ViewChange) {
         change.affects_hosts = true;
         if let Some(entry) = self.functions.remove(id) {
-            change.retired.extend(entry.endpoints.values().cloned());
+            for endpoint in entry.endpoints.values() {
+                change
+                    .retired
+                    .push((Arc::clone(endpoint), Retirement::Complete));
+            }
             change.removed.push(entry);
         }
     }

@@ -25,6 +25,7 @@ use slimfaas_permits::{FunctionLimits, LimitedPod, Permits};
 use slimfaas_platform::clock::{self, Tick};
 
 use crate::calls::RequestGauge;
+use crate::cordon::Retirement;
 use crate::decision::RequestHold;
 use crate::deliveries::DeliveryLimiter;
 use crate::listing::Listing;
@@ -494,6 +495,8 @@ pub struct Endpoint {
     /// pod, and read after a request has incremented `in_flight`: both are sequentially consistent,
     /// so one of the two always sees the other.
     retired: AtomicBool,
+    /// The retirement exempts the sessions that are bound to the pod. It is ordered like `retired`.
+    keeps_sessions: AtomicBool,
     /// Tick until which the pod may be working on a call that it has answered with 202.
     report_due: AtomicU64,
     /// Tick until which other endpoints are preferred, after a failed connect.
@@ -520,6 +523,7 @@ impl Endpoint {
             permits: Permits::default(),
             deliveries: DeliveryLimiter::default(),
             retired: AtomicBool::new(false),
+            keeps_sessions: AtomicBool::new(false),
             report_due: AtomicU64::new(0),
             avoided_until: AtomicU64::new(0),
         }
@@ -589,7 +593,15 @@ impl Endpoint {
         self.retired.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn retire(&self) {
+    /// Returns whether the sessions that are bound to the pod may send requests, as they may while
+    /// it drains.
+    pub fn serves_sessions(&self) -> bool {
+        !self.is_retired() || self.keeps_sessions.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn retire(&self, retirement: Retirement) {
+        let keeps_sessions = retirement == Retirement::ExceptSessions;
+        self.keeps_sessions.store(keeps_sessions, Ordering::SeqCst);
         self.retired.store(true, Ordering::SeqCst);
     }
 

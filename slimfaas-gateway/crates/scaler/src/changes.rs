@@ -19,8 +19,16 @@ use slimfaas_registry::view::Function;
 use crate::decide::{Decision, GracePeriod, Reason, ReplicaConflict};
 use crate::depends::BlockerKind;
 
-/// Maximum wait for readiness, or for dependencies: the default progress deadline of a Deployment.
-const START_MAX: Duration = Duration::from_secs(600);
+/// Wait for readiness, unless the workload allows more: the default progress deadline of a
+/// Deployment. A shorter startup probe does not count the time to add a node and pull the image.
+const STARTUP_LIMIT_MIN: Duration = Duration::from_secs(600);
+
+/// Cap on a workload's startup limit. `progressDeadlineSeconds` is turned off by its largest value,
+/// which would keep a pod that never becomes ready for ever.
+const STARTUP_LIMIT_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// Maximum wait of a wake for dependencies, or for the old pods.
+const WAKE_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// Number of reverts that make a conflict. One or two may be manual changes or upgrades.
 const REVERTS_MIN: u32 = 3;
@@ -113,13 +121,14 @@ struct Start {
 }
 
 impl Start {
-    fn by_gateway(now: Tick) -> Self {
-        Self::begin(0, now)
+    fn by_gateway(function: &Function, now: Tick) -> Self {
+        Self::begin(function, 0, now)
     }
 
-    fn begin(replicas: u32, now: Tick) -> Self {
+    fn begin(function: &Function, replicas: u32, now: Tick) -> Self {
+        let limit = function.workload.startup_limit.unwrap_or_default();
         Self {
-            ends: now + START_MAX,
+            ends: now + limit.clamp(STARTUP_LIMIT_MIN, STARTUP_LIMIT_MAX),
             replicas,
         }
     }
@@ -143,7 +152,7 @@ impl ReplicaChanges {
     pub(crate) fn new(function: &Function, now: Tick) -> Self {
         let mut changes = Self::default();
         if function.replicas_requested > 0 && function.replicas_ready() == 0 {
-            changes.start = Some(Start::by_gateway(now));
+            changes.start = Some(Start::by_gateway(function, now));
 
             // The gateway that began this start may have failed before it started the whole group.
             if function.replicas_routable() == 0 && !has_failed_pod(function) {
@@ -175,7 +184,7 @@ impl ReplicaChanges {
         let is_starting = self.start.is_some_and(|start| now < start.ends);
         let awaits_old_pods = function.workload.awaits_stop && function.workload.sleep.is_some();
         if is_starting && awaits_old_pods && intent.rules_out(direction) {
-            self.wake_deadline = Some(now + START_MAX);
+            self.wake_deadline = Some(now + WAKE_WAIT_MAX);
             self.start = None;
             return;
         }
@@ -187,10 +196,10 @@ impl ReplicaChanges {
         // intend is a wake by a peer.
         let is_wake = old_replicas == 0 && (intent.was_needed || !intent.includes(direction));
         if is_foreign && direction == Direction::Up {
-            self.start = Some(Start::begin(new_replicas, now));
+            self.start = Some(Start::begin(function, new_replicas, now));
             self.started_at = Some(now);
         } else if is_wake {
-            self.start = Some(Start::by_gateway(now));
+            self.start = Some(Start::by_gateway(function, now));
             self.started_at = Some(now);
         } else if new_replicas == 0 {
             self.start = None;
@@ -309,7 +318,7 @@ impl ReplicaChanges {
         let is_wake = is_needed && current_replicas == 0;
         let is_postponed = awaits_dependency || decision.reason == Reason::StartsAfterStop;
         if is_wake && is_postponed && self.wake_deadline.is_none() {
-            self.wake_deadline = Some(now + START_MAX);
+            self.wake_deadline = Some(now + WAKE_WAIT_MAX);
         }
     }
 

@@ -216,6 +216,11 @@ impl Tenants {
 
 /// Deploys Traefik on `node`, for the Ingresses of the tenant. Its Service has port 5000.
 pub(crate) fn deploy_traefik(tenant: &Fixture, node: &str) -> Result<()> {
+    deploy_traefik_for(tenant, &tenant.namespace, node)
+}
+
+/// Like [`deploy_traefik`], for the Ingresses of the namespace `served`, which must allow that.
+pub(super) fn deploy_traefik_for(tenant: &Fixture, served: &str, node: &str) -> Result<()> {
     tenant.apply(include_str!("traefik.yaml"))?;
     let mut traefik = host_program(tenant, "traefik", node)?;
     let pod = &mut traefik["spec"]["template"]["spec"];
@@ -227,10 +232,7 @@ pub(crate) fn deploy_traefik(tenant: &Fixture, node: &str) -> Result<()> {
         "--entrypoints.web.address=:5000",
         "--serverstransport.forwardingtimeouts.dialtimeout=2s",
         "--providers.kubernetesingress.disableclusterscoperesources=true",
-        format!(
-            "--providers.kubernetesingress.namespaces={}",
-            tenant.namespace
-        ),
+        format!("--providers.kubernetesingress.namespaces={served}"),
     ]);
     tenant.apply(&traefik.to_string())
 }

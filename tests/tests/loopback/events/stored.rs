@@ -64,6 +64,26 @@ fn each_subscriber_gets_a_queued_call_with_a_body_of_any_size() -> Result<()> {
 }
 
 #[test]
+fn rejects_a_delay_without_a_stored_subscriber() -> Result<()> {
+    let dir = Scratch::new("store")?;
+    let backend = Backend::start(|_| ok("done"))?;
+    let gateway = storing(&dir, &[("listener", &backend, "reload")]).start_ready()?;
+
+    for header in [
+        "SlimFaas-Delay: 3600\r\n",
+        "SlimFaas-Not-Before: 2020-01-01T00:00:00Z\r\n",
+    ] {
+        let answer = publish(&gateway, TARGET, header, b"early")?;
+        assert_eq!(answer.status, 400, "{header}");
+        assert!(answer.text().contains("Stored:EVENT"), "{}", answer.text());
+    }
+
+    assert_eq!(publish(&gateway, TARGET, "", b"now")?.status, 204);
+    assert_eq!(bodies(&backend, 1)?, ["now"]);
+    Ok(())
+}
+
+#[test]
 fn a_large_event_may_have_more_subscribers_than_there_are_upload_permits() -> Result<()> {
     const SUBSCRIBERS: usize = 70;
     let dir = Scratch::new("store")?;

@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use slimfaas_api::debug::{QueryFailure, SampleStoreStatus};
 use slimfaas_model::access::caller::Access;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::json::without_byte_order_mark;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
@@ -48,7 +49,7 @@ enum DebugQueryError {
 impl DebugQuery {
     /// Parses a JSON object, ignoring the case of its keys as SlimFaas (.NET) does.
     fn parse(body: &[u8]) -> Result<Self, DebugQueryError> {
-        let fields: Map<String, Value> = serde_json::from_slice(body)?;
+        let fields: Map<String, Value> = serde_json::from_slice(without_byte_order_mark(body))?;
         let lowercase = fields
             .into_iter()
             .map(|(key, value)| (key.to_ascii_lowercase(), value))

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use slimfaas_model::access::path;
+use slimfaas_model::json::without_byte_order_mark;
 
 use super::convert;
 use super::memory::{GrowthBudget, OBJECT_BYTES, VALUE_BYTES, tree_bytes};
@@ -55,6 +56,7 @@ impl ApiDocument {
     /// Parses and normalizes a document that may take `memory` bytes. A typical one takes 25 times
     /// its text.
     pub(super) fn read(text: &[u8], memory: usize) -> Result<Self, InvalidDocument> {
+        let text = without_byte_order_mark(text);
         let spare = memory
             .checked_sub(tree_bytes(text))
             .ok_or(InvalidDocument::TooComplex)?;

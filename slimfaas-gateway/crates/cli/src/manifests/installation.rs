@@ -13,7 +13,7 @@ use slimfaas_model::access::visibility::Trust;
 use super::finding::Finding;
 use super::gateway::Gateway;
 use super::inventory::Inventory;
-use super::manifest::{is_function, items, name, namespace, template, typed};
+use super::manifest::{is_function, items, name, namespace, pod_labels, template, typed};
 use super::relays;
 
 /// Parts of the names of images that forward requests.
@@ -36,6 +36,7 @@ pub(super) fn examine(inventory: &Inventory, findings: &mut Vec<Finding>) {
         examine_replicas(inventory, &gateway.object, findings);
         examine_storage(inventory, gateway, findings);
         examine_declaration(inventory, gateway, findings);
+        examine_clients(inventory, gateway, findings);
         relays::examine_gateway(inventory, &gateway.object, findings);
     }
 
@@ -120,6 +121,36 @@ fn labelled_account<'a>(inventory: &'a Inventory, gateway: &Gateway) -> Option<&
             && *name(account) == *gateway.account.name
             && account["metadata"]["labels"][key] == value
     })
+}
+
+/// Warns if a gateway is behind an ingress whose clients it cannot tell apart.
+fn examine_clients(inventory: &Inventory, gateway: &Gateway, findings: &mut Vec<Finding>) {
+    let declares_proxies = !gateway.config.trusted_proxies.is_empty();
+    if declares_proxies || !inventory.is_behind_ingress(&gateway.object) {
+        return;
+    }
+
+    let mut objects = inventory.objects.iter();
+    if !objects.any(|object| recognizes_as_ingress(gateway, object)) {
+        let message = "is behind an ingress, but no controller that it can recognize was found in \
+                       the namespaces that it watches, so all external callers count as one client, \
+                       and one of them can fill the share of all; list the controller's pods or \
+                       their network in SlimFaas__TrustedProxies";
+        findings.push(Finding::warning(&gateway.object, message));
+    }
+}
+
+/// Returns whether a gateway sees the pods of a workload, and knows them as an ingress controller.
+fn recognizes_as_ingress(gateway: &Gateway, object: &Value) -> bool {
+    // If namespaces can join by a label, the gateway watches the pods of the whole cluster.
+    let is_watched = gateway.config.namespace_label.is_some() || gateway.serves(namespace(object));
+    if !is_watched || !annotations::is_ingress(&pod_labels(object)) {
+        return false;
+    }
+
+    // The address of a node identifies no pod.
+    let pod = template(object).and_then(|template| template.spec);
+    pod.is_some_and(|pod| pod.host_network != Some(true))
 }
 
 fn examine_storage(inventory: &Inventory, gateway: &Gateway, findings: &mut Vec<Finding>) {

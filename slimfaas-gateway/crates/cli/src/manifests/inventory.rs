@@ -166,9 +166,9 @@ impl Inventory {
     /// Gives each namespace without a group one of its own name.
     pub(super) fn assume_groups(&mut self) {
         for object in &self.objects {
-            // A listing of one namespace includes the gateways and agents of others.
+            // A listing of one namespace includes the gateways, agents and rules of others.
             let namespace = namespace(object);
-            let is_infrastructure = kind(object) == "ServiceAccount"
+            let is_infrastructure = matches!(kind(object), "ServiceAccount" | "DestinationRule")
                 || annotations::is_infrastructure(&pod_labels(object));
             if namespace.is_empty() || is_infrastructure {
                 continue;
@@ -351,6 +351,14 @@ impl Inventory {
         self.services_of(workload)
             .find(|service| self.is_exposed(service))
             .map(name)
+    }
+
+    /// Returns whether an Ingress leads to a workload's pods.
+    pub(super) fn is_behind_ingress(&self, workload: &Value) -> bool {
+        self.services_of(workload)
+            .flat_map(|service| self.ingresses_of(namespace(service), name(service)))
+            .next()
+            .is_some()
     }
 
     fn is_exposed(&self, service: &Value) -> bool {

@@ -67,7 +67,8 @@ pub fn pod_trust(
     }
 }
 
-pub(super) fn is_ingress(labels: &BTreeMap<String, String>) -> bool {
+/// Returns whether a pod has the labels of a well-known ingress controller.
+pub fn is_ingress(labels: &BTreeMap<String, String>) -> bool {
     if GATEWAY_LABELS.iter().any(|key| labels.contains_key(*key)) {
         return true;
     }

@@ -120,6 +120,22 @@ pub(crate) fn running_containers(spec: &PodSpec) -> impl Iterator<Item = &Contai
         .chain(init.filter(|container| container.restart_policy.as_deref() == Some("Always")))
 }
 
+/// Returns the longest time that a startup probe of the pod allows before the kubelet restarts its
+/// container.
+pub(crate) fn startup_limit(spec: &PodSpec) -> Option<Duration> {
+    let probes = running_containers(spec).filter_map(|container| container.startup_probe.as_ref());
+    probes.map(time_until_failure).max()
+}
+
+fn time_until_failure(probe: &ProbeObject) -> Duration {
+    // These are the API server's defaults.
+    let delay = i64::from(probe.initial_delay_seconds.unwrap_or(0));
+    let period = i64::from(probe.period_seconds.unwrap_or(10));
+    let failures = i64::from(probe.failure_threshold.unwrap_or(3));
+
+    Duration::from_secs(u64::try_from(delay + period * failures).unwrap_or(0))
+}
+
 /// Returns the ports of a container's probes, starting with the readiness probe.
 pub(crate) fn probed_ports(container: &Container) -> impl Iterator<Item = u16> {
     let probes = [

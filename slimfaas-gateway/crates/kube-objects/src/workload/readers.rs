@@ -1,6 +1,8 @@
 //! Reads the state of a workload, with one function for each [`StateReader`]. Only these functions
 //! know where a kind declares its replicas, its readiness and its pods.
 
+use std::time::Duration;
+
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStrategy, StatefulSet};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -53,6 +55,9 @@ impl Workload {
         Some(Self {
             failure,
             rollout,
+            startup_limit: workload
+                .startup_limit
+                .max(spec.progress_deadline_seconds.map(seconds)),
             recreates: spec.strategy.as_ref().is_some_and(recreates),
             can_surge: spec.strategy.is_none_or(can_surge),
             ..workload
@@ -106,6 +111,8 @@ impl Workload {
         let ready = i32::deserialize(&status["readyReplicas"]).ok();
         let mut workload = Self::new(object.metadata, kind, replicas, ready, pods_of(&template))?;
         workload.rollout = rollout;
+        let deadline = i32::deserialize(&spec["progressDeadlineSeconds"]).ok();
+        workload.startup_limit = workload.startup_limit.max(deadline.map(seconds));
         workload.recreates = spec["strategy"]["type"] == "Recreate";
 
         // Only a pod that comes back under its name finds its claims again.
@@ -131,6 +138,10 @@ fn pods_of(template: &PodTemplateSpec) -> DeclaredPods<'_> {
         annotations: metadata.and_then(|metadata| metadata.annotations.as_ref()),
         spec: template.spec.as_ref(),
     }
+}
+
+fn seconds(count: i32) -> Duration {
+    Duration::from_secs(unsigned(count).into())
 }
 
 fn recreates(strategy: &DeploymentStrategy) -> bool {

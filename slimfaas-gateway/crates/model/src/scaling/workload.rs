@@ -1,6 +1,7 @@
 //! The facts about a workload that decide whether it may stop, and how it comes back.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The state of a function's workload beyond its replicas and pods. The default describes a local
 /// process.
@@ -14,6 +15,8 @@ pub struct WorkloadState {
     pub rollout: Rollout,
     /// The evidence that a start can succeed.
     pub history: TemplateHistory,
+    /// The time that the workload allows for a start, by its progress deadline or a startup probe.
+    pub startup_limit: Option<Duration>,
     /// The workload is at zero, and must not start before its stop is complete.
     pub awaits_stop: bool,
     /// The time at which the last of its terminating pods is killed, in Unix seconds.

@@ -4,7 +4,7 @@
 //! That does not help if the peer is an ingress, whose connections serve many clients and
 //! functions. So parts of the budget are kept free by rejecting requests:
 //!
-//! - the last quarter is for those clients of a trusted proxy that have few requests;
+//! - the last quarter is for those clients of a known proxy that have few requests;
 //! - the last eighth is for [`Destination`]s with few requests.
 //!
 //! A single client therefore stops before its function does, and the function's other clients are
@@ -67,7 +67,7 @@ impl ConnectionUsage {
         !self.admits_destination(u64::MAX)
     }
 
-    /// Returns whether a client of a trusted proxy that has `held` requests gets another one.
+    /// Returns whether a client of a known proxy that has `held` requests gets another one.
     pub(crate) fn admits_client(self, held: u64) -> bool {
         self.admits(held, CLIENT_HEADROOM_DIVISOR)
     }

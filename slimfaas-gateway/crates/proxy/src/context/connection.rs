@@ -56,6 +56,8 @@ pub(crate) struct Connection {
     pub(crate) service: Option<Box<ServiceClient>>,
     /// The caller identified by address, used if the kernel has no answer.
     caller_by_address: OnceCell<Caller>,
+    /// The peer has been recognized as an ingress controller.
+    is_ingress: Cell<bool>,
     /// The counters that the last request used.
     cached_counters: RefCell<Option<CallerCounters>>,
     pub(crate) activity: Arc<ConnectionActivity>,
@@ -110,6 +112,7 @@ impl Connection {
             is_agent,
             service: None,
             caller_by_address: OnceCell::new(),
+            is_ingress: Cell::new(false),
 
             // Limits and lifetime.
             activity,
@@ -191,7 +194,7 @@ impl Connection {
     }
 
     /// The client that the request's resources are accounted to: the peer, or the last address in a
-    /// trusted proxy's `X-Forwarded-For`. It gives no permissions.
+    /// proxy's `X-Forwarded-For`. It gives no permissions.
     pub(crate) fn client(&self, headers: &HeaderMap) -> IpAddr {
         self.client_behind(|| {
             let last = headers.get_all(X_FORWARDED_FOR).iter().next_back()?;
@@ -205,7 +208,18 @@ impl Connection {
             self.peer.ip(),
             forwarded,
             &self.core.gateway.trusted_proxies,
+            || self.is_from_ingress(),
         )
+    }
+
+    /// Returns whether the peer is a well-known ingress controller. Only a yes is cached, since a
+    /// pod may become known after its first request.
+    fn is_from_ingress(&self) -> bool {
+        if !self.is_ingress.get() {
+            let callers = &self.core.gateway.callers;
+            self.is_ingress.set(callers.is_ingress(self.peer.ip()));
+        }
+        self.is_ingress.get()
     }
 
     /// Returns whether a declared proxy sent the request, which makes it external. A declared
@@ -377,15 +391,29 @@ fn denial_rule(caller: &Caller, function: &FunctionId) -> &'static str {
     }
 }
 
+/// Returns the client behind a `trusted` proxy, or behind an ingress controller if no proxy is
+/// declared. With declared proxies, the client also decides who may delete a job's run, so a pod's
+/// labels must not let it choose one.
 fn forwarded_client<'a>(
     peer: IpAddr,
     forwarded: impl FnOnce() -> Option<&'a str>,
     trusted: &[IpNetwork],
+    is_ingress: impl FnOnce() -> bool,
 ) -> IpAddr {
-    if !trusted.iter().any(|proxy| proxy.contains(peer)) {
+    // The header comes first, since most callers have none, and `is_ingress` takes a lock.
+    let Some(chain) = forwarded() else {
+        return peer;
+    };
+
+    let is_proxy = if trusted.is_empty() {
+        is_ingress()
+    } else {
+        trusted.iter().any(|proxy| proxy.contains(peer))
+    };
+    if !is_proxy {
         return peer;
     }
-    forwarded().and_then(last_address).unwrap_or(peer)
+    last_address(chain).unwrap_or(peer)
 }
 
 /// Parses the last address in a value of `X-Forwarded-For`.
@@ -455,7 +483,8 @@ mod tests {
         let trusted: Vec<IpNetwork> = ["10.0.0.1", "10.1.0.0/16"]
             .map(|text| text.parse().unwrap())
             .into();
-        let client = forwarded_client(peer.parse().unwrap(), || forwarded, &trusted);
+        // Declared proxies replace the recognition of ingress controllers.
+        let client = forwarded_client(peer.parse().unwrap(), || forwarded, &trusted, || true);
         assert_eq!(
             client,
             expected.parse::<IpAddr>().unwrap(),
@@ -470,6 +499,15 @@ mod tests {
         check("10.1.2.3", Some("192.0.2.7:4711"), "192.0.2.7");
         check("10.0.0.1", Some("2001:db8::1"), "2001:db8::1");
         check("10.0.0.1", Some("[2001:db8::1]:80"), "2001:db8::1");
+    }
+
+    #[test]
+    fn trusts_forwarded_for_from_an_ingress_if_no_proxy_is_listed() {
+        for (is_ingress, expected) in [(true, "192.0.2.7"), (false, "10.0.0.2")] {
+            let forwarded = || Some("203.0.113.1, 192.0.2.7");
+            let client = forwarded_client([10, 0, 0, 2].into(), forwarded, &[], || is_ingress);
+            assert_eq!(client.to_string(), expected);
+        }
     }
 
     #[test]

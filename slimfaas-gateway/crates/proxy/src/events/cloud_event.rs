@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io::Read;
+use std::io::BufRead;
 
 use chrono::DateTime;
 use http::{HeaderMap, HeaderName, header};
 use serde::Deserialize;
 use serde::de::{Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use slimfaas_api::events::is_attribute_name;
+use slimfaas_model::json::BYTE_ORDER_MARK;
 use slimfaas_model::net::percent;
 
 /// Maximum number of attributes of an event, including extensions.
@@ -175,7 +176,18 @@ pub(crate) fn read_binary(headers: &HeaderMap) -> Result<String, NotAnEvent> {
 }
 
 /// Validates an event or a batch. Only attributes need memory, not data.
-pub(crate) fn read_structured(mode: Mode, body: impl Read) -> Result<EventTypes, NotAnEvent> {
+pub(crate) fn read_structured(
+    mode: Mode,
+    mut body: impl BufRead,
+) -> Result<EventTypes, NotAnEvent> {
+    // A failed read is repeated and reported by the parser.
+    if body
+        .fill_buf()
+        .is_ok_and(|start| start.starts_with(BYTE_ORDER_MARK))
+    {
+        body.consume(BYTE_ORDER_MARK.len());
+    }
+
     let read = match mode {
         Mode::Batch => serde_json::from_reader(body).map(|EventBatch(found)| found),
         _ => serde_json::from_reader(body).map(|Structured(event_type)| EventTypes {

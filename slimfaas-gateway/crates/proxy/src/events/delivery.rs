@@ -37,7 +37,7 @@ use crate::forward::wake::{self, WakePolicy};
 use crate::rejection::Rejection;
 use crate::upstream::offer::ForwardFailure;
 use crate::upstream::outbound::{Outbound, OutboundFailure};
-use crate::upstream::slot::{self, AfterCordon, Slot, SlotUse};
+use crate::upstream::slot::{self, AfterCordon, Slot, SlotTarget, SlotUse};
 
 /// Shortest wait for a slot before a delivery asks again.
 const SLOT_WAIT_MIN: Duration = Duration::from_secs(10);
@@ -585,7 +585,8 @@ async fn acquire_slot(
     let timeout = gateway.limits.slot_timeout.max(SLOT_WAIT_MIN);
 
     loop {
-        match slot::acquire_at(&gateway.registry, &function.id, endpoint, kind, timeout).await {
+        let target = SlotTarget::Chosen(endpoint);
+        match slot::acquire_at(&gateway.registry, &function.id, target, kind, timeout).await {
             Ok(Some(slot)) => {
                 let now = Tick::of(clock::now());
                 function.live.calls.note_call(now);

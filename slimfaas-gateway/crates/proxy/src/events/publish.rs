@@ -30,7 +30,7 @@ use crate::client::request_body::ClientBody;
 use crate::client::shares::Destination;
 use crate::context::connection::Connection;
 use crate::context::trace::{self, Trace};
-use crate::queued::Intake;
+use crate::queued::{Intake, has_delay};
 use crate::rejection::Rejection;
 use crate::response::body::Body;
 use crate::response::outcome::RequestOutcome;
@@ -41,6 +41,9 @@ use crate::wire::headers;
 
 /// Time after a gateway's first event in which events wait for namespaces that are being listed.
 const START_WINDOW: Duration = Duration::from_secs(30);
+
+const DELAY_WITHOUT_STORE: &str = "SlimFaas-Delay and SlimFaas-Not-Before apply only to stored \
+    subscriptions, and this event has none: subscribe to it as Stored:EVENT";
 
 /// Publishes an event, and answers once its deliveries have ended or the publisher's wait is over.
 pub(crate) async fn serve(
@@ -182,6 +185,10 @@ async fn publish(
 
     let subscribers =
         Subscribers::find(connection, &events.external, &publisher, &name, &call.path)?;
+    if subscribers.stored.is_empty() && has_delay(&head.headers) {
+        return Err(Rejection::Invalid(DELAY_WITHOUT_STORE.to_owned()));
+    }
+
     let memory = events.reserve(&head, &received.payload, subscribers.deliveries())?;
     let client = ClientId::of(connection.client(&head.headers));
     let broadcasts = events.admit(connection, client, &subscribers, memory.num_permits())?;

@@ -27,13 +27,15 @@ const KEY_BYTES_MAX: usize = 255;
 const NAMES: [&str; 6] = [
     IDEMPOTENCY_KEY,
     IDEMPOTENCY_TTL,
-    "SlimFaas-Delay",
-    "SlimFaas-Not-Before",
+    DELAY,
+    NOT_BEFORE,
     "SlimFaas-Ordering-Key",
     CALLBACK_URL,
 ];
 const IDEMPOTENCY_KEY: &str = "Idempotency-Key";
 const IDEMPOTENCY_TTL: &str = "SlimFaas-Idempotency-Ttl";
+const DELAY: &str = "SlimFaas-Delay";
+const NOT_BEFORE: &str = "SlimFaas-Not-Before";
 const CALLBACK_URL: &str = "X-Callback-Url";
 
 /// The valid values of the headers, as they are described in messages.
@@ -176,6 +178,11 @@ fn collect_fields<'n, 'h, 'a: 'h>(
         field.value = Some(value);
     }
     Ok(fields)
+}
+
+/// Returns whether a request asks for a later start, validly or not.
+pub(crate) fn has_delay(headers: &http::HeaderMap) -> bool {
+    headers.contains_key(DELAY) || headers.contains_key(NOT_BEFORE)
 }
 
 fn parse_delay(
@@ -566,7 +573,7 @@ mod tests {
     #[test]
     fn all_cookies_scope_a_key_except_those_of_infrastructure() {
         let infrastructure = "AWSALB AWSALBCORS AWSELB INGRESSCOOKIE BIGipServerauth_pool _ga \
-                              _ga_X1 __cf_bm ARRAffinity";
+                              _ga_X1 __cf_bm ARRAffinity slimfaas-affinity-0a1b2c3d";
         let others = "sessionid s uid remember_me NSC_AAAC _gateway_id AWSELBAuthSessionCookie-0";
 
         for (names, is_scoping) in [(infrastructure, false), (others, true)] {

@@ -30,8 +30,8 @@ const AUTHENTICATING_ENDINGS: [&str; 4] = ["access-token", "api-key", "apikey", 
 /// Parts of the names of session cookies.
 const SESSION_PARTS: [&str; 6] = ["auth", "identity", "jwt", "logged_in", "sess", "token"];
 
-/// Prefixes of the `name=value` pairs that load balancers, CDNs and analytics set, in lower case.
-/// None may match the cookie of a login, such as `AWSELBAuthSessionCookie`.
+/// Prefixes of the `name=value` pairs that the gateway, load balancers, CDNs and analytics set, in
+/// lower case. None may match the cookie of a login, such as `AWSELBAuthSessionCookie`.
 const INFRASTRUCTURE_COOKIES: &[&str] = &[
     "__cf_bm=",
     "__cflb=",
@@ -56,6 +56,7 @@ const INFRASTRUCTURE_COOKIES: &[&str] = &[
     "ingresscookie=",
     "route=",
     "serverid=",
+    "slimfaas-affinity-",
 ];
 
 /// Returns whether a header, named in lower case, has a secret or an authenticated user.

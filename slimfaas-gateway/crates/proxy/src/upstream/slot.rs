@@ -120,6 +120,30 @@ impl Drop for Slot {
     }
 }
 
+/// The endpoint at which a request takes its slot.
+#[derive(Clone, Copy)]
+pub(crate) enum SlotTarget<'a> {
+    /// The gateway has chosen the endpoint.
+    Chosen(&'a Arc<Endpoint>),
+    /// The request's session is bound to the endpoint, which serves it even while it drains.
+    Session(&'a Arc<Endpoint>),
+}
+
+impl<'a> SlotTarget<'a> {
+    pub(crate) fn endpoint(self) -> &'a Arc<Endpoint> {
+        match self {
+            Self::Chosen(endpoint) | Self::Session(endpoint) => endpoint,
+        }
+    }
+
+    fn is_gone(self) -> bool {
+        match self {
+            Self::Chosen(endpoint) => endpoint.is_retired(),
+            Self::Session(endpoint) => !endpoint.serves_sessions(),
+        }
+    }
+}
+
 /// The reason why no slot is available.
 enum NoSlot {
     /// All slots of the function are in use.
@@ -130,28 +154,28 @@ enum NoSlot {
     Gone,
 }
 
-/// Takes a slot of `endpoint` within `timeout`, in the same queue as the function's other requests.
+/// Takes a slot of `target` within `timeout`, in the same queue as the function's other requests.
 /// It leaves the queue while only this endpoint is busy. `Ok(None)`: the endpoint is gone or
 /// cordoned.
 pub(crate) async fn acquire_at(
     registry: &Registry,
     id: &FunctionId,
-    endpoint: &Arc<Endpoint>,
+    target: SlotTarget<'_>,
     kind: SlotUse,
     timeout: Duration,
 ) -> Result<Option<Slot>, Rejection> {
-    tokio::time::timeout(timeout, wait_at(registry, id, endpoint, kind))
+    tokio::time::timeout(timeout, wait_at(registry, id, target, kind))
         .await
         .map_err(|_elapsed| Rejection::SlotTimeout { after: timeout })?
 }
 
-/// Waits for a slot of `endpoint`, and returns `None` if the endpoint is gone. The request waits in
+/// Waits for a slot of `target`, and returns `None` if the endpoint is gone. The request waits in
 /// the function's queue while the function is at its limit. If only the endpoint is, it leaves the
 /// queue, and joins again once that endpoint has freed a slot.
 async fn wait_at(
     registry: &Registry,
     id: &FunctionId,
-    endpoint: &Arc<Endpoint>,
+    target: SlotTarget<'_>,
     kind: SlotUse,
 ) -> Result<Option<Slot>, Rejection> {
     let Some(function) = registry.view().function(id).cloned() else {
@@ -160,7 +184,7 @@ async fn wait_at(
 
     // A request that needs a permit must not overtake those that are waiting.
     if !kind.needs_permit(&function) || function.live.permits.queue.is_empty() {
-        match take_at(registry, id, endpoint, kind)? {
+        match take_at(registry, id, target, kind)? {
             Ok(slot) => return Ok(Some(slot)),
             Err(NoSlot::Gone) => return Ok(None),
             Err(NoSlot::FunctionBusy | NoSlot::EndpointBusy) => {}
@@ -168,7 +192,7 @@ async fn wait_at(
     }
 
     loop {
-        match queue_for_endpoint(registry, &function, endpoint, kind).await? {
+        match queue_for_endpoint(registry, &function, target, kind).await? {
             QueueOutcome::Acquired(slot) => return Ok(Some(slot)),
             QueueOutcome::EndpointGone => return Ok(None),
             QueueOutcome::Retry => {}
@@ -220,15 +244,15 @@ enum QueueOutcome {
 }
 
 /// Waits in the function's queue until the function is below its limit, and tries to take a slot of
-/// `endpoint`. If the endpoint is busy, waits until it frees a slot.
+/// `target`. If the endpoint is busy, waits until it frees a slot.
 async fn queue_for_endpoint(
     registry: &Registry,
     function: &Function,
-    endpoint: &Arc<Endpoint>,
+    target: SlotTarget<'_>,
     kind: SlotUse,
 ) -> Result<QueueOutcome, Rejection> {
     let queue_entry = function.live.permits.queue.join();
-    let (endpoint_freed, _wait_guard) = endpoint.deliveries.subscribe_to_release();
+    let (endpoint_freed, _wait_guard) = target.endpoint().deliveries.subscribe_to_release();
     registry.note_shortage(function);
     tokio::pin!(endpoint_freed);
 
@@ -238,7 +262,7 @@ async fn queue_for_endpoint(
 
         // Subscribe before the attempt, so that no release is missed.
         endpoint_freed.as_mut().enable();
-        let attempt = take_at(registry, &function.id, endpoint, kind)?;
+        let attempt = take_at(registry, &function.id, target, kind)?;
         match attempt {
             Ok(slot) => return Ok(QueueOutcome::Acquired(slot)),
             Err(NoSlot::Gone) => return Ok(QueueOutcome::EndpointGone),
@@ -253,16 +277,16 @@ async fn queue_for_endpoint(
     Ok(QueueOutcome::Retry)
 }
 
-/// Tries to take a slot of `endpoint`, under the limits of the current view.
+/// Tries to take a slot of `target`, under the limits of the current view.
 fn take_at(
     registry: &Registry,
     id: &FunctionId,
-    endpoint: &Arc<Endpoint>,
+    target: SlotTarget<'_>,
     kind: SlotUse,
 ) -> Result<Result<Slot, NoSlot>, Rejection> {
     let view = registry.view();
     let function = view.function(id).ok_or(Rejection::FunctionRemoved)?;
-    Ok(take(registry, function, kind, endpoint))
+    Ok(take(registry, function, kind, target))
 }
 
 /// Takes a slot of the least loaded endpoint, at once or in order of arrival within `timeout`.
@@ -331,7 +355,7 @@ fn take_any(
     now: Tick,
 ) -> Result<Slot, NoSlot> {
     let endpoint = least_loaded(function, kind, now).ok_or(NoSlot::Gone)?;
-    take(registry, function, kind, endpoint)
+    take(registry, function, kind, SlotTarget::Chosen(endpoint))
 }
 
 /// Takes a slot of the function and of the endpoint, with permits if the request needs them.
@@ -339,8 +363,9 @@ fn take(
     registry: &Registry,
     function: &Function,
     kind: SlotUse,
-    endpoint: &Arc<Endpoint>,
+    target: SlotTarget<'_>,
 ) -> Result<Slot, NoSlot> {
+    let endpoint = target.endpoint();
     let needs_permits = kind.needs_permit(function);
     if needs_permits {
         take_permits(registry, function, endpoint)?;
@@ -366,7 +391,7 @@ fn take(
 
     // Orchestrators retire an endpoint and then read its counter. Checking in the opposite order
     // ensures that either they see this request, or this request sees the retirement.
-    if slot.endpoint.is_retired() {
+    if target.is_gone() {
         Err(NoSlot::Gone)
     } else {
         Ok(slot)

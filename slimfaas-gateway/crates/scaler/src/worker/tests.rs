@@ -362,6 +362,26 @@ async fn never_scales_down_during_a_long_request() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_start_gets_the_startup_limit_of_its_workload() {
+    for (limit, granted) in [(30, 600), (3_600, 3_600), (u64::from(u32::MAX), 86_400)] {
+        let running = start(&[("a", spec(""))]);
+        let state = WorkloadState {
+            startup_limit: Some(Duration::from_secs(limit)),
+            ..WorkloadState::default()
+        };
+        running.orchestrator.workloads.lock().insert("a", state);
+
+        // The pod never becomes ready, and the caller has given up.
+        at(&running, 1_000).await;
+        running.call("a");
+
+        let stopped_at = (1 + granted + IDLE.as_secs()) * 1_000;
+        at(&running, stopped_at + 1_000).await;
+        running.check_asked(&[(1_000, "a", 1), (stopped_at, "a", 0)]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_idle_hour_costs_nothing() {
     let names: Vec<String> = (0..20).map(|number| format!("f{number}")).collect();
     let functions: Vec<_> = names.iter().map(|name| (&**name, spec("f0"))).collect();

@@ -3,6 +3,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use slimfaas_model::json::without_byte_order_mark;
 
 pub(super) struct JobRequest<T> {
     pub(super) request: T,
@@ -28,6 +29,7 @@ pub(super) enum InvalidJobRequest {
 pub(super) fn parse<T: DeserializeOwned + Serialize>(
     body: &[u8],
 ) -> Result<JobRequest<T>, InvalidJobRequest> {
+    let body = without_byte_order_mark(body);
     if body.trim_ascii().is_empty() {
         return Err(InvalidJobRequest::Empty);
     }
@@ -100,6 +102,12 @@ mod tests {
         let schedule = parse::<ScheduleRequest>(body).unwrap();
         assert_eq!(schedule.ignored, ["Cron"]);
         assert_eq!(schedule.request.run.args.unwrap(), ["x"]);
+    }
+
+    #[test]
+    fn ignores_a_byte_order_mark() {
+        let run = parse::<RunRequest>("\u{feff}{\"Args\": [\"1\"]}".as_bytes()).unwrap();
+        assert_eq!(run.request.args.unwrap(), ["1"]);
     }
 
     fn check(body: &str, expected: &str) {

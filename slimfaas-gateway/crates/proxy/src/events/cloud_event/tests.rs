@@ -244,6 +244,12 @@ fn attributes_in_json() {
     }
 }
 
+#[test]
+fn ignores_a_byte_order_mark() {
+    let body = format!("\u{feff}{EVENT}}}");
+    assert!(read_structured(Mode::Structured, body.as_bytes()).is_ok());
+}
+
 fn with_extensions(count: usize) -> Result<EventTypes, NotAnEvent> {
     let all: String = (0..count).map(|n| format!(",\"x{n}\":1")).collect();
     read_structured(Mode::Structured, format!("{EVENT}{all}}}").as_bytes())

@@ -10,6 +10,7 @@ use slimfaas_model::access::caller::Caller;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::scaling::freeze::{FreezeState, MayFreeze};
 use slimfaas_model::spec::Dependency;
+use slimfaas_model::spec::{AffinityKey, FunctionSpec};
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
 use slimfaas_platform::drain;
 use slimfaas_platform::metrics::Instruments;
@@ -31,6 +32,7 @@ use crate::client::timeouts::ConnectionActivity;
 use crate::context::gateway::{Core, Gateway, ShutdownFlag};
 use crate::context::proxy_warnings::ProxyWarnings;
 use crate::context::stats::TrafficStats;
+use crate::forward::web::affinity::Session;
 use crate::forward::web::no_wake::{PassiveReason, dormant_response};
 use crate::upstream::pool::Pool;
 use crate::upstream::slot::{AfterCordon, wait_for_cordon};
@@ -38,6 +40,7 @@ use crate::upstream::slot::{AfterCordon, wait_for_cordon};
 const WAKE_TIMEOUT: Duration = Duration::from_secs(60);
 const FROZEN: &str = "frozen";
 const REPLACEMENT: &str = "replacement";
+const SESSION_ID: HeaderName = HeaderName::from_static("mcp-session-id");
 
 /// The surroundings of a gateway, which these tests do not use.
 struct Inert;
@@ -144,11 +147,20 @@ async fn connect(gateway: Gateway, drain: drain::Watch) -> Connection {
 
 /// Makes the pod of this name the function's only one.
 fn put_function(registry: &Registry, pod: &str) -> Arc<Function> {
+    put_pods(registry, FunctionSpec::default(), &[pod], 1)
+}
+
+fn put_pods(
+    registry: &Registry,
+    spec: FunctionSpec,
+    pods: &[&str],
+    requested: u32,
+) -> Arc<Function> {
     let id = FunctionId::new("shop", "orders");
-    let address = Address::Socket("10.0.0.1:80".parse().unwrap());
-    let pod = Pod {
-        name: pod.into(),
-        url: Some(BaseUrl::http(address)),
+    let url = BaseUrl::http(Address::Socket("10.0.0.1:80".parse().unwrap()));
+    let ready_pod = |name: &&str| Pod {
+        name: (*name).into(),
+        url: Some(url.clone()),
         direct_url: None,
         state: PodState::Ready,
         message: None,
@@ -158,13 +170,13 @@ fn put_function(registry: &Registry, pod: &str) -> Arc<Function> {
         id: id.clone(),
         kind: WorkloadKind::Deployment,
         created: 0,
-        spec: Arc::default(),
+        spec: Arc::new(spec),
         problems: Arc::default(),
         image: None,
-        replicas_requested: 1,
+        replicas_requested: requested,
         autoscaler: None,
         workload: Default::default(),
-        pods: vec![pod],
+        pods: pods.iter().map(ready_pod).collect(),
     });
     Arc::clone(registry.view().function(&id).unwrap())
 }
@@ -297,4 +309,60 @@ async fn a_cordoned_endpoint_is_gone_only_once_its_pod_is() {
 
         assert_eq!(futures::future::join(waiting, scaling).await.0, expected);
     }
+}
+
+/// Returns the pod that gets a request with this session id.
+async fn pod_of_session(gateway: &Gateway, id: &FunctionId, session_id: &str) -> String {
+    let function = Arc::clone(gateway.registry.view().function(id).unwrap());
+    let mut headers = http::HeaderMap::new();
+    headers.insert(SESSION_ID, session_id.parse().unwrap());
+    let session = Session::extract(&function, &mut headers).unwrap();
+    let placement = Placement {
+        kind: SlotUse::Synchronous,
+        affinity: Some(session.affinity),
+    };
+
+    let now = Tick::of(clock::now());
+    let slot = placement.acquire(gateway, &function, now, 0, WAKE_TIMEOUT);
+    slot.await
+        .unwrap()
+        .expect("a slot")
+        .endpoint
+        .pod
+        .to_string()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cordoned_pod_serves_only_its_sessions_until_the_scale_down() {
+    let registry = Registry::new("shop");
+    let gateway = gateway(&registry);
+    let mut spec = FunctionSpec::default();
+    spec.web.affinity = [AffinityKey::Header(SESSION_ID)].into();
+    let function = put_pods(&registry, spec.clone(), &["a", "b"], 2);
+    let bound_to_a = format!("id~{:016x}", function.endpoints[0].tag);
+
+    let cordon = Cordon {
+        pods: ["a".into()].into(),
+        removals: 1,
+        replicas: 1,
+        lease: WAKE_TIMEOUT,
+    };
+    registry.change_cordon(&function.id, &CordonChange::Set(cordon));
+    assert_eq!(
+        pod_of_session(&gateway, &function.id, &bound_to_a).await,
+        "a"
+    );
+    for new_session in ["", "1", "2", "3", "4", "5", "6", "7", "8"] {
+        assert_eq!(
+            pod_of_session(&gateway, &function.id, new_session).await,
+            "b"
+        );
+    }
+
+    // The controller may now delete the pod at any moment.
+    put_pods(&registry, spec, &["a", "b"], 1);
+    assert_eq!(
+        pod_of_session(&gateway, &function.id, &bound_to_a).await,
+        "b"
+    );
 }

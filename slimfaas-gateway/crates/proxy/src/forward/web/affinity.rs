@@ -1,9 +1,9 @@
 //! Session affinity without shared state.
 //!
 //! A session names its replica by [`Endpoint::tag`], in a cookie or at the end of a header that the
-//! function has issued. It stays there when replicas are added. Values without a tag are spread by
-//! rendezvous hashing, which moves only the share of an added or removed replica. Clients can forge
-//! both, and gain nothing but the choice of a replica.
+//! function has issued. It stays there when replicas are added, and while its replica drains.
+//! Values without a tag are spread by rendezvous hashing, which moves only the share of an added or
+//! removed replica. Clients can forge both, and gain nothing but the choice of a replica.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use slimfaas_registry::view::{Endpoint, Function};
 
 use crate::context::gateway::Gateway;
 use crate::rejection::Rejection;
-use crate::upstream::slot::{self, Slot, SlotUse, WaitingRequest};
+use crate::upstream::slot::{self, Slot, SlotTarget, SlotUse, WaitingRequest};
 use crate::wire::headers::{self, X_FORWARDED_FOR, X_FORWARDED_PROTO};
 
 /// Maximum wait for a replica that another gateway has found ready first.
@@ -229,16 +229,13 @@ impl ConnectAttempt {
     /// connection.
     fn candidates(
         self,
-        function: &Function,
+        endpoints: &[Arc<Endpoint>],
         now: Tick,
-    ) -> impl Iterator<Item = &Arc<Endpoint>> + Clone {
-        function
-            .endpoints
-            .iter()
-            .filter(move |endpoint| match self {
-                Self::First => true,
-                Self::Retry => endpoint.direct().avoided_until() <= now,
-            })
+    ) -> impl Iterator<Item = &Arc<Endpoint>> {
+        endpoints.iter().filter(move |endpoint| match self {
+            Self::First => true,
+            Self::Retry => endpoint.direct().avoided_until() <= now,
+        })
     }
 }
 
@@ -267,8 +264,10 @@ impl Affinity {
             Arc::clone(function)
         };
 
-        match self.choose(attempt.candidates(&refreshed, now)) {
-            Some(endpoint) => {
+        let ready = attempt.candidates(&refreshed.ready_endpoints, now);
+        let uncordoned = attempt.candidates(&refreshed.endpoints, now);
+        match self.choose(ready, uncordoned) {
+            Some(target) => {
                 // Unlike `acquire`, `acquire_at` does not limit the requests that wait for a
                 // permit.
                 let _waiting = if kind.needs_permit(&refreshed) {
@@ -276,7 +275,7 @@ impl Affinity {
                 } else {
                     None
                 };
-                slot::acquire_at(registry, &function.id, endpoint, kind, timeout).await
+                slot::acquire_at(registry, &function.id, target, kind, timeout).await
             }
             None => slot::acquire(registry, &refreshed, kind, now, waiting_max, timeout).await,
         }
@@ -310,20 +309,23 @@ impl Affinity {
         }
     }
 
-    /// Returns the endpoint with the session's tag, or else the one that its key hashes to.
+    /// Returns the `ready` endpoint with the session's tag, or else the `uncordoned` one that its
+    /// key hashes to. Only a tag tells an existing session from a new one.
     fn choose<'e>(
         self,
-        endpoints: impl Iterator<Item = &'e Arc<Endpoint>> + Clone,
-    ) -> Option<&'e Arc<Endpoint>> {
-        let tagged = endpoints
-            .clone()
-            .find(|endpoint| Some(endpoint.tag) == self.tag);
-        if tagged.is_some() {
-            return tagged;
+        mut ready: impl Iterator<Item = &'e Arc<Endpoint>>,
+        uncordoned: impl Iterator<Item = &'e Arc<Endpoint>>,
+    ) -> Option<SlotTarget<'e>> {
+        if let Some(tagged) = ready.find(|endpoint| Some(endpoint.tag) == self.tag)
+            && tagged.serves_sessions()
+        {
+            return Some(SlotTarget::Session(tagged));
         }
 
         let key = self.key?.to_le_bytes();
-        endpoints.max_by_key(|endpoint| stable_hash(&[&key, &endpoint.tag.to_le_bytes()]))
+        uncordoned
+            .max_by_key(|endpoint| stable_hash(&[&key, &endpoint.tag.to_le_bytes()]))
+            .map(SlotTarget::Chosen)
     }
 
     /// Returns whether the session's replica exists, but is not ready as far as this gateway knows.
@@ -408,6 +410,12 @@ mod tests {
         (0..count).map(endpoint).collect()
     }
 
+    /// Returns the id of the chosen endpoint, if none is cordoned.
+    fn choose(affinity: Affinity, endpoints: &[Arc<Endpoint>]) -> Option<u64> {
+        let target = affinity.choose(endpoints.iter(), endpoints.iter())?;
+        Some(target.endpoint().id)
+    }
+
     #[test]
     fn a_tag_outranks_the_key_while_its_replica_exists() {
         let all = endpoints(5);
@@ -416,18 +424,14 @@ mod tests {
                 tag: Some(endpoint.tag),
                 key: Some(1),
             };
-            assert_eq!(
-                affinity.choose(all.iter()).map(|chosen| chosen.id),
-                Some(endpoint.id)
-            );
-            assert!(
-                affinity
-                    .choose(all.iter().filter(|other| other.id != endpoint.id))
-                    .is_some()
-            );
+            assert_eq!(choose(affinity, &all), Some(endpoint.id));
+
+            let mut others = all.clone();
+            others.retain(|other| other.id != endpoint.id);
+            assert!(choose(affinity, &others).is_some());
         }
 
-        assert!(Affinity::default().choose(all.iter()).is_none());
+        assert!(choose(Affinity::default(), &all).is_none());
     }
 
     fn chosen(key: u64, endpoints: &[Arc<Endpoint>]) -> u64 {
@@ -435,10 +439,7 @@ mod tests {
             tag: None,
             key: Some(key),
         };
-        affinity
-            .choose(endpoints.iter())
-            .expect("there are endpoints")
-            .id
+        choose(affinity, endpoints).expect("there are endpoints")
     }
 
     #[test]

@@ -26,7 +26,7 @@ impl History {
 
         let others_starting_at = match &cause {
             Some(cause) if cause.severity == FailureSeverity::CrashLoop => {
-                self.latest_start_beside(&function.id)
+                self.latest_start_beside(function)
             }
             _ => None,
         };
@@ -121,10 +121,17 @@ impl History {
         Some(cause)
     }
 
-    fn latest_start_beside(&self, id: &FunctionId) -> Option<u64> {
+    /// Returns when another function whose start may explain a crash of `function` was last seen
+    /// starting, in Unix milliseconds.
+    fn latest_start_beside(&self, function: &Function) -> Option<u64> {
+        // A wait has expired by the time that its pod is known to crash.
+        let awaited = function.live.awaited_by_start.latest();
+
         let records = self.records.lock();
-        let others = records.functions.iter().filter(|(other, _)| *other != id);
-        others
+        records
+            .functions
+            .iter()
+            .filter(|(other, _)| may_need(&function.id, &awaited, other))
             .filter_map(|(_, record)| record.observation()?.starting_at)
             .max()
     }
@@ -135,6 +142,34 @@ impl History {
     }
 }
 
+/// Returns whether the start of `function`, which has waited for `awaited`, may need `other`. The
+/// starts of unrelated tenants must not keep its callers waiting.
+fn may_need(function: &FunctionId, awaited: &[FunctionId], other: &FunctionId) -> bool {
+    let is_neighbour = other.namespace == function.namespace;
+    other != function && (is_neighbour || awaited.contains(other))
+}
+
 fn broken_start(reason: &str, message: &str) -> StartFailure {
     StartFailure::new(FailureSeverity::Broken, reason, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_starts_in_its_namespace_and_of_awaited_targets_excuse_a_crash() {
+        let web = FunctionId::new("shop", "web");
+        let awaited = [FunctionId::new("data", "postgres"), web.clone()];
+
+        for (namespace, name, expected) in [
+            ("shop", "cache", true),
+            ("data", "postgres", true),
+            ("data", "redis", false),
+            ("shop", "web", false),
+        ] {
+            let other = FunctionId::new(namespace, name);
+            assert_eq!(may_need(&web, &awaited, &other), expected, "{other}");
+        }
+    }
 }

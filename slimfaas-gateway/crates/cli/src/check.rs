@@ -129,7 +129,9 @@ async fn check_cluster(arguments: &CheckArguments) -> Result<CheckReport> {
     let mut examination = Examination::new(objects, Origin::Cluster, namespace);
     if arguments.as_group {
         examination.assume_groups();
-        cluster.add_bare_pods(&mut listing).await?;
+        cluster
+            .add_pods(|pod| examination.reports_pod(pod), &mut listing)
+            .await?;
     }
     cluster
         .add_referenced(examination.data_references(), &mut listing)

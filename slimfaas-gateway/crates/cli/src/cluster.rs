@@ -93,14 +93,18 @@ impl ClusterObjects {
         for item in list {
             let is_new = self.uids.insert(item.uid().unwrap_or_default());
             if is_new {
-                // The items of a list lack their type.
-                let mut object = json!(item);
-                object["apiVersion"] = json!(resource.api_version);
-                object["kind"] = json!(resource.kind);
-                self.objects.push(object);
+                self.objects.push(typed_object(resource, &item));
             }
         }
     }
+}
+
+/// Returns an item of a list with its type, which lists omit.
+fn typed_object(resource: &ApiResource, item: &DynamicObject) -> Value {
+    let mut object = json!(item);
+    object["apiVersion"] = json!(resource.api_version);
+    object["kind"] = json!(resource.kind);
+    object
 }
 
 impl RemoteCluster {
@@ -199,9 +203,10 @@ impl RemoteCluster {
             found.add(&resource, list(api, labels).await?);
         }
 
-        // Without Istio, a user with a Role is denied this list too, which deserves no warning.
+        // A rule of any namespace can name a Service. Without Istio, a user with a Role is denied
+        // this list too, which deserves no warning.
         let rules = destination_rule::api_resource();
-        match self.list_selected(&rules).await {
+        match self.list_widely(&rules).await {
             Ok(None) => {}
             Err(kube::Error::Api(status)) if status.code == NOT_FOUND => {}
             listed => found.add(&rules, listed?),
@@ -240,18 +245,19 @@ impl RemoteCluster {
         Ok(())
     }
 
-    /// Adds the pods without an owner to `found`.
+    /// Adds those pods to `found` for which `is_wanted` holds.
     ///
     /// # Errors
     /// Fails if the API server does not respond.
-    pub(crate) async fn add_bare_pods(
+    pub(crate) async fn add_pods(
         &self,
+        is_wanted: impl Fn(&Value) -> bool,
         found: &mut ClusterObjects,
     ) -> Result<(), RemoteError> {
         let resource = resource("", "v1", "Pod");
         let mut pods = self.list_selected(&resource).await?;
         if let Some(pods) = &mut pods {
-            pods.retain(|pod| pod.owner_references().is_empty());
+            pods.retain(|pod| is_wanted(&typed_object(&resource, pod)));
         }
         found.add(&resource, pods);
         Ok(())
@@ -277,19 +283,33 @@ impl RemoteCluster {
         }
     }
 
-    /// Lists a resource in the selected namespace. Without one, lists it everywhere if the user
-    /// may, and otherwise in the default namespace.
+    /// Lists a resource in the selected namespace, or without one like [`Self::list_widely`].
     async fn list_selected(
         &self,
         resource: &ApiResource,
     ) -> kube::Result<Option<Vec<DynamicObject>>> {
-        if self.namespace.is_none() {
-            let everywhere = list(Api::all_with(self.client.clone(), resource), "").await?;
-            if everywhere.is_some() {
-                return Ok(everywhere);
-            }
+        match self.namespace {
+            Some(_) => self.list_in_namespace(resource).await,
+            None => self.list_widely(resource).await,
         }
+    }
 
+    /// Lists a resource everywhere if the user may, and otherwise in one namespace.
+    async fn list_widely(
+        &self,
+        resource: &ApiResource,
+    ) -> kube::Result<Option<Vec<DynamicObject>>> {
+        match list(Api::all_with(self.client.clone(), resource), "").await? {
+            Some(everywhere) => Ok(Some(everywhere)),
+            None => self.list_in_namespace(resource).await,
+        }
+    }
+
+    /// Lists a resource in the selected or the default namespace.
+    async fn list_in_namespace(
+        &self,
+        resource: &ApiResource,
+    ) -> kube::Result<Option<Vec<DynamicObject>>> {
         let api = Api::namespaced_with(self.client.clone(), self.namespace(), resource);
         list(api, "").await
     }
@@ -421,4 +441,48 @@ async fn tunnel(pods: Api<Pod>, pod: String, port: u16, mut client: TcpStream) -
     let _ = tokio::io::copy_bidirectional(&mut client, &mut stream).await;
     forwarder.abort();
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use kube::client::Body;
+
+    use super::*;
+
+    /// Returns the namespaces of the DestinationRules that `check --namespace shop` reads, if their
+    /// list in all namespaces is answered with this status.
+    async fn namespaces_of_rules(status_everywhere: u16) -> Vec<Value> {
+        let rule = |namespace| json!({"metadata": {"namespace": namespace, "uid": namespace}});
+        let server = tower::service_fn(move |request: http::Request<Body>| {
+            let (code, items) = match request.uri().path() {
+                "/apis/networking.istio.io/v1/destinationrules" => {
+                    (status_everywhere, vec![rule("edge"), rule("shop")])
+                }
+                "/apis/networking.istio.io/v1/namespaces/shop/destinationrules" => {
+                    (200, vec![rule("shop")])
+                }
+                _ => (FORBIDDEN, Vec::new()),
+            };
+
+            let body = json!({"code": code, "metadata": {}, "items": items}).to_string();
+            let response = http::Response::builder().status(code);
+            std::future::ready(response.body(Body::from(body.into_bytes())))
+        });
+        let cluster = RemoteCluster {
+            client: Client::new(server, "default"),
+            namespace: Some("shop".to_owned()),
+        };
+
+        let found = cluster.objects().await.unwrap();
+        let rules = found.objects.iter();
+        rules
+            .map(|rule| rule["metadata"]["namespace"].clone())
+            .collect()
+    }
+
+    #[tokio::test]
+    async fn reads_the_destination_rules_of_all_namespaces_if_it_may() {
+        assert_eq!(namespaces_of_rules(200).await, ["edge", "shop"]);
+        assert_eq!(namespaces_of_rules(FORBIDDEN).await, ["shop"]);
+    }
 }

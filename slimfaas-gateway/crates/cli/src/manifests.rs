@@ -85,6 +85,11 @@ impl Examination {
         self.inventory.data_references()
     }
 
+    /// Returns whether the preview names a pod, which it does if no other object stands for it.
+    pub(crate) fn reports_pod(&self, pod: &Value) -> bool {
+        groups::reports_pod(&self.inventory, pod)
+    }
+
     /// Adds further objects of the cluster.
     pub(crate) fn extend(&mut self, objects: Vec<Value>) {
         self.inventory.extend(objects);

@@ -400,6 +400,10 @@ fn a_service_that_cannot_wake_its_function_is_a_conflict() {
             Ineligible::NodeLocal,
         ),
         (
+            json!({"type": "NodePort", "externalTrafficPolicy": "Local"}),
+            Ineligible::ExternallyNodeLocal,
+        ),
+        (
             json!({"clusterIPs": ["10.96.0.1", "fd00::1"]}),
             Ineligible::OtherIpFamily,
         ),

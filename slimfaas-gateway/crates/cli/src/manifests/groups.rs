@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde_json::Value;
 use slimfaas_config::annotations;
+use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::pod_spec::data;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::plan::{Conflict, PodDrain, ScaleToZero};
@@ -18,7 +19,7 @@ use super::finding::Finding;
 use super::inventory::Inventory;
 use super::manifest::{
     is_scalable, items, kind, name, namespace, pod_labels, pod_template, slimfaas_annotations,
-    template, text, title,
+    template, text, title, typed,
 };
 use super::permissions::binds;
 
@@ -108,6 +109,10 @@ enum Exclusion {
     UnknownKind,
     #[error("any pods that its operator runs stay up; use that operator's own way to hibernate")]
     CustomResource,
+    #[error(
+        "the gateway cannot scale the {0} that runs it; use that operator's own way to hibernate"
+    )]
+    OperatedPod(String),
 }
 
 /// Describes all groups, given the functions that the gateways would register. Adds warnings about
@@ -140,7 +145,7 @@ pub(super) fn preview(
                 .push((object, member));
             examine_api_use(inventory, object, findings);
             examine_webhooks(inventory, object, findings);
-        } else if let Some(exclusion) = exclusion(object) {
+        } else if let Some(exclusion) = exclusion(inventory, object) {
             if !matches!(exclusion, Exclusion::OptsOut | Exclusion::Infrastructure) {
                 findings.push(Finding::warning(object, &exclusion));
             }
@@ -290,7 +295,11 @@ fn replicas_after_wake(member: &Function) -> u32 {
 }
 
 /// Returns why an object that is no member keeps pods running, or `None` if it keeps none.
-fn exclusion(object: &Value) -> Option<Exclusion> {
+fn exclusion(inventory: &Inventory, object: &Value) -> Option<Exclusion> {
+    if kind(object) == "Pod" && has_controller(object) {
+        return exclusion_by_controller(inventory, object);
+    }
+
     let template = pod_template(object);
     if kind(object) == "CronJob" {
         let opts_out = annotations::opts_out(&slimfaas_annotations(template));
@@ -318,6 +327,29 @@ fn exclusion(object: &Value) -> Option<Exclusion> {
         _ if may_have_operator(object) => Some(Exclusion::CustomResource),
         _ => None,
     }
+}
+
+/// Returns whether a pod keeps running, and is not reported through its owner.
+pub(super) fn reports_pod(inventory: &Inventory, pod: &Value) -> bool {
+    exclusion(inventory, pod).is_some()
+}
+
+/// Reports a pod in place of a controller that is not among the objects. On a cluster, only pods
+/// show the custom resources of operators.
+fn exclusion_by_controller(inventory: &Inventory, pod: &Value) -> Option<Exclusion> {
+    let PodFacts { owner, stage, .. } = PodFacts::of(&typed(pod)?)?;
+    let is_known_kind =
+        owner.workload_kind().is_some() || matches!(&*owner.kind, "DaemonSet" | "Job");
+    if is_known_kind || stage == Stage::Ended {
+        return None;
+    }
+
+    let mut objects = inventory.in_namespace(&owner.namespace);
+    if objects.any(|object| kind(object) == &*owner.kind && name(object) == &*owner.name) {
+        return None;
+    }
+    let controller = format!("{} {}", owner.kind, owner.name).replace(char::is_control, "?");
+    Some(Exclusion::OperatedPod(controller))
 }
 
 fn is_active_cron_job(object: &Value) -> bool {

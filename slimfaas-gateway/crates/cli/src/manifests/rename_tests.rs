@@ -1,5 +1,7 @@
-//! Renames the release, the workloads and the containers of a chart, and compares the stops that
-//! the gateway's readers and scaler derive from its manifests.
+//! Renames the release, the workloads and the containers of a chart, and compares the stops and the
+//! waking ports that the gateway's readers and scaler derive from its manifests.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -20,6 +22,15 @@ const EXPECTED: [(&str, MemberStop); 6] = [
     ("POOL", (2, 90, None)),
     ("BROKER", (3, 30, None)),
     ("DATABASE", (3, 60, None)),
+];
+
+/// The placeholder of each Service in [`CHART`] that wakes the group, with its port.
+const WOKEN_BY: [(&str, u16); 5] = [
+    ("WEB", 8000),
+    ("WEB-app-metrics", 8000),
+    ("POOL", 6432),
+    ("BROKER", 6379),
+    ("DATABASE", 5432),
 ];
 
 /// Words that suggest a purpose.
@@ -43,17 +54,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn no_name_changes_the_stop_order_or_a_grace_period(
+    fn no_name_changes_the_stop_order_a_grace_period_or_what_wakes(
         release in name(),
         workloads in distinct_names(EXPECTED.len()),
         containers in distinct_names(2),
     ) {
-        let mut text = CHART.replace("MAIN", &containers[0]).replace("SIDECAR", &containers[1]);
-        for ((placeholder, _), workload) in EXPECTED.iter().zip(&workloads) {
-            text = text.replace(placeholder, &format!("{release}-{workload}"));
-        }
+        let rename = |text: &str| {
+            let mut text = text.replace("MAIN", &containers[0]).replace("SIDECAR", &containers[1]);
+            for ((placeholder, _), workload) in EXPECTED.iter().zip(&workloads) {
+                text = text.replace(placeholder, &format!("{release}-{workload}"));
+            }
+            text
+        };
         let mut manifests = Manifests::default();
-        manifests.parse("chart", &text);
+        manifests.parse("chart", &rename(CHART));
 
         let report = as_group(manifests.objects);
 
@@ -65,5 +79,8 @@ proptest! {
                 .map(|stop| (stop.step, stop.grace_seconds, stop.grace_seconds_if_connected));
             prop_assert_eq!(stop, Some(expected), "{}", placeholder);
         }
+
+        let woken_by = WOKEN_BY.map(|(service, port)| (rename(service), BTreeSet::from([port])));
+        prop_assert_eq!(&report.groups[0].woken_by, &BTreeMap::from(woken_by));
     }
 }

@@ -17,7 +17,12 @@ spec:
 apiVersion: v1
 kind: Service
 metadata: {name: WEB}
-spec: {selector: {app: WEB}, ports: [{name: http, port: 8000}]}
+spec: {selector: {app: WEB}, ports: [{name: http-debug, port: 8000}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: WEB-app-metrics}
+spec: {selector: {app: WEB}, ports: [{name: http-debug, port: 8000}]}
 ---
 apiVersion: apps/v1
 kind: Deployment

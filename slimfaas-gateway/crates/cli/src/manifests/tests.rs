@@ -224,7 +224,12 @@ fn names_what_stays_up_while_the_rest_sleeps() {
     let mut ingress = plain();
     ingress["spec"]["template"]["metadata"]["labels"]["app.kubernetes.io/name"] = json!("traefik");
 
+    let mut on_node = plain();
+    on_node["spec"]["template"]["spec"]["containers"][0]["ports"] =
+        json!([{"containerPort": 80, "hostPort": 80}]);
+
     for (object, reason, severity) in [
+        (on_node, "hostPort", error),
         (database("Delete"), "whenScaled", error),
         (deployment("a", "postgres"), "runs postgres", error),
         (workload("StatefulSet", "a", "serve"), "StatefulSet", error),
@@ -255,6 +260,41 @@ fn names_what_stays_up_while_the_rest_sleeps() {
         assert!(group.stays_up[0].reason.contains(reason), "{group:?}");
         let found = report.findings.first().map(|finding| finding.severity);
         assert_eq!(found, severity, "{reason}");
+    }
+}
+
+fn pod_of(kind: &str, name: &str) -> Value {
+    let owner =
+        json!({"apiVersion": "v1", "kind": kind, "name": name, "uid": "owner", "controller": true});
+    let metadata = json!({
+        "namespace": "shop", "uid": "pod", "ownerReferences": [owner],
+        "labels": {"pod-template-hash": "abc"},
+    });
+    let spec = json!({"containers": [{"name": "main", "image": "shop"}]});
+    with_metadata(object("v1", "Pod", "db-1", spec), metadata)
+}
+
+#[test]
+fn an_operator_keeps_a_part_up_whether_its_resource_or_its_pod_is_read() {
+    let resource = object("db.example/v1", "Cluster", "db", json!({}));
+    let pod = pod_of("Cluster", "db");
+    let ended = patched(pod.clone(), json!({"status": {"phase": "Succeeded"}}));
+
+    for (mut objects, obstacles) in [
+        (vec![resource.clone()], 1),
+        (vec![pod.clone()], 1),
+        (vec![resource, pod], 1),
+        (vec![ended], 0),
+        (vec![pod_of("ReplicaSet", "web-abc")], 0),
+        (vec![pod_of("Job", "migrate")], 0),
+    ] {
+        objects.extend([deployment("web", "serve"), service("web", "http")]);
+
+        let report = as_group(objects);
+
+        let group = &report.groups[0];
+        assert_eq!(group.sleeps.len(), 1, "{group:?}");
+        assert_eq!(group.stays_up.len(), obstacles, "{group:?}");
     }
 }
 

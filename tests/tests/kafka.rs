@@ -19,6 +19,7 @@ mod kafka {
     mod problems;
     mod recorded;
     mod records;
+    mod replays;
     mod setup;
     mod waking;
 }

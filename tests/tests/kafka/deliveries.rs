@@ -11,7 +11,7 @@ use slimfaas_tests::process::Scratch;
 use slimfaas_tests::wait::{eventually, wait_until};
 
 use super::broker::{Broker, Connector, RawRecord};
-use super::setup::{LIMIT, connector, gateway, status, wait_for, wait_for_outcomes};
+use super::setup::{LIMIT, connector, gateway, status, wait_for, wait_for_lag, wait_for_outcomes};
 
 fn numbered(values: std::ops::Range<usize>) -> impl Iterator<Item = (String, String)> {
     values.map(|number| (format!("key{}", number % 10), format!("value{number}")))
@@ -46,12 +46,14 @@ fn records_arrive_as_cloud_events() -> Result<()> {
             .find(|request| request.body == body && request.target() == path);
         found.with_context(|| format!("no request to {path}"))
     };
+    let id = find(b"plain", "/")?.header("ce-id").context("no id")?;
+    ensure!(id.starts_with("orders/0/0/"), "{id}");
     for (path, event_type) in [("/in?x=1", "com.example.order"), ("/", "paid")] {
         let plain = find(b"plain", path)?;
         for (name, value) in [
             ("ce-type", event_type),
             ("ce-source", "/kafka/orders"),
-            ("ce-id", "orders/0/0"),
+            ("ce-id", id),
             ("ce-subject", "partition:0#0"),
             ("ce-partitionkey", "key%201"),
             ("content-type", "text/plain"),
@@ -78,7 +80,7 @@ fn records_arrive_as_cloud_events() -> Result<()> {
 }
 
 #[test]
-fn a_rejected_record_does_not_block_others() -> Result<()> {
+fn a_rejected_record_is_kept_and_does_not_block_others() -> Result<()> {
     let (broker, dir) = (Broker::start()?, Scratch::new("store")?);
     for topic in ["large", "ordered"] {
         broker.create_topic(topic, 1)?;
@@ -88,41 +90,21 @@ fn a_rejected_record_does_not_block_others() -> Result<()> {
         false => ok(""),
     })?;
     let gateway = gateway(&backend, &dir, &[("SlimFaas__Queue__BodyBytes", "200KiB")])?;
-    let bindings = ["Topic=large Deliver=Async", "Topic=ordered Deliver=InOrder"]
-        .map(|binding| format!("{binding} ConsumerGroupId=g FunctionName=shop"));
-    let connector = connector(&broker, &gateway, &[&bindings[0], &bindings[1]])?;
+    let bindings = [
+        "Topic=large ConsumerGroupId=large FunctionName=shop Deliver=Async",
+        "Topic=ordered ConsumerGroupId=ordered FunctionName=shop Deliver=InOrder",
+    ];
+    let connector = connector(&broker, &gateway, &bindings)?;
     // Neither the queue nor the function accepts the first record.
     let values = ["poison".repeat(40_000), "after".to_owned()];
     let records = values.map(|value| ("key".to_owned(), value));
     broker.produce("large", records)?;
     wait_for(&backend, b"after")?;
-    let outcome = |topic: &str, outcome: &str| {
-        let labels = [
-            format!("topic=\"{topic}\""),
-            format!("outcome=\"{outcome}\""),
-        ];
-        connector.metric("slimfaaskafka_records_total", &[&labels[0], &labels[1]])
-    };
-    // The connector counts a record only after the gateway's response.
-    let one_of_each = |topic: &str, rejected: &str| {
-        let counted = || {
-            Ok(((outcome(topic, rejected)?, outcome(topic, "delivered")?) == (1, 1)).then_some(()))
-        };
-        eventually(
-            &format!("one record {rejected} and one delivered"),
-            LIMIT,
-            counted,
-        )
-        .with_context(|| connector.log())
-    };
-    one_of_each("large", "skipped")?;
-    ensure!(
-        connector
+    wait_until("the first record waits", LIMIT, || {
+        Ok(connector
             .log()
-            .contains("skipped a record that is rejected and cannot be stored"),
-        "{}",
-        connector.log()
-    );
+            .contains("failed to deliver or store a record"))
+    })?;
 
     broker.produce(
         "ordered",
@@ -132,10 +114,12 @@ fn a_rejected_record_does_not_block_others() -> Result<()> {
     eventually("a dead letter", LIMIT, || {
         Ok((gateway.metric("slimfaas_function_dead_letters", &[])? == 1).then_some(()))
     })?;
-    one_of_each("ordered", "set_aside")?;
-    eventually("no lag", LIMIT, || {
-        Ok((connector.metric("slimfaaskafka_pending_messages", &[])? == 0).then_some(()))
-    })
+    wait_for_outcomes(&connector, "ordered", "set_aside", 1)?;
+    wait_for_outcomes(&connector, "ordered", "delivered", 1)?;
+    wait_for_lag(&connector, "ordered", 0)?;
+
+    wait_for_outcomes(&connector, "large", "delivered", 1)?;
+    wait_for_lag(&connector, "large", 2)
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Where a group starts, what it commits, and how it hands partitions over.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Result, ensure};
 use slimfaas_tests::backend::{Backend, ok};
@@ -8,7 +9,9 @@ use slimfaas_tests::process::Scratch;
 use slimfaas_tests::wait::wait_until;
 
 use super::broker::{Broker, RawRecord};
-use super::setup::{LIMIT, connector, connector_with, gateway, outcomes, wait_for, wait_for_lag};
+use super::setup::{
+    LIMIT, connector, connector_with, gateway, outcomes, status, wait_for, wait_for_lag,
+};
 
 fn bodies(backend: &Backend) -> BTreeSet<Vec<u8>> {
     let requests = backend.requests().into_iter();
@@ -163,6 +166,44 @@ fn a_revocation_waits_for_requests_in_flight() -> Result<()> {
     wait_until("the second connector took a record over", LIMIT, || {
         Ok(second.metric("slimfaaskafka_records_total", &[])? == 1)
     })
+}
+
+#[test]
+fn a_stop_behind_a_stuck_record_repeats_at_most_the_window() -> Result<()> {
+    const RECORDS: usize = 2300;
+    /// The window, and a record for each probe.
+    const REPEATS_MAX: usize = 2000 + 20;
+    static IS_STUCK: AtomicBool = AtomicBool::new(true);
+
+    let broker = Broker::start()?;
+    broker.create_topic("orders", 1)?;
+    broker.produce_raw("orders", 0, &[RawRecord::new("stuck").key("key")])?;
+    broker.produce_raw("orders", 0, &vec![RawRecord::new("quick"); RECORDS])?;
+
+    let backend = Backend::start(|request| {
+        let fails = request.body == b"stuck" && IS_STUCK.load(Ordering::SeqCst);
+        status(if fails { 503 } else { 200 })
+    })?;
+    let dir = Scratch::new("store")?;
+    let gateway = gateway(&backend, &dir, &[])?;
+    let binding = "Topic=orders ConsumerGroupId=g FunctionName=shop Deliver=InOrder";
+    let mut first = connector(&broker, &gateway, &[binding])?;
+    wait_until("the window is delivered", LIMIT, || {
+        Ok(outcomes(&first, "g", "delivered")? >= 1999)
+    })?;
+    ensure!(first.terminate()?.success());
+
+    IS_STUCK.store(false, Ordering::SeqCst);
+    let second = connector(&broker, &gateway, &[binding])?;
+    wait_for_lag(&second, "g", 0)?;
+
+    let requests = backend.requests().into_iter();
+    let quick = requests.filter(|request| request.body == b"quick").count();
+    ensure!(
+        (RECORDS..=RECORDS + REPEATS_MAX).contains(&quick),
+        "{quick}"
+    );
+    Ok(())
 }
 
 #[test]

@@ -23,10 +23,13 @@ use super::setup::{
     LIMIT, connector, gateway, outcomes, status, variable_or, wait_for_lag, wait_for_outcomes,
 };
 
-/// A function may get fewer requests than this during an outage of up to five minutes.
-const OUTAGE_REQUESTS_LIMIT: usize = 100;
+/// Requests of an outage besides the two of each call: the ten retries of the budget, the probes of
+/// ten minutes, and the attempts that a killed gateway had in flight.
+const EXTRA_REQUESTS_MAX: usize = 10 + 30 + 10;
+/// Calls of a quiet queue that the ten tokens turn into dead letters.
+const DEAD_LETTERS_MAX: u64 = 5;
 
-/// A function that answers 503 until it is repaired, and then fails only for poison records.
+/// A function that fails until it is repaired, and then only for poison records.
 struct FailingFunction {
     backend: Backend,
     state: Arc<Mutex<FunctionState>>,
@@ -41,21 +44,21 @@ struct FunctionState {
 }
 
 impl FailingFunction {
-    fn start() -> Result<Self> {
+    fn start(outage_status: u16) -> Result<Self> {
         let state = Arc::new(Mutex::new(FunctionState::default()));
         let shared = Arc::clone(&state);
         let backend = Backend::start(move |request| {
             let mut state = shared.lock().expect("no handler panics");
             let body = String::from_utf8_lossy(&request.body);
 
-            if let Some(code) = body.strip_prefix("poison ") {
-                status(code.parse().expect("a status"))
+            if body == "poison" {
+                status(500)
             } else if state.is_repaired {
                 state.processed.push(body.into_owned());
                 ok("")
             } else {
                 state.outage_requests += 1;
-                status(503)
+                status(outage_status)
             }
         })?;
         Ok(Self { backend, state })
@@ -89,28 +92,30 @@ fn numbered(count: usize, keys: usize) -> Vec<RawRecord> {
 #[test]
 fn records_outlast_an_outage_and_poison_records_do_not() -> Result<()> {
     let broker = Broker::start()?;
-    let poison = ["poison 500", "poison 503"].map(|value| RawRecord::new(value).key("0"));
+    let poison = vec![RawRecord::new("poison").key("0")];
+    // The name, the status of the outage, the records, and how many of them can be sent at once.
     let topics = [
-        ("one-key", numbered(20, 1)),
-        ("many-keys", numbered(400, 200)),
-        ("events", numbered(10, 10)),
-        ("lone-poison", [&poison[..1], &numbered(3, 1)].concat()),
-        ("busy-poison", [&poison[1..], &numbered(3, 1)].concat()),
+        ("one-key", 503, numbered(20, 1), 1),
+        ("many-keys", 500, numbered(400, 200), 200),
+        ("events", 503, numbered(10, 10), 10),
+        ("poison", 500, [poison, numbered(3, 1)].concat(), 1),
     ];
 
     let dir = Scratch::new("store")?;
     let mut fixed = Fixed::new().set("SlimFaas__Store__Directory", dir.path().display());
     let mut functions = Vec::new();
     let mut bindings = Vec::new();
-    for (name, records) in &topics {
+    for (name, outage_status, records, _) in &topics {
         broker.create_topic(name, 1)?;
         broker.produce_raw(name, 0, records)?;
 
-        let function = FailingFunction::start()?;
-        function.state().is_repaired = name.ends_with("poison");
+        let function = FailingFunction::start(*outage_status)?;
+        function.state().is_repaired = *name == "poison";
+        let no_retries = json!({"TimeoutRetries": []});
+        let configuration = json!({"DefaultAsync": no_retries, "DefaultPublish": no_retries});
         let annotations = json!({
             "SlimFaas/SubscribeEvents": format!("Public:{name}"),
-            "SlimFaas/Configuration": r#"{"DefaultAsync":{"TimeoutRetries":[]}}"#,
+            "SlimFaas/Configuration": configuration.to_string(),
         });
         fixed = fixed.function(name, function.url(), &annotations);
         functions.push(function);
@@ -131,29 +136,12 @@ fn records_outlast_an_outage_and_poison_records_do_not() -> Result<()> {
         function.backend.wait_for_requests(1)?;
     }
     let begin = Instant::now();
-    let mut trickled = 0;
-    let mut seen_requests = 0;
-    wait_until("the poison record is set aside", LIMIT, || {
-        // A good record follows each attempt of the poison record.
-        let requests = functions[4].backend.requests().into_iter();
-        let poison_requests = requests.filter(|request| request.body.starts_with(b"poison"));
-        let poison_requests = poison_requests.count();
-        if poison_requests > seen_requests {
-            seen_requests = poison_requests;
-            trickled += 1;
-            broker.produce_raw("busy-poison", 0, &[RawRecord::new("good").key("1")])?;
-        }
-        Ok(outcomes(&connector, "busy-poison", "set_aside")? == 1)
-    })?;
-
-    for (group, delivered) in [("lone-poison", 3), ("busy-poison", 3 + trickled)] {
-        wait_for_outcomes(&connector, group, "set_aside", 1)?;
-        wait_for_outcomes(&connector, group, "delivered", delivered)?;
-    }
+    wait_for_outcomes(&connector, "poison", "set_aside", 1)?;
+    wait_for_outcomes(&connector, "poison", "delivered", 3)?;
     std::thread::sleep(outage_or(33).saturating_sub(begin.elapsed()));
 
     let waiting = || topics.iter().zip(&functions).take(3);
-    for ((name, records), function) in waiting() {
+    for ((name, _, records, sendable), function) in waiting() {
         wait_for_lag(&connector, name, records.len() as u64)?;
         assert_eq!(outcomes(&connector, name, "delivered")?, 0, "{name}");
 
@@ -161,15 +149,10 @@ fn records_outlast_an_outage_and_poison_records_do_not() -> Result<()> {
         state.is_repaired = true;
         let requests = state.outage_requests;
         report::line(format!("{name}: {requests} requests during the outage"));
-        // The gateway makes four attempts for each of the connector's attempts to publish.
-        let attempts = if *name == "events" {
-            requests / 4
-        } else {
-            requests
-        };
-        ensure!(attempts < OUTAGE_REQUESTS_LIMIT, "{name}: {requests}");
+        let expected = 2 * sendable..=2 * sendable + EXTRA_REQUESTS_MAX;
+        ensure!(expected.contains(&requests), "{name}: {requests}");
     }
-    for ((name, records), function) in waiting() {
+    for ((name, _, records, _), function) in waiting() {
         wait_for_outcomes(&connector, name, "delivered", records.len() as u64)?;
         wait_for_lag(&connector, name, 0)?;
         assert_eq!(function.distinct_processed(), records.len(), "{name}");
@@ -185,39 +168,40 @@ fn records_outlast_an_outage_and_poison_records_do_not() -> Result<()> {
     };
     ensure!((0..200).all(|first| position(first) < position(first + 200)));
 
-    gateway.wait_for_metric("slimfaas_function_dead_letters", &[], 2)
+    gateway.wait_for_metric("slimfaas_function_dead_letters", &[], 1)
 }
 
 #[test]
-fn an_event_that_its_subscriber_rejects_is_not_counted_as_delivered() -> Result<()> {
+fn an_event_that_its_subscriber_rejects_waits_in_kafka() -> Result<()> {
     let broker = Broker::start()?;
     broker.create_topic("orders", 1)?;
-    broker.produce_raw("orders", 0, &["poison 422", "good"].map(RawRecord::new))?;
+    broker.produce_raw("orders", 0, &[RawRecord::new("rejected")])?;
 
-    let function = FailingFunction::start()?;
-    function.state().is_repaired = true;
+    let function = FailingFunction::start(422)?;
     let dir = Scratch::new("store")?;
     let gateway = gateway(&function.backend, &dir, &[])?;
     let binding = "Topic=orders ConsumerGroupId=g EventName=paid Deliver=Event";
-    let connector = connector(&broker, &gateway, &[binding])?;
+    let mut first = connector(&broker, &gateway, &[binding])?;
+    function.backend.wait_for_requests(2)?;
+    ensure!(first.terminate()?.success());
 
-    wait_for_outcomes(&connector, "g", "skipped", 1)?;
-    wait_for_outcomes(&connector, "g", "delivered", 1)?;
-    wait_for_lag(&connector, "g", 0)?;
-    ensure!(connector.log().contains("skipped a record"));
-    Ok(())
+    function.state().is_repaired = true;
+    let second = connector(&broker, &gateway, &[binding])?;
+    wait_for_outcomes(&second, "g", "delivered", 1)?;
+    wait_for_lag(&second, "g", 0)
 }
 
-/// The poison record fails only after the rest of its window was delivered, and the window has more
-/// than half of the connector's memory budget.
+/// The poison records need more tokens than the budget has, and fail only after the rest of their
+/// window was delivered. The window has more than half of the connector's memory budget.
 #[test]
-fn a_poison_event_does_not_stall_a_backlog() -> Result<()> {
+fn poison_records_do_not_stall_a_backlog() -> Result<()> {
     const WINDOW: usize = 2000;
+    const POISON_RECORDS: usize = 10;
     const GOOD_RECORDS: usize = WINDOW + 100;
 
     let broker = Broker::start()?;
     broker.create_topic("orders", 1)?;
-    broker.produce_raw("orders", 0, &[RawRecord::new("poison")])?;
+    broker.produce_raw("orders", 0, &vec![RawRecord::new("poison"); POISON_RECORDS])?;
     let batch = [(); 100].map(|()| RawRecord::new("x".repeat(9000)));
     for _ in 0..GOOD_RECORDS / batch.len() {
         broker.produce_raw("orders", 0, &batch)?;
@@ -229,19 +213,29 @@ fn a_poison_event_does_not_stall_a_backlog() -> Result<()> {
             processed.fetch_add(1, Ordering::SeqCst);
             return ok("");
         }
-        while processed.load(Ordering::SeqCst) < WINDOW - 1 {
+        while processed.load(Ordering::SeqCst) < WINDOW - POISON_RECORDS {
             std::thread::sleep(Duration::from_millis(10));
         }
-        status(503)
+        status(500)
     })?;
     let dir = Scratch::new("store")?;
     let gateway = gateway(&backend, &dir, &[])?;
-    let binding = "Topic=orders ConsumerGroupId=g EventName=paid Deliver=Event";
+    let binding = "Topic=orders ConsumerGroupId=g FunctionName=shop Deliver=InOrder";
     let connector = connector(&broker, &gateway, &[binding])?;
 
-    wait_for_outcomes(&connector, "g", "skipped", 1)?;
+    wait_for_outcomes(&connector, "g", "set_aside", POISON_RECORDS as u64)?;
     wait_for_outcomes(&connector, "g", "delivered", GOOD_RECORDS as u64)?;
     wait_for_lag(&connector, "g", 0)
+}
+
+/// Returns the dead letters of a function, from the gateway that knows of most.
+fn dead_letters(gateways: &[Gateway], function: &str) -> Result<u64> {
+    let label = format!("function=\"{function}\"");
+    let mut count = 0;
+    for gateway in gateways {
+        count = count.max(gateway.metric("slimfaas_function_dead_letters", &[&label])?);
+    }
+    Ok(count)
 }
 
 fn find_leader(gateways: &[Gateway]) -> Result<usize> {
@@ -278,7 +272,7 @@ fn calls_events_and_records_outlast_an_outage_and_their_leader() -> Result<()> {
 
     let broker = Broker::start()?;
     broker.create_topic("orders", 1)?;
-    let functions = NAMES.map(|_| FailingFunction::start());
+    let functions = NAMES.map(|_| FailingFunction::start(503));
     let functions: Vec<_> = functions.into_iter().collect::<Result<_>>()?;
 
     let dir = Scratch::new("stores")?;
@@ -320,8 +314,10 @@ fn calls_events_and_records_outlast_an_outage_and_their_leader() -> Result<()> {
     }
     let limit = LIMIT + Duration::from_millis(50) * u32::try_from(count)?;
     for (name, function) in NAMES.iter().zip(&functions) {
-        wait_until(&format!("all {name} succeed"), limit, || {
-            Ok(function.distinct_processed() == count)
+        wait_until(&format!("all {name} end"), limit, || {
+            let dead = dead_letters(&gateways, name)?;
+            ensure!(dead <= DEAD_LETTERS_MAX, "{name}: {dead} dead letters");
+            Ok(function.distinct_processed() + usize::try_from(dead)? == count)
         })
         .with_context(|| format!("{} of {count} did", function.distinct_processed()))?;
 
@@ -329,14 +325,13 @@ fn calls_events_and_records_outlast_an_outage_and_their_leader() -> Result<()> {
         let recovery = begin.elapsed() - outage;
         report::line(format!(
             "{count} {name}: {requests} requests during an outage of {outage:.0?}; all had \
-             succeeded {recovery:.0?} after it"
+             ended {recovery:.0?} after it"
         ));
-        ensure!(requests < OUTAGE_REQUESTS_LIMIT, "{name}: {requests}");
+        ensure!(
+            requests <= 2 * count + EXTRA_REQUESTS_MAX,
+            "{name}: {requests}"
+        );
     }
 
-    wait_for_lag(&connector, "g", 0)?;
-    for gateway in &gateways {
-        assert_eq!(gateway.metric("slimfaas_function_dead_letters", &[])?, 0);
-    }
-    Ok(())
+    wait_for_lag(&connector, "g", 0)
 }

@@ -131,7 +131,7 @@ fn a_head_that_the_function_rejects_is_shortened() -> Result<()> {
 }
 
 #[test]
-fn a_record_that_needs_too_much_memory_is_skipped() -> Result<()> {
+fn a_record_that_needs_too_much_memory_waits_in_kafka() -> Result<()> {
     let broker = Broker::start()?;
     broker.create_topic("orders", 1)?;
     let arguments = format!(
@@ -142,7 +142,7 @@ fn a_record_that_needs_too_much_memory_is_skipped() -> Result<()> {
     broker.tool("kafka.admin.ConfigCommand", &arguments)?;
 
     let oversized = RawRecord::new(vec![0; 65 << 20]);
-    let records = [oversized, RawRecord::new("after")];
+    let records = [RawRecord::new("before"), oversized, RawRecord::new("after")];
     wait_until("the broker applies the limit", LIMIT, || {
         Ok(broker.produce_raw("orders", 0, &records).is_ok())
     })?;
@@ -153,9 +153,11 @@ fn a_record_that_needs_too_much_memory_is_skipped() -> Result<()> {
     let binding = "Topic=orders ConsumerGroupId=g FunctionName=shop Deliver=InOrder";
     let connector = connector(&broker, &gateway, &[binding])?;
 
-    wait_for(&backend, b"after")?;
-    wait_for_lag(&connector, "g", 0)?;
-    assert_eq!(outcomes(&connector, "g", "skipped")?, 1);
+    wait_until("a paused partition", LIMIT, || {
+        Ok(connector.metric("slimfaaskafka_paused_partitions", &[])? == 1)
+    })?;
+    wait_for_lag(&connector, "g", 2)?;
+    assert_eq!(outcomes(&connector, "g", "delivered")?, 1);
     ensure!(connector.log().contains("too large for the connector"));
     Ok(())
 }
@@ -186,7 +188,6 @@ fn records_beyond_lowered_limits_are_delivered() -> Result<()> {
     assert_eq!(large.header("content-type"), Some("a/b"));
     let shortened = wait_for(&backend, b"head")?;
     assert_eq!(shortened.header("kafka-omitted-headers"), Some("1"));
-    assert_eq!(outcomes(&connector, "g", "skipped")?, 0);
     Ok(())
 }
 

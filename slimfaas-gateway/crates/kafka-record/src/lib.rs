@@ -53,6 +53,25 @@ pub struct Record {
     pub value: Option<Bytes>,
     /// The headers in the producer's order. Names may repeat.
     pub headers: Vec<RecordHeader>,
+    /// A digest of the position, the timestamp, the key and the value.
+    pub digest: [u8; 32],
+}
+
+impl Record {
+    /// Returns an id that is the same on each delivery, so that functions can recognize a record
+    /// that they have seen. The position alone is not unique: a topic that is created again or
+    /// truncated reuses its offsets.
+    pub fn id(&self) -> String {
+        let prefix = self.digest.first_chunk().copied().unwrap_or_default();
+        let digest = u64::from_be_bytes(prefix);
+        let Self {
+            topic,
+            partition,
+            offset,
+            ..
+        } = self;
+        format!("{topic}/{partition}/{offset}/{digest:016x}")
+    }
 }
 
 /// A header of a record.
@@ -293,15 +312,13 @@ fn add_cloud_event_headers(headers: &mut HeaderMap, record: &Record, event_type:
         offset,
         ..
     } = record;
-    // The same on each delivery, so that functions can recognize a record that they have seen.
-    let id = format!("{topic}/{partition}/{offset}");
     let subject = format!("partition:{partition}#{offset}");
 
     for (name, value) in [
         ("ce-specversion", CLOUD_EVENTS_VERSION),
         ("ce-type", event_type),
         ("ce-source", &format!("/kafka/{topic}")),
-        ("ce-id", &id),
+        ("ce-id", &record.id()),
         ("ce-subject", &subject),
     ] {
         headers.insert(name, encoded(value.as_bytes()));
@@ -388,6 +405,7 @@ mod tests {
             offset: 5,
             value: Some(Bytes::from_static(b"{}")),
             headers: headers.collect(),
+            digest: [0xab; 32],
             ..Record::default()
         }
     }
@@ -420,7 +438,7 @@ mod tests {
         };
 
         let expected = [
-            "ce-id: orders/2/5",
+            "ce-id: orders/2/5/abababababababab",
             "ce-partitionkey: a%20b",
             "ce-source: /kafka/orders",
             "ce-specversion: 1.0",
@@ -451,7 +469,11 @@ mod tests {
         );
 
         let incomplete = record(&[(b"ce_id", b"7")]);
-        check(&incomplete, "ce-id", &["ce-id: orders/2/5"]);
+        check(
+            &incomplete,
+            "ce-id",
+            &["ce-id: orders/2/5/abababababababab"],
+        );
         check(&incomplete, "kafka-header", &["kafka-header-ce_id: 7"]);
     }
 

@@ -37,13 +37,22 @@ const EXPECTED: &[RDKafkaErrorCode] = &[
     RDKafkaErrorCode::WaitingForCoordinator,
 ];
 
+/// Compressed size of a fetch response. At a compression ratio of 100, its records take 6 MiB.
+const FETCH_BYTES: &str = "65536";
+
 /// Properties that a file may override.
 const DEFAULTS: &[(&str, &str)] = &[
     ("client.id", "slimfaas-kafka"),
     // Limits prefetching over all partitions. The defaults are 64 MB and more.
     ("queued.max.messages.kbytes", "8192"),
     ("queued.min.messages", "5000"),
-    ("fetch.max.bytes", "8388608"),
+    // The limits above apply only between fetches, and the client decompresses a whole response at
+    // once. So responses are small; a broker still sends one larger batch.
+    ("fetch.max.bytes", FETCH_BYTES),
+    // Applies to producers, but must not exceed the size of a fetch.
+    ("message.max.bytes", FETCH_BYTES),
+    // The default of a second would let the prefetched records run out.
+    ("fetch.queue.backoff.ms", "20"),
     // Above the largest request that a broker accepts by default, so that any record can be fetched.
     ("receive.message.max.bytes", "134217728"),
     // A missing topic or a granted ACL is noticed within this time instead of five minutes.
@@ -70,7 +79,6 @@ const MONITOR_PROPERTIES: &[(&str, &str)] = &[
     ("enable.auto.commit", "false"),
     ("enable.partition.eof", "true"),
     ("fetch.wait.max.ms", "10"),
-    ("max.partition.fetch.bytes", "65536"),
     ("queued.min.messages", "1"),
 ];
 

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use crate::delivery::Deliverer;
 use crate::gateway::GatewayClient;
 use crate::metrics::ConnectorMetrics;
-use crate::options::{self, DeliveryMode, KafkaOptions};
+use crate::options::{self, KafkaOptions};
 use crate::{client, consumer, monitor};
 
 /// Maximum wait for in-flight requests after SIGTERM; Kubernetes allows 30 s in total.
@@ -125,8 +125,7 @@ fn start_binding(
     let monitor = monitor::run(settings.clone(), Arc::clone(&gateway), stop.clone());
     workers.spawn(format!("monitor of {name}"), monitor);
 
-    let function_reads_topic = matches!(binding.delivery, DeliveryMode::Wake(_));
-    if !function_reads_topic {
+    if binding.joins_group() {
         let consumer = consumer::run(settings, Arc::new(Deliverer::new(gateway)), stop);
         workers.spawn(format!("consumer of {name}"), consumer);
     }

@@ -160,8 +160,8 @@ impl PartitionAssignment {
         }
     }
 
-    /// Sends a record to its partition's task, and pauses the partition if the record gets no
-    /// permits in time.
+    /// Sends a record to its partition's task, and pauses the partition if it can take no
+    /// further records.
     async fn accept(&mut self, id: PartitionId, record: CopiedRecord) -> io::Result<()> {
         if self.is_being_revoked(&id) {
             return Ok(());
@@ -174,10 +174,9 @@ impl PartitionAssignment {
 
         let kib = record.kib().min(BUDGET_KIB);
         let permits = partition.acquire_permits(&self.budget, kib).await;
-        let must_pause = !permits.are_complete() && !partition.is_paused;
-        partition.send(record, permits)?;
+        let must_pause = partition.send(record, permits)?;
 
-        if must_pause {
+        if must_pause && !partition.is_paused {
             partition.is_paused = true;
             let list = partition_list(&id);
             self.consumer.pause(&list).map_err(io::Error::other)?;

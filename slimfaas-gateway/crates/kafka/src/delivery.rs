@@ -1,6 +1,5 @@
-//! Retries each record of a binding until it is delivered or stored, or cannot ever be.
+//! Retries each record of a binding until it is delivered or stored. No record is skipped.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -8,18 +7,18 @@ use std::time::Duration;
 use http::StatusCode;
 use parking_lot::Mutex;
 use slimfaas_kafka_record::Record;
+use slimfaas_model::queue::retry_budget::RetryGrant;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use strum::IntoEnumIterator as _;
-use tokio::sync::{Notify, RwLock, Semaphore, SemaphorePermit};
-use tokio::time::{sleep, timeout};
+use tokio::sync::{RwLock, Semaphore, SemaphorePermit};
+use tokio::time::sleep;
 
+use crate::budget::{BindingBudget, FailingRecord};
 use crate::gateway::{GatewayClient, GatewayResult};
 use crate::metrics::{self, labels};
 use crate::options::DeliveryMode;
-use crate::outage::{AttemptNumber, Fallback, OutageDetector, RecordFailures, RetryDecision};
-use crate::record::RECORD_BYTES_MAX;
-use crate::topics::PartitionId;
-use crate::verdict::{DeliveryVerdict, Failure, RouteKind, backoff};
+use crate::retries::{PlannedRetry, RecordRetries};
+use crate::verdict::{DeliveryVerdict, RouteKind, backoff};
 
 /// Minimum interval between warnings about records that wait, since many wait for the same reason.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -33,11 +32,6 @@ pub(crate) enum RecordOutcome {
     /// The function failed, and the record was moved to its queue.
     #[strum(serialize = "set_aside")]
     MovedToQueue,
-    /// Some subscribers have the event, and others rejected it or kept failing.
-    Partial,
-    /// The function or all subscribers rejected the record and it cannot be stored, or it is too
-    /// large to be read.
-    Skipped,
     /// Kafka deleted the record before the group had committed it.
     Expired,
 }
@@ -48,8 +42,9 @@ pub(crate) struct PartitionDeliveries {
     /// Each request in flight holds a read guard. The write guard waits for them, and keeps further
     /// requests from starting.
     pub(crate) in_flight: RwLock<()>,
-    /// Whether a record has failed, so that only a later one can show whether the function works.
-    pub(crate) needs_evidence: AtomicBool,
+    /// Whether the retry budget is used up, so that only the success of a further record can earn
+    /// tokens.
+    pub(crate) needs_success: AtomicBool,
 }
 
 /// The state that the deliveries of one binding share.
@@ -57,12 +52,11 @@ pub(crate) struct Deliverer {
     pub(crate) gateway: Arc<GatewayClient>,
     /// Permits of the binding's concurrency limit.
     permits: Semaphore,
+    /// Limits retries to half of those permits, so that they leave room for first attempts.
+    retry_slots: Semaphore,
+    budget: BindingBudget,
     /// Lock that lets only one record retry while the queue accepts none.
     retry_lock: tokio::sync::Mutex<()>,
-    outage: Mutex<OutageDetector>,
-    /// Lock that lets only one record wait to be the next probe of an outage.
-    probe_lock: tokio::sync::Mutex<()>,
-    recovered: Notify,
     last_warning: Mutex<Option<Instant>>,
 }
 
@@ -78,22 +72,26 @@ impl Deliverer {
 
         Self {
             permits: Semaphore::new(gateway.binding.concurrency),
+            retry_slots: Semaphore::new((gateway.binding.concurrency / 2).max(1)),
             gateway,
+            budget: BindingBudget::default(),
             retry_lock: tokio::sync::Mutex::default(),
-            outage: Mutex::default(),
-            probe_lock: tokio::sync::Mutex::default(),
-            recovered: Notify::new(),
             last_warning: Mutex::default(),
         }
     }
 
     /// Delivers a record, and returns once its offset may be committed.
     pub(crate) async fn deliver(&self, record: &Record, partition: &PartitionDeliveries) {
+        let is_ordered = self.gateway.binding.ordering_key(record).is_some();
         let mut delivery = RecordDelivery {
             deliverer: self,
             record,
             partition,
             permit: None,
+            retry_slot: None,
+            retries: RecordRetries::new(is_ordered),
+            failing: None,
+            is_probe: false,
             attempts: 0,
             is_truncated: false,
         };
@@ -104,6 +102,9 @@ impl Deliverer {
             DeliveryMode::Event => delivery.deliver_event().await,
             DeliveryMode::Wake(_) => unreachable!("a binding that only wakes has no consumer"),
         };
+        if matches!(outcome, RecordOutcome::Delivered) {
+            self.budget.record_success();
+        }
 
         let GatewayClient {
             binding, metrics, ..
@@ -118,46 +119,6 @@ impl Deliverer {
                 "sent a record without its key or some headers, which are too large for HTTP"
             );
         }
-    }
-
-    /// Counts and logs a record that is too large to be read.
-    pub(crate) fn skip_oversized(&self, partition: &PartitionId, offset: i64) {
-        let GatewayClient {
-            binding, metrics, ..
-        } = &*self.gateway;
-        metrics::count(&metrics.records, binding, RecordOutcome::Skipped.into());
-
-        tracing::error!(
-            topic = partition.topic,
-            partition = partition.number,
-            offset,
-            bytes_max = RECORD_BYTES_MAX,
-            "skipped a record that is too large for the connector"
-        );
-    }
-
-    /// Waits until the binding is not paused, or the caller may probe the function.
-    async fn wait_out_outage(&self) {
-        if !self.outage.lock().is_paused() {
-            return;
-        }
-
-        let _next_probe = self.probe_lock.lock().await;
-        let recovered = pin!(self.recovered.notified());
-        if self.outage.lock().is_paused() {
-            let delay = self.outage.lock().next_probe_delay();
-            let _ = timeout(delay, recovered).await;
-        }
-    }
-
-    fn record_success(&self, attempt: AttemptNumber) {
-        self.outage.lock().record_success(attempt);
-        self.recovered.notify_waiters();
-    }
-
-    fn record_recovery(&self) {
-        self.outage.lock().record_recovery();
-        self.recovered.notify_waiters();
     }
 
     fn may_warn(&self) -> bool {
@@ -179,6 +140,11 @@ struct RecordDelivery<'a> {
     partition: &'a PartitionDeliveries,
     /// A permit of the binding's concurrency limit. It is kept from a failed call to the queue.
     permit: Option<SemaphorePermit<'a>>,
+    retry_slot: Option<SemaphorePermit<'a>>,
+    retries: RecordRetries,
+    failing: Option<FailingRecord<'a>>,
+    /// Whether the current attempt is a probe of the retry budget.
+    is_probe: bool,
     attempts: u32,
     /// Whether the last request lacked the record's key or one of its headers.
     is_truncated: bool,
@@ -186,17 +152,20 @@ struct RecordDelivery<'a> {
 
 impl RecordDelivery<'_> {
     async fn deliver_async(&mut self) -> RecordOutcome {
-        let Err(rejection) = self.enqueue().await else {
-            return RecordOutcome::Delivered;
-        };
-        if rejection.status != Some(StatusCode::PAYLOAD_TOO_LARGE) {
-            return self.skip(&rejection);
-        }
+        loop {
+            let mut result = self.enqueue().await;
 
-        // A synchronous call is streamed, so it can be larger than what the queue holds.
-        match self.call(RouteKind::Sync, Fallback::Skip).await {
-            Ok(()) => RecordOutcome::Delivered,
-            Err(failure) => self.skip(&failure),
+            // A synchronous call is streamed, so it can be larger than what the queue holds.
+            if let Err(rejection) = &result
+                && rejection.status == Some(StatusCode::PAYLOAD_TOO_LARGE)
+            {
+                result = self.call(RouteKind::Sync).await;
+            }
+
+            match result {
+                Ok(()) => return RecordOutcome::Delivered,
+                Err(failure) => self.keep_in_kafka(&failure).await,
+            }
         }
     }
 
@@ -206,7 +175,7 @@ impl RecordDelivery<'_> {
         let mut waits = 0;
 
         loop {
-            let Err(failure) = self.call(RouteKind::Sync, Fallback::Queue).await else {
+            let Err(failure) = self.call(RouteKind::Sync).await else {
                 return RecordOutcome::Delivered;
             };
             let Err(rejection) = self.enqueue().await else {
@@ -214,7 +183,8 @@ impl RecordDelivery<'_> {
                 return RecordOutcome::MovedToQueue;
             };
             if rejection.verdict != DeliveryVerdict::Wait {
-                return self.skip(&rejection);
+                self.keep_in_kafka(&rejection).await;
+                continue;
             }
 
             // The function does not exist, so the record keeps its place in the order of its key.
@@ -223,15 +193,12 @@ impl RecordDelivery<'_> {
         }
     }
 
+    /// Publishes the record until every subscriber has it. A broadcast has no dead letters.
     async fn deliver_event(&mut self) -> RecordOutcome {
-        match self.call(RouteKind::Event, Fallback::Skip).await {
-            Ok(()) => RecordOutcome::Delivered,
-            Err(failure) if failure.has_receiver => {
-                self.warn(&failure, "some subscribers failed; they miss the event");
-                RecordOutcome::Partial
-            }
-            Err(failure) => self.skip(&failure),
+        while let Err(failure) = self.call(RouteKind::Event).await {
+            self.keep_in_kafka(&failure).await;
         }
+        RecordOutcome::Delivered
     }
 
     /// Stores the record in the function's queue, and retries for as long as that accepts no
@@ -274,73 +241,72 @@ impl RecordDelivery<'_> {
     }
 
     /// Sends the record to the function or the subscribers until they succeed. Fails with the last
-    /// response if they reject the record, or if it is a poison record.
-    async fn call(&mut self, kind: RouteKind, fallback: Fallback) -> Result<(), GatewayResult> {
-        let mut failures = RecordFailures::default();
-
+    /// response if they reject the record, or if its retries are used up.
+    async fn call(&mut self, kind: RouteKind) -> Result<(), GatewayResult> {
         loop {
-            let (attempt, result) = self.call_when_available(kind, &failures).await;
+            let result = self.call_when_available(kind).await;
             let failure = match result.verdict {
-                DeliveryVerdict::Delivered => {
-                    self.deliverer.record_success(attempt);
-                    return Ok(());
-                }
+                DeliveryVerdict::Delivered => return Ok(()),
                 DeliveryVerdict::Failed(failure) => failure,
-                DeliveryVerdict::Rejected | DeliveryVerdict::Wait => {
-                    if result.is_from_function {
-                        self.deliverer.record_recovery();
-                    }
-                    return Err(result);
-                }
+                DeliveryVerdict::Rejected | DeliveryVerdict::Wait => return Err(result),
             };
 
             let now = Tick::of(clock::now());
-            let decision =
-                self.deliverer
-                    .outage
-                    .lock()
-                    .record_failure(&mut failures, failure, fallback, now);
-            let RetryDecision::RetryAfter(delay) = decision else {
+            self.failing = Some(self.deliverer.budget.record_failure(now));
+            let Some(retry) = self.retries.record_failure(failure, self.is_probe, now) else {
                 return Err(result);
             };
 
-            // The failure may be specific to this record, so other records proceed meanwhile.
-            self.permit = None;
-            if failure != Failure::Busy {
-                self.partition.needs_evidence.store(true, Ordering::Relaxed);
-            }
-
             self.report_retry(&result, "the function is failing; records wait in Kafka");
-            sleep(delay.max(result.retry_after)).await;
+            self.wait_for_retry(retry, result.retry_after).await;
         }
     }
 
     /// Makes one attempt that gets past the gateway, so its verdict is never to wait.
-    async fn call_when_available(
-        &mut self,
-        kind: RouteKind,
-        failures: &RecordFailures,
-    ) -> (AttemptNumber, GatewayResult) {
-        let deliverer = self.deliverer;
-        // Kept during an outage and during backoff, since other records would fail too.
+    async fn call_when_available(&mut self, kind: RouteKind) -> GatewayResult {
+        // Kept during backoff, since the gateway would refuse other records too.
         self.acquire_permit().await;
         let mut waits = 0;
 
         loop {
-            if !failures.is_suspect() {
-                deliverer.wait_out_outage().await;
-            }
-
-            let attempt = deliverer.outage.lock().begin_attempt();
             let result = self.send(kind).await;
             if result.verdict != DeliveryVerdict::Wait {
-                return (attempt, result);
+                return result;
             }
 
             self.report_refusal(&result);
             sleep(backoff(waits).max(result.retry_after)).await;
             waits += 1;
         }
+    }
+
+    /// Waits for the next attempt of a record that is neither delivered nor stored. Kafka has the
+    /// only copy, so its offset stays uncommitted.
+    async fn keep_in_kafka(&mut self, result: &GatewayResult) {
+        let now = Tick::of(clock::now());
+        self.failing = Some(self.deliverer.budget.record_failure(now));
+        let retry = self.retries.renew(now);
+
+        self.report_retry(
+            result,
+            "failed to deliver or store a record; it waits in Kafka, and stalls its partition",
+        );
+        self.wait_for_retry(retry, result.retry_after).await;
+    }
+
+    /// Waits for the retry's delay, for the budget and for a slot. Other records proceed meanwhile.
+    async fn wait_for_retry(&mut self, retry: PlannedRetry, retry_after: Duration) {
+        let deliverer = self.deliverer;
+        self.permit = None;
+        sleep(retry.delay.max(retry_after)).await;
+
+        let grant = deliverer.budget.acquire(retry.free_from).await;
+        self.is_probe = grant == Some(RetryGrant::Probe);
+        if self.is_probe {
+            self.partition.needs_success.store(true, Ordering::Relaxed);
+        }
+
+        self.retry_slot = deliverer.retry_slots.acquire().await.ok();
     }
 
     async fn acquire_permit(&mut self) {
@@ -360,20 +326,9 @@ impl RecordDelivery<'_> {
                 .send(kind, self.record, self.attempts),
         );
         let result = sending.await;
+        self.retry_slot = None;
         self.is_truncated = result.is_truncated;
         result
-    }
-
-    fn skip(&self, rejection: &GatewayResult) -> RecordOutcome {
-        tracing::error!(
-            topic = self.record.topic,
-            partition = self.record.partition,
-            offset = self.record.offset,
-            status = rejection.status_label(),
-            detail = rejection.detail,
-            "skipped a record that is rejected and cannot be stored"
-        );
-        RecordOutcome::Skipped
     }
 
     fn report_refusal(&self, result: &GatewayResult) {

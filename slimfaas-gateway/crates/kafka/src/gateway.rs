@@ -77,12 +77,8 @@ pub(crate) struct GatewayResult {
     pub(crate) detail: String,
     /// Minimum delay before the next attempt.
     pub(crate) retry_after: Duration,
-    /// Whether at least one subscriber has the event.
-    pub(crate) has_receiver: bool,
     /// Whether the request lacked the record's key or one of its headers.
     pub(crate) is_truncated: bool,
-    /// Whether the verdict is that of a function or of subscribers, and not the gateway's own.
-    pub(crate) is_from_function: bool,
     /// Whether the size of the head, or the CloudEvent, was rejected.
     is_head_rejected: bool,
 }
@@ -122,9 +118,7 @@ impl GatewayResult {
             status: Some(head.status),
             detail: response_detail(&head.headers, &body_start),
             retry_after: retry_after(kind, &head.headers),
-            has_receiver: report.as_ref().is_some_and(EventReport::has_receiver),
             is_truncated: false,
-            is_from_function: report.is_some() || (kind == RouteKind::Sync && problem.is_none()),
             is_head_rejected,
         }
     }
@@ -135,9 +129,7 @@ impl GatewayResult {
             status: None,
             detail: format!("{error:#}"),
             retry_after: Duration::ZERO,
-            has_receiver: false,
             is_truncated: false,
-            is_from_function: false,
             is_head_rejected: false,
         }
     }
@@ -282,7 +274,7 @@ impl GatewayClient {
         let key = record::idempotency_key(record, &self.binding.group);
         let mut result = self.send_once(kind, with_key(&headers, &key), &body).await;
 
-        // A possible duplicate is better than a record that is skipped because of its key. Without
+        // A possible duplicate is better than a record that is stuck because of its key. Without
         // any key, the gateway would take one from the function's `IdempotencyKeyHeader`.
         if result.is_key_taken() {
             let unique = format!("{key}-{}", clock::utc().timestamp_micros());

@@ -3,13 +3,14 @@
 //!
 //! Read `options` and `connector`, then follow a record: `consumer` receives it, `record` copies
 //! it, and `partition` orders it by key (`lanes`). `delivery` retries it: `gateway` sends each
-//! attempt with a span (`trace`), `verdict` classifies the response, and `outage` decides whether
-//! the record or the function is at fault. `progress` tracks the offset to commit.
+//! attempt with a span (`trace`), `verdict` classifies the response, `retries` plans the next
+//! attempt, and `budget` may postpone it. `progress` tracks the offset to commit.
 //!
 //! `offsets` asks the brokers for positions. With it, `start` begins a new group at the latest
 //! offsets, and `monitor` measures lag and wakes functions that consume a topic themselves (`wake`).
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
+mod budget;
 mod client;
 mod connector;
 mod consumer;
@@ -20,10 +21,10 @@ mod metrics;
 mod monitor;
 mod offsets;
 mod options;
-mod outage;
 mod partition;
 mod progress;
 mod record;
+mod retries;
 mod start;
 mod topics;
 mod trace;

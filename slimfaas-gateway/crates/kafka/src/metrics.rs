@@ -67,7 +67,7 @@ impl Default for ConnectorMetrics {
                 &registry,
                 "records_total",
                 &["outcome"],
-                "Records by outcome: delivered, set_aside, partial, skipped or expired.",
+                "Records by outcome: delivered, set_aside or expired.",
             ),
             waits: counter(
                 &registry,
@@ -152,7 +152,7 @@ mod tests {
             # TYPE slimfaaskafka_pending_messages gauge\n\
             slimfaaskafka_pending_messages{function=\"f\",group=\"a\\\"b\",topic=\"t\"} 7\n\
             # HELP slimfaaskafka_records_total \
-                Records by outcome: delivered, set_aside, partial, skipped or expired.\n\
+                Records by outcome: delivered, set_aside or expired.\n\
             # TYPE slimfaaskafka_records_total counter\n\
             slimfaaskafka_records_total\
                 {function=\"f\",group=\"a\\\"b\",outcome=\"delivered\",topic=\"t\"} 2\n";

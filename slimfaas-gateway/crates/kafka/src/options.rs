@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::{HeaderValue, Uri};
 use slimfaas_config::{Config, env, suggest};
-use slimfaas_kafka_record::RecordDefaults;
+use slimfaas_kafka_record::{Record, RecordDefaults};
 use slimfaas_model::problem::Problem;
 
 use crate::topics::Topics;
@@ -152,6 +153,27 @@ impl Binding {
             RouteKind::Event => "publish-event",
         };
         format!("/{prefix}/{}{path}", self.target)
+    }
+
+    /// Returns the record's ordering key: records that share it are sent one at a time.
+    pub(crate) fn ordering_key<'r>(&self, record: &'r Record) -> Option<&'r Bytes> {
+        match self.delivery {
+            DeliveryMode::InOrder { .. } => record.key.as_ref(),
+            DeliveryMode::Wake(_) | DeliveryMode::Async { .. } | DeliveryMode::Event => None,
+        }
+    }
+
+    /// Returns whether Kafka could divide the partitions of a topic between the two bindings.
+    fn competes_with(&self, other: &Self) -> bool {
+        self.joins_group()
+            && other.joins_group()
+            && self.group == other.group
+            && self.topics.may_overlap(&other.topics)
+    }
+
+    /// Returns whether the connector consumes the topics, which with `Wake` the function does.
+    pub(crate) fn joins_group(&self) -> bool {
+        !matches!(self.delivery, DeliveryMode::Wake(_))
     }
 }
 
@@ -348,7 +370,7 @@ impl<'v> OptionReader<'v> {
             return uri;
         }
 
-        let expected = format!("the gateway's address, as {DEFAULT_GATEWAY}");
+        let expected = format!("the gateway's address without TLS, as {DEFAULT_GATEWAY}");
         self.invalid(GATEWAY, text, &expected);
         Uri::default()
     }
@@ -373,10 +395,32 @@ impl<'v> OptionReader<'v> {
             self.problem(&field_name(0, TOPIC), "is required: there is no binding");
         }
 
-        numbers
-            .into_iter()
-            .map(|number| self.read_binding(number))
-            .collect()
+        let mut bindings = BTreeMap::new();
+        for number in numbers {
+            let binding = self.read_binding(number);
+            self.report_competitor(number, &binding, &bindings);
+            bindings.insert(number, binding);
+        }
+        bindings.into_values().collect()
+    }
+
+    /// Reports a binding that would share the records of a topic with an `earlier` one.
+    fn report_competitor(
+        &mut self,
+        number: u32,
+        binding: &Binding,
+        earlier: &BTreeMap<u32, Binding>,
+    ) {
+        let competitor = earlier
+            .iter()
+            .find(|(_, other)| binding.competes_with(other));
+        if let Some((other_number, _)) = competitor {
+            let message = format!(
+                "binding {other_number} has the same group and may read the same topic, so each \
+                 would get only a part of the records; expected a group for each binding"
+            );
+            self.problem(&field_name(number, GROUP), message);
+        }
     }
 
     /// Reads the binding with this number. Invalid fields are recorded as problems and get
@@ -499,10 +543,12 @@ fn binding_number(name: &str) -> Option<u32> {
     number.parse().ok()
 }
 
+/// Returns whether `uri` has only what the connector's client uses: no TLS, user, path or query.
 fn is_http_origin(uri: &Uri) -> bool {
-    let is_http = matches!(uri.scheme_str(), Some("http" | "https"));
-    let has_path = uri.path().len() > 1;
-    is_http && uri.host().is_some() && !has_path
+    let is_plain_host = uri
+        .authority()
+        .is_some_and(|authority| !authority.as_str().contains('@'));
+    uri.scheme_str() == Some("http") && is_plain_host && uri.path() == "/" && uri.query().is_none()
 }
 
 fn suggestion(unknown_name: &str) -> String {
@@ -615,6 +661,51 @@ mod tests {
     }
 
     #[test]
+    fn rejects_bindings_that_would_share_records() {
+        for (first, second, group, mode, is_valid) in [
+            ("orders", "orders", "shop", "Async", false),
+            ("orders", "^ord", "shop", "InOrder", false),
+            ("^ord", "orders", "shop", "Async", false),
+            ("^ord", "^.*s$", "shop", "Async", false),
+            ("orders", "orders", "audit", "Async", true),
+            ("orders", "returns", "shop", "Async", true),
+            ("orders", "^ret", "shop", "Async", true),
+            ("orders", "orders", "shop", "Wake", true),
+        ] {
+            let text = format!(
+                "{BINDINGS}0__Topic={first}
+                 {BINDINGS}0__ConsumerGroupId=shop
+                 {BINDINGS}0__FunctionName=f
+                 {BINDINGS}0__Deliver=Async
+                 {BINDINGS}1__Topic={second}
+                 {BINDINGS}1__ConsumerGroupId={group}
+                 {BINDINGS}1__FunctionName=g
+                 {BINDINGS}1__Deliver={mode}"
+            );
+            assert_eq!(load_text(&text).is_ok(), is_valid, "{text}");
+        }
+    }
+
+    #[test]
+    fn rejects_a_gateway_address_that_the_client_cannot_use() {
+        for (url, is_valid) in [
+            ("http://slimfaas:5000/", true),
+            ("https://slimfaas:5000", false),
+            ("http://user:secret@slimfaas", false),
+            ("http://slimfaas/prefix", false),
+            ("http://slimfaas?key=1", false),
+        ] {
+            let text = format!(
+                "{GATEWAY}={url}
+                 {BINDINGS}0__Topic=orders
+                 {BINDINGS}0__ConsumerGroupId=shop
+                 {BINDINGS}0__FunctionName=f"
+            );
+            assert_eq!(load_text(&text).is_ok(), is_valid, "{url}");
+        }
+    }
+
+    #[test]
     fn all_problems_are_reported_at_once() {
         let problems = load_text(
             "Kafka__BootstrapServer=kafka:9092
@@ -631,8 +722,8 @@ mod tests {
         let expected = [
             "Kafka__PropertiesFile: group.id cannot be set: bindings decide it",
             "Kafka__PropertiesFile: has a line without `=`; expected lines as sasl.username=shop",
-            "SlimFaas__BaseUrl: found \"slimfaas\"; expected the gateway's address, as \
-             http://slimfaas:5000",
+            "SlimFaas__BaseUrl: found \"slimfaas\"; expected the gateway's address without TLS, \
+             as http://slimfaas:5000",
             "SlimFaasKafka__Port: found \"0\"; expected a whole number from 1 to 65535",
             "SlimFaasKafka__Bindings__0__Topic: is required",
             "SlimFaasKafka__Bindings__0__FunctionName: found \"a/b\"; expected a name without / \

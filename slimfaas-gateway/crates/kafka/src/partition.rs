@@ -17,13 +17,12 @@ use tokio::time::timeout;
 use crate::client::KafkaConsumer;
 use crate::delivery::{Deliverer, PartitionDeliveries};
 use crate::lanes::Lanes;
-use crate::options::DeliveryMode;
 use crate::progress::Progress;
-use crate::record::CopiedRecord;
+use crate::record::{CopiedRecord, RECORD_BYTES_MAX};
 use crate::topics::PartitionId;
 
 /// Maximum number of records from the oldest undelivered one on. Bounds the redeliveries after a
-/// crash.
+/// crash, a stop or a rebalance.
 const WINDOW: usize = 2000;
 
 /// Maximum wait for permits before a partition is paused. Pausing is costly: prefetched records are
@@ -43,7 +42,7 @@ pub(crate) struct RecordPermits {
 }
 
 impl RecordPermits {
-    pub(crate) fn are_complete(&self) -> bool {
+    fn are_complete(&self) -> bool {
         self.window.is_some() && self.memory.is_some()
     }
 }
@@ -74,6 +73,8 @@ pub(crate) struct Partition {
     /// The lowest offset that the next record can have.
     pub(crate) next_offset: i64,
     pub(crate) is_paused: bool,
+    /// Whether the partition has reached an oversized record, and so stays paused.
+    is_blocked: bool,
     pub(crate) task: AbortHandle,
 }
 
@@ -104,6 +105,7 @@ impl Partition {
             window_timeout: FULL_TIMEOUT,
             next_offset: 0,
             is_paused: false,
+            is_blocked: false,
             task: tasks.spawn(worker.run(receiver)),
         }
     }
@@ -126,15 +128,15 @@ impl Partition {
         }
     }
 
-    /// Ends the pause once half of the window is free, and returns whether it did. After a failure
-    /// it does so even if the window is full, which admits one record: without it, a poison record
-    /// could never be told from an outage.
+    /// Ends the pause once half of the window is free, and returns whether it did. After a probe it
+    /// does so even if the window is full, which admits one record: its success pays for the
+    /// retries of the records that block the window.
     pub(crate) fn try_resume(&mut self) -> bool {
-        if !self.is_paused {
+        if !self.is_paused || self.is_blocked {
             return false;
         }
 
-        if self.shared.needs_evidence.swap(false, Ordering::Relaxed) {
+        if self.shared.needs_success.swap(false, Ordering::Relaxed) {
             // The other partitions need not wait for a window that is known to be stuck.
             self.window_timeout = Duration::ZERO;
         } else if self.window.available_permits() < WINDOW / 2 {
@@ -144,12 +146,20 @@ impl Partition {
         true
     }
 
-    /// Passes a record to the partition's task.
-    pub(crate) fn send(&mut self, record: CopiedRecord, permits: RecordPermits) -> io::Result<()> {
+    /// Passes a record to the partition's task, and returns whether the partition must pause.
+    pub(crate) fn send(
+        &mut self,
+        record: CopiedRecord,
+        permits: RecordPermits,
+    ) -> io::Result<bool> {
         self.next_offset = record.offset() + 1;
+        self.is_blocked |= matches!(record, CopiedRecord::Oversized { .. });
+        let must_pause = self.is_blocked || !permits.are_complete();
+
         self.records
             .send(ConsumedRecord { record, permits })
-            .map_err(|_closed| io::Error::other("a partition's task ended"))
+            .map_err(|_closed| io::Error::other("a partition's task ended"))?;
+        Ok(must_pause)
     }
 }
 
@@ -207,8 +217,15 @@ impl PartitionWorker {
         let record = match record {
             CopiedRecord::Complete(record) => record,
             CopiedRecord::Oversized { offset } => {
-                self.deliverer.skip_oversized(&self.id, offset);
-                self.finish(Some(FinishedRecord { offset, lane: None }));
+                // The record never finishes, so no later offset is committed.
+                tracing::error!(
+                    topic = self.id.topic,
+                    partition = self.id.number,
+                    offset,
+                    bytes_max = RECORD_BYTES_MAX,
+                    "a record is too large for the connector, so its partition waits: move the \
+                     group's offset past it"
+                );
                 return;
             }
         };
@@ -227,12 +244,8 @@ impl PartitionWorker {
         }
     }
 
-    /// Returns the ordering key: records that share it are sent one at a time.
     fn lane_of(&self, record: &Record) -> Option<Bytes> {
-        match self.deliverer.gateway.binding.delivery {
-            DeliveryMode::InOrder { .. } => record.key.clone(),
-            _ => None,
-        }
+        self.deliverer.gateway.binding.ordering_key(record).cloned()
     }
 
     fn deliver(&mut self, undelivered: UndeliveredRecord) {

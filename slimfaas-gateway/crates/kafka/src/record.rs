@@ -48,7 +48,7 @@ pub(crate) fn copy(message: &BorrowedMessage<'_>) -> CopiedRecord {
         return CopiedRecord::Oversized { offset };
     };
 
-    CopiedRecord::Complete(Record {
+    let mut record = Record {
         topic: message.topic().to_owned(),
         partition: message.partition(),
         offset,
@@ -56,7 +56,10 @@ pub(crate) fn copy(message: &BorrowedMessage<'_>) -> CopiedRecord {
         key: message.key().map(Bytes::copy_from_slice),
         value: message.payload().map(Bytes::copy_from_slice),
         headers,
-    })
+        digest: [0; 32],
+    };
+    record.digest = digest(&record);
+    CopiedRecord::Complete(record)
 }
 
 /// Copies the headers, unless they need more than `room` bytes.
@@ -114,9 +117,8 @@ fn kib(record: &Record) -> u32 {
     u32::try_from(bytes / 1024 + 1).unwrap_or(u32::MAX)
 }
 
-/// Returns the idempotency key of a record for a consumer group. It covers the content, so that no
-/// caller without the record can take it, and a topic that was created again gets new keys.
-pub(crate) fn idempotency_key(record: &Record, group: &str) -> String {
+/// Returns the SHA-256 of a record's position, timestamp, key and value.
+fn digest(record: &Record) -> [u8; 32] {
     let Record {
         topic,
         partition,
@@ -124,14 +126,53 @@ pub(crate) fn idempotency_key(record: &Record, group: &str) -> String {
         timestamp_ms,
         ..
     } = record;
-    let key = record.key.as_deref();
-    let head = format!("{group:?} {topic:?} {partition} {offset} {timestamp_ms:?} {key:?}\n");
+    let key_len = record.key.as_ref().map(Bytes::len);
+    let head = format!("{topic:?} {partition} {offset} {timestamp_ms:?} {key_len:?}\n");
 
-    let mut context = Context::new(&SHA256);
-    context.update(head.as_bytes());
-    context.update(record.value.as_deref().unwrap_or_default());
-    let digest = context.finish();
+    sha256(&[
+        head.as_bytes(),
+        record.key.as_deref().unwrap_or_default(),
+        record.value.as_deref().unwrap_or_default(),
+    ])
+}
 
-    let prefix = digest.as_ref().first_chunk().expect("SHA-256 has 32 bytes");
+/// Returns the idempotency key of a record for a consumer group. It covers the content, so that no
+/// caller without the record can take it, and a topic that was created again gets new keys.
+pub(crate) fn idempotency_key(record: &Record, group: &str) -> String {
+    let digest = sha256(&[&record.digest, group.as_bytes()]);
+    let prefix = digest.first_chunk().expect("SHA-256 has 32 bytes");
     format!("kafka-{:032x}", u128::from_be_bytes(*prefix))
+}
+
+fn sha256(parts: &[&[u8]]) -> [u8; 32] {
+    let mut context = Context::new(&SHA256);
+    for part in parts {
+        context.update(part);
+    }
+
+    let digest = context.finish();
+    digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(timestamp_ms: i64, value: &'static str) -> String {
+        let mut record = Record {
+            timestamp_ms: Some(timestamp_ms),
+            value: Some(value.into()),
+            ..Record::default()
+        };
+        record.digest = digest(&record);
+        record.id()
+    }
+
+    /// A topic that is created again reuses its offsets, and a producer may reuse its timestamps.
+    #[test]
+    fn another_record_at_the_same_position_has_another_id() {
+        assert_eq!(id(1, "old"), id(1, "old"));
+        assert_ne!(id(1, "old"), id(2, "old"));
+        assert_ne!(id(1, "old"), id(1, "new"));
+    }
 }

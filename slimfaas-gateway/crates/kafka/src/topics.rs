@@ -41,6 +41,14 @@ impl Topics {
             Self::Pattern(pattern) => pattern.is_match(&mut pattern.create_cache(), topic),
         }
     }
+
+    /// Returns whether a topic can belong to both. Two patterns are assumed to have one in common.
+    pub(crate) fn may_overlap(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Name(name), topics) | (topics, Self::Name(name)) => topics.contains(name),
+            (Self::Pattern(_), Self::Pattern(_)) => true,
+        }
+    }
 }
 
 fn parse_pattern(text: &str) -> Option<PikeVM> {

@@ -29,7 +29,7 @@ impl<'a> ConsumerSpan<'a> {
         } = record;
         let message = Message {
             destination: topic.as_str().into(),
-            id: Some(format!("{topic}/{partition}/{offset}")),
+            id: Some(record.id()),
             attempt,
             function: None,
         };

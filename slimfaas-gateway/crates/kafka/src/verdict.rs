@@ -118,7 +118,7 @@ impl EventReport {
     }
 
     /// Returns whether the event is stored for a subscriber, or was delivered to one.
-    pub(crate) fn has_receiver(&self) -> bool {
+    fn has_receiver(&self) -> bool {
         self.verdicts()
             .any(|verdict| verdict == DeliveryVerdict::Delivered)
     }

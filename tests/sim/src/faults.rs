@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::disk::{Crash, DiskConditions};
+use crate::function::{Answer, Failure};
 use crate::network::NetworkConditions;
 use crate::workload::FUNCTIONS;
 use crate::world::{Action, DiskFate, World, name_of};
@@ -374,13 +375,16 @@ fn flaky_network(world: &mut World) {
     world.at(lasts, Action::Heal);
 }
 
-/// Lets one function answer every request with the same failure, for up to five seconds.
+/// Lets some or all calls of one function fail in the same way, for up to five seconds.
 fn fail_function(world: &mut World) {
     let name = *world.rng.one_of(&FUNCTIONS).expect("there are functions");
-    let status = world.rng.weighted(&[(2, 503), (1, 500), (2, 429)]);
+    let failure = Failure {
+        answer: world.rng.weighted(Answer::FAILURES),
+        percent: world.rng.weighted(&[(1, 5), (1, 30), (2, 70), (3, 100)]),
+    };
     let lasts = world.rng.within(100..=5000);
 
-    world.functions.fail(name, status);
+    world.functions.fail(name, failure);
     world.at(lasts, Action::RepairFunction(name));
-    world.fault(format!("{name} answers {status} for {lasts} ms"));
+    world.fault(format!("{name} has {failure:?} for {lasts} ms"));
 }

@@ -22,23 +22,57 @@ const CALLBACK_PROBABILITY: f64 = 0.8;
 const CALLBACK_SUCCESS_PROBABILITY: f64 = 0.7;
 const CALLBACK_DELAY_MAX_MS: u64 = 1500;
 
+/// Probability that a response is larger than most requests, so that its result needs more room.
+const LARGE_RESPONSE_PROBABILITY: f64 = 0.15;
+const LARGE_RESPONSE_BYTES: usize = 2000;
+
 /// The behaviour of the functions, shared by all nodes.
 #[derive(Clone)]
 pub struct Functions {
     pub rng: SharedRng,
     /// Faults have ended: every call succeeds quickly.
     are_healthy: Arc<AtomicBool>,
-    /// The functions that answer every request with a status, by name.
-    failing: Arc<Mutex<BTreeMap<&'static str, u16>>>,
+    /// The functions that have bad calls, by name.
+    failing: Arc<Mutex<BTreeMap<&'static str, Failure>>>,
+}
+
+/// A fault of a function: each attempt of a bad call gets the same answer.
+#[derive(Clone, Copy, Debug)]
+pub struct Failure {
+    pub answer: Answer,
+    /// The share of bad calls.
+    pub percent: u64,
+}
+
+impl Failure {
+    fn affects(self, number: u64) -> bool {
+        // The factor is coprime to 100, and spreads the bad calls among the good ones.
+        number * 37 % 100 < self.percent
+    }
 }
 
 /// The outcome of one call.
-#[derive(Clone, Copy)]
-enum Answer {
+#[derive(Clone, Copy, Debug)]
+pub enum Answer {
     Status(u16),
     TimesOut,
     Breaks,
     IsNotThere,
+}
+
+impl Answer {
+    /// The failures with their weights.
+    pub const FAILURES: &[(u32, Self)] = &[
+        (1, Self::Status(400)),
+        (2, Self::Status(404)),
+        (4, Self::Status(429)),
+        (5, Self::Status(500)),
+        (1, Self::Status(502)),
+        (3, Self::Status(503)),
+        (1, Self::Status(504)),
+        (3, Self::TimesOut),
+        (4, Self::Breaks),
+    ];
 }
 
 impl Functions {
@@ -54,17 +88,17 @@ impl Functions {
         self.are_healthy.store(true, Ordering::Relaxed);
     }
 
-    /// Lets a function answer every request with `status`, until it is repaired.
-    pub fn fail(&self, name: &'static str, status: u16) {
-        self.failing.lock().insert(name, status);
+    /// Lets a function fail its bad calls, until it is repaired.
+    pub fn fail(&self, name: &'static str, failure: Failure) {
+        self.failing.lock().insert(name, failure);
     }
 
     pub fn repair(&self, name: &str) {
         self.failing.lock().remove(name);
     }
 
-    /// Draws the duration and the outcome of a call of the function `name`.
-    fn draw_answer(&self, name: &str) -> (Duration, Answer) {
+    /// Draws the duration and the outcome of an attempt of the call `number` to the function `name`.
+    fn draw_answer(&self, name: &str, number: u64) -> (Duration, Answer) {
         if self.are_healthy.load(Ordering::Relaxed) {
             let duration = Duration::from_millis(self.rng.within(1..=20));
             return (duration, Answer::Status(200));
@@ -74,25 +108,24 @@ impl Functions {
             .rng
             .weighted(&[(6, 1..=20), (4, 20..=300), (1, 300..=900)]);
         let duration = Duration::from_millis(self.rng.within(millis));
-        if let Some(status) = self.failing.lock().get(name) {
-            return (duration, Answer::Status(*status));
+        if let Some(failure) = self.failing.lock().get(name)
+            && failure.affects(number)
+        {
+            return (duration, failure.answer);
         }
 
         let answers = [
             (60, Answer::Status(200)),
             (12, Answer::Status(202)),
-            (10, Answer::Status(500)),
-            (3, Answer::Status(404)),
-            (4, Answer::TimesOut),
-            (6, Answer::Breaks),
+            (23, self.rng.weighted(Answer::FAILURES)),
             (5, Answer::IsNotThere),
         ];
         (duration, self.rng.weighted(&answers))
     }
 
     /// Takes the time of one call, and returns what the gateway observes.
-    async fn process(&self, name: &str, timeout: Duration) -> Delivered {
-        let (duration, answer) = self.draw_answer(name);
+    async fn process(&self, name: &str, number: u64, timeout: Duration) -> Delivered {
+        let (duration, answer) = self.draw_answer(name, number);
         match answer {
             Answer::Status(status) if duration < timeout => {
                 tokio::time::sleep(duration).await;
@@ -137,13 +170,18 @@ fn header<'a>(delivery: &'a Delivery, name: &str) -> &'a str {
         .unwrap_or_default()
 }
 
+/// Returns the number of the call, which is its path.
+fn number_of(delivery: &Delivery) -> u64 {
+    let path = delivery.head.uri.path().trim_start_matches('/');
+    path.parse().expect("the workload sets it")
+}
+
 /// Records what the function has received, and returns the request's id.
 fn record_call(delivery: &Delivery, node: &Arc<str>, journal: &Journal) -> RequestId {
     let request_id =
         RequestId::parse(header(delivery, ELEMENT_ID.as_str())).expect("the worker sets it");
     let try_number = header(delivery, "slimfaas-try-number");
-    let path = delivery.head.uri.path().trim_start_matches('/');
-    let expected_body = body_of(path.parse().expect("the workload sets it"));
+    let expected_body = body_of(number_of(delivery));
 
     journal.note(Event::Called {
         node: Arc::clone(node),
@@ -159,7 +197,11 @@ fn record_call(delivery: &Delivery, node: &Arc<str>, journal: &Journal) -> Reque
 async fn call(delivery: Delivery, node: Arc<str>, journal: Journal, functions: Functions) {
     let request_id = record_call(&delivery, &node, &journal);
     let delivered = functions
-        .process(&delivery.function.name, delivery.timeout)
+        .process(
+            &delivery.function.name,
+            number_of(&delivery),
+            delivery.timeout,
+        )
         .await;
 
     // Status 202 promises a callback with the result, but some functions never send it.
@@ -174,7 +216,10 @@ async fn call(delivery: Delivery, node: Arc<str>, journal: Journal, functions: F
 
     if let Some(response) = delivery.response {
         // A random body tells the responses of different attempts apart.
-        let body = functions.rng.within(0..=u64::MAX).to_string();
+        let mut body = functions.rng.within(0..=u64::MAX).to_string().into_bytes();
+        if functions.rng.chance(LARGE_RESPONSE_PROBABILITY) {
+            body.resize(LARGE_RESPONSE_BYTES, b' ');
+        }
         let _ = response.send(ResponsePart::Data(body.into())).await;
     }
 

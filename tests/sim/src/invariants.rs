@@ -3,24 +3,26 @@
 mod attempts;
 mod budgets;
 mod completed;
+mod discarded;
+mod kept;
 mod leaders;
 mod logs;
 mod lost;
 mod problems;
 mod refused;
 mod runs;
+mod state;
+mod waiting;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use anyhow::anyhow;
-use slimfaas_model::codec::Codec;
-use slimfaas_model::id::RequestId;
 use slimfaas_store::Role;
-use slimfaas_store::state::queue::request::{PeerRun, QueuedRequest, RequestPhase};
-use slimfaas_store::state::tables::{StateTable, TableReader};
+use slimfaas_store::state::queue::request::PeerRun;
+use slimfaas_store::state::tables::TableReader;
 
+pub use self::state::FullState;
 use crate::journal::Event;
 use crate::node::Node;
 use crate::oracle::Oracle;
@@ -67,20 +69,6 @@ pub struct Applied {
     pub full_state: Option<FullState>,
 }
 
-#[derive(Default)]
-pub struct FullState {
-    pub checksum: u32,
-    pub requests: BTreeMap<RequestId, QueuedRequest>,
-}
-
-impl FullState {
-    pub fn dead(&self, request_id: RequestId) -> bool {
-        self.requests
-            .get(&request_id)
-            .is_some_and(|queued| matches!(queued.phase, RequestPhase::Dead { .. }))
-    }
-}
-
 /// All invariants with their history.
 #[derive(Default)]
 pub struct Watch {
@@ -88,6 +76,7 @@ pub struct Watch {
     logs: logs::Logs,
     budgets: budgets::Budgets,
     completed: completed::Completed,
+    kept: kept::Kept,
     runs: runs::Runs,
     /// The incarnation of each node to which its readings belong.
     incarnations: BTreeMap<Arc<str>, PeerRun>,
@@ -152,7 +141,10 @@ impl Watch {
         self.budgets.check(&observation)?;
         self.completed.check(&observation, oracle)?;
         self.runs.record_firings(&observation);
-        refused::check(&observation, oracle)
+        refused::check(&observation, oracle)?;
+        discarded::check(&observation, oracle)?;
+        self.kept.check(&observation, oracle)?;
+        waiting::check(&observation, oracle)
     }
 
     /// Discards the readings of a node whose store has a new incarnation.
@@ -214,7 +206,7 @@ impl Watch {
         // purged by now, so the rest can be compared between nodes.
         let settled = read_entries(&state, old_indices.previous + 1..=old_indices.last)?;
         let full_state = if index.is_multiple_of(full_state_every) {
-            Some(full_state(&state)?)
+            Some(FullState::read(&state)?)
         } else {
             None
         };
@@ -246,18 +238,4 @@ fn unreadable(node: &Node, error: &dyn std::fmt::Display) -> Violation {
         invariant: "store",
         problem: format!("{}: {error}", node.name),
     }
-}
-
-fn full_state(state: &impl TableReader) -> anyhow::Result<FullState> {
-    let mut requests = BTreeMap::new();
-    for row in state.scan(StateTable::QueuedRequests, &[]) {
-        let (key, value) = row?;
-        let id = RequestId(key[..].try_into()?);
-        let request = QueuedRequest::from_row(value).map_err(|error| anyhow!(error.0))?;
-        requests.insert(id, request);
-    }
-    Ok(FullState {
-        checksum: logs::state_checksum(state)?,
-        requests,
-    })
 }

@@ -5,11 +5,10 @@
 use std::collections::BTreeMap;
 
 use slimfaas_model::id::RequestId;
-use slimfaas_model::queue::call::CallSecret;
 use slimfaas_proxy::queued::Delivered;
 use slimfaas_store::CallRecord;
 use slimfaas_store::state::queue::call::{
-    CallOptions, CallOutcome, CallResult, EvictableEntry, IdempotencyKey, ResultRetention, Start,
+    CallOptions, CallOutcome, CallResult, FinishedEntry, Start,
 };
 use slimfaas_store::state::queue::command::{Command, Reply};
 use slimfaas_tests::ledger::Ledger;
@@ -20,7 +19,9 @@ use crate::node::{Node, wall_clock_origin};
 use crate::oracle::Oracle;
 use crate::planted::Planted;
 use crate::rng::SharedRng;
-use crate::workload::{FUNCTIONS, Operation, OperationKind, Workload, id};
+use crate::workload::{
+    FUNCTIONS, Operation, OperationKind, Sender, Workload, digest, durable_options, id,
+};
 
 /// Retention of keys and results: longer than any run.
 const RETENTION_MS: u64 = 3_600_000;
@@ -41,8 +42,8 @@ pub struct KeyedClients {
     /// Clients begin no new calls.
     pub is_ending: bool,
     clients: Vec<KeyedClient>,
-    /// The stored call of each key.
-    stored: BTreeMap<u64, RequestId>,
+    /// The keys of these clients, each with its stored call once that is acknowledged.
+    stored: BTreeMap<u64, Option<RequestId>>,
     rng: SharedRng,
     planted: Option<Planted>,
 }
@@ -62,10 +63,6 @@ impl KeyedClient {
     }
 }
 
-fn digest(value: u64) -> [u8; 16] {
-    u128::from(value).to_be_bytes()
-}
-
 /// Returns the idempotency key of a request, which is its number.
 fn key_of(oracle: &Oracle, id: &RequestId) -> u64 {
     oracle.histories.get(id).map_or(0, |history| history.number)
@@ -79,27 +76,17 @@ fn call_options(key: u64, not_before_ms: u64, ordering_key: Option<u64>) -> Call
     };
 
     CallOptions {
-        key: Some(IdempotencyKey {
-            digest: digest(key),
-            fingerprint: [0; 16],
-            retention_ms: RETENTION_MS,
-        }),
         start,
         ordering: ordering_key.map(digest),
-        result: Some(ResultRetention {
-            secret: CallSecret { bytes: [0; 16] },
-            ttl_ms: RETENTION_MS,
-        }),
-        callback: None,
+        ..durable_options(key, RETENTION_MS)
     }
 }
 
-/// Describes a result without its expiry, which a step of the clocks postpones. The limits of the
-/// simulation are too large for a body to be evicted.
+/// Describes a result without its expiry, which a step of the clocks postpones.
 fn describe(result: &CallResult) -> String {
     let constant = CallResult {
         expires_ms: 0,
-        evictable: EvictableEntry::default(),
+        entry: FinishedEntry::default(),
         ..result.clone()
     };
     format!("{constant:?}")
@@ -185,9 +172,11 @@ impl KeyedClients {
             _ => FUNCTIONS[0],
         };
         let ordering_key = client.is_multiple_of(2).then_some(client);
+        // The ledger expects every key and result to be kept.
+        let sender = Sender::rejecting(self.rng.weighted(&[(3, 101), (1, 102)]));
 
         // Start from a plain `Enqueue`, and turn it into a `Submit` with options below.
-        let mut operation = workload.new_call(id(function));
+        let mut operation = workload.new_call(id(function), sender);
         let OperationKind::Enqueue { number, .. } = operation.kind else {
             unreachable!("`new_call` returns an `Enqueue`");
         };
@@ -202,6 +191,7 @@ impl KeyedClients {
             0
         };
         self.ledger.begin(number, not_before_ms, ordering_key);
+        self.stored.insert(number, None);
 
         let mut options = call_options(number, not_before_ms, ordering_key);
         if let Some(bug) = self.planted {
@@ -261,8 +251,11 @@ impl KeyedClients {
     }
 
     fn acknowledged(&mut self, now_ms: u64, key: u64, id: RequestId) {
+        let Some(stored) = self.stored.get_mut(&key) else {
+            return;
+        };
+        *stored = Some(id);
         self.ledger.acknowledged(key, &id.to_string());
-        self.stored.insert(key, id);
 
         let Some(client) = self.clients.iter_mut().find(|client| client.awaits(key)) else {
             return;
@@ -276,7 +269,9 @@ impl KeyedClients {
     /// Reads the results of up to `count` of the latest calls on a node.
     pub fn read(&mut self, node: &Node, count: usize) {
         for (key, id) in self.stored.iter().rev().take(count) {
-            if let Ok(Some(CallRecord::Ended(result))) = node.store.call(*id) {
+            if let Some(id) = id
+                && let Ok(Some(CallRecord::Ended(result))) = node.store.call(*id)
+            {
                 let has_succeeded = result.outcome == CallOutcome::Succeeded;
                 self.ledger.result(*key, has_succeeded, describe(&result));
             }

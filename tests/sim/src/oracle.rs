@@ -1,13 +1,15 @@
 //! The external view of each queued request: its proposals, their replies, and the calls that
 //! functions received. The oracle decides which outcomes are valid, independently of the store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slimfaas_model::id::{RequestId, RunId};
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::spec::WhenFull;
 use slimfaas_proxy::queued::Delivered;
 use slimfaas_store::StoreError;
-use slimfaas_store::state::queue::command::Reply;
+use slimfaas_store::state::queue::command::{Command, QueueQuota, Reply};
 use slimfaas_store::state::queue::request::PeerRun;
 
 use crate::journal::Event;
@@ -18,6 +20,11 @@ use crate::workload::{Operation, OperationKind};
 pub struct RequestHistory {
     pub number: u64,
     pub retries: usize,
+    pub when_full: WhenFull,
+    /// Retention of its idempotency key, if it has one.
+    pub key_retention_ms: Option<u64>,
+    /// Retention of its result, if it has one.
+    pub result_ttl_ms: Option<u64>,
     /// Number of proposals to store the request.
     pub proposed: u32,
     /// A proposal succeeded.
@@ -28,11 +35,35 @@ pub struct RequestHistory {
     pub may_be_deleted: bool,
     /// A caller may have requested the replay of its dead letter.
     pub may_be_replayed: bool,
+    /// Its caller may have read its result.
+    pub may_be_read: bool,
     pub calls: u32,
     /// A function has processed it, or has called back with success.
     pub has_succeeded: bool,
     /// The process of each attempt.
     pub attempts: BTreeMap<u32, PeerRun>,
+}
+
+impl RequestHistory {
+    /// Returns the history of a request that `command` is about to store.
+    fn new(number: u64, is_bulk_target: bool, command: &Command) -> Self {
+        let (enqueue, key, result) = match command {
+            Command::Enqueue(enqueue) => (enqueue, None, None),
+            Command::Submit { enqueue, options } => (enqueue, options.key, options.result),
+            _ => unreachable!("only these commands store a request"),
+        };
+
+        Self {
+            number,
+            retries: enqueue.policy.retry_delays_ms.len(),
+            when_full: enqueue.policy.when_full,
+            key_retention_ms: key.map(|key| key.retention_ms),
+            result_ttl_ms: result.map(|result| result.ttl_ms),
+            may_be_deleted: is_bulk_target,
+            may_be_replayed: is_bulk_target,
+            ..Self::default()
+        }
+    }
 }
 
 /// A run of a job that a caller requested.
@@ -67,36 +98,36 @@ pub struct Oracle {
     pub pending: BTreeMap<u64, PendingProposal>,
     /// Number of replies by kind, for the printed summary.
     pub replies: BTreeMap<&'static str, u64>,
+    /// Limits were proposed that the workload can reach.
+    may_be_full: bool,
+    /// The clients that have asked for results, and prefer waiting to eviction.
+    result_keepers: BTreeSet<ClientId>,
 }
 
 impl Oracle {
     pub fn proposed(&mut self, number: u64, node: Arc<str>, operation: Operation) {
-        self.record_intent(operation.request_id, &operation.kind);
+        self.record_intent(&operation);
+        self.record_use_of_room(&operation.command);
         self.pending
             .insert(number, PendingProposal { node, operation });
     }
 
     /// Records what an operation may change, whatever its reply will be.
-    fn record_intent(&mut self, id: RequestId, kind: &OperationKind) {
-        match *kind {
+    fn record_intent(&mut self, operation: &Operation) {
+        let id = operation.request_id;
+        match operation.kind {
             OperationKind::Enqueue {
                 number,
-                retries,
                 is_bulk_target,
             } => {
-                let new_history = RequestHistory {
-                    number,
-                    retries,
-                    may_be_deleted: is_bulk_target,
-                    may_be_replayed: is_bulk_target,
-                    ..RequestHistory::default()
-                };
+                let new_history = RequestHistory::new(number, is_bulk_target, &operation.command);
                 // A client may propose the same request again, which keeps its history.
                 let history = self.histories.entry(id).or_insert(new_history);
                 history.proposed += 1;
             }
             OperationKind::Delete => self.update(id, |history| history.may_be_deleted = true),
             OperationKind::Replay => self.update(id, |history| history.may_be_replayed = true),
+            OperationKind::ReadResult => self.update(id, |history| history.may_be_read = true),
             OperationKind::Callback { succeeded: true } => {
                 self.update(id, |history| history.has_succeeded = true);
             }
@@ -115,6 +146,18 @@ impl Oracle {
             OperationKind::Callback { succeeded: false }
             | OperationKind::Other
             | OperationKind::Retried => {}
+        }
+    }
+
+    fn record_use_of_room(&mut self, command: &Command) {
+        match command {
+            Command::Limits(limits) => self.may_be_full |= *limits != QueueQuota::default(),
+            Command::Submit { enqueue, options }
+                if options.result.is_some() && enqueue.policy.when_full == WhenFull::Reject =>
+            {
+                self.result_keepers.insert(enqueue.client);
+            }
+            _ => {}
         }
     }
 
@@ -215,6 +258,18 @@ impl Oracle {
             .any(|operation| matches!(operation.kind, OperationKind::Enqueue { .. }))
     }
 
+    /// Returns whether a request, its key and its result may be gone before their time. Eviction
+    /// only takes what a call leaves behind, so it requires an attempt.
+    pub fn may_be_discarded(&self, history: &RequestHistory) -> bool {
+        let is_evictable = history.when_full == WhenFull::DropOldest && history.calls > 0;
+        history.may_be_deleted || (is_evictable && self.may_be_full)
+    }
+
+    /// Returns whether a client's calls may have to wait for room for their results.
+    pub fn may_lack_room(&self, client: ClientId) -> bool {
+        self.may_be_full && self.result_keepers.contains(&client)
+    }
+
     /// A request that was proposed more than once may rightly be stored again after its end.
     pub fn was_proposed_once(&self, id: &RequestId) -> bool {
         self.histories
@@ -226,7 +281,7 @@ impl Oracle {
 fn name_of(reply: &Result<Reply, StoreError>) -> &'static str {
     match reply {
         Ok(Reply::Done) => "done",
-        Ok(Reply::Refused(_)) => "refused",
+        Ok(Reply::Refused(_) | Reply::EventRefused { .. }) => "refused",
         Ok(Reply::Stale) => "stale",
         Ok(Reply::Changed { .. }) => "changed",
         Ok(Reply::Duplicate { .. }) => "duplicate",

@@ -1,5 +1,9 @@
 //! Bugs that tests plant in the simulated environment, to show that the invariants detect them.
 
+use slimfaas_model::spec::WhenFull;
+use slimfaas_store::state::queue::command::Command;
+use slimfaas_store::state::queue::request::AttemptEnd;
+
 /// A planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Planted {
@@ -23,4 +27,31 @@ pub enum Planted {
     IgnoredOrder,
     /// Delays do not reach the store.
     IgnoredDelays,
+    /// A full store evicts, although the owner has not allowed it.
+    UnwantedEviction,
+    /// A call that is cancelled during its first attempt counts as a success.
+    CancelledAsDone,
+    /// Queues have a rate limit that no owner has set.
+    Slowdown,
+}
+
+impl Planted {
+    /// Changes a command on its way to the store, after the oracle has seen it.
+    pub(crate) fn corrupt(self, command: &mut Command) {
+        match (self, &mut *command) {
+            (Self::UnwantedEviction, _) => {
+                for enqueue in command.enqueued() {
+                    enqueue.policy.when_full = WhenFull::DropOldest;
+                }
+            }
+            (Self::CancelledAsDone, Command::Cancel(id)) => {
+                *command = Command::Complete {
+                    id: *id,
+                    attempt: 1,
+                    end: AttemptEnd::Status(200),
+                };
+            }
+            _ => {}
+        }
+    }
 }

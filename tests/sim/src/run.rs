@@ -148,6 +148,10 @@ fn drain_queues(world: &mut World) -> Result<(), Violation> {
             function: id(function),
             paused: false,
         });
+        // After a jump of the clocks, the next probe may be a quarter of that jump away.
+        if world.keyed.has_skew {
+            world.propose_until_done(Command::Released(id(function)));
+        }
     }
     world.propose_until_done(Command::Limits(QueueQuota::default()));
 

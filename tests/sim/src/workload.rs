@@ -1,5 +1,6 @@
 //! The requests of callers and operators.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +11,15 @@ use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::id::{RequestId, RunId};
 use slimfaas_model::net::address::{Address, BaseUrl};
 use slimfaas_model::net::client::ClientId;
+use slimfaas_model::queue::call::CallSecret;
 use slimfaas_model::queue::request::{PayloadHead, QueuedBody};
-use slimfaas_model::spec::{ConcurrencyLimits, FunctionSpec};
+use slimfaas_model::queue::retry_budget::POSTPONEMENT_DEFAULT;
+use slimfaas_model::spec::{ConcurrencyLimits, FunctionSpec, WhenFull};
+use slimfaas_model::time::duration::millis;
 use slimfaas_registry::FunctionReport;
 use slimfaas_registry::pod::{Pod, PodState};
 use slimfaas_store::state::jobs::command::{JobCommand, JobShare, NewRun};
+use slimfaas_store::state::queue::call::{CallOptions, IdempotencyKey, ResultRetention};
 use slimfaas_store::state::queue::command::{Command, Enqueue, QueueQuota};
 use slimfaas_store::state::queue::request::{LogPosition, Policy};
 
@@ -32,21 +37,62 @@ const ATTEMPT_TIMEOUT_MS: RangeInclusive<u64> = 300..=2000;
 const RETRY_DELAY_MS: RangeInclusive<u64> = 0..=400;
 /// Pairs of a weight and a number of retries.
 const RETRY_COUNT_WEIGHTS: &[(u32, usize)] = &[(2, 0), (4, 1), (4, 3)];
+/// Retention of keys and results, which ends within a run.
+const RETENTION_MS: RangeInclusive<u64> = 500..=5000;
+
+/// Bytes of a function's queue in a small store. About eight calls fill it.
+const SMALL_QUEUE_BYTES: u64 = 12 << 10;
+
+/// A sender of requests.
+#[derive(Clone, Copy)]
+pub struct Sender {
+    /// The last byte of its address.
+    host: u8,
+    /// The setting of its calls. In production it belongs to the function, but a mix shows whether
+    /// a client evicts the data of another.
+    when_full: WhenFull,
+}
+
+impl Sender {
+    pub const fn rejecting(host: u8) -> Self {
+        Self {
+            host,
+            when_full: WhenFull::Reject,
+        }
+    }
+
+    const fn dropping(host: u8) -> Self {
+        Self {
+            host,
+            when_full: WhenFull::DropOldest,
+        }
+    }
+}
+
+/// The senders of plain calls with their weights. The first two also send durable calls.
+const SENDERS: &[(u32, Sender)] = &[
+    (5, Sender::rejecting(1)),
+    (3, Sender::dropping(2)),
+    (1, Sender::rejecting(3)),
+    (1, Sender::dropping(4)),
+    (1, Sender::rejecting(5)),
+];
 
 /// The effect of an operation, as the oracle needs to know it.
 #[derive(Clone, Debug)]
 pub enum OperationKind {
     Enqueue {
         number: u64,
-        retries: usize,
         /// Whether bulk deletions and bulk replays may affect the request.
         is_bulk_target: bool,
     },
     Callback {
         succeeded: bool,
     },
+    /// Deletes or cancels the request.
     Delete,
     Replay,
+    ReadResult,
     /// Requests a run of the job.
     Run(RunId),
     DeleteRun(RunId),
@@ -70,20 +116,29 @@ pub struct Workload {
     /// Operations per second.
     pub rate: f64,
     count: u64,
+    /// The time for which each function's retry budget postpones retries; zero if it is off.
+    postponements_ms: BTreeMap<FunctionId, u64>,
     /// Recent requests, for further operations.
     recent: Vec<Operation>,
     recent_runs: Vec<RunId>,
+    /// The latest durable calls, whose callers may cancel them or read their results.
+    recent_durable: Vec<RequestId>,
 }
 
 /// The number of recent requests that are remembered.
 const RECENT: usize = 64;
+const RECENT_DURABLE: usize = 3;
 
 const NO_REQUEST: RequestId = RequestId([0; 16]);
 
 #[derive(Clone, Copy)]
 enum Kind {
     Enqueue,
+    Submit,
     RepeatRecent,
+    Cancel,
+    ReadResult,
+    Release,
     Delete,
     Replay,
     ReplayAll,
@@ -95,26 +150,38 @@ enum Kind {
 }
 
 const KIND_WEIGHTS: &[(u32, Kind)] = &[
-    (80, Kind::Enqueue),
+    (55, Kind::Enqueue),
+    (25, Kind::Submit),
     (5, Kind::RepeatRecent),
+    (3, Kind::Cancel),
+    (10, Kind::ReadResult),
+    (1, Kind::Release),
     (3, Kind::Delete),
     (3, Kind::Replay),
     (1, Kind::ReplayAll),
     (2, Kind::Pause),
     (2, Kind::BulkDelete),
-    (1, Kind::ChangeQuota),
+    (2, Kind::ChangeQuota),
     (8, Kind::Run),
     (1, Kind::DeleteRun),
 ];
 
 impl Workload {
     pub fn new(rng: SharedRng) -> Self {
+        let postponements = [(1, 0), (1, 2000), (2, millis(POSTPONEMENT_DEFAULT))];
+        let postponements_ms = FUNCTIONS
+            .into_iter()
+            .map(|name| (id(name), rng.weighted(&postponements)))
+            .collect();
+
         Self {
             rng,
             rate: 0.0,
             count: 0,
+            postponements_ms,
             recent: Vec::new(),
             recent_runs: Vec::new(),
+            recent_durable: Vec::new(),
         }
     }
 
@@ -128,7 +195,13 @@ impl Workload {
 
         let operation = match self.rng.weighted(KIND_WEIGHTS) {
             Kind::Enqueue => self.enqueue(),
-            Kind::RepeatRecent => self.rng.one_of(&self.recent).cloned()?,
+            Kind::Submit => self.submit(),
+            Kind::RepeatRecent => self.repeat_recent()?,
+            Kind::Cancel => self.on_durable_call(OperationKind::Delete, Command::Cancel)?,
+            Kind::ReadResult => {
+                self.on_durable_call(OperationKind::ReadResult, Command::ResultRead)?
+            }
+            Kind::Release => self.other(Command::Released(self.function())),
             Kind::Delete => self.on_recent_request(OperationKind::Delete, Command::Delete)?,
             Kind::Replay => self.on_recent_request(OperationKind::Replay, Command::Replay)?,
             Kind::ReplayAll => self.other(Command::ReplayAll {
@@ -157,6 +230,26 @@ impl Workload {
         Some(self.new_operation(request_id, kind, command(request_id)))
     }
 
+    /// Returns an operation on one of the latest durable calls, if there is any.
+    fn on_durable_call(
+        &self,
+        kind: OperationKind,
+        command: fn(RequestId) -> Command,
+    ) -> Option<Operation> {
+        let request_id = *self.rng.one_of(&self.recent_durable)?;
+        Some(self.new_operation(request_id, kind, command(request_id)))
+    }
+
+    /// Repeats a recent request: a plain call with its id, and a durable one with its key.
+    fn repeat_recent(&self) -> Option<Operation> {
+        let mut operation = self.rng.one_of(&self.recent)?.clone();
+        if let Command::Submit { enqueue, .. } = &mut operation.command {
+            enqueue.id = RequestId::new(self.count, self.rng.sample(|rng| rng.r#gen()));
+            operation.request_id = enqueue.id;
+        }
+        Some(operation)
+    }
+
     fn delete_in_bulk(&self) -> Operation {
         let function = id(BULK_TARGET);
         if self.rng.chance(0.5) {
@@ -166,12 +259,21 @@ impl Workload {
         }
     }
 
+    /// Makes the store so small that it fills up, by number or by size, or large again.
     fn change_quota(&self) -> Operation {
-        let function_requests = if self.rng.chance(0.5) { 20 } else { 1000 };
-        self.other(Command::Limits(QueueQuota {
-            function_requests,
-            ..QueueQuota::default()
-        }))
+        let large = QueueQuota::default();
+        let few_requests = QueueQuota {
+            function_requests: 20,
+            ..large
+        };
+        let few_bytes = QueueQuota {
+            function_bytes: SMALL_QUEUE_BYTES,
+            total_bytes: 2 * SMALL_QUEUE_BYTES,
+            ..large
+        };
+
+        let limits = [(3, large), (1, few_requests), (2, few_bytes)];
+        self.other(Command::Limits(self.rng.weighted(&limits)))
     }
 
     fn delete_run(&self) -> Option<Operation> {
@@ -206,17 +308,32 @@ impl Workload {
 
     /// Returns the operation that stores a new request.
     pub fn enqueue(&mut self) -> Operation {
-        let operation = self.new_call(self.function());
-        if self.recent.len() == RECENT {
-            self.recent.remove(0);
-        }
-        self.recent.push(operation.clone());
+        let operation = self.new_call(self.function(), self.rng.weighted(SENDERS));
+        remember(&mut self.recent, operation.clone(), RECENT);
+        operation
+    }
+
+    /// Returns the operation that stores a new call with an idempotency key and a result.
+    fn submit(&mut self) -> Operation {
+        let mut operation = self.new_call(self.function(), self.rng.weighted(&SENDERS[..2]));
+        let Command::Enqueue(enqueue) = operation.command else {
+            unreachable!("`new_call` returns an `Enqueue`");
+        };
+        let options = Box::new(durable_options(self.count, self.rng.within(RETENTION_MS)));
+        operation.command = Command::Submit { enqueue, options };
+
+        remember(&mut self.recent, operation.clone(), RECENT);
+        remember(
+            &mut self.recent_durable,
+            operation.request_id,
+            RECENT_DURABLE,
+        );
         operation
     }
 
     /// Returns an operation that enqueues a new request for `function`. The request is not recorded
     /// as a target for later operations.
-    pub fn new_call(&mut self, function: FunctionId) -> Operation {
+    pub fn new_call(&mut self, function: FunctionId, sender: Sender) -> Operation {
         self.count += 1;
         let number = self.count;
         let entropy = self.rng.sample(|rng| rng.r#gen());
@@ -228,7 +345,9 @@ impl Workload {
             retry_delays_ms: (0..retries)
                 .map(|_| self.rng.within(RETRY_DELAY_MS))
                 .collect(),
-            retry_statuses: vec![429, 500, 503],
+            retry_statuses: vec![429, 500, 502, 503, 504],
+            postponement_ms: self.postponements_ms[&function],
+            when_full: sender.when_full,
         };
 
         let body = QueuedBody::Inline(body_of(number));
@@ -241,12 +360,11 @@ impl Workload {
             request,
             position: LogPosition::default(),
             body_file: None,
-            client: self.client(),
+            client: ClientId::of([10, 0, 0, sender.host].into()),
         };
 
         let kind = OperationKind::Enqueue {
             number,
-            retries,
             is_bulk_target,
         };
         self.new_operation(request_id, kind, Command::Enqueue(enqueue))
@@ -255,10 +373,7 @@ impl Workload {
     fn run(&mut self) -> Operation {
         self.count += 1;
         let id = RunId::new(self.count, self.rng.sample(|rng| rng.r#gen()));
-        if self.recent_runs.len() == RECENT {
-            self.recent_runs.remove(0);
-        }
-        self.recent_runs.push(id);
+        remember(&mut self.recent_runs, id, RECENT);
 
         // All runs use the job's own specification.
         let spec = Bytes::from_static(b"{}");
@@ -297,15 +412,37 @@ impl Workload {
         }
     }
 
-    /// Draws one of more clients than a queue has lanes for. The first one sends most requests.
-    fn client(&self) -> ClientId {
-        let number = self.rng.weighted(&[(6, 1), (2, 2), (1, 3), (1, 4), (1, 5)]);
-        ClientId::of([10, 0, 0, number].into())
-    }
-
     fn function(&self) -> FunctionId {
         let weights = [(4, FUNCTIONS[0]), (3, FUNCTIONS[1]), (1, FUNCTIONS[2])];
         id(self.rng.weighted(&weights))
+    }
+}
+
+/// Appends an item to a list of the last `max` items.
+fn remember<T>(recent: &mut Vec<T>, item: T, max: usize) {
+    if recent.len() == max {
+        recent.remove(0);
+    }
+    recent.push(item);
+}
+
+pub fn digest(value: u64) -> [u8; 16] {
+    u128::from(value).to_be_bytes()
+}
+
+/// Returns the options of a call whose idempotency key and result are kept for `retention_ms`.
+pub fn durable_options(key: u64, retention_ms: u64) -> CallOptions {
+    CallOptions {
+        key: Some(IdempotencyKey {
+            digest: digest(key),
+            fingerprint: [0; 16],
+            retention_ms,
+        }),
+        result: Some(ResultRetention {
+            secret: CallSecret { bytes: [0; 16] },
+            ttl_ms: retention_ms,
+        }),
+        ..CallOptions::default()
     }
 }
 

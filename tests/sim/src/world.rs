@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use slimfaas_model::net::peer::{DesiredNodes, Peer};
 use slimfaas_store::Entropy;
@@ -34,6 +35,9 @@ const GRACE_MS: u64 = 15_000;
 /// of those calls.
 const READ_EVERY_MS: u64 = 200;
 const READ_CALLS: usize = 32;
+
+/// Time between two attempts with [`Planted::Slowdown`].
+const SLOWDOWN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One pod of the StatefulSet, with the state that outlives its processes.
 #[derive(Default)]
@@ -95,7 +99,7 @@ pub enum Action {
     ReportRuns(Arc<str>),
     /// The faults of the network and the disks end.
     Heal,
-    /// A function stops failing every request.
+    /// A function stops failing its bad calls.
     RepairFunction(&'static str),
 }
 
@@ -306,8 +310,12 @@ impl World {
     fn send_report(&self, name: &str, function: &str) {
         let Some(node) = self.node(name) else { return };
         let Capacity { replicas, per_pod } = self.capacities[function];
-        node.registry
-            .put(workload::report(function, replicas, per_pod));
+        let mut report = workload::report(function, replicas, per_pod);
+        if self.planted == Some(Planted::Slowdown) {
+            let spec = Arc::make_mut(&mut report.spec);
+            spec.async_options.request_interval = Some(SLOWDOWN_INTERVAL);
+        }
+        node.registry.put(report);
     }
 
     /// The running nodes, by name.
@@ -551,7 +559,7 @@ impl World {
     // Callers.
 
     /// Proposes an operation at any running node.
-    pub fn propose(&mut self, operation: Operation) {
+    pub fn propose(&mut self, mut operation: Operation) {
         let running = self.running();
         let Some(name) = self.rng.one_of(&running).cloned() else {
             if matches!(operation.kind, OperationKind::Retried) {
@@ -564,6 +572,10 @@ impl World {
         self.operation_count += 1;
         self.oracle
             .proposed(number, Arc::clone(&name), operation.clone());
+
+        if let Some(bug) = self.planted {
+            bug.corrupt(&mut operation.command);
+        }
         if let Some(node) = self.node(&name) {
             node.propose(number, operation.command, operation.timeout);
         }
@@ -571,6 +583,12 @@ impl World {
 
     fn retry_later(&mut self, operation: Operation) {
         let retries = match operation.kind {
+            // The repeat of a durable call has a new id.
+            OperationKind::Enqueue { .. }
+                if matches!(operation.command, Command::Submit { .. }) =>
+            {
+                false
+            }
             OperationKind::Enqueue { .. } => self.workload.retries(),
             OperationKind::Retried => true,
             _ => false,
@@ -728,12 +746,15 @@ fn describe(node: &Node) -> String {
     for queue in node.store.queues() {
         if queue.pending() > 0 {
             queues.push(format!(
-                "{}: {} ready, {} running, {} accepted, {} waiting, {} slots, paused {}",
+                "{}: {} ready ({} without room), {} running, {} accepted, {} waiting, \
+                 {} postponed, {} slots, paused {}",
                 queue.id.name,
                 queue.ready,
+                queue.awaiting_room,
                 queue.running,
                 queue.accepted,
                 queue.waiting,
+                queue.postponed,
                 queue.slots,
                 queue.paused
             ));

@@ -1,5 +1,5 @@
 //! No acknowledged request is lost: in the end each one was processed by its function, is a dead
-//! letter with its attempts, or was deleted by a caller.
+//! letter with its attempts, or was deleted or evicted at its owner's request.
 
 use super::{FullState, Verdict, violated};
 use crate::oracle::{Oracle, RequestHistory};
@@ -7,7 +7,7 @@ use crate::oracle::{Oracle, RequestHistory};
 pub(super) fn check(node: &str, full_state: &FullState, oracle: &Oracle) -> Verdict {
     for (id, history) in &oracle.histories {
         let problem = match full_state.requests.get(id) {
-            None if must_be_stored(history) => {
+            None if must_be_stored(history, oracle) => {
                 format!("was acknowledged and is gone after {} calls", history.calls)
             }
             Some(request) if !full_state.dead(*id) => {
@@ -21,6 +21,6 @@ pub(super) fn check(node: &str, full_state: &FullState, oracle: &Oracle) -> Verd
     Ok(())
 }
 
-fn must_be_stored(history: &RequestHistory) -> bool {
-    history.is_acknowledged && !history.has_succeeded && !history.may_be_deleted
+fn must_be_stored(history: &RequestHistory, oracle: &Oracle) -> bool {
+    history.is_acknowledged && !history.has_succeeded && !oracle.may_be_discarded(history)
 }

@@ -59,6 +59,7 @@ fn disks_that_acknowledge_syncs_without_keeping_anything_are_found() {
         &[Fault::Kill],
         &[
             "lost",
+            "kept",
             "leaders",
             "logs",
             "progress",
@@ -73,7 +74,7 @@ fn disks_that_go_back_in_time_are_found() {
     check(
         Planted::OldDisks,
         &[Fault::Kill, Fault::KillLeader],
-        &["lost", "leaders", "logs", "completed", "problems"],
+        &["lost", "kept", "leaders", "logs", "completed", "problems"],
     );
 }
 
@@ -83,7 +84,7 @@ fn a_network_that_invents_answers_is_found() {
     check(
         Planted::InventedAnswers,
         &kinds,
-        &["lost", "logs", "completed", "progress", "problems"],
+        &["lost", "kept", "logs", "completed", "progress", "problems"],
     );
 }
 
@@ -102,7 +103,7 @@ fn voters_that_shrink_with_an_orderly_stop_are_found() {
     check(
         Planted::LeavingStops,
         &[Fault::StopAll],
-        &["lost", "progress", "problems"],
+        &["lost", "kept", "progress", "problems"],
     );
 }
 
@@ -116,4 +117,27 @@ fn each_broken_guarantee_of_durable_calls_is_found() {
     ] {
         check_with(8, planted, &[Fault::Kill], &[expected]);
     }
+}
+
+#[test]
+fn eviction_without_the_consent_of_the_owner_is_found() {
+    check(
+        Planted::UnwantedEviction,
+        &[Fault::FailingFunction],
+        &["kept"],
+    );
+}
+
+#[test]
+fn keys_of_cancelled_calls_are_found() {
+    check(
+        Planted::CancelledAsDone,
+        &[Fault::FailingFunction],
+        &["discarded"],
+    );
+}
+
+#[test]
+fn first_attempts_that_wait_beside_free_slots_are_found() {
+    check(Planted::Slowdown, &[Fault::FailingFunction], &["waiting"]);
 }

@@ -20,6 +20,7 @@ functions:
     annotations:
       SlimFaas/Function: "true"
       SlimFaas/DependsOn: slow
+      SlimFaas/ExternalOptions: Delay:3600
       SlimFaas/Configuration: '{"DefaultAsync": {"TimeoutRetries": []}}'
   slow:
     command: [sh, -c, 'echo starting; exec "$0" example-function --start-delay-ms 1000', "${SLIMFAAS_EXE}"]

@@ -140,7 +140,8 @@ impl CronJobFacts {
     ) -> Option<CronJobAction> {
         let may_run = match group {
             CronJobGroup::Unknown => return None,
-            CronJobGroup::None => true,
+            // A group whose members all stay up does not sleep, and is left alone.
+            CronJobGroup::None | CronJobGroup::InPhase(GroupPhase::Idle) => true,
             CronJobGroup::InPhase(phase) => phase.is_up() || self.has_controller,
         };
 
@@ -169,7 +170,7 @@ mod tests {
 
     use super::CronJobAction::{Disown, Restore, Suspend};
     use super::CronJobGroup::{InPhase, Unknown};
-    use super::GroupPhase::{Asleep, Awake, Starting, Stopping};
+    use super::GroupPhase::{Asleep, Awake, Idle, Starting, Stopping};
     use super::*;
 
     /// Returns a CronJob whose field `suspend` belongs to `manager`, with the record of an earlier
@@ -204,6 +205,8 @@ mod tests {
             (true, "own", "", InPhase(Asleep), None),
             (true, "own", FIELD_MANAGER, InPhase(Asleep), Some(Disown)),
             (true, "own", "", InPhase(Starting), RESUME),
+            (false, "", "helm", InPhase(Idle), None),
+            (true, "own", "", InPhase(Idle), RESUME),
             (true, "own", "", CronJobGroup::None, RESUME),
             (true, "own", "", Unknown, None),
             (true, "", "helm", InPhase(Awake), None),

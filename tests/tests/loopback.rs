@@ -12,7 +12,6 @@ mod loopback {
     mod access;
     mod api_document;
     mod asynchronous;
-    mod backoff;
     mod backup;
     mod check_input;
     mod commands;
@@ -42,6 +41,7 @@ mod loopback {
     mod openapi;
     mod outcomes;
     mod proxies;
+    mod queue_rules;
     mod retries;
     mod scaling;
     mod sessions;

@@ -39,9 +39,11 @@ fn reports_depths_and_queued_requests() -> Result<()> {
         ("Name", json!("open")),
         ("Namespace", json!("default")),
         ("Ready", json!(0)),
+        ("AwaitingRoom", json!(0)),
         ("Running", json!(0)),
         ("Accepted", json!(0)),
         ("Waiting", json!(0)),
+        ("Postponed", json!(0)),
         ("Delayed", json!(0)),
         ("Blocked", json!(0)),
         ("IdempotencyKeys", json!(0)),
@@ -57,7 +59,7 @@ fn reports_depths_and_queued_requests() -> Result<()> {
     assert!(depths["DeadBytes"].take().as_u64() > Some(0));
     let known = depths.as_object().map_or(0, serde_json::Map::len);
     assert_eq!(
-        known, 16,
+        known, 18,
         "a further field belongs into this test: {depths}"
     );
     let queued = value(

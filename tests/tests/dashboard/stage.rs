@@ -112,7 +112,7 @@ impl Example {
                 "Parts": parts.map(|(name, time)| json!({ "Name": name, "Milliseconds": time })).collect::<Vec<_>>() },
             "Queue": { "Ready": waiting, "Running": 0, "Waiting": 0, "Dead": dead, "OldestSeconds": oldest,
                 "Bytes": waiting * 270_000 + dead * 4000, "Paused": false,
-                "Delayed": 0, "Blocked": 0, "Results": 0, "IdempotencyKeys": 0 },
+                "Postponed": 0, "Delayed": 0, "Blocked": 0, "Results": 0, "IdempotencyKeys": 0 },
             "Problems": [],
         })
     }

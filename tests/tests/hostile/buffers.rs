@@ -360,10 +360,9 @@ fn small_queue(status: u16, dir: &Scratch) -> Result<(Backend, Gateway)> {
     Ok((backend, gateway))
 }
 
-#[test]
-fn a_function_that_fails_leaves_room_for_others() -> Result<()> {
+fn check_dead_letters_leave_room(status: u16) -> Result<()> {
     let dir = Scratch::new("store")?;
-    let (_backend, gateway) = small_queue(500, &dir)?;
+    let (_backend, gateway) = small_queue(status, &dir)?;
     gateway.wait_for_metric("slimfaas_store_leads", &[], 1)?;
     let fail = || post(ATTACKER, &gateway, "/async-function/f/fails", 100_000);
 
@@ -382,27 +381,11 @@ fn a_function_that_fails_leaves_room_for_others() -> Result<()> {
 }
 
 #[test]
+fn a_function_that_fails_leaves_room_for_others() -> Result<()> {
+    check_dead_letters_leave_room(500)
+}
+
+#[test]
 fn calls_that_a_function_rejects_leave_room_for_others() -> Result<()> {
-    let dir = Scratch::new("store")?;
-    let (_backend, gateway) = small_queue(400, &dir)?;
-    let metric = |name| gateway.metric(name, &[r#"function="f""#]);
-    for number in 1..=60 {
-        // Together these exceed the total quota.
-        check(
-            post(ATTACKER, &gateway, "/async-function/f/fails", 100_000),
-            202,
-        );
-        let failed = || metric("slimfaas_async_failed_attempts_total");
-        eventually("it has failed", LIMIT, || {
-            Ok((failed()? == number).then_some(()))
-        })?;
-    }
-    check(post(OTHER, &gateway, "/async-function/g/x", 700_000), 202);
-    assert_eq!(
-        metric("slimfaas_function_dead_letters")?,
-        10,
-        "a MiB holds ten"
-    );
-    assert_eq!(metric("slimfaas_async_dead_letters_evicted_total")?, 50);
-    gateway.wait_for_log("evicted dead letters")
+    check_dead_letters_leave_room(400)
 }

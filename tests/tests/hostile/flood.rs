@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use slimfaas_tests::backend::{Backend, keep, ok};
+use slimfaas_tests::backend::{Backend, ok};
 use slimfaas_tests::gateway::{Fixed, Gateway};
 use slimfaas_tests::http1::{self, Answer, Connection};
 use slimfaas_tests::nodes::PeerGroup;
@@ -283,8 +283,7 @@ fn the_space_of_delivered_calls_is_usable_again() -> Result<()> {
 
 #[test]
 fn no_429_of_a_small_queue_is_permanent() -> Result<()> {
-    let backend =
-        Backend::start(|_| keep("HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n"))?;
+    let backend = Backend::start(|_| ok("done"))?;
     let dir = Scratch::new("store")?;
     let fixed = gateway(&backend, 76 * MIB, 10 * MIB);
     let gateway = fixed
@@ -299,7 +298,7 @@ fn no_429_of_a_small_queue_is_permanent() -> Result<()> {
             413
         );
     }
-    // Each becomes a dead letter of nearly half of the queue.
+    // Each takes nearly half of the store until it is delivered.
     ["a", "a", "b", "c", "d"]
         .into_iter()
         .try_for_each(|function| until_accepted(&gateway, function, 560 << 10, false))

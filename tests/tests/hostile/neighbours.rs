@@ -3,8 +3,9 @@
 //! another function get no rejection, and lose nothing.
 //!
 //! The attack has phases, each of which lasts until it has reached its limit. The last one mixes
-//! everything. The honest clients use every route throughout. The local mode has jobs but no fast
-//! path, so the attack also runs against a gateway with fixed functions.
+//! everything. Nothing expires that soon, so an operator empties the attacker's share before each
+//! phase. The honest clients use every route throughout. The local mode has jobs but no fast path,
+//! so the attack also runs against a gateway with fixed functions.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -22,7 +23,7 @@ use slimfaas_tests::http1::{Answer, Connection, header};
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::random::Random;
 use slimfaas_tests::report;
-use slimfaas_tests::wait::wait_until;
+use slimfaas_tests::wait::{Wait, wait_until};
 
 use super::proxied::{
     ATTACKER, HONEST, PROXY, ProxiedClient, TIMEOUT, close_answered, created_id, location,
@@ -46,10 +47,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Most requests that the attacker leaves hanging; more than the 1,163 connections of 256 MiB.
 const HANGING_MAX: usize = 1250;
 
-/// Least bytes that a finished call with a key retains.
-const RETAINED_BYTES: usize = 384;
-
-/// An honest client stores one call in each phase for this many bytes of its function's quota.
+/// An honest client stores one call in each phase for this many bytes of its function's quota. That
+/// fits into the 3 % of a queue that remain beside an attacker's calls and results.
 const QUOTA_BYTES_PER_HONEST_CALL: usize = 64 << 10;
 
 /// Further subscribers of the attacked event, which multiply its memory as replicas would.
@@ -225,8 +224,6 @@ struct Attempt {
     line: String,
     headers: String,
     body: AttemptBody,
-    /// Bytes that the gateway retains if it accepts the request.
-    retained: usize,
 }
 
 enum AttemptBody {
@@ -247,16 +244,13 @@ struct Attack<'a> {
     other_requests: &'a [String],
     is_over: AtomicBool,
     rejections: AtomicUsize,
-    retained: AtomicUsize,
     /// The number of responses by status, and for a rejection by its text.
     responses: Mutex<BTreeMap<String, usize>>,
 }
 
 impl Attack<'_> {
-    /// Returns whether the attacker was rejected, or has stored so much that some was evicted.
     fn has_reached_limit(&self) -> bool {
         self.rejections.load(Ordering::Relaxed) >= ATTACKERS
-            || self.retained.load(Ordering::Relaxed) > self.scale.quota()
     }
 
     fn count(&self, response: String, times: usize) {
@@ -299,12 +293,11 @@ impl Attack<'_> {
         chosen.collect()
     }
 
-    fn call(path: &str, headers: String, bytes: usize, retained: usize) -> Attempt {
+    fn call(path: &str, headers: String, bytes: usize) -> Attempt {
         Attempt {
             line: format!("POST /async-function/attacked/{path}"),
             headers,
             body: AttemptBody::Filler(bytes),
-            retained,
         }
     }
 
@@ -317,26 +310,15 @@ impl Attack<'_> {
             line,
             headers: headers.to_owned(),
             body,
-            retained: 0,
         };
 
         match phase {
-            Phase::Results => Self::call(
-                &format!("200/{result_bytes}"),
-                String::new(),
-                0,
-                result_bytes,
-            ),
-            Phase::Keys => Self::call("200/0", key, 0, RETAINED_BYTES),
-            Phase::DeadLetters => Self::call(
-                random.pick(&["404/0", "401/0"]),
-                String::new(),
-                bytes,
-                bytes / 2,
-            ),
-            Phase::Delays => {
-                Self::call("200/0", "SlimFaas-Delay: 2592000\r\n".to_owned(), bytes, 0)
+            Phase::Results => Self::call(&format!("200/{result_bytes}"), String::new(), 0),
+            Phase::Keys => Self::call("200/0", key, 0),
+            Phase::DeadLetters => {
+                Self::call(random.pick(&["404/0", "401/0"]), String::new(), bytes)
             }
+            Phase::Delays => Self::call("200/0", "SlimFaas-Delay: 2592000\r\n".to_owned(), bytes),
             Phase::Jobs => {
                 let mut body = json!({ "Args": ["x".repeat(Self::size(random, 65_000))] });
                 let route = random.pick(&["job", "job-schedules"]);
@@ -391,7 +373,7 @@ impl Attack<'_> {
                 _ => {
                     let large = format!("200/{result_bytes}");
                     let paths = ["200/2", &large, "202/0", "404/0", "401/0", "500/0", "hang"];
-                    Self::call(random.pick(&paths), self.options(random), bytes, 0)
+                    Self::call(random.pick(&paths), self.options(random), bytes)
                 }
             },
         }
@@ -437,7 +419,6 @@ impl Attack<'_> {
                 self.count(answer.status.to_string(), 1);
             }
             if answer.status == 202 {
-                self.retained.fetch_add(attempt.retained, Ordering::Relaxed);
                 last_call = location(&answer).unwrap_or(last_call);
             }
             if answer.status != 202 {
@@ -523,7 +504,7 @@ impl Neighbour {
     const DELAY: &'static str = "SlimFaas-Delay: 86400\r\n";
     const SCHEDULE: &'static str = r#"{"Schedule":"0 0 29 2 *"}"#;
 
-    /// Stores an unread result, dead letters of both kinds, a delayed call and a schedule.
+    /// Stores an unread result, two dead letters, a delayed call and a schedule.
     fn prepare(mode: Mode, client: ProxiedClient, function: &'static str) -> Result<Self> {
         let mut neighbour = Self {
             client,
@@ -696,6 +677,22 @@ impl Neighbour {
     }
 }
 
+/// Deletes the attacker's data in the attacked queue, and stores one delayed call. Returns its status
+/// URL.
+fn reset_share(attacker: ProxiedClient) -> Result<String> {
+    let call = "POST /async-function/attacked/200/0";
+    let purge = format!("DELETE /async-functions/attacked/clients/{ATTACKER}");
+    let authorization = format!("Authorization: Bearer {TOKEN}\r\n");
+
+    // The connections of the last phase may still count against the attacker.
+    Wait::new("an empty share", TIMEOUT)
+        .retrying_errors()
+        .for_value(|| {
+            attacker.expect(200, &purge, &authorization, "")?;
+            location(&attacker.expect(202, call, Neighbour::DELAY, "")?).map(Some)
+        })
+}
+
 /// Runs one phase, while the neighbours use the gateway. Their first round starts with the attack,
 /// and their last one after it has reached its limit.
 fn run_phase(attack: &Attack<'_>, seed: u64, neighbours: &mut [Neighbour]) -> Result<()> {
@@ -783,12 +780,6 @@ fn check_neighbours(mode: Mode) -> Result<()> {
         Neighbour::prepare(mode, client("198.51.100.2"), "other").with_context(|| gateway.log())?,
     ];
     let attacker = client(ATTACKER);
-    let delayed = attacker.expect(
-        202,
-        "POST /async-function/attacked/200/0",
-        Neighbour::DELAY,
-        "",
-    )?;
 
     let reads = [
         "/status-functions",
@@ -809,16 +800,16 @@ fn check_neighbours(mode: Mode) -> Result<()> {
             continue;
         }
 
+        let delayed_call = reset_share(attacker)?;
         let attack = Attack {
             phase,
             scale: &scale,
             client: attacker,
             callback_server: &format!("http://{}", backend.address),
-            delayed_call: &location(&delayed)?,
+            delayed_call: &delayed_call,
             other_requests: &other_requests,
             is_over: AtomicBool::new(false),
             rejections: AtomicUsize::new(0),
-            retained: AtomicUsize::new(0),
             responses: Mutex::default(),
         };
         let began = Instant::now();

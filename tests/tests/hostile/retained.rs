@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::backend::{Backend, Reply, Request, keep};
 use slimfaas_tests::gateway::{Fixed, Gateway};
@@ -51,6 +51,10 @@ fn expect_result(client: ProxiedClient, path: &str, status: u16, bytes: usize) -
 
 impl Shop {
     fn start(volume: &str) -> Result<Self> {
+        Self::start_with(volume, &json!({}))
+    }
+
+    fn start_with(volume: &str, default_async: &Value) -> Result<Self> {
         let backend = Backend::start(respond)?;
         let dir = Scratch::new("store")?;
         let token_file = dir.path().join("token");
@@ -60,6 +64,7 @@ impl Shop {
         let annotations = json!({
             "SlimFaas/ResultTtlSeconds": "86400",
             "SlimFaas/ExternalOptions": "Delay:2592000,OrderingKey",
+            "SlimFaas/Configuration": json!({"DefaultAsync": default_async}).to_string(),
         });
         let gateway = Fixed::new()
             .set("SlimFaas__Store__Directory", dir.path().display())
@@ -167,11 +172,13 @@ fn a_dead_letter_does_not_close_the_queue_of_another_function() -> Result<()> {
         results.push(path);
     }
 
-    // The first two together are nearly as much as a function may keep.
-    for bytes in [60 * MIB, 60 * MIB, 113 * MIB] {
+    // Together these are the client's whole share.
+    for bytes in [60 * MIB, 53 * MIB] {
         shop.attack_with_dead_letter(404, bytes)?;
         shop.expect_open("g")?;
     }
+    ensure!(!shop.attack("f/404", "", MIB));
+
     for path in results {
         expect_result(shop.honest, &path, 200, 7 * MIB)?;
     }
@@ -220,32 +227,30 @@ fn delayed_calls_of_one_client_leave_room_and_an_operator_deletes_them() -> Resu
 }
 
 #[test]
-fn results_and_keys_of_empty_calls_never_cause_a_rejection() -> Result<()> {
+fn results_and_keys_of_empty_calls_cause_a_rejection_only_for_their_client() -> Result<()> {
     let shop = Shop::start("32MiB")?;
     let key = "Idempotency-Key: 5f0c1b9e-6d0a-4a55-9a55-0b1f6f1f3a77\r\n";
     let honest = shop.call("f/200/100", key)?;
     expect_result(shop.honest, &honest, 200, 100)?;
 
     let mut connection = shop.attacker.connect()?;
-    for round in 0..70 {
-        for call in 0..100 {
-            let key = format!("Idempotency-Key: {round}-{call}\r\n");
-            connection.send(shop.attacker.head("POST /async-function/f/200", &key, 0))?;
-            assert_eq!(connection.answer()?.status, 202, "round {round}");
+    for number in 0.. {
+        let key = format!("Idempotency-Key: {number}\r\n");
+        connection.send(shop.attacker.head("POST /async-function/f/200", &key, 0))?;
+        match connection.answer()?.status {
+            202 => ensure!(number < 20_000, "the client has no limit"),
+            429 => break,
+            status => bail!("call {number} got {status}"),
         }
-        shop.wait_until_idle("f")?;
     }
 
-    for name in ["results", "idempotency_keys"] {
-        let metric = format!("slimfaas_async_{name}_evicted_total");
-        ensure!(shop.gateway.metric(&metric, &[])? > 0, "{metric}");
-    }
+    expect_result(shop.honest, &shop.call("f/200/100", "")?, 200, 100)?;
     assert_eq!(shop.call("f/200/100", key)?, honest);
     expect_result(shop.honest, &honest, 200, 100)
 }
 
 #[test]
-fn rejected_calls_evict_only_the_dead_letters_of_their_client() -> Result<()> {
+fn rejected_calls_evict_no_dead_letters() -> Result<()> {
     let shop = Shop::start("2GiB")?;
     for _ in 0..20 {
         shop.call("f/400", "")?;
@@ -254,14 +259,14 @@ fn rejected_calls_evict_only_the_dead_letters_of_their_client() -> Result<()> {
     let before = shop.admin("GET /async-functions/f/dead-letters")?;
 
     shop.attack_with_dead_letter(404, 65 * MIB)?;
-    shop.attack_with_dead_letter(404, 65 * MIB)?;
-    for _ in 0..4 {
+    ensure!(!shop.attack("f/404", "", 65 * MIB));
+    for _ in 0..3 {
         shop.attack_with_dead_letter(401, 16 * MIB)?;
     }
+    ensure!(!shop.attack("f/401", "", 16 * MIB));
 
-    let evicted = "slimfaas_async_dead_letters_evicted_total";
-    ensure!(shop.gateway.metric(evicted, &[])? > 0);
     let after = shop.admin("GET /async-functions/f/dead-letters")?;
+    assert_eq!(after["DeadLetters"].as_array().map(Vec::len), Some(24));
     for index in 0..20 {
         assert_eq!(after["DeadLetters"][index], before["DeadLetters"][index]);
     }
@@ -269,20 +274,20 @@ fn rejected_calls_evict_only_the_dead_letters_of_their_client() -> Result<()> {
 }
 
 #[test]
-fn hanging_calls_of_one_client_leave_a_slot_to_others() -> Result<()> {
-    let shop = Shop::start("2GiB")?;
-    expect_result(shop.honest, &shop.call("f/200", "")?, 200, 0)?;
+fn hanging_calls_of_one_client_delay_others_only_until_a_slot_is_free() -> Result<()> {
+    let shop = Shop::start_with("2GiB", &json!({"HttpTimeout": 2}))?;
 
-    // Each of these holds its slot for two minutes, since no completion is reported.
-    for _ in 0..300 {
+    // Each of these holds its slot until its timeout, since no completion is reported. Their first
+    // attempts take two minutes.
+    for _ in 0..600 {
         ensure!(shop.attack("f/202", "", 0));
     }
-    for _ in 0..20 {
+    for _ in 0..5 {
         expect_result(shop.honest, &shop.call("f/200", "")?, 200, 0)?;
     }
 
     let queue = shop.admin("GET /async-functions/f/queue")?;
-    assert_eq!(queue["Ready"], 291, "{queue}");
+    assert!(queue["Ready"].as_u64() > Some(300), "{queue}");
     Ok(())
 }
 

@@ -393,8 +393,8 @@ fn a_dead_letter_names_the_denial_and_its_replay_has_the_callers_permissions() -
     assert_eq!(attempts.as_array().map(Vec::len), Some(2), "{list}");
     assert_eq!(attempts[1]["Outcome"], "Denied");
     assert!(attempts[1]["Error"].to_string().contains("private now"));
-    let protected = "slimfaas_function_protected_dead_letters";
-    installation.gateway.wait_for_metric(protected, &[], 1)?;
+    let dead_letters = "slimfaas_function_dead_letters";
+    installation.gateway.wait_for_metric(dead_letters, &[], 1)?;
 
     installation.apply(Rules::Private)?;
     installation.administer("POST /async-functions/app/dead-letters/replay")?;

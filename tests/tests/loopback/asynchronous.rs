@@ -312,7 +312,8 @@ fn every_accepted_request_survives_a_kill() -> Result<()> {
     // The function blocks, so that most requests are still queued when the gateway is killed.
     let (backend, latch) = Backend::blocked()?;
     let mut accepted = BTreeSet::new();
-    let first = gateway(&backend, &dir, &retries(&[1]))?;
+    let configuration = json!({"DefaultAsync": {"HttpTimeout": 3600, "TimeoutRetries": [1]}});
+    let first = gateway(&backend, &dir, &configuration)?;
     for number in 0..100 {
         accepted.insert(accepted_id(&client::post(
             first.address,
@@ -325,7 +326,7 @@ fn every_accepted_request_survives_a_kill() -> Result<()> {
     let before = backend.requests().len();
     assert!(before < 100, "nothing was left to do");
     latch.open();
-    let _second = gateway(&backend, &dir, &retries(&[1]))?;
+    let _second = gateway(&backend, &dir, &configuration)?;
     let delivered = eventually("every request is delivered", LIMIT, || {
         let ids = |r: &Request| r.header("slimfaas-element-id").map(str::to_owned);
         let delivered: BTreeSet<String> = backend.requests().iter().filter_map(ids).collect();

@@ -336,7 +336,7 @@ fn same_key_stores_one_call_on_either_path_and_with_any_size() -> Result<()> {
 }
 
 #[test]
-fn full_queue_repeats_its_202_and_delayed_calls_leave_room() -> Result<()> {
+fn delayed_calls_fill_a_queue_that_still_repeats_its_202() -> Result<()> {
     let ((backend, _latch), dir) = (Backend::blocked()?, Scratch::new("store")?);
     let gateway = configured(
         &backend,
@@ -345,16 +345,14 @@ fn full_queue_repeats_its_202_and_delayed_calls_leave_room() -> Result<()> {
     )?
     .set("SlimFaas__Queue__ElementsPerFunction", 2)
     .start_ready()?;
-    let delayed = [0; 3].map(|_| {
-        post(&gateway, "/", "SlimFaas-Delay: 3600\r\n")
-            .map(|answer| answer.status)
-            .ok()
-    });
-    assert_eq!(delayed, [202, 202, 429].map(Some));
     let key = format!("{ALICE}Idempotency-Key: 1\r\n");
+    let delay = "SlimFaas-Delay: 3600\r\n";
     let first = store(&gateway, "/", &key)?;
-    store(&gateway, "/", "")?;
-    assert_eq!(post(&gateway, "/", "Idempotency-Key: 2\r\n")?.status, 429);
+    store(&gateway, "/", delay)?;
+
+    for headers in [delay, "Idempotency-Key: 2\r\n"] {
+        assert_eq!(post(&gateway, "/", headers)?.status, 429, "{headers}");
+    }
     assert_eq!(store(&gateway, "/", &key)?, first);
     Ok(())
 }

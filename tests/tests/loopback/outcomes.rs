@@ -34,8 +34,11 @@ impl RetryingGateway {
         std::fs::write(dir.path().join("token"), TOKEN)?;
         let policy =
             json!({"HttpTimeout": timeout_secs, "TimeoutRetries": [0], "HttpStatusRetries": [429]});
+        // Under the retry budget, a 429 would use up no retry.
+        let mut async_policy = policy.clone();
+        async_policy["RetryBudgetSeconds"] = json!(0);
         let configuration =
-            json!({"DefaultSync": policy, "DefaultAsync": policy, "DefaultPublish": policy});
+            json!({"DefaultSync": policy, "DefaultAsync": async_policy, "DefaultPublish": policy});
         let annotations = json!({
             "SlimFaas/AppProtocol": protocol,
             "SlimFaas/Configuration": configuration.to_string(),

@@ -1,0 +1,317 @@
+//! The cases for which the retry budget was designed. They run at once, each as one function, and
+//! print their figures as the rows of a table.
+
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+use slimfaas_tests::nodes::PeerGroup;
+use slimfaas_tests::process::Scratch;
+use slimfaas_tests::report;
+use slimfaas_tests::wait::{Wait, eventually};
+
+use super::super::gateway::{Fixed, Gateway};
+use super::super::nodes::wait_voters;
+use super::simulated::{Call, Fault, SimulatedFunction, batch};
+use super::{LIMIT, annotations, is_full_scale, storing};
+
+const TABLE_HEAD: &str = "| case | gateways | good calls dead | longest wait of a good call \
+                          | attempts | last dead letter |";
+
+/// The default of `HttpTimeout`.
+const TIMEOUT_SECS: u64 = 120;
+
+/// A time within all outages.
+const KILL_SECS: u64 = 100;
+
+/// Converts a duration of a case. The short form takes a thirtieth.
+fn seconds(full_scale: u64) -> Duration {
+    Duration::from_secs(full_scale) / if is_full_scale() { 1 } else { 30 }
+}
+
+/// Converts a number of calls. The short form has a tenth.
+fn count(full_scale: usize) -> usize {
+    full_scale / if is_full_scale() { 1 } else { 10 }
+}
+
+/// Returns calls at even intervals in a period of seconds.
+fn stream(calls: usize, period: Range<u64>, is_good: bool) -> Vec<Call> {
+    let interval = seconds(period.end - period.start).div_f64(calls as f64);
+    (0..calls)
+        .map(|number| Call {
+            due: seconds(period.start) + interval.mul_f64(number as f64),
+            is_good,
+        })
+        .collect()
+}
+
+fn outage(period: Range<u64>, working_percent: usize) -> Fault {
+    Fault::Outage {
+        period: seconds(period.start)..seconds(period.end),
+        working_percent,
+    }
+}
+
+struct Workload {
+    title: &'static str,
+    calls: Vec<Call>,
+    fault: Fault,
+    /// Number of good calls that may become dead letters.
+    good_dead_max: usize,
+}
+
+impl Workload {
+    fn new(title: &'static str, mut calls: Vec<Call>, fault: Fault) -> Self {
+        calls.sort_by_key(|call| call.due);
+        Self {
+            title,
+            calls,
+            fault,
+            good_dead_max: 0,
+        }
+    }
+
+    /// Returns the function's `DefaultAsync`, which is empty at full scale.
+    fn settings(&self) -> Value {
+        if is_full_scale() {
+            return json!({});
+        }
+
+        let mut settings = json!({"TimeoutRetries": [1, 1, 1]});
+        // Only bad calls wait for the end of the hour.
+        if self.calls.iter().any(|call| !call.is_good) {
+            settings["RetryBudgetSeconds"] = json!(15);
+        }
+        if matches!(self.fault, Fault::Hang(_)) {
+            settings["HttpTimeout"] = json!(seconds(TIMEOUT_SECS).as_secs());
+        }
+        settings
+    }
+}
+
+fn partial_failures() -> Vec<Workload> {
+    let size = count(1000);
+    let rounds = count(30);
+    let mut one_in_ten = stream(rounds, 0..120, true);
+    for _ in 0..9 {
+        one_in_ten.extend(stream(rounds, 0..120, false));
+    }
+
+    vec![
+        Workload::new("1,000 good calls", batch(size, 0), Fault::Status(500)),
+        Workload::new(
+            "5 % of them always get 429",
+            batch(size, 5),
+            Fault::Status(429),
+        ),
+        Workload::new("70 % always get 500", batch(size, 70), Fault::Status(500)),
+        Workload::new(
+            "30 % always get 500, and 5 % of the rest by chance",
+            batch(size, 30),
+            Fault::Flaky { percent: 5 },
+        ),
+        Workload::new(
+            "one good and nine bad calls every 4 s",
+            one_in_ten,
+            Fault::Status(500),
+        ),
+        Workload::new(
+            "12 calls hang; good ones follow after 130 s",
+            [batch(12, 100), stream(count(54), 130..400, true)].concat(),
+            Fault::Hang(seconds(TIMEOUT_SECS) + Duration::from_secs(1)),
+        ),
+        Workload::new(
+            "1,000 calls; the function accepts ten a second",
+            batch(size, 0),
+            Fault::RateLimit { per_second: 10 },
+        ),
+        Workload::new("one bad call", batch(1, 100), Fault::Status(500)),
+        Workload::new("15 bad calls", batch(15, 100), Fault::Status(500)),
+    ]
+}
+
+fn outages() -> Vec<Workload> {
+    vec![
+        Workload::new(
+            "3,000 calls; an outage of 300 s begins after 2 s",
+            batch(count(3000), 0),
+            outage(2..302, 0),
+        ),
+        Workload::new(
+            "the same, but a tenth of the attempts succeed",
+            batch(count(3000), 0),
+            outage(2..302, 10),
+        ),
+        Workload::new(
+            "five calls a second; an outage of 180 s",
+            stream(count(1500), 0..300, true),
+            outage(30..210, 0),
+        ),
+        Workload {
+            good_dead_max: 5,
+            ..Workload::new(
+                "nine calls during an outage of 180 s",
+                stream(9, 0..180, true),
+                outage(0..180, 0),
+            )
+        },
+    ]
+}
+
+/// A workload whose function is running.
+struct Trial {
+    workload: Workload,
+    function: SimulatedFunction,
+}
+
+impl Trial {
+    /// Runs the workload until all calls have ended, prints its row, and checks the dead letters.
+    fn run(&self, gateways: &[SocketAddr]) -> Result<()> {
+        self.function.run(gateways)?;
+        let pause = seconds(3);
+        let dead = Wait::new("an empty queue", LIMIT + seconds(4500))
+            .pausing(pause..=pause)
+            .for_value(|| {
+                let queue = self.function.queue(gateways)?;
+                // A follower may not have applied the last call yet.
+                let histories = self.function.histories();
+                let are_all_tried = histories.iter().all(|history| history.attempts > 0);
+                Ok((queue.unfinished == 0 && are_all_tried).then_some(queue.dead))
+            })?;
+
+        let mut waits = Vec::new();
+        let mut deaths = Vec::new();
+        let mut attempts = 0;
+        for history in self.function.histories() {
+            attempts += history.attempts;
+            match history.first_success {
+                Some(success) => waits.push(success - history.sent),
+                None => deaths.push(history.last_response - history.sent),
+            }
+        }
+
+        let bad_calls = self.function.calls.len() - self.function.good_calls();
+        let good_dead = dead.saturating_sub(bad_calls);
+        report::line(format!(
+            "| {} | {} | {good_dead} | {} | {attempts} | {} |",
+            self.workload.title,
+            gateways.len(),
+            longest(&waits),
+            longest(&deaths),
+        ));
+
+        ensure!(deaths.len() <= dead, "a call has disappeared");
+        ensure!(
+            good_dead <= self.workload.good_dead_max,
+            "{good_dead} good calls are dead letters"
+        );
+        Ok(())
+    }
+}
+
+fn longest(times: &[Duration]) -> String {
+    let longest = times.iter().max();
+    longest.map_or_else(String::new, |time| format!("{:.0} s", time.as_secs_f64()))
+}
+
+fn start_functions(workloads: Vec<Workload>) -> Result<Vec<Trial>> {
+    let mut trials = Vec::new();
+    for (number, workload) in workloads.into_iter().enumerate() {
+        let function = SimulatedFunction::start(
+            format!("f{number}"),
+            workload.calls.clone(),
+            workload.fault.clone(),
+        )?;
+        trials.push(Trial { workload, function });
+    }
+    Ok(trials)
+}
+
+fn with_functions(mut gateway: Fixed<'static>, trials: &[Trial]) -> Fixed<'static> {
+    for Trial { workload, function } in trials {
+        let annotations = annotations(&workload.settings());
+        gateway = gateway.function(&function.name, function.url(), &annotations);
+    }
+    gateway
+}
+
+/// Runs `step` for all trials at once, and `meanwhile` on this thread.
+fn concurrently(
+    trials: &[Trial],
+    step: impl Fn(&Trial) -> Result<()> + Sync,
+    meanwhile: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = trials
+            .iter()
+            .map(|trial| scope.spawn(|| step(trial).context(trial.workload.title)))
+            .collect();
+        meanwhile()?;
+
+        for thread in threads {
+            thread.join().expect("no trial panics")?;
+        }
+        Ok(())
+    })
+}
+
+/// Runs all trials. `meanwhile` begins when their workloads do.
+fn run_all(
+    trials: &[Trial],
+    gateways: &[SocketAddr],
+    meanwhile: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    concurrently(trials, |trial| trial.function.prepare(gateways), || Ok(()))?;
+
+    report::line(TABLE_HEAD);
+    concurrently(trials, |trial| trial.run(gateways), meanwhile)
+}
+
+fn kill_leader(gateways: &mut Vec<Gateway>) -> Result<()> {
+    let leader = eventually("a leader", LIMIT, || {
+        for (index, gateway) in gateways.iter().enumerate() {
+            if gateway.metric("slimfaas_store_leads", &[])? == 1 {
+                return Ok(Some(index));
+            }
+        }
+        Ok(None)
+    })?;
+
+    // Dropping a gateway sends SIGKILL.
+    drop(gateways.remove(leader));
+    Ok(())
+}
+
+#[test]
+fn good_calls_outlast_bad_calls_and_outages() -> Result<()> {
+    let mut workloads = partial_failures();
+    workloads.extend(outages());
+    let trials = start_functions(workloads)?;
+    let dir = Scratch::new("store")?;
+    let gateway = with_functions(storing(&dir)?, &trials).start_ready()?;
+
+    run_all(&trials, &[gateway.address], || Ok(()))
+}
+
+#[test]
+fn good_calls_outlast_an_outage_in_which_the_leader_is_killed() -> Result<()> {
+    let trials = start_functions(outages())?;
+    let dir = Scratch::new("nodes")?;
+    let peers = PeerGroup::new(&dir)?;
+    let mut gateways = Vec::new();
+    for node in 0..3 {
+        let member = peers.member(node, storing(&dir)?);
+        gateways.push(with_functions(member, &trials).start()?);
+    }
+    for gateway in &gateways {
+        wait_voters(gateway, 3)?;
+    }
+
+    let addresses: Vec<_> = gateways.iter().map(|gateway| gateway.address).collect();
+    run_all(&trials, &addresses, || {
+        std::thread::sleep(seconds(KILL_SECS));
+        kill_leader(&mut gateways)
+    })
+}

@@ -100,4 +100,7 @@ export const fromTicks = (ticks) => (ticks > 0 ? ticks / 10_000 - 62_135_596_800
 export const tidy = (text) =>
 	text.replace(/(\d) (?=(ms|s|min|h|days?|replicas?|requests?)\b|%)/g, "$1\u00a0");
 
-export const queueState = (queue) => (queue?.Paused ? "paused" : queue?.Backoff?.toLowerCase());
+export function queueState(queue) {
+	if (queue?.Paused) return "paused";
+	return queue?.Postponed ? "retries postponed" : undefined;
+}

@@ -118,7 +118,7 @@ function showDeadLetters(context, fn) {
 	const actions = [pauseButton(context, fn, " queue"), Dead > 0 && letterButtons(context, fn)];
 	context.panel(
 		{ id: queuePath(fn), title: fn.Name, symbol: icon, back: context.href(["queues"]) },
-		make("p.verdict", fn.Queue.Backoff ? fn.Reason : describeQueue(fn.Queue)),
+		make("p.verdict", fn.Queue.Postponed ? fn.Reason : describeQueue(fn.Queue)),
 		make("div.actions", functionLink(context, fn, "Function"), context.isAdministrator && actions),
 		error && make("p.error", error.message),
 		facts([

@@ -47,17 +47,28 @@ spec:
             runbook: >-
               If slimfaas_rejections_total rises too, the gateway refuses requests, and its label says why; otherwise
               read the function's log.
-        - alert: SlimFaasQueueSuspended
-          expr: max by (namespace, function) (slimfaas_function_queue_backoff{state="suspended"}) == 1
+        - alert: SlimFaasRetriesPostponed
+          expr: max by (namespace, function) (slimfaas_function_queue_postponed_items) > 0
           for: 2m
           labels: {severity: warning}
           annotations:
             summary: >-
-              Queued requests for {{ $labels.namespace }}/{{ $labels.function }} keep failing, so deliveries are
-              suspended.
+              Queued requests for {{ $labels.namespace }}/{{ $labels.function }} keep failing, so their retries are
+              postponed.
             runbook: >-
-              Read the function's log, and check the services that it needs. Deliveries resume when a probe succeeds;
-              see docs/guides/asynchronous.md#when-a-function-fails.
+              Read the function's log, and check the services that it needs. The requests become dead letters an hour
+              after their first failure; see docs/guides/asynchronous.md#when-a-function-fails.
+        - alert: SlimFaasResultsUnread
+          expr: max by (namespace, function) (slimfaas_function_queue_awaiting_room_items) > 0
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: >-
+              Queued requests for {{ $labels.namespace }}/{{ $labels.function }} wait, because their client has no room for
+              further results.
+            runbook: >-
+              `slimfaas queue clients` names the client. It must read its results, or its callbacks must be delivered.
+              Otherwise shorten SlimFaas/ResultTtlSeconds, or enlarge the volume; see docs/operations/fair-shares.md.
         - alert: SlimFaasDeadLettersEvicted
           # `increase` would miss evictions before a new queue's first sample.
           expr: |-
@@ -70,8 +81,8 @@ spec:
             summary: >-
               Dead letters of {{ $labels.namespace }}/{{ $labels.function }} exceed a limit, and some are lost.
             runbook: >-
-              The function rejects many calls with a 4xx. `slimfaas queue clients` shows the largest holder, which loses
-              them first. Correct the function or that caller; see docs/operations/fair-shares.md.
+              The function has `WhenFull: DropOldest`, and a client has filled its share. `slimfaas queue clients` names it.
+              Correct the function or that caller; see docs/operations/fair-shares.md.
         - alert: SlimFaasClientFillsQueue
           expr: max by (namespace, function) (slimfaas_function_largest_client_ratio) > 0.5
           for: 5m
@@ -82,7 +93,8 @@ spec:
               {{ $labels.namespace }}/{{ $labels.function }}.
             runbook: >-
               That client gets 429 at the limit. `slimfaas queue clients` names it, and `slimfaas queue purge --client`
-              deletes what it holds; see docs/operations/fair-shares.md.
+              deletes what it holds. If it is a proxy, all callers behind it share that fate; see
+              docs/operations/fair-shares.md.
 
     - name: slimfaas-kafka
       rules:
@@ -113,7 +125,7 @@ spec:
             summary: "The group {{ $labels.group }} gave up on records of {{ $labels.topic }}: {{ $labels.outcome }}."
             runbook: >-
               The connector's log has their offsets. Records that were set aside are in the function's queue or among its
-              dead letters. Expired ones were deleted by the topic's retention; the others remain only in Kafka.
+              dead letters. Expired ones were deleted by the topic's retention.
               See docs/reference/kafka.md#delivery.
         - alert: SlimFaasKafkaRecordsTruncated
           expr: |-
@@ -155,7 +167,7 @@ spec:
           annotations:
             summary: Results or idempotency keys of {{ $labels.namespace }}/{{ $labels.function }} are evicted before they expire.
             runbook: >-
-              `slimfaas queue clients` shows the largest holder, which loses them first. Shorten their retention, or enlarge
+              The function has `WhenFull: DropOldest`, and a client has filled its share. Shorten their retention, or enlarge
               the volume; see docs/operations/fair-shares.md.
         - alert: SlimFaasEventsLost
           # A series begins with its first delivery, which `increase` does not see.
@@ -311,10 +323,7 @@ spec:
               {{ $value | humanizeDuration }}.
             runbook: Check the time synchronization of the nodes, and see docs/operations/operations.md#wrong-clocks.
         - alert: SlimFaasQueueNearlyFull
-          expr: |-
-            max by (namespace) (
-              (slimfaas_store_queued_bytes - slimfaas_store_evictable_bytes) / slimfaas_store_quota_bytes
-            ) > 0.8
+          expr: max by (namespace) (slimfaas_store_queued_bytes / slimfaas_store_quota_bytes) > 0.8
           for: 10m
           labels: {severity: warning}
           annotations:

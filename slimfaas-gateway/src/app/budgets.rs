@@ -89,9 +89,6 @@ fn quota(options: &QueueLimits, budget: &StoreBudget) -> QueueQuota {
         function_bytes,
         total_requests: options.total_requests,
         total_bytes,
-        dead_letters: options.dead_letters,
-        // The state machine also limits the dead letters of all functions to half of the queue.
-        dead_bytes: function_bytes,
         dead_age_ms: millis(options.dead_age),
     }
 }
@@ -102,10 +99,9 @@ mod tests {
 
     #[test]
     fn limits_default_to_parts_of_the_volume() {
-        /// All sizes are in MiB. `expected`: the queue, one function, its dead letters, and the
-        /// reserve.
+        /// All sizes are in MiB. `expected`: the queue, one function, and the reserve.
         #[track_caller]
-        fn check(volume: u64, options: &[(&str, u64)], expected: [u64; 4], warnings: usize) {
+        fn check(volume: u64, options: &[(&str, u64)], expected: [u64; 3], warnings: usize) {
             let options = options
                 .iter()
                 .map(|(name, mib)| (format!("SlimFaas__Queue__{name}"), format!("{mib}MiB")));
@@ -114,25 +110,20 @@ mod tests {
                 Some(volume << 20),
             );
             let Budgets { queue, store, .. } = budgets;
-            let found = [
-                queue.total_bytes,
-                queue.function_bytes,
-                queue.dead_bytes,
-                store.reserve,
-            ];
+            let found = [queue.total_bytes, queue.function_bytes, store.reserve];
             assert_eq!(found.map(|bytes| bytes >> 20), expected);
             assert_eq!(budgets.warnings().len(), warnings);
         }
 
-        check(2048, &[], [256, 128, 128, 128], 0);
-        check(1 << 20, &[], [8192, 4096, 4096, 256], 0);
+        check(2048, &[], [256, 128, 128], 0);
+        check(1 << 20, &[], [8192, 4096, 256], 0);
         check(
             2048,
             &[("BytesPerFunction", 8), ("DiskReserveBytes", 1)],
-            [256, 8, 8, 1],
+            [256, 8, 1],
             0,
         );
-        check(2048, &[("Bytes", 512)], [512, 256, 256, 128], 1);
-        check(4, &[], [0; 4], 1);
+        check(2048, &[("Bytes", 512)], [512, 256, 128], 1);
+        check(4, &[], [0; 3], 1);
     }
 }

@@ -46,10 +46,14 @@ tests:
       - {series: 'slimfaas_function_dead_letters{namespace="well", function="scrape-failed"}', values: 3x4 stale 3x15}
       - {series: 'slimfaas_function_dead_letters{namespace="well", function="corrected"}', values: 3x10 0x10}
 
-      # SlimFaasQueueSuspended: lasting; for a minute; only slowed.
-      - {series: 'slimfaas_function_queue_backoff{namespace="ill", function="down", state="suspended"}', values: 1x21}
-      - {series: 'slimfaas_function_queue_backoff{namespace="well", function="back", state="suspended"}', values: _x19 1 stale}
-      - {series: 'slimfaas_function_queue_backoff{namespace="well", function="busy", state="slowed"}', values: 1x21}
+      # SlimFaasRetriesPostponed: lasting; for a minute; none.
+      - {series: 'slimfaas_function_queue_postponed_items{namespace="ill", function="down"}', values: 9x21}
+      - {series: 'slimfaas_function_queue_postponed_items{namespace="well", function="back"}', values: _x19 9 stale}
+      - {series: 'slimfaas_function_queue_postponed_items{namespace="well", function="busy"}', values: 0x21}
+
+      # SlimFaasResultsUnread: lasting; until the results are read.
+      - {series: 'slimfaas_function_queue_awaiting_room_items{namespace="ill", function="unread"}', values: 9x21}
+      - {series: 'slimfaas_function_queue_awaiting_room_items{namespace="well", function="busy"}', values: 0x17 9x4}
 
       # SlimFaasDeadLettersEvicted: before the first sample; long ago.
       - {series: 'slimfaas_async_dead_letters_evicted_total{namespace="ill", function="new"}', values: _x10 7x10}
@@ -199,9 +203,7 @@ tests:
       # SlimFaasQueueNearlyFull
       - {series: 'slimfaas_store_queued_bytes{namespace="ill"}', values: 81x21}
       - {series: 'slimfaas_store_quota_bytes{namespace="ill"}', values: 100x21}
-      - {series: 'slimfaas_store_evictable_bytes{namespace="ill"}', values: 0x21}
-      - {series: 'slimfaas_store_queued_bytes{namespace="well"}', values: 99x21}
-      - {series: 'slimfaas_store_evictable_bytes{namespace="well"}', values: 20x21}
+      - {series: 'slimfaas_store_queued_bytes{namespace="well"}', values: 79x21}
       - {series: 'slimfaas_store_quota_bytes{namespace="well"}', values: 100x21}
 
       # SlimFaasGatewaySilent: for long, and for a minute.
@@ -250,7 +252,8 @@ tests:
           - {value: 1, labels: '{alertname="SlimFaasQueueBehind", namespace="ill", function="broken"}'}
           - {value: 1, labels: '{alertname="SlimFaasDeadLetters", namespace="ill", function="broken"}'}
           - {value: 1, labels: '{alertname="SlimFaasDeadLetters", namespace="ill", function="new"}'}
-          - {value: 1, labels: '{alertname="SlimFaasQueueSuspended", namespace="ill", function="down"}'}
+          - {value: 1, labels: '{alertname="SlimFaasRetriesPostponed", namespace="ill", function="down"}'}
+          - {value: 1, labels: '{alertname="SlimFaasResultsUnread", namespace="ill", function="unread"}'}
           - {value: 1, labels: '{alertname="SlimFaasDeadLettersEvicted", namespace="ill", function="new"}'}
           - {value: 1, labels: '{alertname="SlimFaasClientFillsQueue", namespace="ill", function="flooded"}'}
           - {value: 1, labels: '{alertname="SlimFaasResultsEvicted", namespace="ill", function="new"}'}
@@ -319,11 +322,11 @@ tests:
       - {series: 'slimfaaskafka_stalled_seconds{namespace="well", topic="t"}', values: 0x18 60 120 180}
 
       # SlimFaasKafkaRecordsNotDelivered: just now, and before the first scrape; long ago, and never.
-      - {series: 'slimfaaskafka_records_total{namespace="ill", outcome="skipped"}', values: 0x15 1x6}
-      - {series: 'slimfaaskafka_records_total{namespace="ill", outcome="partial"}', values: _x15 1x6}
+      - {series: 'slimfaaskafka_records_total{namespace="ill", outcome="expired"}', values: 0x15 1x6}
+      - {series: 'slimfaaskafka_records_total{namespace="ill", outcome="expired", topic="new"}', values: _x15 1x6}
       - {series: 'slimfaaskafka_records_total{namespace="ill", outcome="set_aside"}', values: 0+1x21}
-      - {series: 'slimfaaskafka_records_total{namespace="well", outcome="skipped"}', values: 1x21}
-      - {series: 'slimfaaskafka_records_total{namespace="well", outcome="partial"}', values: _x15 0x6}
+      - {series: 'slimfaaskafka_records_total{namespace="well", outcome="expired"}', values: 1x21}
+      - {series: 'slimfaaskafka_records_total{namespace="well", outcome="set_aside"}', values: _x15 0x6}
       - {series: 'slimfaaskafka_records_total{namespace="well", outcome="delivered"}', values: 0+60x21}
 
       # SlimFaasKafkaRecordsTruncated: just now; long ago.
@@ -336,8 +339,8 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="SlimFaasKafkaUnreachable", namespace="ill", topic="t"}'}
           - {value: 1, labels: '{alertname="SlimFaasKafkaStalled", namespace="ill", topic="t"}'}
-          - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsNotDelivered", namespace="ill", outcome="skipped"}'}
-          - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsNotDelivered", namespace="ill", outcome="partial"}'}
+          - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsNotDelivered", namespace="ill", outcome="expired"}'}
+          - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsNotDelivered", namespace="ill", outcome="expired", topic="new"}'}
           - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsNotDelivered", namespace="ill", outcome="set_aside"}'}
           - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsTruncated", namespace="ill", topic="t"}'}
 

@@ -2,7 +2,6 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use slimfaas_model::status::BackoffState;
 use strum::{Display, IntoStaticStr};
 
 /// The response of `GET /async-functions/{name}/queue`. The length of the queue is the sum of
@@ -16,12 +15,16 @@ pub struct QueueStatus {
     pub namespace: String,
     /// Requests that wait for a slot.
     pub ready: u64,
+    /// The part of `Ready` whose clients have no room for further results.
+    pub awaiting_room: u64,
     /// Requests that are being delivered.
     pub running: u64,
     /// Requests whose completion the function has yet to report.
     pub accepted: u64,
     /// Requests that wait for a retry.
     pub waiting: u64,
+    /// The part of `Waiting` that waits for its client's retry budget.
+    pub postponed: u64,
     /// Requests that wait for their start time.
     pub delayed: u64,
     /// Requests that wait for an earlier one with their ordering key.
@@ -40,12 +43,6 @@ pub struct QueueStatus {
     pub slots: u32,
     /// Whether an operator has stopped the deliveries.
     pub paused: bool,
-    /// The way in which the queue holds calls back by itself, if it does.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub backoff: Option<BackoffState>,
-    /// Rate of deliveries while the queue is slowed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub backoff_requests_per_second: Option<f64>,
     /// Age of the oldest request that waits for a slot.
     pub oldest_ready_seconds: Option<u64>,
 }
@@ -65,7 +62,7 @@ pub struct QueueClientStatus {
     pub dead: u64,
     /// Number of retained results.
     pub results: u64,
-    /// Number of retained idempotency keys of calls that have ended.
+    /// Number of retained idempotency keys of calls that have succeeded.
     pub idempotency_keys: u64,
     /// Size of all of these.
     pub bytes: u64,

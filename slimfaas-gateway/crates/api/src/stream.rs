@@ -9,7 +9,7 @@ use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::Resources;
 use slimfaas_model::service::ServiceStatus;
-use slimfaas_model::status::{BackoffState, FunctionState};
+use slimfaas_model::status::FunctionState;
 use strum::Display;
 
 use self::settings::{DurableSettings, FunctionSettings};
@@ -196,9 +196,8 @@ pub struct QueueOverview {
     pub bytes: u64,
     /// Whether an operator has stopped the deliveries.
     pub paused: bool,
-    /// The way in which the queue holds calls back by itself, if it does.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub backoff: Option<BackoffState>,
+    /// The part of `waiting` that waits for its client's retry budget.
+    pub postponed: u64,
     /// Requests that wait for their start time.
     pub delayed: u64,
     /// Requests that wait for an earlier one with their ordering key.

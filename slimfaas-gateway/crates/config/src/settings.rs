@@ -283,16 +283,14 @@ pub struct Limits {
 /// Limits of queued requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct QueueLimits {
-    /// Maximum queued requests per function, excluding dead letters.
+    /// Maximum queued requests per function, including dead letters.
     pub function_requests: u64,
-    /// Maximum bytes per function, excluding dead letters; `None` derives it from the disk size.
+    /// Maximum bytes of all that a function has stored; `None` derives it from the disk size.
     pub function_bytes: Option<u64>,
     /// Maximum queued requests of all functions, including dead letters.
     pub total_requests: u64,
     /// Maximum bytes of all functions; `None` derives it from the disk size.
     pub total_bytes: Option<u64>,
-    /// Maximum dead letters per function; the oldest are evicted first.
-    pub dead_letters: u64,
     /// Age at which dead letters are deleted; zero: never.
     pub dead_age: Duration,
     /// Maximum size of a request body, in bytes.

@@ -1,8 +1,8 @@
 //! Queued requests: `intake` stores them, `worker` delivers them, and `removed` expires those of
 //! removed functions. `options` converts the options of durable calls, `response` keeps their
 //! responses, and `cron` stores scheduled ones. `dead_letter_log` logs new dead letters and
-//! `evictions` lost ones, `rejection` maps errors of the store, and `stats` has the metrics. The
-//! state machine is [`slimfaas_store::state::queue`].
+//! `evictions` lost data, `releases` notices new releases, `rejection` maps refusals of the store,
+//! and `stats` has the metrics. The state machine is [`slimfaas_store::state::queue`].
 
 mod cron;
 mod dead_letter_log;
@@ -10,10 +10,10 @@ mod evictions;
 pub mod intake;
 mod options;
 mod rejection;
+mod releases;
 mod removed;
 mod response;
 pub mod stats;
-mod suspensions;
 pub mod worker;
 
 use std::sync::Arc;
@@ -40,7 +40,6 @@ pub fn spawn_background_tasks(
     let cron_task = cron::run(store.clone(), Arc::clone(registry), Arc::clone(stats));
     vec![
         tasks.spawn(evictions::run(store.clone())),
-        tasks.spawn(suspensions::run(store.clone())),
         tasks.spawn(removed::run(store.clone(), Arc::clone(registry))),
         tasks.spawn_on(cron_task, control_runtime),
     ]

@@ -1,6 +1,7 @@
-//! Queued calls: the stored [`request`], the outcome of its [`delivery`], and the status URL of the
-//! [`call`].
+//! Queued calls: the stored [`request`], the outcome of its [`delivery`], the [`retry_budget`] of its
+//! client, and the status URL of the [`call`].
 
 pub mod call;
 pub mod delivery;
 pub mod request;
+pub mod retry_budget;

@@ -13,7 +13,9 @@ use crate::access::path::PathPrefix;
 use crate::access::visibility::{
     CallerSelector, DirectAccess, EventSubscription, PathRule, Trust, Visibility,
 };
+use crate::codec::tagged;
 use crate::net::network::IpNetwork;
+use crate::queue::retry_budget::POSTPONEMENT_DEFAULT;
 use crate::scaling::schedule::Schedule;
 use crate::time::cron::ConcurrencyPolicy;
 
@@ -140,7 +142,7 @@ pub struct ExternalOptions {
 pub const CALL_DELAY_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The fields of `DefaultAsync` that the other kinds of calls do not have.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AsyncOptions {
     /// A 202 ends the call as a success, instead of announcing a completion report.
     pub accepted_is_success: bool,
@@ -150,6 +152,36 @@ pub struct AsyncOptions {
     pub key_scope: IdempotencyScope,
     /// Minimum time between the starts of two attempts, from `MaxRequestsPerSecond`.
     pub request_interval: Option<Duration>,
+    /// Time from a call's first failure for which the retry budget may postpone its retries, from
+    /// `RetryBudgetSeconds`. Zero turns the budget off.
+    pub postponement: Duration,
+    /// The response to a client whose share of the store is full.
+    pub when_full: WhenFull,
+}
+
+impl Default for AsyncOptions {
+    fn default() -> Self {
+        Self {
+            accepted_is_success: false,
+            key_header: None,
+            key_scope: IdempotencyScope::default(),
+            request_interval: None,
+            postponement: POSTPONEMENT_DEFAULT,
+            when_full: WhenFull::default(),
+        }
+    }
+}
+
+tagged! {
+    /// The response to a client whose share of the store is full, like JetStream's `discard` policy.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display)]
+    pub enum WhenFull {
+        /// New calls get 429, and nothing is lost.
+        #[default]
+        Reject = 0,
+        /// The client's oldest dead letters, idempotency keys and results make room.
+        DropOldest = 1,
+    }
 }
 
 /// The requests among which an idempotency key is unique.

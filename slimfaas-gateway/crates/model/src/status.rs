@@ -73,13 +73,3 @@ pub struct DeniedCaller {
     /// Time of the last attempt, in Unix milliseconds.
     pub at: u64,
 }
-
-/// The way in which a queue holds calls back by itself, because of its function's responses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, Serialize, Deserialize, JsonSchema)]
-#[strum(serialize_all = "snake_case")]
-pub enum BackoffState {
-    /// Calls keep failing, so only probes are delivered.
-    Suspended,
-    /// Deliveries are spaced, because the function has answered 429 or is recovering.
-    Slowed,
-}

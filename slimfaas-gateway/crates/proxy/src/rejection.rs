@@ -6,6 +6,7 @@ use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
 use slimfaas_api::error::ProblemDetails;
 use slimfaas_config::plural::counted;
+use slimfaas_model::function::FunctionId;
 
 use crate::budget::Exhausted;
 use crate::budget::body::Revoked;
@@ -24,6 +25,88 @@ const BUSY_RETRY_SECS: u64 = 5;
 const START_FAILED_RETRY_SECS: u64 = 10;
 /// `Retry-After` while the storage is full.
 const STORAGE_FULL_RETRY_SECS: u64 = 30;
+
+/// The explanation of a 429 from a full store: what fills it, and how to free it.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{holder} is full of {content}; the limit is {limit}. {remedy}",
+    holder = self.describe_holder(),
+    remedy = content.remedy()
+)]
+pub struct FullStore {
+    /// The queue that has no room, unless its name is hidden from the caller.
+    pub queue: Option<FunctionId>,
+    /// The part of the store that is full.
+    pub part: StorePart,
+    /// The kind of data that takes most of it.
+    pub content: StoredContent,
+    /// Name of the limit.
+    pub limit: &'static str,
+}
+
+/// A part of the store that has a limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StorePart {
+    /// The caller's share of a function's queue.
+    ClientShare,
+    /// A function's queue, or its share of the store.
+    Queue,
+    /// The caller's share of all queues.
+    ClientStoreShare,
+}
+
+/// A kind of data that clients hold in the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+pub enum StoredContent {
+    /// Calls that have not ended.
+    #[strum(serialize = "unfinished calls")]
+    Calls,
+    /// Calls whose attempts have all failed.
+    #[strum(serialize = "dead letters")]
+    DeadLetters,
+    /// Idempotency keys of calls that have succeeded.
+    #[strum(serialize = "idempotency keys")]
+    Keys,
+    /// Results that their caller has not read.
+    #[strum(serialize = "unread results")]
+    Results,
+}
+
+impl FullStore {
+    fn describe_holder(&self) -> String {
+        let queue = match &self.queue {
+            Some(function) => format!("the queue of {}", function.name),
+            None => "the queue of a subscriber".to_owned(),
+        };
+        match self.part {
+            StorePart::ClientShare => format!("this client's share of {queue}"),
+            StorePart::Queue => queue,
+            StorePart::ClientStoreShare => "this client's share of all queues".to_owned(),
+        }
+    }
+}
+
+impl StoredContent {
+    fn remedy(self) -> &'static str {
+        match self {
+            Self::Calls => {
+                "Wait for their delivery, or ask an operator to delete them with `slimfaas queue \
+                 purge`"
+            }
+            Self::DeadLetters => {
+                "Ask an operator to replay or delete them with `slimfaas queue replay` or \
+                 `slimfaas queue delete`"
+            }
+            Self::Keys => {
+                "Wait until they expire, and shorten the retention of new ones with \
+                 SlimFaas-Idempotency-Ttl, or ask an operator to enlarge the volume"
+            }
+            Self::Results => {
+                "Read them, or ask the function's owner to shorten SlimFaas/ResultTtlSeconds"
+            }
+        }
+    }
+}
 
 /// The reason why the gateway did not serve a request. Responses of functions are never one of
 /// these. Its message is the `detail` of the response.
@@ -128,6 +211,9 @@ pub enum Rejection {
         /// Name of the limit.
         limit: &'static str,
     },
+    /// The store has no room for this client's call.
+    #[error(transparent)]
+    StoreFull(Box<FullStore>),
     /// The event or its name is invalid, for this reason.
     #[error("{0}")]
     InvalidEvent(Box<str>),
@@ -280,7 +366,7 @@ impl Rejection {
             Self::CircularWait => "circular-wait",
             Self::Paused => "paused",
             Self::SlotTimeout { .. } => "slot-timeout",
-            Self::QueueFull { .. } => "queue-full",
+            Self::QueueFull { .. } | Self::StoreFull(_) => "queue-full",
             Self::InvalidEvent(_) => "invalid-event",
             Self::UnsupportedEventFormat(_) => "unsupported-event-format",
             Self::BuffersFull => "buffers-full",
@@ -334,6 +420,7 @@ impl Rejection {
             Self::BodyTooSlow => StatusCode::REQUEST_TIMEOUT,
             Self::TooManyAsyncConnections
             | Self::QueueFull { .. }
+            | Self::StoreFull(_)
             | Self::EventsFull { .. }
             | Self::TooManyViewers { .. } => StatusCode::TOO_MANY_REQUESTS,
             Self::UnsupportedEventFormat(_) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
@@ -370,6 +457,7 @@ impl Rejection {
             | Self::WakeTimeout { .. }
             | Self::SlotTimeout { .. }
             | Self::QueueFull { .. }
+            | Self::StoreFull(_)
             | Self::BuffersFull
             | Self::EventsFull { .. }
             | Self::StorageFull
@@ -407,6 +495,7 @@ impl Rejection {
             | Self::WakeTimeout { .. }
             | Self::SlotTimeout { .. }
             | Self::QueueFull { .. }
+            | Self::StoreFull(_)
             | Self::TooManyViewers { .. } => Some(BUSY_RETRY_SECS),
             Self::TooManyConnections
             | Self::TooManyAsyncConnections

@@ -12,7 +12,6 @@ use slimfaas_model::problem::Problem;
 use slimfaas_model::scaling::freeze::{FrozenPods, MayFreeze};
 use slimfaas_model::service::{DirectConnections, StopBlocker};
 use slimfaas_model::spec::{FunctionSpec, Pause};
-use slimfaas_model::status::BackoffState;
 pub use slimfaas_model::status::FunctionState;
 use slimfaas_model::time::duration::millis;
 
@@ -46,8 +45,8 @@ pub enum Concern {
     ScaleRejected,
     /// An idle function cannot sleep without a node agent.
     AgentMissing,
-    /// Queued requests keep failing, so their queue sends only probes.
-    QueueSuspended,
+    /// Queued requests wait for their retry budget, or for room.
+    QueueHeldBack,
     /// Queued requests have failed.
     DeadLetters,
     /// An annotation is invalid or missing.
@@ -146,23 +145,18 @@ pub struct LastCall<'a> {
 /// The state of a function's queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueSummary {
-    /// Queued requests that are still to be delivered.
+    /// Queued requests that keep the function awake.
     pub pending: u64,
     /// Number of dead letters.
     pub dead: u64,
     /// Delivery is paused.
     pub paused: bool,
-    /// The way in which the queue holds calls back by itself, if it does.
-    pub backoff: Option<BackoffState>,
+    /// Requests whose retry waits for their client's retry budget.
+    pub postponed: u64,
+    /// Requests that wait because their client has no room for further results.
+    pub awaiting_room: u64,
     /// Requests wait because the others await their completion reports.
     pub awaits_reports: bool,
-}
-
-impl QueueSummary {
-    /// Returns whether the queue sends only probes.
-    pub fn is_suspended(&self) -> bool {
-        self.backoff == Some(BackoffState::Suspended) && !self.paused
-    }
 }
 
 /// A problem that an operator has to solve.
@@ -273,11 +267,22 @@ impl ExplainInput<'_> {
 
     /// Describes a less urgent action that an operator has to take.
     fn minor_alert(&self) -> Option<Alert> {
-        if self.queue.is_suspended() {
-            let text = "Queued requests keep failing, so deliveries are suspended until a probe \
-                        succeeds. Check the function's log."
-                .to_owned();
-            return Some(Alert::new(Concern::QueueSuspended, text));
+        if self.queue.awaiting_room > 0 {
+            let requests = counted(self.queue.awaiting_room, "request");
+            let text = format!(
+                "Unread results or undelivered callbacks fill a client's share, which holds back \
+                 {requests}. Read the results, or enlarge the volume."
+            );
+            return Some(Alert::new(Concern::QueueHeldBack, text));
+        }
+
+        if self.queue.postponed > 0 && !self.queue.paused {
+            let requests = counted(self.queue.postponed, "request");
+            let text = format!(
+                "Queued requests keep failing, so the retry budget postpones {requests} until \
+                 another one succeeds. Check the function's log."
+            );
+            return Some(Alert::new(Concern::QueueHeldBack, text));
         }
 
         if self.queue.dead > 0 {
@@ -445,7 +450,12 @@ impl ExplainInput<'_> {
         }
         let callers = self.direct.callers.join(", ");
         let mut text = format!("In use: {connections} open, from {callers}.");
-        if callers.contains("istio") || callers.contains("waypoint") {
+        if self
+            .direct
+            .callers
+            .iter()
+            .any(|caller| may_be_istio_proxy(caller))
+        {
             text += " Istio keeps idle connections for an hour, unless a DestinationRule sets \
                      idleTimeout.";
         }
@@ -653,15 +663,10 @@ impl ExplainInput<'_> {
     /// Returns a suffix that explains why queued requests wait, or nothing.
     fn and_queue_state(&self) -> &'static str {
         if self.queue.awaits_reports {
-            return " It has answered 202, so its queue waits for completion reports; if 202 means \
-                    done, set AcceptedIsSuccess.";
-        }
-
-        match self.queue.backoff {
-            Some(BackoffState::Slowed) => {
-                " Its queue is slowed: the function has answered 429, or is recovering."
-            }
-            Some(BackoffState::Suspended) | None => "",
+            " It has answered 202, so its queue waits for completion reports; if 202 means done, set \
+             AcceptedIsSuccess."
+        } else {
+            ""
         }
     }
 
@@ -877,6 +882,12 @@ pub fn capitalized(text: &str) -> String {
 fn sentence(text: &str) -> String {
     let text = text.trim_end_matches(['.', '\n', ' ']);
     format!("{text}.")
+}
+
+/// Guesses from a caller's `namespace/name` whether it is a gateway or a waypoint of Istio.
+fn may_be_istio_proxy(caller: &str) -> bool {
+    let mut words = caller.split(['/', '-']);
+    words.any(|word| matches!(word, "istio" | "waypoint"))
 }
 
 #[cfg(test)]

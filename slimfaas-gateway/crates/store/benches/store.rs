@@ -124,6 +124,7 @@ fn enqueue(id: u64) -> Command {
         timeout_ms: 120_000,
         retry_delays_ms: vec![2000, 4000, 8000],
         retry_statuses: vec![500, 502, 503],
+        ..Policy::default()
     };
 
     Command::Enqueue(Enqueue {

@@ -102,20 +102,12 @@ fn register_status(instruments: &Instruments, store: &Store) {
         )
         .value(
             "slimfaas_store_queued_bytes",
-            "Size of queued requests and dead letters.",
+            "Size of queued requests, dead letters, results and idempotency keys.",
             |store| open_status(store).map(|status| status.request_bytes),
         )
         .value(
-            "slimfaas_store_evictable_bytes",
-            "Size of the results, idempotency keys and dead letters that make room for new calls.",
-            |store| {
-                let status = open_status(store)?;
-                Some(status.request_bytes.saturating_sub(store.work().bytes))
-            },
-        )
-        .value(
             "slimfaas_store_quota_bytes",
-            "Limit of queued requests and dead letters.",
+            "Limit of that size.",
             |store| open_status(store).map(|_| store.quota().total_bytes),
         );
 }
@@ -156,7 +148,7 @@ fn register_queues(instruments: &Instruments, store: &Store) {
         .amount(
             "slimfaas_function_queue_retry_pending_items",
             "Queued requests between two attempts.",
-            per_queue(|queue| queue.waiting),
+            per_queue(|queue| queue.waiting + queue.postponed),
         )
         .amount(
             "slimfaas_function_dead_letters",
@@ -169,24 +161,19 @@ fn register_queues(instruments: &Instruments, store: &Store) {
             per_queue(|queue| queue.paused.into()),
         )
         .amount(
-            "slimfaas_function_protected_dead_letters",
-            "Dead letters that failed through the function's fault, and are not evicted.",
-            per_queue(|queue| queue.protected.count),
+            "slimfaas_function_queue_postponed_items",
+            "Queued requests whose retry waits for their client's retry budget.",
+            per_queue(|queue| queue.postponed),
+        )
+        .amount(
+            "slimfaas_function_queue_awaiting_room_items",
+            "Queued requests that wait because their client has no room for further results.",
+            per_queue(|queue| queue.awaiting_room),
         )
         .gauge(
             "slimfaas_function_largest_client_ratio",
-            "Part of its share of the queue that the client with most unfinished work uses.",
+            "Part of its share of the queue that the client with most data uses.",
             observe_largest_client,
-        )
-        .gauge(
-            "slimfaas_function_queue_backoff",
-            "1 while the queue is suspended because calls keep failing, or slowed by 429s.",
-            observe_backoff,
-        )
-        .gauge(
-            "slimfaas_function_queue_backoff_requests_per_second",
-            "Rate of deliveries while the queue is slowed.",
-            observe_backoff_rate,
         )
         .counter(
             "slimfaas_async_enqueued_total",
@@ -210,8 +197,8 @@ fn register_queues(instruments: &Instruments, store: &Store) {
         )
         .counter(
             "slimfaas_async_dead_letters_evicted_total",
-            "Dead letters deleted because of a limit on their number or size.",
-            per_queue(|queue| queue.totals.dead_dropped),
+            "Dead letters that `WhenFull: DropOldest` has deleted.",
+            per_queue(|queue| queue.totals.evicted_dead_letters),
         )
         .gauge(
             "slimfaas_function_queue_oldest_ready_seconds",
@@ -222,28 +209,12 @@ fn register_queues(instruments: &Instruments, store: &Store) {
 
 fn observe_largest_client(store: &Store, series: &Series<'_>) {
     let limits = store.quota();
+    let stored = store.stored();
     for queue in store.queues() {
-        if queue.totals.enqueued > 0 {
-            let ratio = admission::largest_share_used(&limits, &queue);
+        if queue.totals.enqueued > 0 || queue.retained.keys > 0 {
+            let ratio = admission::largest_share_used(&limits, stored, &queue);
             series.observe(&function_labels(&queue.id), ratio);
         }
-    }
-}
-
-fn observe_backoff(store: &Store, series: &Series<'_>) {
-    for queue in store.queues() {
-        if let Some(state) = queue.backoff.state() {
-            let mut labels = function_labels(&queue.id).to_vec();
-            labels.push(KeyValue::new("state", <&str>::from(state)));
-            series.observe(&labels, true);
-        }
-    }
-}
-
-fn observe_backoff_rate(store: &Store, series: &Series<'_>) {
-    for queue in store.queues() {
-        let rate = queue.backoff.requests_per_second();
-        series.observe(&function_labels(&queue.id), rate);
     }
 }
 
@@ -301,13 +272,13 @@ fn register_durable(instruments: &Instruments, store: &Store) {
         )
         .counter(
             "slimfaas_async_results_evicted_total",
-            "Results deleted before their expiry, to make room.",
-            per_durable_queue(|queue| queue.evicted_results),
+            "Unread results that `WhenFull: DropOldest` has deleted.",
+            per_durable_queue(|queue| queue.totals.evicted_results),
         )
         .counter(
             "slimfaas_async_idempotency_keys_evicted_total",
-            "Idempotency keys deleted before their expiry, to make room.",
-            per_durable_queue(|queue| queue.evicted_keys),
+            "Idempotency keys that `WhenFull: DropOldest` has deleted.",
+            per_durable_queue(|queue| queue.totals.evicted_keys),
         );
 }
 

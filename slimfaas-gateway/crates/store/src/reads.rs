@@ -17,7 +17,7 @@ use crate::state::queue::call::IdempotencyKey;
 use crate::state::queue::command::Reply;
 use crate::state::queue::plan;
 use crate::state::queue::request::QueuedRequest;
-use crate::state::queue::share::ClientHolding;
+use crate::state::queue::share::QueueHolding;
 use crate::state::tables::{StateTable, TableError, TableReader, pair, unpair};
 use crate::types::{CallRecord, RequestRecord, StoreError};
 
@@ -39,7 +39,7 @@ impl Store {
         let Some(number) = self.function_number(function) else {
             return Ok(None);
         };
-        self.read(|image| self.first_ready_ms(image, number))
+        self.read(|image| plan::oldest_ready_ms(image, number, self.clock_ahead_ms()))
     }
 
     /// Returns [`Store::oldest_ready_ms`] for each function that has a ready request.
@@ -51,7 +51,7 @@ impl Store {
         self.read(|image| {
             let mut oldest = Vec::new();
             for (number, function) in self.functions_with_ready() {
-                if let Some(due_ms) = self.first_ready_ms(image, number)? {
+                if let Some(due_ms) = plan::oldest_ready_ms(image, number, self.clock_ahead_ms())? {
                     oldest.push((function, due_ms));
                 }
             }
@@ -69,7 +69,7 @@ impl Store {
         Ok(queued.and_then(|queued| self.with_function(id, queued)))
     }
 
-    /// Returns the result of a call if it has one, and its queued request otherwise.
+    /// Returns the result of a call if it has one, and its request if it is unfinished.
     ///
     /// # Errors
     ///
@@ -77,7 +77,11 @@ impl Store {
     pub fn call(&self, id: RequestId) -> Result<Option<CallRecord>, StoreError> {
         self.read(|image| match plan::result(image, id)? {
             Some(result) => Ok(Some(CallRecord::Ended(result))),
-            None => Ok(plan::queued_request(image, id)?.map(CallRecord::Queued)),
+            None => {
+                // A dead letter can outlive its result.
+                let queued = plan::queued_request(image, id)?.filter(|queued| !queued.is_dead());
+                Ok(queued.map(CallRecord::Queued))
+            }
         })
     }
 
@@ -118,8 +122,8 @@ impl Store {
         &self,
         function: &FunctionId,
         max: usize,
-    ) -> Result<Vec<(ClientId, ClientHolding)>, StoreError> {
-        let mut largest: Vec<(ClientId, ClientHolding)> = Vec::new();
+    ) -> Result<Vec<(ClientId, QueueHolding)>, StoreError> {
+        let mut largest: Vec<(ClientId, QueueHolding)> = Vec::new();
         let Some(number) = self.function_number(function) else {
             return Ok(largest);
         };
@@ -127,7 +131,7 @@ impl Store {
         self.read(|image| {
             plan::holdings_of(image, number, |client, holding| {
                 largest.push((client, holding));
-                largest.sort_by_key(|(_, holding)| Reverse(holding.bytes()));
+                largest.sort_by_key(|(_, holding)| Reverse(holding.total().bytes));
                 largest.truncate(max);
             })
         })?;
@@ -321,12 +325,6 @@ impl Store {
         read: impl FnOnce(&StateImage) -> Result<T, TableError>,
     ) -> Result<T, StoreError> {
         read(&self.image()?).map_err(|error| self.corrupt(&error))
-    }
-
-    fn first_ready_ms(&self, image: &StateImage, function: u64) -> Result<Option<u64>, TableError> {
-        let rows = self.scan_index(image, StateTable::Ready, function, 0, 1)?;
-        let ahead_ms = self.clock_ahead_ms();
-        Ok(rows.first().map(|row| row.record.queued.due_ms(ahead_ms)))
     }
 
     /// Lists up to `rows_max` requests of one function in the order of the index `table`, starting

@@ -238,7 +238,7 @@ impl ReplicatedState {
                     .correct_schedules(corrected_ms, since_ms, tables)?;
                 self.queue.apply(command, tables, effects)
             }
-            Command::KeyedJob { key, command } => self.keyed_job(key, command, tables, effects),
+            Command::KeyedJob { key, command } => self.keyed_job(key, command, tables),
             Command::Tick {
                 schedule,
                 planned_ms,
@@ -263,21 +263,19 @@ impl ReplicatedState {
         key: IdempotencyKey,
         command: JobCommand,
         tables: &mut impl Tables,
-        effects: &mut Vec<StateEffect>,
     ) -> Result<Reply> {
         let Some((id, job, client)) = command.requested() else {
             return Ok(Reply::Stale);
         };
         let job = job.clone();
 
-        if let Some(reply) = self.queue.check_job_key(tables, &key, &job)? {
+        if let Some(reply) = self.queue.check_job_key(tables, &key, &job, client)? {
             return Ok(reply);
         }
 
         let reply = self.jobs.apply(command, self.queue.clock_ms(), tables)?;
         if reply == Reply::Done {
-            self.queue
-                .put_job_key(tables, effects, key, &job, id, client)?;
+            self.queue.put_job_key(tables, key, &job, id, client)?;
         }
         Ok(reply)
     }
@@ -496,8 +494,7 @@ mod tests {
     fn enqueue(number: u8) -> Command {
         let policy = Policy {
             timeout_ms: 1000,
-            retry_delays_ms: Vec::new(),
-            retry_statuses: Vec::new(),
+            ..Policy::default()
         };
         let function = FunctionId::new("demo", "a");
         let request = vec![number; 10].into();

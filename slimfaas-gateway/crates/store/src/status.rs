@@ -501,7 +501,6 @@ pub(crate) fn next_quota(
         let quota = member.and_then(|member| member.quota).unwrap_or(current);
         wanted.function_bytes = wanted.function_bytes.min(quota.function_bytes);
         wanted.total_bytes = wanted.total_bytes.min(quota.total_bytes);
-        wanted.dead_bytes = wanted.dead_bytes.min(quota.dead_bytes);
     }
     (wanted != current).then_some(wanted)
 }

@@ -45,6 +45,9 @@ const REREAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum wait for a majority. Longer than an election.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Maximum time for which a result waits until it is marked as read.
+const MARK_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// A result may be a function's page, which must not be cached, run in the gateway's origin, or
 /// pass on its secret URL.
 const SECURITY_HEADERS: [(HeaderName, &str); 4] = [
@@ -121,9 +124,14 @@ pub(super) async fn handle(
 
     let mut response = match (route.action, record) {
         // An error becomes a response here, so that it gets the headers below too.
-        (CallAction::Result, CallRecord::Ended(result)) => stored_response(api, result)
-            .await
-            .unwrap_or_else(Rejection::into_response),
+        (CallAction::Result, CallRecord::Ended(result)) => {
+            let is_first_read = !result.is_read && request.head.method == Method::GET;
+            let response = stored_response(api, result).await;
+            if is_first_read && response.is_ok() {
+                mark_read(store, id).await;
+            }
+            response.unwrap_or_else(Rejection::into_response)
+        }
         // A 202 always means "not finished", since a function's own 202 is never stored as a
         // result.
         (CallAction::Result, CallRecord::Queued(_)) => {
@@ -330,6 +338,13 @@ async fn cancel(store: &Store, id: RequestId, secret: CallSecret) -> Result<Call
     }
 }
 
+/// Lets a result make room for its client's next ones. If that fails, it stays until it expires.
+async fn mark_read(store: &Store, id: RequestId) {
+    if let Err(error) = store.propose(Command::ResultRead(id), MARK_TIMEOUT).await {
+        tracing::debug!(%error, request = %id, "failed to mark a result as read");
+    }
+}
+
 /// Returns the function's response.
 async fn stored_response(api: &Api, result: CallResult) -> Result<Response<Body>, Rejection> {
     let Some(stored) = result.response else {
@@ -368,7 +383,9 @@ async fn open_content(api: &Api, content: ResponseContent) -> Result<Body, Rejec
 
 fn drop_message(reason: DropReason) -> &'static str {
     match reason {
-        DropReason::TooLarge => "the body of the response was dropped: it exceeds 16 MiB",
+        DropReason::TooLarge => {
+            "the body of the response was dropped: it exceeds 16 MiB, or a third of its queue"
+        }
         DropReason::Quota => {
             "the body of the response was dropped: the store had no room to keep it"
         }

@@ -42,7 +42,7 @@ pub(super) struct QueueRoute<'a> {
 #[cfg_attr(test, derive(strum::IntoStaticStr, strum::VariantNames))]
 pub(super) enum QueueAction<'a> {
     Status,
-    /// Deletes the requests that wait for a slot, a start time or an ordering key.
+    /// Deletes the requests that wait for a slot, the retry budget, a start time or an ordering key.
     Purge,
     /// Lists the clients that hold most of the queue.
     Clients,

@@ -114,7 +114,7 @@ impl DeadLetterRetention {
     pub fn of(config: &Config) -> Self {
         Self {
             age_secs: config.queue.dead_age.as_secs(),
-            count: config.queue.dead_letters,
+            count: config.queue.function_requests,
         }
     }
 }

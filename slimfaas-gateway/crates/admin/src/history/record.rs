@@ -378,8 +378,8 @@ impl FunctionRecord {
             self.add(now, HistoryKind::Queue, text, None);
         }
 
-        if current.summary.is_suspended() && !before.summary.is_suspended() {
-            let text = "Deliveries suspended, because queued requests keep failing";
+        if current.summary.postponed > 0 && before.summary.postponed == 0 {
+            let text = "Retries postponed, because queued requests keep failing";
             self.add_repeated(now, HistoryKind::Queue, text, 1);
         }
     }
@@ -772,10 +772,11 @@ impl ScalerObservation {
 
 pub(super) fn summarize_queue(queue: &FunctionQueue) -> QueueSummary {
     QueueSummary {
-        pending: queue.pending(),
+        pending: queue.active(),
         dead: queue.dead,
         paused: queue.paused,
-        backoff: queue.backoff.state(),
+        postponed: queue.postponed,
+        awaiting_room: queue.awaiting_room,
         awaits_reports: queue.ready > 0 && queue.accepted > 0 && queue.running == 0,
     }
 }

@@ -57,7 +57,15 @@ pub(super) async fn list_functions(
         }
     }
 
-    let titles = ["NAME", "STATE", "READY", "REQUESTS/S", "QUEUED", "REASON"];
+    let titles = [
+        "NAME",
+        "STATE",
+        "READY",
+        "REQUESTS/S",
+        "QUEUED",
+        "DELAYED",
+        "REASON",
+    ];
     output.print(&functions, || table(titles, rows.into_iter()))
 }
 
@@ -66,7 +74,7 @@ fn is_member(function: &ReceivedFunction, group: &GroupOverview) -> bool {
     function.namespace == group.namespace && own_group.is_some_and(|own| own.name == group.name)
 }
 
-fn group_row(group: &GroupOverview, list: &[ReceivedFunction]) -> [String; 6] {
+fn group_row(group: &GroupOverview, list: &[ReceivedFunction]) -> [String; 7] {
     let ready = group
         .members
         .iter()
@@ -77,18 +85,21 @@ fn group_row(group: &GroupOverview, list: &[ReceivedFunction]) -> [String; 6] {
         format!("{}/{}", ready.count(), group.members.len()),
         EMPTY_CELL.to_owned(),
         EMPTY_CELL.to_owned(),
+        EMPTY_CELL.to_owned(),
         why::group_summary(group),
     ]
 }
 
-fn function_row(function: &ReceivedFunction, name: String) -> [String; 6] {
+fn function_row(function: &ReceivedFunction, name: String) -> [String; 7] {
     let queued = function.queue.as_deref().map_or(0, QueueOverview::length);
+    let delayed = function.queue.as_deref().map_or(0, |queue| queue.delayed);
     [
         name,
         function.state.to_string(),
         format!("{}/{}", function.number_ready, function.number_requested),
         cell(&function.requests_per_second),
         queued.to_string(),
+        delayed.to_string(),
         cell(&function.reason),
     ]
 }
@@ -116,7 +127,14 @@ pub(super) async fn list_queues(gateway: &GatewayConnection, output: &OutputOpti
     }
 
     let titles = [
-        "FUNCTION", "READY", "RUNNING", "RETRYING", "DELAYED", "DEAD", "PAUSED", "BACKOFF",
+        "FUNCTION",
+        "READY",
+        "RUNNING",
+        "RETRYING",
+        "POSTPONED",
+        "DELAYED",
+        "DEAD",
+        "PAUSED",
         "OLDEST",
     ];
     output.print(&queues, || table(titles, rows.into_iter()))
@@ -127,12 +145,11 @@ fn queue_row(name: String, queue: &QueueOverview) -> [String; 9] {
         name,
         queue.ready.to_string(),
         queue.running.to_string(),
-        // These requests wait for a retry.
-        queue.waiting.to_string(),
+        (queue.waiting - queue.postponed).to_string(),
+        queue.postponed.to_string(),
         queue.delayed.to_string(),
         queue.dead.to_string(),
         queue.paused.to_string(),
-        cell(&queue.backoff.map(<&str>::from)),
         cell(&queue.oldest_seconds.map(format_age)),
     ]
 }

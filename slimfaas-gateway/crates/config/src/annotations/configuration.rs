@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use http::HeaderName;
-use slimfaas_model::spec::{AsyncOptions, CallPolicy, IdempotencyScope};
+use slimfaas_model::queue::retry_budget::POSTPONEMENT_DEFAULT;
+use slimfaas_model::spec::{AsyncOptions, CallPolicy, IdempotencyScope, WhenFull};
 
 use super::draft::{AnnotationText, SpecDraft};
 use super::json::{JsonField, JsonObject};
@@ -24,6 +25,11 @@ const KEY_SCOPES: [(&str, IdempotencyScope); 3] = [
     ("Caller", IdempotencyScope::Caller),
     ("Function", IdempotencyScope::Function),
     ("None", IdempotencyScope::None),
+];
+
+const WHEN_FULL: [(&str, WhenFull); 2] = [
+    ("Reject", WhenFull::Reject),
+    ("DropOldest", WhenFull::DropOldest),
 ];
 
 /// Range of `MaxRequestsPerSecond`. The queue spaces requests by whole microseconds.
@@ -129,11 +135,28 @@ fn read_async_options(section: &mut JsonObject<'_>, last: &AsyncOptions) -> Asyn
         .map(Some)
         .or_default_or_last(None, last.request_interval);
 
+    let last_postponement = last.postponement.as_secs().to_string();
+    let postponement_range = 0..=RETRY_DELAY_SECS_MAX;
+    let postponement = section
+        .integer(
+            "RetryBudgetSeconds",
+            &postponement_range,
+            &last_postponement,
+        )
+        .map(to_duration)
+        .or_default_or_last(POSTPONEMENT_DEFAULT, last.postponement);
+
+    let when_full = section
+        .word("WhenFull", &WHEN_FULL, &last.when_full.to_string())
+        .or_default_or_last(WhenFull::default(), last.when_full);
+
     AsyncOptions {
         accepted_is_success,
         key_header,
         key_scope,
         request_interval,
+        postponement,
+        when_full,
     }
 }
 
@@ -180,6 +203,21 @@ mod tests {
                 "SlimFaas/Configuration: DefaultAsync.MaxRequestsPerSecond: found 0; \
                allowed: a number from 0.0001 to 10000; used instead: no limit",
             ],
+        );
+    }
+
+    #[test]
+    fn reads_the_settings_of_a_full_store_and_of_the_retry_budget() {
+        check(
+            &[(
+                "Configuration",
+                r#"{"DefaultAsync":{"WhenFull":"DropOldest","RetryBudgetSeconds":0}}"#,
+            )],
+            |spec| {
+                spec.async_options.when_full = WhenFull::DropOldest;
+                spec.async_options.postponement = Duration::ZERO;
+            },
+            &[],
         );
     }
 

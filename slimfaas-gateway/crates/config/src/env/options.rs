@@ -271,8 +271,10 @@ const OPTIONS: &[EnvOption] = &[
         default: "",
         doc: "Ingresses and load balancers in front of the gateway: `10.0.0.7,10.244.0.0/16`. \
               Memory, disk and connections are shared fairly between client addresses. For \
-              requests from these proxies, the client is the last address of `X-Forwarded-For`; \
-              otherwise all clients behind a proxy count as one. The header never makes a caller \
+              requests from these proxies, the client is the last address of `X-Forwarded-For`. \
+              Without this option, that holds for the [ingress \
+              controllers](kubernetes.md#clients-behind-a-proxy) that the gateway recognizes. All \
+              clients behind any other proxy count as one. The header never makes a caller \
               internal. All requests from a listed address are external, and so are those from a \
               listed network that have a [forwarding header](kubernetes.md#proxies), which a TCP \
               connection never has. This protects only the gateway's routes and Services without \
@@ -499,8 +501,8 @@ const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__ElementsPerFunction"],
         default: "1000000",
-        doc: "Maximum unfinished queued requests of one function; beyond it callers get 429. \
-              They need disk space, not memory.",
+        doc: "Maximum queued requests and dead letters of one function, of which one client may \
+              have eight ninths. They need disk space, not memory.",
         value: Integer(1..=1_000_000_000, |draft, n| {
             draft.config.queue.function_requests = n
         }),
@@ -508,11 +510,9 @@ const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__BytesPerFunction"],
         default: "",
-        doc: "Maximum bytes of one function's unfinished requests, with their headers, and of the \
-              dead letters that it has failed. One client may use eight ninths. Results, \
-              idempotency keys and rejected calls may use as much in addition. When not set: \
-              half of `SlimFaas__Queue__Bytes`. In any case a function may not store more than it \
-              leaves free for others.",
+        doc: "Maximum bytes of one function's requests, dead letters, results and idempotency \
+              keys, of which one client may have eight ninths. When not set: half of \
+              `SlimFaas__Queue__Bytes`.",
         value: Text(QUEUE_BYTES, |draft, text| {
             set(
                 &mut draft.config.queue.function_bytes,
@@ -549,16 +549,6 @@ const OPTIONS: &[EnvOption] = &[
                 &mut draft.config.identity_headers,
                 values::header_names(text),
             )
-        }),
-    },
-    EnvOption {
-        names: &["SlimFaas__Queue__DeadLetters"],
-        default: "10000",
-        doc: "Maximum dead letters (requests whose last attempt failed) per function. Beyond it, \
-              those that the function has rejected are evicted from the client that has most, and \
-              clients with many that it has failed get 429.",
-        value: Integer(0..=1_000_000_000, |draft, n| {
-            draft.config.queue.dead_letters = n
         }),
     },
     EnvOption {
@@ -917,8 +907,7 @@ pub(super) const ADVANCED_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__Elements"],
         default: "4000000",
-        doc: "Maximum queued requests of all functions, including the dead letters that they have \
-              failed.",
+        doc: "Maximum queued requests and dead letters of all functions.",
         value: Integer(1..=1_000_000_000, |draft, n| {
             draft.config.queue.total_requests = n
         }),
@@ -926,8 +915,7 @@ pub(super) const ADVANCED_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__Bytes"],
         default: "",
-        doc: "Maximum stored bytes of all functions, of which results, idempotency keys and \
-              rejected calls may use half before they are [evicted](../operations/fair-shares.md). \
+        doc: "Maximum stored bytes of all functions, which their clients [share](queue-rules.md). \
               When not set: an eighth of the volume, and at most 8 GiB. More than an eighth can \
               fill the volume, and is logged as a warning ([sizing.md](../operations/sizing.md)). \
               The smallest value among the gateways applies.",

@@ -216,7 +216,7 @@ fn tick_command(
     let work = ScheduledWork::Call(Enqueue {
         id: new_id(),
         function: function.id.clone(),
-        policy: policy(&function.spec.async_calls),
+        policy: policy(&function.spec),
         request,
         // The store sets the position when it reads the command from the log.
         position: LogPosition::default(),

@@ -1,5 +1,5 @@
 //! Warns of the dead letters, results, idempotency keys and response bodies that the state machine
-//! has dropped because of a limit.
+//! has dropped for lack of room.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -44,16 +44,6 @@ struct QueueLosses {
 }
 
 fn warn_of_new_losses(function: &FunctionId, previous: QueueLosses, current: QueueLosses) {
-    let count = increase(previous.dead_letters, current.dead_letters);
-    if count > 0 {
-        tracing::warn!(
-            %function,
-            count,
-            "evicted dead letters of the largest holder at a limit; replay or delete the others, \
-             or raise SlimFaas__Queue__DeadLetters or the queue's size"
-        );
-    }
-
     let count = increase(previous.response_bodies, current.response_bodies);
     if count > 0 {
         tracing::warn!(
@@ -64,15 +54,17 @@ fn warn_of_new_losses(function: &FunctionId, previous: QueueLosses, current: Que
         );
     }
 
+    let dead_letters = increase(previous.dead_letters, current.dead_letters);
     let results = increase(previous.results, current.results);
     let keys = increase(previous.keys, current.keys);
-    if results > 0 || keys > 0 {
+    if dead_letters > 0 || results > 0 || keys > 0 {
         tracing::warn!(
             %function,
+            dead_letters,
             results,
             keys,
-            "evicted results or idempotency keys of the largest holder before their expiry; see \
-             `slimfaas queue clients`, and shorten their retention or enlarge the volume"
+            "evicted the oldest data of a client, as `WhenFull: DropOldest` allows; see `slimfaas \
+             queue clients`, and shorten the retention or enlarge the volume"
         );
     }
 }
@@ -86,10 +78,10 @@ fn totals(store: &Store) -> BTreeMap<FunctionId, QueueLosses> {
     let mut totals = BTreeMap::new();
     for queue in store.queues() {
         let losses = QueueLosses {
-            dead_letters: queue.totals.dead_dropped,
+            dead_letters: queue.totals.evicted_dead_letters,
             response_bodies: queue.retained.dropped_bodies,
-            results: queue.evicted_results,
-            keys: queue.evicted_keys,
+            results: queue.totals.evicted_results,
+            keys: queue.totals.evicted_keys,
         };
         totals.insert(queue.id, losses);
     }

@@ -20,6 +20,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::net::client::{ClientId, fair_share};
 use slimfaas_model::queue::request::{BodyFile, PayloadHead, QueuedBody};
+use slimfaas_model::spec::WhenFull;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock;
 use slimfaas_proxy::budget::body::{BodyBudget, BodyGrant, Buffer};
@@ -28,10 +29,11 @@ use slimfaas_proxy::queued::{
     Accepted, AcceptedEvent, BodyUpload, EventReceipt, Intake, IntakeFuture, Receipt, Reporter,
 };
 use slimfaas_proxy::rejection::Rejection;
+use slimfaas_registry::view::Function;
 use slimfaas_store::bodies::{Bodies, StoredBody, Upload, UploadError};
-use slimfaas_store::state::queue::admission::{self, FirstPhase, NewWork, StoredWork};
-use slimfaas_store::state::queue::call::{CallOptions, IdempotencyKey, ResultRetention, Start};
-use slimfaas_store::state::queue::command::{Command, Enqueue, Limit, NewCall, QueueQuota, Reply};
+use slimfaas_store::state::queue::admission::{self, StoreUsage};
+use slimfaas_store::state::queue::call::{CallOptions, IdempotencyKey, ResultRetention};
+use slimfaas_store::state::queue::command::{Command, Enqueue, NewCall, QueueQuota, Reply};
 use slimfaas_store::state::queue::request::LogPosition;
 use slimfaas_store::state::queue::share;
 use slimfaas_store::{REQUEST_OVERHEAD_BYTES, Store, StoreError};
@@ -39,7 +41,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::options::{self, policy};
-use super::rejection::store_rejection;
+use super::rejection::{store_full, store_rejection};
 use crate::queue::stats::AsyncStats;
 
 /// Maximum wait for a majority to store a request. Longer than an election.
@@ -84,6 +86,24 @@ struct IntakeShared {
     /// Makes ids unpredictable: keyed at random in each process.
     entropy: RandomState,
     count: AtomicU64,
+}
+
+/// A client that asks for room in a function's queue.
+#[derive(Clone, Copy)]
+struct Applicant<'a> {
+    queue: &'a FunctionId,
+    client: ClientId,
+    when_full: WhenFull,
+}
+
+impl<'a> Applicant<'a> {
+    fn of(function: &'a Function, client: ClientId) -> Self {
+        Self {
+            queue: &function.id,
+            client,
+            when_full: function.spec.async_options.when_full,
+        }
+    }
 }
 
 /// Bytes of the encoded requests that are being proposed, with their overhead.
@@ -206,41 +226,31 @@ impl IntakeShared {
     /// functions.
     fn copied_body_bytes_max(&self, head_bytes: u64, copies: u64) -> u64 {
         let quota = self.quota();
-        let store_share = admission::store_share(&quota);
-        let queue_bytes = quota.function_bytes.min(store_share / copies.max(1));
+        let in_queue = share::largest_share(quota.function_bytes);
+        let in_store = share::largest_share(quota.total_bytes) / copies.max(1);
 
         let overhead = head_bytes + REQUEST_OVERHEAD_BYTES;
-        let room = share::largest_share(queue_bytes).saturating_sub(overhead);
+        let room = in_queue.min(in_store).saturating_sub(overhead);
         room.min(self.body_bytes)
     }
 
     /// Checks that a request can be admitted whose body is not on the disk yet.
-    fn check_room(
-        &self,
-        function: &FunctionId,
-        client: ClientId,
-        body_bytes: u64,
-    ) -> Result<(), Rejection> {
+    fn check_room(&self, applicant: Applicant<'_>, body_bytes: u64) -> Result<(), Rejection> {
         let written_bytes = 0;
-        self.check_room_for_upload(function, client, body_bytes, written_bytes)
+        self.check_room_for_upload(applicant, body_bytes, written_bytes)
     }
 
     /// Checks that a body can be admitted of which `written_bytes` are already on the disk.
     fn check_room_for_upload(
         &self,
-        function: &FunctionId,
-        client: ClientId,
+        applicant: Applicant<'_>,
         body_bytes: u64,
         written_bytes: u64,
     ) -> Result<(), Rejection> {
         self.store.check_accepting().map_err(store_rejection)?;
 
-        let work = NewWork {
-            client,
-            bytes: body_bytes.saturating_add(REQUEST_OVERHEAD_BYTES),
-            phase: FirstPhase::Pending,
-        };
-        self.check_limits(&self.proposing.lock(), function, work)?;
+        let bytes = body_bytes.saturating_add(REQUEST_OVERHEAD_BYTES);
+        self.check_limits(&self.proposing.lock(), applicant, bytes)?;
 
         let unwritten_bytes = body_bytes.saturating_sub(written_bytes);
         if self.store.has_room(unwritten_bytes) {
@@ -250,39 +260,41 @@ impl IntakeShared {
         }
     }
 
-    /// Checks that the queue of `function` has room for another request. The requests that are
-    /// still being proposed count as stored.
+    /// Checks that the store has room for another request of `bytes`. The requests that are still
+    /// being proposed count as stored.
     fn check_limits(
         &self,
         proposing: &ProposedBytes,
-        function: &FunctionId,
-        work: NewWork,
+        applicant: Applicant<'_>,
+        bytes: u64,
     ) -> Result<(), Rejection> {
+        let Applicant {
+            queue: function,
+            client,
+            when_full,
+        } = applicant;
+
         // Proposals wait in memory, so a slow store must push back before they exhaust it.
-        let by_client = proposing.by_client.get(&work.client).copied().unwrap_or(0);
+        let by_client = proposing.by_client.get(&client).copied().unwrap_or(0);
         let free_memory_bytes = self.memory_bytes.saturating_sub(proposing.total);
         if free_memory_bytes == 0 || by_client > fair_share(free_memory_bytes) {
             return Err(store_rejection(StoreError::Busy));
         }
 
-        let mut store = self.store.work();
-        let mut queue = self.store.queue(function).unwrap_or_default();
+        let queue = self.store.queue(function).unwrap_or_default();
         // Only the largest holders are known here. The state machine checks every client.
-        let mut holding = queue.holders.holding(work.client);
+        let holding = queue.holders.holding(client);
+        let stored = StoreUsage::new(self.store.stored(), Some(&queue), &holding);
 
+        let mut usage = stored.after_eviction(&holding, when_full);
         let for_function = proposing.by_function.get(function).copied().unwrap_or(0);
-        store.bytes += proposing.total;
-        queue.bytes += for_function;
-        holding.pending.bytes += by_client.min(for_function);
+        usage.store.bytes += proposing.total;
+        usage.queue.bytes += for_function;
+        usage.client.bytes += by_client.min(for_function);
 
-        let stored = StoredWork {
-            store,
-            queue: &queue,
-            holding,
-        };
-        let client_bytes = || self.store.client_work_bytes(work.client) + by_client;
-        match admission::limit_reached(&self.quota(), &stored, work, client_bytes) {
-            Some(limit) => Err(queue_full(limit)),
+        let elsewhere = || self.store.held_elsewhere(client, function);
+        match admission::limit_reached(&self.quota(), usage, bytes, elsewhere) {
+            Some(limit) => Err(store_full(&self.store, function, client, limit)),
             None => Ok(()),
         }
     }
@@ -291,9 +303,7 @@ impl IntakeShared {
     /// of the returned bytes is dropped, since a proposal can outlive its client's connection.
     fn admit(
         self: &Arc<Self>,
-        function: FunctionId,
-        client: ClientId,
-        phase: FirstPhase,
+        applicant: Applicant<'_>,
         head: PayloadHead,
         body: &QueuedBody,
     ) -> Result<Bytes, Rejection> {
@@ -316,29 +326,24 @@ impl IntakeShared {
         // One lock covers the check and the reservation. A body file counts against the limits, but
         // is not reserved here, since its upload has a budget of its own.
         let reserved_bytes = encoded.len() as u64 + REQUEST_OVERHEAD_BYTES;
-        let work = NewWork {
-            client,
-            bytes: reserved_bytes + file_bytes,
-            phase,
-        };
         let mut proposing = self.proposing.lock();
-        self.check_limits(&proposing, &function, work)?;
-        proposing.add(&function, client, reserved_bytes);
+        self.check_limits(&proposing, applicant, reserved_bytes + file_bytes)?;
+        proposing.add(applicant.queue, applicant.client, reserved_bytes);
         drop(proposing);
 
         Ok(Bytes::from_owner(ProposedRequest {
             intake: Arc::clone(self),
-            function,
-            client,
+            function: applicant.queue.clone(),
+            client: applicant.client,
             encoded,
         }))
     }
 
     /// Limits uploads to the space that queued requests do not need.
     fn update_upload_limit(&self) {
-        let work_bytes = self.store.work().bytes;
+        let stored_bytes = self.store.stored().bytes;
         self.uploading
-            .set_limit(self.quota().total_bytes.saturating_sub(work_bytes));
+            .set_limit(self.quota().total_bytes.saturating_sub(stored_bytes));
     }
 
     /// Runs `storing` to its end even if the client disconnects, so that the files of a request that
@@ -377,13 +382,15 @@ impl IntakeShared {
     /// response that the callback will carry is unknown.
     fn check_callback_room(
         &self,
-        client: ClientId,
+        applicant: Applicant<'_>,
         options: Option<&CallOptions>,
     ) -> Result<(), Rejection> {
-        match options.and_then(|options| options.callback.as_ref()) {
-            Some(callback) => self.check_room(&callback.queue, client, EMPTY_BODY_BYTES),
-            None => Ok(()),
-        }
+        let Some(callback) = options.and_then(|options| options.callback.as_ref()) else {
+            return Ok(());
+        };
+
+        let queue = &callback.queue;
+        self.check_room(Applicant { queue, ..applicant }, EMPTY_BODY_BYTES)
     }
 
     /// Admits and stores a request, unless one with its idempotency key was stored before. `file`
@@ -422,14 +429,10 @@ impl IntakeShared {
         )
         .await;
 
-        // Only the state machine knows whether an ordering key will block the call.
-        let phase = match &options {
-            Some(options) if options.start != Start::Now => FirstPhase::Deferred,
-            _ => FirstPhase::Pending,
-        };
+        let applicant = Applicant::of(&function, client);
         let admission = self
-            .check_callback_room(client, options.as_deref())
-            .and_then(|()| self.admit(function.id.clone(), client, phase, request.head, &body));
+            .check_callback_room(applicant, options.as_deref())
+            .and_then(|()| self.admit(applicant, request.head, &body));
         // The encoded request has a copy, so the body's memory is released before the wait.
         drop(body);
 
@@ -438,7 +441,7 @@ impl IntakeShared {
                 let enqueue = Enqueue {
                     id,
                     function: function.id.clone(),
-                    policy: policy(&function.spec.async_calls),
+                    policy: policy(&function.spec),
                     request: payload,
                     // The store sets the position when it reads the command from the log.
                     position: LogPosition::default(),
@@ -484,10 +487,15 @@ impl IntakeShared {
         // The request's size is reserved while a clone of it exists. This one lasts until the
         // reply.
         let _reservation = call.enqueue.request.clone();
+        let function = call.enqueue.function.clone();
+        let client = call.enqueue.client;
         let command = Command::from(call);
 
         let started_at = clock::now();
         let reply = self.store.propose(command, STORE_TIMEOUT).await?;
+        if let Reply::Refused(limit) = reply {
+            return Err(store_full(&self.store, &function, client, limit).into());
+        }
         if let Some(receipt) = receipt_if_duplicate(reply)? {
             return Ok(receipt);
         }
@@ -549,11 +557,11 @@ impl Intake for QueueIntake {
 
     fn ensure_room(
         &self,
-        function: &FunctionId,
+        function: &Function,
         client: ClientId,
         bytes: u64,
     ) -> Result<(), Rejection> {
-        self.0.check_room(function, client, bytes)
+        self.0.check_room(Applicant::of(function, client), bytes)
     }
 
     fn store(&self, request: Accepted) -> IntakeFuture<'_, Receipt> {
@@ -573,7 +581,7 @@ impl Intake for QueueIntake {
     /// space. The disk space grows with the bytes that arrive, whatever length was declared.
     fn upload(
         &self,
-        function: FunctionId,
+        function: Arc<Function>,
         client: ClientId,
         declared_bytes: Option<u64>,
         mut buffer: Buffer,
@@ -678,25 +686,23 @@ impl From<StoreError> for NotStored {
     }
 }
 
-/// Interprets the reply to a request. Returns the receipt of an earlier request with the same key,
-/// or `None` if this request was stored.
+/// Returns the receipt of an earlier request with the same key, if the reply is about a known key.
 fn receipt_if_duplicate(reply: Reply) -> Result<Option<Receipt>, Rejection> {
     match reply {
-        Reply::Refused(limit) => Err(queue_full(limit)),
         Reply::KeyReused => Err(Rejection::KeyReused),
         Reply::Duplicate { id, secret } => Ok(Some(Receipt {
             id: RequestId(id),
             secret,
             is_replayed: true,
         })),
-        Reply::Done | Reply::Stale | Reply::Changed { .. } | Reply::Skipped => Ok(None),
+        _ => Ok(None),
     }
 }
 
 struct Uploading {
     intake: Arc<IntakeShared>,
     id: RequestId,
-    function: FunctionId,
+    function: Arc<Function>,
     client: ClientId,
     written: u64,
     upload: Upload,
@@ -716,8 +722,7 @@ impl Uploading {
 
         // Other requests may have been stored meanwhile.
         self.intake.check_room_for_upload(
-            &self.function,
-            self.client,
+            Applicant::of(&self.function, self.client),
             self.written,
             self.written,
         )?;
@@ -773,12 +778,6 @@ impl BodyUpload for Uploading {
             outcome.map_err(|failure| failure.rejection)
         };
         Box::pin(async move { owner.despite_disconnect(storing).await })
-    }
-}
-
-fn queue_full(limit: Limit) -> Rejection {
-    Rejection::QueueFull {
-        limit: limit.as_str(),
     }
 }
 

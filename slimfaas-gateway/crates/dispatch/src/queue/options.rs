@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use slimfaas_model::function::{FunctionId, StoredPart};
+use slimfaas_model::function::StoredPart;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::queue::call::CallSecret;
 use slimfaas_model::queue::request::QueuedBody;
-use slimfaas_model::spec::CallPolicy;
+use slimfaas_model::spec::FunctionSpec;
 use slimfaas_model::time::duration::millis;
 use slimfaas_platform::clock;
 use slimfaas_proxy::queued::{CallbackReceiver, Delay, RequestedOptions, ScopedKey};
@@ -40,7 +40,8 @@ pub(super) fn new_id() -> RequestId {
     RequestId::new(clock::unix_millis(), random())
 }
 
-pub(super) fn policy(calls: &CallPolicy) -> Policy {
+pub(super) fn policy(spec: &FunctionSpec) -> Policy {
+    let calls = &spec.async_calls;
     Policy {
         timeout_ms: millis(calls.http_timeout),
         retry_delays_ms: calls
@@ -56,6 +57,8 @@ pub(super) fn policy(calls: &CallPolicy) -> Policy {
             .take(RETRIES_MAX)
             .copied()
             .collect(),
+        postponement_ms: millis(spec.async_options.postponement),
+        when_full: spec.async_options.when_full,
     }
 }
 
@@ -88,7 +91,7 @@ pub(super) async fn resolve_call_options(
     let requested = *requested.unwrap_or_default();
     let callback = requested.callback.map(|receiver| CallbackTarget {
         context: requested.context,
-        ..callback_target(&function.id, receiver)
+        ..callback_target(function, receiver)
     });
 
     Some(Box::new(CallOptions {
@@ -157,7 +160,7 @@ async fn start_after(store: &Store, delay_ms: u64) -> Start {
     Start::After(delay_ms)
 }
 
-fn callback_target(caller: &FunctionId, receiver: CallbackReceiver) -> CallbackTarget {
+fn callback_target(called: &Function, receiver: CallbackReceiver) -> CallbackTarget {
     match receiver {
         CallbackReceiver::Function {
             function,
@@ -168,31 +171,36 @@ fn callback_target(caller: &FunctionId, receiver: CallbackReceiver) -> CallbackT
             id: new_id(),
             queue: function.id.clone(),
             target,
-            policy: policy(&function.spec.async_calls),
+            policy: policy(&function.spec),
             is_internal,
             context: Vec::new(),
         },
         CallbackReceiver::Server(url) => CallbackTarget {
             id: new_id(),
-            queue: caller.part(StoredPart::Callbacks),
+            queue: called.id.part(StoredPart::Callbacks),
             target: url,
-            policy: server_callback_policy(),
+            policy: server_callback_policy(&called.spec),
             is_internal: false,
             context: Vec::new(),
         },
     }
 }
 
-fn server_callback_policy() -> Policy {
+/// Returns the policy of a callback to another server. The retry budget and `WhenFull` are those of the
+/// function whose response it carries.
+fn server_callback_policy(spec: &FunctionSpec) -> Policy {
     Policy {
         timeout_ms: millis(CALLBACK_TIMEOUT),
         retry_delays_ms: CALLBACK_RETRY_SECS.map(|secs| secs * 1000).to_vec(),
         retry_statuses: CALLBACK_RETRY_STATUSES.to_vec(),
+        ..policy(spec)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_model::spec::{CallPolicy, WhenFull};
+
     use super::*;
 
     #[test]
@@ -222,7 +230,13 @@ mod tests {
             timeout_ms: 120_000,
             retry_delays_ms: vec![2000, 500],
             retry_statuses: vec![500],
+            postponement_ms: 3_600_000,
+            when_full: WhenFull::Reject,
         };
-        assert_eq!(policy(&calls), expected);
+        let spec = FunctionSpec {
+            async_calls: calls,
+            ..FunctionSpec::default()
+        };
+        assert_eq!(policy(&spec), expected);
     }
 }

@@ -1,9 +1,13 @@
-//! Maps errors of the store to rejections, for all routes that use it.
+//! Maps errors and refusals of the store to rejections, for all routes that use it.
 
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::net::client::ClientId;
 use slimfaas_proxy::queued::LOGGED_BODY_BYTES_MAX;
-use slimfaas_proxy::rejection::Rejection;
-use slimfaas_store::StoreError;
+use slimfaas_proxy::rejection::{FullStore, Rejection, StorePart, StoredContent};
+use slimfaas_store::state::queue::command::Limit;
+use slimfaas_store::state::queue::share::QueueHolding;
 use slimfaas_store::status::ProblemKind;
+use slimfaas_store::{Store, StoreError};
 
 /// Returns the rejection for `error`, and logs the causes that neither it nor the store reports.
 pub fn store_rejection(error: StoreError) -> Rejection {
@@ -22,6 +26,49 @@ pub fn store_rejection(error: StoreError) -> Rejection {
             Rejection::QueueUnavailable
         }
     }
+}
+
+/// Explains to `client` why the queue of `function` has no room for its call.
+pub(super) fn store_full(
+    store: &Store,
+    function: &FunctionId,
+    client: ClientId,
+    limit: Limit,
+) -> Rejection {
+    let queue = store.queue(function).unwrap_or_default();
+    let own = queue.holders.holding(client);
+
+    let (part, holding) = match limit {
+        Limit::ClientStoreShare => {
+            let queues = store.queues();
+            let holdings = queues.iter().map(|queue| queue.holders.holding(client));
+            let largest = holdings.max_by_key(|holding| holding.total().bytes);
+            (StorePart::ClientStoreShare, largest.unwrap_or_default())
+        }
+        // Whichever limit it has met, the client that holds most of a queue can free it.
+        _ if own.total().bytes > queue.held.total().bytes / 2 => (StorePart::ClientShare, own),
+        Limit::ClientShare if own != QueueHolding::default() => (StorePart::ClientShare, own),
+        _ => (StorePart::Queue, queue.held),
+    };
+
+    Rejection::StoreFull(Box::new(FullStore {
+        queue: Some(function.clone()),
+        part,
+        content: largest_content(&holding),
+        limit: limit.as_str(),
+    }))
+}
+
+/// Returns the kind of data that takes most bytes. A tie, as in an empty queue, names the calls.
+fn largest_content(holding: &QueueHolding) -> StoredContent {
+    let contents = [
+        (StoredContent::Results, holding.unread_results),
+        (StoredContent::Keys, holding.keys),
+        (StoredContent::DeadLetters, holding.dead_letters),
+        (StoredContent::Calls, holding.pending + holding.deferred),
+    ];
+    let largest = contents.into_iter().max_by_key(|(_, amount)| amount.bytes);
+    largest.map_or(StoredContent::Calls, |(content, _)| content)
 }
 
 #[cfg(test)]

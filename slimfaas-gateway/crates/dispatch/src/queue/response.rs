@@ -11,18 +11,15 @@ use slimfaas_proxy::budget::body::{BodyMemory, Buffer, Purpose};
 use slimfaas_proxy::queued::ResponsePart;
 use slimfaas_store::Store;
 use slimfaas_store::bodies::{Bodies, StoredBody, Upload};
+use slimfaas_store::state::queue::admission;
 use slimfaas_store::state::queue::call::{
     CallResponse, DropReason, INLINE_RESPONSE_BYTES_MAX, ResponseContent,
 };
 use slimfaas_store::state::queue::command::Assignment;
-use slimfaas_store::state::queue::eviction;
 use tokio::sync::mpsc;
 
 use super::intake::upload_memory;
 use super::options::new_id;
-
-/// Maximum size of a kept response body.
-const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
 /// Records the responses of all functions.
 #[derive(Clone)]
@@ -82,13 +79,12 @@ impl Recorder {
         first_chunk: Bytes,
         parts: mpsc::Receiver<ResponsePart>,
     ) -> Result<RecordedBody, DropReason> {
-        let free_quota_bytes =
-            eviction::result_body_bytes_max(&self.store.quota(), self.store.work().bytes);
+        let bytes_max = admission::response_bytes_max(&self.store.quota());
 
         let buffer = self.reserve_memory(assignment).await?;
         let write_files = async {
             let mut uploads = self.start_uploads(assignment.receivers).await?;
-            copy_body(first_chunk, parts, &mut uploads, &buffer, free_quota_bytes).await?;
+            copy_body(first_chunk, parts, &mut uploads, &buffer, bytes_max).await?;
             Ok(uploads)
         };
         // Under memory pressure the buffer may be revoked, which aborts the writing.
@@ -133,14 +129,14 @@ impl Recorder {
     }
 }
 
-/// Writes `first_chunk` and the following `parts` to all uploads. Fails if the body exceeds the
-/// limit for responses, or the store's `free_quota_bytes`.
+/// Writes `first_chunk` and the following `parts` to all uploads. Fails if the body exceeds
+/// `bytes_max`.
 async fn copy_body(
     first_chunk: Bytes,
     mut parts: mpsc::Receiver<ResponsePart>,
     uploads: &mut [(RequestId, Upload)],
     buffer: &Buffer,
-    free_quota_bytes: u64,
+    bytes_max: u64,
 ) -> Result<(), DropReason> {
     let mut next_part = Some(ResponsePart::Data(first_chunk));
     let mut total_bytes = 0;
@@ -149,11 +145,8 @@ async fn copy_body(
     while let Some(ResponsePart::Data(data)) = next_part {
         buffer.arrival().received(data.len());
         total_bytes += data.len() as u64;
-        if total_bytes > RESPONSE_BYTES_MAX {
+        if total_bytes > bytes_max {
             return Err(DropReason::TooLarge);
-        }
-        if total_bytes > free_quota_bytes {
-            return Err(DropReason::Quota);
         }
 
         for (_, upload) in uploads.iter_mut() {

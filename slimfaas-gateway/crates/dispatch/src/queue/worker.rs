@@ -34,6 +34,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
 use super::dead_letter_log::DeadLetterLog;
+use super::releases::{ReleaseFacts, ReleaseTracker};
 use super::response::Recorder;
 use super::stats::AsyncStats;
 
@@ -309,6 +310,7 @@ pub struct QueueWorker {
     generation: u64,
     is_leader: bool,
     dead_letter_log: DeadLetterLog,
+    releases: ReleaseTracker,
 }
 
 impl QueueWorker {
@@ -336,6 +338,7 @@ impl QueueWorker {
             generation: 0,
             is_leader: false,
             dead_letter_log: DeadLetterLog::default(),
+            releases: ReleaseTracker::default(),
         }
     }
 
@@ -642,9 +645,35 @@ impl QueueWorker {
                 self.update_demand(function, demand);
             }
 
+            self.watch_release(&id, function.map(Arc::as_ref), queue.as_ref());
             if self.is_leader {
                 self.reconcile_capacity(id, function.map(Arc::as_ref), queue.as_ref());
             }
+        }
+    }
+
+    /// Proposes to refill the retry budgets of a function that has a new release. If the proposal
+    /// fails, the next probe finds the recovery.
+    fn watch_release(
+        &mut self,
+        id: &FunctionId,
+        function: Option<&Function>,
+        queue: Option<&FunctionQueue>,
+    ) {
+        let (Some(function), Some(_)) = (function, queue) else {
+            self.releases.forget(id);
+            return;
+        };
+
+        let facts = ReleaseFacts {
+            image: function.image.clone(),
+            rollout: function.workload.rollout,
+        };
+        if self.releases.observe(id, facts) && self.is_leader {
+            let store = self.store.clone();
+            let command = Command::Released(id.clone());
+            self.proposals
+                .spawn(async move { propose_once(&store, command).await });
         }
     }
 
@@ -885,8 +914,8 @@ fn queue_counts(queue: &FunctionQueue) -> QueueCounts {
     }
 
     QueueCounts {
-        pending: saturating_u32(queue.pending()),
-        ready: saturating_u32(queue.ready),
+        pending: saturating_u32(queue.active()),
+        ready: saturating_u32(queue.ready - queue.awaiting_room),
         deliverable: saturating_u32(queue.deliverable()),
         waiting: saturating_u32(queue.waiting),
         ..in_progress
@@ -910,7 +939,7 @@ async fn propose(store: &Store, command: Command) {
 /// Proposes without retrying; the worker's next update proposes again if needed.
 async fn propose_once(store: &Store, command: Command) {
     if let Err(error) = store.propose(command, PROPOSE_TIMEOUT).await {
-        tracing::debug!(%error, "failed to propose slots; will retry");
+        tracing::debug!(%error, "failed to propose a change of a queue");
         tokio::time::sleep(PROPOSE_RETRY).await;
     }
 }

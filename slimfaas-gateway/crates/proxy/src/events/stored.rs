@@ -12,6 +12,7 @@ use slimfaas_platform::clock;
 use super::delivery::PublishedEvent;
 use super::spool::{Payload, SpoolError};
 use crate::authorize::call::AuthorizedCall;
+use crate::authorize::visibility::is_inside;
 use crate::budget::body::Purpose;
 use crate::context::connection::Connection;
 use crate::queued::enqueue::{self, CallHead};
@@ -129,6 +130,13 @@ pub(super) async fn store(
         Rejection::BuffersFull => Rejection::QueueFull {
             limit: "memory for bodies",
         },
+        Rejection::StoreFull(mut full) => {
+            if connection.gateway().hides_private {
+                full.queue
+                    .take_if(|queue| !is_inside(&event.publisher, &queue.namespace));
+            }
+            Rejection::StoreFull(full)
+        }
         other => other,
     })
 }

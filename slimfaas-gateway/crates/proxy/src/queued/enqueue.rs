@@ -145,7 +145,7 @@ pub trait Intake: Send + Sync + 'static {
     /// Returns the rejection that storing the request would cause, such as a full queue.
     fn ensure_room(
         &self,
-        function: &FunctionId,
+        function: &Function,
         client: ClientId,
         bytes: u64,
     ) -> Result<(), Rejection>;
@@ -161,7 +161,7 @@ pub trait Intake: Send + Sync + 'static {
     /// `buffer`: the memory budget that the upload holds.
     fn upload(
         &self,
-        function: FunctionId,
+        function: Arc<Function>,
         client: ClientId,
         declared: Option<u64>,
         buffer: Buffer,
@@ -304,7 +304,7 @@ pub(crate) fn prepare<'a>(
     // only once its body is read, so a full queue rejects it early only if the body is large.
     if option_headers.key.is_none() || needs_file(call.length) {
         // For a body of unknown length, this checks the room for an empty one.
-        intake.ensure_room(&function.id, client, call.length.unwrap_or(0))?;
+        intake.ensure_room(&function, client, call.length.unwrap_or(0))?;
     }
 
     let key_scope = function.spec.async_options.key_scope;
@@ -624,7 +624,7 @@ impl PreparedCall<'_> {
         mut body: Box<RequestBody>,
         buffer: Buffer,
     ) -> Result<Receipt, ForwardFailure> {
-        let function = self.request.function.id.clone();
+        let function = Arc::clone(&self.request.function);
         let client = self.request.client;
         let mut upload = self
             .intake

@@ -29,7 +29,6 @@ use crate::state::queue::command::QueueQuota;
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::plan::Queue;
 use crate::state::queue::request::PeerRun;
-use crate::state::queue::share::Amount;
 use crate::state::tables::TableError;
 use crate::state::version::VERSION_MAX;
 use crate::status::{MemberStatus, ProblemKind, StoreProblem, UNSET};
@@ -251,8 +250,6 @@ pub(super) struct QueueCounters {
     pub(super) changed: Option<BTreeSet<FunctionId>>,
     pub(super) requests: u64,
     pub(super) bytes: u64,
-    /// The part of them that is not evictable.
-    pub(super) work: Amount,
 }
 
 impl QueueCounters {
@@ -574,7 +571,6 @@ impl StoreShared {
         let mut queues = QueueCounters {
             requests,
             bytes,
-            work: state.work(),
             ..QueueCounters::default()
         };
         for queue in state.functions() {
@@ -600,7 +596,6 @@ impl StoreShared {
             }
         }
         (queues.requests, queues.bytes) = state.totals();
-        queues.work = state.work();
     }
 
     fn publish_succeeded(&self, state: &Queue) {

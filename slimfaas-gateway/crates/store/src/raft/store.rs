@@ -527,15 +527,17 @@ impl Store {
         self.shared().totals()
     }
 
-    /// Returns the part of [`Store::totals`] that is not evicted to make room.
-    pub fn work(&self) -> Amount {
-        self.shared().queues.lock().work
+    /// Returns [`Store::totals`] as it counts against the limits.
+    pub fn stored(&self) -> Amount {
+        let (count, bytes) = self.totals();
+        Amount { count, bytes }
     }
 
-    /// Returns the size of a client's work in all queues; see [`admission::client_work_bytes`].
-    pub fn client_work_bytes(&self, client: ClientId) -> u64 {
+    /// Returns what a client holds beside the queue of `function`; see [`admission::held_in`].
+    pub fn held_elsewhere(&self, client: ClientId, function: &FunctionId) -> Amount {
         let queues = self.shared().queues.lock();
-        admission::client_work_bytes(queues.functions.values(), client)
+        let all = queues.functions.values();
+        admission::held_in(all.filter(|queue| queue.id != *function), client)
     }
 
     /// Returns the limits of the queue that are in force: those that every member can hold.

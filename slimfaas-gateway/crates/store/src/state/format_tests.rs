@@ -52,6 +52,7 @@ fn enqueue(number: u8, body_file: Option<BodyFile>) -> Command {
             timeout_ms: 120_000,
             retry_delays_ms: vec![2000, 4000],
             retry_statuses: vec![500, 502],
+            ..Policy::default()
         },
         request: Bytes::from_static(b"request"),
         position: LogPosition::default(),
@@ -323,6 +324,10 @@ fn replies_have_their_format() {
         },
         Reply::KeyReused,
         Reply::Skipped,
+        Reply::EventRefused {
+            call: 1,
+            limit: Limit::ClientShare,
+        },
     ];
     let replies = limits.into_iter().chain(others).chain(durable).collect();
 

@@ -304,7 +304,9 @@ impl StoreInventory {
             | StateTable::Ordered
             | StateTable::Deferred
             | StateTable::Holdings
-            | StateTable::Evictable => {}
+            | StateTable::Finished
+            | StateTable::Flows
+            | StateTable::Turns => {}
             // These describe the cluster itself.
             StateTable::Meta | StateTable::Nodes | StateTable::Replies => {}
         }

@@ -32,6 +32,13 @@ tagged! {
         KeyReused = 5,
         /// The schedule's instant has passed without work, because the last one is unfinished.
         Skipped = 6,
+        /// No call of an event was stored, because one of them has reached a limit.
+        EventRefused {
+            /// Position of that call in the command.
+            call: u32,
+            /// The limit.
+            limit: Limit,
+        } = 7,
     }
 }
 
@@ -56,22 +63,16 @@ tagged! {
         AllJobRuns = 5,
         /// Requested schedules, of one job or of all jobs.
         JobSchedules = 6,
-        /// Requests of one function that wait for their start time or their ordering key.
-        #[strum(serialize = "function_deferred_elements")]
-        FunctionDeferred = 7,
-        /// Bytes of those requests.
-        #[strum(serialize = "function_retained_bytes")]
-        FunctionRetained = 8,
-        /// One client's share of a function's queue, or of all queues.
-        ClientShare = 9,
-        /// Dead letters of one function that are not evicted, and of which the client has many.
-        DeadLetters = 10,
+        /// One client's share of a function's queue, or of the jobs.
+        ClientShare = 7,
+        /// One client's share of all queues.
+        ClientStoreShare = 8,
     }
 }
 
 impl Limit {
     /// All limits, in the order of their tags.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 9] = [
         Self::FunctionRequests,
         Self::FunctionBytes,
         Self::TotalRequests,
@@ -79,10 +80,8 @@ impl Limit {
         Self::JobRuns,
         Self::AllJobRuns,
         Self::JobSchedules,
-        Self::FunctionDeferred,
-        Self::FunctionRetained,
         Self::ClientShare,
-        Self::DeadLetters,
+        Self::ClientStoreShare,
     ];
 
     /// Returns the name that clients see in a rejection.

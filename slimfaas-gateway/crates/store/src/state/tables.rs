@@ -21,7 +21,7 @@ pub enum StateTable {
     QueuedRequests = 3,
     /// Request id → its encoded head and body, if its log entry was purged.
     Requests = 4,
-    /// Function's number, sequence number → request that waits for a slot.
+    /// Flow, class, failures, sequence number → request that waits for a slot or the retry budget.
     Ready = 5,
     /// Peer, sequence number → request that the peer is delivering.
     Held = 6,
@@ -53,13 +53,16 @@ pub enum StateTable {
     Deferred = 18,
     /// Function's number, client → what the client holds in the function's queue.
     Holdings = 19,
-    /// Function's number, client or all clients, kind, sequence number → result, idempotency key or
-    /// dead letter that may be evicted.
-    Evictable = 20,
+    /// Function's number, kind, client, sequence number → dead letter, idempotency key or result.
+    Finished = 20,
+    /// Flow → its counters and its retry budget.
+    Flows = 21,
+    /// Function's number, class, attempts in flight, last turn → flow that has a ready request.
+    Turns = 22,
 }
 
 impl StateTable {
-    pub(crate) const ALL: [Self; 21] = [
+    pub(crate) const ALL: [Self; 23] = [
         Self::Meta,
         Self::Functions,
         Self::Nodes,
@@ -80,7 +83,9 @@ impl StateTable {
         Self::Ordered,
         Self::Deferred,
         Self::Holdings,
-        Self::Evictable,
+        Self::Finished,
+        Self::Flows,
+        Self::Turns,
     ];
 
     pub(crate) fn of(number: u8) -> Option<Self> {
@@ -203,17 +208,12 @@ pub trait TableReader {
 
     /// All rows whose keys are at least `from`, in order.
     fn scan(&self, table: StateTable, from: &[u8]) -> impl Iterator<Item = Result<Row>> {
-        let mut next = from.to_vec();
-        std::iter::from_fn(move || {
-            let row = self.first(table, &next).transpose()?;
-            if let Ok((key, _)) = &row {
-                // The smallest key above this one.
-                next.clear();
-                next.extend_from_slice(key);
-                next.push(0);
-            }
-            Some(row)
-        })
+        scan_rows(self, table, from.to_vec(), Vec::new())
+    }
+
+    /// All rows whose keys start with `prefix`, in order.
+    fn scan_prefix(&self, table: StateTable, prefix: Vec<u8>) -> impl Iterator<Item = Result<Row>> {
+        scan_rows(self, table, prefix.clone(), prefix)
     }
 
     /// The decoded value of a row.
@@ -227,6 +227,28 @@ pub trait TableReader {
         };
         decode(table, key, row).map(Some)
     }
+}
+
+/// Lists the rows from the key `next` on, as long as their keys start with `prefix`.
+fn scan_rows(
+    tables: &(impl TableReader + ?Sized),
+    table: StateTable,
+    mut next: Vec<u8>,
+    prefix: Vec<u8>,
+) -> impl Iterator<Item = Result<Row>> {
+    std::iter::from_fn(move || {
+        let row = tables.first(table, &next).transpose()?;
+        if let Ok((key, _)) = &row {
+            if !key.starts_with(&prefix) {
+                return None;
+            }
+            // The smallest key above this one.
+            next.clear();
+            next.extend_from_slice(key);
+            next.push(0);
+        }
+        Some(row)
+    })
 }
 
 /// Decodes the value of a row.

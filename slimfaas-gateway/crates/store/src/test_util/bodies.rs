@@ -276,6 +276,7 @@ pub fn enqueue(id: RequestId, file: BodyFile) -> Command {
             timeout_ms: 5000,
             retry_delays_ms: Vec::new(),
             retry_statuses: Vec::new(),
+            ..Policy::default()
         },
         request: PayloadHead::new("POST", "/", &[]).with_body(&QueuedBody::File(file)),
         position: LogPosition::default(),

@@ -323,6 +323,7 @@ pub fn enqueue(number: u64, name: &str) -> Command {
         timeout_ms: 5000,
         retry_delays_ms: vec![50],
         retry_statuses: vec![500],
+        ..Policy::default()
     };
     let request = number.to_be_bytes().repeat(128).into();
     Command::Enqueue(Enqueue {

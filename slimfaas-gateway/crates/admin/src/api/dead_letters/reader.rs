@@ -76,7 +76,7 @@ impl DeadLetterReader {
 
         Ok(DeadLetterSummary {
             function: self.view.name_of(function),
-            capture_enabled: self.retention.count > 0,
+            capture_enabled: true,
             function_exists: self.view.function(function).is_some(),
             count: self.count(function),
             oldest_failed_at: oldest.as_ref().and_then(failed_at),

@@ -12,20 +12,20 @@ use slimfaas_store::RequestRecord;
 use slimfaas_store::state::queue::request::{
     AttemptEnd, AttemptRecord, QueuedRequest, RequestPhase,
 };
-use slimfaas_store::state::queue::share::ClientHolding;
+use slimfaas_store::state::queue::share::QueueHolding;
 
 /// Maximum size in bytes of the preview of a body.
 const PREVIEW_BYTES_MAX: usize = 4096;
 
-pub(super) fn client_status((client, holding): &(ClientId, ClientHolding)) -> QueueClientStatus {
+pub(super) fn client_status((client, holding): &(ClientId, QueueHolding)) -> QueueClientStatus {
     QueueClientStatus {
         client: client.to_string(),
         pending: holding.pending.count,
         deferred: holding.deferred.count,
-        dead: holding.protected.count + holding.evictable.dead_letters.count,
-        results: holding.evictable.results.count,
-        idempotency_keys: holding.evictable.keys.count,
-        bytes: holding.bytes(),
+        dead: holding.dead_letters.count,
+        results: holding.results().count,
+        idempotency_keys: holding.keys.count,
+        bytes: holding.total().bytes,
     }
 }
 
@@ -51,7 +51,7 @@ pub(in crate::api) fn request_state(phase: RequestPhase) -> RequestState {
         RequestPhase::Ready => RequestState::Ready,
         RequestPhase::Running { .. } => RequestState::Running,
         RequestPhase::Accepted { .. } => RequestState::Accepted,
-        RequestPhase::Waiting => RequestState::Waiting,
+        RequestPhase::Waiting | RequestPhase::Postponed => RequestState::Waiting,
         RequestPhase::Dead { .. } => RequestState::Dead,
     }
 }

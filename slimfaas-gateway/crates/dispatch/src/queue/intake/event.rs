@@ -18,10 +18,10 @@ use slimfaas_store::bodies::{StoredBody, UploadError};
 use slimfaas_store::state::queue::command::{Command, NewCall, Reply};
 
 use super::{
-    Admission, IntakeShared, NotStored, STORE_TIMEOUT, UPLOAD_STEP_BYTES, budget_rejection,
-    receipt_if_duplicate, upload_memory, upload_rejection,
+    Admission, Applicant, IntakeShared, NotStored, STORE_TIMEOUT, UPLOAD_STEP_BYTES,
+    budget_rejection, receipt_if_duplicate, upload_memory, upload_rejection,
 };
-use crate::queue::rejection::store_rejection;
+use crate::queue::rejection::{store_full, store_rejection};
 
 /// Maximum memory of the copies of a body while its event is proposed.
 const COPIES_BYTES_MAX: u64 = 2 << 20;
@@ -127,7 +127,8 @@ impl IntakeShared {
                 }
             } else {
                 for request in &requests {
-                    self.check_room(&request.function.id, request.client, body.bytes())?;
+                    let applicant = Applicant::of(&request.function, request.client);
+                    self.check_room(applicant, body.bytes())?;
                 }
                 self.upload_copies(&body, &ids, &mut buffer, &mut unproposed.0)
                     .await?;
@@ -226,9 +227,8 @@ impl IntakeShared {
             return Ok(EventReceipt::Replayed);
         }
 
-        // The requests' sizes are reserved while a clone exists. This one lasts until the reply.
-        let _reservation = calls.clone();
-        let command = Command::Publish(calls);
+        // The requests' sizes are reserved while a clone exists. `calls` lasts until the reply.
+        let command = Command::Publish(calls.clone());
 
         match self.store.propose(command, STORE_TIMEOUT).await? {
             Reply::Changed { count: 0, .. } => Ok(EventReceipt::Replayed),
@@ -236,6 +236,10 @@ impl IntakeShared {
                 Ok(EventReceipt::New(ids.to_vec()))
             }
             Reply::Changed { .. } => Ok(EventReceipt::PartlyReplayed),
+            Reply::EventRefused { call, limit } => {
+                let refused = &calls[call as usize].enqueue;
+                Err(store_full(&self.store, &refused.function, refused.client, limit).into())
+            }
             refusal => {
                 let rejection = receipt_if_duplicate(refusal).err();
                 Err(rejection.unwrap_or(Rejection::QueueUnavailable).into())

@@ -9,6 +9,7 @@ use slimfaas_model::id::{RequestId, RunId, ScheduleId};
 use slimfaas_model::net::client::ClientId;
 use slimfaas_model::queue::call::CallSecret;
 use slimfaas_model::queue::request::BodyFile;
+use slimfaas_model::spec::WhenFull;
 
 use crate::raft::conflict::EPOCHS_KEPT;
 use crate::raft::types::{EntryContent, LogEntry, LogId, Membership, Types};
@@ -77,7 +78,7 @@ pub(super) fn entries() -> Vec<LogEntry> {
         durable,
         ticks,
         events,
-        backoff,
+        retry_budgets,
         shares,
         wrong_clocks,
         evictions,
@@ -152,6 +153,7 @@ fn request(id: RequestId, name: &str, delays_ms: &[u64]) -> Enqueue {
         timeout_ms: TIMEOUT_MS,
         retry_delays_ms: delays_ms.to_vec(),
         retry_statuses,
+        ..Policy::default()
     };
     Enqueue {
         id,
@@ -210,26 +212,11 @@ fn limits(log: &mut ScenarioLog) {
 
 fn dead_letters(log: &mut ScenarioLog) {
     let large = QueueQuota::default();
-    for quota in [
-        QueueQuota {
-            dead_letters: 2,
-            dead_age_ms: 0,
-            ..large
-        },
-        QueueQuota {
-            dead_bytes: TWO_REQUESTS_BYTES,
-            ..large
-        },
-        QueueQuota {
-            dead_bytes: 1,
-            ..large
-        },
-        QueueQuota {
-            dead_letters: 0,
-            ..large
-        },
-        large,
-    ] {
+    let for_ever = QueueQuota {
+        dead_age_ms: 0,
+        ..large
+    };
+    for quota in [for_ever, large] {
         log.entry([Command::Limits(quota)]);
         for _ in 0..3 {
             log.enqueue("dead", &[]);
@@ -862,6 +849,7 @@ fn enqueue_from(log: &mut ScenarioLog, name: &str, client: u8) -> RequestId {
     let id = log.id();
     let mut enqueue = request(id, name, &[DELAY_MS, DELAY_MS]);
     enqueue.policy.retry_statuses = vec![429, 500, 503];
+    enqueue.policy.postponement_ms = 5000;
     enqueue.client = ClientId::of([10, 0, 0, client].into());
 
     log.entry([Command::Enqueue(enqueue)]);
@@ -883,18 +871,23 @@ fn answer_all(log: &mut ScenarioLog, ids: &[RequestId], status: u16) {
     );
 }
 
-fn backoff(log: &mut ScenarioLog) {
+fn retry_budgets(log: &mut ScenarioLog) {
     log.each([Command::Limits(QueueQuota::default()), Command::PeerUp(A)]);
 
     // Each case has the calls, their clients, the rate limit, and the status of each round.
     let cases: [(u8, u8, u64, &[u16]); 4] = [
         (12, 5, 0, &[500, 503, 503, 404, 200, 200, 200]),
-        (3, 1, 0, &[503, 503, 503, 503, 200, 200, 200]),
+        (
+            20,
+            1,
+            0,
+            &[503, 503, 503, 503, 503, 200, 503, 503, 503, 503],
+        ),
         (6, 2, 0, &[429, 429, 200, 429, 429, 429, 429, 200, 200]),
         (3, 1, 300_000, &[200, 200, 200]),
     ];
     for (calls, clients, interval_us, statuses) in cases {
-        let name = format!("backoff-{calls}-{interval_us}");
+        let name = format!("retries-{calls}-{interval_us}");
         log.entry([Command::Capacity {
             function: function(&name),
             slots: 3,
@@ -907,19 +900,19 @@ fn backoff(log: &mut ScenarioLog) {
         for status in statuses {
             answer_all(log, &ids, *status);
         }
+        log.entry([Command::Released(function(&name))]);
     }
 }
 
 fn shares(log: &mut ScenarioLog) {
     let quota = QueueQuota {
         function_requests: 9,
-        dead_letters: 1,
         ..QueueQuota::default()
     };
     log.entry([Command::Limits(quota)]);
     let ids = [1, 1, 1, 1, 1, 1, 1, 1, 1, 2].map(|client| enqueue_from(log, "shares", client));
 
-    // The first calls become protected dead letters, and the others evict each other.
+    // Dead letters count like unfinished calls.
     log.entry([Command::Expire {
         function: function("shares"),
         max: 2,
@@ -938,9 +931,7 @@ fn evictions(log: &mut ScenarioLog) {
 
     let quota = QueueQuota {
         function_bytes: FUNCTION_BYTES,
-        dead_bytes: FUNCTION_BYTES,
-        total_bytes: 4 * FUNCTION_BYTES,
-        dead_letters: 3,
+        total_bytes: 2 * FUNCTION_BYTES,
         ..QueueQuota::default()
     };
     log.entry([Command::Limits(quota)]);
@@ -950,7 +941,7 @@ fn evictions(log: &mut ScenarioLog) {
         log.entry([budget(name, 9)]);
         for call in 0..48_u8 {
             // One client dominates at first, and then each call has another one.
-            let client = if call < 12 { 0 } else { call };
+            let client = if call < 36 { 0 } else { call };
             let id = submit_from(log, name, client, Start::Now);
             let response = CallResponse {
                 status: if call % 6 == 5 { 404 } else { 200 },
@@ -963,6 +954,9 @@ fn evictions(log: &mut ScenarioLog) {
                 end: AttemptEnd::Status(response.status),
                 response,
             }]);
+            if call % 4 == 0 {
+                log.each([Command::ResultRead(id), Command::ResultRead(id)]);
+            }
         }
         for _ in 0..24 {
             delayed.push(submit_from(log, name, 0, Start::After(DAY_MS)));
@@ -986,6 +980,9 @@ fn submit_from(log: &mut ScenarioLog, name: &str, client: u8, start: Start) -> R
     let id = log.id();
     let mut enqueue = request(id, name, &[]);
     enqueue.client = ClientId::of([10, 0, 0, client].into());
+    if name == "evictions" {
+        enqueue.policy.when_full = WhenFull::DropOldest;
+    }
 
     let options = Box::new(CallOptions {
         key: Some(key(id.0, 1)),

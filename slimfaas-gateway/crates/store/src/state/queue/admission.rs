@@ -1,232 +1,174 @@
-//! Decides whether a queue has room for a client's new call; see [`share`].
+//! Decides whether the store has room for a client's new call, and for the response to it.
 //!
-//! Pure. A gateway applies this rule before it proposes a call, and the state machine applies it
-//! again. Only work counts here, since evictable data makes room.
+//! Pure. Nobody may hold more than eight times the room that remains free
+//! ([`fair_share`](slimfaas_model::net::client::fair_share)). That one rule applies to a client in
+//! a function's queue, to a function in the store, and to a client in the store. It counts all that
+//! a client holds, since lack of room removes nothing. A gateway applies it before it proposes a
+//! call, and the state machine applies it again.
 
-use slimfaas_model::net::client::{ClientId, HELD_PER_FREE};
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::spec::WhenFull;
 
 use crate::state::queue::command::{Limit, QueueQuota};
 use crate::state::queue::function::FunctionQueue;
-use crate::state::queue::share::{self, Amount, ClientHolding};
+use crate::state::queue::share::{self, Amount, QueueHolding};
 
-/// A client that has used its share of the store may use one in this many bytes of the store in
-/// addition, and one in this many of those that remain for each queue.
-const BYTES_PER_SPARE_BYTE: u64 = 8;
+/// Maximum size of a kept response body, in a store of any size.
+const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
-/// The phase in which a new call starts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FirstPhase {
-    /// The call waits for a slot at most.
-    Pending,
-    /// The call waits for its start time or its ordering key.
-    Deferred,
-}
+/// A response may take one in this many bytes of a function's queue.
+const QUEUE_BYTES_PER_RESPONSE_BYTE: u64 = 3;
 
-/// A call that a client wants to store.
+/// Until a client's first response, each one is expected to take one in this many free bytes.
+const FREE_BYTES_PER_UNKNOWN_BYTE: u64 = 32;
+
+/// A client's responses may take this many times the room that they leave free. Calls start only
+/// while that ratio is expected to stay below one, which leaves room for larger responses.
+const RESPONSE_BYTES_PER_FREE_BYTE: u64 = 3;
+
+/// The stored data, from the view of one client of one function.
 #[derive(Clone, Copy, Debug)]
-pub struct NewWork {
-    /// Its sender.
-    pub client: ClientId,
-    /// The size that counts against the limits.
-    pub bytes: u64,
-    /// The phase in which it starts.
-    pub phase: FirstPhase,
-}
-
-/// The work that is stored already.
-#[derive(Clone, Copy, Debug)]
-pub struct StoredWork<'a> {
-    /// That of all functions and clients.
+pub struct StoreUsage {
+    /// The data of all functions.
     pub store: Amount,
-    /// That of the called function.
-    pub queue: &'a FunctionQueue,
-    /// That of the calling client in this function's queue.
-    pub holding: ClientHolding,
+    /// The data of the function.
+    pub queue: Amount,
+    /// The data of the client in the function's queue.
+    pub client: Amount,
+    /// The data of the queue's largest holder.
+    largest: Amount,
 }
 
-/// Returns the limit that `work` would exceed, or `None` if it fits. `client_bytes` returns the
-/// result of [`client_work_bytes`], which is only needed while the store is half full.
+impl StoreUsage {
+    /// Describes a client with this `holding` in `queue`, which may not exist yet.
+    pub fn new(store: Amount, queue: Option<&FunctionQueue>, holding: &QueueHolding) -> Self {
+        let holders = queue.iter().flat_map(|queue| queue.holders.iter());
+        let amounts = holders.map(|(_, holding)| holding.total());
+
+        Self {
+            store,
+            queue: queue.map(|queue| queue.held.total()).unwrap_or_default(),
+            client: holding.total(),
+            largest: amounts
+                .max_by_key(|amount| amount.bytes)
+                .unwrap_or_default(),
+        }
+    }
+
+    /// Returns the usage after `holding`, which is the client's, has lost all that may be evicted.
+    #[must_use]
+    pub fn after_eviction(self, holding: &QueueHolding, when_full: WhenFull) -> Self {
+        let evictable = holding.evictable(when_full);
+        Self {
+            store: self.store - evictable,
+            queue: self.queue - evictable,
+            client: self.client - evictable,
+            ..self
+        }
+    }
+
+    /// Returns the room that the function has left.
+    pub(super) fn free(&self, limits: &QueueQuota) -> Amount {
+        let in_store = limits.of_store() - self.store;
+        let in_queue = limits.of_function() - self.queue;
+        Amount {
+            count: in_store.count.min(in_queue.count),
+            bytes: in_store.bytes.min(in_queue.bytes),
+        }
+    }
+}
+
+/// Returns the limit that a new call of `bytes` would exceed, or `None` if it fits. `elsewhere`
+/// returns the client's data in other queues, which is only needed while the store is nearly full.
 pub fn limit_reached(
     limits: &QueueQuota,
-    stored: &StoredWork<'_>,
-    work: NewWork,
-    client_bytes: impl FnOnce() -> u64,
+    usage: StoreUsage,
+    bytes: u64,
+    elsewhere: impl FnOnce() -> Amount,
 ) -> Option<Limit> {
-    let free = match function_room(limits, stored, work) {
-        Ok(free) => free,
-        Err(limit) => return Some(limit),
-    };
-    if let Some(limit) = share_reached(limits, stored, work, free) {
-        return Some(limit);
+    let free_in_queue = limits.of_function() - usage.queue;
+    if free_in_queue.count == 0 {
+        return Some(Limit::FunctionRequests);
     }
-    if work.phase == FirstPhase::Deferred
-        && let Some(limit) = deferred_share_reached(limits, stored, work)
-    {
-        return Some(limit);
+    if bytes > free_in_queue.bytes {
+        return Some(Limit::FunctionBytes);
     }
 
-    let held_bytes = stored.holding.work_bytes();
-    if exceeds_store_share(limits, stored.store, held_bytes, work.bytes, client_bytes) {
+    // The largest holder is limited as a client, and must not close its function to the others.
+    let free_in_store = limits.of_store() - usage.store;
+    let of_function = usage.queue - usage.largest;
+    if !share::admits(of_function, free_in_store, bytes) {
+        return if share::admits_another(of_function.count, free_in_store.count) {
+            Some(Limit::TotalBytes)
+        } else {
+            Some(Limit::TotalRequests)
+        };
+    }
+
+    if !share::admits(usage.client, usage.free(limits), bytes) {
         return Some(Limit::ClientShare);
+    }
+
+    let is_nearly_full = !share::admits(usage.store, free_in_store, bytes);
+    if is_nearly_full && !share::admits(usage.client + elsewhere(), free_in_store, bytes) {
+        return Some(Limit::ClientStoreShare);
     }
     None
 }
 
-/// Returns the size of the work that one client may have in all queues together.
-pub fn store_share(limits: &QueueQuota) -> u64 {
-    (limits.total_bytes / 2).max(limits.function_bytes)
+/// Returns the data of a client in those `queues` of which it is one of the largest holders.
+pub fn held_in<'a>(queues: impl Iterator<Item = &'a FunctionQueue>, client: ClientId) -> Amount {
+    let amounts = queues.map(|queue| queue.holders.holding(client).total());
+    amounts.fold(Amount::default(), |sum, amount| sum + amount)
 }
 
-/// Returns whether a client may not add `bytes` to a queue in which it has `held_bytes`, because of
-/// its work in all queues. Beyond its share, its calls to functions that keep up still go on, since
-/// one client may stand for all callers behind a proxy.
-pub(super) fn exceeds_store_share(
-    limits: &QueueQuota,
-    store: Amount,
-    held_bytes: u64,
-    bytes: u64,
-    client_bytes: impl FnOnce() -> u64,
-) -> bool {
-    let share = store_share(limits);
-    if store.bytes.saturating_add(bytes) <= share {
-        return false;
-    }
-    let client_bytes = client_bytes();
-    if client_bytes.saturating_add(bytes) <= share {
-        return false;
-    }
-
-    let ceiling = share.saturating_add(limits.total_bytes / BYTES_PER_SPARE_BYTE);
-    let spare_bytes = ceiling.saturating_sub(client_bytes.max(share));
-    held_bytes.saturating_add(bytes) > spare_bytes / BYTES_PER_SPARE_BYTE
-}
-
-/// Returns the size of a client's work in the queues of which it is one of the largest holders.
-pub fn client_work_bytes<'a>(
-    queues: impl Iterator<Item = &'a FunctionQueue>,
-    client: ClientId,
-) -> u64 {
-    queues
-        .map(|queue| queue.holders.holding(client).work_bytes())
-        .sum()
-}
-
-/// Returns how much of its share the largest holder of a queue uses, from 0 to about 1.
+/// Returns how much of its share the largest holder of a queue uses, from 0 to about 1. `store` is
+/// the data of all functions.
 #[expect(clippy::cast_precision_loss, reason = "the ratio is for a metric")]
-pub fn largest_share_used(limits: &QueueQuota, queue: &FunctionQueue) -> f64 {
+pub fn largest_share_used(limits: &QueueQuota, store: Amount, queue: &FunctionQueue) -> f64 {
     let mut largest: f64 = 0.0;
     for (_, holding) in queue.holders.iter() {
-        for (held, limit) in [
-            (holding.work_bytes(), limits.function_bytes),
-            (holding.pending.count, limits.function_requests),
-            (holding.deferred.bytes, deferred_bytes_max(limits)),
-            (holding.deferred.count, limits.function_requests),
-        ] {
-            let share = share::largest_share(limit).max(1);
+        let usage = StoreUsage::new(store, Some(queue), holding);
+        let usage = usage.after_eviction(holding, WhenFull::Reject);
+        let held = usage.client;
+        let room = held + usage.free(limits);
+
+        for (held, room) in [(held.bytes, room.bytes), (held.count, room.count)] {
+            let share = share::largest_share(room).max(1);
             largest = largest.max(held as f64 / share as f64);
         }
     }
     largest
 }
 
-/// Returns the room that the function has for this client, or the limit that `work` would exceed.
-fn function_room(
-    limits: &QueueQuota,
-    stored: &StoredWork<'_>,
-    work: NewWork,
-) -> Result<Amount, Limit> {
-    let queue = stored.queue;
-    let free_requests = limits.function_requests.saturating_sub(queue.pending());
-    let free_bytes = limits.function_bytes.saturating_sub(queue.quota_bytes());
-    if free_requests == 0 {
-        return Err(Limit::FunctionRequests);
-    }
-    if work.bytes > free_bytes {
-        return Err(Limit::FunctionBytes);
-    }
-
-    // A function never uses more than it leaves free, so flooded functions cannot take the room of
-    // others. Its largest holder must not close it to other clients, and does not count for them.
-    let other = largest_other_holding(queue, work.client);
-    let other_requests = other.pending.count + other.deferred.count + other.protected.count;
-    let requests = queue.pending() + queue.deferred() + queue.protected.count - other_requests;
-    let bytes = queue.quota_bytes() - other.work_bytes();
-
-    let requests_in_store = limits.total_requests.saturating_sub(stored.store.count);
-    let bytes_in_store = limits.total_bytes.saturating_sub(stored.store.bytes);
-    if requests >= requests_in_store {
-        return Err(Limit::TotalRequests);
-    }
-    if bytes.saturating_add(work.bytes) > bytes_in_store {
-        return Err(Limit::TotalBytes);
-    }
-
-    Ok(Amount {
-        count: free_requests,
-        bytes: free_bytes.min(bytes_in_store - bytes),
-    })
+/// Returns the size of the largest response body that a result or a callback keeps.
+pub fn response_bytes_max(limits: &QueueQuota) -> u64 {
+    let queue_bytes = limits.function_bytes.min(limits.total_bytes);
+    RESPONSE_BYTES_MAX.min(queue_bytes / QUEUE_BYTES_PER_RESPONSE_BYTE)
 }
 
-fn largest_other_holding(queue: &FunctionQueue, client: ClientId) -> ClientHolding {
-    let others = queue.holders.iter().filter(|(other, _)| *other != client);
-    others
-        .map(|(_, holding)| *holding)
-        .max_by_key(ClientHolding::work_bytes)
-        .unwrap_or_default()
+/// The room for a client's responses in one queue: its results, or its result callbacks.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ResponseRoom {
+    /// Size of the responses that the client has there, or in all queues if the store is fuller than
+    /// this one.
+    pub(super) held_bytes: u64,
+    /// Room that the queue has left.
+    pub(super) free_bytes: u64,
 }
 
-/// Checks the client's share of a function that has `free` left.
-fn share_reached(
-    limits: &QueueQuota,
-    stored: &StoredWork<'_>,
-    work: NewWork,
-    free: Amount,
-) -> Option<Limit> {
-    let holding = &stored.holding;
-
-    // Instead of evicting protected dead letters, the queue rejects the clients that add most.
-    let has_many_dead_letters = holding.protected.count > limits.dead_letters / HELD_PER_FREE;
-    if has_many_dead_letters && stored.queue.protected.count >= limits.dead_letters {
-        return Some(Limit::DeadLetters);
+impl ResponseRoom {
+    /// Returns whether there is room for the responses of `calls` calls, which are `expected_bytes`
+    /// each if that is known.
+    pub(super) fn may_start(self, calls: u64, expected_bytes: Option<u64>) -> bool {
+        let unknown_bytes = RESPONSE_BYTES_MAX.min(self.free_bytes / FREE_BYTES_PER_UNKNOWN_BYTE);
+        let bytes = calls.saturating_mul(expected_bytes.unwrap_or(unknown_bytes));
+        self.held_bytes.saturating_add(bytes) <= self.free_bytes.saturating_sub(bytes)
     }
 
-    let held = Amount {
-        count: holding.pending.count,
-        bytes: holding.work_bytes(),
-    };
-    if share::admits(held, free, work.bytes) {
-        None
-    } else if holding.protected.bytes > held.bytes / 2 {
-        Some(Limit::DeadLetters)
-    } else {
-        Some(Limit::ClientShare)
+    /// Returns whether there is room for a response that has arrived.
+    pub(super) fn may_keep(self, bytes: u64) -> bool {
+        let free_bytes_after = self.free_bytes.saturating_sub(bytes);
+        self.held_bytes + bytes <= free_bytes_after.saturating_mul(RESPONSE_BYTES_PER_FREE_BYTE)
     }
-}
-
-/// Checks the client's share of the function's deferred calls.
-fn deferred_share_reached(
-    limits: &QueueQuota,
-    stored: &StoredWork<'_>,
-    work: NewWork,
-) -> Option<Limit> {
-    let queue = stored.queue;
-    let free = Amount {
-        count: limits.function_requests.saturating_sub(queue.deferred()),
-        bytes: deferred_bytes_max(limits).saturating_sub(queue.retained.bytes),
-    };
-
-    if free.count == 0 {
-        Some(Limit::FunctionDeferred)
-    } else if work.bytes > free.bytes {
-        Some(Limit::FunctionRetained)
-    } else if share::admits(stored.holding.deferred, free, work.bytes) {
-        None
-    } else {
-        Some(Limit::ClientShare)
-    }
-}
-
-/// Deferred calls may stay for weeks, so they leave half of a queue to other calls.
-fn deferred_bytes_max(limits: &QueueQuota) -> u64 {
-    limits.function_bytes / 2
 }

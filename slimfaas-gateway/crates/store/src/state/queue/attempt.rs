@@ -2,6 +2,7 @@
 
 use slimfaas_model::codec::{fixed, record, tagged};
 use slimfaas_model::queue::delivery::CompleteResponse;
+use slimfaas_model::spec::WhenFull;
 use slimfaas_model::time::duration::millis;
 
 use crate::state::error_text;
@@ -20,6 +21,10 @@ record! {
         pub retry_delays_ms: Vec<u64>,
         /// HTTP status codes that cause a retry.
         pub retry_statuses: Vec<u16>,
+        /// Milliseconds from the first failure for which the retry budget applies; zero for none.
+        pub postponement_ms: u64,
+        /// Whether the client's finished data makes room for the request and its response.
+        pub when_full: WhenFull,
     }
 }
 
@@ -83,14 +88,6 @@ impl AttemptEnd {
     /// Returns whether the attempt has ended at its authorization.
     pub(super) fn is_unauthorized(&self) -> bool {
         matches!(self, Self::Denied(_) | Self::Undecided)
-    }
-
-    /// Returns the delay that the response has asked for, in milliseconds.
-    pub(super) fn retry_after_ms(&self) -> u64 {
-        match self {
-            Self::RetryAfter { delay_ms, .. } => *delay_ms,
-            _ => 0,
-        }
     }
 
     /// Returns whether only the state machine may end an attempt like this, not the delivering

@@ -10,11 +10,8 @@ use slimfaas_model::queue::request::BodyFile;
 
 use crate::state::queue::attempt::{AttemptEnd, Policy};
 
-/// Approximate size of an idempotency key's rows.
-pub const KEY_BYTES: u64 = 128;
-
-/// Approximate size of an evictable key's rows, which include those of the eviction index.
-pub const EVICTABLE_KEY_BYTES: u64 = 256;
+/// Size that an idempotency key counts against the limits. Its rows hold only digests.
+pub const KEY_BYTES: u64 = 100;
 
 /// Maximum size of a response body in a row. Larger bodies are files.
 pub const INLINE_RESPONSE_BYTES_MAX: usize = 64 << 10;
@@ -45,6 +42,17 @@ impl CallOptions {
     }
 }
 
+/// A receiver of a copy of a call's response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ResponseReceiver {
+    Result,
+    Callback,
+}
+
+impl ResponseReceiver {
+    pub(super) const ALL: [Self; 2] = [Self::Result, Self::Callback];
+}
+
 record! {
     /// An `Idempotency-Key` (draft-ietf-httpapi-idempotency-key-header).
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +61,7 @@ record! {
         pub digest: [u8; 16],
         /// Digest of the request's method, target and body.
         pub fingerprint: [u8; 16],
-        /// Retention after the end of the call, in milliseconds.
+        /// Retention after the success of the call, in milliseconds.
         pub retention_ms: u64,
     }
 }
@@ -106,8 +114,8 @@ record! {
     /// The part of a queued request that only durable calls have.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct CallExtras {
-        /// The options. The key, the result and the callback are removed when the call ends, so a
-        /// replayed dead letter changes none of them.
+        /// The options. A cancelled call loses its key, result and callback. A dead letter keeps them
+        /// for its replay.
         pub options: CallOptions,
         /// The call was cancelled during an attempt, which keeps its slot and its ordering key
         /// until it ends.
@@ -115,8 +123,9 @@ record! {
         /// The success or failure that was reported for the attempt in flight. It counts once the
         /// function answers 202.
         pub early_report: Option<bool>,
-        /// The state machine created this request, so it is in no log entry.
-        pub is_callback: bool,
+        /// If this request is a result callback, a digest of its receiver. The state machine creates
+        /// callbacks, so they are in no log entry.
+        pub callback_to: Option<u64>,
     }
 }
 
@@ -176,7 +185,7 @@ tagged! {
     pub enum DropReason {
         /// It exceeds the size limit of results.
         TooLarge = 0,
-        /// The store had no room for it, or has evicted it.
+        /// The store had no room for it, and the call could not be repeated.
         Quota = 1,
         /// Its file could not be written on a majority.
         NotStored = 2,
@@ -191,7 +200,7 @@ impl DropReason {
 }
 
 tagged! {
-    /// The end of a call, which is decided once.
+    /// The end of a call. Only the replay of a dead letter leads to another.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
     pub enum CallOutcome {
         /// The function has processed it.
@@ -211,8 +220,8 @@ impl CallOutcome {
 }
 
 record! {
-    /// The row of a call that has ended. Its body may be evicted, and a step of the clocks postpones
-    /// its expiry; nothing else changes. Times are milliseconds of log time.
+    /// The row of a call that has ended. A step of the clocks postpones its expiry, and a replay
+    /// deletes it. Times are milliseconds of log time.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct CallResult {
         /// The number that the state machine gave its function.
@@ -233,19 +242,21 @@ record! {
         pub last_attempt: Option<AttemptEnd>,
         /// The response that ended the call.
         pub response: Option<CallResponse>,
+        /// The caller has fetched the response, so the row may make room for the client's new data.
+        pub is_read: bool,
         /// Its client, and the rows that refer to it.
-        pub evictable: EvictableEntry,
+        pub entry: FinishedEntry,
     }
 }
 
 record! {
-    /// The keys of the rows that refer to an evictable result or idempotency key: its timer, and
-    /// its rows in the eviction index.
+    /// The keys of the rows that refer to a result or a retained idempotency key: its timer, and its
+    /// row in the index of finished data.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-    pub struct EvictableEntry {
+    pub struct FinishedEntry {
         /// The client to which it is accounted.
         pub client: ClientId,
-        /// Its position among all evictable data, by age.
+        /// Its position among all finished data, by age.
         pub order: u64,
         /// Due time of its timer, in milliseconds of log time.
         pub timer_ms: u64,
@@ -263,7 +274,7 @@ record! {
         pub id: [u8; 16],
         pub secret: Option<CallSecret>,
         /// Set once the key's retention has started.
-        pub evictable: Option<EvictableEntry>,
+        pub entry: Option<FinishedEntry>,
     }
 }
 
@@ -278,13 +289,21 @@ tagged! {
         Key([u8; 16]) = 1,
         /// Starts the retention of a job's key, unless its run still exists.
         JobKey(IdempotencyKey) = 2,
-        /// Starts the requests that a rate limit or a backoff has held back.
+        /// Starts the requests that the rate limit has held back.
         Dispatch {
             /// Number of their function.
             function: u64 as fixed,
             /// Due time of this timer, in milliseconds of log time.
             time_ms: u64 as fixed,
         } = 3,
+        /// Starts the requests of a flow that wait for a probe, or for room.
+        Flow {
+            /// Number of the function.
+            function: u64 as fixed,
+            client: ClientId,
+            /// Digest of the receiver of callbacks, or zero.
+            receiver: u64 as fixed,
+        } = 4,
     }
 }
 
@@ -300,8 +319,6 @@ record! {
         pub keys: u64,
         /// Results of calls.
         pub results: u64,
-        /// Bytes of the delayed and blocked requests, and of the keys of unfinished calls.
-        pub bytes: u64,
         /// Cumulative number of requests that were answered from an idempotency key.
         pub duplicates: u64,
         /// Cumulative number of response bodies that were not kept.

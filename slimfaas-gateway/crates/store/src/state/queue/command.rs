@@ -12,6 +12,7 @@ use crate::state::jobs::command::{JobCommand, NewRun};
 use crate::state::queue::call::{CallOptions, CallResponse, IdempotencyKey, ResponseContent};
 use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy, QueuedRequest};
 pub use crate::state::reply::{Limit, Reply};
+use crate::state::share::Amount;
 use crate::state::version::VERSION_FIRST;
 
 tagged! {
@@ -79,8 +80,8 @@ tagged! {
             /// Maximum number of requests to change.
             max: u32,
         } = 13,
-        /// Deletes up to `max` requests of a function that wait for a slot, a start time or an
-        /// ordering key.
+        /// Deletes up to `max` requests of a function that wait for a slot, the retry budget, a start
+        /// time or an ordering key.
         Purge {
             /// Function whose queue changes.
             function: FunctionId,
@@ -111,7 +112,7 @@ tagged! {
         ClockAhead(u64) = 31,
         /// Changes the API document of a function.
         Document(DocumentCommand) = 18,
-        /// Dead-letters up to `max` requests of a function that wait for a slot, the oldest first.
+        /// Dead-letters up to `max` requests of a function that wait for a slot or the retry budget.
         Expire {
             /// Function whose queue changes.
             function: FunctionId,
@@ -166,7 +167,7 @@ tagged! {
         /// Deletes these requests, in any phase, and sends no callbacks for them. No request starts
         /// before all are deleted.
         DeleteMany(Vec<RequestId>) = 28,
-        /// Deletes up to `max` evictable results and idempotency keys of a function.
+        /// Deletes up to `max` results and retained idempotency keys of a function.
         Forget {
             /// Function whose queue changes.
             function: FunctionId,
@@ -175,6 +176,10 @@ tagged! {
             /// Maximum number of items to delete.
             max: u32,
         } = 29,
+        /// Records that the caller has fetched the result of a call.
+        ResultRead(RequestId) = 32,
+        /// Refills the retry budgets of a function's clients, because it has a new release.
+        Released(FunctionId) = 33,
     }
 }
 
@@ -309,22 +314,32 @@ record! {
     /// their options are.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct QueueQuota {
-        /// Maximum number of requests of one function, without dead letters.
+        /// Maximum number of one function's requests and dead letters.
         pub function_requests: u64,
-        /// Maximum bytes of one function's requests, without dead letters.
+        /// Maximum bytes of one function's requests, dead letters, results and idempotency keys.
         pub function_bytes: u64,
-        /// Maximum number of requests of all functions, including protected dead letters.
+        /// The same maximum number for all functions together.
         pub total_requests: u64,
-        /// Maximum bytes of all functions' requests, dead letters, results and idempotency keys.
+        /// The same maximum bytes for all functions together.
         pub total_bytes: u64,
-        /// Maximum number of dead letters of one function. Above it some are evicted, unless
-        /// they are protected; then their clients are rejected.
-        pub dead_letters: u64,
-        /// Maximum bytes of one function's evictable data: unprotected dead letters, results and
-        /// idempotency keys.
-        pub dead_bytes: u64,
         /// Age in milliseconds at which a dead letter is deleted; zero means never.
         pub dead_age_ms: u64,
+    }
+}
+
+impl QueueQuota {
+    pub(super) fn of_function(&self) -> Amount {
+        Amount {
+            count: self.function_requests,
+            bytes: self.function_bytes,
+        }
+    }
+
+    pub(super) fn of_store(&self) -> Amount {
+        Amount {
+            count: self.total_requests,
+            bytes: self.total_bytes,
+        }
     }
 }
 
@@ -336,8 +351,6 @@ impl Default for QueueQuota {
             function_bytes: 4 << 30,
             total_requests: 4_000_000,
             total_bytes: 8 << 30,
-            dead_letters: 10_000,
-            dead_bytes: 1 << 30,
             dead_age_ms: 7 * 24 * 3600 * 1000,
         }
     }
@@ -442,7 +455,9 @@ impl Command {
             | Self::Publish(_)
             | Self::Capacity { .. }
             | Self::DeleteMany(_)
-            | Self::Forget { .. } => VERSION_FIRST,
+            | Self::Forget { .. }
+            | Self::ResultRead(_)
+            | Self::Released(_) => VERSION_FIRST,
         }
     }
 
@@ -482,6 +497,8 @@ impl Command {
             | Self::Delete(_)
             | Self::DeleteMany(_)
             | Self::Forget { .. }
+            | Self::ResultRead(_)
+            | Self::Released(_)
             | Self::DeleteDead { .. }
             | Self::Purge { .. }
             | Self::Expire { .. }

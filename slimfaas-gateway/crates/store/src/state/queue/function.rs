@@ -1,20 +1,15 @@
 //! The part of a function's queue that is in memory: slots and counters, but no requests.
 
-use slimfaas_model::codec::{record, trailing};
+use slimfaas_model::codec::record;
 use slimfaas_model::function::{FunctionId, StoredPart};
 
-use crate::state::queue::backoff::QueueBackoff;
 use crate::state::queue::call::Retained;
 use crate::state::queue::pace::Pace;
 use crate::state::queue::request::{AttemptKind, QueuedRequest, RequestPhase};
-use crate::state::queue::share::{Amount, EvictableAmounts, LargestHolders};
-use crate::state::queue::slots::{SlotShares, SlotUsage};
+use crate::state::queue::share::{LargestHolders, QueueHolding};
 
 /// Concurrency limit of one function's callbacks to other servers.
 const CALLBACK_SLOTS: u64 = 16;
-
-/// One in this many slots may be used by a probe.
-const SLOTS_PER_PROBE: u32 = 4;
 
 record! {
     /// Requests of one function by phase, and totals of those that are gone. Also the source of
@@ -30,47 +25,32 @@ record! {
         pub paused: bool,
         /// Requests that wait for a slot.
         pub ready: u64,
+        /// The part of `ready` whose clients have no room for further responses.
+        pub awaiting_room: u64,
         /// Requests with an attempt in flight.
         pub running: u64,
         /// Requests that were accepted with 202 and await their report. They hold their slots.
         pub accepted: u64,
+        /// The part of `running` and `accepted` that are retries.
+        pub retrying: u64,
         /// Requests that wait for a retry delay to pass.
         pub waiting: u64,
+        /// Requests whose retry waits for their client's retry budget.
+        pub postponed: u64,
         /// Number of dead letters.
         pub dead: u64,
-        /// Bytes of all requests except dead letters, with their idempotency keys.
-        pub bytes: u64,
-        /// Bytes of the dead letters.
-        pub dead_bytes: u64,
         /// Cumulative counters.
         pub totals: Totals,
         /// Counters of durable calls.
-        pub retained: Retained as trailing,
-        /// The clients that hold most of the queue.
-        pub holders: LargestHolders as trailing,
-        /// The dead letters that failed through the function's fault. They are part of `dead` and
-        /// `dead_bytes`, but are never evicted, and count against the quota like queued requests.
-        pub protected: Amount as trailing,
-        /// All dead letters with a lower order are protected, so eviction starts here.
-        pub evictable_from: u64 as trailing,
-        /// Holds calls back while the function fails or is overloaded.
-        pub backoff: QueueBackoff as trailing,
-        /// Probes that are running, or await their report.
-        pub probing: u64 as trailing,
+        pub retained: Retained,
+        /// The data of all clients.
+        pub held: QueueHolding,
+        /// The clients that hold most of it.
+        pub holders: LargestHolders,
         /// The rate limit that the function's owner has set.
-        pub rate_limit: Pace as trailing,
-        /// Due time of the latest timer for calls that are held back, in milliseconds of log time.
-        pub dispatch_timer_ms: u64 as trailing,
-        /// The idempotency keys that may be evicted.
-        pub evictable_keys: Amount as trailing,
-        /// The results, all of which may be evicted.
-        pub evictable_results: Amount as trailing,
-        /// Cumulative number of idempotency keys that were evicted before they expired.
-        pub evicted_keys: u64 as trailing,
-        /// Cumulative number of results that were evicted before they expired.
-        pub evicted_results: u64 as trailing,
-        /// Keeps one client from holding all slots.
-        pub slot_shares: SlotShares as trailing,
+        pub rate_limit: Pace,
+        /// Due time of the latest timer for the rate limit, in milliseconds of log time.
+        pub dispatch_timer_ms: u64,
     }
 }
 
@@ -89,139 +69,84 @@ record! {
         pub failed_attempts: u64,
         /// Requests that became dead letters.
         pub died: u64,
-        /// Dead letters deleted because of a limit.
-        pub dead_dropped: u64,
+        /// Dead letters that `WhenFull: DropOldest` has evicted.
+        pub evicted_dead_letters: u64,
+        /// Idempotency keys that it has evicted.
+        pub evicted_keys: u64,
+        /// Unread results that it has evicted.
+        pub evicted_results: u64,
     }
 }
 
 impl FunctionQueue {
-    /// Requests that are not delivered, or not reported as complete. They keep the function awake.
+    /// Requests that are not delivered, or not reported as complete.
     pub fn pending(&self) -> u64 {
-        self.ready + self.running + self.accepted + self.waiting
+        self.ready + self.running + self.accepted + self.waiting + self.postponed
     }
 
-    /// Requests that wait for their start time or their ordering key. They do not keep the function
-    /// awake.
+    /// The pending requests that keep the function awake. The others may wait for long.
+    pub fn active(&self) -> u64 {
+        self.pending() - self.postponed - self.awaiting_room
+    }
+
+    /// Requests that wait for their start time or their ordering key.
     pub fn deferred(&self) -> u64 {
         self.retained.delayed + self.retained.blocked
     }
 
-    /// Returns the bytes that count against the function's quota.
-    pub fn quota_bytes(&self) -> u64 {
-        self.bytes + self.protected.bytes
-    }
-
     /// Returns the ready requests that more replicas would deliver sooner. There are none while the
-    /// rate limit or the backoff leaves slots unused.
+    /// rate limit, or the limit on retries, leaves slots unused.
     pub fn deliverable(&self) -> u64 {
-        if self.is_throttled() && self.has_free_slot() {
+        if self.has_free_slot() {
             0
         } else {
-            self.ready
-        }
-    }
-
-    /// Returns the data that may be evicted to make room.
-    pub fn evictable(&self) -> EvictableAmounts {
-        let dead_letters = Amount {
-            count: self.dead - self.protected.count,
-            bytes: self.dead_bytes - self.protected.bytes,
-        };
-        EvictableAmounts {
-            dead_letters,
-            keys: self.evictable_keys,
-            results: self.evictable_results,
+            self.ready - self.awaiting_room
         }
     }
 
     /// Returns the size of the deferred requests, idempotency keys and results.
     pub fn retained_bytes(&self) -> u64 {
-        self.retained.bytes + self.evictable_keys.bytes + self.evictable_results.bytes
-    }
-
-    /// Returns whether anything but its slots limits the start of attempts.
-    pub(super) fn is_throttled(&self) -> bool {
-        self.rate_limit.interval_us > 0 || self.backoff.is_active()
+        self.held.deferred.bytes + self.held.keys.bytes + self.held.results().bytes
     }
 
     /// Returns whether the queue has nothing but totals, and can be removed.
     pub(crate) fn is_blank(&self) -> bool {
-        self.pending() == 0
-            && self.dead == 0
-            && self.retained_bytes() == 0
-            && self.slots == 0
-            && !self.paused
-    }
-
-    /// Returns whether another probe may start. Probes that hang must leave slots for other calls.
-    pub(super) fn has_probe_slot(&self) -> bool {
-        self.probing < u64::from(self.slots.div_ceil(SLOTS_PER_PROBE))
+        self.held.total().bytes == 0 && self.slots == 0 && !self.paused
     }
 
     pub(super) fn has_free_slot(&self) -> bool {
-        !self.paused && self.slot_usage(0).free > 0
+        !self.paused && self.running + self.accepted < self.concurrency()
     }
 
-    /// Returns the slots from the view of a client that has `held` of them.
-    pub(super) fn slot_usage(&self, held: u64) -> SlotUsage {
-        let total = if self.id.is_part(StoredPart::Callbacks) {
+    /// Returns whether another retry may start. Retries take at most half of the slots, and at least
+    /// one.
+    pub(super) fn has_retry_slot(&self) -> bool {
+        self.retrying < (self.concurrency() / 2).max(1)
+    }
+
+    fn concurrency(&self) -> u64 {
+        if self.id.is_part(StoredPart::Callbacks) {
             CALLBACK_SLOTS
         } else {
             self.slots.into()
-        };
-        let free = total.saturating_sub(self.running + self.accepted);
-        SlotUsage { held, free, total }
-    }
-
-    pub(super) fn count(&mut self, queued: &QueuedRequest) {
-        *self.counter(queued.phase) += 1;
-        *self.byte_counter(queued.phase) += queued.bytes;
-        self.retained.bytes += deferred_bytes(queued);
-        if queued.is_protected {
-            self.protected.add_item(queued.bytes);
         }
-        self.probing += u64::from(is_probe_in_flight(queued));
     }
 
-    pub(super) fn discount(&mut self, queued: &QueuedRequest) {
-        *self.counter(queued.phase) -= 1;
-        *self.byte_counter(queued.phase) -= queued.bytes;
-        self.retained.bytes -= deferred_bytes(queued);
-        if queued.is_protected {
-            self.protected.remove_item(queued.bytes);
-        }
-        self.probing -= u64::from(is_probe_in_flight(queued));
-    }
-
-    fn counter(&mut self, phase: RequestPhase) -> &mut u64 {
-        match phase {
+    /// Adds a request in its present phase, or removes it, as `change` does with a counter.
+    pub(super) fn count(&mut self, queued: &QueuedRequest, change: fn(&mut u64)) {
+        change(match queued.phase {
             RequestPhase::Ready => &mut self.ready,
             RequestPhase::Running { .. } => &mut self.running,
             RequestPhase::Accepted { .. } => &mut self.accepted,
             RequestPhase::Waiting => &mut self.waiting,
+            RequestPhase::Postponed => &mut self.postponed,
             RequestPhase::Dead { .. } => &mut self.dead,
             RequestPhase::Delayed => &mut self.retained.delayed,
             RequestPhase::Blocked => &mut self.retained.blocked,
+        });
+
+        if queued.holds_slot() && queued.attempt_kind != AttemptKind::First {
+            change(&mut self.retrying);
         }
-    }
-
-    fn byte_counter(&mut self, phase: RequestPhase) -> &mut u64 {
-        if matches!(phase, RequestPhase::Dead { .. }) {
-            &mut self.dead_bytes
-        } else {
-            &mut self.bytes
-        }
-    }
-}
-
-fn is_probe_in_flight(queued: &QueuedRequest) -> bool {
-    queued.holds_slot() && queued.attempt_kind != AttemptKind::Ordinary
-}
-
-fn deferred_bytes(queued: &QueuedRequest) -> u64 {
-    if matches!(queued.phase, RequestPhase::Delayed | RequestPhase::Blocked) {
-        queued.bytes
-    } else {
-        0
     }
 }

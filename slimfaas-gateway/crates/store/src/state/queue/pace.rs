@@ -6,8 +6,7 @@ use slimfaas_model::codec::record;
 /// microseconds may happen at once.
 const BURST_US: u64 = 50_000;
 
-pub(super) const US_PER_MS: u64 = 1000;
-const US_PER_SECOND: f64 = 1e6;
+const US_PER_MS: u64 = 1000;
 
 record! {
     /// The minimum spacing of attempts. The default value limits nothing.
@@ -21,14 +20,6 @@ record! {
 }
 
 impl Pace {
-    /// Returns the attempts per second that this pace allows, or `None` if it has no limit.
-    pub fn per_second(&self) -> Option<f64> {
-        if self.interval_us == 0 {
-            return None;
-        }
-        Some(US_PER_SECOND / self.interval_us as f64)
-    }
-
     /// Returns the earliest start of the next attempt, in milliseconds of log time.
     pub(super) fn next_start_ms(&self) -> u64 {
         self.next_start_us.div_ceil(US_PER_MS)
@@ -43,12 +34,6 @@ impl Pace {
         let counted_from_us = now_ms.saturating_mul(US_PER_MS).saturating_sub(credit_us);
         let start_us = self.next_start_us.max(counted_from_us);
         self.next_start_us = start_us.saturating_add(self.interval_us);
-    }
-
-    /// Lets no attempt start before `time_ms`.
-    pub(super) fn hold_until(&mut self, time_ms: u64) {
-        let time_us = time_ms.saturating_mul(US_PER_MS);
-        self.next_start_us = self.next_start_us.max(time_us);
     }
 
     /// Replaces the interval, also for the wait that is under way.

@@ -11,10 +11,11 @@ mod clock;
 mod dead;
 mod dispatch;
 mod durable;
-mod evict;
+mod finished;
 mod holdings;
 mod index;
 mod peers;
+mod room;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,16 +26,17 @@ use slimfaas_model::id::RequestId;
 use slimfaas_model::net::client::ClientId;
 use slimfaas_model::queue::request::BodyFile;
 
+pub(crate) use self::dispatch::oldest_ready_ms;
 pub(crate) use self::durable::known_key;
 pub(crate) use self::holdings::holdings_of;
-use crate::state::queue::admission::{self, FirstPhase, NewWork, StoredWork};
 use crate::state::queue::call::{CallExtras, CallResult};
 use crate::state::queue::command::{
     Command, DeadRequest, Enqueue, Limit, QueueQuota, Reply, StateEffect,
 };
+use crate::state::queue::flow::{Flow, FlowId};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
-use crate::state::queue::share::{Amount, ClientHolding};
+use crate::state::queue::share::{Amount, QueueHolding};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair};
 use crate::state::version::VERSION_FIRST;
 
@@ -77,9 +79,8 @@ pub(crate) struct Queue {
     /// Functions changed since the last `save`.
     changed_functions: BTreeSet<u64>,
     changed_peers: BTreeSet<u64>,
-    holdings: holdings::Holdings,
-    /// The number of all functions' evictable dead letters, and the size of all evictable data.
-    evictable: Amount,
+    holdings: holdings::RowCache<(u64, ClientId), QueueHolding>,
+    flows: holdings::RowCache<FlowId, Flow>,
     /// Items evicted since the last `save`.
     evictions: u32,
     /// Requests that have succeeded since the last `save`, with all attempts.
@@ -135,8 +136,6 @@ impl Queue {
             let (key, value) = row?;
             let function: FunctionQueue = decode(StateTable::Functions, &key, value)?;
             let number = first_number(StateTable::Functions, &key)?;
-            queue.evictable.count += function.evictable().dead_letters.count;
-            queue.evictable.bytes += function.evictable().bytes();
             queue.numbers.insert(function.id.clone(), number);
             queue.functions.insert(number, function);
         }
@@ -180,12 +179,6 @@ impl Queue {
         effects: &mut Vec<StateEffect>,
     ) -> Result<Reply> {
         let txn = &mut Txn { tables, effects };
-        let reply = self.apply_command(txn, command)?;
-        self.evict_above_limits(txn)?;
-        Ok(reply)
-    }
-
-    fn apply_command(&mut self, txn: &mut Txn<'_, impl Tables>, command: Command) -> Result<Reply> {
         match command {
             Command::Enqueue(enqueue) => self.enqueue(txn, enqueue),
             Command::Complete { id, attempt, end } => self.complete(txn, id, attempt, end, None),
@@ -198,6 +191,7 @@ impl Queue {
             } => self.complete_with_response(txn, id, attempt, end, &response),
             Command::Publish(calls) => self.publish(txn, calls),
             Command::Cancel(id) => self.cancel(txn, id),
+            Command::ResultRead(id) => self.mark_read(txn, id),
             Command::CompletionReport { id, succeeded } => {
                 self.apply_report(txn, id, attempt::reported_end(succeeded))
             }
@@ -234,10 +228,11 @@ impl Queue {
             Command::Pause { function, paused } => {
                 self.update_function(txn, function, |queue| queue.paused = paused)
             }
+            Command::Released(function) => self.refill_budgets(txn, &function),
 
             Command::Replay(id) => self.replay(txn, id),
             Command::ReplayAll { function, max } => {
-                self.apply_to_oldest(txn, &function, max, StateTable::Dead, Self::requeue)
+                self.apply_to_first(txn, &function, max, StateTable::Dead, Self::requeue)
             }
             Command::Delete(id) => self.delete(txn, id),
             Command::DeleteMany(ids) => self.delete_many(txn, &ids),
@@ -247,11 +242,11 @@ impl Queue {
                 max,
             } => self.forget(txn, &function, client, max),
             Command::DeleteDead { function, max } => {
-                self.apply_to_oldest(txn, &function, max, StateTable::Dead, Self::remove)
+                self.apply_to_first(txn, &function, max, StateTable::Dead, Self::remove)
             }
             Command::Purge { function, max } => self.purge(txn, &function, max),
             Command::Expire { function, max } => {
-                self.apply_to_oldest(txn, &function, max, StateTable::Ready, Self::expire)
+                self.apply_to_first(txn, &function, max, StateTable::Ready, Self::expire)
             }
 
             Command::Limits(limits) => {
@@ -277,6 +272,7 @@ impl Queue {
         self.died.clear();
         self.evictions = 0;
         self.holdings.save(tables)?;
+        self.flows.save(tables)?;
 
         for number in std::mem::take(&mut self.changed_functions) {
             if let Some(function) = self.functions.get(&number)
@@ -308,11 +304,11 @@ impl Queue {
         (self.meta.requests, self.meta.bytes)
     }
 
-    /// Returns the requests and bytes that count against the limits of all functions.
-    pub(crate) fn work(&self) -> Amount {
+    /// Returns [`Self::totals`] as it counts against the limits.
+    pub(crate) fn stored(&self) -> Amount {
         Amount {
-            count: self.meta.requests - self.evictable.count,
-            bytes: self.meta.bytes - self.evictable.bytes,
+            count: self.meta.requests,
+            bytes: self.meta.bytes,
         }
     }
 
@@ -320,6 +316,7 @@ impl Queue {
         self.functions.values()
     }
 
+    #[cfg(test)]
     pub(crate) fn function(&self, id: &FunctionId) -> Option<&FunctionQueue> {
         self.functions.get(self.numbers.get(id)?)
     }
@@ -355,8 +352,7 @@ impl Queue {
         }
 
         let bytes = stored_bytes(&enqueue);
-        let work = pending_work(enqueue.client, bytes);
-        if let Some(limit) = self.limit_or_share_reached(txn.tables, &enqueue.function, work)? {
+        if let Some(limit) = self.make_room(txn, self.new_call(&enqueue, bytes))? {
             return self.refuse(&enqueue.function, limit);
         }
 
@@ -381,10 +377,7 @@ impl Queue {
         extras: Option<Box<CallExtras>>,
     ) -> Result<u64> {
         let function = self.ensure_function(enqueue.function);
-        let now_ms = self.meta.clock_ms;
-        let queue = self.function_mut(function)?;
-        queue.totals.enqueued += 1;
-        queue.slot_shares.record_arrival(enqueue.client, now_ms);
+        self.function_mut(function)?.totals.enqueued += 1;
         self.meta.requests += 1;
         self.meta.bytes += bytes;
 
@@ -423,10 +416,12 @@ impl Queue {
         }
 
         // With a free slot and no backlog, the request starts without becoming ready first.
+        let now_ms = self.meta.clock_ms;
         let queue = self.function_mut(queued.function)?;
-        let is_next = queue.ready == 0 && queue.has_free_slot() && !queue.is_throttled();
+        let is_next = queue.ready == 0 && queue.has_free_slot();
         if is_next
-            && self.may_take_slot(txn.tables, queued)?
+            && queue.rate_limit.next_start_ms() <= now_ms
+            && self.has_room_for_response(txn.tables, queued)?
             && let Some(peer) = self.peer_for_next()
         {
             return self.start_attempt(txn, id, queued, peer);
@@ -434,59 +429,6 @@ impl Queue {
 
         self.enter_phase(txn, id, queued, RequestPhase::Ready, None)?;
         self.dispatch(txn, queued.function)
-    }
-
-    /// Returns the first limit that a client's new request would exceed.
-    fn limit_or_share_reached(
-        &mut self,
-        tables: &impl TableReader,
-        function: &FunctionId,
-        work: NewWork,
-    ) -> Result<Option<Limit>> {
-        // The gateway's own requests have no share.
-        if work.client == ClientId::Gateway && work.phase == FirstPhase::Pending {
-            return Ok(self.limit_reached(function, work.bytes));
-        }
-
-        let holding = match self.number_of(function) {
-            Some(number) => *self.holdings.get_mut(tables, (number, work.client))?,
-            None => ClientHolding::default(),
-        };
-        let new_queue = FunctionQueue::default();
-        let stored = StoredWork {
-            store: self.work(),
-            queue: self.function(function).unwrap_or(&new_queue),
-            holding,
-        };
-
-        let client_bytes = || admission::client_work_bytes(self.functions(), work.client);
-        Ok(admission::limit_reached(
-            &self.meta.limits,
-            &stored,
-            work,
-            client_bytes,
-        ))
-    }
-
-    /// Returns the first limit that a new request of `bytes` would exceed.
-    fn limit_reached(&self, function: &FunctionId, bytes: u64) -> Option<Limit> {
-        let limits = &self.meta.limits;
-        let queue = self.function(function);
-        let pending = queue.map_or(0, FunctionQueue::pending);
-        let pending_bytes = queue.map_or(0, FunctionQueue::quota_bytes);
-        let work = self.work();
-
-        if pending.saturating_add(1) > limits.function_requests {
-            Some(Limit::FunctionRequests)
-        } else if pending_bytes.saturating_add(bytes) > limits.function_bytes {
-            Some(Limit::FunctionBytes)
-        } else if work.count.saturating_add(1) > limits.total_requests {
-            Some(Limit::TotalRequests)
-        } else if work.bytes.saturating_add(bytes) > limits.total_bytes {
-            Some(Limit::TotalBytes)
-        } else {
-            None
-        }
     }
 
     /// Runs up to [`DUE_MAX`] timers that are due, the oldest first. The reply tells whether more
@@ -529,10 +471,10 @@ impl Queue {
         let mut queued = index::queued_request(txn.tables, id, StateTable::Timers, timer_key)?;
 
         match queued.phase {
-            // The delay before a retry, or before the first attempt, is over.
-            RequestPhase::Waiting | RequestPhase::Delayed => {
+            // The delay before an attempt is over, or the retry budget no longer applies.
+            RequestPhase::Waiting | RequestPhase::Delayed | RequestPhase::Postponed => {
                 self.leave_phase(txn, &mut queued)?;
-                self.enter_phase(txn, id, &mut queued, RequestPhase::Ready, None)?;
+                self.make_ready(txn, id, &mut queued)?;
                 self.dispatch(txn, queued.function)
             }
             // The peer has not reported the end of its attempt within the lease.
@@ -630,6 +572,7 @@ impl Queue {
             }
             RequestPhase::Ready
             | RequestPhase::Waiting
+            | RequestPhase::Postponed
             | RequestPhase::Delayed
             | RequestPhase::Blocked => Ok(()),
         }
@@ -678,7 +621,8 @@ impl Queue {
     }
 }
 
-/// Moves the timer of a request, and the start of its running attempt, into the future.
+/// Moves the timer of a request, the start of its running attempt and the end of its retry budget
+/// into the future.
 fn shift_timer(txn: &mut Txn<'_, impl Tables>, id: RequestId, by_ms: u64) -> Result<()> {
     let Some(mut queued) = queued_request(txn.tables, id)? else {
         return Ok(());
@@ -686,6 +630,9 @@ fn shift_timer(txn: &mut Txn<'_, impl Tables>, id: RequestId, by_ms: u64) -> Res
 
     if let RequestPhase::Running { started_ms, .. } = &mut queued.phase {
         *started_ms = started_ms.saturating_add(by_ms);
+    }
+    if queued.budget_end_ms > 0 {
+        queued.budget_end_ms = queued.budget_end_ms.saturating_add(by_ms);
     }
     if let Some(due_ms) = &mut queued.timer_ms {
         txn.tables
@@ -700,14 +647,6 @@ fn shift_timer(txn: &mut Txn<'_, impl Tables>, id: RequestId, by_ms: u64) -> Res
 /// Returns whether the value of a timer is an `Expiry`. The others hold only a request's id.
 fn is_expiry(timer: &[u8]) -> bool {
     timer.len() > size_of::<RequestId>()
-}
-
-fn pending_work(client: ClientId, bytes: u64) -> NewWork {
-    NewWork {
-        client,
-        bytes,
-        phase: FirstPhase::Pending,
-    }
 }
 
 /// Returns the bytes that a request counts against the limits.

@@ -6,7 +6,7 @@ use slimfaas_model::net::client::ClientId;
 use slimfaas_model::queue::request::BodyFile;
 
 pub use crate::state::queue::attempt::{AttemptEnd, AttemptRecord, Policy, RETRIES_MAX};
-use crate::state::queue::call::{CallExtras, Start};
+use crate::state::queue::call::{CallExtras, ResponseReceiver, Start};
 
 /// Number of most recent attempts kept in a request's history. The default policy makes four.
 pub(crate) const ATTEMPTS_KEPT: usize = 32;
@@ -43,7 +43,7 @@ tagged! {
             /// Start of the attempt, in milliseconds of log time.
             started_ms: u64,
         } = 2,
-        /// Waits for its next attempt.
+        /// Waits for the delay before its next attempt.
         Waiting = 3,
         /// A dead letter.
         Dead {
@@ -56,21 +56,37 @@ tagged! {
         Delayed = 5,
         /// Waits for an earlier request with its ordering key.
         Blocked = 6,
+        /// Waits for its client's retry budget.
+        Postponed = 7,
     }
 }
 
 tagged! {
-    /// The purpose of an attempt. A probe tests whether a failing function has recovered.
+    /// The relation of an attempt to the retry budget.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub enum AttemptKind {
-        /// It is the request's turn.
+        /// A first attempt, or any attempt of a call without a retry budget.
         #[default]
-        Ordinary = 0,
-        /// A probe whose failure uses up no retry.
-        FreeProbe = 1,
-        /// A probe whose failure uses up a retry.
-        CountedProbe = 2,
+        First = 0,
+        /// A retry that is free, or has been paid for.
+        Retry = 1,
+        /// A retry that needs a token before it can start.
+        UnpaidRetry = 2,
+        /// A retry without a token, whose failure uses none of the call's retries.
+        Probe = 3,
     }
+}
+
+/// The resource for which a request waits once its attempt is due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub(super) enum ReadyClass {
+    /// Any slot.
+    First = 0,
+    /// One of the slots that retries may take.
+    Retry = 1,
+    /// The retry budget.
+    Postponed = 2,
 }
 
 record! {
@@ -133,12 +149,12 @@ record! {
         pub extras: Option<Box<CallExtras>> as trailing,
         /// The client that has sent the request.
         pub client: ClientId as trailing,
-        /// Attempts since the last replay that failed through the function's fault, and used up no
-        /// retry.
-        pub excused: u32 as trailing,
-        /// This dead letter failed through no fault of its caller, so it is not evicted to make room.
-        pub is_protected: bool as trailing,
-        /// The purpose of the latest attempt.
+        /// Attempts since the last replay that have failed, whether or not they used up a retry.
+        pub failures: u32 as trailing,
+        /// Time until which the retry budget applies, in milliseconds of log time; zero before the
+        /// first failure.
+        pub budget_end_ms: u64 as trailing,
+        /// The kind of the attempt in flight, or of the next one.
         pub attempt_kind: AttemptKind as trailing,
         /// The start of the response's body that has made this request a dead letter.
         pub last_response_start: Bytes as trailing,
@@ -165,11 +181,18 @@ impl QueuedRequest {
             .map_or(0, |extras| extras.options.receivers())
     }
 
+    pub(super) fn has_receiver(&self, receiver: ResponseReceiver) -> bool {
+        self.extras.as_ref().is_some_and(|extras| match receiver {
+            ResponseReceiver::Result => extras.options.result.is_some(),
+            ResponseReceiver::Callback => extras.options.callback.is_some(),
+        })
+    }
+
     /// Returns whether this is the callback with the result of another call.
     pub fn is_callback(&self) -> bool {
         self.extras
             .as_ref()
-            .is_some_and(|extras| extras.is_callback)
+            .is_some_and(|extras| extras.callback_to.is_some())
     }
 
     pub(crate) fn ordering(&self) -> Option<[u8; 16]> {
@@ -193,8 +216,35 @@ impl QueuedRequest {
         )
     }
 
-    pub(crate) fn is_evictable(&self) -> bool {
-        self.is_dead() && !self.is_protected
+    /// Returns what the request waits for, if its attempt is due.
+    pub(super) fn ready_class(&self) -> Option<ReadyClass> {
+        match (self.phase, self.attempt_kind) {
+            (RequestPhase::Ready, AttemptKind::First) => Some(ReadyClass::First),
+            (RequestPhase::Ready, _) => Some(ReadyClass::Retry),
+            (RequestPhase::Postponed, _) => Some(ReadyClass::Postponed),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the retry budget applies to the request at `now_ms`.
+    pub(super) fn is_under_budget(&self, now_ms: u64) -> bool {
+        let has_ended = self.failures > 0 && now_ms >= self.budget_end_ms;
+        self.policy.postponement_ms > 0 && !has_ended
+    }
+
+    /// Records a failed attempt after which the request is retried.
+    pub(super) fn record_failure(&mut self, now_ms: u64) {
+        self.failures = self.failures.saturating_add(1);
+        if self.policy.postponement_ms == 0 {
+            return;
+        }
+
+        if self.failures == 1 {
+            self.budget_end_ms = now_ms.saturating_add(self.policy.postponement_ms);
+            self.attempt_kind = AttemptKind::Retry;
+        } else {
+            self.attempt_kind = AttemptKind::UnpaidRetry;
+        }
     }
 
     pub(crate) fn record_attempt(&mut self, attempt: AttemptRecord) {

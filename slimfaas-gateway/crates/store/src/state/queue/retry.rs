@@ -8,6 +8,11 @@ use crate::state::queue::request::{AttemptEnd, AttemptKind, Policy, QueuedReques
 /// Status with which a function announces that it will send a completion report.
 pub(super) const ACCEPTED: u16 = 202;
 
+const TOO_MANY_REQUESTS: u16 = 429;
+
+/// Statuses that describe the server and not the request (RFC 9110 §15.6).
+const UNAVAILABLE_STATUSES: [u16; 3] = [502, 503, 504];
+
 /// Delay before a request that a peer returned unsent is assigned again, so that a function that
 /// loses its replicas does not cause a busy loop.
 pub(crate) const RETURNED_DELAY_MS: u64 = 100;
@@ -15,10 +20,6 @@ pub(crate) const RETURNED_DELAY_MS: u64 = 100;
 /// Number of attempts that may be lost with their peer without using up a retry. It is limited
 /// because the request may be what crashes the peers.
 pub(crate) const LOSSES_FREE: u32 = 5;
-
-/// Number of attempts that may fail through the function's fault without using up a retry. It is
-/// limited so that every call ends, even if a queue has only bad calls.
-pub(crate) const EXCUSED_MAX: u32 = 20;
 
 /// Number of denials in a row that a request outlasts. A peer's view may lag behind the one by which
 /// the request was accepted.
@@ -30,9 +31,6 @@ const UNDECIDED_MAX: u32 = 2880;
 /// Delay after an attempt that was not authorized. It doubles with each one, up to the maximum.
 const DENIAL_DELAY_MS: u64 = 1250;
 const DENIAL_DELAY_MAX_MS: u64 = 30_000;
-
-/// For this long, all probes of a suspension are free, so that a short queue outlasts it too.
-const FREE_PROBING_MS: u64 = 10 * 60 * 1000;
 
 /// Jitter lengthens a retry delay by up to this fraction, and by at most the maximum.
 const JITTER_DIVISOR: u64 = 5;
@@ -46,7 +44,9 @@ pub(crate) enum NextAction {
     AwaitReport,
     /// Retry after this many milliseconds.
     Retry(u64),
-    /// Repeat the attempt after this many milliseconds, without using up a retry.
+    /// Retry after this many milliseconds. The attempt has failed, but uses up no retry.
+    ExcusedRetry(u64),
+    /// Repeat the attempt after this many milliseconds, as if it had not been made.
     UncountedRetry(u64),
     /// No retry is left, or a retry cannot succeed.
     Dead,
@@ -61,22 +61,24 @@ pub(crate) struct AttemptCounts {
     pub(crate) losses: u32,
     /// Attempts in a row that have ended at their authorization.
     pub(crate) denials: u32,
+    /// Earlier attempts that have failed, whether or not they used up a retry.
+    pub(crate) earlier_failures: u32,
+    /// The result of [`is_excused`] for this attempt.
+    pub(crate) is_excused: bool,
 }
 
 /// Decides the next action.
 pub(crate) fn decide(policy: &Policy, counts: AttemptCounts, end: &AttemptEnd) -> NextAction {
     let AttemptCounts {
-        tries,
-        losses,
-        denials,
+        losses, denials, ..
     } = counts;
 
     match end {
         AttemptEnd::Status(status) | AttemptEnd::Redirected { status, .. } => {
-            after_response(policy, tries, *status, 0)
+            after_response(policy, counts, *status, 0)
         }
         AttemptEnd::RetryAfter { status, delay_ms } => {
-            after_response(policy, tries, *status, *delay_ms)
+            after_response(policy, counts, *status, *delay_ms)
         }
         AttemptEnd::ReportedSuccess | AttemptEnd::AcceptedAsSuccess => NextAction::Done,
         AttemptEnd::Denied(_) if denials > DENIALS_FREE => NextAction::Dead,
@@ -92,50 +94,29 @@ pub(crate) fn decide(policy: &Policy, counts: AttemptCounts, end: &AttemptEnd) -
         | AttemptEnd::TimedOut
         | AttemptEnd::ReportTimedOut
         | AttemptEnd::ReportedFailure
-        | AttemptEnd::Failed(_) => retry(policy, tries, 0),
+        | AttemptEnd::Failed(_) => retry(policy, counts, 0),
     }
 }
 
 /// Returns whether no retry follows the attempt with this number, counted from 1.
 pub(crate) fn is_last(policy: &Policy, try_number: u32) -> bool {
-    delay(policy, try_number).is_none()
+    try_number as usize > policy.retry_delays_ms.len()
 }
 
-/// Returns the kind of a probe that starts `suspended_ms` after its queue was suspended.
-pub(crate) fn probe_kind(queued: &QueuedRequest, suspended_ms: u64) -> AttemptKind {
-    // A call without retries is never sent twice.
-    let has_retries = !queued.policy.retry_delays_ms.is_empty();
-    let is_excused = queued.excused < EXCUSED_MAX || suspended_ms < FREE_PROBING_MS;
-
-    if has_retries && is_excused {
-        AttemptKind::FreeProbe
-    } else {
-        AttemptKind::CountedProbe
+/// Returns whether an attempt uses up no retry if it has failed: a probe, a 429, and an outage's
+/// status for a call whose successors would overtake it as a dead letter.
+pub(crate) fn is_excused(queued: &QueuedRequest, end: &AttemptEnd, now_ms: u64) -> bool {
+    if queued.attempt_kind == AttemptKind::Probe {
+        return true;
     }
-}
+    if !queued.is_under_budget(now_ms) {
+        return false;
+    }
 
-/// Returns the retry that follows an attempt that has failed through the function's fault, or
-/// `None` if `usual`, the decision of the request's policy, applies all the same.
-pub(crate) fn excuse(
-    queued: &QueuedRequest,
-    end: &AttemptEnd,
-    usual: NextAction,
-) -> Option<NextAction> {
-    match (queued.attempt_kind, usual) {
-        (AttemptKind::FreeProbe, NextAction::Retry(delay_ms)) => {
-            Some(NextAction::UncountedRetry(delay_ms))
-        }
-        (AttemptKind::FreeProbe, NextAction::Dead) => {
-            let last_delay_ms = *queued.policy.retry_delays_ms.last()?;
-            Some(NextAction::UncountedRetry(
-                last_delay_ms.max(end.retry_after_ms()),
-            ))
-        }
-        (AttemptKind::Ordinary, NextAction::Retry(delay_ms)) if queued.excused < EXCUSED_MAX => {
-            Some(NextAction::UncountedRetry(delay_ms))
-        }
-        // An attempt that was announced as the last one stays the last one.
-        _ => None,
+    match end.status() {
+        Some(TOO_MANY_REQUESTS) => true,
+        Some(status) => queued.ordering().is_some() && UNAVAILABLE_STATUSES.contains(&status),
+        None => false,
     }
 }
 
@@ -151,7 +132,7 @@ pub(crate) fn with_jitter(delay_ms: u64, id: RequestId, attempt: u32) -> u64 {
 
 /// Maps similar seeds to unrelated numbers (SplitMix64). It is written out because a library may
 /// change its results, and an apply rule must not.
-pub(crate) fn scramble(seed: u64) -> u64 {
+fn scramble(seed: u64) -> u64 {
     let mut bits = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -165,28 +146,39 @@ fn denial_delay_ms(denials: u32) -> u64 {
         .min(DENIAL_DELAY_MAX_MS)
 }
 
-fn after_response(policy: &Policy, tries: u32, status: u16, retry_after_ms: u64) -> NextAction {
+fn after_response(
+    policy: &Policy,
+    counts: AttemptCounts,
+    status: u16,
+    retry_after_ms: u64,
+) -> NextAction {
     if status == ACCEPTED {
         return NextAction::AwaitReport;
     }
 
     match delivery::classify(status, &policy.retry_statuses) {
         ResponseClass::Success => NextAction::Done,
-        ResponseClass::TransientFailure => retry(policy, tries, retry_after_ms),
+        ResponseClass::TransientFailure => retry(policy, counts, retry_after_ms),
         ResponseClass::PermanentFailure => NextAction::Dead,
     }
 }
 
-fn retry(policy: &Policy, tries: u32, retry_after_ms: u64) -> NextAction {
-    match delay(policy, tries) {
-        Some(delay_ms) => NextAction::Retry(delay_ms.max(retry_after_ms)),
-        None => NextAction::Dead,
-    }
-}
+/// Decides on a failure that may be retried. After excused failures, the last delay is repeated.
+fn retry(policy: &Policy, counts: AttemptCounts, retry_after_ms: u64) -> NextAction {
+    let delays_ms = &policy.retry_delays_ms;
+    let next_delay_ms = delays_ms.get(counts.earlier_failures as usize);
+    let Some(&delay_ms) = next_delay_ms.or(delays_ms.last()) else {
+        return NextAction::Dead;
+    };
 
-fn delay(policy: &Policy, tries: u32) -> Option<u64> {
-    let index = usize::try_from(tries.saturating_sub(1)).ok()?;
-    policy.retry_delays_ms.get(index).copied()
+    let delay_ms = delay_ms.max(retry_after_ms);
+    if counts.is_excused {
+        NextAction::ExcusedRetry(delay_ms)
+    } else if is_last(policy, counts.tries) {
+        NextAction::Dead
+    } else {
+        NextAction::Retry(delay_ms)
+    }
 }
 
 #[cfg(test)]
@@ -198,6 +190,8 @@ mod tests {
             tries,
             losses,
             denials: 0,
+            earlier_failures: tries - 1,
+            is_excused: false,
         }
     }
 
@@ -207,6 +201,7 @@ mod tests {
             timeout_ms: 1000,
             retry_delays_ms: vec![20, 40],
             retry_statuses: vec![500, 404],
+            ..Policy::default()
         };
         assert_eq!(decide(&policy, counts(tries, 0), &end), expected, "{end:?}");
     }
@@ -268,6 +263,7 @@ mod tests {
             timeout_ms: 1000,
             retry_delays_ms: vec![20],
             retry_statuses: Vec::new(),
+            ..Policy::default()
         };
 
         assert_eq!(
@@ -290,6 +286,7 @@ mod tests {
             timeout_ms: 1000,
             retry_delays_ms: Vec::new(),
             retry_statuses: Vec::new(),
+            ..Policy::default()
         };
         let denied = AttemptEnd::Denied(String::new());
 
@@ -323,6 +320,7 @@ mod tests {
             timeout_ms: 1000,
             retry_delays_ms: vec![20, 40],
             retry_statuses: Vec::new(),
+            ..Policy::default()
         };
 
         assert_eq!(

@@ -1,175 +1,162 @@
-//! Fair shares: the account of what each client holds in a function's queue.
-//!
-//! A queue holds two classes of data. *Work* is never evicted: unfinished calls, and dead letters
-//! that failed through the function's fault or were denied by its new rules. Under pressure, [`admission`](super::admission) rejects
-//! its largest holder. *Evictable* data is left by calls that have ended: results, idempotency keys,
-//! and dead letters that the function has rejected. It never keeps new work out. Under pressure,
-//! [`eviction`](super::eviction) takes it from its largest holder.
-//!
-//! A client may hold at most [`HELD_PER_FREE`] times the work that it leaves free.
+//! The account of what a client holds in a function's queue, by which
+//! [`admission`](super::admission) shares the store.
 
 use std::cmp::Reverse;
 
 use slimfaas_model::codec::{record, tagged};
 use slimfaas_model::net::client::{ClientId, HELD_PER_FREE};
+use slimfaas_model::spec::WhenFull;
 
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
 
 pub use crate::state::share::Amount;
-pub(super) use crate::state::share::admits;
+pub(super) use crate::state::share::{admits, admits_another};
 
-/// Number of a function's largest holders by each measure that every gateway has in memory.
-pub(crate) const HOLDERS_KEPT: usize = 4;
+/// Number of a function's largest holders that every gateway has in memory.
+const HOLDERS_KEPT: usize = 4;
 
 record! {
-    /// The data that one client has in the queue of one function.
+    /// The data of one client in a function's queue, or of all its clients.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-    pub struct ClientHolding {
+    pub struct QueueHolding {
         /// Calls that wait for an attempt, or have one in flight.
         pub pending: Amount,
         /// Calls that wait for their start time or their ordering key.
         pub deferred: Amount,
-        /// Dead letters that failed through the function's fault.
-        pub protected: Amount,
-        /// The data of calls that have ended.
-        pub evictable: EvictableAmounts,
-        /// The pending calls that hold a slot.
-        pub in_flight: Amount,
+        /// Calls whose attempts have all failed.
+        pub dead_letters: Amount,
+        /// Idempotency keys of jobs, and of calls that have succeeded. Until then, a key counts as a
+        /// part of its call.
+        pub keys: Amount,
+        /// Results that their caller has not read.
+        pub unread_results: Amount,
+        /// Results that their caller has read.
+        pub read_results: Amount,
+        /// The part of the calls and dead letters that are result callbacks.
+        pub callbacks: Amount,
     }
 }
 
 tagged! {
-    /// A kind of data that is evicted under pressure.
+    /// A kind of data that a call leaves behind.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub enum EvictableKind {
-        /// A dead letter that the function has rejected.
+    pub enum FinishedKind {
+        /// See [`QueueHolding::dead_letters`].
         DeadLetter = 0,
-        /// The idempotency key of a call that has ended, or of a job's run.
+        /// See [`QueueHolding::keys`].
         Key = 1,
-        /// The outcome and the response of a call.
-        CallResult = 2,
+        /// See [`QueueHolding::unread_results`].
+        UnreadResult = 2,
+        /// See [`QueueHolding::read_results`].
+        ReadResult = 3,
     }
 }
 
-record! {
-    /// The evictable data of a client, a function or the store.
-    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-    pub struct EvictableAmounts {
-        /// Dead letters that the function has rejected.
-        pub dead_letters: Amount,
-        /// Idempotency keys.
-        pub keys: Amount,
-        /// Results of calls.
-        pub results: Amount,
+impl FinishedKind {
+    /// Returns the kinds that may be deleted before they expire, to make room for their own client.
+    pub(super) fn evictable(when_full: WhenFull) -> &'static [Self] {
+        match when_full {
+            WhenFull::Reject => &[Self::ReadResult],
+            WhenFull::DropOldest => &[
+                Self::ReadResult,
+                Self::UnreadResult,
+                Self::Key,
+                Self::DeadLetter,
+            ],
+        }
     }
 }
 
-impl EvictableAmounts {
-    /// Returns the size of all kinds.
-    pub fn bytes(&self) -> u64 {
-        self.dead_letters.bytes + self.keys.bytes + self.results.bytes
+impl QueueHolding {
+    /// Returns the number of requests in all phases, and the size of everything.
+    pub fn total(&self) -> Amount {
+        let requests = self.pending + self.deferred + self.dead_letters;
+        Amount {
+            count: requests.count,
+            bytes: requests.bytes + self.keys.bytes + self.results().bytes,
+        }
     }
 
-    pub(super) fn of_kind(&mut self, kind: EvictableKind) -> &mut Amount {
+    /// Returns the results, whether or not they were read.
+    pub fn results(&self) -> Amount {
+        self.unread_results + self.read_results
+    }
+
+    /// Returns the part of [`Self::total`] that may be evicted.
+    pub(super) fn evictable(mut self, when_full: WhenFull) -> Amount {
+        let mut evictable = Self::default();
+        for &kind in FinishedKind::evictable(when_full) {
+            *evictable.of_kind(kind) = *self.of_kind(kind);
+        }
+        evictable.total()
+    }
+
+    pub(super) fn of_kind(&mut self, kind: FinishedKind) -> &mut Amount {
         match kind {
-            EvictableKind::DeadLetter => &mut self.dead_letters,
-            EvictableKind::Key => &mut self.keys,
-            EvictableKind::CallResult => &mut self.results,
+            FinishedKind::DeadLetter => &mut self.dead_letters,
+            FinishedKind::Key => &mut self.keys,
+            FinishedKind::UnreadResult => &mut self.unread_results,
+            FinishedKind::ReadResult => &mut self.read_results,
         }
     }
 
-    /// Returns the kind that has most bytes. A tie spares dead letters first, and then keys.
-    pub(super) fn largest_kind(&self) -> EvictableKind {
-        if self.results.bytes >= self.keys.bytes.max(self.dead_letters.bytes) {
-            EvictableKind::CallResult
-        } else if self.keys.bytes >= self.dead_letters.bytes {
-            EvictableKind::Key
-        } else {
-            EvictableKind::DeadLetter
-        }
-    }
-}
-
-impl ClientHolding {
-    /// Returns the amount in which a request counts in its present phase.
-    pub(super) fn amount_of(&mut self, queued: &QueuedRequest) -> &mut Amount {
-        match queued.phase {
-            RequestPhase::Dead { .. } if queued.is_protected => &mut self.protected,
-            RequestPhase::Dead { .. } => &mut self.evictable.dead_letters,
+    /// Adds a request in its present phase, or removes it, as `change` does with its bytes.
+    pub(super) fn account(&mut self, queued: &QueuedRequest, change: fn(&mut Amount, u64)) {
+        let amount = match queued.phase {
+            RequestPhase::Dead { .. } => &mut self.dead_letters,
             RequestPhase::Delayed | RequestPhase::Blocked => &mut self.deferred,
             RequestPhase::Ready
             | RequestPhase::Running { .. }
             | RequestPhase::Accepted { .. }
-            | RequestPhase::Waiting => &mut self.pending,
+            | RequestPhase::Waiting
+            | RequestPhase::Postponed => &mut self.pending,
+        };
+        change(amount, queued.bytes);
+
+        if queued.is_callback() {
+            change(&mut self.callbacks, queued.bytes);
         }
-    }
-
-    /// Returns the size of everything that is not evictable.
-    pub fn work_bytes(&self) -> u64 {
-        self.pending.bytes + self.deferred.bytes + self.protected.bytes
-    }
-
-    /// Returns the size of everything.
-    pub fn bytes(&self) -> u64 {
-        self.work_bytes() + self.evictable.bytes()
     }
 }
 
-/// A way to compare holders.
-pub(super) type Measure = fn(&ClientHolding) -> u64;
-
-/// The measures by which admission and eviction look for the largest holder.
-const MEASURES: [Measure; 3] = [
-    ClientHolding::work_bytes,
-    |holding| holding.evictable.bytes(),
-    |holding| holding.evictable.dead_letters.count,
-];
-
 record! {
     /// The clients that hold most of a queue, so that a gateway can reject their calls without
-    /// proposing them, and eviction needs no search. A client enters the list when its holding
-    /// changes, so one that adds data is never overlooked.
+    /// proposing them. A client enters the list when its holding changes, so one that adds data is
+    /// never overlooked.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct LargestHolders {
-        /// The [`HOLDERS_KEPT`] largest by each of [`MEASURES`].
-        holders: Vec<(ClientId, ClientHolding)>,
+        /// At most [`HOLDERS_KEPT`], by their bytes.
+        holders: Vec<(ClientId, QueueHolding)>,
     }
 }
 
 impl LargestHolders {
     /// Returns the holding of `client`, or an empty one if it is not among the largest.
-    pub fn holding(&self, client: ClientId) -> ClientHolding {
+    pub fn holding(&self, client: ClientId) -> QueueHolding {
         let holder = self.iter().find(|(holder, _)| *holder == client);
         holder.map(|(_, holding)| *holding).unwrap_or_default()
     }
 
     /// Returns the holders, in no particular order.
-    pub fn iter(&self) -> impl Iterator<Item = &(ClientId, ClientHolding)> {
+    pub fn iter(&self) -> impl Iterator<Item = &(ClientId, QueueHolding)> {
         self.holders.iter()
     }
 
-    pub(super) fn update(&mut self, client: ClientId, holding: ClientHolding) {
+    pub(super) fn update(&mut self, client: ClientId, holding: QueueHolding) {
         self.holders.retain(|(holder, _)| *holder != client);
-        if holding != ClientHolding::default() {
+        if holding != QueueHolding::default() {
             self.holders.push((client, holding));
         }
-        if self.holders.len() <= HOLDERS_KEPT {
-            return;
-        }
 
-        let mut largest = Vec::new();
-        for measure in MEASURES {
+        if self.holders.len() > HOLDERS_KEPT {
             self.holders
-                .sort_by_key(|(_, holding)| Reverse(measure(holding)));
-            let first = self.holders.iter().take(HOLDERS_KEPT);
-            let holding_any = first.filter(|(_, holding)| measure(holding) > 0);
-            largest.extend(holding_any.map(|(client, _)| *client));
+                .sort_by_key(|(_, holding)| Reverse(holding.total().bytes));
+            self.holders.truncate(HOLDERS_KEPT);
         }
-        self.holders.retain(|(client, _)| largest.contains(client));
     }
 }
 
-/// Returns the most bytes that one client can hold under a limit of `limit_bytes`.
-pub fn largest_share(limit_bytes: u64) -> u64 {
-    limit_bytes / (HELD_PER_FREE + 1) * HELD_PER_FREE
+/// Returns the most that one holder can have under `limit`.
+pub fn largest_share(limit: u64) -> u64 {
+    limit - limit.div_ceil(HELD_PER_FREE + 1)
 }

@@ -2,11 +2,12 @@
 
 use slimfaas_model::function::StoredPart;
 use slimfaas_model::id::RequestId;
+use slimfaas_model::spec::WhenFull;
 
 use super::{Queue, Txn};
-use crate::state::queue::backoff::{Blame, EarlierFailures, HealthSignal, ObservedAttempt};
-use crate::state::queue::call::{CallOutcome, CallResponse};
+use crate::state::queue::call::{CallOutcome, CallResponse, ResponseReceiver};
 use crate::state::queue::command::{Assignment, Reply, StateEffect};
+use crate::state::queue::flow::FlowId;
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{
     AttemptEnd, AttemptKind, AttemptRecord, PeerRun, QueuedRequest, RequestPhase,
@@ -18,6 +19,10 @@ use crate::state::tables::{Result, Tables};
 /// its body and wait for a slot. If none has reported an end this long after the timeout, the
 /// attempt was lost. The attempts of a peer that is gone end earlier.
 pub(super) const LEASE_GRACE_MS: u64 = 180_000;
+
+/// Tokens that a success adds to the retry budget. With more, the few successes of a function that
+/// mostly fails would pay for the last retries of the other calls.
+const TOKENS_PER_SUCCESS: u64 = 1;
 
 /// An attempt that is running, or awaits its completion report.
 #[derive(Clone, Copy)]
@@ -62,16 +67,15 @@ impl Queue {
 
         let queue = self.function_mut(queued.function)?;
         queue.rate_limit.record_start(started_ms);
-        queue.backoff.record_start(queued.client, started_ms);
 
         let function = queue.id.clone();
-        let is_free_probe = queued.attempt_kind == AttemptKind::FreeProbe;
+        let is_probe = queued.attempt_kind == AttemptKind::Probe;
         txn.effects.push(StateEffect::Assigned(Assignment {
             to: by,
             id,
             attempt: queued.attempts,
             try_number: queued.tries,
-            is_last_try: retry::is_last(&queued.policy, queued.tries) && !is_free_probe,
+            is_last_try: retry::is_last(&queued.policy, queued.tries) && !is_probe,
             function,
             client: queued.client,
             timeout_ms: queued.policy.timeout_ms,
@@ -137,7 +141,9 @@ impl Queue {
                 Ok(Reply::Done)
             }
             // A late success saves the next attempt. A late failure changes nothing.
-            (RequestPhase::Ready | RequestPhase::Waiting, _) if succeeded => {
+            (RequestPhase::Ready | RequestPhase::Waiting | RequestPhase::Postponed, _)
+                if succeeded =>
+            {
                 self.apply_late_success(txn, id, queued)
             }
             _ => Ok(Reply::Stale),
@@ -206,10 +212,14 @@ impl Queue {
             queued.denials = 0;
         }
 
+        let now_ms = self.meta.clock_ms;
         let queue = self.function_mut(queued.function)?;
-        let action = decide_next_action(queue, &queued, &end);
-        count_outcome(queue, action, &end);
-        let action = self.apply_backoff(&mut queued, attempt, &end, action)?;
+        let mut action = decide_next_action(queue, &queued, &end, now_ms);
+        if action == NextAction::Done && self.must_repeat_for_room(txn, &queued, response)? {
+            action = NextAction::UncountedRetry(0);
+        }
+        count_outcome(self.function_mut(queued.function)?, action, &end);
+        self.update_budget(txn, &mut queued, action)?;
 
         // The history lists only attempts that were sent and have a final outcome, and the denial
         // that ends a request.
@@ -220,60 +230,71 @@ impl Queue {
                 try_number: queued.tries,
                 node: attempt.node,
                 started_ms: attempt.started_ms,
-                ended_ms: self.meta.clock_ms,
+                ended_ms: now_ms,
                 end,
             });
         }
 
-        let function = queued.function;
+        let flow_id = FlowId::of(&queued);
         self.apply_next_action(txn, id, queued, attempt, action, response)?;
-        self.dispatch(txn, function)
+
+        // The room that was reserved for this attempt's response may let the next call start.
+        self.change_flow(txn.tables, flow_id, |flow| flow.awaits_room = false)?;
+        self.dispatch(txn, flow_id.function)
     }
 
-    /// Lets the queue's backoff learn from an attempt. Returns `action`, or a retry that is not
-    /// counted if the attempt has failed through the function's fault.
-    fn apply_backoff(
+    /// Learns the size of a successful call's response. Returns whether the response has no room, so
+    /// that the call must run again once it has. A call without retries is never repeated.
+    fn must_repeat_for_room(
         &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        queued: &QueuedRequest,
+        response: Option<&CallResponse>,
+    ) -> Result<bool> {
+        if queued.receivers() == 0 {
+            return Ok(false);
+        }
+        let bytes = response.map_or(0, |response| response.body.bytes());
+        let flow = self.flows.get_mut(txn.tables, FlowId::of(queued))?;
+        flow.record_response(bytes);
+
+        let prefers_availability = queued.policy.when_full == WhenFull::DropOldest;
+        if prefers_availability || queued.policy.retry_delays_ms.is_empty() {
+            return Ok(false);
+        }
+        for receiver in ResponseReceiver::ALL {
+            if !self.make_room_for_response(txn, queued, receiver, bytes)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Lets the retry budget of a request's flow learn from the end of its attempt.
+    fn update_budget(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
         queued: &mut QueuedRequest,
-        attempt: ActiveAttempt,
-        end: &AttemptEnd,
         action: NextAction,
-    ) -> Result<NextAction> {
-        if action == NextAction::AwaitReport {
-            return Ok(action);
-        }
-        let Some(signal) = HealthSignal::of(&queued.policy, end) else {
-            return Ok(action);
-        };
+    ) -> Result<()> {
+        let now_ms = self.meta.clock_ms;
+        let retries = queued.policy.retry_delays_ms.len() as u64;
+        let flow_id = FlowId::of(queued);
+        let flow = self.flows.get_mut(txn.tables, flow_id)?;
 
-        let ended_ms = self.meta.clock_ms;
-        let queue = self.function_mut(queued.function)?;
-        // Callbacks go to many servers, so one's failure says nothing about the others.
-        if queue.id.is_part(StoredPart::Callbacks) {
-            return Ok(action);
+        match action {
+            NextAction::Done => {
+                flow.budget
+                    .record_success(TOKENS_PER_SUCCESS, flow.postponed);
+                self.release_postponed(txn, flow_id)?;
+            }
+            NextAction::Retry(_) | NextAction::ExcusedRetry(_) => {
+                flow.budget.record_failure(now_ms, retries);
+                queued.record_failure(now_ms);
+            }
+            NextAction::AwaitReport | NextAction::UncountedRetry(_) | NextAction::Dead => {}
         }
-
-        let blame = queue.backoff.record_end(&ObservedAttempt {
-            signal,
-            client: queued.client,
-            order: queued.order,
-            earlier_failures: EarlierFailures::of(queued),
-            is_probe: queued.attempt_kind != AttemptKind::Ordinary,
-            is_blocking: queued.ordering().is_some() && queue.retained.blocked > 0,
-            started_ms: attempt.started_ms,
-            ended_ms,
-            retry_after_ms: end.retry_after_ms(),
-            // The request is detached, so the queue does not count it.
-            queued_calls: queue.pending() + queue.retained.blocked + 1,
-        });
-
-        if blame == Blame::Function
-            && let Some(retry) = retry::excuse(queued, end, action)
-        {
-            queued.excused += 1;
-            return Ok(retry);
-        }
-        Ok(action)
+        Ok(())
     }
 
     /// Moves a request that has left the phase of `attempt` to its next phase, or ends it.
@@ -300,13 +321,11 @@ impl Queue {
                 self.enter_phase(txn, id, &mut queued, phase, Some(deadline_ms))
             }
             // A cancelled call is neither retried nor dead-lettered.
-            NextAction::Retry(_) | NextAction::UncountedRetry(_) | NextAction::Dead
-                if queued.is_cancelled() =>
-            {
+            _ if queued.is_cancelled() => {
                 self.end_request(txn, id, &mut queued, CallOutcome::Cancelled, None)
             }
             NextAction::Retry(delay_ms) => self.schedule_retry(txn, id, &mut queued, delay_ms),
-            NextAction::UncountedRetry(delay_ms) => {
+            NextAction::ExcusedRetry(delay_ms) | NextAction::UncountedRetry(delay_ms) => {
                 queued.tries -= 1;
                 self.schedule_retry(txn, id, &mut queued, delay_ms)
             }
@@ -322,7 +341,7 @@ impl Queue {
         delay_ms: u64,
     ) -> Result<()> {
         if delay_ms == 0 {
-            return self.enter_phase(txn, id, queued, RequestPhase::Ready, None);
+            return self.make_ready(txn, id, queued);
         }
 
         let delay_ms = retry::with_jitter(delay_ms, id, queued.attempts);
@@ -336,11 +355,14 @@ fn decide_next_action(
     queue: &FunctionQueue,
     queued: &QueuedRequest,
     end: &AttemptEnd,
+    now_ms: u64,
 ) -> NextAction {
     let counts = AttemptCounts {
         tries: queued.tries,
         losses: queued.losses,
         denials: queued.denials,
+        earlier_failures: queued.failures,
+        is_excused: retry::is_excused(queued, end, now_ms),
     };
     match retry::decide(&queued.policy, counts, end) {
         // The target of a callback sends no completion report, so its 202 is final.
@@ -353,7 +375,9 @@ fn decide_next_action(
 fn count_outcome(queue: &mut FunctionQueue, action: NextAction, end: &AttemptEnd) {
     match action {
         NextAction::Done => queue.totals.succeeded += 1,
-        NextAction::Retry(_) | NextAction::Dead => queue.totals.failed_attempts += 1,
+        NextAction::Retry(_) | NextAction::ExcusedRetry(_) | NextAction::Dead => {
+            queue.totals.failed_attempts += 1;
+        }
         NextAction::UncountedRetry(_) if *end == AttemptEnd::PeerLost => {
             queue.totals.failed_attempts += 1;
         }

@@ -119,18 +119,18 @@ fn postpone_expiry(tables: &mut impl Tables, key: &[u8], expiry: Expiry, by_ms: 
     let due_ms = due_ms.saturating_add(by_ms);
 
     match expiry {
-        // A backoff or a rate limit that ends once too early loses nothing.
-        Expiry::Dispatch { .. } => return Ok(()),
+        // A probe or a rate limit that is once too early loses nothing.
+        Expiry::Dispatch { .. } | Expiry::Flow { .. } => return Ok(()),
         Expiry::CallResult(id) => {
             if let Some(mut result) = super::result(tables, id)? {
                 result.expires_ms = due_ms;
-                result.evictable.timer_ms = due_ms;
+                result.entry.timer_ms = due_ms;
                 tables.put(StateTable::Results, &id.0, &result.to_row())?;
             }
         }
         Expiry::Key(digest) | Expiry::JobKey(IdempotencyKey { digest, .. }) => {
             if let Some(mut record) = tables.decoded::<KeyRecord>(StateTable::Keys, &digest)?
-                && let Some(entry) = &mut record.evictable
+                && let Some(entry) = &mut record.entry
             {
                 entry.timer_ms = due_ms;
                 tables.put(StateTable::Keys, &digest, &record.to_row())?;

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use slimfaas_model::function::{FunctionId, StoredPart};
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::queue::delivery::BODY_START_BYTES;
 
 use super::{Queue, Txn, index};
 use crate::state::queue::call::{CallOutcome, CallResponse, ResponseContent};
 use crate::state::queue::command::{DeadRequest, Reply};
-use crate::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
-use crate::state::tables::{Result, StateTable, TableReader, Tables};
+use crate::state::queue::request::{AttemptKind, QueuedRequest, RequestPhase};
+use crate::state::tables::{Result, StateTable, Tables};
 
 impl Queue {
     /// Turns a request that is in no phase into a dead letter. `response` is that of its last
@@ -45,7 +45,6 @@ impl Queue {
             0 => None,
             age_ms => Some(now_ms.saturating_add(age_ms)),
         };
-        queued.is_protected = self.protects_dead_letters(queued.function) && !was_rejected(queued);
         self.enter_phase(txn, id, queued, phase, expiry_ms)?;
 
         let queue = self.function_mut(queued.function)?;
@@ -59,42 +58,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Returns whether the calls that this function fails are protected from eviction.
-    fn protects_dead_letters(&self, function: u64) -> bool {
-        // Any caller can name a server that fails, and fill the queue of callbacks for all others.
-        let is_for_servers = self
-            .function_by_number(function)
-            .is_some_and(|queue| queue.id.is_part(StoredPart::Callbacks));
-        // With a limit of zero, the operator wants no dead letters at all.
-        let keeps_dead_letters = self.meta.limits.dead_letters > 0;
-
-        keeps_dead_letters && !is_for_servers
-    }
-
-    /// Searches the oldest dead letter that is not protected. No search passes a protected one twice.
-    pub(super) fn oldest_evictable(
-        &mut self,
-        tables: &impl TableReader,
-        function: u64,
-    ) -> Result<Option<(RequestId, QueuedRequest)>> {
-        let queue = self.function_mut(function)?;
-        loop {
-            let from = queue.evictable_from;
-            let Some((id, dead)) = index::first_from(tables, StateTable::Dead, function, from)?
-            else {
-                return Ok(None);
-            };
-
-            match dead.phase {
-                RequestPhase::Dead { order, .. } if dead.is_protected => {
-                    queue.evictable_from = order + 1;
-                }
-                _ => return Ok(Some((id, dead))),
-            }
-        }
-    }
-
-    /// Dead-letters a request that waits for a slot.
+    /// Dead-letters a request that waits for a slot or the retry budget.
     pub(super) fn expire(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -119,8 +83,8 @@ impl Queue {
         }
     }
 
-    /// Makes a dead letter ready again. Resets its retries, and keeps its history. With an ordering
-    /// key, it follows the requests that have that key now.
+    /// Makes a dead letter ready again. Resets its retries and its result, and keeps its history.
+    /// With an ordering key, it follows the requests that have that key now.
     pub(super) fn requeue(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -128,11 +92,14 @@ impl Queue {
         mut queued: QueuedRequest,
     ) -> Result<()> {
         self.leave_phase(txn, &mut queued)?;
+        self.delete_result(txn, id)?;
+
         queued.tries = 0;
         queued.losses = 0;
-        queued.excused = 0;
         queued.denials = 0;
-        queued.is_protected = false;
+        queued.failures = 0;
+        queued.budget_end_ms = 0;
+        queued.attempt_kind = AttemptKind::First;
         queued.last_response_start = Bytes::new();
         if queued.ordering().is_some() {
             queued.order = self.take_order();
@@ -189,7 +156,8 @@ impl Queue {
         Ok(Reply::Changed { count, more: false })
     }
 
-    /// Deletes up to `max` requests that wait for a slot, a start time or an ordering key.
+    /// Deletes up to `max` requests that wait for a slot, the retry budget, a start time or an
+    /// ordering key.
     pub(super) fn purge(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -219,9 +187,9 @@ impl Queue {
         Ok(Reply::Changed { count, more })
     }
 
-    /// Applies `action` to the oldest `max` requests of a function in the index `table`. The action
+    /// Applies `action` to the first `max` requests of a function in the index `table`. The action
     /// must remove the request from that index, since each round takes the first row.
-    pub(super) fn apply_to_oldest<T: Tables>(
+    pub(super) fn apply_to_first<T: Tables>(
         &mut self,
         txn: &mut Txn<'_, T>,
         function: &FunctionId,
@@ -236,37 +204,27 @@ impl Queue {
             });
         };
 
+        let prefix = function_number.to_be_bytes();
         for count in 0..max {
-            match index::first_under(txn.tables, table, function_number)? {
+            match index::first_under(txn.tables, table, &prefix)? {
                 Some((id, queued)) => action(self, txn, id, queued)?,
                 None => return Ok(Reply::Changed { count, more: false }),
             }
         }
 
-        let more = index::first_under(txn.tables, table, function_number)?.is_some();
+        let more = index::first_under(txn.tables, table, &prefix)?.is_some();
         Ok(Reply::Changed { count: max, more })
     }
 }
 
-/// Returns whether the function's last answer blames the request: a redirect or a 4xx that is not
-/// retried. Any other call has failed through the function's fault, or by a change of its rules.
-fn was_rejected(queued: &QueuedRequest) -> bool {
-    let last_end = queued.history.last().map(|attempt| &attempt.end);
-    let Some(status) = last_end.and_then(AttemptEnd::status) else {
-        return false;
-    };
-
-    let is_server_error = status >= 500;
-    !is_server_error && !queued.policy.retry_statuses.contains(&status)
-}
-
-/// Returns a function's oldest ready request or, if it has none, its oldest deferred one.
+/// Returns a ready or postponed request of a function or, if it has none, its oldest deferred one.
 fn next_to_purge(
     tables: &impl Tables,
     function: u64,
 ) -> Result<Option<(RequestId, QueuedRequest)>> {
-    match index::first_under(tables, StateTable::Ready, function)? {
-        None => index::first_under(tables, StateTable::Deferred, function),
+    let prefix = function.to_be_bytes();
+    match index::first_under(tables, StateTable::Ready, &prefix)? {
+        None => index::first_under(tables, StateTable::Deferred, &prefix),
         ready => Ok(ready),
     }
 }

@@ -1,283 +1,66 @@
-//! Dispatch: which ready request starts next, and when.
+//! Dispatch: which request starts next, and when.
 //!
-//! A healthy queue without a rate limit starts its oldest ready request whenever it has a free
-//! slot. Otherwise the rate limit and the [backoff](crate::state::queue::backoff) choose, and a
-//! timer continues the dispatch when they allow more. Either way, no client gets more than its share
-//! of the [slots](crate::state::queue::slots).
+//! [Flows](crate::state::queue::flow) take turns for a function's free slots. A retry that needs a
+//! token is postponed until its flow's [`RetryBudget`] releases it, whether or not there is a slot:
+//! a released retry is ready like any other request, and so wakes its function.
 
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::net::client::ClientId;
+use slimfaas_model::queue::retry_budget::{RetryBudget, RetryGrant};
 
-use super::{Queue, Txn, index};
-use crate::state::queue::backoff::LaneId;
+use super::{Queue, Txn, holdings, index};
 use crate::state::queue::call::Expiry;
-use crate::state::queue::request::{AttemptKind, QueuedRequest};
-use crate::state::queue::retry;
-use crate::state::queue::share::ClientHolding;
-use crate::state::tables::{Result, StateTable, TableReader, Tables};
+use crate::state::queue::command::Reply;
+use crate::state::queue::flow::{self, FlowId, TURN_PREFIX_BYTES};
+use crate::state::queue::request::{AttemptKind, QueuedRequest, ReadyClass, RequestPhase};
+use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode};
 
-/// Requests that one search passes at most, so that no log entry takes long to apply.
-const SEARCH_MAX: u32 = 256;
+/// Interval at which a flow checks whether other clients have left room for its responses.
+const ROOM_CHECK_INTERVAL_MS: u64 = 5000;
 
-/// Number of places in the queue from which a probe is chosen.
-const PROBE_CANDIDATES: u64 = 16;
+/// Flows whose budget one release refills at most, so that no log entry takes long to apply. The
+/// others recover with their next probe.
+const REFILLS_MAX: usize = 1000;
 
-type ReadyRequest = (RequestId, QueuedRequest);
+/// Flows of each class among which the oldest ready request is searched.
+const OLDEST_READY_FLOWS_MAX: usize = 64;
 
-/// The result of a search for a ready request of other clients.
-enum OtherClients {
-    Ready(Box<ReadyRequest>),
-    NotReady,
-    /// The search must continue in a later log entry.
-    Unknown,
+/// The flow that is first in the line for one class of requests.
+struct Turn {
+    /// Its place in the line, which is comparable with that for the other class.
+    rank: Vec<u8>,
+    flow: FlowId,
+    class: ReadyClass,
 }
 
+/// Turns.
 impl Queue {
     /// Starts ready requests of a function while it has free slots.
     pub(super) fn dispatch(&mut self, txn: &mut Txn<'_, impl Tables>, function: u64) -> Result<()> {
-        self.relax_if_empty(function)?;
-
-        while self.can_dispatch(function) {
-            let Some(peer) = self.peer_for_next() else {
+        while let Some(queue) = self.functions.get(&function)
+            && queue.ready > queue.awaiting_room
+            && queue.has_free_slot()
+            && let Some(peer) = self.peer_for_next()
+        {
+            let rate_allows_ms = queue.rate_limit.next_start_ms();
+            if rate_allows_ms > self.meta.clock_ms {
+                return self.dispatch_at(txn, function, rate_allows_ms);
+            }
+            let Some(turn) = next_turn(txn.tables, function, queue.has_retry_slot())? else {
                 return Ok(());
             };
-            let Some(((id, mut queued), kind)) = self.next_to_start(txn, function)? else {
-                return Ok(());
-            };
-            self.leave_phase(txn, &mut queued)?;
-            queued.attempt_kind = kind;
-            self.start_attempt(txn, id, &mut queued, peer)?;
+
+            let (id, mut queued) = first_of_flow(txn.tables, turn.flow, turn.class)?;
+            if self.has_room_for_response(txn.tables, &queued)? {
+                self.leave_phase(txn, &mut queued)?;
+                self.start_attempt(txn, id, &mut queued, peer)?;
+            } else {
+                self.change_flow(txn.tables, turn.flow, |flow| flow.awaits_room = true)?;
+                let check_ms = self.meta.clock_ms + ROOM_CHECK_INTERVAL_MS;
+                self.resume_flow_at(txn.tables, turn.flow, check_ms)?;
+            }
         }
         Ok(())
-    }
-
-    fn can_dispatch(&self, function: u64) -> bool {
-        self.functions
-            .get(&function)
-            .is_some_and(|queue| queue.ready > 0 && queue.has_free_slot())
-    }
-
-    fn relax_if_empty(&mut self, function: u64) -> Result<()> {
-        let can_relax = self
-            .functions
-            .get(&function)
-            .is_some_and(|queue| queue.pending() == 0 && queue.backoff.is_active());
-        if can_relax {
-            self.function_mut(function)?.backoff.relax();
-        }
-        Ok(())
-    }
-
-    /// Returns the request that may start now. If all must wait, sets a timer for the first one.
-    fn next_to_start(
-        &mut self,
-        txn: &mut Txn<'_, impl Tables>,
-        function: u64,
-    ) -> Result<Option<(ReadyRequest, AttemptKind)>> {
-        let now_ms = self.meta.clock_ms;
-        let queue = self.function_mut(function)?;
-
-        let rate_allows_ms = queue.rate_limit.next_start_ms();
-        if rate_allows_ms > now_ms {
-            self.dispatch_at(txn, function, rate_allows_ms)?;
-            return Ok(None);
-        }
-
-        let oldest = if queue.backoff.is_active() {
-            self.oldest_in_open_lanes(txn, function)?
-        } else {
-            index::first_under(txn.tables, StateTable::Ready, function)?
-        };
-        if let Some(oldest) = oldest
-            && let Some(request) = self.within_slot_shares(txn, oldest)?
-        {
-            return Ok(Some((request, AttemptKind::Ordinary)));
-        }
-
-        let probe = self.take_probe(txn, function)?;
-        let backoff = &self.function_mut(function)?.backoff;
-        if probe.is_none()
-            && let Some(time_ms) = backoff.next_opening_ms(now_ms)
-        {
-            self.dispatch_at(txn, function, time_ms)?;
-        }
-        Ok(probe)
-    }
-
-    /// Returns `oldest`, or the request of another client that overtakes it, or `None` if the free
-    /// slots are left for other clients.
-    fn within_slot_shares(
-        &mut self,
-        txn: &mut Txn<'_, impl Tables>,
-        oldest: ReadyRequest,
-    ) -> Result<Option<ReadyRequest>> {
-        let (_, queued) = &oldest;
-        let function = queued.function;
-        let now_ms = self.meta.clock_ms;
-        let holding = self.holding_of(txn.tables, queued)?;
-
-        let queue = self.function_mut(function)?;
-        let usage = queue.slot_usage(holding.in_flight.count);
-        let is_admitted = queue.slot_shares.admits(usage, now_ms);
-        let shared_until_ms = queue.slot_shares.shared_until_ms();
-
-        let has_other_calls = queue.pending() > holding.pending.count;
-        if has_other_calls && (usage.yields() || !is_admitted) {
-            match self.oldest_of_others(txn.tables, function, queued.client)? {
-                OtherClients::Ready(other) => {
-                    let backoff = &self.function_mut(function)?.backoff;
-                    let (_, other_queued) = &*other;
-                    let lane = backoff.lane_of(other_queued.client);
-                    if backoff.open_lanes(now_ms).contains(&lane) {
-                        return Ok(Some(*other));
-                    }
-                }
-                OtherClients::Unknown => {
-                    self.dispatch_at(txn, function, now_ms + 1)?;
-                    return Ok(None);
-                }
-                OtherClients::NotReady => {}
-            }
-        }
-
-        if !is_admitted {
-            self.dispatch_at(txn, function, shared_until_ms)?;
-            return Ok(None);
-        }
-        Ok(Some(oldest))
-    }
-
-    /// Returns whether the client of a request may take one of its function's free slots.
-    pub(super) fn may_take_slot(
-        &mut self,
-        tables: &impl TableReader,
-        queued: &QueuedRequest,
-    ) -> Result<bool> {
-        let now_ms = self.meta.clock_ms;
-        let holding = self.holding_of(tables, queued)?;
-        let queue = self.function_mut(queued.function)?;
-        let usage = queue.slot_usage(holding.in_flight.count);
-        Ok(queue.slot_shares.admits(usage, now_ms))
-    }
-
-    /// Returns the holding of a request's client. The gateway's own is always empty.
-    fn holding_of(
-        &mut self,
-        tables: &impl TableReader,
-        queued: &QueuedRequest,
-    ) -> Result<ClientHolding> {
-        if queued.client == ClientId::Gateway {
-            return Ok(ClientHolding::default());
-        }
-        let key = (queued.function, queued.client);
-        self.holdings.get_mut(tables, key).copied()
-    }
-
-    /// Searches the oldest ready request that is not from `client`. A search continues where the
-    /// last one ended, so that the client's backlog is not read again.
-    fn oldest_of_others(
-        &mut self,
-        tables: &impl TableReader,
-        function: u64,
-        client: ClientId,
-    ) -> Result<OtherClients> {
-        let shares = &mut self.function_mut(function)?.slot_shares;
-
-        for _ in 0..SEARCH_MAX {
-            let from = shares.search_start(client);
-            let Some((id, queued)) = index::first_from(tables, StateTable::Ready, function, from)?
-            else {
-                return Ok(OtherClients::NotReady);
-            };
-            if queued.client != client {
-                return Ok(OtherClients::Ready(Box::new((id, queued))));
-            }
-            shares.record_search(client, queued.order + 1);
-        }
-        Ok(OtherClients::Unknown)
-    }
-
-    fn oldest_in_open_lanes(
-        &mut self,
-        txn: &mut Txn<'_, impl Tables>,
-        function: u64,
-    ) -> Result<Option<ReadyRequest>> {
-        let now_ms = self.meta.clock_ms;
-        let open_lanes = self.function_mut(function)?.backoff.open_lanes(now_ms);
-
-        let mut candidates = Vec::new();
-        for lane in open_lanes {
-            candidates.extend(self.oldest_in_lane(txn, function, lane)?);
-        }
-
-        let backoff = &self.function_mut(function)?.backoff;
-        Ok(candidates
-            .into_iter()
-            .min_by_key(|(_, queued)| (backoff.yields_slots(queued.client, now_ms), queued.order)))
-    }
-
-    /// Chooses the ready request that tests whether the function has recovered, if a probe is due.
-    ///
-    /// The suspended lanes take turns, so that no client's bad calls can prolong the suspension of
-    /// another. Within a lane, a client without failures goes first, and then a request that has
-    /// been a probe less often.
-    fn take_probe(
-        &mut self,
-        txn: &mut Txn<'_, impl Tables>,
-        function: u64,
-    ) -> Result<Option<(ReadyRequest, AttemptKind)>> {
-        let now_ms = self.meta.clock_ms;
-        let queue = self.function_mut(function)?;
-        if !queue.has_probe_slot() {
-            return Ok(None);
-        }
-        let Some(probe) = queue.backoff.take_due_probe(now_ms) else {
-            return Ok(None);
-        };
-
-        let mut candidates = sample_ready(txn.tables, function, probe.turn, now_ms)?;
-        if let Some(lane) = probe.lane {
-            candidates.extend(self.oldest_in_lane(txn, function, lane)?);
-        }
-
-        let backoff = &self.function_mut(function)?.backoff;
-        let chosen = candidates.into_iter().min_by_key(|(_, queued)| {
-            let is_in_other_lane = Some(backoff.lane_of(queued.client)) != probe.lane;
-            let has_client_failed = backoff.may_have_failed(queued.client);
-            (is_in_other_lane, has_client_failed, queued.excused)
-        });
-        Ok(chosen.map(|(id, queued)| {
-            let kind = retry::probe_kind(&queued, probe.suspended_ms);
-            ((id, queued), kind)
-        }))
-    }
-
-    /// Searches the oldest ready request of a lane. A search continues where the last one ended, so
-    /// that a long backlog of other lanes is not read again.
-    fn oldest_in_lane(
-        &mut self,
-        txn: &mut Txn<'_, impl Tables>,
-        function: u64,
-        lane: LaneId,
-    ) -> Result<Option<ReadyRequest>> {
-        let backoff = &mut self.function_mut(function)?.backoff;
-
-        for _ in 0..SEARCH_MAX {
-            let from = backoff.search_start(lane);
-            let Some((id, queued)) =
-                index::first_from(txn.tables, StateTable::Ready, function, from)?
-            else {
-                return Ok(None);
-            };
-            if backoff.lane_of(queued.client) == lane {
-                return Ok(Some((id, queued)));
-            }
-            backoff.record_search(lane, queued.order + 1);
-        }
-
-        cov_mark::hit!(search_continues_in_a_later_entry);
-        self.dispatch_at(txn, function, self.meta.clock_ms + 1)?;
-        Ok(None)
     }
 
     /// Makes sure that the function is dispatched again at `time_ms` at the latest.
@@ -289,62 +72,178 @@ impl Queue {
     ) -> Result<()> {
         let now_ms = self.meta.clock_ms;
         let queue = self.function_mut(function)?;
-        let has_timer = queue.dispatch_timer_ms > now_ms && queue.dispatch_timer_ms <= time_ms;
-        if has_timer {
+        if advance_timer(&mut queue.dispatch_timer_ms, time_ms, now_ms) {
+            self.put_expiry(txn.tables, time_ms, Expiry::Dispatch { function, time_ms })?;
+        }
+        Ok(())
+    }
+
+    /// Makes sure that [`Queue::resume_flow`] runs at `time_ms` at the latest.
+    fn resume_flow_at(
+        &mut self,
+        tables: &mut impl Tables,
+        flow: FlowId,
+        time_ms: u64,
+    ) -> Result<()> {
+        let timer_ms = &mut self.flows.get_mut(tables, flow)?.timer_ms;
+        if advance_timer(timer_ms, time_ms, self.meta.clock_ms) {
+            let timer = Expiry::Flow {
+                function: flow.function,
+                client: flow.client,
+                receiver: flow.receiver,
+            };
+            self.put_expiry(tables, time_ms, timer)?;
+        }
+        Ok(())
+    }
+
+    /// Starts the requests of a flow that have waited for a probe or for room, if they may start now.
+    pub(super) fn resume_flow(&mut self, txn: &mut Txn<'_, impl Tables>, id: FlowId) -> Result<()> {
+        // A timer can outlive its flow, and its function.
+        if self.flows.get_mut(txn.tables, id)?.is_empty() {
             return Ok(());
         }
 
-        // A later timer may exist. It stays, and finds nothing to do.
-        queue.dispatch_timer_ms = time_ms;
-        let timer = Expiry::Dispatch { function, time_ms };
-        self.put_expiry(txn.tables, time_ms, timer)?;
-        Ok(())
+        self.change_flow(txn.tables, id, |flow| flow.awaits_room = false)?;
+        self.release_postponed(txn, id)?;
+        self.dispatch(txn, id.function)
     }
 }
 
-/// Returns a few ready requests from all over a queue, so that a run of bad calls does not get all
-/// probes. At every other turn, the first one is the newest request.
-fn sample_ready(
-    tables: &impl TableReader,
-    function: u64,
-    turn: u32,
-    now_ms: u64,
-) -> Result<Vec<ReadyRequest>> {
-    let Some((_, oldest)) = index::first_under(tables, StateTable::Ready, function)? else {
-        return Ok(Vec::new());
-    };
-    let newest_order = newest_ready_order(tables, function, oldest.order)?;
-    let span = newest_order - oldest.order + 1;
-
-    let mut orders = Vec::new();
-    if turn.is_multiple_of(2) {
-        orders.push(newest_order);
-    }
-    for draw in 0..PROBE_CANDIDATES {
-        let seed = now_ms.wrapping_mul(PROBE_CANDIDATES).wrapping_add(draw);
-        orders.push(oldest.order + retry::scramble(seed) % span);
+/// The retry budget.
+impl Queue {
+    /// Lets a detached request, whose next attempt is due, wait for a slot or for the retry budget.
+    /// The caller must dispatch its function afterwards.
+    pub(super) fn make_ready(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        id: RequestId,
+        queued: &mut QueuedRequest,
+    ) -> Result<()> {
+        if queued.attempt_kind == AttemptKind::UnpaidRetry {
+            if queued.is_under_budget(self.meta.clock_ms) {
+                let budget_end_ms = Some(queued.budget_end_ms);
+                self.enter_phase(txn, id, queued, RequestPhase::Postponed, budget_end_ms)?;
+                return self.release_postponed(txn, FlowId::of(queued));
+            }
+            queued.attempt_kind = AttemptKind::Retry;
+        }
+        self.enter_phase(txn, id, queued, RequestPhase::Ready, None)
     }
 
-    let mut candidates = Vec::new();
-    for order in orders {
-        let found = index::first_from(tables, StateTable::Ready, function, order)?;
-        candidates.extend(found);
-    }
-    Ok(candidates)
-}
+    /// Makes as many postponed retries of a flow ready as its budget allows, those with the fewest
+    /// attempts first. The caller must dispatch the function afterwards.
+    pub(super) fn release_postponed(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        flow_id: FlowId,
+    ) -> Result<()> {
+        loop {
+            let flow = self.flows.get_mut(txn.tables, flow_id)?;
+            if flow.postponed == 0 {
+                return Ok(());
+            }
+            let kind = match flow.budget.request(self.meta.clock_ms) {
+                RetryGrant::Token => AttemptKind::Retry,
+                RetryGrant::Probe => AttemptKind::Probe,
+                RetryGrant::Postponed { until_ms } => {
+                    return self.resume_flow_at(txn.tables, flow_id, until_ms);
+                }
+            };
 
-/// Finds the order of a function's newest ready request by bisection, since tables are only read
-/// forwards.
-fn newest_ready_order(tables: &impl TableReader, function: u64, oldest_order: u64) -> Result<u64> {
-    let mut newest_known = oldest_order;
-    let mut none_from = u64::MAX;
-
-    while none_from - newest_known > 1 {
-        let middle = newest_known.midpoint(none_from);
-        match index::first_from(tables, StateTable::Ready, function, middle)? {
-            Some((_, queued)) => newest_known = queued.order,
-            None => none_from = middle,
+            let (id, mut queued) = first_of_flow(txn.tables, flow_id, ReadyClass::Postponed)?;
+            self.leave_phase(txn, &mut queued)?;
+            queued.attempt_kind = kind;
+            self.enter_phase(txn, id, &mut queued, RequestPhase::Ready, None)?;
         }
     }
-    Ok(newest_known)
+
+    /// Refills the budgets of a function's clients, since its failures may be over.
+    pub(super) fn refill_budgets(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        function: &FunctionId,
+    ) -> Result<Reply> {
+        let Some(function) = self.number_of(function) else {
+            return Ok(Reply::Done);
+        };
+
+        for flow in holdings::flows_of(txn.tables, function, REFILLS_MAX)? {
+            self.flows.get_mut(txn.tables, flow)?.budget = RetryBudget::default();
+            self.release_postponed(txn, flow)?;
+        }
+        self.dispatch(txn, function)?;
+        Ok(Reply::Done)
+    }
+}
+
+/// Moves a timer to `time_ms`, unless it is pending and not later. Returns whether it needs a new
+/// row. A later row stays, and finds nothing to do.
+fn advance_timer(timer_ms: &mut u64, time_ms: u64, now_ms: u64) -> bool {
+    if *timer_ms > now_ms && *timer_ms <= time_ms {
+        return false;
+    }
+    *timer_ms = time_ms;
+    true
+}
+
+/// Returns the flow that goes next. Within a flow, a retry goes before a first attempt.
+fn next_turn(tables: &impl TableReader, function: u64, may_retry: bool) -> Result<Option<Turn>> {
+    let first = turns(tables, function, ReadyClass::First)
+        .next()
+        .transpose()?;
+    if !may_retry {
+        return Ok(first);
+    }
+
+    let retry = turns(tables, function, ReadyClass::Retry)
+        .next()
+        .transpose()?;
+    let candidates = retry.into_iter().chain(first);
+    Ok(candidates.min_by(|left, right| left.rank.cmp(&right.rank)))
+}
+
+/// Lists the flows of a function that have a ready request of `class`, in the order of their turns.
+fn turns(
+    tables: &impl TableReader,
+    function: u64,
+    class: ReadyClass,
+) -> impl Iterator<Item = Result<Turn>> {
+    let prefix = flow::turn_prefix(function, class);
+    let rows = tables.scan_prefix(StateTable::Turns, prefix.to_vec());
+
+    rows.map(move |row| {
+        let (mut key, value) = row?;
+        let flow = decode(StateTable::Turns, &key, value)?;
+        let rank = key.split_off(TURN_PREFIX_BYTES);
+        Ok(Turn { rank, flow, class })
+    })
+}
+
+/// Returns the next request of a class that the flow's counters say it has.
+fn first_of_flow(
+    tables: &impl TableReader,
+    flow: FlowId,
+    class: ReadyClass,
+) -> Result<(RequestId, QueuedRequest)> {
+    let prefix = flow.ready_prefix(class);
+    index::first_under(tables, StateTable::Ready, &prefix)?
+        .ok_or_else(|| TableError::corrupt(StateTable::Flows, &prefix, "counts a missing request"))
+}
+
+/// Returns when the function's oldest request that waits for a slot became due, in milliseconds of
+/// log time. Only the flows that are next in line are searched.
+pub(crate) fn oldest_ready_ms(
+    tables: &impl TableReader,
+    function: u64,
+    ahead_ms: u64,
+) -> Result<Option<u64>> {
+    let mut due_times = Vec::new();
+    for class in [ReadyClass::First, ReadyClass::Retry] {
+        for turn in turns(tables, function, class).take(OLDEST_READY_FLOWS_MAX) {
+            let (_, queued) = first_of_flow(tables, turn?.flow, class)?;
+            due_times.push(queued.due_ms(ahead_ms));
+        }
+    }
+    Ok(due_times.into_iter().min())
 }

@@ -1,54 +1,36 @@
 //! Durable calls: idempotency keys, start times, ordering keys, results and callbacks.
 //!
-//! Every call ends through [`Queue::record_outcome`], which acts once. It writes the result, queues
-//! the callback and starts the retention of the key, all in the entry that decides the outcome.
+//! Every call ends through [`Queue::record_outcome`]. It writes the result, queues the callback and
+//! settles the key, all in the entry that decides the outcome.
 
 use bytes::Bytes;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::function::{FunctionId, StoredPart};
+use slimfaas_model::hash::stable_hash;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::net::client::ClientId;
 use slimfaas_model::queue::request::{PayloadHead, QueuedBody};
 
-use super::evict::EvictableItem;
-use super::{Queue, REQUEST_OVERHEAD_BYTES, Txn, index, pending_work, stored_bytes};
-use crate::state::queue::admission::{self, FirstPhase};
+use super::finished::FinishedItem;
+use super::room::NewItem;
+use super::{Queue, REQUEST_OVERHEAD_BYTES, Txn, index, stored_bytes};
 use crate::state::queue::call::{
     CallExtras, CallOptions, CallOutcome, CallResponse, CallResult, CallbackTarget, DropReason,
-    EVICTABLE_KEY_BYTES, EvictableEntry, Expiry, IdempotencyKey, KEY_BYTES, KeyRecord,
-    ResponseContent, ResultRetention, Start,
+    Expiry, FinishedEntry, IdempotencyKey, KEY_BYTES, KeyRecord, ResponseContent, ResponseReceiver,
+    ResultRetention,
 };
 use crate::state::queue::command::{Enqueue, Limit, NewCall, Reply, StateEffect};
-use crate::state::queue::eviction;
+use crate::state::queue::flow::FlowId;
 use crate::state::queue::request::{AttemptEnd, LogPosition, QueuedRequest, RequestPhase};
-use crate::state::queue::share::EvictableKind;
+use crate::state::queue::share::{Amount, FinishedKind};
 use crate::state::tables::{Result, StateTable, TableReader, Tables, pair};
-
-/// Receiver of a copy of a call's response.
-#[derive(Clone, Copy)]
-enum ResponseReceiver {
-    Result,
-    CallbackOnly,
-    CallbackAfterResult,
-}
-
-impl ResponseReceiver {
-    /// Selects this receiver's body file. A response lists one per receiver, the result's first.
-    fn file_id(self, ids: &[RequestId]) -> Option<&RequestId> {
-        match self {
-            Self::Result | Self::CallbackOnly => ids.first(),
-            Self::CallbackAfterResult => ids.get(1),
-        }
-    }
-}
 
 /// Expiries are rounded up to a multiple of this, so that a busy function causes few log entries
 /// for them.
 const EXPIRY_STEP_MS: u64 = 500;
 
-/// An evicted result with a body above this size loses only the body at first, so that its caller
-/// still learns the outcome.
-const LARGE_BODY_BYTES: u64 = 4 << 10;
+/// The callback of a replayed call has an id that is larger by this than that of the former one.
+const NEXT_CALLBACK_ID: u128 = 1 << 32;
 
 /// The end of a call, as its result and its callback report it.
 #[derive(Clone, Copy)]
@@ -81,8 +63,10 @@ impl Queue {
         }
 
         let bytes = durable_bytes(&enqueue, &options);
-        let reached_limit = self.durable_limit_reached(txn.tables, &enqueue, &options, bytes)?;
-        if let Some(limit) = reached_limit {
+        if let Some(limit) = self.callback_limit_reached(txn.tables, &enqueue, &options)? {
+            return self.refuse(&enqueue.function, limit);
+        }
+        if let Some(limit) = self.make_room(txn, self.new_call(&enqueue, bytes))? {
             return self.refuse(&enqueue.function, limit);
         }
 
@@ -90,26 +74,22 @@ impl Queue {
         Ok(Reply::Done)
     }
 
-    /// Stores the calls of an event, unless one of them exceeds a limit. Each call has another
-    /// function, so only the limits of the store need to be checked for all of them together.
+    /// Stores the calls of an event, each for another function, unless one of them exceeds a limit.
     pub(super) fn publish(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         calls: Vec<NewCall>,
     ) -> Result<Reply> {
         let mut admitted = Vec::new();
-        let mut total_requests = self.work().count;
-        let mut total_bytes = self.work().bytes;
-        let mut event_bytes: u64 = 0;
+        let mut siblings = Amount::default();
 
-        for call in calls {
-            let function = &call.enqueue.function;
+        for (call, position) in calls.into_iter().zip(0..) {
             let key = call.options.as_ref().and_then(|options| options.key);
             if let Some(key) = &key {
-                match self.check_key(txn.tables, key, function)? {
+                match self.check_key(txn.tables, key, &call.enqueue.function)? {
                     Some(Reply::Duplicate { .. }) => continue,
                     Some(reply) => return Ok(reply),
-                    None => total_bytes = total_bytes.saturating_add(KEY_BYTES),
+                    None => {}
                 }
             }
             // A proposer that got no reply may submit the same calls again.
@@ -117,67 +97,46 @@ impl Queue {
                 continue;
             }
 
-            let (bytes, reached_limit) = self.check_call(txn.tables, &call)?;
-            total_requests = total_requests.saturating_add(1);
-            total_bytes = total_bytes.saturating_add(bytes);
-            if let Some(limit) = reached_limit {
-                return self.refuse(function, limit);
+            let bytes = match &call.options {
+                Some(options) => durable_bytes(&call.enqueue, options),
+                None => stored_bytes(&call.enqueue),
+            };
+            let item = NewItem {
+                siblings,
+                ..self.new_call(&call.enqueue, bytes)
+            };
+            if let Some(limit) = self.limit_reached(txn.tables, item)? {
+                return self.refuse_event(&call, position, limit);
             }
-            if total_requests > self.meta.limits.total_requests {
-                return self.refuse(function, Limit::TotalRequests);
+            siblings.add_item(bytes);
+            admitted.push((call, position, item));
+        }
+
+        // Nothing is evicted before every call is known to fit.
+        for (call, position, item) in &admitted {
+            if let Some(limit) = self.make_room(txn, *item)? {
+                return self.refuse_event(call, *position, limit);
             }
-            if total_bytes > self.meta.limits.total_bytes {
-                return self.refuse(function, Limit::TotalBytes);
-            }
-            event_bytes = event_bytes.saturating_add(bytes);
-            if self.exceeds_store_share(call.enqueue.client, event_bytes) {
-                return self.refuse(function, Limit::ClientShare);
-            }
-            admitted.push((call, bytes));
         }
 
         let mut count = 0;
-        for (NewCall { enqueue, options }, bytes) in admitted {
+        for (NewCall { enqueue, options }, _, item) in admitted {
             if let Some(options) = options {
-                self.insert_durable(txn, enqueue, *options, bytes)?;
+                self.insert_durable(txn, enqueue, *options, item.bytes)?;
             } else {
-                self.insert(txn, enqueue, bytes, None)?;
+                self.insert(txn, enqueue, item.bytes, None)?;
             }
             count += 1;
         }
         Ok(Reply::Changed { count, more: false })
     }
 
-    /// Returns whether the copies of an event together exceed their client's share of the store.
-    fn exceeds_store_share(&self, client: ClientId, bytes: u64) -> bool {
-        let client_bytes = || admission::client_work_bytes(self.functions(), client);
-        client != ClientId::Gateway
-            && admission::exceeds_store_share(
-                &self.meta.limits,
-                self.work(),
-                0,
-                bytes,
-                client_bytes,
-            )
-    }
-
-    /// Returns the bytes that a call counts against the limits, and the first limit that it would
-    /// exceed.
-    fn check_call(
-        &mut self,
-        tables: &impl TableReader,
-        call: &NewCall,
-    ) -> Result<(u64, Option<Limit>)> {
-        let Some(options) = &call.options else {
-            let bytes = stored_bytes(&call.enqueue);
-            let work = pending_work(call.enqueue.client, bytes);
-            let limit = self.limit_or_share_reached(tables, &call.enqueue.function, work)?;
-            return Ok((bytes, limit));
-        };
-
-        let bytes = durable_bytes(&call.enqueue, options);
-        let limit = self.durable_limit_reached(tables, &call.enqueue, options, bytes)?;
-        Ok((bytes, limit))
+    fn refuse_event(&mut self, call: &NewCall, position: u32, limit: Limit) -> Result<Reply> {
+        self.refuse(&call.enqueue.function, limit)?;
+        Ok(Reply::EventRefused {
+            call: position,
+            limit,
+        })
     }
 
     /// Stores a new durable call and its key without checking the limits.
@@ -203,38 +162,30 @@ impl Queue {
                 fingerprint: key.fingerprint,
                 id: id.0,
                 secret,
-                evictable: None,
+                entry: None,
             };
             self.put_key(txn.tables, key.digest, record)?;
         }
         Ok(())
     }
 
-    /// Returns the first limit that a new durable call of `bytes` would exceed.
-    fn durable_limit_reached(
+    /// Returns the limit that the callback of a new call would exceed even without a body. It cannot
+    /// be rejected when the call ends.
+    fn callback_limit_reached(
         &mut self,
         tables: &impl TableReader,
         enqueue: &Enqueue,
         options: &CallOptions,
-        bytes: u64,
     ) -> Result<Option<Limit>> {
-        let function = &enqueue.function;
-        let key_bytes = if options.key.is_some() { KEY_BYTES } else { 0 };
-        let mut work = pending_work(enqueue.client, bytes.saturating_add(key_bytes));
-
-        if would_defer(tables, options)? {
-            work.phase = FirstPhase::Deferred;
-        }
-        if let Some(limit) = self.limit_or_share_reached(tables, function, work)? {
-            return Ok(Some(limit));
-        }
-
-        // The callback cannot be rejected when the call ends, so its queue is checked now.
         let Some(callback) = &options.callback else {
             return Ok(None);
         };
-        let empty_callback = pending_work(enqueue.client, REQUEST_OVERHEAD_BYTES);
-        self.limit_or_share_reached(tables, &callback.queue, empty_callback)
+
+        let empty_callback = NewItem {
+            when_full: enqueue.policy.when_full,
+            ..self.new_item(&callback.queue, enqueue.client, REQUEST_OVERHEAD_BYTES)
+        };
+        self.limit_reached(tables, empty_callback)
     }
 }
 
@@ -256,36 +207,38 @@ impl Queue {
         Ok(reply)
     }
 
-    /// Stores a key, which counts as work until its retention starts.
+    /// Stores a key, which counts as a part of its call until its retention starts.
     fn put_key(
         &mut self,
         tables: &mut impl Tables,
         digest: [u8; 16],
         record: KeyRecord,
     ) -> Result<()> {
-        self.meta.bytes += KEY_BYTES;
-        let queue = self.function_mut(record.function)?;
-        queue.bytes += KEY_BYTES;
-        queue.retained.bytes += KEY_BYTES;
-        queue.retained.keys += 1;
+        self.function_mut(record.function)?.retained.keys += 1;
         tables.put(StateTable::Keys, &digest, &record.to_row())
     }
 
-    /// Returns the reply to a request of a job whose key is known.
+    /// Returns the reply to a request of a job whose key is known, or has no room.
     pub(crate) fn check_job_key(
         &mut self,
         tables: &impl TableReader,
         key: &IdempotencyKey,
         job: &FunctionId,
+        client: ClientId,
     ) -> Result<Option<Reply>> {
-        self.check_key(tables, key, &job_keys(job))
+        let keys = job_keys(job);
+        if let Some(reply) = self.check_key(tables, key, &keys)? {
+            return Ok(Some(reply));
+        }
+
+        let limit = self.limit_reached(tables, self.new_item(&keys, client, KEY_BYTES))?;
+        Ok(limit.map(Reply::Refused))
     }
 
     /// Stores the key of the run or schedule with this id, which `client` has requested.
     pub(crate) fn put_job_key(
         &mut self,
         tables: &mut impl Tables,
-        effects: &mut Vec<StateEffect>,
         key: IdempotencyKey,
         job: &FunctionId,
         id: [u8; 16],
@@ -297,16 +250,13 @@ impl Queue {
             fingerprint: key.fingerprint,
             id,
             secret: None,
-            evictable: None,
+            entry: None,
         };
         self.put_key(tables, key.digest, record)?;
-
-        self.retain_key(tables, key, client, Expiry::JobKey(key))?;
-        self.evict_above_limits(&mut Txn { tables, effects })
+        self.retain_key(tables, key, client, Expiry::JobKey(key))
     }
 
-    /// Starts the retention of a key, after which `expiry` runs. The key becomes evictable data of
-    /// `client`.
+    /// Starts the retention of a key, after which `expiry` runs. The key is accounted to `client`.
     fn retain_key(
         &mut self,
         tables: &mut impl Tables,
@@ -319,28 +269,12 @@ impl Queue {
             return Ok(());
         };
 
-        self.refund_key(tables, key.digest, record)?;
         let item = key_item(key.digest, record);
-        record.evictable = Some(self.add_evictable(tables, item, client, due_ms, expiry)?);
-        tables.put(StateTable::Keys, &key.digest, &record.to_row())
-    }
-
-    /// Removes the bytes of a key from the account in which they count.
-    fn refund_key(
-        &mut self,
-        tables: &mut impl Tables,
-        digest: [u8; 16],
-        record: KeyRecord,
-    ) -> Result<()> {
-        if let Some(entry) = record.evictable {
-            return self.remove_evictable(tables, key_item(digest, record), entry);
+        if let Some(entry) = record.entry {
+            self.remove_finished(tables, item, entry)?;
         }
-
-        self.meta.bytes -= KEY_BYTES;
-        let queue = self.function_mut(record.function)?;
-        queue.bytes -= KEY_BYTES;
-        queue.retained.bytes -= KEY_BYTES;
-        Ok(())
+        record.entry = Some(self.add_finished(tables, item, client, due_ms, expiry)?);
+        tables.put(StateTable::Keys, &key.digest, &record.to_row())
     }
 
     /// Returns the time at which something expires that is kept for `after_ms`.
@@ -373,6 +307,18 @@ impl Queue {
             Expiry::Key(digest) => self.delete_key(txn.tables, digest),
             Expiry::JobKey(key) => self.renew_job_key(txn.tables, key),
             Expiry::Dispatch { function, .. } => self.dispatch(txn, function),
+            Expiry::Flow {
+                function,
+                client,
+                receiver,
+            } => {
+                let flow = FlowId {
+                    function,
+                    client,
+                    receiver,
+                };
+                self.resume_flow(txn, flow)
+            }
         }
     }
 
@@ -386,7 +332,7 @@ impl Queue {
         };
 
         let item = result_item(id, &result);
-        self.remove_evictable(txn.tables, item, result.evictable)?;
+        self.remove_finished(txn.tables, item, result.entry)?;
         self.function_mut(result.function)?.retained.results -= 1;
 
         if let Some(response) = &result.response {
@@ -397,28 +343,28 @@ impl Queue {
         txn.tables.remove(StateTable::Results, &id.0)
     }
 
-    /// Deletes a result before it expires. One with a large body is stored again without it.
-    pub(super) fn evict_result(
+    /// Records that a result has been fetched, so that it can make room for its client's next ones.
+    pub(super) fn mark_read(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
-    ) -> Result<()> {
-        let Some(mut result) = super::result(txn.tables, id)? else {
-            return Ok(());
+    ) -> Result<Reply> {
+        let unread = super::result(txn.tables, id)?.filter(|result| !result.is_read);
+        let Some(mut result) = unread else {
+            return Ok(Reply::Stale);
         };
-        self.delete_result(txn, id)?;
+        let calls = FlowId {
+            function: result.function,
+            client: result.entry.client,
+            receiver: 0,
+        };
 
-        let queue = self.function_mut(result.function)?;
-        if let Some(response) = &mut result.response
-            && response.body.bytes() > LARGE_BODY_BYTES
-        {
-            response.body = ResponseContent::Dropped(DropReason::Quota);
-            queue.retained.dropped_bodies += 1;
-            let client = result.evictable.client;
-            return self.put_result(txn.tables, id, result, client);
-        }
-        queue.evicted_results += 1;
-        Ok(())
+        self.remove_finished(txn.tables, result_item(id, &result), result.entry)?;
+        result.is_read = true;
+        self.put_result(txn.tables, id, result, calls.client)?;
+
+        self.resume_flow(txn, calls)?;
+        Ok(Reply::Done)
     }
 
     pub(super) fn delete_key(&mut self, tables: &mut impl Tables, digest: [u8; 16]) -> Result<()> {
@@ -426,7 +372,9 @@ impl Queue {
             return Ok(());
         };
 
-        self.refund_key(tables, digest, record)?;
+        if let Some(entry) = record.entry {
+            self.remove_finished(tables, key_item(digest, record), entry)?;
+        }
         self.function_mut(record.function)?.retained.keys -= 1;
         tables.remove(StateTable::Keys, &digest)
     }
@@ -447,7 +395,7 @@ impl Queue {
             retention_ms: key.retention_ms.max(1),
             ..key
         };
-        let client = record.evictable.map(|entry| entry.client);
+        let client = record.entry.map(|entry| entry.client);
         self.retain_key(tables, key, client.unwrap_or_default(), next)
     }
 }
@@ -571,9 +519,8 @@ impl Queue {
         }
     }
 
-    /// Records the outcome of a durable call, once: starts the expiry of its idempotency key,
-    /// stores its result, and queues its callback. The caller writes or deletes the row of
-    /// `queued`.
+    /// Records the outcome of a durable call: settles its idempotency key, stores its result, and
+    /// queues its callback. The caller writes or deletes the row of `queued`.
     pub(super) fn record_outcome(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -582,36 +529,39 @@ impl Queue {
         outcome: CallOutcome,
         response: Option<&CallResponse>,
     ) -> Result<()> {
-        let Some(extras) = &mut queued.extras else {
+        let Some(extras) = &queued.extras else {
             return Ok(());
         };
+        let options = &extras.options;
 
-        // The options are taken out, so that a later outcome of the same call records nothing.
-        let key = extras.options.key.take();
-        let retention = extras.options.result.take();
-        let callback = extras.options.callback.take();
+        // A key never confirms a call that was discarded before it succeeded.
+        match (options.key, outcome) {
+            (Some(key), CallOutcome::Succeeded) => {
+                self.retain_key(txn.tables, key, queued.client, Expiry::Key(key.digest))?;
+            }
+            (Some(key), CallOutcome::Cancelled) => self.delete_key(txn.tables, key.digest)?,
+            (Some(_), CallOutcome::Failed) | (None, _) => {}
+        }
+        // A dead letter that is deleted has reported its outcome already.
+        if queued.is_dead() {
+            return Ok(());
+        }
 
-        let function = self.function_mut(queued.function)?.id.clone();
         let end = CallEnd {
             id,
             queued,
             outcome,
             response,
         };
-
-        if let Some(key) = key {
-            self.retain_key(txn.tables, key, queued.client, Expiry::Key(key.digest))?;
-        }
-        if let Some(retention) = retention {
+        if let Some(retention) = options.result {
             self.store_result(txn, end, retention)?;
         }
-        if let Some(callback) = callback {
-            let receiver = if retention.is_some() {
-                ResponseReceiver::CallbackAfterResult
-            } else {
-                ResponseReceiver::CallbackOnly
-            };
-            self.enqueue_callback(txn, &function, end, callback, receiver)?;
+        if let Some(callback) = options.callback.clone() {
+            self.enqueue_callback(txn, end, callback)?;
+        }
+
+        if let Some(extras) = &mut queued.extras {
+            prepare_next_outcome(&mut extras.options, outcome);
         }
         Ok(())
     }
@@ -624,10 +574,6 @@ impl Queue {
         retention: ResultRetention,
     ) -> Result<()> {
         let queued = end.queued;
-        let available_bytes = eviction::result_body_bytes_max(&self.meta.limits, self.work().bytes);
-        let response = Self::response_for_receiver(end, ResponseReceiver::Result, available_bytes);
-        self.count_dropped_body(queued.function, response.as_ref())?;
-
         let result = CallResult {
             function: queued.function,
             secret: retention.secret,
@@ -637,16 +583,26 @@ impl Queue {
             expires_ms: self.expiry_ms(retention.ttl_ms),
             tries: queued.tries,
             last_attempt: queued.history.last().map(|attempt| attempt.end.clone()),
-            response,
+            response: self.copy_response(txn, end, ResponseReceiver::Result)?,
+            is_read: false,
             // `put_result` sets this.
-            evictable: EvictableEntry::default(),
+            entry: FinishedEntry::default(),
         };
+
+        // A row in `Bodies` keeps the response's file from being removed.
+        if let Some(response) = &result.response {
+            for (id, file) in response.body.files() {
+                txn.tables.put(StateTable::Bodies, &id.0, &file.to_row())?;
+            }
+        }
+        self.function_mut(result.function)?.retained.results += 1;
         self.put_result(txn.tables, end.id, result, queued.client)?;
+
         txn.effects.push(StateEffect::Ended(end.id));
         Ok(())
     }
 
-    /// Writes a result with its timer, as evictable data of `client`.
+    /// Writes a result with its timer, and accounts it to `client`.
     fn put_result(
         &mut self,
         tables: &mut impl Tables,
@@ -654,18 +610,9 @@ impl Queue {
         mut result: CallResult,
         client: ClientId,
     ) -> Result<()> {
-        // A row in `Bodies` keeps the response's file from being removed.
-        if let Some(response) = &result.response {
-            for (id, file) in response.body.files() {
-                tables.put(StateTable::Bodies, &id.0, &file.to_row())?;
-            }
-        }
-
         let item = result_item(id, &result);
         let expiry = Expiry::CallResult(id);
-        result.evictable = self.add_evictable(tables, item, client, result.expires_ms, expiry)?;
-
-        self.function_mut(result.function)?.retained.results += 1;
+        result.entry = self.add_finished(tables, item, client, result.expires_ms, expiry)?;
         tables.put(StateTable::Results, &id.0, &result.to_row())
     }
 
@@ -673,87 +620,104 @@ impl Queue {
     fn enqueue_callback(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
-        function: &FunctionId,
         end: CallEnd<'_>,
         callback: CallbackTarget,
-        receiver: ResponseReceiver,
     ) -> Result<()> {
-        let available_bytes = self.callback_room(txn.tables, &callback.queue, end)?;
-        let response = Self::response_for_receiver(end, receiver, available_bytes);
-        self.count_dropped_body(end.queued.function, response.as_ref())?;
+        let function = self.function_mut(end.queued.function)?.id.clone();
+        let response = self.copy_response(txn, end, ResponseReceiver::Callback)?;
+        let extras = Box::new(CallExtras {
+            callback_to: Some(receiver_digest(&callback)),
+            ..CallExtras::default()
+        });
 
         // No log entry contains this request, so it needs a row.
-        let enqueue = callback_request(callback, function, end, response.as_ref());
+        let enqueue = callback_request(callback, &function, end, response.as_ref());
         txn.tables
             .put(StateTable::Requests, &enqueue.id.0, &enqueue.request)?;
 
         let bytes = stored_bytes(&enqueue);
-        let extras = Box::new(CallExtras {
-            is_callback: true,
-            ..CallExtras::default()
-        });
         self.insert(txn, enqueue, bytes, Some(extras))?;
         Ok(())
     }
 
-    /// Returns the size of the largest body that the callback of a call may have.
-    fn callback_room(
+    /// Returns one receiver's copy of a call's response. A body without room is dropped.
+    fn copy_response(
         &mut self,
-        tables: &impl TableReader,
-        queue: &FunctionId,
-        end: CallEnd<'_>,
-    ) -> Result<u64> {
-        let body_bytes = end.response.map_or(0, |response| response.body.bytes());
-        let work = pending_work(end.queued.client, body_bytes + REQUEST_OVERHEAD_BYTES);
-        match self.limit_or_share_reached(tables, queue, work)? {
-            Some(_) => Ok(0),
-            None => Ok(body_bytes),
-        }
-    }
-
-    /// Returns one receiver's copy of a call's response. A body above `available_bytes` is dropped.
-    fn response_for_receiver(
+        txn: &mut Txn<'_, impl Tables>,
         end: CallEnd<'_>,
         receiver: ResponseReceiver,
-        available_bytes: u64,
-    ) -> Option<CallResponse> {
-        let response = end.response?;
+    ) -> Result<Option<CallResponse>> {
+        let Some(response) = end.response else {
+            return Ok(None);
+        };
+        let has_room =
+            self.make_room_for_response(txn, end.queued, receiver, response.body.bytes())?;
 
         let body = match &response.body {
-            body if body.bytes() > available_bytes => ResponseContent::Dropped(DropReason::Quota),
-            ResponseContent::Files { ids, file } => match receiver.file_id(ids) {
+            body if !has_room && body.bytes() > 0 => ResponseContent::Dropped(DropReason::Quota),
+            ResponseContent::Files { ids, file } => match file_of(end.queued, receiver, ids) {
                 Some(id) => ResponseContent::Files {
-                    ids: vec![*id],
+                    ids: vec![id],
                     file: *file,
                 },
                 None => ResponseContent::Dropped(DropReason::NotStored),
             },
             body => body.clone(),
         };
+        if matches!(body, ResponseContent::Dropped(_)) {
+            self.function_mut(end.queued.function)?
+                .retained
+                .dropped_bodies += 1;
+        }
 
-        Some(CallResponse {
+        Ok(Some(CallResponse {
             status: response.status,
             headers: response.headers.clone(),
             body,
-        })
-    }
-
-    fn count_dropped_body(&mut self, function: u64, response: Option<&CallResponse>) -> Result<()> {
-        let Some(response) = response else {
-            return Ok(());
-        };
-
-        let queue = self.function_mut(function)?;
-        if matches!(response.body, ResponseContent::Dropped(_)) {
-            queue.retained.dropped_bodies += 1;
-        }
-        Ok(())
+        }))
     }
 }
 
-/// Returns the bytes that a durable call counts against the limits.
+/// Changes the options of a call whose row may outlive this outcome. A replayed dead letter has a
+/// new result and a new callback, and a cancelled call has none.
+fn prepare_next_outcome(options: &mut CallOptions, outcome: CallOutcome) {
+    if outcome != CallOutcome::Failed {
+        options.key = None;
+        options.result = None;
+        options.callback = None;
+    } else if let Some(callback) = &mut options.callback {
+        let id = u128::from_be_bytes(callback.id.0).wrapping_add(NEXT_CALLBACK_ID);
+        callback.id = RequestId(id.to_be_bytes());
+    }
+}
+
+/// Selects a receiver's body file. A response lists one per receiver, the result's first.
+fn file_of(
+    queued: &QueuedRequest,
+    receiver: ResponseReceiver,
+    ids: &[RequestId],
+) -> Option<RequestId> {
+    let follows_result =
+        receiver == ResponseReceiver::Callback && queued.has_receiver(ResponseReceiver::Result);
+    ids.get(usize::from(follows_result)).copied()
+}
+
+/// Returns a digest of the server in a callback's URL, which is never zero. All targets within a
+/// function have the same.
+fn receiver_digest(callback: &CallbackTarget) -> u64 {
+    let mut authority = "";
+    if callback.queue.is_part(StoredPart::Callbacks)
+        && let Some((_scheme, rest)) = callback.target.split_once("://")
+    {
+        authority = rest.split(['/', '?', '#']).next().unwrap_or(rest);
+    }
+    stable_hash(&[authority.to_ascii_lowercase().as_bytes()]).max(1)
+}
+
+/// Returns the bytes that a durable call counts against the limits, with its key.
 fn durable_bytes(enqueue: &Enqueue, options: &CallOptions) -> u64 {
-    stored_bytes(enqueue).saturating_add(options.to_row().len() as u64)
+    let key_bytes = if options.key.is_some() { KEY_BYTES } else { 0 };
+    stored_bytes(enqueue).saturating_add(options.to_row().len() as u64 + key_bytes)
 }
 
 /// Returns the reply to a request with this key, if the key is known.
@@ -780,19 +744,24 @@ fn job_keys(job: &FunctionId) -> FunctionId {
     FunctionId::new(&job.namespace, "").part(StoredPart::JobKeys)
 }
 
-fn key_item(digest: [u8; 16], record: KeyRecord) -> EvictableItem {
-    EvictableItem {
+fn key_item(digest: [u8; 16], record: KeyRecord) -> FinishedItem {
+    FinishedItem {
         function: record.function,
-        kind: EvictableKind::Key,
+        kind: FinishedKind::Key,
         name: digest,
-        bytes: EVICTABLE_KEY_BYTES,
+        bytes: KEY_BYTES,
     }
 }
 
-fn result_item(id: RequestId, result: &CallResult) -> EvictableItem {
-    EvictableItem {
+fn result_item(id: RequestId, result: &CallResult) -> FinishedItem {
+    let kind = if result.is_read {
+        FinishedKind::ReadResult
+    } else {
+        FinishedKind::UnreadResult
+    };
+    FinishedItem {
         function: result.function,
-        kind: EvictableKind::CallResult,
+        kind,
         name: id.0,
         bytes: result_bytes(result.response.as_ref()),
     }
@@ -817,17 +786,6 @@ fn oldest_with_key(tables: &impl TableReader, key: [u8; 16]) -> Result<Option<Re
             index::id_in(StateTable::Ordered, &row_key, &value).map(Some)
         }
         _ => Ok(None),
-    }
-}
-
-/// Returns whether a new call has a start time, or must wait for its ordering key.
-fn would_defer(tables: &impl TableReader, options: &CallOptions) -> Result<bool> {
-    if options.start != Start::Now {
-        return Ok(true);
-    }
-    match options.ordering {
-        Some(key) => Ok(oldest_with_key(tables, key)?.is_some()),
-        None => Ok(false),
     }
 }
 

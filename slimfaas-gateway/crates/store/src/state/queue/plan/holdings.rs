@@ -1,68 +1,97 @@
-//! The account of what each client holds in each function's queue; see
-//! [`share`](crate::state::queue::share).
+//! The rows that describe clients: their [`QueueHolding`] in each queue, and their [`Flow`]s.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use bytes::Bytes;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::net::client::ClientId;
 
-use crate::state::queue::share::ClientHolding;
+use crate::state::queue::flow::{Flow, FlowId};
+use crate::state::queue::share::QueueHolding;
 use crate::state::tables::{Result, StateTable, TableReader, Tables, decode};
 
-/// The number of a function, and one of its clients.
-pub(super) type HoldingKey = (u64, ClientId);
+/// A row that many requests of one log entry may change.
+pub(super) trait ClientRow: Codec + Copy + Default + PartialEq {
+    type Id: Copy + Ord;
+    const TABLE: StateTable;
 
-/// The holdings that the current log entry has used. Each is read and written once per entry,
-/// however many requests change it.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Holdings {
-    used: BTreeMap<HoldingKey, UsedHolding>,
+    fn key(id: Self::Id) -> Vec<u8>;
+
+    /// Returns whether the row can be deleted.
+    fn is_blank(&self) -> bool;
+}
+
+impl ClientRow for QueueHolding {
+    /// The number of a function, and one of its clients.
+    type Id = (u64, ClientId);
+    const TABLE: StateTable = StateTable::Holdings;
+
+    fn key((function, client): Self::Id) -> Vec<u8> {
+        [&function.to_be_bytes()[..], &client.to_row()].concat()
+    }
+
+    fn is_blank(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl ClientRow for Flow {
+    type Id = FlowId;
+    const TABLE: StateTable = StateTable::Flows;
+
+    fn key(id: FlowId) -> Vec<u8> {
+        id.key()
+    }
+
+    fn is_blank(&self) -> bool {
+        self.is_empty()
+    }
+}
+
+/// The rows that the current log entry has used. Each is read and written once per entry.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct RowCache<Id, Row> {
+    used: BTreeMap<Id, CachedRow<Row>>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct UsedHolding {
-    stored: ClientHolding,
-    current: ClientHolding,
+struct CachedRow<Row> {
+    stored: Option<Row>,
+    current: Row,
 }
 
-impl Holdings {
-    pub(super) fn get_mut(
-        &mut self,
-        tables: &impl TableReader,
-        key: HoldingKey,
-    ) -> Result<&mut ClientHolding> {
-        let used = match self.used.entry(key) {
+impl<Id, Row> Default for RowCache<Id, Row> {
+    fn default() -> Self {
+        Self {
+            used: BTreeMap::new(),
+        }
+    }
+}
+
+impl<Row: ClientRow> RowCache<Row::Id, Row> {
+    /// Returns a row, which has its default value if it is not stored.
+    pub(super) fn get_mut(&mut self, tables: &impl TableReader, id: Row::Id) -> Result<&mut Row> {
+        let cached = match self.used.entry(id) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
-                let stored = tables
-                    .decoded(StateTable::Holdings, &row_key(key))?
-                    .unwrap_or_default();
-                entry.insert(UsedHolding {
-                    stored,
-                    current: stored,
-                })
+                let stored = tables.decoded(Row::TABLE, &Row::key(id))?;
+                let current = stored.unwrap_or_default();
+                entry.insert(CachedRow { stored, current })
             }
         };
-        Ok(&mut used.current)
+        Ok(&mut cached.current)
     }
 
-    /// Returns whether the current log entry has used a holding of `client`.
-    pub(super) fn is_used_by(&self, client: ClientId) -> bool {
-        self.used.keys().any(|(_, holder)| *holder == client)
-    }
-
-    /// Writes the holdings that have changed.
+    /// Writes the rows that have changed.
     pub(super) fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
-        for (key, UsedHolding { stored, current }) in std::mem::take(&mut self.used) {
-            if current == stored {
-                continue;
-            }
-
-            if current == ClientHolding::default() {
-                tables.remove(StateTable::Holdings, &row_key(key))?;
-            } else {
-                tables.put(StateTable::Holdings, &row_key(key), &current.to_row())?;
+        for (id, CachedRow { stored, current }) in std::mem::take(&mut self.used) {
+            if current.is_blank() {
+                if stored.is_some() {
+                    tables.remove(Row::TABLE, &Row::key(id))?;
+                }
+            } else if stored != Some(current) {
+                tables.put(Row::TABLE, &Row::key(id), &current.to_row())?;
             }
         }
         Ok(())
@@ -73,22 +102,40 @@ impl Holdings {
 pub(crate) fn holdings_of(
     tables: &impl TableReader,
     function: u64,
-    mut visit: impl FnMut(ClientId, ClientHolding),
+    mut visit: impl FnMut(ClientId, QueueHolding),
 ) -> Result<()> {
     let table = StateTable::Holdings;
-    let prefix = function.to_be_bytes();
-
-    for row in tables.scan(table, &prefix) {
+    for row in tables.scan_prefix(table, function.to_be_bytes().into()) {
         let (key, value) = row?;
-        let Some(client) = key.strip_prefix(&prefix) else {
-            break;
-        };
-        let client = decode(table, &key, client.to_vec().into())?;
+        let client = decode(table, &key, after_function(&key))?;
         visit(client, decode(table, &key, value)?);
     }
     Ok(())
 }
 
-fn row_key((function, client): HoldingKey) -> Vec<u8> {
-    [&function.to_be_bytes()[..], &client.to_row()].concat()
+/// Lists up to `max` stored flows of a function.
+pub(super) fn flows_of(
+    tables: &impl TableReader,
+    function: u64,
+    max: usize,
+) -> Result<Vec<FlowId>> {
+    let table = StateTable::Flows;
+    let rows = tables.scan_prefix(table, function.to_be_bytes().into());
+
+    let mut flows = Vec::new();
+    for row in rows.take(max) {
+        let (key, _) = row?;
+        let (client, receiver) = decode(table, &key, after_function(&key))?;
+        flows.push(FlowId {
+            function,
+            client,
+            receiver,
+        });
+    }
+    Ok(flows)
+}
+
+/// Returns the part of a key that follows the number of its function.
+fn after_function(key: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(&key[size_of::<u64>()..])
 }

@@ -6,9 +6,10 @@ use slimfaas_model::net::client::ClientId;
 
 use super::{Queue, Txn};
 use crate::state::queue::call::{CallOutcome, CallResponse};
-use crate::state::queue::request::{QueuedRequest, RequestPhase};
-use crate::state::queue::share::{Amount, ClientHolding, EvictableKind};
-use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, pair, unpair};
+use crate::state::queue::flow::{Flow, FlowId};
+use crate::state::queue::request::{QueuedRequest, ReadyClass, RequestPhase};
+use crate::state::queue::share::{Amount, FinishedKind, QueueHolding};
+use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, pair};
 
 impl Queue {
     /// Detaches the request from its phase. Its own row is unchanged: the caller must call
@@ -18,17 +19,20 @@ impl Queue {
         txn: &mut Txn<'_, impl Tables>,
         queued: &mut QueuedRequest,
     ) -> Result<()> {
-        self.function_mut(queued.function)?.discount(queued);
-        self.account(txn.tables, queued, Amount::remove_item)?;
+        let decrement = |counter: &mut u64| *counter -= 1;
+        self.function_mut(queued.function)?.count(queued, decrement);
+        self.change_flow(txn.tables, FlowId::of(queued), |flow| {
+            flow.count(queued, decrement);
+        })?;
+        self.change_holding(txn.tables, queued.function, queued.client, |holding| {
+            holding.account(queued, Amount::remove_item);
+        })?;
         if let RequestPhase::Running { by, .. } = queued.phase {
             self.adjust_running_count(by, -1);
         }
 
-        if let Some((table, key)) = index_row(queued) {
+        for (table, key) in index_rows(queued) {
             txn.tables.remove(table, &key)?;
-        }
-        if let Some(key) = eviction_row(queued) {
-            txn.tables.remove(StateTable::Evictable, &key)?;
         }
         if let Some(time) = queued.timer_ms.take() {
             txn.tables
@@ -38,7 +42,7 @@ impl Queue {
     }
 
     /// Puts a request that is in no phase into `phase`: updates the counters, and writes its index
-    /// row, its timer if the phase ends at `timer_ms`, and its own row.
+    /// rows, its timer if the phase ends at `timer_ms`, and its own row.
     pub(super) fn enter_phase(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -50,23 +54,24 @@ impl Queue {
         queued.phase = phase;
         queued.timer_ms = timer_ms;
 
-        let queue = self.function_mut(queued.function)?;
-        queue.count(queued);
-        if phase == RequestPhase::Ready {
-            queue.backoff.record_ready(queued.client, queued.order);
-            queue.slot_shares.record_ready(queued.client, queued.order);
-        }
-        self.account(txn.tables, queued, Amount::add_item)?;
+        let increment = |counter: &mut u64| *counter += 1;
+        let now_ms = self.meta.clock_ms;
+        let turn_order = self.take_order();
+        self.function_mut(queued.function)?.count(queued, increment);
+        self.change_flow(txn.tables, FlowId::of(queued), |flow| {
+            flow.update_turn(phase, now_ms, turn_order);
+            flow.count(queued, increment);
+        })?;
+        self.change_holding(txn.tables, queued.function, queued.client, |holding| {
+            holding.account(queued, Amount::add_item);
+        })?;
         if let RequestPhase::Running { by, .. } = phase {
             self.meta.last_assigned = by.node;
             self.adjust_running_count(by, 1);
         }
 
-        if let Some((table, key)) = index_row(queued) {
+        for (table, key) in index_rows(queued) {
             txn.tables.put(table, &key, &id.0)?;
-        }
-        if let Some(key) = eviction_row(queued) {
-            txn.tables.put(StateTable::Evictable, &key, &id.0)?;
         }
         if let Some(due_ms) = timer_ms {
             txn.tables
@@ -75,41 +80,50 @@ impl Queue {
         txn.put_request(id, queued)
     }
 
-    /// Adds a request to its client's holding and to the total of evictable data, or removes it, as
-    /// `change` does with its bytes.
-    fn account(
+    /// Changes a flow, and with it its rows in the index of turns.
+    pub(super) fn change_flow(
         &mut self,
-        tables: &impl TableReader,
-        queued: &QueuedRequest,
-        change: fn(&mut Amount, u64),
+        tables: &mut impl Tables,
+        id: FlowId,
+        change: impl FnOnce(&mut Flow),
     ) -> Result<()> {
-        if queued.is_evictable() {
-            change(&mut self.evictable, queued.bytes);
-        }
-        self.change_holding(tables, queued.function, queued.client, |holding| {
-            change(holding.amount_of(queued), queued.bytes);
-            if queued.holds_slot() {
-                change(&mut holding.in_flight, queued.bytes);
+        let flow = self.flows.get_mut(tables, id)?;
+        let before = *flow;
+        change(flow);
+        let after = *flow;
+
+        for class in [ReadyClass::First, ReadyClass::Retry] {
+            if before.turn(class) == after.turn(class) {
+                continue;
             }
-        })
+            if let Some(turn) = before.turn(class) {
+                tables.remove(StateTable::Turns, &turn.key(id, class))?;
+            }
+            if let Some(turn) = after.turn(class) {
+                tables.put(StateTable::Turns, &turn.key(id, class), &id.to_row())?;
+            }
+        }
+
+        let queue = self.function_mut(id.function)?;
+        queue.awaiting_room = queue.awaiting_room + after.awaiting_room() - before.awaiting_room();
+        Ok(())
     }
 
+    /// Changes the holding of a client, and likewise that of all clients of the function.
     pub(super) fn change_holding(
         &mut self,
         tables: &impl TableReader,
         function: u64,
         client: ClientId,
-        change: impl FnOnce(&mut ClientHolding),
+        change: impl Fn(&mut QueueHolding),
     ) -> Result<()> {
-        if client == ClientId::Gateway {
-            return Ok(());
-        }
-
         let holding = self.holdings.get_mut(tables, (function, client))?;
         change(holding);
-
         let holding = *holding;
-        self.function_mut(function)?.holders.update(client, holding);
+
+        let queue = self.function_mut(function)?;
+        change(&mut queue.held);
+        queue.holders.update(client, holding);
         Ok(())
     }
 
@@ -151,46 +165,56 @@ impl Queue {
     }
 }
 
-/// Returns the table and the key of the index row that the request has in its current phase.
-fn index_row(queued: &QueuedRequest) -> Option<(StateTable, [u8; 16])> {
-    let by_arrival = pair(queued.function, queued.order);
+/// Returns the tables and keys of the index rows that the request has in its current phase.
+fn index_rows(queued: &QueuedRequest) -> Vec<(StateTable, Vec<u8>)> {
+    if let Some(class) = queued.ready_class() {
+        return vec![(StateTable::Ready, ready_key(queued, class))];
+    }
+
+    let function = queued.function;
     match queued.phase {
-        RequestPhase::Ready => Some((StateTable::Ready, by_arrival)),
-        RequestPhase::Delayed | RequestPhase::Blocked => Some((StateTable::Deferred, by_arrival)),
-        RequestPhase::Running { by, .. } => Some((StateTable::Held, pair(by.node, queued.order))),
-        RequestPhase::Dead { order, .. } => Some((StateTable::Dead, pair(queued.function, order))),
-        RequestPhase::Accepted { .. } | RequestPhase::Waiting => None,
+        RequestPhase::Delayed | RequestPhase::Blocked => {
+            vec![(StateTable::Deferred, pair(function, queued.order).into())]
+        }
+        RequestPhase::Running { by, .. } => {
+            vec![(StateTable::Held, pair(by.node, queued.order).into())]
+        }
+        RequestPhase::Dead { order, .. } => {
+            let by_client = finished_key(function, FinishedKind::DeadLetter, queued.client, order);
+            vec![
+                (StateTable::Dead, pair(function, order).into()),
+                (StateTable::Finished, by_client),
+            ]
+        }
+        RequestPhase::Ready
+        | RequestPhase::Postponed
+        | RequestPhase::Accepted { .. }
+        | RequestPhase::Waiting => Vec::new(),
     }
 }
 
-/// Returns the key under which a client's evictable dead letter is in the eviction index. Those of
-/// all clients are found through [`StateTable::Dead`].
-fn eviction_row(queued: &QueuedRequest) -> Option<Vec<u8>> {
-    let RequestPhase::Dead { order, .. } = queued.phase else {
-        return None;
-    };
-    if queued.is_protected || queued.client == ClientId::Gateway {
-        return None;
+/// Returns a request's key in the ready index. First attempts are ordered by arrival, and retries by
+/// their failures first.
+fn ready_key(queued: &QueuedRequest, class: ReadyClass) -> Vec<u8> {
+    let mut key = FlowId::of(queued).ready_prefix(class);
+    if class != ReadyClass::First {
+        key.extend(queued.failures.to_be_bytes());
     }
-
-    let client = Some(queued.client);
-    let prefix = eviction_prefix(queued.function, client, EvictableKind::DeadLetter);
-    Some([&prefix[..], &order.to_be_bytes()].concat())
+    key.extend(queued.order.to_be_bytes());
+    key
 }
 
-/// Returns the start of the keys under which the eviction index lists one kind of a function's data
-/// by age: that of one client, or that of all.
-pub(super) fn eviction_prefix(
+/// Returns the key of an item in the index of finished data.
+pub(super) fn finished_key(
     function: u64,
-    client: Option<ClientId>,
-    kind: EvictableKind,
+    kind: FinishedKind,
+    client: ClientId,
+    order: u64,
 ) -> Vec<u8> {
-    [
-        &function.to_be_bytes()[..],
-        &client.to_row(),
-        &kind.to_row(),
-    ]
-    .concat()
+    let mut key = function.to_be_bytes().to_vec();
+    key.extend((kind, client).to_row());
+    key.extend(order.to_be_bytes());
+    key
 }
 
 /// Reads the request that the index row at `key` of `table` names.
@@ -211,32 +235,18 @@ pub(super) fn id_in(table: StateTable, key: &[u8], value: &[u8]) -> Result<Reque
     Ok(RequestId(id))
 }
 
-/// The first request of an index under `prefix`.
+/// The first request of an index whose key starts with `prefix`.
 pub(super) fn first_under(
     tables: &impl TableReader,
     table: StateTable,
-    prefix: u64,
+    prefix: &[u8],
 ) -> Result<Option<(RequestId, QueuedRequest)>> {
-    first_from(tables, table, prefix, 0)
-}
-
-/// The first request of an index under `prefix` whose order is at least `order`.
-pub(super) fn first_from(
-    tables: &impl TableReader,
-    table: StateTable,
-    prefix: u64,
-    order: u64,
-) -> Result<Option<(RequestId, QueuedRequest)>> {
-    let Some((key, value)) = tables.first(table, &pair(prefix, order))? else {
-        return Ok(None);
-    };
-    let (found, _) =
-        unpair(&key).ok_or_else(|| TableError::corrupt(table, &key, "is not a pair of numbers"))?;
-    if found != prefix {
-        return Ok(None);
+    match tables.first(table, prefix)? {
+        Some((key, value)) if key.starts_with(prefix) => {
+            let id = id_in(table, &key, &value)?;
+            let queued = queued_request(tables, id, table, &key)?;
+            Ok(Some((id, queued)))
+        }
+        _ => Ok(None),
     }
-
-    let id = id_in(table, &key, &value)?;
-    let queued = queued_request(tables, id, table, &key)?;
-    Ok(Some((id, queued)))
 }

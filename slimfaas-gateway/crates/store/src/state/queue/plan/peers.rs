@@ -110,7 +110,9 @@ impl Queue {
             return Ok(());
         }
         self.changed_peers.insert(node);
-        while let Some((id, queued)) = index::first_under(txn.tables, StateTable::Held, node)? {
+
+        let prefix = node.to_be_bytes();
+        while let Some((id, queued)) = index::first_under(txn.tables, StateTable::Held, &prefix)? {
             self.end_attempt(txn, id, queued, AttemptEnd::PeerLost, None)?;
         }
         Ok(())

@@ -1,17 +1,16 @@
 //! The state machine of the queue: examples, and arbitrary commands against a model.
 
-mod backoff;
 mod durable;
 mod model;
+mod retries;
 mod shares;
 
 use proptest::prelude::*;
 use slimfaas_model::queue::request::BodyFile;
 
 use super::*;
-use crate::state::queue::backoff::QueueBackoff;
 use crate::state::queue::command::Assignment;
-use crate::state::queue::request::{LogPosition, PeerRun, Policy};
+use crate::state::queue::request::{LogPosition, PeerRun, Policy, ReadyClass};
 use crate::state::queue::retry::with_jitter;
 use crate::state::tables::tests::MemoryTables;
 use crate::state::tables::{Row, pair};
@@ -88,6 +87,7 @@ fn enqueue(number: u8, name: &str) -> Command {
         timeout_ms: 1000,
         retry_delays_ms: vec![200, 400],
         retry_statuses: vec![500],
+        ..Policy::default()
     };
     let request = vec![number; 100].into();
     Command::Enqueue(Enqueue {
@@ -368,47 +368,27 @@ fn rejects_requests_over_each_limit() {
 }
 
 #[test]
-fn deletes_dead_letters_over_their_limits() {
-    cov_mark::check!(oldest_dead_letter_makes_room);
+fn dead_letters_count_against_the_limits_until_they_expire() {
     let mut machine = Machine::default();
     machine.set_limits(|limits| {
-        limits.dead_letters = 2;
+        limits.function_requests = 2;
         limits.dead_age_ms = 1000;
     });
     machine.apply(0, up(1));
     machine.apply(0, budget("a", 10));
 
-    for number in 1..=3 {
+    for number in 1..=2 {
         machine.apply(u64::from(number), enqueue(number, "a"));
         machine.apply(u64::from(number), complete(number, 1, 400));
     }
+    assert_eq!(
+        machine.reply(3, enqueue(3, "a")),
+        Reply::Refused(Limit::FunctionRequests)
+    );
 
-    assert_eq!(machine.of("a").dead, 2);
-    assert_eq!(machine.of("a").totals.dead_dropped, 1);
+    assert_eq!(machine.reply(1001, Command::Due), changed_all(1));
     assert_eq!(queued_request(&machine.tables, id(1)).unwrap(), None);
-
-    assert_eq!(machine.reply(1002, Command::Due), changed_all(1));
-    assert_eq!(queued_request(&machine.tables, id(2)).unwrap(), None);
-    assert_eq!(machine.of("a").dead, 1);
-}
-
-#[test]
-fn dead_letters_of_all_functions_leave_half_of_the_queue_free() {
-    let mut machine = Machine::default();
-    machine.set_limits(|limits| {
-        limits.total_bytes = 6 * (100 + REQUEST_OVERHEAD_BYTES);
-        limits.dead_bytes = limits.total_bytes / 2;
-    });
-    machine.apply(0, up(1));
-
-    for (number, name) in (1..).zip(["a", "b", "b", "c"]) {
-        machine.apply(0, budget(name, 1));
-        machine.apply(0, enqueue(number, name));
-        machine.apply(0, complete(number, 1, 400));
-    }
-
-    assert_eq!(["a", "b", "c"].map(|name| machine.of(name).dead), [1, 1, 1]);
-    assert_eq!(machine.of("b").totals.dead_dropped, 1);
+    assert_eq!(machine.reply(1001, enqueue(3, "a")), Reply::Done);
 }
 
 #[test]
@@ -543,15 +523,15 @@ fn count_request(queue: &mut FunctionQueue, queued: &QueuedRequest) {
         RequestPhase::Accepted { .. } => queue.accepted += 1,
         RequestPhase::Waiting => queue.waiting += 1,
         RequestPhase::Dead { .. } => queue.dead += 1,
-        RequestPhase::Delayed | RequestPhase::Blocked => {
-            unreachable!("the model has no durable calls")
+        RequestPhase::Delayed | RequestPhase::Blocked | RequestPhase::Postponed => {
+            unreachable!("the model has no durable calls, and no retry budget")
         }
     }
 
     if queued.is_dead() {
-        queue.dead_bytes += queued.bytes;
+        queue.held.dead_letters.add_item(queued.bytes);
     } else {
-        queue.bytes += queued.bytes;
+        queue.held.pending.add_item(queued.bytes);
     }
 }
 
@@ -560,7 +540,11 @@ fn index_request(tables: &mut MemoryTables, id: &[u8], queued: &QueuedRequest) -
     let function = queued.function;
     let arrival = queued.order;
     match queued.phase {
-        RequestPhase::Ready => tables.put(StateTable::Ready, &pair(function, arrival), id)?,
+        RequestPhase::Ready => {
+            let mut key = FlowId::of(queued).ready_prefix(ReadyClass::First);
+            key.extend(arrival.to_be_bytes());
+            tables.put(StateTable::Ready, &key, id)?
+        }
         RequestPhase::Running { by, .. } => {
             tables.put(StateTable::Held, &pair(by.node, arrival), id)?
         }
@@ -608,8 +592,7 @@ fn check_rows(machine: &Machine) {
     for (number, queue) in &machine.queue.functions {
         let counted = functions.remove(number).unwrap_or_default();
         assert_eq!(PhaseCounts::of(queue), PhaseCounts::of(&counted));
-        assert_eq!(queue.bytes, counted.bytes);
-        assert_eq!(queue.dead_bytes, counted.dead_bytes);
+        assert_eq!(queue.held, counted.held);
     }
     assert!(
         functions.is_empty(),
@@ -618,17 +601,6 @@ fn check_rows(machine: &Machine) {
 
     let (requests, _) = machine.queue.totals();
     assert_eq!(requests, rows.len() as u64);
-}
-
-/// Makes all queues forget their failures, since the model has no backoff. Before new limits, this
-/// marks all of them as changed, since the model applies a lower limit to all of them at once.
-fn reset_backoff(queue: &mut Queue, next: &Command) {
-    for (number, function) in &mut queue.functions {
-        let former = std::mem::take(&mut function.backoff);
-        if former != QueueBackoff::default() || matches!(next, Command::Limits { .. }) {
-            queue.changed_functions.insert(*number);
-        }
-    }
 }
 
 proptest! {
@@ -643,13 +615,7 @@ proptest! {
         for step in steps {
             let (now_ms, command) = model.concrete(step);
             let expected = model.apply(now_ms, &command);
-            reset_backoff(&mut machine.queue, &command);
             let found = machine.apply(now_ms, command.clone());
-
-            // In rare cases, the timeouts of a single `Due` start a backoff.
-            if matches!(command, Command::Due) {
-                prop_assume!(!machine.queue.functions().any(FunctionQueue::is_throttled));
-            }
             prop_assert_eq!(&found, &expected, "{:?}", command);
 
             let queues = machine.queue.functions();

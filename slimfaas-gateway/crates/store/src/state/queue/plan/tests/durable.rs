@@ -6,8 +6,8 @@ use slimfaas_model::queue::request::{QueuedBody, RequestPayload};
 
 use super::*;
 use crate::state::queue::call::{
-    CallOptions, CallOutcome, CallResponse, CallbackTarget, DropReason, IdempotencyKey,
-    ResponseContent, ResultRetention, Start,
+    CallOptions, CallOutcome, CallResponse, CallbackTarget, IdempotencyKey, ResponseContent,
+    ResultRetention, Start,
 };
 use crate::state::queue::command::NewCall;
 
@@ -240,12 +240,78 @@ fn retry_blocks_an_ordering_key_and_a_dead_letter_releases_it() {
     assert_eq!(machine.started(RETRY_MS, Command::Due), [1]);
     assert_eq!(machine.started(RETRY_MS, complete(1, 2, 400)), [2]);
 
-    // A replay goes to the end of the line, and does not change the result.
+    // A replay goes to the end of the line, and has a new result.
+    assert_eq!(machine.outcome(1), Some(CallOutcome::Failed));
     assert_eq!(machine.started(RETRY_MS, Command::Replay(id(1))), NONE);
     assert_eq!(machine.started(RETRY_MS, complete(2, 1, 200)), [4]);
     assert_eq!(machine.started(RETRY_MS, complete(4, 1, 200)), [1]);
+    assert_eq!(machine.outcome(1), None);
     machine.apply(RETRY_MS, complete(1, 3, 200));
-    assert_eq!(machine.outcome(1), Some(CallOutcome::Failed));
+    assert_eq!(machine.outcome(1), Some(CallOutcome::Succeeded));
+}
+
+#[test]
+fn a_replayed_call_sends_another_callback() {
+    let mut machine = machine(1);
+    machine.apply(0, submit(1, with_callback(9, CallOptions::default())));
+    machine.apply(0, complete(1, 1, 400));
+    machine.apply(0, Command::Replay(id(1)));
+    machine.apply(0, complete(1, 2, 200));
+
+    let callbacks = function("a").part(StoredPart::Callbacks);
+    assert_eq!(machine.queue.function(&callbacks).unwrap().running, 2);
+    check_drains(&mut machine);
+}
+
+#[test]
+fn a_key_never_confirms_a_call_that_was_discarded() {
+    let fail = complete(1, 1, 400);
+    let purge = Command::Purge {
+        function: function("a"),
+        max: 9,
+    };
+    let week_ms = QueueQuota::default().dead_age_ms;
+
+    // Each case has the slots, and the commands with their times.
+    for (slots, commands) in [
+        (0, vec![(0, purge)]),
+        (0, vec![(0, Command::Cancel(id(1)))]),
+        (1, vec![(0, Command::Cancel(id(1)))]),
+        (1, vec![(0, fail.clone()), (0, Command::Delete(id(1)))]),
+        (
+            1,
+            vec![
+                (0, fail),
+                (week_ms - 1, Command::Due),
+                (week_ms, Command::Due),
+            ],
+        ),
+    ] {
+        let mut machine = machine(slots);
+        machine.apply(0, submit(1, keyed(1, 1)));
+        for (now_ms, command) in commands {
+            let repeat = machine.reply(0, submit(2, keyed(1, 1)));
+            assert!(matches!(repeat, Reply::Duplicate { .. }), "{command:?}");
+            machine.apply(now_ms, command);
+        }
+
+        assert_eq!(machine.reply(0, submit(2, keyed(1, 1))), Reply::Done);
+    }
+}
+
+#[test]
+fn callbacks_to_different_servers_take_turns() {
+    let mut machine = machine(1);
+    for number in 1..=50 {
+        let mut options = with_callback(100 + number, CallOptions::default());
+        if number == 50 {
+            options.callback.as_mut().unwrap().target = "https://other.test/done".to_owned();
+        }
+        machine.apply(0, submit(number, options));
+        machine.apply(0, complete(number, 1, 200));
+    }
+
+    assert_eq!(machine.started(0, complete(101, 1, 200)), [150]);
 }
 
 #[test]
@@ -308,38 +374,6 @@ fn result_and_callback_each_own_a_file() {
     assert_eq!(machine.released(60_000, Command::Due), [20]);
 }
 
-#[test]
-fn retained_data_leaves_room_for_other_calls() {
-    let mut machine = machine(1);
-    machine.set_limits(|limits| limits.function_bytes = 8000);
-
-    let body = ResponseContent::Inline(vec![0; 1600].into());
-    let dropped = ResponseContent::Dropped(DropReason::Quota);
-    let large = ResponseContent::Inline(vec![0; 4001].into());
-    for (number, body, expected) in [(1, body.clone(), body), (2, large, dropped)] {
-        machine.apply(0, submit(number, kept()));
-        machine.apply(0, finish(number, 1, 200, body));
-        let result = result(&machine.tables, id(number)).unwrap().unwrap();
-        assert_eq!(result.response.unwrap().body, expected);
-    }
-
-    let mut replies = Vec::new();
-    for number in 20..31 {
-        let delayed = submit(number, starting(Start::After(1), kept()));
-        replies.push(machine.reply(0, delayed));
-    }
-    assert_eq!(replies[0], Reply::Done);
-    assert_eq!(replies[10], Reply::Refused(Limit::FunctionRetained));
-
-    for command in [
-        submit(10, keyed(1, 1)),
-        submit(11, kept()),
-        enqueue(12, "a"),
-    ] {
-        assert_eq!(machine.reply(0, command), Reply::Done);
-    }
-}
-
 prop_compose! {
     fn submission()(
         number in 0..40_u8,
@@ -378,14 +412,16 @@ fn step() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// Checks that no result differs from the one that was seen first.
+/// Checks that no result differs from the one that was seen first, unless a replay has replaced it.
 fn check_results(
     machine: &Machine,
     ids: &BTreeSet<RequestId>,
     seen: &mut BTreeMap<RequestId, CallResult>,
 ) {
     for id in ids {
-        if let Some(result) = result(&machine.tables, *id).unwrap() {
+        if let Some(result) = result(&machine.tables, *id).unwrap()
+            && result.outcome != CallOutcome::Failed
+        {
             let first = seen.entry(*id).or_insert_with(|| result.clone());
             assert_eq!(*first, result);
         }
@@ -445,7 +481,7 @@ proptest! {
             check_results(&machine, &used_ids, &mut results);
             check_ordering(&machine, &used_ids);
             for queue in machine.queue.functions() {
-                prop_assert!(queue.ready == 0 || !queue.has_free_slot() || queue.is_throttled());
+                prop_assert!(queue.ready == 0 || !queue.has_free_slot());
             }
         }
 
@@ -484,7 +520,8 @@ fn stores_an_event_for_all_functions_or_for_none() {
         machine.set_limits(change);
 
         let event = publish(2, &["a", "b"], |_| None);
-        assert_eq!(machine.reply(0, event.clone()), Reply::Refused(limit));
+        let refusal = Reply::EventRefused { call: 1, limit };
+        assert_eq!(machine.reply(0, event.clone()), refusal);
         assert_eq!(machine.queue.totals().0, 1);
 
         machine.set_limits(|_| {});

@@ -1,4 +1,5 @@
 //! A model of the queue without indexes: a list of requests that is always searched from the front.
+//! It has one client, and no retry budget.
 
 use std::collections::BTreeMap;
 
@@ -63,6 +64,7 @@ prop_compose! {
             timeout_ms: 1000,
             retry_delays_ms: vec![delay_ms; retries],
             retry_statuses: vec![500],
+            ..Policy::default()
         };
         Enqueue {
             id: id(number),
@@ -79,13 +81,11 @@ prop_compose! {
 prop_compose! {
     fn any_limits()(
         requests in 1..20_u64,
-        dead_letters in 0..5_u64,
         dead_age_ms in 0..3000_u64,
     ) -> QueueQuota {
         QueueQuota {
             function_requests: requests,
             total_requests: 2 * requests,
-            dead_letters,
             dead_age_ms,
             ..QueueQuota::default()
         }
@@ -169,9 +169,6 @@ struct Item {
     tries: u32,
     losses: u32,
     enqueued_ms: u64,
-    /// The function has rejected the last attempt that had an outcome.
-    was_rejected: bool,
-    is_evictable: bool,
 }
 
 impl Item {
@@ -267,9 +264,6 @@ impl Model {
     pub(super) fn apply(&mut self, now_ms: u64, command: &Command) -> (Reply, Vec<StateEffect>) {
         self.now_ms = self.now_ms.max(now_ms);
         let reply = self.reply(command);
-        for name in FUNCTIONS {
-            self.evict(&function(name));
-        }
 
         self.functions.retain(|function| {
             let has_items = self.items.iter().any(|item| item.function == function.id);
@@ -347,6 +341,8 @@ impl Model {
             | Command::ClockAhead(_)
             | Command::DeleteMany(_)
             | Command::Forget { .. }
+            | Command::ResultRead(_)
+            | Command::Released(_)
             | Command::Tick { .. } => unreachable!("the model has no durable calls"),
         }
     }
@@ -454,14 +450,8 @@ impl Model {
             return Reply::Done;
         }
 
-        let counts = self.counts_of(&enqueue.function);
-        let pending = counts.ready + counts.running + counts.accepted + counts.waiting;
-        if pending >= self.limits.function_requests {
-            return Reply::Refused(Limit::FunctionRequests);
-        }
-        let work = self.items.iter().filter(|item| !item.is_evictable);
-        if work.count() as u64 >= self.limits.total_requests {
-            return Reply::Refused(Limit::TotalRequests);
+        if let Some(limit) = self.limit_reached(&enqueue.function) {
+            return Reply::Refused(limit);
         }
 
         self.find_or_create(&enqueue.function);
@@ -477,11 +467,29 @@ impl Model {
             tries: 0,
             losses: 0,
             enqueued_ms: self.now_ms,
-            was_rejected: false,
-            is_evictable: false,
         });
         self.dispatch(&enqueue.function);
         Reply::Done
+    }
+
+    fn limit_reached(&self, function: &FunctionId) -> Option<Limit> {
+        let in_store = self.items.len() as u64;
+        let of_function = self.items.iter().filter(|item| item.function == *function);
+        let in_queue = of_function.count() as u64;
+        let free_in_queue = self.limits.function_requests.saturating_sub(in_queue);
+        let free_in_store = self.limits.total_requests.saturating_sub(in_store);
+
+        if free_in_queue == 0 {
+            Some(Limit::FunctionRequests)
+        } else if free_in_store == 0 {
+            Some(Limit::TotalRequests)
+        } else if in_queue >= 8 * free_in_queue.min(free_in_store) {
+            Some(Limit::ClientShare)
+        } else if in_store >= 8 * free_in_store {
+            Some(Limit::ClientStoreShare)
+        } else {
+            None
+        }
     }
 
     fn dispatch_all(&mut self) {
@@ -630,10 +638,6 @@ impl Model {
         if *end == AttemptEnd::PeerLost {
             item.losses += 1;
         }
-        if !matches!(end, AttemptEnd::Status(202) | AttemptEnd::Returned) {
-            item.was_rejected =
-                matches!(end, AttemptEnd::Status(404) | AttemptEnd::Redirected { .. });
-        }
 
         match end {
             AttemptEnd::Status(200) | AttemptEnd::ReportedSuccess => self.remove(at),
@@ -673,20 +677,6 @@ impl Model {
             0 => None,
             age_ms => Some(self.now_ms + age_ms),
         };
-        item.is_evictable = item.was_rejected || self.limits.dead_letters == 0;
-    }
-
-    /// Removes the oldest evictable dead letters above the limit.
-    fn evict(&mut self, function: &FunctionId) {
-        let order_if_evictable = |item: &Item| match item.phase {
-            Phase::Dead(order) if item.is_evictable && item.function == *function => Some(order),
-            _ => None,
-        };
-
-        let count = self.items.iter().filter_map(order_if_evictable).count() as u64;
-        for _ in self.limits.dead_letters..count {
-            self.remove(self.first_by(order_if_evictable).unwrap());
-        }
     }
 
     fn requeue(&mut self, at: usize) {
@@ -694,7 +684,6 @@ impl Model {
         item.make_ready();
         item.tries = 0;
         item.losses = 0;
-        item.is_evictable = false;
         let function = item.function.clone();
         self.dispatch(&function);
     }

@@ -4,15 +4,15 @@ use std::net::Ipv4Addr;
 
 use slimfaas_model::function::StoredPart;
 use slimfaas_model::queue::call::CallSecret;
+use slimfaas_model::spec::WhenFull;
 
 use super::*;
 use crate::state::queue::call::{
-    CallOptions, CallResponse, CallbackTarget, DropReason, IdempotencyKey, ResponseContent,
-    ResultRetention, Start,
+    CallOptions, CallResponse, CallbackTarget, DropReason, IdempotencyKey, KEY_BYTES,
+    ResponseContent, ResultRetention, Start,
 };
 use crate::state::queue::command::NewCall;
-use crate::state::queue::eviction;
-use crate::state::queue::share::EvictableAmounts;
+use crate::state::queue::share::largest_share;
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -30,6 +30,8 @@ enum Call {
     Hanging,
     /// Becomes a dead letter with this status.
     Failing(u16),
+    /// Succeeds, and leaves a key.
+    Keyed,
     /// Succeeds, and leaves a key and a result whose body has this size.
     Kept(u64),
     /// Succeeds, and leaves a callback that hangs, whose body has this size.
@@ -39,6 +41,7 @@ enum Call {
 struct Store {
     machine: Machine,
     calls: u128,
+    when_full: WhenFull,
 }
 
 fn client(number: u32) -> ClientId {
@@ -58,10 +61,13 @@ impl Store {
         machine.set_limits(|limits| {
             limits.total_bytes = total_bytes;
             limits.function_bytes = total_bytes / 2;
-            limits.dead_bytes = total_bytes / 2;
         });
         machine.apply(0, up(1));
-        Self { machine, calls: 0 }
+        Self {
+            machine,
+            calls: 0,
+            when_full: WhenFull::Reject,
+        }
     }
 
     fn next_id(&mut self) -> RequestId {
@@ -87,6 +93,7 @@ impl Store {
 
         match call {
             Call::Delayed | Call::Hanging => {}
+            Call::Keyed => self.answer(id, 200, 0),
             Call::Failing(status) => self.answer(id, status, 0),
             Call::Kept(bytes) | Call::CalledBack(bytes) => self.answer(id, 200, bytes),
         }
@@ -99,6 +106,8 @@ impl Store {
             function: function(name),
             policy: Policy {
                 timeout_ms: 1000,
+                retry_delays_ms: vec![1000],
+                when_full: self.when_full,
                 ..Policy::default()
             },
             request: Bytes::new(),
@@ -111,7 +120,8 @@ impl Store {
     fn options(&mut self, id: RequestId, name: &str, call: Call) -> CallOptions {
         let mut options = CallOptions::default();
         match call {
-            Call::Hanging | Call::Failing(_) => {}
+            Call::Hanging => {}
+            Call::Keyed | Call::Failing(_) => options.key = Some(key_of(id)),
             Call::Delayed => options.start = Start::After(30 * DAY_MS),
             Call::Kept(_) => {
                 options.key = Some(key_of(id));
@@ -134,7 +144,10 @@ impl Store {
         options
     }
 
+    /// Ends the attempt of a call, if it has one.
     fn answer(&mut self, id: RequestId, status: u16, body_bytes: u64) {
+        let queued = queued_request(&self.machine.tables, id).unwrap();
+        let attempt = queued.map_or(0, |queued| queued.attempts);
         let body = if body_bytes == 0 {
             ResponseContent::Inline(Bytes::new())
         } else {
@@ -145,7 +158,7 @@ impl Store {
         };
         let finish = Command::Finish {
             id,
-            attempt: 1,
+            attempt,
             end: AttemptEnd::Status(status),
             response: CallResponse {
                 status,
@@ -189,16 +202,17 @@ impl Store {
     /// Checks that a function takes and completes every kind of call from the honest client.
     #[track_caller]
     fn assert_open(&mut self, name: &str) {
-        let kept = self.send(HONEST, name, MIB, Call::Kept(MIB)).unwrap();
-        self.send(HONEST, name, MIB, Call::Delayed).unwrap();
-        self.send(HONEST, name, 0, Call::CalledBack(MIB)).unwrap();
+        let bytes = 256 * KIB;
+        let kept = self.send(HONEST, name, bytes, Call::Kept(bytes)).unwrap();
+        self.send(HONEST, name, bytes, Call::Delayed).unwrap();
+        self.send(HONEST, name, 0, Call::CalledBack(bytes)).unwrap();
 
         assert!(self.has_whole_result(kept));
 
         // A callback that has kept its body takes the id of the body's file, which is the newest.
         let file_id = RequestId(self.calls.to_be_bytes());
         let callback = queued_request(&self.machine.tables, file_id).unwrap();
-        assert_eq!(callback.unwrap().body_file, Some(file(MIB)));
+        assert_eq!(callback.unwrap().body_file, Some(file(bytes)));
     }
 }
 
@@ -211,56 +225,82 @@ fn key_of(id: RequestId) -> IdempotencyKey {
 }
 
 #[test]
-fn delayed_calls_and_dead_letters_of_one_client_do_not_close_a_queue() {
-    let mut store = Store::new(256 * MIB);
-    store.fill(ATTACKER, "f", Call::Delayed);
-    store
-        .send(ATTACKER, "f", 50 * MIB, Call::Failing(404))
-        .unwrap();
-    store.assert_open("f");
+fn whatever_fills_a_share_is_kept_and_rejects_only_its_client() {
+    for call in [
+        Call::Delayed,
+        Call::Hanging,
+        Call::Failing(404),
+        Call::Failing(500),
+        Call::Keyed,
+        Call::Kept(KIB),
+    ] {
+        let mut store = Store::new(2 * MIB);
+        let mut ids = Vec::new();
+        let limit = loop {
+            match store.send(ATTACKER, "f", 0, call) {
+                Ok(id) => ids.push(id),
+                Err(limit) => break limit,
+            }
+        };
 
-    store.fill(ATTACKER, "f", Call::Hanging);
-    store.assert_open("f");
+        assert_eq!(limit, Limit::ClientShare, "{call:?}");
+        assert!(
+            ids.iter()
+                .all(|id| store.has_request(*id) || store.has_key(*id))
+        );
+        let honest = store.send(HONEST, "f", KIB, Call::Kept(KIB)).unwrap();
+        assert!(store.has_whole_result(honest), "{call:?}");
+        store.send(ATTACKER, "g", KIB, Call::Keyed).unwrap();
+    }
+}
+
+#[test]
+fn a_share_of_the_default_volume_holds_a_million_keys() {
+    assert!(1_100_000 * KEY_BYTES < largest_share(128 * MIB));
+
+    // The rows of a key are not much larger than it counts.
+    let mut store = Store::new(256 * MIB);
+    for _ in 0..100 {
+        store.send(HONEST, "f", 0, Call::Keyed).unwrap();
+    }
+    let tables = [StateTable::Keys, StateTable::Timers, StateTable::Finished];
+    let rows = tables
+        .iter()
+        .flat_map(|table| rows_in(&store.machine.tables, *table));
+    let bytes: usize = rows.map(|(key, value)| key.len() + value.len()).sum();
+    assert!(bytes as u64 <= 100 * KEY_BYTES * 3 / 2, "{bytes}");
 }
 
 #[test]
 fn callbacks_of_one_client_do_not_close_their_queue() {
     let mut store = Store::new(256 * MIB);
     for _ in 0..200 {
-        // Some of these may be rejected.
-        let _ = store.send(ATTACKER, "f", 0, Call::CalledBack(MIB));
+        store.send(ATTACKER, "f", 0, Call::CalledBack(MIB)).unwrap();
     }
-    assert!(store.machine.of("f").retained.dropped_bodies > 0);
+
+    let queue = store.machine.of("f");
+    assert_eq!(queue.retained.dropped_bodies, 0);
+    assert!(queue.awaiting_room > 100, "{queue:?}");
     store.assert_open("f");
 }
 
 #[test]
 fn one_client_cannot_fill_the_store_through_many_functions() {
     let mut store = Store::new(256 * MIB);
-    let results: Vec<_> = (0..35)
-        .map(|_| store.send(HONEST, "g", 0, Call::Kept(MIB)).unwrap())
-        .collect();
-
-    let names: Vec<_> = (0..20).map(|number| format!("f{number}")).collect();
-    for name in &names {
-        store.fill(ATTACKER, name, Call::Hanging);
+    for number in 0..20 {
+        store.fill(ATTACKER, &format!("f{number}"), Call::Hanging);
     }
 
-    assert!(results.iter().all(|id| store.has_whole_result(*id)));
+    let more = store.send(ATTACKER, "g", 0, Call::Hanging);
+    assert_eq!(more, Err(Limit::ClientStoreShare));
     store.assert_open("f0");
     store.assert_open("g");
-    // Behind an undeclared proxy, this client is everybody.
-    let bytes = 100 * KIB;
-    store.send(ATTACKER, "g", bytes, Call::Kept(0)).unwrap();
-    assert!(store.machine.queue.work().bytes < 170 * MIB);
 }
 
 #[test]
-fn large_calls_and_events_count_against_the_share_of_the_store() {
+fn the_copies_of_an_event_count_together_against_the_share_of_the_store() {
     let mut store = Store::new(256 * MIB);
-    store.send(ATTACKER, "f", 71 * MIB, Call::Hanging).unwrap();
-    let second = store.send(ATTACKER, "g", 113 * MIB, Call::Hanging);
-    assert_eq!(second, Err(Limit::ClientShare));
+    store.send(ATTACKER, "f", 100 * MIB, Call::Hanging).unwrap();
 
     let mut event = |bytes| {
         let calls = (0..5).map(|number| NewCall {
@@ -270,124 +310,12 @@ fn large_calls_and_events_count_against_the_share_of_the_store() {
         let command = Command::Publish(calls.collect());
         store.machine.reply(0, command)
     };
-    assert_eq!(event(22 * MIB), Reply::Refused(Limit::ClientShare));
-    assert_eq!(event(11 * MIB), changed_all(5));
-}
-
-#[test]
-fn a_client_that_spreads_its_data_over_functions_loses_first() {
-    for sizes in [vec![34, 60], vec![34, 26, 26, 26], vec![0, 24, 24, 24, 24]] {
-        let mut store = Store::new(256 * MIB);
-        let results: Vec<_> = (0..35)
-            .map(|_| store.send(HONEST, "f0", 0, Call::Kept(MIB)).unwrap())
-            .collect();
-
-        for (number, size) in sizes.iter().enumerate() {
-            let name = format!("f{number}");
-            store
-                .send(ATTACKER, &name, size * MIB, Call::Failing(404))
-                .unwrap();
-        }
-        assert!(results.iter().all(|id| store.has_whole_result(*id)));
-        assert!(store.machine.total_bytes() <= 128 * MIB);
-    }
-}
-
-#[test]
-fn many_clients_of_one_function_do_not_evict_the_data_of_a_smaller_function() {
-    let mut store = Store::new(256 * MIB);
-    let results: Vec<_> = (0..35)
-        .map(|_| store.send(HONEST, "g", 0, Call::Kept(MIB)).unwrap())
-        .collect();
-
-    for sender in 100..400 {
-        store.send(sender, "f", MIB, Call::Failing(404)).unwrap();
-    }
-    assert!(results.iter().all(|id| store.has_whole_result(*id)));
-}
-
-#[test]
-fn a_large_client_does_not_evict_the_small_clients_of_a_larger_function() {
-    let mut store = Store::new(256 * MIB);
-    let results: Vec<_> = (100..190)
-        .map(|sender| store.send(sender, "g", 0, Call::Kept(MIB)).unwrap())
-        .collect();
-
-    for _ in 0..50 {
-        store.send(ATTACKER, "f", 0, Call::Kept(4 * MIB)).unwrap();
-    }
-    assert!(results.iter().all(|id| store.has_whole_result(*id)));
-}
-
-#[test]
-fn slow_calls_of_one_client_leave_slots_to_others() {
-    fn send(store: &mut Store, sender: u32) -> RequestId {
-        let enqueue = store.request(sender, "f", 0);
-        let id = enqueue.id;
-        assert_eq!(
-            store.machine.reply(0, Command::Enqueue(enqueue)),
-            Reply::Done
-        );
-        id
-    }
-    fn is_running(store: &Store, id: RequestId) -> bool {
-        let queued = queued_request(&store.machine.tables, id).unwrap();
-        queued.unwrap().holds_slot()
-    }
-
-    // Alone, a client uses all slots.
-    let mut store = Store::new(256 * MIB);
-    store.machine.apply(0, budget("f", 10));
-    let slow: Vec<_> = (0..1000).map(|_| send(&mut store, ATTACKER)).collect();
-    assert_eq!(store.machine.of("f").running, 10);
-
-    // Another client gets the next free slot, once the search has passed the backlog.
-    let first = send(&mut store, HONEST);
-    store.answer(slow[0], 200, 0);
-    for now_ms in 1..=4 {
-        store.machine.apply(now_ms, Command::Due);
-    }
-    assert!(is_running(&store, first));
-    store.answer(first, 200, 0);
-
-    // That slot stays free for it.
-    for _ in 0..3 {
-        send(&mut store, ATTACKER);
-        assert_eq!(store.machine.of("f").running, 9);
-        let next = send(&mut store, HONEST);
-        assert!(is_running(&store, next));
-        store.answer(next, 200, 0);
-    }
-
-    store.machine.apply(61_000, Command::Due);
-    assert_eq!(store.machine.of("f").running, 10);
-
-    // The free slot is not lost behind a client that has less than half of all.
-    let mut store = Store::new(256 * MIB);
-    store.machine.apply(0, budget("f", 30));
-    for sender in [[3; 15], [ATTACKER; 15]].concat() {
-        send(&mut store, sender);
-    }
-    assert_eq!(store.machine.of("f").running, 29);
-    let honest = send(&mut store, HONEST);
-    assert!(is_running(&store, honest));
-}
-
-#[test]
-fn a_queue_with_one_slot_keeps_the_order_of_all_clients() {
-    let mut store = Store::new(256 * MIB);
-    store.machine.apply(0, budget("f", 1));
-    let calls = [ATTACKER, ATTACKER, ATTACKER, HONEST, ATTACKER].map(|sender| {
-        let enqueue = store.request(sender, "f", 0);
-        let id = enqueue.id;
-        store.machine.apply(0, Command::Enqueue(enqueue));
-        id
-    });
-
-    for id in calls {
-        store.answer(id, 200, 0);
-        assert!(!store.has_request(id));
-    }
+    let refusal = Reply::EventRefused {
+        call: 4,
+        limit: Limit::ClientStoreShare,
+    };
+    assert_eq!(event(26 * MIB), refusal);
+    assert_eq!(event(25 * MIB), changed_all(5));
 }
 
 #[test]
@@ -399,105 +327,139 @@ fn the_backlog_of_another_function_does_not_close_a_flooded_one() {
 }
 
 #[test]
-fn a_function_with_many_clients_uses_about_as_much_as_it_leaves_free() {
+fn functions_with_many_clients_leave_room_to_others() {
     let mut store = Store::new(256 * MIB);
-    for name in ["f0", "f1", "f2", "f3"] {
+    for name in ["f0", "f1"] {
         for sender in (100..150).cycle().take(2000) {
             // The function is full long before the end.
             let _ = store.send(sender, name, 100 * KIB, Call::Hanging);
         }
     }
 
-    let held = ["f0", "f1", "f2", "f3"].map(|name| store.machine.of(name).bytes / MIB);
-    assert_eq!(held, [127, 64, 32, 15]);
-    store.send(HONEST, "g", MIB, Call::Kept(MIB)).unwrap();
+    let held = ["f0", "f1"].map(|name| store.machine.of(name).held.total().bytes / MIB);
+    assert_eq!(held, [127, 114]);
+    store.assert_open("g");
 }
 
 #[test]
-fn large_dead_letters_evict_only_those_of_their_client() {
-    let mut store = Store::new(256 * MIB);
-    let mut honest = Vec::new();
-    for name in ["f", "g"] {
-        for _ in 0..20 {
-            honest.push(store.send(HONEST, name, MIB, Call::Failing(404)).unwrap());
+fn calls_wait_until_their_client_has_read_enough_results() {
+    // The responses of the first calls in flight are too large together.
+    for (calls, bytes) in [(200, MIB), (30, 15 * MIB)] {
+        let mut store = Store::new(256 * MIB);
+        store.machine.apply(0, budget("f", 10));
+        let mut unread = Vec::new();
+        for _ in 0..calls {
+            let enqueue = store.request(HONEST, "f", 0);
+            let options = Box::new(store.options(enqueue.id, "f", Call::Kept(bytes)));
+            unread.push(enqueue.id);
+            store.machine.apply(0, Command::Submit { enqueue, options });
         }
-    }
 
-    for bytes in [65 * MIB, 65 * MIB, 113 * MIB, 16 * MIB] {
-        store
-            .send(ATTACKER, "f", bytes, Call::Failing(404))
-            .unwrap();
+        let mut rounds = 0;
+        while !unread.is_empty() {
+            for id in unread.clone() {
+                store.answer(id, 200, bytes);
+            }
+            assert_eq!(store.machine.of("f").retained.dropped_bodies, 0);
+
+            for id in unread
+                .extract_if(.., |id| store.has_whole_result(*id))
+                .collect::<Vec<_>>()
+            {
+                store.machine.apply(0, Command::ResultRead(id));
+            }
+            rounds += 1;
+            assert!(rounds < 20, "{} calls are left", unread.len());
+        }
+        assert!(rounds > 1);
     }
-    assert!(honest.iter().all(|id| store.has_request(*id)));
-    assert_eq!(store.machine.of("f").totals.dead_dropped, 3);
 }
 
-#[test]
-fn many_small_dead_letters_evict_only_those_of_their_client() {
+/// Returns a store with 20 calls whose responses have an unknown size, so that four wait for room.
+fn store_with_calls_awaiting_room() -> (Store, RequestId) {
     let mut store = Store::new(256 * MIB);
-    let mut honest = Vec::new();
-    // These clients hold more bytes than the attacker ever will.
-    for sender in 10..30 {
-        honest.push(
-            store
-                .send(sender, "f", 4 * MIB, Call::Failing(404))
-                .unwrap(),
-        );
+    store.machine.apply(0, budget("f", 100));
+    let mut ids = Vec::new();
+    for _ in 0..20 {
+        let enqueue = store.request(HONEST, "f", 0);
+        let options = Box::new(store.options(enqueue.id, "f", Call::Kept(0)));
+        ids.push(enqueue.id);
+        store.machine.apply(0, Command::Submit { enqueue, options });
     }
 
-    for _ in 0..10_100 {
-        store.send(ATTACKER, "f", 0, Call::Failing(404)).unwrap();
-    }
-    assert!(honest.iter().all(|id| store.has_request(*id)));
-    assert_eq!(store.machine.of("f").dead, 10_000);
+    assert_eq!(store.machine.of("f").awaiting_room, 4);
+    (store, ids[0])
 }
 
 #[test]
-fn successful_calls_never_block_new_ones() {
-    let mut store = Store::new(MIB);
-    let dead_letter = store.send(ATTACKER, "f", 0, Call::Failing(404)).unwrap();
-    let honest = store.send(HONEST, "f", 0, Call::Kept(KIB)).unwrap();
+fn calls_that_await_room_start_as_soon_as_the_first_response_is_small() {
+    let (mut store, first) = store_with_calls_awaiting_room();
+    store.answer(first, 200, KIB);
 
-    let calls: Vec<_> = (0..5000)
-        .map(|_| store.send(ATTACKER, "f", 0, Call::Kept(0)).unwrap())
-        .collect();
-
-    assert!(store.machine.total_bytes() <= MIB / 2);
-    assert!(store.has_request(dead_letter));
-    assert!(store.has_whole_result(honest));
-    assert!(!store.has_key(calls[0]));
-    assert!(calls[4100..].iter().all(|id| store.has_whole_result(*id)));
-    // An evicted item leaves no timer that could delete a later key of the same name.
-    assert!(store.machine.tables.count(StateTable::Timers) <= 2048);
+    assert_eq!(store.machine.of("f").running, 19);
 }
 
 #[test]
-fn clients_of_similar_size_lose_their_oldest_results() {
-    let mut store = Store::new(MIB);
-    let calls: Vec<_> = (0..1000)
-        .map(|number| {
-            let call = Call::Kept(u64::from(number));
-            store.send(100 + number, "f", 0, call).unwrap()
-        })
-        .collect();
+fn a_call_does_not_await_the_room_that_deleted_calls_lacked() {
+    let (mut store, _) = store_with_calls_awaiting_room();
+    let purge = Command::Purge {
+        function: function("f"),
+        max: 4,
+    };
+    store.machine.apply(0, purge);
 
-    let kept = calls.iter().map(|id| store.body_of(*id).is_some());
-    assert!(kept.is_sorted());
-    assert_eq!(store.body_of(calls[0]), None);
-    assert!(store.has_whole_result(calls[999]));
+    store.machine.apply(0, budget("f", 0));
+    let plain = store.request(HONEST, "f", 0);
+    store.machine.apply(0, Command::Enqueue(plain));
+    store.machine.apply(0, budget("f", 100));
+
+    assert_eq!(store.machine.of("f").running, 17);
 }
 
 #[test]
-fn an_evicted_result_loses_its_large_body_first() {
+fn a_call_without_retries_loses_a_response_that_has_no_room() {
     let mut store = Store::new(256 * MIB);
-    let calls: Vec<_> = (0..9)
-        .map(|_| store.send(HONEST, "f", 0, Call::Kept(15 * MIB)).unwrap())
-        .collect();
+    store.machine.apply(0, budget("f", 10));
+    let mut ids = Vec::new();
+    for _ in 0..10 {
+        let mut enqueue = store.request(HONEST, "f", 0);
+        enqueue.policy.retry_delays_ms.clear();
+        let options = Box::new(store.options(enqueue.id, "f", Call::Kept(0)));
+        ids.push(enqueue.id);
+        store.machine.apply(0, Command::Submit { enqueue, options });
+    }
+    for id in &ids {
+        store.answer(*id, 200, 16 * MIB);
+    }
 
+    assert!(store.has_whole_result(ids[0]));
     let dropped = ResponseContent::Dropped(DropReason::Quota);
-    assert_eq!(store.body_of(calls[0]), Some(dropped));
-    assert!(store.has_key(calls[0]));
-    assert!(calls[1..].iter().all(|id| store.has_whole_result(*id)));
+    assert_eq!(store.body_of(ids[9]), Some(dropped));
+}
+
+#[test]
+fn drop_oldest_evicts_only_the_oldest_finished_data_of_the_same_client() {
+    let mut store = Store::new(MIB);
+    store.when_full = WhenFull::DropOldest;
+    let honest = store.send(HONEST, "f", 0, Call::Kept(KIB)).unwrap();
+    let delayed = store.send(ATTACKER, "f", 0, Call::Delayed).unwrap();
+
+    let kinds = [Call::Failing(404), Call::Keyed, Call::Kept(KIB)];
+    let calls = kinds.into_iter().cycle().take(3000);
+    let ids: Vec<_> = calls
+        .map(|call| store.send(ATTACKER, "f", 0, call).unwrap())
+        .collect();
+
+    let kept: Vec<_> = ids.iter().map(|id| store.has_key(*id)).collect();
+    assert!(kept.is_sorted() && !kept[0] && kept[2500]);
+    assert!(!store.has_request(ids[0]));
+    assert!(store.has_whole_result(honest) && store.has_request(delayed));
+
+    // A call that can never fit evicts nothing.
+    let bytes = store.machine.total_bytes();
+    assert!(store.send(ATTACKER, "f", MIB / 2, Call::Keyed).is_err());
+    assert_eq!(store.machine.total_bytes(), bytes);
+    check_drains(&mut store.machine);
 }
 
 #[test]
@@ -535,26 +497,26 @@ fn check_accounts(machine: &Machine) {
     let loaded = Queue::load(&machine.tables).unwrap();
     assert_eq!(loaded, machine.queue);
 
+    let mut total = Amount::default();
     for (number, queue) in &machine.queue.functions {
-        let mut evictable = EvictableAmounts::default();
+        let mut held = Amount::default();
         holdings_of(&machine.tables, *number, |_, holding| {
-            evictable.dead_letters.bytes += holding.evictable.dead_letters.bytes;
-            evictable.keys.bytes += holding.evictable.keys.bytes;
-            evictable.results.bytes += holding.evictable.results.bytes;
+            held = held + holding.total()
         })
         .unwrap();
-        assert_eq!(evictable.bytes(), queue.evictable().bytes());
+        assert_eq!(held, queue.held.total());
+        total = total + held;
     }
 
-    let work_bytes = machine.queue.work().bytes;
-    let bytes_max = eviction::bytes_max(&machine.queue.limits(), work_bytes);
-    assert!(machine.total_bytes() - work_bytes <= bytes_max);
+    assert_eq!(total, machine.queue.stored());
+    assert!(total.bytes <= machine.queue.limits().total_bytes);
 }
 
 /// Lets all timers run, and checks that no row is left.
 fn check_drains(machine: &mut Machine) {
     while let Some(due_ms) = next_due_ms(&machine.tables).unwrap() {
-        machine.apply(due_ms, Command::Due);
+        // Smaller steps would visit each check of a flow that waits for room.
+        machine.apply(due_ms + DAY_MS, Command::Due);
     }
     for name in ["f", "g", "h"] {
         machine.apply(0, budget(name, 0));
@@ -576,6 +538,7 @@ fn any_call() -> impl Strategy<Value = Call> {
     prop_oneof![
         Just(Call::Delayed),
         Just(Call::Hanging),
+        Just(Call::Keyed),
         Just(Call::Failing(404)),
         Just(Call::Failing(500)),
         size().prop_map(Call::Kept),
@@ -604,7 +567,7 @@ proptest! {
             for call in [Call::Failing(404), Call::Failing(500)] {
                 dead_letters.push(store.send(HONEST, name, MIB, call).unwrap());
             }
-            results.push(store.send(HONEST, name, 0, Call::Kept(8 * MIB)).unwrap());
+            results.push(store.send(HONEST, name, 0, Call::Kept(MIB / 2)).unwrap());
         }
 
         for (name, bytes, call) in attack {

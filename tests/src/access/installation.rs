@@ -528,10 +528,7 @@ impl Installation {
 
         wait_until(&format!("an empty queue of {name}"), TIMEOUT, || {
             let queue = self.queue(name)?;
-            ensure!(
-                queue["Postponed"] == 0,
-                "a denial is no failure: {queue}"
-            );
+            ensure!(queue["Postponed"] == 0, "a denial is no failure: {queue}");
             Ok(PHASES.iter().all(|phase| queue[phase] == 0))
         })
         .with_context(|| format!("{:?}", self.queue(name)))

@@ -182,7 +182,7 @@ impl Queue {
         };
 
         let empty_callback = NewItem {
-            when_full: enqueue.policy.when_full,
+            when_full: callback.policy.when_full,
             ..self.new_item(&callback.queue, enqueue.client, REQUEST_OVERHEAD_BYTES)
         };
         self.limit_reached(tables, empty_callback)

@@ -162,7 +162,7 @@ impl Queue {
             let Some(function) = self.receiving_queue(queued, receiver) else {
                 return Ok(false);
             };
-            if !self.evict_one(txn, function, queued.client, queued.policy.when_full)? {
+            if !self.evict_one(txn, function, queued.client, when_full(queued, receiver))? {
                 return Ok(false);
             }
         }
@@ -226,6 +226,18 @@ enum Eviction {
     Assumed,
     /// Only those that have been evicted are gone.
     Done,
+}
+
+/// Returns the policy of the queue that stores a receiver's copy of a response. The policy of one
+/// function never evicts from the queue of another.
+fn when_full(queued: &QueuedRequest, receiver: ResponseReceiver) -> WhenFull {
+    let extras = queued.extras.as_ref();
+    let callback = extras.and_then(|extras| extras.options.callback.as_ref());
+
+    match (receiver, callback) {
+        (ResponseReceiver::Callback, Some(callback)) => callback.policy.when_full,
+        _ => queued.policy.when_full,
+    }
 }
 
 /// Returns whether a call frees as much room as a response with a body of `bytes` takes.

@@ -463,6 +463,30 @@ fn drop_oldest_evicts_only_the_oldest_finished_data_of_the_same_client() {
 }
 
 #[test]
+fn drop_oldest_evicts_nothing_from_a_function_that_receives_callbacks() {
+    let mut store = Store::new(MIB);
+    let oldest = store.send(HONEST, "g", 0, Call::Keyed).unwrap();
+    store.when_full = WhenFull::DropOldest;
+
+    let mut ids = Vec::new();
+    store.machine.apply(0, budget("f", u32::MAX));
+    for _ in 0..10 {
+        let enqueue = store.request(HONEST, "f", 0);
+        let mut options = Box::new(store.options(enqueue.id, "f", Call::CalledBack(0)));
+        options.callback.as_mut().unwrap().queue = function("g");
+        ids.push(enqueue.id);
+        store.machine.apply(0, Command::Submit { enqueue, options });
+    }
+
+    // Together, the responses exceed the queue of `g`.
+    for id in &ids {
+        store.answer(*id, 200, 100 * KIB);
+    }
+    assert!(!store.has_request(ids[9]));
+    assert!(store.has_key(oldest));
+}
+
+#[test]
 fn forgets_the_results_and_keys_of_one_client_or_of_all() {
     let mut store = Store::new(256 * MIB);
     let calls = [ATTACKER, HONEST, ATTACKER]

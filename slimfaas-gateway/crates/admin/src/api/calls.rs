@@ -268,8 +268,11 @@ fn secret_of(record: &CallRecord) -> Option<CallSecret> {
 /// Reads the current state of a call. Only a gateway that has caught up with the leader says that
 /// there is none.
 async fn find(store: &Store, id: RequestId, secret: CallSecret) -> Result<CallRecord, Rejection> {
-    if let Some(ended @ CallRecord::Ended(_)) = read(store, id, secret).await? {
-        return Ok(ended);
+    // A result is final, except that a failed call may have been replayed.
+    if let Some(CallRecord::Ended(result)) = read(store, id, secret).await?
+        && result.outcome != CallOutcome::Failed
+    {
+        return Ok(CallRecord::Ended(result));
     }
 
     let has_caught_up = store.catch_up(QUORUM_TIMEOUT).await.is_ok();

@@ -9,9 +9,10 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::report;
-use slimfaas_tests::wait::wait_until;
+use slimfaas_tests::wait::{eventually, wait_until};
 
 use super::super::backend::{Backend, ok};
+use super::super::client::Answer;
 use super::super::gateway::Gateway;
 use super::{LIMIT, Producer, QueueCounts, assert_full, fixed, is_full_scale, is_repeat};
 
@@ -32,22 +33,30 @@ impl KeySeries {
         format!("{}/{number}", self.connection)
     }
 
+    /// Sends the call with a key. As a client should, it repeats the call after a 503.
+    fn send(&self, producer: &mut Producer, number: usize) -> Result<Answer> {
+        eventually("an available store", LIMIT, || {
+            let answer = producer.send_keyed(&self.key(number), 0)?;
+            Ok((answer.status != 503).then_some(answer))
+        })
+    }
+
     /// Stores further keys until one gets 429.
     fn extend(&mut self, producer: &mut Producer) -> Result<()> {
         loop {
-            let answer = producer.send_keyed(&self.key(self.count), 0)?;
+            let answer = self.send(producer, self.count)?;
             if answer.status == 429 {
                 return Ok(());
             }
-            ensure!(!is_repeat(&answer)?, "a new key counts as a repeat");
+            ensure!(answer.status == 202, "{}", answer.text());
             self.count += 1;
         }
     }
 
     fn repeat(&mut self, producer: &mut Producer) -> Result<()> {
         for number in 0..self.count {
-            let key = self.key(number);
-            ensure!(is_repeat(&producer.send_keyed(&key, 0)?)?, "{key} is lost");
+            let answer = self.send(producer, number)?;
+            ensure!(is_repeat(&answer)?, "{} is lost", self.key(number));
         }
         Ok(())
     }

@@ -190,14 +190,22 @@ impl SimulatedFunction {
         lock(&self.script).start = start;
         self.administer(gateways, "POST", "resume")?;
 
-        for (number, call) in self.calls.iter().enumerate() {
-            if !call.due.is_zero() {
-                std::thread::sleep(call.due.saturating_sub(start.elapsed()));
-                lock(&self.script).histories[number].sent = start.elapsed();
-                self.send(gateways, number)?;
+        // Each call has a thread, so that a slow response does not lower the rate.
+        std::thread::scope(|scope| {
+            let mut threads = Vec::new();
+            for (number, call) in self.calls.iter().enumerate() {
+                if !call.due.is_zero() {
+                    std::thread::sleep(call.due.saturating_sub(start.elapsed()));
+                    lock(&self.script).histories[number].sent = start.elapsed();
+                    threads.push(scope.spawn(move || self.send(gateways, number)));
+                }
             }
-        }
-        Ok(())
+
+            for thread in threads {
+                thread.join().expect("no client panics")?;
+            }
+            Ok(())
+        })
     }
 
     /// Returns the history of each call.

@@ -79,7 +79,9 @@ impl Workload {
             return json!({});
         }
 
-        let mut settings = json!({"TimeoutRetries": [1, 1, 1]});
+        // As at full scale, far more calls arrive during the last delay than a budget has tokens.
+        let mut settings = json!({"TimeoutRetries": [1, 1, 3]});
+
         // Only bad calls wait for the end of the hour.
         if self.calls.iter().any(|call| !call.is_good) {
             settings["RetryBudgetSeconds"] = json!(15);

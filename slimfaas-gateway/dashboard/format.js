@@ -74,7 +74,6 @@ export function duration(milliseconds) {
 		: `${Math.round(seconds / 86_400)}\u00a0days`;
 }
 
-/** Formats an age given in seconds. */
 export const age = (seconds) =>
 	isKnown(seconds) ? duration(Math.max(1, Math.round(seconds)) * 1000).replace(".0", "") : NONE;
 

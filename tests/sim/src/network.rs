@@ -188,11 +188,16 @@ impl Network {
             let is_lost = self.rng.chance(self.conditions.loss);
             if !is_lost {
                 self.schedule(now_ms, packet.clone());
-            } else if self.invents_answers && packet.is_append() {
-                let success = Content::Answer(Bytes::from_static(&APPENDED));
-                self.schedule(now_ms, packet.reply(success));
+            } else if let Some(answer) = self.invented_answer(&packet) {
+                self.schedule(now_ms, answer);
             }
         }
+    }
+
+    /// Returns the answer that the planted bug gives to a lost packet.
+    fn invented_answer(&self, lost: &Packet) -> Option<Packet> {
+        let success = Content::Answer(Bytes::from_static(&APPENDED));
+        (self.invents_answers && lost.is_append()).then(|| lost.reply(success))
     }
 
     fn schedule(&mut self, now_ms: u64, packet: Packet) {
@@ -213,7 +218,13 @@ impl Network {
         let later = self.travelling.split_off(&(now_ms + 1, 0, 0));
         let arrived = std::mem::replace(&mut self.travelling, later).into_values();
         arrived
-            .filter(|packet| !self.cut.contains(&(packet.from, packet.to)))
+            .filter_map(|packet| {
+                if self.cut.contains(&(packet.from, packet.to)) {
+                    self.invented_answer(&packet)
+                } else {
+                    Some(packet)
+                }
+            })
             .collect()
     }
 }

@@ -80,11 +80,19 @@ fn disks_that_go_back_in_time_are_found() {
 
 #[test]
 fn a_network_that_invents_answers_is_found() {
-    let kinds = [Fault::FlakyNetwork, Fault::KillLeader];
+    let kinds = [Fault::FlakyNetwork, Fault::Partition, Fault::KillLeader];
     check(
         Planted::InventedAnswers,
         &kinds,
-        &["lost", "kept", "logs", "completed", "progress", "problems"],
+        &[
+            "lost",
+            "kept",
+            "logs",
+            "attempts",
+            "completed",
+            "progress",
+            "problems",
+        ],
     );
 }
 

@@ -20,6 +20,9 @@ const TEST: &str = "shares";
 const HOST: &str = "identity";
 const TARGET: &str = "/async-function/orders/";
 
+/// The chart's default size. A volume of the test cluster reports that of the whole disk.
+const VOLUME: &str = "extraEnv[0].name=SlimFaas__Store__VolumeBytes,extraEnv[0].value=2GiB";
+
 /// Body sizes of the stranger, each of which fills the room that the one before has left.
 const BODY_BYTES: [usize; 4] = [1 << 20, 1 << 16, 1 << 12, 0];
 
@@ -42,7 +45,7 @@ fn a_stranger_who_fills_a_share_keeps_no_other_caller_out() -> Result<()> {
         return Ok(());
     };
 
-    let values = format!("ignoreAgent=true,ingress.enabled=true,ingress.host={HOST}");
+    let values = format!("ignoreAgent=true,ingress.enabled=true,ingress.host={HOST},{VOLUME}");
     let shop = shop.with_chart(1, &values)?;
     deploy_workloads(&shop, &edge)?;
 

@@ -66,11 +66,17 @@ pub(crate) fn measure(load: &BenchLoad, processes: &[BenchProcess]) -> Result<Sa
 
 /// Returns the highest [`memory`] of each process until `done` is set.
 fn sample_peak_memory(processes: &[BenchProcess], done: &AtomicBool) -> Vec<f64> {
+    // Listing all processes for each reading would take a tenth of two CPUs from the measured ones.
+    // If a process has ended, the load fails.
+    let trees: Vec<_> = processes
+        .iter()
+        .map(|process| process_tree(process).unwrap_or_default())
+        .collect();
+
     let mut peaks = vec![0.0; processes.len()];
     while !done.load(Ordering::Relaxed) {
-        for (peak, process) in peaks.iter_mut().zip(processes) {
-            // If the process has ended, the load fails.
-            *peak = memory(process).unwrap_or_default().max(*peak);
+        for (peak, tree) in peaks.iter_mut().zip(&trees) {
+            *peak = resident_mib(tree.keys().filter_map(|id| read_stat(*id))).max(*peak);
         }
         std::thread::sleep(SAMPLING_INTERVAL);
     }
@@ -79,9 +85,12 @@ fn sample_peak_memory(processes: &[BenchProcess], done: &AtomicBool) -> Vec<f64>
 
 /// Resident memory in MiB of a process and its descendants.
 pub(crate) fn memory(process: &BenchProcess) -> Result<f64> {
-    let tree = process_tree(process)?;
-    let pages: u64 = tree.iter().map(|stat| stat.resident_pages).sum();
-    Ok(pages as f64 * rustix::param::page_size() as f64 / f64::from(1 << 20))
+    Ok(resident_mib(process_tree(process)?.into_values()))
+}
+
+fn resident_mib(stats: impl Iterator<Item = ProcessStat>) -> f64 {
+    let pages: u64 = stats.map(|stat| stat.resident_pages).sum();
+    pages as f64 * rustix::param::page_size() as f64 / f64::from(1 << 20)
 }
 
 /// The memory of one process, without its descendants.
@@ -116,7 +125,7 @@ fn status_mib(status: &str, field: &str) -> Result<f64> {
 fn cpu_micros(processes: &[BenchProcess]) -> Result<f64> {
     let mut ticks = 0;
     for process in processes {
-        for stat in process_tree(process)? {
+        for stat in process_tree(process)?.into_values() {
             ticks += stat.user_ticks + stat.system_ticks;
         }
     }
@@ -131,17 +140,18 @@ struct ProcessStat {
     resident_pages: u64,
 }
 
-fn process_tree(root: &BenchProcess) -> Result<Vec<ProcessStat>> {
+/// Returns a process and its descendants, by their ids.
+fn process_tree(root: &BenchProcess) -> Result<BTreeMap<u32, ProcessStat>> {
     let stats = all_processes()?;
     ensure!(
         stats.contains_key(&root.id()),
         "a measured process has ended"
     );
 
-    let mut tree = Vec::new();
+    let mut tree = BTreeMap::new();
     let mut unvisited = vec![root.id()];
     while let Some(id) = unvisited.pop() {
-        tree.push(stats[&id]);
+        tree.insert(id, stats[&id]);
         let children = stats.iter().filter(|(_, stat)| stat.parent == id);
         unvisited.extend(children.map(|(child, _)| *child));
     }
@@ -155,12 +165,16 @@ fn all_processes() -> Result<BTreeMap<u32, ProcessStat>> {
         let Ok(id) = entry.file_name().to_string_lossy().parse() else {
             continue;
         };
-        let text = fs::read_to_string(entry.path().join("stat")).unwrap_or_default();
-        if let Some(stat) = parse_stat(&text) {
+        if let Some(stat) = read_stat(id) {
             stats.insert(id, stat);
         }
     }
     Ok(stats)
+}
+
+/// Returns `None` if the process has ended.
+fn read_stat(id: u32) -> Option<ProcessStat> {
+    parse_stat(&fs::read_to_string(format!("/proc/{id}/stat")).ok()?)
 }
 
 /// Parses `/proc/<id>/stat`, whose fields are numbered as in proc(5). The name in field 2 may

@@ -23,7 +23,8 @@ use crate::load::{
 use crate::measure::{BenchTarget, compare, latency_row, print_table, time_disk_syncs, write_json};
 use crate::process::{BenchProcess, TIMEOUT, free_port, free_ports, loopback};
 
-const BODY_BYTES: usize = 1024;
+/// Size of the body of the timed single calls.
+const TIMED_BODY_BYTES: usize = 1024;
 /// Duration of the warm-up, which opens connections and lets group commits reach their size.
 const WARMUP: Duration = Duration::from_millis(300);
 /// Subject of the NATS stream, and key of the Redis stream.
@@ -45,6 +46,9 @@ pub(crate) struct QueueOptions {
     /// Concurrent callers, each with one call in flight
     #[arg(long, value_delimiter = ',', default_value = "1,4,16,256")]
     callers: Vec<usize>,
+    /// Size of each call's body in KiB
+    #[arg(long, default_value_t = 1)]
+    body_kib: usize,
     /// Duration of one measurement
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
@@ -62,6 +66,9 @@ pub(crate) struct QueueOptions {
         default_value = "gateway,gateway-keyed,nats,nats-shared,nats-keyed,redis"
     )]
     only: Vec<QueueTarget>,
+    /// Another build of the gateway, for the targets `baseline` and `baseline-keyed`
+    #[arg(long, value_name = "BINARY")]
+    baseline: Option<PathBuf>,
     /// Calls whose time to the function is measured; 0 skips this
     #[arg(long, default_value_t = 200)]
     calls: usize,
@@ -77,6 +84,11 @@ enum QueueTarget {
     /// The gateway, with a random `Idempotency-Key` on each call
     #[strum(serialize = "gateway, keyed")]
     GatewayKeyed,
+    /// The build that `--baseline` names
+    Baseline,
+    /// The same, with keys
+    #[strum(serialize = "baseline, keyed")]
+    BaselineKeyed,
     /// JetStream with `sync_interval: always`
     Nats,
     /// JetStream with one shared connection per node, as NATS clients use it
@@ -92,6 +104,7 @@ enum QueueTarget {
 #[derive(Clone, Copy, PartialEq)]
 enum QueueServer {
     Gateway,
+    Baseline,
     Nats,
     Redis,
 }
@@ -100,27 +113,30 @@ impl QueueTarget {
     fn server(self) -> QueueServer {
         match self {
             Self::Gateway | Self::GatewayKeyed => QueueServer::Gateway,
+            Self::Baseline | Self::BaselineKeyed => QueueServer::Baseline,
             Self::Nats | Self::NatsShared | Self::NatsKeyed => QueueServer::Nats,
             Self::Redis => QueueServer::Redis,
         }
     }
 
-    fn protocol(self, nodes: usize) -> Protocol {
+    fn protocol(self, nodes: usize, upload_bytes: usize) -> Protocol {
         let path = "/async-function/silent/0";
         match self {
-            Self::Gateway => Protocol::Http(HttpExchange::enqueue(path, "", BODY_BYTES)),
-            Self::GatewayKeyed => {
+            Self::Gateway | Self::Baseline => {
+                Protocol::Http(HttpExchange::enqueue(path, "", upload_bytes))
+            }
+            Self::GatewayKeyed | Self::BaselineKeyed => {
                 let headers = format!("idempotency-key: {ID_PLACEHOLDER}\r\n");
-                Protocol::Http(HttpExchange::enqueue(path, &headers, BODY_BYTES))
+                Protocol::Http(HttpExchange::enqueue(path, &headers, upload_bytes))
             }
             Self::Nats | Self::NatsShared | Self::NatsKeyed => Protocol::Nats {
                 subject: QUEUE,
-                upload_bytes: BODY_BYTES,
+                upload_bytes,
                 is_keyed: self == Self::NatsKeyed,
             },
             Self::Redis => Protocol::Redis {
                 key: QUEUE,
-                upload_bytes: BODY_BYTES,
+                upload_bytes,
                 replicated: nodes > 1,
             },
         }
@@ -131,16 +147,22 @@ impl QueueTarget {
 #[derive(Default)]
 struct QueueBinaries {
     gateway: Option<PathBuf>,
+    baseline: Option<PathBuf>,
     nats: Option<PathBuf>,
     redis: Option<PathBuf>,
 }
 
 impl QueueBinaries {
-    fn install(targets: &[QueueTarget]) -> Result<Self> {
-        let servers: Vec<_> = targets.iter().map(|target| target.server()).collect();
+    fn install(options: &QueueOptions) -> Result<Self> {
+        let servers: Vec<_> = options.only.iter().map(|target| target.server()).collect();
         let mut binaries = Self::default();
         if servers.contains(&QueueServer::Gateway) {
             binaries.gateway = Some(gateway_binary(Build::Dist)?);
+        }
+
+        if servers.contains(&QueueServer::Baseline) {
+            let baseline = options.baseline.clone();
+            binaries.baseline = Some(baseline.context("name the other build with --baseline")?);
         }
 
         if servers.contains(&QueueServer::Nats) {
@@ -168,6 +190,7 @@ impl QueueBinaries {
     fn get(&self, server: QueueServer) -> Option<&Path> {
         match server {
             QueueServer::Gateway => self.gateway.as_deref(),
+            QueueServer::Baseline => self.baseline.as_deref(),
             QueueServer::Nats => self.nats.as_deref(),
             QueueServer::Redis => self.redis.as_deref(),
         }
@@ -180,9 +203,8 @@ fn print_skipped(reason: &str) {
 
 /// Compares the targets for each number of nodes and callers.
 pub(crate) fn run(options: &QueueOptions) -> Result<()> {
-    let binaries = QueueBinaries::install(&options.only)?;
+    let binaries = QueueBinaries::install(options)?;
     let rounds = if options.quick { 1 } else { options.rounds };
-    let period = Duration::from_secs_f64(options.seconds);
 
     let mut cases = Vec::new();
     for &nodes in &options.nodes {
@@ -197,7 +219,7 @@ pub(crate) fn run(options: &QueueOptions) -> Result<()> {
         for &callers in &options.callers {
             let table_title = format!("{nodes} node(s), {callers} caller(s)");
             let table_cases = compare(&table_title, rounds, &mut targets, |target| {
-                prepare_load(target, callers, nodes, period)
+                prepare_load(options, target, callers, nodes)
             })?;
             cases.extend(table_cases);
         }
@@ -224,7 +246,9 @@ fn start_targets(
 
         let dir = tempfile::tempdir_in(scratch)?.keep();
         let target = match kind.server() {
-            QueueServer::Gateway => start_gateways(kind, binary, &dir, nodes, function_port)?,
+            QueueServer::Gateway | QueueServer::Baseline => {
+                start_gateways(kind, binary, &dir, nodes, function_port)?
+            }
             QueueServer::Nats => start_nats(kind, binary, &dir, nodes)?,
             QueueServer::Redis => start_redis(binary, &dir, nodes)?,
         };
@@ -262,10 +286,10 @@ fn row(name: &str, millis: &[f64]) -> Vec<String> {
 
 /// Readies a target for a measurement. Returns its load, or `None` to skip it.
 fn prepare_load(
+    options: &QueueOptions,
     target: &RunningQueue,
     callers: usize,
     nodes: usize,
-    period: Duration,
 ) -> Result<Option<BenchLoad>> {
     if target.kind == QueueTarget::Redis {
         // Redis keeps the whole stream in memory, so delete the entries of the previous
@@ -288,11 +312,11 @@ fn prepare_load(
     };
     Ok(Some(BenchLoad {
         addresses: target.addresses.clone(),
-        protocol: target.kind.protocol(nodes),
+        protocol: target.kind.protocol(nodes, options.body_kib << 10),
         connections,
         window,
         warmup: WARMUP,
-        period,
+        period: Duration::from_secs_f64(options.seconds),
         max_requests: u64::MAX,
     }))
 }
@@ -341,6 +365,7 @@ fn nats_settings(dir: &Path, node: usize, port: u16, route_ports: &[u16]) -> Str
     let mut settings = json!({
         "server_name": format!("nats-{node}"),
         "listen": format!("127.0.0.1:{port}"),
+        "max_payload": 8 << 20,
         "jetstream": { "store_dir": dir.join(node.to_string()), "sync_interval": "always" },
     });
 
@@ -499,9 +524,9 @@ fn connect_to_each(gateways: &BenchGateways) -> Result<Vec<TcpStream>> {
 fn timed_request() -> Vec<u8> {
     let head = format!(
         "POST /async-function/called/0 HTTP/1.1\r\n\
-         host: localhost\r\ncontent-length: {BODY_BYTES}\r\n\r\n"
+         host: localhost\r\ncontent-length: {TIMED_BODY_BYTES}\r\n\r\n"
     );
-    [head.as_bytes(), &[b'u'; BODY_BYTES]].concat()
+    [head.as_bytes(), &[b'u'; TIMED_BODY_BYTES]].concat()
 }
 
 /// Sends an asynchronous call, and returns the time of its response.

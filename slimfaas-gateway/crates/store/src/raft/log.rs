@@ -269,6 +269,10 @@ impl RaftLogStorage<Types> for RaftLog {
         let vote = *self.shared.log.vote.lock();
         self.cache(&entries);
 
+        let last_index = entries.last().map(|entry| entry.log_id.index);
+        let news = &self.shared.log.news;
+        news.send_modify(|news| news.appended = last_index);
+
         // The leader does not wait for its own disk; the module comment explains why that is safe.
         let reports_early = entries
             .iter()

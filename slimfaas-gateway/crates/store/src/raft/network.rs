@@ -12,14 +12,14 @@ use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{AnyError, OptionalSend, Snapshot};
+use openraft::{AnyError, LogIdOptionExt, OptionalSend, Snapshot};
 use parking_lot::Mutex;
 use slimfaas_model::codec::{DecodeError, Reader, Writer};
 use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::{AcquireError, Semaphore};
 
 use super::links::{PeerLinks, RaftCallError, kind};
-use super::shared::StoreShared;
+use super::shared::{LogNews, StoreShared};
 use super::types::{LogId, RaftMember, SnapshotImage, SpooledSnapshot, Types, Vote};
 use super::wire;
 use crate::state::tables::TableError;
@@ -41,6 +41,9 @@ const CALL_TIMEOUT_MAX: Duration = Duration::from_secs(3);
 /// A call without entries reports only the commit index. It waits this long for this node's disk,
 /// so that followers apply committed entries at once instead of with the next heartbeat.
 const COMMIT_SYNC_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// Maximum wait for the next entry, which reports the commit index without a call of its own.
+const COMMIT_REPORT_DELAY: Duration = Duration::from_millis(5);
 
 /// A leader whose disk write takes longer sends nothing more, so that its peers elect another one.
 /// A disk that is always slow gets the time of three more syncs.
@@ -129,6 +132,15 @@ pub(super) struct PeerConnection {
     name: String,
     /// The first failure of a call with entries since the last such call was answered.
     failing_since: Option<Instant>,
+    /// What the peer knows, if this connection's last call has succeeded.
+    confirmed: Option<PeerKnowledge>,
+}
+
+/// The log of a peer after a successful `AppendEntries`.
+#[derive(Clone, Copy)]
+struct PeerKnowledge {
+    last: Option<LogId>,
+    committed: Option<LogId>,
 }
 
 impl RaftNetworkFactory<Types> for RaftPeers {
@@ -140,6 +152,7 @@ impl RaftNetworkFactory<Types> for RaftPeers {
             node: target,
             name: member.name.clone(),
             failing_since: None,
+            confirmed: None,
         }
     }
 }
@@ -171,6 +184,34 @@ impl PeerConnection {
             let _ = tokio::time::timeout(COMMIT_SYNC_TIMEOUT, reached).await;
         }
         commit.min(*durable.borrow())
+    }
+
+    /// Holds back a call that only reports a new commit index, unless the committed entries have
+    /// effects. Returns true if another entry was appended meanwhile, whose call replaces this one.
+    /// A busy leader thus makes one call for each entry instead of two.
+    ///
+    /// Only a call that follows an answered one is replaced. The calls with which openraft confirms a
+    /// leadership for reads are thus always sent, since they use new connections.
+    async fn is_replaced_by_next_entry(&mut self, rpc: &AppendEntriesRequest<Types>) -> bool {
+        let Some(peer) = self.confirmed.take() else {
+            return false;
+        };
+        let reports_only_commit = rpc.entries.is_empty()
+            && rpc.prev_log_id == peer.last
+            && rpc.leader_commit > peer.committed;
+        if !reports_only_commit {
+            return false;
+        }
+
+        let has_next_entry = |news: &LogNews| news.appended > peer.last.index();
+        let mut news = self.network.shared.log.news.subscribe();
+        let is_decided = news
+            .wait_for(|news| has_next_entry(news) || news.with_effects > peer.committed.index());
+
+        match tokio::time::timeout(COMMIT_REPORT_DELAY, is_decided).await {
+            Ok(Ok(news)) => has_next_entry(&news),
+            _ => false,
+        }
     }
 
     /// Sends `AppendEntries`, and adapts the peer's timeout to how long that took.
@@ -256,6 +297,10 @@ impl RaftNetwork<Types> for PeerConnection {
             return Err(Unreachable::new(&error).into());
         }
 
+        if self.is_replaced_by_next_entry(&rpc).await {
+            return Ok(AppendEntriesResponse::Success);
+        }
+
         // openraft may read the log for this call after this node's leadership has ended. If
         // another leader's vote was saved before, the entries may be that leader's, and need not
         // follow `prev_log_id`.
@@ -290,6 +335,11 @@ impl RaftNetwork<Types> for PeerConnection {
             let error = AnyError::error("the entries that the peer lacks were purged");
             return Err(NetworkError::new(&error).into());
         }
+
+        self.confirmed = Some(PeerKnowledge {
+            last: matched,
+            committed: rpc.leader_commit,
+        });
         Ok(response)
     }
 
@@ -458,12 +508,17 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
+    use crate::raft::links::served;
     use crate::test_util::disk::SimulatedDisk;
     use crate::transport::{Calling, Lane, Transport, TransportError};
     use crate::{Storage, Store, StoreOptions};
 
+    /// Counts calls, and gives each the same answer or none.
     #[derive(Default)]
-    struct Counting(AtomicUsize);
+    struct Counting {
+        calls: AtomicUsize,
+        answer: Option<Bytes>,
+    }
 
     impl Transport for Counting {
         fn call(
@@ -473,10 +528,9 @@ mod tests {
             _payload: Bytes,
             _timeout: Duration,
         ) -> Calling<'_> {
-            self.0.fetch_add(1, Ordering::Relaxed);
-            Box::pin(std::future::ready(Err(TransportError::NotAnswered(
-                "not implemented".to_owned(),
-            ))))
+            self.calls.fetch_add(1, Ordering::Relaxed);
+            let unanswered = TransportError::NotAnswered("not implemented".to_owned());
+            Box::pin(std::future::ready(self.answer.clone().ok_or(unanswered)))
         }
     }
 
@@ -502,6 +556,49 @@ mod tests {
             node: 2,
             name: "b".to_owned(),
             failing_since: None,
+            confirmed: None,
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_next_entry_replaces_one_report_of_the_commit_index() {
+        let success = wire::append_response(&AppendEntriesResponse::Success);
+        let transport = Arc::new(Counting {
+            answer: Some(served(&success)),
+            ..Counting::default()
+        });
+        let mut link = connection(Arc::clone(&transport));
+        let vote = Vote::new_committed(5, 1);
+        let log_id = |index| Some(LogId::new(vote.leader_id, index));
+        link.network.shared.log.durable.send_replace(log_id(9));
+
+        // The peer has the entries up to 7 throughout.
+        for (case, committed, appended, with_effects, is_sent, is_delayed) in [
+            ("a new connection", 1, 8, 0, true, false),
+            ("the next entry follows", 2, 8, 0, false, false),
+            ("the last call was replaced", 2, 8, 0, true, false),
+            ("a heartbeat", 2, 8, 0, true, false),
+            ("an entry has effects", 3, 7, 3, true, false),
+            ("nothing follows", 4, 7, 3, true, true),
+        ] {
+            link.network.shared.log.news.send_replace(LogNews {
+                appended: Some(appended),
+                with_effects: Some(with_effects),
+            });
+            let rpc = AppendEntriesRequest {
+                vote,
+                prev_log_id: log_id(7),
+                leader_commit: log_id(committed),
+                entries: Vec::new(),
+            };
+
+            let began = clock::now();
+            let answer = link.append_entries(rpc, RPCOption::new(HEARTBEAT)).await;
+
+            assert!(answer.unwrap().is_success(), "{case}");
+            let calls = transport.calls.swap(0, Ordering::Relaxed);
+            assert_eq!(calls, usize::from(is_sent), "{case}");
+            assert_eq!(clock::now() > began, is_delayed, "{case}");
         }
     }
 
@@ -519,7 +616,7 @@ mod tests {
             (Some(Vote::new(6, 0)), false),
         ] {
             *link.network.shared.log.vote.lock() = vote;
-            let before = transport.0.load(Ordering::Relaxed);
+            let before = transport.calls.load(Ordering::Relaxed);
             let rpc = AppendEntriesRequest {
                 vote: leader_vote,
                 prev_log_id: None,
@@ -532,7 +629,7 @@ mod tests {
             link.send_heartbeat(leader_vote).await;
 
             assert_eq!(
-                transport.0.load(Ordering::Relaxed) - before,
+                transport.calls.load(Ordering::Relaxed) - before,
                 2 * usize::from(is_sent),
                 "{vote:?}"
             );

@@ -519,9 +519,9 @@ fn has_left(metrics: &RaftServerMetrics<u64, RaftMember>, me: u64) -> bool {
 /// Returns some time after Raft's own task has ended, for example by a panic. A node without it
 /// looks healthy and does nothing.
 async fn raft_ended(raft: &Raft<Types>) {
-    let mut metrics = raft.metrics();
-    // A closed channel also means that the task has ended.
-    let _ = metrics.wait_for(|now| now.running_state.is_err()).await;
+    // The task closes the channel when it ends. Unlike `metrics`, it does not change with each entry.
+    let mut metrics = raft.server_metrics();
+    while metrics.changed().await.is_ok() {}
     tokio::time::sleep(REASON_TIMEOUT).await;
 }
 

@@ -93,10 +93,21 @@ pub(super) struct LogProgress {
     pub(super) purged: watch::Sender<Option<LogId>>,
     /// The last log entry that was synced to this node's disk.
     pub(super) durable: watch::Sender<Option<LogId>>,
+    /// The entries that a leader must not keep from its followers.
+    pub(super) news: watch::Sender<LogNews>,
     /// The last saved vote. A leader's vote is saved before its entries.
     pub(super) vote: Mutex<Option<Vote>>,
     /// Index of the last entry that local reads include.
     pub(super) visible: watch::Sender<Option<u64>>,
+}
+
+/// The latest entries of two kinds, by their index.
+#[derive(Clone, Copy, Default)]
+pub(super) struct LogNews {
+    /// The last entry that was appended, whether or not it is durable.
+    pub(super) appended: Option<u64>,
+    /// The last applied entry that has had an effect, such as an assignment.
+    pub(super) with_effects: Option<u64>,
 }
 
 /// The store's problems, and the observations from which the monitor derives them.

@@ -34,9 +34,13 @@ use super::wire;
 use crate::state::tables::{Result, Row, StateTable, TableError};
 use crate::state::{ReplicatedState, settle_requests};
 
-/// Applied entries become readable after this time, or when a reader asks
-/// ([`WriterHandle::make_readable`]). A commit costs as much as applying a few entries.
+/// Applied entries become readable once the state has not changed for this time, or when a reader
+/// asks ([`WriterHandle::make_readable`]).
 const READABLE_AFTER: Duration = Duration::from_millis(10);
+
+/// Maximum age of the transaction of a state that keeps changing. After each commit, redb copies
+/// every page that it changes again.
+const TRANSACTION_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// Time without a change after which the state is synced, so that a restart knows that the last
 /// entry is committed.
@@ -107,6 +111,8 @@ pub(super) struct StoreWriter {
     open_transaction: Option<WriteTransaction>,
     /// Start of the most recent transaction of the state.
     transaction_start: Instant,
+    /// Time of the most recent change of the state.
+    changed_at: Instant,
     /// Bytes applied or received since the last checkpoint.
     unsynced_bytes: u64,
     /// The most bytes that were queued since the state was compacted.
@@ -138,6 +144,7 @@ impl StoreWriter {
             awaiting_install: Vec::new(),
             open_transaction: None,
             transaction_start: clock::now(),
+            changed_at: clock::now(),
             unsynced_bytes: 0,
             // The files may have free pages already, so the first reclaim compacts both.
             queued_peak: PEAK_UNKNOWN,
@@ -202,12 +209,16 @@ impl StoreWriter {
     /// Returns when the state is due to be committed or synced.
     fn deadline(&self) -> Option<Instant> {
         if self.open_transaction.is_some() {
-            Some(self.transaction_start + READABLE_AFTER)
+            Some(self.commit_due())
         } else if self.unsynced_bytes > 0 {
             Some(self.transaction_start + CHECKPOINT_AFTER)
         } else {
             None
         }
+    }
+
+    fn commit_due(&self) -> Instant {
+        (self.changed_at + READABLE_AFTER).min(self.transaction_start + TRANSACTION_AGE_MAX)
     }
 
     fn gather_jobs(&self, first: Job, mut next: impl FnMut() -> Option<Job>) -> Vec<Job> {
@@ -291,7 +302,7 @@ impl StoreWriter {
 
         if self.unsynced_bytes >= self.shared.budget.checkpoint() {
             self.checkpoint()
-        } else if clock::now() >= self.transaction_start + READABLE_AFTER {
+        } else if clock::now() >= self.commit_due() {
             self.commit()
         } else {
             Ok(())
@@ -373,6 +384,7 @@ impl StoreWriter {
         let transaction = self.transaction()?;
         let changed = change(self, &transaction)?;
         self.open_transaction = Some(transaction);
+        self.changed_at = clock::now();
         Ok(changed)
     }
 

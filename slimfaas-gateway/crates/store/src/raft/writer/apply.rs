@@ -89,6 +89,10 @@ impl StoreWriter {
         self.shared.publish_changes(&self.state.queue);
         self.state.save(&mut tables)?;
 
+        if !effects.is_empty() {
+            let news = &self.shared.log.news;
+            news.send_modify(|news| news.with_effects = Some(index));
+        }
         for effect in effects {
             emit(&self.shared, effect, &tables)?;
         }

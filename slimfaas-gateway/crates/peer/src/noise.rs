@@ -12,7 +12,7 @@ use snow::resolvers::{CryptoResolver, RingResolver};
 use snow::types::{Cipher, Dh, Hash, Random};
 use snow::{Builder, HandshakeState, StatelessTransportState};
 
-const PATTERN: &str = "Noise_NNpsk0_25519_ChaChaPoly_SHA256";
+const PATTERN: &str = "Noise_NNpsk0_25519_AESGCM_SHA256";
 
 /// Versions of the protocol are negotiated inside the handshake, so this never changes.
 const PROLOGUE: &[u8] = b"slimfaas peer port, handshake 1";

@@ -12,7 +12,7 @@ use crate::state::inventory::Inventory;
 
 const MAGIC: &[u8; 16] = b"SlimFaas backup\n";
 
-const FORMAT: u8 = 2;
+const FORMAT: u8 = 3;
 
 /// Maximum size of a record, several times that of the largest log entry. It bounds the memory for
 /// a corrupt length.
@@ -319,7 +319,9 @@ mod tests {
             bytes: 185,
         };
         assert_eq!(check(&sample()).unwrap(), expected);
-        assert!(sample().ends_with(&0xb160_b999_6fec_16ea_u64.to_be_bytes()));
+
+        let digest_end = u64::from_be_bytes(*sample().last_chunk().unwrap());
+        assert_eq!(digest_end, 0x1919_0c4b_81be_18a5);
     }
 
     #[test]
@@ -351,7 +353,7 @@ mod tests {
         for (bytes, expected) in [
             (b"Error from server (NotFound)".to_vec(), "not a backup"),
             (b"short".to_vec(), "not a backup"),
-            ([&MAGIC[..], &[FORMAT + 1]].concat(), "has format 3"),
+            ([&MAGIC[..], &[FORMAT + 1]].concat(), "has format 4"),
             (without_records.concat(), "is corrupt"),
             (whole.repeat(2), "is corrupt"),
             (

@@ -1,5 +1,9 @@
 //! Recognizes credentials by the names of headers and query parameters. Pure.
 
+use std::sync::LazyLock;
+
+use aho_corasick::AhoCorasick;
+
 use crate::net::percent;
 
 const HIDDEN: &str = "(hidden)";
@@ -32,7 +36,13 @@ const SECRET_PARTS: &[&str] = &[
 const SECRET_NAMES: [&str; 5] = ["code", "otp", "sec-websocket-protocol", "sid", "sig"];
 
 fn is_secret(name: &str) -> bool {
-    SECRET_NAMES.contains(&name) || SECRET_PARTS.iter().any(|part| name.contains(part))
+    static PARTS: LazyLock<AhoCorasick> = LazyLock::new(|| searcher(SECRET_PARTS));
+
+    SECRET_NAMES.contains(&name) || PARTS.is_match(name)
+}
+
+fn searcher(parts: &[&str]) -> AhoCorasick {
+    AhoCorasick::new(parts).expect("a few short words fit an automaton")
 }
 
 /// Parts of the names of headers in which an authenticating proxy passes on its user.
@@ -67,10 +77,12 @@ const SECRET_ENDINGS: [&str; 5] = ["apikey", "password", "secret", "signature", 
 
 /// Returns whether a header, named in lower case, may tell one caller from another.
 pub fn identifies_caller(name: &str) -> bool {
+    static PARTS: LazyLock<AhoCorasick> = LazyLock::new(|| searcher(IDENTITY_PARTS));
+
     if ANONYMOUS_HEADERS.contains(&name) {
         return false;
     }
-    is_secret(name) || IDENTITY_PARTS.iter().any(|part| name.contains(part))
+    is_secret(name) || PARTS.is_match(name)
 }
 
 /// Returns the `name=value` pairs of a request target's query that are credentials: `access_token`

@@ -47,7 +47,7 @@ record! {
     /// never share one.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
     pub struct BodyFile {
-        /// SHA-256 of its content.
+        /// BLAKE3 hash of its content.
         pub digest: [u8; 32],
         /// Size of the body, in bytes.
         pub bytes: u64,

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use ring::digest::{self, Context, SHA256};
 use slimfaas_model::access::callback::CallbackUrl;
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::access::credentials;
@@ -424,10 +423,10 @@ impl ScopedKey {
 
     /// Returns the digest of the request with this body.
     pub fn fingerprint(&self, body: &[u8]) -> [u8; 16] {
-        self.fingerprint_of_digest(digest::digest(&SHA256, body).as_ref())
+        self.fingerprint_of_digest(blake3::hash(body).as_bytes())
     }
 
-    /// Returns [`Self::fingerprint`] from the SHA-256 of the body.
+    /// Returns [`Self::fingerprint`] from the BLAKE3 hash of the body.
     pub fn fingerprint_of_digest(&self, body: &[u8]) -> [u8; 16] {
         digest_of([&self.head[..], body])
     }
@@ -453,18 +452,17 @@ pub(crate) fn ordering_digest(function: &FunctionId, scope: OrderingScope, key: 
     digest_of(parts.into_iter().map(str::as_bytes))
 }
 
-/// Returns the first half of the SHA-256 of the parts, each with its length.
+/// Returns the first half of the BLAKE3 hash of the parts, each with its length.
 fn digest_of<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> [u8; 16] {
-    let mut context = Context::new(&SHA256);
+    let mut hasher = blake3::Hasher::new();
     for part in parts {
-        context.update(&(part.len() as u32).to_be_bytes());
-        context.update(part);
+        hasher.update(&(part.len() as u32).to_be_bytes());
+        hasher.update(part);
     }
-    *context
-        .finish()
-        .as_ref()
-        .first_chunk()
-        .expect("SHA-256 has 32 bytes")
+
+    let mut digest = [0; 16];
+    hasher.finalize_xof().fill(&mut digest);
+    digest
 }
 
 #[cfg(test)]

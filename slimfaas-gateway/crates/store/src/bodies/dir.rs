@@ -12,8 +12,8 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use blake3::Hasher;
 use parking_lot::{Mutex, MutexGuard};
-use ring::digest::{Context, SHA256};
 use rustix::io::Errno;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::queue::request::BodyFile;
@@ -336,23 +336,22 @@ impl Directory {
 
 /// Reads a file to its end, and returns its length and digest.
 fn hash_file(file: &mut File) -> io::Result<BodyFile> {
-    let mut hash = Context::new(&SHA256);
+    let mut hash = Hasher::new();
     let mut bytes = 0;
     let mut buffer = vec![0; READ_BYTES];
 
     loop {
         let read = file.read(&mut buffer)?;
         if read == 0 {
-            return Ok(body_file(hash, bytes));
+            return Ok(body_file(&hash, bytes));
         }
         hash.update(&buffer[..read]);
         bytes += read as u64;
     }
 }
 
-fn body_file(hash: Context, bytes: u64) -> BodyFile {
-    let digest = hash.finish();
-    let digest = digest.as_ref().try_into().expect("SHA-256 has 32 bytes");
+fn body_file(hash: &Hasher, bytes: u64) -> BodyFile {
+    let digest = hash.finalize().into();
     BodyFile { digest, bytes }
 }
 
@@ -363,7 +362,8 @@ pub(super) struct PartialBody {
     transfer: Transfer,
     path: PathBuf,
     file: File,
-    hash: Context,
+    /// Boxed, since it has 2 KiB, and the body moves between threads for each write.
+    hash: Box<Hasher>,
     written: u64,
     unsynced: u64,
     is_finished: bool,
@@ -399,7 +399,7 @@ impl PartialBody {
             transfer,
             path,
             file,
-            hash: Context::new(&SHA256),
+            hash: Box::default(),
             written: 0,
             unsynced: 0,
             is_finished: false,
@@ -430,7 +430,7 @@ impl PartialBody {
 
     /// Length and digest of the bytes written so far.
     pub(super) fn length_and_digest(&self) -> BodyFile {
-        body_file(self.hash.clone(), self.written)
+        body_file(&self.hash, self.written)
     }
 
     /// Syncs the file and gives it its final name.
@@ -494,8 +494,8 @@ mod tests {
 
         let file = part.finish().unwrap();
         assert_eq!(file.bytes, 3);
-        // The digest is that of `sha256sum`.
-        assert_eq!(file.digest[..4], [0xba, 0x78, 0x16, 0xbf]);
+        // The digest is that of `b3sum`.
+        assert_eq!(file.digest[..4], [0x64, 0x37, 0xb3, 0xac]);
 
         assert_eq!(names(&scratch), [id(1).to_string()]);
         assert_eq!(dir.file_count(), 1);

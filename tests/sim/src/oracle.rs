@@ -286,6 +286,7 @@ fn name_of(reply: &Result<Reply, StoreError>) -> &'static str {
         Ok(Reply::Changed { .. }) => "changed",
         Ok(Reply::Duplicate { .. }) => "duplicate",
         Ok(Reply::KeyReused) => "key reused",
+        Ok(Reply::Evicting) => "evicting",
         Ok(Reply::Skipped) => "skipped",
         Err(StoreError::Busy) => "busy",
         Err(StoreError::NotAccepted) => "not accepted",

@@ -27,7 +27,10 @@ pub(crate) struct FailingRecord<'a>(&'a BindingBudget);
 
 impl Drop for FailingRecord<'_> {
     fn drop(&mut self) {
-        self.0.failing_records.fetch_sub(1, Ordering::Relaxed);
+        let was_last = self.0.failing_records.fetch_sub(1, Ordering::Relaxed) == 1;
+        if was_last {
+            self.0.budget.lock().record_pause();
+        }
     }
 }
 

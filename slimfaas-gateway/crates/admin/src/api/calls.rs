@@ -22,7 +22,7 @@ use slimfaas_proxy::router::allow;
 use slimfaas_proxy::{ApiRequest, FunctionCors, visibility};
 use slimfaas_registry::view::View;
 use slimfaas_store::state::queue::call::{CallOutcome, CallResult, DropReason, ResponseContent};
-use slimfaas_store::state::queue::command::Command;
+use slimfaas_store::state::queue::command::{Command, Reply};
 use slimfaas_store::state::queue::request::QueuedRequest;
 use slimfaas_store::{CallRecord, ResultWatch, Store};
 
@@ -330,10 +330,13 @@ fn may_wait(request: &ApiRequest<'_>, deadline: Instant) -> bool {
 }
 
 async fn cancel(store: &Store, id: RequestId, secret: CallSecret) -> Result<CallRecord, Rejection> {
-    store
-        .propose(Command::Cancel(id), QUORUM_TIMEOUT)
-        .await
-        .map_err(store_rejection)?;
+    let reply = store.propose(Command::Cancel(id), QUORUM_TIMEOUT).await;
+
+    // The callback that reports the cancellation needs room.
+    if let Reply::Refused(limit) = reply.map_err(store_rejection)? {
+        let limit = limit.as_str();
+        return Err(Rejection::QueueFull { limit });
+    }
 
     match find(store, id, secret).await? {
         CallRecord::Queued(_) => Err(Rejection::QueueUnavailable),

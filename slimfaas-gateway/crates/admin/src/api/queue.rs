@@ -320,6 +320,9 @@ impl QueueHandler<'_> {
     async fn change_one(&self, command: Command) -> Result<Response<Body>, Rejection> {
         match self.propose(command).await? {
             Reply::Stale => Err(Rejection::NotFound),
+            Reply::Refused(limit) => Err(Rejection::QueueFull {
+                limit: limit.as_str(),
+            }),
             _ => Ok(no_content()),
         }
     }

@@ -25,7 +25,7 @@ record! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct RetryBudget {
         tokens: u64,
-        /// Time of the first failure since the last success.
+        /// Time of the first failure since the last success or pause.
         failing_since_ms: Option<u64>,
         next_probe_ms: u64,
     }
@@ -72,6 +72,15 @@ impl RetryBudget {
         let interval_ms = (failing_ms / PROBE_INTERVAL_DIVISOR).max(PROBE_INTERVAL_MIN_MS);
         self.next_probe_ms = now_ms.saturating_add(interval_ms);
         RetryGrant::Probe
+    }
+
+    /// Records that no call is failing, although none has succeeded: they have become dead letters.
+    /// The time until the next failure does not make probes rarer.
+    pub fn record_pause(&mut self) {
+        *self = Self {
+            tokens: self.tokens,
+            ..Self::default()
+        };
     }
 
     /// Records a failed attempt of a call whose policy has this many `retries`.
@@ -128,6 +137,20 @@ mod tests {
         ] {
             assert_eq!(budget.request(now_ms), expected);
         }
+    }
+
+    #[test]
+    fn a_pause_restarts_the_probes_and_earns_no_token() {
+        let mut budget = RetryBudget::default();
+        budget.record_failure(0, 3);
+        spend(&mut budget, 40_000);
+
+        budget.record_pause();
+        budget.record_failure(41_000, 3);
+
+        assert_eq!(budget.request(41_000), RetryGrant::Probe);
+        let next = RetryGrant::Postponed { until_ms: 42_000 };
+        assert_eq!(budget.request(41_000), next);
     }
 
     #[test]

@@ -67,7 +67,14 @@ pub(super) struct Proposal {
     pub(super) command: Command,
     pub(super) state: Arc<ProposalState>,
     pub(super) deadline: Instant,
-    pub(super) done: oneshot::Sender<Result<Reply, StoreError>>,
+    pub(super) done: oneshot::Sender<Result<ProposalEnd, StoreError>>,
+}
+
+/// The outcome of a command that has reached the state machine.
+pub(super) enum ProposalEnd {
+    Replied(Reply),
+    /// The command must be proposed again; see [`Reply::Evicting`].
+    Unfinished(Box<Command>),
 }
 
 /// Records whether a command was sent, or abandoned by its proposer before that.
@@ -463,7 +470,7 @@ impl ProposerSession {
 /// The proposer of one command in a batch.
 struct Waiter {
     deadline: Instant,
-    done: oneshot::Sender<Result<Reply, StoreError>>,
+    done: oneshot::Sender<Result<ProposalEnd, StoreError>>,
 }
 
 /// Takes waiting proposals up to about `bytes`, and marks them as sent. Skips abandoned ones.
@@ -509,13 +516,15 @@ async fn send(context: StoreContext, batch: Batch, waiters: Vec<Waiter>) -> Batc
         Err(error) => Err(error),
     };
 
-    for (index, waiter) in waiters.into_iter().enumerate() {
-        let reply = match &result {
-            Ok(replies) => replies.get(index).copied().ok_or(StoreError::Unknown),
+    for (index, (waiter, command)) in waiters.into_iter().zip(batch.commands).enumerate() {
+        let end = match result.as_ref().map(|replies| replies.get(index)) {
+            Ok(Some(Reply::Evicting)) => Ok(ProposalEnd::Unfinished(Box::new(command))),
+            Ok(Some(reply)) => Ok(ProposalEnd::Replied(*reply)),
+            Ok(None) => Err(StoreError::Unknown),
             Err(error) => Err(error.clone()),
         };
         // The proposer may have timed out.
-        let _ = waiter.done.send(reply);
+        let _ = waiter.done.send(end);
     }
 
     BatchId {

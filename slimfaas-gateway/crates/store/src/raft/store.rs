@@ -21,7 +21,7 @@ use super::handle::{NodeState, StoreInner};
 use super::links::{CallHeader, CallRefusal, PeerLinks, kind, refused, served};
 use super::node::StoreNode;
 use super::options::StoreOptions;
-use super::proposer::{Proposal, ProposalState};
+use super::proposer::{Proposal, ProposalEnd, ProposalState};
 use super::shared::{NO_PROCESS, StoreCounters, StoreShared};
 use super::snapshot::SnapshotSource;
 use super::state_database::StateImage;
@@ -262,7 +262,13 @@ impl Store {
         if command.is_client_request() {
             self.check_accepting()?;
         }
-        Self::submit(&node, command, deadline).await
+
+        loop {
+            match Self::submit(&node, command, deadline).await? {
+                ProposalEnd::Replied(reply) => return Ok(reply),
+                ProposalEnd::Unfinished(unfinished) => command = *unfinished,
+            }
+        }
     }
 
     /// Queues a command for the next batch, and waits for its reply.
@@ -270,7 +276,7 @@ impl Store {
         node: &StoreNode,
         command: Command,
         deadline: clock::Instant,
-    ) -> Result<Reply, StoreError> {
+    ) -> Result<ProposalEnd, StoreError> {
         let (done, reply_receiver) = oneshot::channel();
         let state = Arc::new(ProposalState::default());
         let proposal = Proposal {
@@ -388,8 +394,8 @@ impl Store {
         self.shared().reassess_problems();
     }
 
-    /// Waits until reads include everything that this node has applied. Otherwise they lag by some
-    /// milliseconds.
+    /// Waits until reads include everything that this node has applied. Otherwise they lag by up to
+    /// 100 ms.
     ///
     /// # Errors
     ///

@@ -328,6 +328,7 @@ fn replies_have_their_format() {
             call: 1,
             limit: Limit::ClientShare,
         },
+        Reply::Evicting,
     ];
     let replies = limits.into_iter().chain(others).chain(durable).collect();
 

@@ -39,6 +39,9 @@ tagged! {
             /// The limit.
             limit: Limit,
         } = 7,
+        /// The command needs more evictions than one log entry may make, and has done nothing else.
+        /// The store proposes it again, so this reply never reaches a caller.
+        Evicting = 8,
     }
 }
 

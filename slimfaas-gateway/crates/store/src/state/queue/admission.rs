@@ -163,6 +163,11 @@ impl ResponseRoom {
     pub(super) fn may_start(self, calls: u64, expected_bytes: Option<u64>) -> bool {
         let unknown_bytes = RESPONSE_BYTES_MAX.min(self.free_bytes / FREE_BYTES_PER_UNKNOWN_BYTE);
         let bytes = calls.saturating_mul(expected_bytes.unwrap_or(unknown_bytes));
+
+        // No other response of the client will make room, so waiting for a margin could never end.
+        if calls == 1 && self.held_bytes == 0 {
+            return self.may_keep(bytes);
+        }
         self.held_bytes.saturating_add(bytes) <= self.free_bytes.saturating_sub(bytes)
     }
 

@@ -160,6 +160,18 @@ tagged! {
     }
 }
 
+impl CallResponse {
+    /// Returns the size of the headers and the body, as it counts against the limits.
+    pub(super) fn bytes(&self) -> u64 {
+        self.header_bytes() + self.body.bytes()
+    }
+
+    pub(super) fn header_bytes(&self) -> u64 {
+        let values = self.headers.iter().map(|(_, value)| value.len() as u64);
+        values.sum()
+    }
+}
+
 impl ResponseContent {
     /// Returns the size in bytes; zero if the body was dropped.
     pub fn bytes(&self) -> u64 {

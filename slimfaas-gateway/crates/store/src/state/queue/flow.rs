@@ -65,8 +65,12 @@ record! {
         ready_retries: u64,
         /// Requests that wait for the retry budget.
         pub postponed: u64,
-        /// Time of the last turn in milliseconds of log time, and a sequence number.
-        last_turn: (u64, u64),
+        /// Requests that have failed, and are not dead letters yet.
+        pub failing: u64,
+        /// Time of the last turn in milliseconds of log time.
+        last_turn_ms: u64,
+        /// Sequence number that orders turns of the same time.
+        last_turn_order: u64,
         pub budget: RetryBudget,
         /// Size that the next response is expected to have, once one has arrived.
         pub response_bytes: Option<u64>,
@@ -97,6 +101,9 @@ impl Flow {
         if queued.holds_slot() {
             change(&mut self.in_flight);
         }
+        if queued.failures > 0 && !queued.is_dead() {
+            change(&mut self.failing);
+        }
 
         match queued.ready_class() {
             Some(ReadyClass::First) => change(&mut self.ready_first),
@@ -114,23 +121,27 @@ impl Flow {
     /// Updates the flow's place in the line before one of its requests enters `phase`. `order`
     /// breaks ties.
     pub(super) fn update_turn(&mut self, phase: RequestPhase, now_ms: u64, order: u64) {
-        match phase {
-            RequestPhase::Running { .. } => self.last_turn = (now_ms, order),
-            RequestPhase::Ready if self.ready() == 0 => {
-                let earliest_ms = now_ms.saturating_sub(HEAD_START_MS);
-                let (last_turn_ms, _) = self.last_turn;
-                if last_turn_ms <= earliest_ms {
-                    self.last_turn = (earliest_ms, order);
-                }
+        let earliest_ms = now_ms.saturating_sub(HEAD_START_MS);
+        self.last_turn_ms = match phase {
+            RequestPhase::Running { .. } => now_ms,
+            RequestPhase::Ready if self.ready() == 0 && self.last_turn_ms <= earliest_ms => {
+                earliest_ms
             }
-            _ => {}
-        }
+            _ => return,
+        };
+        self.last_turn_order = order;
     }
 
     /// Learns the size of a response. The expectation rises at once, and falls by half at most.
     pub(super) fn record_response(&mut self, bytes: u64) {
         let decayed_bytes = self.response_bytes.unwrap_or(0) / 2;
         self.response_bytes = Some(bytes.max(decayed_bytes));
+    }
+
+    /// Makes the size of the next response unknown again.
+    pub(super) fn forget_responses(&mut self) {
+        self.response_bytes = None;
+        self.awaits_room = false;
     }
 
     /// Returns the flow's place in the line, if it has a request of `class` that may start.
@@ -144,8 +155,11 @@ impl Flow {
             return None;
         }
 
-        let (time_ms, order) = self.last_turn;
-        Some(TurnRank([self.in_flight, time_ms, order]))
+        Some(TurnRank([
+            self.in_flight,
+            self.last_turn_ms,
+            self.last_turn_order,
+        ]))
     }
 }
 

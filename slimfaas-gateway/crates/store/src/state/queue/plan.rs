@@ -361,6 +361,10 @@ impl Queue {
     }
 
     fn refuse(&mut self, function: &FunctionId, limit: Limit) -> Result<Reply> {
+        if self.has_evicted_enough() {
+            return Ok(Reply::Evicting);
+        }
+
         if let Some(number) = self.number_of(function) {
             self.function_mut(number)?.totals.refused += 1;
         }
@@ -480,11 +484,13 @@ impl Queue {
             // The peer has not reported the end of its attempt within the lease.
             RequestPhase::Running { .. } => {
                 txn.revoke_attempt(id, &queued);
-                self.end_attempt(txn, id, queued, AttemptEnd::TimedOut, None)
+                self.end_attempt(txn, id, queued, AttemptEnd::TimedOut, None)?;
+                Ok(())
             }
             // The function has answered 202, but has not reported the outcome in time.
             RequestPhase::Accepted { .. } => {
-                self.end_attempt(txn, id, queued, AttemptEnd::ReportTimedOut, None)
+                self.end_attempt(txn, id, queued, AttemptEnd::ReportTimedOut, None)?;
+                Ok(())
             }
             // The dead letter has reached its maximum age.
             RequestPhase::Dead { .. } => self.remove(txn, id, queued),

@@ -2,10 +2,10 @@
 
 use slimfaas_model::function::StoredPart;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::spec::WhenFull;
 
+use super::room::SuccessAction;
 use super::{Queue, Txn};
-use crate::state::queue::call::{CallOutcome, CallResponse, ResponseReceiver};
+use crate::state::queue::call::{CallOutcome, CallResponse};
 use crate::state::queue::command::{Assignment, Reply, StateEffect};
 use crate::state::queue::flow::FlowId;
 use crate::state::queue::function::FunctionQueue;
@@ -104,8 +104,7 @@ impl Queue {
             return Ok(Reply::Stale);
         }
 
-        self.end_attempt(txn, id, queued, end, response)?;
-        Ok(Reply::Done)
+        self.end_attempt(txn, id, queued, end, response)
     }
 
     /// Applies a function's completion report, which may overtake the 202 of its own attempt, or
@@ -133,13 +132,9 @@ impl Queue {
             (RequestPhase::Running { .. }, None) => {
                 cov_mark::hit!(callback_overtakes_its_attempt);
                 txn.revoke_attempt(id, &queued);
-                self.end_attempt(txn, id, queued, report, None)?;
-                Ok(Reply::Done)
+                self.end_attempt(txn, id, queued, report, None)
             }
-            (RequestPhase::Accepted { .. }, _) => {
-                self.end_attempt(txn, id, queued, report, None)?;
-                Ok(Reply::Done)
-            }
+            (RequestPhase::Accepted { .. }, _) => self.end_attempt(txn, id, queued, report, None),
             // A late success saves the next attempt. A late failure changes nothing.
             (RequestPhase::Ready | RequestPhase::Waiting | RequestPhase::Postponed, _)
                 if succeeded =>
@@ -180,7 +175,7 @@ impl Queue {
 
     /// Handles the outcome of a request's current attempt: records it, moves the request to its
     /// next phase, and fills the function's free slots. `response` is the function's response, if
-    /// it was kept for a result or a callback. Does nothing if no attempt is in progress.
+    /// it was kept for a result or a callback. Only a success can get [`Reply::Evicting`].
     pub(super) fn end_attempt(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -188,11 +183,10 @@ impl Queue {
         mut queued: QueuedRequest,
         end: AttemptEnd,
         response: Option<&CallResponse>,
-    ) -> Result<()> {
+    ) -> Result<Reply> {
         let Some(attempt) = ActiveAttempt::in_phase(queued.phase) else {
-            return Ok(());
+            return Ok(Reply::Stale);
         };
-        self.leave_phase(txn, &mut queued)?;
 
         // A function that responds with 202 reports the real outcome separately. If that report
         // arrived first, it replaces the 202 and its response. After any other outcome it is
@@ -215,9 +209,15 @@ impl Queue {
         let now_ms = self.meta.clock_ms;
         let queue = self.function_mut(queued.function)?;
         let mut action = decide_next_action(queue, &queued, &end, now_ms);
-        if action == NextAction::Done && self.must_repeat_for_room(txn, &queued, response)? {
-            action = NextAction::UncountedRetry(0);
+        if action == NextAction::Done && queued.receivers() > 0 {
+            match self.admit_response(txn, &queued, response)? {
+                SuccessAction::End => {}
+                SuccessAction::Repeat => action = NextAction::UncountedRetry(0),
+                SuccessAction::ContinueEviction => return Ok(Reply::Evicting),
+            }
         }
+
+        self.leave_phase(txn, &mut queued)?;
         count_outcome(self.function_mut(queued.function)?, action, &end);
         self.update_budget(txn, &mut queued, action)?;
 
@@ -240,34 +240,8 @@ impl Queue {
 
         // The room that was reserved for this attempt's response may let the next call start.
         self.change_flow(txn.tables, flow_id, |flow| flow.awaits_room = false)?;
-        self.dispatch(txn, flow_id.function)
-    }
-
-    /// Learns the size of a successful call's response. Returns whether the response has no room, so
-    /// that the call must run again once it has. A call without retries is never repeated.
-    fn must_repeat_for_room(
-        &mut self,
-        txn: &mut Txn<'_, impl Tables>,
-        queued: &QueuedRequest,
-        response: Option<&CallResponse>,
-    ) -> Result<bool> {
-        if queued.receivers() == 0 {
-            return Ok(false);
-        }
-        let bytes = response.map_or(0, |response| response.body.bytes());
-        let flow = self.flows.get_mut(txn.tables, FlowId::of(queued))?;
-        flow.record_response(bytes);
-
-        let prefers_availability = queued.policy.when_full == WhenFull::DropOldest;
-        if prefers_availability || queued.policy.retry_delays_ms.is_empty() {
-            return Ok(false);
-        }
-        for receiver in ResponseReceiver::ALL {
-            if !self.make_room_for_response(txn, queued, receiver, bytes)? {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+        self.dispatch(txn, flow_id.function)?;
+        Ok(Reply::Done)
     }
 
     /// Lets the retry budget of a request's flow learn from the end of its attempt.
@@ -289,6 +263,9 @@ impl Queue {
                 self.release_postponed(txn, flow_id)?;
             }
             NextAction::Retry(_) | NextAction::ExcusedRetry(_) => {
+                if flow.failing == 0 && queued.failures == 0 {
+                    flow.budget.record_pause();
+                }
                 flow.budget.record_failure(now_ms, retries);
                 queued.record_failure(now_ms);
             }

@@ -7,7 +7,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::queue::delivery::BODY_START_BYTES;
 
-use super::{Queue, Txn, index};
+use super::{Queue, Txn, durable, index};
 use crate::state::queue::call::{CallOutcome, CallResponse, ResponseContent};
 use crate::state::queue::command::{DeadRequest, Reply};
 use crate::state::queue::request::{AttemptKind, QueuedRequest, RequestPhase};
@@ -31,6 +31,9 @@ impl Queue {
             queued.last_response_start = Bytes::copy_from_slice(&body[..length]);
         }
 
+        let reserved_bytes = reserved_bytes(queued);
+        queued.bytes -= reserved_bytes;
+        self.meta.bytes -= reserved_bytes;
         self.record_outcome(txn, id, queued, CallOutcome::Failed, response)?;
         self.release_ordering(txn, queued)?;
 
@@ -93,6 +96,9 @@ impl Queue {
     ) -> Result<()> {
         self.leave_phase(txn, &mut queued)?;
         self.delete_result(txn, id)?;
+        let reserved_bytes = reserved_bytes(&queued);
+        queued.bytes += reserved_bytes;
+        self.meta.bytes += reserved_bytes;
 
         queued.tries = 0;
         queued.losses = 0;
@@ -227,4 +233,9 @@ fn next_to_purge(
         None => index::first_under(tables, StateTable::Deferred, &prefix),
         ready => Ok(ready),
     }
+}
+
+fn reserved_bytes(queued: &QueuedRequest) -> u64 {
+    let extras = queued.extras.as_ref();
+    extras.map_or(0, |extras| durable::reserved_bytes(&extras.options))
 }

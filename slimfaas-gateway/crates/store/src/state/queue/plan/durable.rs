@@ -12,7 +12,7 @@ use slimfaas_model::net::client::ClientId;
 use slimfaas_model::queue::request::{PayloadHead, QueuedBody};
 
 use super::finished::FinishedItem;
-use super::room::NewItem;
+use super::room::{CallStage, NewItem, NewResponse};
 use super::{Queue, REQUEST_OVERHEAD_BYTES, Txn, index, stored_bytes};
 use crate::state::queue::call::{
     CallExtras, CallOptions, CallOutcome, CallResponse, CallResult, CallbackTarget, DropReason,
@@ -63,7 +63,9 @@ impl Queue {
         }
 
         let bytes = durable_bytes(&enqueue, &options);
-        if let Some(limit) = self.callback_limit_reached(txn.tables, &enqueue, &options)? {
+        if let Some(callback) = self.empty_callback(enqueue.client, &options)
+            && let Some(limit) = self.limit_reached(txn.tables, callback)?
+        {
             return self.refuse(&enqueue.function, limit);
         }
         if let Some(limit) = self.make_room(txn, self.new_call(&enqueue, bytes))? {
@@ -132,11 +134,13 @@ impl Queue {
     }
 
     fn refuse_event(&mut self, call: &NewCall, position: u32, limit: Limit) -> Result<Reply> {
-        self.refuse(&call.enqueue.function, limit)?;
-        Ok(Reply::EventRefused {
-            call: position,
-            limit,
-        })
+        match self.refuse(&call.enqueue.function, limit)? {
+            Reply::Refused(limit) => Ok(Reply::EventRefused {
+                call: position,
+                limit,
+            }),
+            reply => Ok(reply),
+        }
     }
 
     /// Stores a new durable call and its key without checking the limits.
@@ -169,23 +173,14 @@ impl Queue {
         Ok(())
     }
 
-    /// Returns the limit that the callback of a new call would exceed even without a body. It cannot
-    /// be rejected when the call ends.
-    fn callback_limit_reached(
-        &mut self,
-        tables: &impl TableReader,
-        enqueue: &Enqueue,
-        options: &CallOptions,
-    ) -> Result<Option<Limit>> {
-        let Some(callback) = &options.callback else {
-            return Ok(None);
-        };
-
-        let empty_callback = NewItem {
+    /// Describes the callback of a call without a body, if the call has one. Its room is checked in
+    /// advance, since it cannot be rejected when the call ends.
+    fn empty_callback(&self, client: ClientId, options: &CallOptions) -> Option<NewItem> {
+        let callback = options.callback.as_ref()?;
+        Some(NewItem {
             when_full: callback.policy.when_full,
-            ..self.new_item(&callback.queue, enqueue.client, REQUEST_OVERHEAD_BYTES)
-        };
-        self.limit_reached(tables, empty_callback)
+            ..self.new_item(&callback.queue, client, REQUEST_OVERHEAD_BYTES)
+        })
     }
 }
 
@@ -485,6 +480,9 @@ impl Queue {
         response: &CallResponse,
     ) -> Result<Reply> {
         let reply = self.complete(txn, id, attempt, end, Some(response))?;
+        if reply == Reply::Evicting {
+            return Ok(reply);
+        }
 
         // Files that no result or callback uses are released. A stale reply does not imply that:
         // this command may have been applied before.
@@ -505,8 +503,18 @@ impl Queue {
             return Ok(Reply::Stale);
         };
 
+        if queued.is_dead() {
+            return Ok(Reply::Stale);
+        }
+        if let Some(extras) = &queued.extras
+            && let Some(callback) = self.empty_callback(queued.client, &extras.options)
+            && let Some(limit) = self.make_room(txn, callback)?
+        {
+            let function = self.function_mut(queued.function)?.id.clone();
+            return self.refuse(&function, limit);
+        }
+
         match queued.phase {
-            RequestPhase::Dead { .. } => Ok(Reply::Stale),
             // The function goes on working. Freeing the slot would let callers exceed its
             // concurrency limit.
             RequestPhase::Running { .. } | RequestPhase::Accepted { .. } => {
@@ -650,8 +658,24 @@ impl Queue {
         let Some(response) = end.response else {
             return Ok(None);
         };
-        let has_room =
-            self.make_room_for_response(txn, end.queued, receiver, response.body.bytes())?;
+        let copy = NewResponse {
+            queued: end.queued,
+            call: match end.outcome {
+                CallOutcome::Failed => CallStage::Dying,
+                CallOutcome::Succeeded | CallOutcome::Cancelled => CallStage::Deleted,
+            },
+            receiver,
+            bytes: response.bytes(),
+        };
+        let has_room = self.make_room_for_response(txn, copy)?;
+
+        // A dead letter frees nothing, so even the headers of its result need room.
+        if !has_room && copy.call == CallStage::Dying && receiver == ResponseReceiver::Result {
+            let bytes = response.header_bytes();
+            if !self.make_room_for_response(txn, NewResponse { bytes, ..copy })? {
+                return Ok(None);
+            }
+        }
 
         let body = match &response.body {
             body if !has_room && body.bytes() > 0 => ResponseContent::Dropped(DropReason::Quota),
@@ -714,10 +738,20 @@ fn receiver_digest(callback: &CallbackTarget) -> u64 {
     stable_hash(&[authority.to_ascii_lowercase().as_bytes()]).max(1)
 }
 
-/// Returns the bytes that a durable call counts against the limits, with its key.
+/// Returns the bytes that a durable call counts against the limits, with its key and its result.
 fn durable_bytes(enqueue: &Enqueue, options: &CallOptions) -> u64 {
     let key_bytes = if options.key.is_some() { KEY_BYTES } else { 0 };
-    stored_bytes(enqueue).saturating_add(options.to_row().len() as u64 + key_bytes)
+    let options_bytes = options.to_row().len() as u64;
+    stored_bytes(enqueue).saturating_add(options_bytes + key_bytes + reserved_bytes(options))
+}
+
+/// Returns the room that an unfinished call holds for a result without a response. A dead letter
+/// passes it on to its result, which therefore always fits.
+pub(super) fn reserved_bytes(options: &CallOptions) -> u64 {
+    match options.result {
+        Some(_) => result_bytes(None),
+        None => 0,
+    }
 }
 
 /// Returns the reply to a request with this key, if the key is known.
@@ -768,11 +802,7 @@ fn result_item(id: RequestId, result: &CallResult) -> FinishedItem {
 }
 
 fn result_bytes(response: Option<&CallResponse>) -> u64 {
-    let Some(response) = response else {
-        return REQUEST_OVERHEAD_BYTES;
-    };
-    let header_bytes: usize = response.headers.iter().map(|(_, value)| value.len()).sum();
-    REQUEST_OVERHEAD_BYTES + header_bytes as u64 + response.body.bytes()
+    REQUEST_OVERHEAD_BYTES + response.map_or(0, CallResponse::bytes)
 }
 
 fn ordered_row_key(key: [u8; 16], order: u64) -> Vec<u8> {

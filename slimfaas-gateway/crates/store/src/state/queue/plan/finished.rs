@@ -89,7 +89,7 @@ impl Queue {
         client: ClientId,
         when_full: WhenFull,
     ) -> Result<bool> {
-        if self.evictions == EVICTIONS_MAX {
+        if self.has_evicted_enough() {
             return Ok(false);
         }
 
@@ -114,6 +114,11 @@ impl Queue {
         }
         self.delete_item(txn, &item)?;
         Ok(true)
+    }
+
+    /// Returns whether further evictions must wait for the next log entry.
+    pub(super) fn has_evicted_enough(&self) -> bool {
+        self.evictions == EVICTIONS_MAX
     }
 
     /// Deletes up to `max` results and keys of one client, or of all.

@@ -135,6 +135,11 @@ impl Queue {
         mut queued: QueuedRequest,
     ) -> Result<()> {
         self.leave_phase(txn, &mut queued)?;
+
+        // The other calls of its client may be waiting for room for a response as large as its own.
+        if queued.attempts > 0 && !queued.is_dead() {
+            self.change_flow(txn.tables, FlowId::of(&queued), Flow::forget_responses)?;
+        }
         self.end_request(txn, id, &mut queued, CallOutcome::Cancelled, None)
     }
 

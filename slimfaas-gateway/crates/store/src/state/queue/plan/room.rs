@@ -6,12 +6,12 @@ use slimfaas_model::spec::WhenFull;
 
 use super::{Queue, REQUEST_OVERHEAD_BYTES, Txn};
 use crate::state::queue::admission::{self, ResponseRoom, StoreUsage};
-use crate::state::queue::call::ResponseReceiver;
+use crate::state::queue::call::{CallResponse, ResponseReceiver};
 use crate::state::queue::command::{Enqueue, Limit};
 use crate::state::queue::flow::FlowId;
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::QueuedRequest;
-use crate::state::queue::share::{Amount, QueueHolding};
+use crate::state::queue::share::{Amount, FinishedKind, QueueHolding};
 use crate::state::tables::{Result, TableReader, Tables};
 
 /// Something that a client wants to store in a function's queue.
@@ -110,6 +110,36 @@ impl Queue {
     }
 }
 
+/// One receiver's copy of the response to a call.
+#[derive(Clone, Copy)]
+pub(super) struct NewResponse<'a> {
+    pub(super) queued: &'a QueuedRequest,
+    pub(super) call: CallStage,
+    pub(super) receiver: ResponseReceiver,
+    pub(super) bytes: u64,
+}
+
+/// The stage of a call that has a response, which decides whether its own room becomes free.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CallStage {
+    /// The call is about to be deleted, and still counts in its queue.
+    Succeeding,
+    Deleted,
+    /// The call is detached, and will count in its queue again as a dead letter.
+    Dying,
+}
+
+/// What follows an attempt that has succeeded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SuccessAction {
+    /// The call ends. Its response has room, or is dropped.
+    End,
+    /// The call runs again once there is room for its response.
+    Repeat,
+    /// The attempt cannot end until a later log entry has made more room.
+    ContinueEviction,
+}
+
 /// Responses.
 impl Queue {
     /// Returns whether a call may start, because its client has room for its response and for those
@@ -119,45 +149,77 @@ impl Queue {
         tables: &impl TableReader,
         queued: &QueuedRequest,
     ) -> Result<bool> {
-        if queued.receivers() == 0 || queued.policy.when_full == WhenFull::DropOldest {
+        if queued.receivers() == 0 {
             return Ok(true);
         }
 
         let flow = *self.flows.get_mut(tables, FlowId::of(queued))?;
-        if flow
-            .response_bytes
-            .is_some_and(|bytes| replaces(queued, bytes))
-        {
-            return Ok(true);
-        }
+        let expected_bytes = match queued.policy.when_full {
+            WhenFull::Reject => flow.response_bytes,
+            // A body without room is dropped.
+            WhenFull::DropOldest => Some(0),
+        };
 
-        for receiver in ResponseReceiver::ALL {
-            if let Some(room) = self.response_room(tables, queued, receiver, Eviction::Assumed)?
-                && !room.may_start(flow.in_flight + 1, flow.response_bytes)
-            {
+        for receiver in receivers(queued) {
+            if expected_bytes.is_some_and(|bytes| replaces(queued, receiver, bytes)) {
+                continue;
+            }
+            let room = self.response_room(tables, queued, receiver, Eviction::Assumed)?;
+            if !room.may_start(flow.in_flight + 1, expected_bytes) {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// Evicts data of a call's client until `receiver` has room for a response of `bytes`. Returns
-    /// whether it has.
-    pub(super) fn make_room_for_response(
+    /// Makes room for the response of a call that is succeeding, and learns its size.
+    pub(super) fn admit_response(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         queued: &QueuedRequest,
-        receiver: ResponseReceiver,
-        bytes: u64,
-    ) -> Result<bool> {
-        if replaces(queued, bytes) {
-            return Ok(true);
+        response: Option<&CallResponse>,
+    ) -> Result<SuccessAction> {
+        let bytes = response.map_or(0, CallResponse::bytes);
+        let mut has_room = true;
+        for receiver in receivers(queued) {
+            let copy = NewResponse {
+                queued,
+                call: CallStage::Succeeding,
+                receiver,
+                bytes,
+            };
+            has_room &= self.make_room_for_response(txn, copy)?;
+        }
+        if !has_room && self.has_evicted_enough() {
+            return Ok(SuccessAction::ContinueEviction);
         }
 
-        loop {
-            let room = self.response_room(txn.tables, queued, receiver, Eviction::Done)?;
-            if room.is_none_or(|room| room.may_keep(bytes)) {
-                return Ok(true);
+        let flow = self.flows.get_mut(txn.tables, FlowId::of(queued))?;
+        flow.record_response(bytes);
+
+        let policy = &queued.policy;
+        let may_repeat = policy.when_full == WhenFull::Reject && !policy.retry_delays_ms.is_empty();
+        if may_repeat && !has_room {
+            Ok(SuccessAction::Repeat)
+        } else {
+            Ok(SuccessAction::End)
+        }
+    }
+
+    /// Evicts data of a call's client until a response fits. Returns whether it does. Nothing is
+    /// evicted for a response that can never fit.
+    pub(super) fn make_room_for_response(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        response: NewResponse<'_>,
+    ) -> Result<bool> {
+        let NewResponse {
+            queued, receiver, ..
+        } = response;
+
+        while !self.fits(txn.tables, response, Eviction::Done)? {
+            if !self.fits(txn.tables, response, Eviction::Assumed)? {
+                return Ok(false);
             }
             let Some(function) = self.receiving_queue(queued, receiver) else {
                 return Ok(false);
@@ -166,25 +228,52 @@ impl Queue {
                 return Ok(false);
             }
         }
+        Ok(true)
     }
 
-    /// Returns the room for one receiver of a call's response, or `None` if the call lacks it.
+    fn fits(
+        &mut self,
+        tables: &impl TableReader,
+        response: NewResponse<'_>,
+        eviction: Eviction,
+    ) -> Result<bool> {
+        let NewResponse {
+            queued,
+            call,
+            receiver,
+            bytes,
+        } = response;
+        if call != CallStage::Dying && replaces(queued, receiver, bytes) {
+            return Ok(true);
+        }
+
+        let mut room = self.response_room(tables, queued, receiver, eviction)?;
+        if self.receiving_queue(queued, receiver) == Some(queued.function) {
+            room.free_bytes = match call {
+                CallStage::Succeeding => room.free_bytes + queued.bytes,
+                CallStage::Deleted => room.free_bytes,
+                CallStage::Dying => room.free_bytes.saturating_sub(queued.bytes),
+            };
+        }
+        Ok(room.may_keep(bytes))
+    }
+
+    /// Returns the room for one receiver of a call's response.
     fn response_room(
         &mut self,
         tables: &impl TableReader,
         queued: &QueuedRequest,
         receiver: ResponseReceiver,
         eviction: Eviction,
-    ) -> Result<Option<ResponseRoom>> {
-        if !queued.has_receiver(receiver) {
-            return Ok(None);
-        }
-
+    ) -> Result<ResponseRoom> {
         let function = self.receiving_queue(queued, receiver);
         let (mut usage, mut holding) = self.usage(tables, function, queued.client)?;
         if eviction == Eviction::Assumed {
-            usage = usage.after_eviction(&holding, WhenFull::Reject);
-            holding.read_results = Amount::default();
+            let when_full = when_full(queued, receiver);
+            usage = usage.after_eviction(&holding, when_full);
+            for &kind in FinishedKind::evictable(when_full) {
+                *holding.of_kind(kind) = Amount::default();
+            }
         }
 
         let mut held_bytes = match receiver {
@@ -201,10 +290,10 @@ impl Queue {
                 held_bytes += elsewhere.unread_results.bytes + elsewhere.callbacks.bytes;
             }
         }
-        Ok(Some(ResponseRoom {
+        Ok(ResponseRoom {
             held_bytes,
             free_bytes,
-        }))
+        })
     }
 
     /// Returns the number of the queue that stores a receiver's copy of a response, if it exists.
@@ -219,13 +308,18 @@ impl Queue {
     }
 }
 
-/// Whether results that were read still take room.
+/// Whether the client's evictable data still takes room.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Eviction {
-    /// They count as gone, since they can go when the room is needed.
+    /// It counts as gone, since it can go when the room is needed.
     Assumed,
-    /// Only those that have been evicted are gone.
+    /// Only what has been evicted is gone.
     Done,
+}
+
+fn receivers(queued: &QueuedRequest) -> impl Iterator<Item = ResponseReceiver> {
+    let all = ResponseReceiver::ALL.into_iter();
+    all.filter(|receiver| queued.has_receiver(*receiver))
 }
 
 /// Returns the policy of the queue that stores a receiver's copy of a response. The policy of one
@@ -240,7 +334,8 @@ fn when_full(queued: &QueuedRequest, receiver: ResponseReceiver) -> WhenFull {
     }
 }
 
-/// Returns whether a call frees as much room as a response with a body of `bytes` takes.
-fn replaces(queued: &QueuedRequest, bytes: u64) -> bool {
-    bytes + REQUEST_OVERHEAD_BYTES <= queued.bytes
+/// Returns whether a call that succeeds frees the room that a response of `bytes` takes. A callback
+/// never replaces its call, since it is stored in another queue.
+fn replaces(queued: &QueuedRequest, receiver: ResponseReceiver, bytes: u64) -> bool {
+    receiver == ResponseReceiver::Result && bytes + REQUEST_OVERHEAD_BYTES <= queued.bytes
 }

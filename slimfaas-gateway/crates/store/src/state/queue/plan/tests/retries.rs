@@ -217,6 +217,19 @@ fn an_outage_costs_each_call_two_attempts() {
 }
 
 #[test]
+fn the_time_since_the_last_dead_letter_does_not_delay_the_probes_of_an_outage() {
+    let mut run = Run::new();
+    run.send(1, 0..10);
+    run.serve(DAY_MS, always(500));
+
+    run.send(1, 10..60);
+    run.serve(MINUTE_MS, always(503));
+    run.serve(MINUTE_MS, always(200));
+
+    run.assert_ended(50, 10);
+}
+
+#[test]
 fn calls_that_arrive_during_an_outage_outlast_it() {
     // Each case has the calls, the time between them, and the dead letters.
     for (calls, interval_ms, dead) in [(1500, 200, 0), (9, 20 * SECOND_MS, 5)] {

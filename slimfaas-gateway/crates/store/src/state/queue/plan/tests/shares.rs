@@ -30,6 +30,8 @@ enum Call {
     Hanging,
     /// Becomes a dead letter with this status.
     Failing(u16),
+    /// Becomes a dead letter, and leaves a result whose body has this size.
+    FailingKept(u64),
     /// Succeeds, and leaves a key.
     Keyed,
     /// Succeeds, and leaves a key and a result whose body has this size.
@@ -87,7 +89,7 @@ impl Store {
         let enqueue = self.request(sender, name, bytes);
         let id = enqueue.id;
         let options = Box::new(self.options(id, name, call));
-        if let Reply::Refused(limit) = self.machine.reply(0, Command::Submit { enqueue, options }) {
+        if let Reply::Refused(limit) = self.propose(Command::Submit { enqueue, options }) {
             return Err(limit);
         }
 
@@ -95,6 +97,7 @@ impl Store {
             Call::Delayed | Call::Hanging => {}
             Call::Keyed => self.answer(id, 200, 0),
             Call::Failing(status) => self.answer(id, status, 0),
+            Call::FailingKept(bytes) => self.answer(id, 404, bytes),
             Call::Kept(bytes) | Call::CalledBack(bytes) => self.answer(id, 200, bytes),
         }
         Ok(id)
@@ -123,7 +126,7 @@ impl Store {
             Call::Hanging => {}
             Call::Keyed | Call::Failing(_) => options.key = Some(key_of(id)),
             Call::Delayed => options.start = Start::After(30 * DAY_MS),
-            Call::Kept(_) => {
+            Call::Kept(_) | Call::FailingKept(_) => {
                 options.key = Some(key_of(id));
                 options.result = Some(ResultRetention {
                     secret: CallSecret { bytes: [7; 16] },
@@ -146,6 +149,21 @@ impl Store {
 
     /// Ends the attempt of a call, if it has one.
     fn answer(&mut self, id: RequestId, status: u16, body_bytes: u64) {
+        let finish = self.finish(id, status, body_bytes);
+        self.propose(finish);
+    }
+
+    /// Applies a command as often as the store would propose it.
+    fn propose(&mut self, command: Command) -> Reply {
+        loop {
+            let reply = self.machine.reply(0, command.clone());
+            if reply != Reply::Evicting {
+                return reply;
+            }
+        }
+    }
+
+    fn finish(&mut self, id: RequestId, status: u16, body_bytes: u64) -> Command {
         let queued = queued_request(&self.machine.tables, id).unwrap();
         let attempt = queued.map_or(0, |queued| queued.attempts);
         let body = if body_bytes == 0 {
@@ -156,7 +174,7 @@ impl Store {
                 file: file(body_bytes),
             }
         };
-        let finish = Command::Finish {
+        Command::Finish {
             id,
             attempt,
             end: AttemptEnd::Status(status),
@@ -165,8 +183,25 @@ impl Store {
                 headers: Vec::new(),
                 body,
             },
-        };
-        self.machine.apply(0, finish);
+        }
+    }
+
+    /// Stores a call without answering it. `call` selects its options.
+    fn submit(&mut self, sender: u32, name: &str, bytes: u64, call: Call) -> Option<RequestId> {
+        let enqueue = self.request(sender, name, bytes);
+        let id = enqueue.id;
+        let options = Box::new(self.options(id, name, call));
+
+        match self.propose(Command::Submit { enqueue, options }) {
+            Reply::Refused(_) => None,
+            _ => Some(id),
+        }
+    }
+
+    /// Fills a client's share of a function without slots. Returns the calls.
+    fn backlog(&mut self, sender: u32, name: &str, bytes: u64, call: Call) -> Vec<RequestId> {
+        self.machine.apply(0, budget(name, 0));
+        std::iter::from_fn(|| self.submit(sender, name, bytes, call)).collect()
     }
 
     /// Sends calls of decreasing size until even an empty one is rejected.
@@ -282,6 +317,146 @@ fn callbacks_of_one_client_do_not_close_their_queue() {
     assert_eq!(queue.retained.dropped_bodies, 0);
     assert!(queue.awaiting_room > 100, "{queue:?}");
     store.assert_open("f");
+}
+
+#[test]
+fn the_results_of_dead_letters_do_not_close_their_queue() {
+    for (call_bytes, response_bytes) in [(0, 0), (20 * KIB, 10 * KIB)] {
+        let mut store = Store::new(2 * MIB);
+        let ids = store.backlog(ATTACKER, "f", call_bytes, Call::Kept(0));
+
+        // A success suggests that the results will replace their calls.
+        store.machine.apply(0, budget("f", 1));
+        store.answer(ids[0], 200, 0);
+        for id in &ids[1..] {
+            store.answer(*id, 404, response_bytes);
+        }
+
+        assert_eq!(store.machine.of("f").dead, ids.len() as u64 - 1);
+        store.send(HONEST, "f", 10 * KIB, Call::Keyed).unwrap();
+
+        let max = u32::MAX;
+        let function = function("f");
+        store.machine.apply(0, Command::ReplayAll { function, max });
+        check_accounts(&store.machine);
+    }
+}
+
+#[test]
+fn the_result_of_a_dead_letter_does_not_take_the_room_of_its_call() {
+    let mut store = Store::new(256 * MIB);
+    let id = store
+        .submit(ATTACKER, "f", 16 * MIB, Call::Kept(0))
+        .unwrap();
+    store.fill(ATTACKER, "f", Call::Delayed);
+
+    store.answer(id, 404, 16 * MIB);
+
+    let dropped = ResponseContent::Dropped(DropReason::Quota);
+    assert_eq!(store.body_of(id), Some(dropped));
+    store.assert_open("f");
+}
+
+#[test]
+fn a_response_evicts_nothing_if_it_can_never_fit_or_takes_the_room_of_its_call() {
+    for (call_bytes, response_bytes) in [(0, 16 * MIB), (12 * MIB, 16 * MIB)] {
+        let mut store = Store::new(256 * MIB);
+        store.when_full = WhenFull::DropOldest;
+        let keyed = store.send(HONEST, "f", 0, Call::Keyed).unwrap();
+        let id = store
+            .submit(HONEST, "f", call_bytes, Call::Kept(0))
+            .unwrap();
+        let other_bytes = 113 * MIB - call_bytes;
+        store.send(HONEST, "f", other_bytes, Call::Delayed).unwrap();
+
+        store.answer(id, 200, response_bytes);
+
+        assert!(store.has_key(keyed));
+        assert_eq!(store.has_whole_result(id), call_bytes > 0);
+    }
+}
+
+#[test]
+fn large_calls_do_not_fill_the_queue_of_their_callbacks() {
+    let mut store = Store::new(256 * MIB);
+    for _ in 0..200 {
+        store
+            .send(ATTACKER, "f", MIB + KIB, Call::CalledBack(MIB))
+            .ok();
+    }
+
+    store.assert_open("f");
+}
+
+#[test]
+fn cancellations_do_not_fill_the_queue_of_their_callbacks() {
+    let mut store = Store::new(2 * MIB);
+    let mut replies = Vec::new();
+    for id in store.backlog(ATTACKER, "f", 0, Call::CalledBack(0)) {
+        replies.push(store.propose(Command::Cancel(id)));
+    }
+
+    assert_eq!(replies[0], Reply::Done);
+    assert!(matches!(replies.last(), Some(Reply::Refused(_))));
+    store.send(HONEST, "f", KIB, Call::CalledBack(KIB)).unwrap();
+}
+
+#[test]
+fn a_full_backlog_drains_although_each_response_takes_most_of_the_free_room() {
+    let mut store = Store::new(256 * MIB);
+    let ids = store.backlog(HONEST, "f", MIB, Call::Kept(0));
+    store.machine.apply(0, budget("f", 1));
+
+    for id in ids {
+        store.answer(id, 200, 10 * MIB);
+        assert!(store.has_whole_result(id));
+        store.machine.apply(0, Command::ResultRead(id));
+    }
+}
+
+#[test]
+fn cancelling_a_call_whose_response_has_no_room_lets_the_next_one_start() {
+    let mut store = Store::new(256 * MIB);
+    store.fill(ATTACKER, "f", Call::Failing(404));
+    let large = store.send(HONEST, "f", 0, Call::Kept(12 * MIB)).unwrap();
+    store.submit(HONEST, "f", 0, Call::Kept(0)).unwrap();
+    assert_eq!(store.machine.of("f").awaiting_room, 2);
+
+    store.propose(Command::Cancel(large));
+
+    assert_eq!(store.machine.of("f").running, 1);
+}
+
+#[test]
+fn a_large_call_evicts_more_keys_than_one_log_entry_may() {
+    let mut store = Store::new(2 * MIB);
+    store.when_full = WhenFull::DropOldest;
+    for _ in 0..9000 {
+        store.send(HONEST, "f", 0, Call::Keyed).unwrap();
+    }
+
+    let large = Command::Enqueue(store.request(HONEST, "f", 800 * KIB));
+    assert_eq!(store.machine.reply(0, large.clone()), Reply::Evicting);
+    assert_eq!(store.propose(large), Reply::Done);
+    assert_eq!(store.machine.of("f").totals.refused, 0);
+}
+
+#[test]
+fn a_large_response_evicts_more_read_results_than_one_log_entry_may() {
+    let mut store = Store::new(16 * MIB);
+    for _ in 0..20_000 {
+        let id = store.send(HONEST, "f", 0, Call::Kept(0)).unwrap();
+        store.machine.apply(0, Command::ResultRead(id));
+    }
+
+    let id = store.submit(HONEST, "f", 0, Call::Kept(0)).unwrap();
+    let finish = store.finish(id, 200, 2 * MIB);
+    assert_eq!(
+        store.machine.apply(0, finish.clone()),
+        (Reply::Evicting, vec![])
+    );
+    assert_eq!(store.propose(finish), Reply::Done);
+    assert!(store.has_whole_result(id));
 }
 
 #[test]
@@ -565,6 +740,7 @@ fn any_call() -> impl Strategy<Value = Call> {
         Just(Call::Keyed),
         Just(Call::Failing(404)),
         Just(Call::Failing(500)),
+        size().prop_map(Call::FailingKept),
         size().prop_map(Call::Kept),
         size().prop_map(Call::CalledBack),
     ]

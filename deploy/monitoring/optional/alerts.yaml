@@ -67,8 +67,8 @@ spec:
               Queued requests for {{ $labels.namespace }}/{{ $labels.function }} wait, because their client has no room for
               further results.
             runbook: >-
-              `slimfaas queue clients` names the client. It must read its results, or its callbacks must be delivered.
-              Otherwise shorten SlimFaas/ResultTtlSeconds, or enlarge the volume; see docs/operations/fair-shares.md.
+              `slimfaas queue clients` shows who fills the queue. Its results must be read, its callbacks delivered, or its
+              data deleted. Otherwise shorten SlimFaas/ResultTtlSeconds, or enlarge the volume; see docs/operations/fair-shares.md.
         - alert: SlimFaasDeadLettersEvicted
           # `increase` would miss evictions before a new queue's first sample.
           expr: |-

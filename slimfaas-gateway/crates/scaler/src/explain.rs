@@ -270,8 +270,8 @@ impl ExplainInput<'_> {
         if self.queue.awaiting_room > 0 {
             let requests = counted(self.queue.awaiting_room, "request");
             let text = format!(
-                "Unread results or undelivered callbacks fill a client's share, which holds back \
-                 {requests}. Read the results, or enlarge the volume."
+                "The queue has no room for the responses to {requests}. Run `slimfaas queue \
+                 clients` to see who fills it, and free that data or enlarge the volume."
             );
             return Some(Alert::new(Concern::QueueHeldBack, text));
         }

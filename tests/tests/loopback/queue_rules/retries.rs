@@ -11,6 +11,7 @@ use slimfaas_tests::process::Scratch;
 use slimfaas_tests::wait::wait_until;
 
 use super::super::backend::{Backend, keep, ok};
+use super::super::commands;
 use super::super::gateway::Gateway;
 use super::{
     LIMIT, Producer, annotations, assert_full, dead_letters_at_end, fixed, number_of, status,
@@ -132,6 +133,14 @@ fn a_function_sleeps_between_probes() -> Result<()> {
             serde_json::from_slice(&gateway.get("/status-function/broken")?.body)?;
         Ok(function["NumberRequested"] == 0)
     })?;
+
+    // A purge would delete the postponed retries, so its preview counts them.
+    let preview = commands::run(&gateway, "queue purge broken").unwrap_err();
+    let preview = preview.to_string();
+    assert!(
+        preview.contains(" postponed") && !preview.contains(" 0 postponed"),
+        "{preview}"
+    );
 
     let failures = || gateway.metric("slimfaas_async_failed_attempts_total", &[]);
     let failures_before = failures()?;

@@ -42,7 +42,7 @@ enum QueueCommand {
     Delete(DeadLetterSelection),
     /// List the clients that hold most of a function's queue.
     Clients(FunctionName),
-    /// Delete the requests that wait for a slot, a start time or an ordering key.
+    /// Delete the requests that wait for a slot, the retry budget, a start time or an ordering key.
     Purge(PurgeArguments),
 }
 
@@ -228,8 +228,9 @@ impl QueueClient<'_> {
         let queue: Received<QueueStatus> = self.gateway.get(&path, &name.subject()).await?;
         if !arguments.all {
             return Ok(format!(
-                "{} ready, {} delayed and {}",
+                "{} ready, {} postponed, {} delayed and {}",
                 queue.ready,
+                queue.postponed,
                 queue.delayed,
                 counted(queue.blocked, "blocked request")
             ));

@@ -750,6 +750,28 @@ fn honest_clients_lose_nothing_on_the_fast_path() -> Result<()> {
     check_neighbours(Mode::Fixed)
 }
 
+/// Fills the attacker's share except for about 1 MiB. Keys alone would need over a million calls to
+/// fill a share of the chart's volume.
+fn leave_little_room(attacker: ProxiedClient) -> Result<()> {
+    const CALL_BYTES: usize = 64 << 10;
+
+    let call = "POST /async-function/attacked/200/0";
+    let body = "x".repeat(CALL_BYTES);
+    let mut locations = Vec::new();
+    loop {
+        let answer = attacker.request(call, Neighbour::DELAY, &body)?;
+        if answer.status != 202 {
+            break;
+        }
+        locations.push(location(&answer)?);
+    }
+
+    for location in locations.iter().rev().take(MIB / CALL_BYTES) {
+        attacker.expect(200, &format!("DELETE {location}"), "", "")?;
+    }
+    Ok(())
+}
+
 fn check_neighbours(mode: Mode) -> Result<()> {
     let files = getrlimit(Resource::Nofile);
     let all_files = Rlimit {
@@ -801,6 +823,10 @@ fn check_neighbours(mode: Mode) -> Result<()> {
         }
 
         let delayed_call = reset_share(attacker)?;
+        if phase == Phase::Keys {
+            leave_little_room(attacker)?;
+        }
+
         let attack = Attack {
             phase,
             scale: &scale,

@@ -132,7 +132,7 @@ pub(super) struct PeerConnection {
     name: String,
     /// The first failure of a call with entries since the last such call was answered.
     failing_since: Option<Instant>,
-    /// What the peer knows, if this connection's last call has succeeded.
+    /// The state of the peer, if this connection's last call has succeeded.
     confirmed: Option<PeerKnowledge>,
 }
 

@@ -129,7 +129,7 @@ pub(super) enum CallStage {
     Dying,
 }
 
-/// What follows an attempt that has succeeded.
+/// The step that follows an attempt that has succeeded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SuccessAction {
     /// The call ends. Its response has room, or is dropped.

@@ -623,10 +623,10 @@ mod tests {
 
         assert_eq!(
             u128::from_be_bytes(key.digest),
-            0xe427_6e05_8758_7087_d258_978a_e69f_31cd
+            0x9191_cda5_b96c_fd51_4f4a_6fd7_ab96_0738
         );
         let fingerprint = u128::from_be_bytes(key.fingerprint(b"body"));
-        assert_eq!(fingerprint, 0xd70c_5228_6b15_2cc8_f9bb_1636_bf65_218d);
+        assert_eq!(fingerprint, 0x99a0_714a_6e4f_0d3d_6f25_1910_2761_c149);
     }
 
     #[test]

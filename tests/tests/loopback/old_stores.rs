@@ -49,7 +49,8 @@ fn unpack(name: &str, test: &str) -> Result<Option<Scratch>> {
     }
     let fixture =
         Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/{name}/store.tar.gz"));
-    let (scratch, mut tar) = (Scratch::new("old-store")?, Command::new("tar"));
+    let scratch = Scratch::new("old-store")?;
+    let mut tar = Command::new("tar");
     tar.args(["--extract", "--gzip", "--file"])
         .arg(fixture)
         .arg("--directory")
